@@ -52,6 +52,8 @@ struct Table {
     open: HashMap<InodeId, usize>,
     /// Open files that have lost writes for lack of space since their last `fsync`.
     out_of_space: HashMap<u64, Errno>,
+    /// The open files whose last failure was that of a write, with its thread.
+    failed_writers: HashMap<u64, u32>,
     /// How many open files of an inode read through the page cache and set the access time.
     cached_readers: HashMap<InodeId, usize>,
     /// The recovery journal, if this mount has a supervisor.
@@ -151,6 +153,24 @@ impl Handles {
         lock(&self.0).mappable.keys().copied().collect()
     }
 
+    /// The inodes that are open for writing.
+    pub fn open_for_writing(&self) -> BTreeSet<InodeId> {
+        lock(&self.0).files.values().filter(|file| file.mode.write).map(|file| file.inode).collect()
+    }
+
+    /// Records that a thread's write has failed.
+    pub fn set_failed_writer(&self, number: u64, thread: u32) {
+        let mut table = lock(&self.0);
+        if table.files.contains_key(&number) {
+            table.failed_writers.insert(number, thread);
+        }
+    }
+
+    /// Whether a write of this thread has failed since the last call.
+    pub fn take_failed_writer(&self, number: u64, thread: u32) -> bool {
+        lock(&self.0).failed_writers.remove(&number) == Some(thread)
+    }
+
     /// The mode that a file was opened with.
     pub fn mode(&self, number: u64) -> Option<OpenMode> {
         lock(&self.0).files.get(&number).map(|file| file.mode)
@@ -216,6 +236,7 @@ impl Handles {
             store.remove(Key(Kind::Handle, number, 0));
         }
         table.out_of_space.remove(&number);
+        table.failed_writers.remove(&number);
         count_down(&mut table.open, file.inode);
         if file.may_map {
             count_down(&mut table.mappable, file.inode);

@@ -12,7 +12,7 @@
 //! * Worker restarts: `supervisor`, `survival`, `journal`.
 //! * Writes that can no longer be sent: `aftermath`, `lost`.
 //! * Traces and `holdfast top`: `activity`.
-//! * Utilities: `attrs`, `blocking`, `credentials`, `errno`, `pool`, `sync`.
+//! * Utilities: `attrs`, `blocking`, `credentials`, `errno`, `pool`, `sync`, `system_call`.
 
 pub mod activity;
 mod aftermath;
@@ -45,6 +45,7 @@ mod supervisor;
 mod survival;
 mod sync;
 mod syncfs;
+mod system_call;
 mod upkeep;
 mod volume;
 mod watchdog;

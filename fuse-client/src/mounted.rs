@@ -55,6 +55,7 @@ impl Mounted {
     ) -> Result<Self, Error> {
         let (mount, channel) = Mount::new(point, volume, options)?;
         fs.set_view(view(&mount, root, options));
+        fs.set_mount_point(mount.point());
         let ended = Arc::new(Notify::new());
         let (signal, barriers) = (ended.clone(), Arc::<Barriers>::default());
         let caching = match options {
@@ -105,10 +106,16 @@ impl Mounted {
         let Earlier { store, mount, mut session, left, .. } = earlier;
         let root = crate::subdir::recorded(&store)?;
         fs.set_view(view(&mount, root, options));
+        fs.set_mount_point(mount.point());
         let ended = Arc::new(Notify::new());
         let (signal, barriers) = (ended.clone(), Arc::<Barriers>::default());
         fs.set_kernel(Notifier::new(&session, root))?;
         fs.take_over(&store);
+        let replaying = fs.clone();
+        let called = move || {
+            replaying.await_inspections();
+            called();
+        };
         let (keep, request_log) = (keep_in(store.arena()), Some(store.clone() as _));
         let service = barriers.guard(Observer { service: gate::guard(Server(fs), mount.point(), options), recorder });
         session.serve_all(service, keep, request_log, (left, called), move || signal.notify_one())?;

@@ -44,6 +44,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 const CLOSE_PATIENCE: Duration = Duration::from_millis(500);
 /// How long a requested unmount waits for open files to be closed before it uses force.
 const BUSY_PATIENCE: Duration = Duration::from_secs(3);
+/// How long the release of the volume lease waits for the write calls in progress. The lease of a file waits as long.
+const WRITE_CALL_PATIENCE: Duration = Duration::from_secs(3);
 /// How long the serving threads may take to end once the mount is gone.
 const END_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -410,7 +412,13 @@ async fn heed<V: Volume>(
             // The receiver is gone only when the session is about to end.
             Notice::WriteBack { event } if fs.writes_back() => _ = write_back.send(event),
             Notice::WriteBack { event } => fs.volume().written_back(event),
-            Notice::WriteBackMappings { inode } => fs.write_back_mappings(inode),
+            Notice::WriteBackMappings { inode } => {
+                let fs = fs.clone();
+                crate::pool::run(move || {
+                    fs.await_write_calls(inode);
+                    fs.write_back_mappings(inode);
+                });
+            }
             Notice::Grown { event, files } => fs.raise_sizes(event, files),
             Notice::StartCaching => {
                 tracing::info!("volume lease granted: caching starts");
@@ -471,6 +479,10 @@ async fn stop_caching<V: Volume>(fs: &Shared<V>, invalidator: Arc<Invalidator>, 
         // Do not confirm. The cluster then treats this mount as unresponsive, which is safe.
         tracing::error!(%error, "invalidation failed");
         return;
+    }
+    let writing = fs.clone();
+    if timeout(WRITE_CALL_PATIENCE, apart(move || writing.await_all_write_calls())).await.is_err() {
+        tracing::info!("releasing the volume lease although a write call is still in progress");
     }
     if let Some(until) = fs.told_before() {
         tracing::info!("waiting for the previous worker's kernel cache entries to expire");

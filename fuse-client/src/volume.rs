@@ -41,6 +41,10 @@ pub trait Volume: Send + Sync + 'static {
     fn privileges(&self, _inode: InodeId) -> Option<Privileges> {
         None
     }
+    /// The length of a file whose writes the mount may buffer, unless its lease is being recalled.
+    fn buffered_length(&self, _inode: InodeId) -> Option<u64> {
+        None
+    }
     /// Whether the next read of a file with these attributes updates its access time.
     fn awaits_read(&self, _attributes: &Attributes) -> bool {
         false
@@ -96,6 +100,10 @@ impl Volume for Client {
 
     fn privileges(&self, inode: InodeId) -> Option<Privileges> {
         Client::privileges(self, inode)
+    }
+
+    fn buffered_length(&self, inode: InodeId) -> Option<u64> {
+        Client::buffered_length(self, inode)
     }
 
     fn awaits_read(&self, attributes: &Attributes) -> bool {

@@ -106,8 +106,6 @@ impl Host<'_> {
             7..9 => self.ask(Asked::Look(place), || match std::fs::symlink_metadata(&path) {
                 Ok(found) => Some(Answer::Holds(found.ino())),
                 Err(error) if error.kind() == ErrorKind::NotFound => Some(Answer::Holds(0)),
-                // The file was removed twice between the lookup of its name and the read of its attributes.
-                Err(error) if Errno::from_io_error(&error) == Some(Errno::STALE) => None,
                 Err(error) => odd(error),
             }),
             _ => self.list(place % 2),

@@ -23,6 +23,7 @@ mod host_death;
 mod idle;
 mod io_uring;
 mod kernel_cache;
+mod kernel_state;
 mod large_directory;
 mod leases;
 mod limits;

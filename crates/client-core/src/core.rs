@@ -190,6 +190,11 @@ impl ClientCore {
         kernel::privileges(&mut self.mount, inode)
     }
 
+    /// The length of a file in use whose writes the mount may buffer, unless its lease is being recalled.
+    pub fn buffered_length(&self, inode: InodeId) -> Option<u64> {
+        kernel::buffered_length(&self.mount, inode)
+    }
+
     /// Whether the next read of a file with these attributes moves its access time past its last change.
     pub fn awaits_read(&self, now: Instant, attributes: &Attributes) -> bool {
         atime::awaits_read(&self.mount, now, attributes)

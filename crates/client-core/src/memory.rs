@@ -70,6 +70,8 @@ impl Key {
     pub const MOUNT: Self = Self(Kind::Mount, 0, 0);
     /// The metadata servers of the newest cluster map, with their addresses. Release 0.1 neither writes nor reads it.
     pub const METADATA_SERVERS: Self = Self(Kind::Mount, 1, 0);
+    /// With an inode as the second number: its append of several requests. Releases 0.1 and 0.2 ignore it.
+    pub const SPLIT_APPENDS: Self = Self(Kind::Mount, 20, 0);
     /// This and all higher keys of its kind: names that the kernel caches. Release 0.1 neither writes nor reads them.
     pub const CACHED_NAMES: Self = Self(Kind::Mount, 1 << 32, 0);
 

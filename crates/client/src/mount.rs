@@ -250,6 +250,11 @@ impl Client {
         self.shared.lock().core.privileges(inode)
     }
 
+    /// The length of a file whose writes the mount may buffer, unless its lease is being recalled.
+    pub fn buffered_length(&self, inode: InodeId) -> Option<u64> {
+        self.shared.lock().core.buffered_length(inode)
+    }
+
     /// Whether the next read of a file with these attributes updates its access time.
     pub fn awaits_read(&self, attributes: &Attributes) -> bool {
         self.shared.lock().core.awaits_read(now(), attributes)

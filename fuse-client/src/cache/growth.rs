@@ -9,6 +9,7 @@
 //! | ignores the attribute replies in flight | lets those pass first, and raises the size for one that it overtook |
 
 use super::callers::{APPLY_TIME_MAX, Delivery, POLL};
+use super::inodes::Known;
 use super::pages::{Pages, permissions};
 use super::readers::Readers;
 use crate::device::KernelCache;
@@ -112,6 +113,7 @@ impl Growth {
 pub struct Raiser<'a> {
     pub kernel: &'a dyn KernelCache,
     pub growth: &'a Growth,
+    pub known: &'a Known,
     pub pages: &'a Pages,
     pub readers: &'a Readers,
 }
@@ -143,6 +145,7 @@ impl Raiser<'_> {
             self.pages.dropped(inode);
         }
         let size = self.growth.raises(inode, size);
+        self.known.size_may_rise(inode, size);
         self.readers.writes(inode);
         self.readers.extends(inode, size);
         self.kernel.raise_size(inode, size);
@@ -209,7 +212,7 @@ mod tests {
 
     fn announce(growth: &Growth, pages: &Pages, size: u64, has_writers: bool) -> Vec<Sent> {
         let (kernel, readers) = (Kernel::default(), Readers::default());
-        let raiser = Raiser { kernel: &kernel, growth, pages, readers: &readers };
+        let raiser = Raiser { kernel: &kernel, growth, known: &Known::default(), pages, readers: &readers };
         raiser.announce(&[GrownFile { inode: A, size, has_writers }]);
         std::mem::take(&mut lock(&kernel.0))
     }

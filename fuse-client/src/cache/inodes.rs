@@ -1,17 +1,36 @@
-//! The inodes that the kernel knows, with their lookup counts and the timeouts of their attributes.
+//! The inodes that the kernel knows, with their lookup counts and what it may cache of their attributes.
 //!
 //! Invariants:
 //! * An inode is tracked from the first reply that names it until the kernel has forgotten all its lookups.
 //! * A reply is recorded before it is sent. So [`Known::expire_all`] misses no attributes that the kernel may cache.
 
 use super::callers::Delivery;
-use super::invalidate::TIMEOUT_MARGIN;
+use super::invalidate::{TIMEOUT_MARGIN, TIMEOUT_MAX};
+use super::size::KernelSize;
 use crate::sync::lock;
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind};
 use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+/// The kernel's copy of an inode's ACLs. It has no timeout: the kernel drops it before it asks for the attributes, but not
+/// when a lookup under a new name brings them (`fuse_iget`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Acls {
+    NotCached,
+    /// They are as new as the attributes that were sent last.
+    Current,
+    MaybeOutdated,
+}
+
+/// Where the latest write ended, if the mount does not know that its system call ended with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OpenEnd {
+    None,
+    At(u64),
+    Unknown,
+}
 
 #[derive(Clone, Debug)]
 struct Inode {
@@ -25,11 +44,17 @@ struct Inode {
     set_ids: bool,
     /// It was seen under the name of a WAL index.
     wal_index: bool,
-    /// The last attributes sent for a directory that other hosts may remove. opendir(3) reads them after the open.
-    directory: Option<Box<Attributes>>,
+    /// The last attributes sent for a directory, pipe, socket or device. A program can use one that another host has
+    /// removed, and nothing keeps it at the metadata service.
+    last: Option<Box<Attributes>>,
+    /// The ctime that was sent last.
+    ctime: Option<Timestamp>,
+    acls: Acls,
+    size: KernelSize,
+    open_end: OpenEnd,
 }
 
-/// The initial state, also of an inode that the kernel learned of from a previous worker.
+/// The state of an inode that the kernel learned of from a previous worker.
 const UNKNOWN: Inode = Inode {
     lookups: 0,
     kind: FileKind::File,
@@ -37,7 +62,11 @@ const UNKNOWN: Inode = Inode {
     last_lookup: None,
     set_ids: false,
     wal_index: false,
-    directory: None,
+    last: None,
+    ctime: None,
+    acls: Acls::MaybeOutdated,
+    size: KernelSize::UNKNOWN,
+    open_end: OpenEnd::Unknown,
 };
 
 /// The inodes that the kernel knows.
@@ -63,26 +92,99 @@ impl Known {
     }
 
     /// Counts a lookup for a reply that is about to name this inode.
-    ///
-    /// `shared` means that other hosts may change the inode.
-    pub(super) fn looked_up(&self, attributes: &Attributes, valid: Duration, shared: bool, reply: Delivery) {
+    pub(super) fn looked_up(&self, attributes: &Attributes, valid: Duration, reply: Delivery) {
         let kind = attributes.kind;
         let mut inodes = lock(&self.inodes);
-        let known = inodes.entry(attributes.inode).or_insert(Inode { kind, ..UNKNOWN });
+        let size = KernelSize::exactly(attributes.size);
+        let new = Inode { acls: Acls::NotCached, size, open_end: OpenEnd::None, ..UNKNOWN };
+        let known = inodes.entry(attributes.inode).or_insert(new);
+        if known.has_outdated_acls(attributes) {
+            known.acls = Acls::MaybeOutdated;
+        }
         known.lookups += 1;
         known.kind = kind;
         if !valid.is_zero() {
             known.last_lookup = Some(reply);
         }
-        known.told(attributes, valid, shared);
+        known.told(attributes, valid);
     }
 
-    /// Records attributes that are about to be sent.
-    pub fn told_attributes(&self, attributes: &Attributes, valid: Duration, shared: bool) {
+    /// Records attributes that are about to be sent to a request for them, before which the kernel has dropped the ACLs.
+    pub fn told_attributes(&self, attributes: &Attributes, valid: Duration) {
         // The kernel may know the inode from a previous worker.
         let unknown = Inode { kind: attributes.kind, ..UNKNOWN };
-        lock(&self.inodes).entry(attributes.inode).or_insert(unknown).told(attributes, valid, shared);
+        let mut inodes = lock(&self.inodes);
+        let known = inodes.entry(attributes.inode).or_insert(unknown);
+        if known.acls == Acls::MaybeOutdated {
+            known.acls = Acls::Current;
+        }
+        known.told(attributes, valid);
     }
+
+    /// Changes the record of an inode that the kernel has, perhaps from a previous worker.
+    fn change<T>(&self, inode: InodeId, change: impl FnOnce(&mut Inode) -> T) -> T {
+        let inherited = || Inode { attributes_until: Some(Instant::now() + TIMEOUT_MAX), ..UNKNOWN };
+        change(lock(&self.inodes).entry(inode).or_insert_with(inherited))
+    }
+
+    /// Records that the kernel has an inode from a previous worker.
+    pub(super) fn inherited(&self, inode: InodeId) {
+        self.change(inode, |_| ());
+    }
+
+    // ---- ACLs ----
+
+    /// Records that the kernel reads an ACL, which it then caches.
+    pub fn reads_acl(&self, inode: InodeId) {
+        if let Some(known) = lock(&self.inodes).get_mut(&inode).filter(|known| known.acls == Acls::NotCached) {
+            known.acls = Acls::Current;
+        }
+    }
+
+    /// Whether the kernel may cache ACLs that are older than these attributes.
+    pub(super) fn has_outdated_acls(&self, attributes: &Attributes) -> bool {
+        lock(&self.inodes).get(&attributes.inode).is_some_and(|known| known.has_outdated_acls(attributes))
+    }
+
+    // ---- the sizes of files ----
+
+    /// What the kernel may believe a file's size to be.
+    pub fn kernel_size(&self, inode: InodeId) -> KernelSize {
+        lock(&self.inodes).get(&inode).map_or(KernelSize::UNKNOWN, |known| known.size)
+    }
+
+    /// Records a size that the kernel is about to get, and may or may not take.
+    pub fn told_size(&self, inode: InodeId, size: u64) {
+        lock(&self.inodes).entry(inode).and_modify(|known| known.size.told(size));
+    }
+
+    /// Records that the kernel may raise its size to `end`.
+    pub fn size_may_rise(&self, inode: InodeId, end: u64) {
+        lock(&self.inodes).entry(inode).and_modify(|known| known.size.may_rise(end));
+    }
+
+    /// Records that the kernel takes exactly this size of a file.
+    pub fn set_size(&self, inode: InodeId, size: u64) {
+        self.change(inode, |known| known.size.set(size));
+    }
+
+    /// Records a write that is about to be answered. The kernel raises its size to the end that it has assumed.
+    pub fn written_to(&self, inode: InodeId, end: u64) {
+        self.change(inode, |known| known.size.raised(end));
+    }
+
+    /// Records the end of a write whose system call may go on, or that no call does.
+    pub fn set_open_end(&self, inode: InodeId, end: Option<u64>) {
+        self.change(inode, |known| known.open_end = end.map_or(OpenEnd::None, OpenEnd::At));
+    }
+
+    /// Whether a write at `offset` may continue the system call of that write. Forgets that write.
+    pub fn take_open_end(&self, inode: InodeId, offset: u64) -> bool {
+        let open_end = self.change(inode, |known| std::mem::replace(&mut known.open_end, OpenEnd::None));
+        open_end == OpenEnd::Unknown || open_end == OpenEnd::At(offset)
+    }
+
+    // ---- modes, names and removals ----
 
     /// Records that a write cleared the set-id bits. Returns true if the kernel may still cache them, since a WRITE
     /// reply carries no mode.
@@ -125,9 +227,9 @@ impl Known {
         }
     }
 
-    /// Records that another host deleted an inode. Returns its last attributes if it is a directory.
+    /// Records that another host deleted an inode. Returns its last attributes unless it is a file or a link.
     pub fn gone_elsewhere(&self, inode: InodeId) -> Option<Attributes> {
-        let last = lock(&self.inodes).get_mut(&inode).and_then(|known| known.directory.take());
+        let last = lock(&self.inodes).get_mut(&inode).and_then(|known| known.last.take());
         last.into_iter().for_each(|last| self.gone(Box::new(Attributes { links: 0, ..*last })));
         self.last_of(inode)
     }
@@ -190,10 +292,20 @@ impl Known {
 }
 
 impl Inode {
-    fn told(&mut self, attributes: &Attributes, valid: Duration, shared: bool) {
+    fn has_outdated_acls(&self, attributes: &Attributes) -> bool {
+        match self.acls {
+            Acls::NotCached => false,
+            Acls::Current => self.ctime != Some(attributes.ctime),
+            Acls::MaybeOutdated => true,
+        }
+    }
+
+    fn told(&mut self, attributes: &Attributes, valid: Duration) {
+        self.ctime = Some(attributes.ctime);
+        self.size.told(attributes.size);
         self.set_ids = attributes.mode & 0o6000 != 0;
-        let may_go = attributes.kind == FileKind::Directory && shared;
-        self.directory = may_go.then(|| Box::new(attributes.clone()));
+        let is_kept = !matches!(attributes.kind, FileKind::File | FileKind::Symlink);
+        self.last = is_kept.then(|| Box::new(attributes.clone()));
         if !valid.is_zero() {
             self.attributes_until = self.attributes_until.max(Some(Instant::now() + valid + TIMEOUT_MARGIN));
         }
@@ -235,9 +347,9 @@ mod tests {
     #[test]
     fn the_kernel_is_told_once_that_set_id_bits_are_gone() {
         let known = Known::default();
-        known.looked_up(&file(A, 0o755), TTL, false, Delivery::to(0));
+        known.looked_up(&file(A, 0o755), TTL, Delivery::to(0));
         assert!(!known.set_ids_cleared(A));
-        known.told_attributes(&file(A, 0o4755), TTL, false);
+        known.told_attributes(&file(A, 0o4755), TTL);
         assert!(known.set_ids_cleared(A));
         assert!(!known.set_ids_cleared(A));
     }
@@ -245,8 +357,8 @@ mod tests {
     #[test]
     fn an_inode_is_known_until_every_lookup_is_forgotten() {
         let known = Known::default();
-        known.looked_up(&file(A, 0o644), Duration::ZERO, false, Delivery::to(0));
-        known.looked_up(&file(A, 0o644), Duration::ZERO, false, Delivery::to(0));
+        known.looked_up(&file(A, 0o644), Duration::ZERO, Delivery::to(0));
+        known.looked_up(&file(A, 0o644), Duration::ZERO, Delivery::to(0));
         known.forgotten(A, 1);
         assert_eq!(known.kind(A), Some(FileKind::File));
         known.forgotten(A, 1);
@@ -259,8 +371,8 @@ mod tests {
     fn a_remotely_removed_directory_is_unchanged_until_forgotten() {
         let known = Known::default();
         let directory = Attributes { kind: FileKind::Directory, links: 2, ..file(A, 0o755) };
-        known.looked_up(&directory, Duration::ZERO, true, Delivery::to(0));
-        known.looked_up(&file(InodeId(8), 0o644), Duration::ZERO, false, Delivery::to(0));
+        known.looked_up(&directory, Duration::ZERO, Delivery::to(0));
+        known.looked_up(&file(InodeId(8), 0o644), Duration::ZERO, Delivery::to(0));
         let gone = Attributes { links: 0, ..directory };
         assert_eq!(known.gone_elsewhere(A), Some(gone.clone()));
         assert_eq!(known.last_of(A), Some(gone));
@@ -270,10 +382,24 @@ mod tests {
     }
 
     #[test]
+    fn a_lookup_does_not_hide_that_the_acls_are_outdated() {
+        let (known, old) = (Known::default(), file(A, 0o644));
+        let new = Attributes { ctime: Timestamp { seconds: 1, nanos: 0 }, ..old.clone() };
+        known.looked_up(&old, TTL, Delivery::to(0));
+        assert!(!known.has_outdated_acls(&new), "the kernel has read none");
+        known.reads_acl(A);
+        assert!(!known.has_outdated_acls(&old) && known.has_outdated_acls(&new));
+        known.looked_up(&new, Duration::ZERO, Delivery::to(0));
+        assert!(known.has_outdated_acls(&new));
+        known.told_attributes(&new, TTL);
+        assert!(!known.has_outdated_acls(&new));
+    }
+
+    #[test]
     fn exactly_the_cached_attributes_are_returned_once() {
         let known = Known::default();
-        known.looked_up(&file(A, 0o644), TTL, false, Delivery::to(0));
-        known.looked_up(&file(InodeId(8), 0o644), Duration::ZERO, false, Delivery::to(0));
+        known.looked_up(&file(A, 0o644), TTL, Delivery::to(0));
+        known.looked_up(&file(InodeId(8), 0o644), Duration::ZERO, Delivery::to(0));
         assert_eq!(known.expire_all(), [A]);
         assert!(known.expire_all().is_empty());
     }

@@ -1,9 +1,9 @@
 //! The kernel's caches: decides what the kernel may keep, records it, and invalidates it when a lease ends
 //! (docs/design-mount.md).
 //!
-//! `inodes` tracks attributes, `names` and `name_log` names, `directories` listings, `pages` file data, and `readers`
-//! the descriptors that read from pages. `growth` raises sizes. `invalidate` has the threads that may block in the
-//! kernel, and `callers` tells how far the kernel is with a request.
+//! `inodes` and `size` track attributes, `names` and `name_log` names, `places` where directories are, `directories`
+//! listings, `pages` file data, and `readers` the descriptors that read from pages. `growth` raises sizes. `invalidate`
+//! has the threads that may block in the kernel, and `callers` tells how far the kernel is with a request.
 //!
 //! Invariants:
 //! * A reply with a timeout is recorded and sent under a [`Pass`]. An invalidation first waits for all passes, so it
@@ -20,10 +20,14 @@ mod invalidate;
 mod name_log;
 mod names;
 mod pages;
+mod places;
 mod readers;
+mod size;
 
+pub use callers::is_past_path_walk;
 pub use inodes::Known;
 pub use invalidate::{Invalidator, Name, TIMEOUT_MAX};
+pub use places::{Place, Places};
 pub use readers::Asked;
 
 use crate::device::{KernelCache, OpenHints};
@@ -57,6 +61,7 @@ pub struct Cache {
     known: Known,
     names: Names,
     directories: Directories,
+    places: Places,
     pages: Pages,
     readers: Readers,
     growth: Growth,
@@ -64,7 +69,7 @@ pub struct Cache {
     invalidator: OnceLock<Invalidator>,
     /// Until then the kernel may cache what the previous worker sent under the volume lease, which it did not record.
     told_before: OnceLock<Instant>,
-    /// Notified when the sweep gets stale pages or a held request.
+    /// Notified when the sweep gets work.
     pub gone_stale: tokio::sync::Notify,
 }
 
@@ -133,6 +138,18 @@ impl Cache {
         &self.known
     }
 
+    /// Where the kernel has its directories.
+    pub fn places(&self) -> &Places {
+        &self.places
+    }
+
+    /// Records that another host can now move some directory without a recall.
+    pub fn doubt_places(&self) {
+        if self.places.doubt(Instant::now()) {
+            self.gone_stale.notify_one();
+        }
+    }
+
     /// Whether the kernel's write-back cache is enabled.
     pub fn writes_back(&self) -> bool {
         self.kernel().is_some_and(|kernel| kernel.writes_back())
@@ -151,6 +168,7 @@ impl Cache {
         if self.known.forgotten(inode, count) && !is_open() {
             self.pages.forgotten(inode);
             self.directories.take(inode);
+            self.places.remove(inode);
         }
     }
 
@@ -171,6 +189,14 @@ impl Cache {
         let _ = self.told_before.set(Instant::now() + TIMEOUT_MAX);
     }
 
+    /// Records an inode that the kernel has from a previous worker, before a lookup would record it as new.
+    pub fn detect_inherited(&self, inode: InodeId) {
+        let may_be_inherited = self.told_before.get().is_some() && self.known.kind(inode).is_none();
+        if may_be_inherited && self.kernel().is_some_and(|kernel| kernel.forget_attributes(inode)) {
+            self.known.inherited(inode);
+        }
+    }
+
     /// When the previous worker's replies expire from the kernel's cache, or `None` if they already have.
     pub fn told_before(&self) -> Option<Instant> {
         self.told_before.get().copied().filter(|until| *until > Instant::now())
@@ -182,6 +208,7 @@ impl Cache {
     pub fn stop(&self) -> (Vec<InodeId>, Vec<Name>) {
         let mut stopped = write(&self.stopped);
         *stopped = true;
+        self.doubt_places();
         let mut inodes = [self.known.expire_all(), self.pages.take_all(), self.directories.take_all()].concat();
         inodes.sort_unstable();
         inodes.dedup();
@@ -197,6 +224,9 @@ impl Cache {
     pub fn expire(self: &Arc<Self>, volume: &dyn Volume, expired: &Expired) {
         if self.kernel().is_none() {
             return;
+        }
+        if !matches!(expired, Expired::Inodes(_)) {
+            self.doubt_places();
         }
         let lost = |inode: &InodeId| self.pages.knows(*inode) && volume.page_lease(*inode) != PageLease::Exclusive;
         let paged = match expired {
@@ -297,9 +327,9 @@ impl Cache {
         self.names.sweep(now).into_iter().for_each(|request| request());
     }
 
-    /// Whether stale pages or names wait for [`Self::sweep`].
+    /// Whether stale pages or names wait for [`Self::sweep`], or places for their check.
     pub fn needs_sweep(&self) -> bool {
-        self.pages.has_stale() || self.names.needs_sweep()
+        self.pages.has_stale() || self.names.needs_sweep() || self.places.is_in_doubt()
     }
 
     fn drop_pages(self: &Arc<Self>, volume: &dyn Volume, inode: InodeId) {
@@ -481,6 +511,9 @@ impl Cache {
     /// Records the size in a reply to `SETATTR`.
     pub fn resized(&self, attributes: &Attributes) {
         self.readers.resized(attributes.inode, attributes.size);
+        if attributes.kind == FileKind::File {
+            self.known.set_size(attributes.inode, attributes.size);
+        }
         self.growth.resized(attributes.inode);
     }
 
@@ -493,8 +526,8 @@ impl Cache {
         let Some(threads) = self.threads() else { return then() };
         let cache = self.clone();
         threads.start(move |kernel| {
-            let Self { growth, pages, readers, .. } = &*cache;
-            raise(&Raiser { kernel, growth, pages, readers });
+            let Self { growth, known, pages, readers, .. } = &*cache;
+            raise(&Raiser { kernel, growth, known, pages, readers });
             then();
         });
     }
@@ -545,18 +578,25 @@ impl Pass<'_> {
     /// Records attributes that are about to be sent, and returns their timeout. That is 0 unless `may_cache`.
     /// `looked_up_by` is the caller of a reply that counts as a lookup.
     pub fn attributes(&self, attributes: &Attributes, may_cache: bool, looked_up_by: Option<u32>) -> Duration {
-        let Cache { callers, known, names, pages, readers, .. } = &**self.cache;
+        let Cache { callers, known, names, pages, places, readers, .. } = &**self.cache;
         looked_up_by.into_iter().for_each(|thread| callers.saw(thread));
-        // The kernel must ask again before each read of stale pages, and before each path walk past stale names.
+        let inode = attributes.inode;
+        if looked_up_by.is_some() {
+            self.cache.detect_inherited(inode);
+        }
+        // The kernel must ask again before each read of stale pages, before each path walk past stale names or to a
+        // former parent, and before it checks an outdated ACL.
         let guards_stale = match attributes.kind {
-            FileKind::Directory => names.has_stale(attributes.inode),
+            FileKind::Directory => names.has_stale(inode) || places.needs_walk(inode, attributes.parent),
             _ => pages.told(attributes, Instant::now()),
         };
-        let valid = if may_cache && !guards_stale { self.leased_for(attributes) } else { Duration::ZERO };
+        let guards_acls = looked_up_by.is_some() && known.has_outdated_acls(attributes);
+        let valid =
+            if may_cache && !guards_stale && !guards_acls { self.leased_for(attributes) } else { Duration::ZERO };
         readers.extends(attributes.inode, attributes.size);
         match looked_up_by {
-            Some(thread) => known.looked_up(attributes, valid, !self.is_alone(), Delivery::to(thread)),
-            None => known.told_attributes(attributes, valid, !self.is_alone()),
+            Some(thread) => known.looked_up(attributes, valid, Delivery::to(thread)),
+            None => known.told_attributes(attributes, valid),
         }
         valid
     }
@@ -615,8 +655,17 @@ impl Pass<'_> {
         let Cache { callers, pages, readers, .. } = &**self.cache;
         let (access, writes_back) = (flags.cast_signed() & libc::O_ACCMODE, self.cache.writes_back());
         let appends = access != libc::O_RDONLY && flags.cast_signed() & libc::O_APPEND != 0;
+        // Before Linux 6.6 `mmap(MAP_SHARED)` of a direct file fails. A write-only descriptor cannot be mapped in any
+        // case.
+        let may_bypass =
+            access == libc::O_WRONLY || self.cache.kernel().is_none_or(|kernel| kernel.maps_direct_files());
+        // Otherwise the kernel sends the pieces of such a call at once, and no signal ends its wait for them.
+        let wants_direct = flags.cast_signed() & libc::O_DIRECT != 0 && may_bypass;
         let (direct, keep_pages) = if writes_back || self.is_alone() {
-            (appends && !writes_back && !self.volume.is_exclusive(), (pages.opened(file.inode) && keep) || writes_back)
+            (
+                (appends || wants_direct) && !writes_back && !self.volume.is_exclusive(),
+                (pages.opened(file.inode) && keep) || writes_back,
+            )
         } else {
             let is_unshared = match self.volume.page_lease(file.inode) {
                 // Under the volume lease, this pass has found that caching has stopped.
@@ -624,14 +673,10 @@ impl Pass<'_> {
                 PageLease::Shared => keep,
                 PageLease::None => false,
             };
-            // Before Linux 6.6 `mmap(MAP_SHARED)` of a direct file fails. A write-only descriptor cannot be mapped in
-            // any case.
-            let may_bypass =
-                access == libc::O_WRONLY || self.cache.kernel().is_none_or(|kernel| kernel.maps_direct_files());
             // After a remote truncation, `readers` must tell `lseek` from `read`.
             let may_cache =
                 is_unshared && access == libc::O_RDONLY && (callers.are_visible() || file.mode & 0o222 == 0);
-            let direct = appends || (may_bypass && !may_cache);
+            let direct = appends || wants_direct || (may_bypass && !may_cache);
             (direct, is_unshared && keep && pages.knows(file.inode) && pages.opened(file.inode))
         };
         if !direct && access != libc::O_WRONLY {

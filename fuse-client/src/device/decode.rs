@@ -228,6 +228,13 @@ pub fn write(head: &[u8], data: Bytes) -> Result<Request<'static>, Malformed> {
     Ok(Request { unique, inode, caller, operation: operation.ok_or(Malformed { unique, ..malformed })? })
 }
 
+/// Whether a request is a program's write through a descriptor that has `O_APPEND`.
+pub fn is_append(bytes: &[u8]) -> bool {
+    let body = bytes.get(abi::IN_HEADER_BYTES..).filter(|_| header(bytes).is_some_and(|head| head.opcode == op::WRITE));
+    let operation = body.and_then(|body| write_operation(&mut Cursor(body), |_, _| Some(Bytes::new())));
+    matches!(operation, Some(Operation::Write { flags, from_cache: false, .. }) if flags.cast_signed() & libc::O_APPEND != 0)
+}
+
 /// `data` returns the given number of bytes that the request writes.
 fn write_operation<'a>(
     body: &mut Cursor<'a>,

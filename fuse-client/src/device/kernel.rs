@@ -1,5 +1,5 @@
-//! System calls that a `fuseblk` mount needs and that `rustix` has no safe form of: loop devices, and threads with
-//! private state.
+//! System calls that `rustix` has no safe form of: loop devices, threads with private state, and reading a caller's
+//! memory.
 
 #![allow(unsafe_code)]
 
@@ -66,18 +66,40 @@ pub fn in_directory<T: Send>(directory: BorrowedFd<'_>, work: impl FnOnce() -> T
     })?
 }
 
-/// `umount2(2)` from a thread that holds no descriptors (Linux 5.9).
-///
-/// The call waits uninterruptibly for this process's reply to `DESTROY`. If the process is killed meanwhile, a thread
-/// that shared its descriptors would keep `/dev/fuse` open and wait for ever.
+/// `umount2(2)`, which waits uninterruptibly for this process's reply to `DESTROY`.
 pub fn unmount(point: &std::path::Path, flags: rustix::mount::UnmountFlags) -> rustix::io::Result<()> {
-    let unmounted = in_thread(|| {
+    let unmount = || rustix::mount::unmount(point, flags);
+    without_descriptors(unmount).unwrap_or_else(|_| unmount())
+}
+
+/// Runs `work` in a thread that holds none of this process's descriptors (Linux 5.9). It must use only those that it
+/// opens, and return none.
+///
+/// This is for calls that wait for this process's own replies. If the process is killed meanwhile, a thread that shared
+/// its descriptors would keep `/dev/fuse` open and wait for ever.
+pub fn without_descriptors<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    in_thread(|| {
         // SAFETY: `CLOSE_RANGE_UNSHARE` gives this thread an empty table of its own, so the other threads' descriptors
-        // stay open. This thread is new, owns no descriptor, and uses none afterwards.
+        // stay open. This thread is new and owns no descriptor.
         unsafe { libc::syscall(libc::SYS_close_range, 0, libc::c_uint::MAX, libc::CLOSE_RANGE_UNSHARE) };
-        rustix::mount::unmount(point, flags)
-    });
-    unmounted.unwrap_or_else(|_| rustix::mount::unmount(point, flags))
+        work()
+    })
+}
+
+/// The id of the calling thread, as its requests carry it.
+pub fn this_thread() -> u32 {
+    // SAFETY: the call takes no argument and cannot fail.
+    unsafe { libc::gettid() }.cast_unsigned()
+}
+
+/// Fills `buffer` from another thread's memory, up to the first byte that the thread could not read. Returns the count.
+pub fn read_memory(thread: u32, address: u64, buffer: &mut [u8]) -> io::Result<usize> {
+    let local = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+    let remote = libc::iovec { iov_base: std::ptr::without_provenance_mut(address as usize), iov_len: buffer.len() };
+    // SAFETY: the kernel writes only to `local`, which describes the exclusively borrowed `buffer`. It resolves `remote`
+    // in the other thread's address space, and checks it there.
+    let copied = unsafe { libc::process_vm_readv(thread.cast_signed(), &raw const local, 1, &raw const remote, 1, 0) };
+    usize::try_from(copied).map_err(|_| io::Error::last_os_error())
 }
 
 fn in_thread<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {

@@ -4,7 +4,7 @@
 //! * `transport`: the trait that carries messages. `channel`: its implementation on `/dev/fuse`.
 //! * `session`: negotiation and the serving threads. `reply`: the obligation to reply. `notify`: notifications.
 //! * `ring`: FUSE over io_uring. `dispatch`: the step from either source of requests to the [`Service`].
-//! * `kernel`: loop devices, for `fuseblk`. `idmap`: the id mappings of mounts.
+//! * `arrivals`: the order of appends. `kernel`: system calls that need `unsafe`. `idmap`: the id mappings of mounts.
 //!
 //! We read the descriptor ourselves because `fuser` 0.18 has these problems:
 //! * Its decoder panics on a time of `i64::MIN` seconds, where we cannot catch it. Two `utimensat` calls by any user
@@ -35,9 +35,10 @@
 //!
 //! Invariants:
 //! * A reply uses the transport that its request arrived on, because the kernel looks for the request only there.
-//! * A serving thread waits only for the next request. A panic is caught, and fails that request with `EIO`.
+//! * A serving thread waits only for the next request, and before an append for the other thread. A panic is caught, and fails that request with `EIO`.
 
 pub mod abi;
+mod arrivals;
 mod channel;
 pub mod decode;
 mod dispatch;

@@ -22,6 +22,8 @@ pub trait KernelCache: Send + Sync + 'static {
     fn forget_attributes(&self, inode: InodeId) -> bool;
     /// Raises the kernel's size of a file to at least `size`. May block on its last page.
     fn raise_size(&self, _inode: InodeId, _size: u64) {}
+    /// Waits until the system calls that are writing to a file have returned. May block.
+    fn await_write_calls(&self, _inode: InodeId) {}
     /// Whether the write-back cache is on. The kernel then owns file sizes and times, and ignores those in replies.
     fn writes_back(&self) -> bool {
         false
@@ -118,6 +120,15 @@ impl<T: Transport> KernelCache for Notifier<T> {
         match self.channel.send_with_unreadable_byte(&message) {
             Ok(()) | Err(Errno::FAULT) => {}
             Err(errno) => tracing::debug!(%inode, %errno, "kernel did not raise a file's size"),
+        }
+    }
+
+    // A call holds the inode's lock across all its requests. The kernel takes that lock to expire a name, and only then
+    // finds that the inode is no directory (`fuse_reverse_inval_entry`).
+    fn await_write_calls(&self, inode: InodeId) {
+        match self.notify(NOTIFY_INVAL_ENTRY, &encode::expire_entry(self.node(inode), b"-")) {
+            Ok(_) | Err(Errno::NOTDIR) => {}
+            Err(errno) => tracing::warn!(%inode, %errno, "cannot wait for the writes to a file"),
         }
     }
 

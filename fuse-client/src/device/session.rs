@@ -1,6 +1,7 @@
 //! Negotiation and the serving threads.
 
 use super::abi::{self, REQUEST_BYTES_MAX, init};
+use super::arrivals::Arrivals;
 use super::dispatch::{Dispatcher, Keep};
 use super::encode::{Answer, InitAnswer};
 use super::reply::Sink;
@@ -22,6 +23,7 @@ pub const BUFFER_BYTES: usize = REQUEST_BYTES_MAX as usize + 4096;
 
 /// The features that we request:
 /// * Parallel reads and directory operations, large requests, and attributes in listings.
+/// * `ASYNC_DIO`: `io_submit` and io_uring queue their requests instead of waiting for each.
 /// * `AUTO_INVAL_DATA`: a `read` of cached pages revalidates the file once its attributes have expired.
 /// * `CACHE_SYMLINKS`: safe because a symlink's target never changes and inode numbers are never reused.
 /// * `HANDLE_KILLPRIV_V2`: we clear set-id bits as Linux does, so the kernel need not ask before each write.
@@ -37,6 +39,7 @@ pub const BUFFER_BYTES: usize = REQUEST_BYTES_MAX as usize + 4096;
 /// * The write-back cache, unless the mount asks for it: the kernel would ignore size changes by other hosts.
 /// * `EXPORT_SUPPORT`, and `CREATE_SUPP_GROUP` (the kernel itself clears the set-group-id bit of a new file).
 const WANTED: u64 = init::ASYNC_READ
+    | init::ASYNC_DIO
     | init::POSIX_LOCKS
     | init::POSIX_ACL
     | init::DONT_MASK
@@ -70,14 +73,10 @@ pub enum Caching {
 ///
 /// With `ALLOW_IDMAP` the mount can be idmapped, for user namespaces, but only requests that create an inode name their
 /// user. `credentials` must then find every caller in `/proc`, which is possible only in the initial PID namespace.
-///
-/// With `ASYNC_DIO` the kernel sends the pieces of a large direct write concurrently. Only an exclusive mount can place
-/// the pieces of an append by their offsets; any other would append them in the order in which they are served.
 fn wanted(caching: Caching, sees_all_processes: bool) -> u64 {
     let only_if = |condition: bool, flag: u64| if condition { flag } else { 0 };
     WANTED
         | only_if(caching == Caching::WriteBack, init::WRITEBACK_CACHE)
-        | only_if(caching != Caching::Shared, init::ASYNC_DIO)
         | only_if(sees_all_processes, init::ALLOW_IDMAP)
 }
 
@@ -154,6 +153,8 @@ struct Serving<T> {
     sink: Arc<dyn Sink>,
     thread: usize,
     dispatcher: Dispatcher,
+    /// `None` if requests also arrive in rings, or the kernel sends the pieces of a write one at a time.
+    arrivals: Option<Arc<Arrivals>>,
     request_log: Option<Arc<dyn RequestLog>>,
 }
 
@@ -218,6 +219,11 @@ impl<T: Transport> Session<T> {
         let mut flags = asked.offered & wanted(caching, holdfast_mounts::sees_all_processes());
         if asked.offered & init::OVER_IO_URING != 0 && prepare(&channel) {
             flags |= init::OVER_IO_URING;
+            if caching == Caching::Shared {
+                // The queues lose the order of an append's pieces (`arrivals`). Only an exclusive mount can place them
+                // by their offsets.
+                flags &= !init::ASYNC_DIO;
+            }
         }
         let negotiated = Negotiated { minor: asked.minor, flags };
         let answer = InitAnswer {
@@ -328,6 +334,7 @@ impl<T: Transport> Session<T> {
         ended: impl Fn() + Clone + Send + 'static,
     ) -> Result<(), SessionError> {
         let dispatcher = Dispatcher { service, keep, long_xattrs: self.negotiated.has(init::SETXATTR_EXT) };
+        let arrivals = (self.rings.is_none() && self.negotiated.has(init::ASYNC_DIO)).then(Arc::<Arrivals>::default);
         let serving = |(thread, channel): (usize, &Arc<T>)| Serving {
             channel: channel.clone(),
             sink: match &request_log {
@@ -338,6 +345,7 @@ impl<T: Transport> Session<T> {
             },
             thread,
             dispatcher: dispatcher.clone(),
+            arrivals: arrivals.clone(),
             request_log: request_log.clone(),
         };
         let all: Vec<Serving<T>> = self.channels()?.iter().enumerate().map(serving).collect();
@@ -394,13 +402,22 @@ impl<T: Transport> Serving<T> {
             // Erase the last header, so that the next worker does not mistake that request for an unserved one.
             buffer[..abi::IN_HEADER_BYTES].fill(0);
             match self.channel.receive(&mut buffer[..]) {
-                Ok(Some(length)) => self.serve_one(&buffer[..length]),
+                Ok(Some(length)) => self.serve_in_order(&buffer[..length]),
                 Ok(None) => return,
                 Err(errno) => {
                     tracing::error!(%errno, "cannot read requests from the kernel");
                     return;
                 }
             }
+        }
+    }
+
+    fn serve_in_order(&self, bytes: &[u8]) {
+        match self.arrivals.as_ref().zip(decode::header(bytes)) {
+            Some((arrivals, head)) => {
+                arrivals.in_order(head.unique, decode::is_append(bytes), || self.serve_one(bytes))
+            }
+            None => self.serve_one(bytes),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::names::permissions;
 use super::privileges::privileges_of;
+use super::replaced::is_gone;
 use super::state::unexpected;
 use super::waiting::Patience;
 use super::{FileSystem, Volume};
@@ -27,6 +28,11 @@ const NAMESPACES: [&[u8]; 6] = [b"user.", b"security.", b"system.", TRUSTED, b"g
 impl<V: Volume> FileSystem<V> {
     /// `handle` is set when the kernel revalidates an open file before a cached read (see `access_time`).
     pub(super) fn get_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: Option<u64>) {
+        self.fetch_attributes(reply, inode, handle, true);
+    }
+
+    /// `may_follow`: if another host has moved the directory, the kernel learns its new place first (see `moves`).
+    fn fetch_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: Option<u64>, may_follow: bool) {
         if let Some(last) = self.cache.known().last_of(inode) {
             return self.answer_attributes(reply, last);
         }
@@ -39,6 +45,9 @@ impl<V: Volume> FileSystem<V> {
             });
         };
         self.ask_patiently(reply, Call::GetAttributes { inode }, patience, move |fs, reply, answered| match answered {
+            Ok(Answered::Attributes(attributes)) if may_follow && fs.needs_walk(&attributes, reply.pid()) => {
+                fs.follow_then(&attributes, reply.pid(), move |fs| fs.fetch_attributes(reply, inode, handle, false));
+            }
             Ok(Answered::Attributes(attributes)) => {
                 match handle.filter(|number| fs.handles.reads_cached(*number) && fs.awaits_cached_read(&attributes)) {
                     Some(number) => fs.ask(reply, Call::MarkRead { handle: HandleId(number) }, move |fs, reply, _| {
@@ -90,12 +99,14 @@ impl<V: Volume> FileSystem<V> {
         self.cache.after_pages(&self.volume, asked, attributes, move |attributes| tell(&fs, attributes));
     }
 
-    /// The last known attributes of a directory that another host removed. A process may still have it open.
-    fn last_of_removed(&self, inode: InodeId, error: &ClientError) -> Option<Attributes> {
-        (errno::of_client(error) == Errno::STALE).then(|| self.cache.known().gone_elsewhere(inode)).flatten()
+    pub(super) fn set_attributes(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId, new: &NewAttributes) {
+        let wanted = *new;
+        self.unless_undoing_write(reply, inode, new, move |fs, reply| {
+            fs.change_attributes(reply, caller, inode, &wanted)
+        });
     }
 
-    pub(super) fn set_attributes(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId, new: &NewAttributes) {
+    fn change_attributes(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId, new: &NewAttributes) {
         let Some(reply) = self.take_times(reply, inode, new) else { return };
         if is_empty(new) {
             return self.change_no_owner(reply, caller, inode);
@@ -112,8 +123,8 @@ impl<V: Volume> FileSystem<V> {
             let new = *new;
             return self.ask(reply, Call::GetAttributes { inode }, move |fs, reply, answered| match answered {
                 Answered::Attributes(attributes) => {
-                    fs.cache.known().told_attributes(&attributes, Duration::ZERO, true);
-                    fs.set_attributes(reply, caller, inode, &new);
+                    fs.cache.known().told_attributes(&attributes, Duration::ZERO);
+                    fs.change_attributes(reply, caller, inode, &new);
                 }
                 _ => unexpected(reply),
             });
@@ -164,13 +175,20 @@ impl<V: Volume> FileSystem<V> {
     }
 
     fn set(self: &Arc<Self>, reply: Reply, inode: InodeId, set: SetAttributes) {
-        self.ask(reply, Call::SetAttributes { inode, set }, |fs, reply, answered| match answered {
-            Answered::Attributes(attributes) => {
-                fs.cache.resized(&attributes);
-                fs.answer_attributes(reply, attributes);
-            }
-            _ => unexpected(reply),
+        self.ask_all(reply, Call::SetAttributes { inode, set }, move |fs, reply, result| match result {
+            Ok(Answered::Attributes(attributes)) => fs.answer_set_attributes(reply, attributes),
+            Ok(_) => unexpected(reply),
+            // The change of a pinned link counts as made just before another host has replaced it.
+            Err(error) => match fs.retries.link(inode).filter(|_| is_gone(&error)) {
+                Some((last, _)) => fs.answer_set_attributes(reply, last),
+                None => reply.error(errno::of_client(&error)),
+            },
         });
+    }
+
+    pub(super) fn answer_set_attributes(&self, reply: Reply, attributes: Attributes) {
+        self.cache.resized(&attributes);
+        self.answer_attributes(reply, attributes);
     }
 
     pub(super) fn stat_volume(self: &Arc<Self>, reply: Reply) {
@@ -223,16 +241,21 @@ impl<V: Volume> FileSystem<V> {
         let Some(reply) = xattr_name_allowed(name, reply) else { return };
         let call = Call::GetXattr { inode, name: Bytes::copy_from_slice(name) };
         let refusal = namespace_refusal(name);
-        self.ask_all(reply, call, move |_, reply, result| match result {
+        if acl_of(name).is_some() {
+            self.cache.known().reads_acl(inode);
+        }
+        self.ask_all(reply, call, move |fs, reply, result| match result {
             Ok(Answered::Bytes(value)) => reply.finish(sized(value, size)),
             Ok(_) => unexpected(reply),
+            // The kernel reads the ACL of a removed working directory before each lookup in it.
+            Err(error) if fs.last_of_removed(inode, &error).is_some() => reply.error(Errno::NODATA),
             Err(error) => reply.error(errno_of_xattr(&error, refusal)),
         });
     }
 
     pub(super) fn list_xattrs(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId, size: u32) {
-        self.ask(reply, Call::ListXattrs { inode }, move |_, reply, answered| match answered {
-            Answered::Names(mut names) => {
+        self.ask_all(reply, Call::ListXattrs { inode }, move |fs, reply, result| match result {
+            Ok(Answered::Names(mut names)) => {
                 // The kernel guards the values of trusted attributes, but leaves their names to the file system.
                 let is_trusted = |name: &Bytes| name.starts_with(TRUSTED);
                 if names.iter().any(is_trusted) && !Credentials::of(caller).has(Capability::Administer) {
@@ -245,7 +268,9 @@ impl<V: Volume> FileSystem<V> {
                 }
                 reply.finish(sized(list.freeze(), size));
             }
-            _ => unexpected(reply),
+            Ok(_) => unexpected(reply),
+            Err(error) if fs.last_of_removed(inode, &error).is_some() => reply.finish(sized(Bytes::new(), size)),
+            Err(error) => reply.error(errno::of_client(&error)),
         });
     }
 

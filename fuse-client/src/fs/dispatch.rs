@@ -1,7 +1,7 @@
 //! Routes each request to its operation.
 
 use super::attributes::acl_of;
-use super::{Shared, Volume, directories, files};
+use super::{Shared, Volume, directories, writes};
 use crate::device::{Operation, Reply, Request, Service};
 use holdfast_client::Call;
 use rustix::io::Errno;
@@ -75,6 +75,7 @@ impl<V: Volume> Service for Server<V> {
             Operation::GetAllAttributes => fs.get_all_attributes(reply, inode),
             Operation::Read { handle, offset, size, fills, .. } => fs.read(
                 reply,
+                inode,
                 handle,
                 offset,
                 size,
@@ -85,8 +86,9 @@ impl<V: Volume> Service for Server<V> {
                     fs.report_stores(inode, offset, data.len());
                 }
                 let fill = fills.then(|| fs.cache.fill(&fs.volume, inode, offset, data.len() as u64));
-                let write = files::Write { inode, caller, offset, data, from_cache, kill_set_ids, fill };
-                fs.write(reply, handle, flags, write);
+                let request =
+                    writes::Request { inode, caller, handle, flags, offset, data, from_cache, kill_set_ids, fill };
+                fs.write(reply, request);
             }
             Operation::Flush { handle, owner } => fs.flush(reply, inode, handle, owner),
             Operation::Release { handle } => fs.release(reply, inode, handle),

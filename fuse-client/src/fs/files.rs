@@ -1,14 +1,13 @@
-//! Open files: open, create, read, write, close, allocate.
+//! Open files: open, create, read, close, allocate.
 
 use super::names::permissions;
+use super::replaced::OpenOrCreate;
 use super::state::{is_wal_index, name_of, unexpected};
 use super::waiting::Patience;
 use super::{FileSystem, Volume};
-use crate::cache::{Busy, Pass};
+use crate::cache::{Busy, Pass, Place};
 use crate::device::{Answer, Caller, Entry, OpenHints, Reply};
 use crate::errno;
-use crate::handles::ForWrite;
-use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Durability, HandleId, OpenMode, Reply as Answered, Seek, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_types::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
@@ -25,30 +24,12 @@ const O_EXCL: u32 = libc::O_EXCL.cast_unsigned();
 const O_SYNC: u32 = libc::O_SYNC.cast_unsigned();
 const O_DSYNC: u32 = libc::O_DSYNC.cast_unsigned();
 
-/// The fields of a write request, except its handle.
-pub(super) struct Write {
-    pub inode: InodeId,
-    pub caller: Caller,
-    pub offset: u64,
-    pub data: Bytes,
-    pub from_cache: bool,
-    pub kill_set_ids: bool,
-    pub fill: Option<Busy>,
-}
-
-impl Write {
-    /// Whether the write bypasses the kernel's page cache.
-    fn is_direct(&self) -> bool {
-        !self.from_cache && self.fill.is_none()
-    }
-}
-
 /// `O_RDONLY`, `O_WRONLY` or `O_RDWR`.
 pub(super) fn access_mode(flags: u32) -> i32 {
     flags.cast_signed() & libc::O_ACCMODE
 }
 
-fn open_mode(flags: u32) -> OpenMode {
+pub(super) fn open_mode(flags: u32) -> OpenMode {
     // O_SYNC contains the bit of O_DSYNC.
     let durable = match flags & O_SYNC {
         O_SYNC => Durability::Full,
@@ -89,7 +70,7 @@ fn allocation_error(usage: &VolumeUsage, length: u64, new: u64) -> Option<Errno>
 }
 
 impl<V: Volume> FileSystem<V> {
-    fn open_mode(&self, flags: u32) -> OpenMode {
+    pub(super) fn open_mode(&self, flags: u32) -> OpenMode {
         let flags = if self.view().synchronous { flags | O_SYNC } else { flags };
         // With the write-back cache, the kernel computes append offsets itself and follows a synchronous write with an
         // `fsync`.
@@ -110,7 +91,10 @@ impl<V: Volume> FileSystem<V> {
                     fs.guard_program(reply, (handle, flags), move |fs, reply| {
                         let pass = fs.pass();
                         let (number, hints) = fs.record_open(&pass, &reply, &attributes, handle, flags, keep_cache);
+                        let pins = fs.retries.opened(reply.pid());
                         reply.finish(Ok(Answer::Opened(number, hints)));
+                        drop(pass);
+                        pins.into_iter().for_each(|pin| fs.release_handle(pin));
                     });
                 }
                 _ => unexpected(reply),
@@ -164,12 +148,29 @@ impl<V: Volume> FileSystem<V> {
             umask: permissions(umask),
             uid: caller.uid,
             gid: caller.gid,
-            // Always exclusive: if another host created the file meanwhile, the kernel has not checked its permissions
-            // and must repeat the lookup.
+            // Always exclusive: if another host created the file meanwhile, the kernel has not checked its permissions.
             exclusive: true,
             open: Some(open),
         };
+        let create = call.clone();
         self.ask_to_add(reply, (parent, name), call, move |fs, reply, name, result| match result {
+            Err(ClientError::Namespace(NamespaceError::Exists)) if flags & O_EXCL == 0 => {
+                let wanted = OpenOrCreate { caller, parent, name: name.clone(), create, flags, mode: open };
+                let then = move |fs: &Arc<Self>, reply, result| fs.finish_create(reply, (parent, name), flags, result);
+                fs.open_existing(reply, wanted, Box::new(then));
+            }
+            result => fs.finish_create(reply, (parent, name), flags, result),
+        });
+    }
+
+    fn finish_create(
+        self: &Arc<Self>,
+        reply: Reply,
+        (parent, name): Place,
+        flags: u32,
+        result: Result<Answered, ClientError>,
+    ) {
+        match result {
             Ok(Answered::Created { attributes, handle: Some(handle), .. }) if attributes.kind == FileKind::File => {
                 let (inode, is_index) = (attributes.inode, is_wal_index(name.as_bytes()));
                 let answer = move |fs: &Arc<Self>, reply: Reply| {
@@ -177,12 +178,11 @@ impl<V: Volume> FileSystem<V> {
                     let entry = fs.entry(&pass, (reply.pid(), false), (parent, &name), attributes);
                     fs.answer_created(reply, &pass, entry, handle, flags);
                 };
-                if is_index { fs.guard_new_wal_index(reply, inode, handle, answer) } else { answer(fs, reply) }
+                if is_index { self.guard_new_wal_index(reply, inode, handle, answer) } else { answer(self, reply) }
             }
             Ok(_) => unexpected(reply),
-            Err(ClientError::Namespace(NamespaceError::Exists)) if flags & O_EXCL == 0 => reply.error(Errno::STALE),
             Err(error) => reply.error(errno::of_client(&error)),
-        });
+        }
     }
 
     /// `open(2)` with `O_TMPFILE`.
@@ -209,10 +209,22 @@ impl<V: Volume> FileSystem<V> {
         });
     }
 
-    pub(super) fn read(self: &Arc<Self>, reply: Reply, handle: u64, offset: u64, size: u32, fill: Option<Busy>) {
+    pub(super) fn read(
+        self: &Arc<Self>,
+        reply: Reply,
+        inode: InodeId,
+        handle: u64,
+        offset: u64,
+        size: u32,
+        fill: Option<Busy>,
+    ) {
         let call = Call::Read { handle: HandleId(handle), offset, length: size };
-        self.ask(reply, call, move |_, reply, answered| {
+        self.ask(reply, call, move |fs, reply, answered| {
             let Answered::Data(data) = answered else { return unexpected(reply) };
+            if fill.is_some() && data.len() < size as usize {
+                // The kernel lowers its size to the end of a short read.
+                fs.cache.known().told_size(inode, offset + data.len() as u64);
+            }
             reply.finish(Ok(Answer::Data(data.pieces)));
             drop(fill);
         });
@@ -241,117 +253,6 @@ impl<V: Volume> FileSystem<V> {
         threads.start(move |kernel| {
             kernel.forget_inode(inode);
             then(&fs, reply);
-        });
-    }
-
-    pub(super) fn write(self: &Arc<Self>, reply: Reply, number: u64, flags: u32, write: Write) {
-        let is_appending = self.open_mode(flags).append && !write.from_cache;
-        // On an exclusive mount the pieces of a direct append arrive in any order, each with its exact offset.
-        let append = is_appending && !(write.is_direct() && self.volume.is_exclusive());
-        if !append && write.offset.saturating_add(write.data.len() as u64) > FILE_BYTES_MAX {
-            return reply.error(Errno::FBIG);
-        }
-        let sync = self.sync_after(number, flags, &write);
-        match self.handles.for_write(number, append) {
-            ForWrite::Ready(handle) => self.write_through(reply, handle, (append, sync), write),
-            ForWrite::Unknown => reply.error(Errno::BADF),
-            ForWrite::Open(inode, mode) => self.ask(reply, Call::Open { inode, mode }, move |fs, reply, answered| {
-                let Answered::Opened { handle: made, .. } = answered else { return unexpected(reply) };
-                let (usable, surplus) = fs.handles.set_other(number, made);
-                if let Some(surplus) = surplus {
-                    fs.release_handle(surplus);
-                }
-                match usable {
-                    Some(handle) => fs.write_through(reply, handle, (append, sync), write),
-                    None => reply.error(Errno::BADF),
-                }
-            }),
-        }
-    }
-
-    /// What a sync after this write must make durable. `RWF_DSYNC` and `RWF_SYNC` ask for more than the handle gives.
-    /// The kernel follows only a cached write with an `fsync`; a direct write just carries the flag.
-    fn sync_after(&self, number: u64, flags: u32, write: &Write) -> Durability {
-        let wanted = open_mode(flags).durable;
-        let is_due = wanted != Durability::Buffered && write.is_direct();
-        if is_due && self.handles.mode(number).is_some_and(|mode| mode.durable < wanted) {
-            wanted
-        } else {
-            Durability::Buffered
-        }
-    }
-
-    fn sync_then(
-        self: &Arc<Self>,
-        reply: Reply,
-        (inode, handle): (InodeId, HandleId),
-        sync: Durability,
-        then: impl FnOnce(&Arc<Self>, Reply, Result<(), Errno>) + Send + 'static,
-    ) {
-        if sync == Durability::Buffered {
-            return then(self, reply, Ok(()));
-        }
-        let call = Call::Fsync { inode, handle: Some(handle), data_only: sync == Durability::Data };
-        self.ask_all(reply, call, |fs, reply, result| {
-            then(fs, reply, result.map(drop).map_err(|error| errno::of_client(&error)))
-        });
-    }
-
-    fn write_through(
-        self: &Arc<Self>,
-        reply: Reply,
-        handle: HandleId,
-        (append, sync): (bool, Durability),
-        write: Write,
-    ) {
-        let is_direct = write.is_direct();
-        let Write { inode, caller, offset, data, from_cache, kill_set_ids, fill } = write;
-        self.cache.writes(inode, 0);
-        // The application's write of these cached pages has already succeeded.
-        let acknowledged = from_cache.then(|| data.clone());
-        let clear_set_ids = kill_set_ids && !from_cache;
-        // Writing back a page clears no privileges: `write(2)` has already done so, and a store to a mapping never
-        // does.
-        let seen = if from_cache { None } else { self.volume.privileges(inode) };
-        let change = (self.changer(caller, Some(!clear_set_ids)), seen);
-        let written = move |fs: &Arc<Self>, reply: Reply, result| {
-            if let (Err(ClientError::SessionOver { .. }), Some(data)) = (&result, acknowledged) {
-                fs.came_too_late(inode, offset, data);
-            }
-            let (at, length) = match result {
-                Ok(Answered::Written { offset, length }) => (offset, length),
-                Ok(_) => return unexpected(reply),
-                Err(error) => {
-                    if from_cache && error.is_out_of_space() {
-                        fs.handles.set_pages_refused(inode, errno::of_client(&error));
-                    }
-                    return reply.error(errno::of_client(&error));
-                }
-            };
-            if clear_set_ids {
-                fs.set_ids_cleared(inode);
-            }
-            let finish = move |fs: &Arc<Self>, reply: Reply, synced: Result<(), Errno>| {
-                let cache = fs.cache.clone();
-                let answer = move || {
-                    cache.writes(inode, offset.saturating_add(length.into()));
-                    reply.finish(synced.map(|()| Answer::Written(length)));
-                };
-                // An append may land at a different offset than the kernel assumed.
-                let range = if append { (at.min(offset), None) } else { (at, Some(length.into())) };
-                if is_direct && append && at > offset {
-                    fs.cache.after_misplaced_append(inode, at + u64::from(length), answer)
-                } else if is_direct {
-                    fs.cache.after_direct_write(inode, range, answer)
-                } else {
-                    answer()
-                }
-                drop(fill);
-            };
-            fs.after_write(reply, inode, change, move |fs, reply| fs.sync_then(reply, (inode, handle), sync, finish));
-        };
-        self.before_write(reply, inode, change, move |fs, reply| {
-            fs.ask_all(reply, Call::Write { handle, offset, data, clear_set_ids }, written);
         });
     }
 
@@ -386,6 +287,7 @@ impl<V: Volume> FileSystem<V> {
     pub(super) fn release(self: &Arc<Self>, reply: Reply, inode: InodeId, number: u64) {
         self.unlock_released(inode, number);
         self.cache.closed(number);
+        self.split_calls.end(inode, number);
         for handle in self.handles.closed(number) {
             self.release_handle(handle);
         }
@@ -422,6 +324,7 @@ impl<V: Volume> FileSystem<V> {
         };
         if mode & KEEP_SIZE == 0 {
             self.cache.writes(inode, end);
+            self.cache.known().size_may_rise(inode, end);
         }
         let handle = HandleId(handle);
         let call = match mode {

@@ -12,6 +12,7 @@
 //!   expect `EINTR` from `mkdir`.
 
 mod access_time;
+mod appends;
 mod attributes;
 mod directories;
 mod dispatch;
@@ -20,14 +21,19 @@ mod invalidator;
 mod lockers;
 mod locks;
 mod mappings;
+mod moves;
 mod names;
 mod privileges;
+mod replaced;
+mod retries;
+mod split;
 mod squash;
 mod state;
 mod survival;
 mod waiting;
 mod wal_index;
 mod write_back;
+mod writes;
 
 pub use crate::cache::TIMEOUT_MAX;
 pub use crate::volume::{Done, Volume};

@@ -15,9 +15,10 @@ use std::sync::Arc;
 impl<V: Volume> FileSystem<V> {
     pub(super) fn lookup(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
         let Some((name, reply)) = name_of(name, reply) else { return };
-        let (call, asked) = (Call::Lookup { parent, name: name.clone() }, Asked::by(reply.pid(), None));
-        self.ask_all(reply, call, move |fs, reply, result| match result {
+        let asked = Asked::by(reply.pid(), None);
+        self.look_up(reply, parent, name.clone(), move |fs, reply, result| match result {
             Ok(Answered::Attributes(attributes)) => fs.after_pages(asked, attributes, move |fs, attributes| {
+                fs.note_arrival(&attributes, parent, reply.pid());
                 fs.answer_entry(reply, true, (parent, &name), attributes);
             }),
             Ok(_) => unexpected(reply),
@@ -25,6 +26,7 @@ impl<V: Volume> FileSystem<V> {
                 let pass = fs.pass();
                 // Absent names are cached too: compilers and shells look for the same ones again and again.
                 let valid = pass.name(parent, &name, None, None);
+                fs.cache.places().absent(&(parent, name));
                 reply.finish(if valid.is_zero() { Err(Errno::NOENT) } else { Ok(Answer::Absent(valid)) });
             }
             Err(error) => reply.error(errno::of_client(&error)),
@@ -170,6 +172,7 @@ impl<V: Volume> FileSystem<V> {
             _ => return reply.error(Errno::INVAL),
         };
         let (source, target) = ((from.0, from_name.clone()), (to.0, to_name.clone()));
+        let places = (source.clone(), target.clone(), mode == RenameMode::Exchange);
         let back = (mode == RenameMode::Exchange).then(|| (target.clone(), source.clone()));
         let moves: Vec<_> = [(source, target)].into_iter().chain(back).collect();
         let changing = [self.cache.changes(from.0, &from_name), self.cache.changes(to.0, &to_name)];
@@ -177,6 +180,8 @@ impl<V: Volume> FileSystem<V> {
         self.ask(reply, call, move |fs, reply, answered| {
             let _changing = changing;
             fs.removed(answered);
+            let (from, to, is_exchange) = places;
+            fs.cache.places().renamed(from, to, is_exchange);
             let pass = fs.pass();
             moves.iter().for_each(|(from, to)| pass.renamed((from.0, &from.1), (to.0, &to.1)));
             let Some((_, (parent, name))) = moves.into_iter().find(|(_, (_, name))| is_wal_index(name.as_bytes()))
@@ -195,9 +200,13 @@ impl<V: Volume> FileSystem<V> {
     }
 
     pub(super) fn read_link(self: &Arc<Self>, reply: Reply, inode: InodeId) {
-        self.ask(reply, Call::ReadLink { inode }, |_, reply, answered| match answered {
-            Answered::Bytes(target) => reply.finish(Ok(Answer::Data(vec![target]))),
-            _ => unexpected(reply),
+        self.ask_all(reply, Call::ReadLink { inode }, move |fs, reply, result| match result {
+            Ok(Answered::Bytes(target)) => reply.finish(Ok(Answer::Data(vec![target]))),
+            Ok(_) => unexpected(reply),
+            Err(error) => match fs.retries.link(inode) {
+                Some((_, target)) => reply.finish(Ok(Answer::Data(vec![target]))),
+                None => reply.error(errno::of_client(&error)),
+            },
         });
     }
 }

@@ -1,6 +1,8 @@
 //! The state of a mounted file system, and what all operations share: starting a call, and replying with attributes.
 
 use super::lockers::Lockers;
+use super::retries::Retries;
+use super::split::SplitCalls;
 use super::waiting::{Patience, Waiting};
 use crate::cache::{Cache, Name, Pass};
 use crate::device::{Answer, Entry, KernelCache, Reply};
@@ -13,9 +15,10 @@ use holdfast_client::{Call, ClientError, Expired, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind};
 use rustix::io::Errno;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How a volume is mounted, as far as the operations depend on it.
 #[derive(Clone, Copy, Debug)]
@@ -34,11 +37,14 @@ pub struct View {
 pub struct FileSystem<V> {
     pub(super) volume: V,
     view: OnceLock<View>,
+    pub(super) mount_point: OnceLock<PathBuf>,
     pub(super) cache: Arc<Cache>,
     pub(super) handles: Handles,
     pub(super) listings: Listings,
     pub(super) waiting: Waiting,
     pub(super) lockers: Lockers,
+    pub(super) retries: Retries,
+    pub(super) split_calls: SplitCalls,
     /// Pages, with offsets, that the kernel wrote back after the session ended. `None` once taken for the quarantine.
     pub(super) late: Mutex<Option<Vec<(InodeId, u64, Bytes)>>>,
     /// A forced unmount is imminent.
@@ -54,11 +60,14 @@ impl<V: Volume> FileSystem<V> {
         Arc::new(Self {
             volume,
             view: OnceLock::new(),
+            mount_point: OnceLock::new(),
             cache: Arc::default(),
             handles: Handles::default(),
             listings: Listings::default(),
             waiting: Waiting::default(),
             lockers: Lockers::default(),
+            retries: Retries::default(),
+            split_calls: SplitCalls::default(),
             late: Mutex::new(Some(Vec::new())),
             cut_off: AtomicBool::new(false),
         })
@@ -72,6 +81,11 @@ impl<V: Volume> FileSystem<V> {
     /// Says how the volume is mounted. Call this once, before serving. Tests may run without it.
     pub fn set_view(&self, view: View) {
         self.cache.known().mounted(self.view.get_or_init(|| view).root);
+    }
+
+    /// Says where the volume is mounted, so that the mount can look up a directory that has moved.
+    pub fn set_mount_point(&self, point: &Path) {
+        self.mount_point.get_or_init(|| point.to_path_buf());
     }
 
     /// Forgets which inodes were deleted, after directory operations were dropped with a session.
@@ -126,9 +140,11 @@ impl<V: Volume> FileSystem<V> {
         self.cache.with_raiser(move |raiser| raiser.announce(&files), move || fs.volume.raised(event));
     }
 
-    /// Drops stale pages and names that are due. Call this a few times a second.
-    pub fn sweep_cache(&self) {
+    /// Drops the stale pages, names and pins that are due, and checks places. Call this a few times a second.
+    pub fn sweep_cache(self: &Arc<Self>) {
         self.cache.sweep(&self.volume);
+        self.sweep_places();
+        self.retries.sweep(Instant::now()).into_iter().for_each(|handle| self.release_handle(handle));
     }
 
     /// Cancels waiting calls that are overdue: the caller is being killed, was asked to terminate or was interrupted
@@ -141,7 +157,7 @@ impl<V: Volume> FileSystem<V> {
 
     /// Whether the two sweeps have something urgent to watch.
     pub fn needs_sweep(&self) -> bool {
-        self.waiting.is_watching() || self.cache.needs_sweep()
+        self.waiting.is_watching() || self.cache.needs_sweep() || self.retries.is_used()
     }
 
     /// Waits until [`Self::needs_sweep`] may have become true.
@@ -222,7 +238,12 @@ impl<V: Volume> FileSystem<V> {
         let killed = self.waiting.begin(unique, reply.pid(), patience);
         // The guard drops after `then`, or on a panic, so a follow-up call still sees an earlier signal.
         let ended = Ended { fs: self.clone(), unique };
-        let id = self.volume.call_for(unique, call, Box::new(move |result| then(&ended.fs, reply, result)));
+        let if_gone = self.if_gone(&call, reply.pid());
+        let done = move |result| {
+            let result = ended.fs.unless_gone(if_gone, reply.pid(), result);
+            then(&ended.fs, reply, result);
+        };
+        let id = self.volume.call_for(unique, call, Box::new(done));
         self.waiting.started(unique, id);
         if killed {
             self.volume.cancel(id);
@@ -248,11 +269,18 @@ impl<V: Volume> FileSystem<V> {
         attributes: Attributes,
     ) -> Entry {
         let revalidated_by = (may_revalidate && self.cache.known().is_known(attributes.inode)).then_some(thread);
+        let is_directory = attributes.kind == FileKind::Directory;
+        if is_directory {
+            self.cache.places().put(attributes.inode, parent, name);
+        }
         let attributes_valid = pass.attributes(&attributes, !self.awaits_cached_read(&attributes), Some(thread));
         if attributes.kind == FileKind::File && is_wal_index(name.as_bytes()) {
             self.cache.known().set_wal_index(attributes.inode);
         }
         let name_valid = pass.name(parent, name, Some(attributes.inode), revalidated_by);
+        if is_directory && name_valid.is_zero() {
+            self.cache.doubt_places();
+        }
         Entry { attributes: self.by_kernel_clock(attributes), name_valid, attributes_valid }
     }
 

@@ -11,10 +11,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl<V: Volume> FileSystem<V> {
-    /// Starts recording open files, lock owners and cached names in the recovery journal.
+    /// Starts recording open files, lock owners, split appends and cached names in the recovery journal.
     pub fn remember(&self, store: &Arc<Store>) {
         self.handles.remember(store.clone());
         self.lockers.remember(store.clone());
+        for inode in self.split_calls.remember(store) {
+            // The record tells whether the latest write's call goes on.
+            self.cache.known().set_open_end(inode, None);
+        }
         self.cache.remember(store);
     }
 

@@ -464,13 +464,7 @@ fn rename_over(folder: PathBuf) -> Opening {
 
 fn renamed(truth: &Truth, at: &Path) -> Step {
     let acknowledged = seen(&truth.current);
-    let got = loop {
-        // The kernel looked the file up twice, and both times it was replaced before the open (docs/posix.md).
-        match std::fs::read(at) {
-            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::STALE.raw_os_error()) => {}
-            other => break other?,
-        }
-    };
+    let got = std::fs::read(at)?;
     let begun = seen(&truth.renamed);
     let number = got.first_chunk().map_or(u64::MAX, |bytes| u64::from_le_bytes(*bytes));
     if (acknowledged..=begun).contains(&number) && got == block("current", number) {

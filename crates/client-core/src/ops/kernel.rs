@@ -51,6 +51,12 @@ pub(crate) fn privileges(cx: &mut Mount, inode: InodeId) -> Option<Privileges> {
     })
 }
 
+pub(crate) fn buffered_length(cx: &Mount, inode: InodeId) -> Option<u64> {
+    let file = cx.files.get(inode)?;
+    let is_recalled = file.is_blocked() || cx.mappings.delayed_recall(inode).is_some();
+    (cx.leases.rights(inode).has(Rights::BUFFER_DATA) && !is_recalled).then(|| file.length())
+}
+
 pub(crate) fn serves(cx: &Mount, now: Instant, inode: InodeId) -> bool {
     let cover = cx.leases.cover(now);
     (cover == Cover::Volume || (cover == Cover::Read && !cache::is_unsettled(cx, inode)))

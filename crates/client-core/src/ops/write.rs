@@ -104,12 +104,14 @@ pub(super) fn buffer(cx: &mut Mount, id: CallId, call: Call) {
     }
     let is_first = !is_through && file.size.attributes().mtime.is_none();
     let by = WriteAttributes { mtime: (!cx.config.times_above).then_some(stamp), clear_set_ids, sparse: false };
+    // It may be an `RWF_APPEND`, which the next worker would repeat at the new end.
+    let starts_at_end = offset == file.length() && !cx.config.client.exclusive;
     let number = file.write(offset, data.clone(), by, is_through, now);
     cx.buffer.recount(file);
     if is_through && !mode.append {
         file.fresh.require(number);
     }
-    if !may_buffer || mode.append {
+    if !may_buffer || mode.append || starts_at_end {
         // A repetition would go elsewhere, or other hosts could see it twice.
         cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Wrote { offset, length });
     }

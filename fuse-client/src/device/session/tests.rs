@@ -214,9 +214,3 @@ fn id_mappings_are_requested_only_where_all_callers_are_visible() {
         [init::ALLOW_IDMAP, 0]
     );
 }
-
-#[test]
-fn direct_io_is_asynchronous_only_on_exclusive_mounts() {
-    let is_asynchronous = |caching| wanted(caching, true) & init::ASYNC_DIO != 0;
-    assert_eq!([Caching::Shared, Caching::Exclusive, Caching::WriteBack].map(is_asynchronous), [false, true, true]);
-}

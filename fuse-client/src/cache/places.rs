@@ -1,0 +1,222 @@
+//! Where the kernel has each directory: its parent and its name there.
+//!
+//! The kernel keeps a directory's place for as long as a process works in it, and takes `..` and `getcwd(2)` from it
+//! without asking. `fs::moves` corrects the place after another host has moved the directory.
+//!
+//! Invariant: a directory has at most one place, and a place at most one directory.
+
+use crate::device::kernel::this_thread;
+use crate::sync::lock;
+use holdfast_types::{FileName, InodeId};
+use std::collections::{HashMap, HashSet};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+/// The least time between two checks of the working directories. A check reads one link for each process.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Checks go on for this long after a name has lost its lease. The recall precedes the rename, and a lookup precedes
+/// the `chdir` that it serves.
+const DOUBT_LASTS: Duration = Duration::from_millis(1500);
+
+/// A parent and a name in it.
+pub type Place = (InodeId, FileName);
+
+#[derive(Default)]
+struct Table {
+    /// A directory keeps its parent in the kernel even after it has lost its name there.
+    parents: HashMap<InodeId, InodeId>,
+    places: HashMap<InodeId, Place>,
+    directories: HashMap<Place, InodeId>,
+    /// For each parent, the directories that a lookup has found there, and that the kernel may have failed to move.
+    arrivals: HashMap<InodeId, Vec<InodeId>>,
+    /// The mount's own threads that are looking up a path.
+    walkers: HashSet<u32>,
+    /// Until then, a directory may have moved without a further recall.
+    doubted_until: Option<Instant>,
+    /// When the last check began.
+    checked: Option<Instant>,
+    is_checking: bool,
+}
+
+impl Table {
+    fn remove(&mut self, directory: InodeId) {
+        self.parents.remove(&directory);
+        if let Some(place) = self.places.remove(&directory) {
+            self.directories.remove(&place);
+        }
+    }
+
+    fn vacate(&mut self, place: &Place) -> Option<InodeId> {
+        let directory = self.directories.remove(place)?;
+        self.places.remove(&directory);
+        Some(directory)
+    }
+
+    fn put(&mut self, directory: InodeId, place: Place) {
+        self.remove(directory);
+        self.vacate(&place);
+        self.parents.insert(directory, place.0);
+        self.directories.insert(place.clone(), directory);
+        self.places.insert(directory, place);
+    }
+}
+
+/// The places of the directories that the kernel knows.
+#[derive(Default)]
+pub struct Places(Mutex<Table>);
+
+impl Places {
+    /// Records that the kernel has a directory under this name.
+    pub fn put(&self, directory: InodeId, parent: InodeId, name: &FileName) {
+        let mut table = lock(&self.0);
+        if table.places.get(&directory).is_none_or(|place| (place.0, &place.1) != (parent, name)) {
+            table.put(directory, (parent, name.clone()));
+        }
+    }
+
+    /// Records that a name is absent. The kernel drops it from a directory that had it.
+    pub fn absent(&self, place: &Place) {
+        lock(&self.0).vacate(place);
+    }
+
+    /// Records a rename, in which the kernel moves its own entries.
+    pub fn renamed(&self, from: Place, to: Place, is_exchange: bool) {
+        let mut table = lock(&self.0);
+        let (source, target) = (table.vacate(&from), table.vacate(&to));
+        source.into_iter().for_each(|directory| table.put(directory, to.clone()));
+        target.filter(|_| is_exchange).into_iter().for_each(|directory| table.put(directory, from.clone()));
+    }
+
+    /// Removes a directory whose place is no longer known, or that the kernel has forgotten.
+    pub fn remove(&self, directory: InodeId) {
+        let mut table = lock(&self.0);
+        table.remove(directory);
+        table.arrivals.remove(&directory);
+    }
+
+    /// Whether the parent under which the kernel has a directory is recorded.
+    pub fn knows(&self, directory: InodeId) -> bool {
+        lock(&self.0).parents.contains_key(&directory)
+    }
+
+    /// Records that a thread's lookup has found a directory in a new parent. Returns false if the thread is a walker.
+    pub fn arrives(&self, directory: InodeId, parent: InodeId, thread: u32) -> bool {
+        let mut table = lock(&self.0);
+        let is_program = !table.walkers.contains(&thread);
+        if is_program {
+            table.arrivals.entry(parent).or_default().push(directory);
+        }
+        is_program
+    }
+
+    /// The directories that have arrived in this one, and that no walk has confirmed yet.
+    pub fn arrivals(&self, parent: InodeId) -> Vec<InodeId> {
+        lock(&self.0).arrivals.get(&parent).cloned().unwrap_or_default()
+    }
+
+    /// Records the end of the walk to a directory that had arrived in `parent`.
+    pub fn confirm(&self, directory: InodeId, parent: InodeId) {
+        let mut table = lock(&self.0);
+        let Some(arrivals) = table.arrivals.get_mut(&parent) else { return };
+        arrivals.retain(|arrival| *arrival != directory);
+        if arrivals.is_empty() {
+            table.arrivals.remove(&parent);
+        }
+    }
+
+    /// Runs `walk` on this thread, whose requests must wait for no other walk.
+    pub fn walking<T>(&self, walk: impl FnOnce() -> T) -> T {
+        let thread = this_thread();
+        lock(&self.0).walkers.insert(thread);
+        let result = walk();
+        lock(&self.0).walkers.remove(&thread);
+        result
+    }
+
+    /// Whether a thread is in [`Self::walking`].
+    pub fn is_walker(&self, thread: u32) -> bool {
+        lock(&self.0).walkers.contains(&thread)
+    }
+
+    /// Whether a path walk must not pass a directory with this parent before the mount's own walk.
+    pub fn needs_walk(&self, directory: InodeId, parent: InodeId) -> bool {
+        self.has_other_parent(directory, parent) || lock(&self.0).arrivals.contains_key(&directory)
+    }
+
+    /// The place of a directory. It is unknown for one that the kernel has from a previous worker.
+    pub fn of(&self, directory: InodeId) -> Option<Place> {
+        lock(&self.0).places.get(&directory).cloned()
+    }
+
+    /// Whether the kernel is known to have a directory below another parent than this.
+    pub fn has_other_parent(&self, directory: InodeId, parent: InodeId) -> bool {
+        lock(&self.0).parents.get(&directory).is_some_and(|known| *known != parent)
+    }
+
+    /// Records that another host can now move some directory without a recall. Returns whether checks were off.
+    pub fn doubt(&self, now: Instant) -> bool {
+        lock(&self.0).doubted_until.replace(now + DOUBT_LASTS).is_none()
+    }
+
+    /// Whether a check is due now or later.
+    pub fn is_in_doubt(&self) -> bool {
+        lock(&self.0).doubted_until.is_some()
+    }
+
+    /// Whether the caller must check the working directories now, and call [`Self::end_check`] afterwards.
+    pub fn begin_check(&self, now: Instant) -> bool {
+        let mut table = lock(&self.0);
+        let Some(until) = table.doubted_until else { return false };
+        if table.is_checking || table.checked.is_some_and(|checked| now < checked + CHECK_INTERVAL) {
+            return false;
+        }
+        if now >= until {
+            table.doubted_until = None;
+        }
+        table.checked = Some(now);
+        table.is_checking = true;
+        true
+    }
+
+    /// Records the end of a check.
+    pub fn end_check(&self) {
+        lock(&self.0).is_checking = false;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: InodeId = InodeId(7);
+    const B: InodeId = InodeId(8);
+
+    fn place(parent: u64, name: &str) -> Place {
+        (InodeId(parent), FileName::new(name.as_bytes()).expect("a name"))
+    }
+
+    #[test]
+    fn places_follow_local_renames() {
+        let (places, x, y) = (Places::default(), place(2, "x"), place(3, "y"));
+        places.put(A, x.0, &x.1);
+        places.put(B, y.0, &y.1);
+        places.renamed(x.clone(), y.clone(), true);
+        assert_eq!([places.of(A), places.of(B)], [Some(y.clone()), Some(x.clone())]);
+        places.renamed(x.clone(), y.clone(), false);
+        assert_eq!([places.of(A), places.of(B)], [None, Some(y.clone())]);
+        assert!(places.has_other_parent(B, x.0) && !places.has_other_parent(B, y.0));
+        places.absent(&y);
+        assert!(places.of(B).is_none() && places.has_other_parent(B, x.0));
+    }
+
+    #[test]
+    fn the_last_check_follows_the_end_of_the_doubt() {
+        let (places, now) = (Places::default(), Instant::now());
+        assert!(!places.begin_check(now));
+        places.doubt(now);
+        assert!(places.begin_check(now) && !places.begin_check(now + DOUBT_LASTS), "one at a time");
+        places.end_check();
+        assert!(!places.begin_check(now + CHECK_INTERVAL / 2) && places.is_in_doubt());
+        assert!(places.begin_check(now + DOUBT_LASTS) && !places.is_in_doubt());
+    }
+}

@@ -1,0 +1,83 @@
+//! What the kernel may believe a file's size to be. It starts each append there, and does not ask the mount first.
+//!
+//! The mount cannot know the size exactly, because the kernel ignores a reply with attributes that another reply or an
+//! invalidation has overtaken.
+
+/// Bounds on the kernel's size of one file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KernelSize {
+    least: u64,
+    /// It never falls, so that a notification in flight cannot exceed it.
+    most: u64,
+}
+
+impl KernelSize {
+    /// The bounds for an inode that the kernel has from a previous worker.
+    pub(super) const UNKNOWN: Self = Self { least: 0, most: u64::MAX };
+
+    pub(super) fn exactly(size: u64) -> Self {
+        Self { least: size, most: size }
+    }
+
+    /// The kernel may or may not take this size.
+    pub(super) fn told(&mut self, size: u64) {
+        *self = Self { least: self.least.min(size), most: self.most.max(size) };
+    }
+
+    /// The kernel may or may not raise its size to `end`.
+    pub(super) fn may_rise(&mut self, end: u64) {
+        self.most = self.most.max(end);
+    }
+
+    /// The kernel takes this size.
+    pub(super) fn set(&mut self, size: u64) {
+        *self = Self { least: size, most: self.most.max(size) };
+    }
+
+    /// The kernel raises its size to at least `end`.
+    pub(super) fn raised(&mut self, end: u64) {
+        *self = Self { least: self.least.max(end), most: self.most.max(end) };
+    }
+
+    /// Whether the kernel may have chosen this offset for an append.
+    pub fn may_be(self, offset: u64) -> bool {
+        (self.least..=self.most).contains(&offset)
+    }
+
+    /// Whether this is one of the bounds, as the kernel's size nearly always is.
+    pub fn is_bound(self, offset: u64) -> bool {
+        offset == self.least || offset == self.most
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Tries every sequence of four events, with every choice of the replies that the kernel ignores.
+    #[test]
+    fn the_bounds_hold_whichever_replies_the_kernel_ignores() {
+        const EVENTS: u64 = 4 * 3;
+        for mut sequence in 0..EVENTS.pow(4) {
+            let (mut bounds, mut kernel) = (KernelSize::exactly(10), 10);
+            for _ in 0..4 {
+                let (event, size) = (sequence % 4, sequence / 4 % 3 * 10);
+                sequence /= EVENTS;
+                match event {
+                    0 | 1 => bounds.told(size),
+                    2 => bounds.set(size),
+                    _ => bounds.raised(size),
+                }
+                kernel = [kernel, size, size, kernel.max(size)][event as usize];
+                assert!(bounds.may_be(kernel), "{bounds:?} excludes {kernel}");
+            }
+        }
+    }
+
+    #[test]
+    fn an_overwrite_below_the_last_append_is_no_append() {
+        let mut bounds = KernelSize::UNKNOWN;
+        bounds.raised(100);
+        assert!(!bounds.may_be(99) && bounds.may_be(100));
+    }
+}

@@ -1,0 +1,245 @@
+//! Makes the kernel follow a directory that another host has moved while it is in use here.
+//!
+//! No notification moves a name. But when a lookup finds a directory that the kernel has elsewhere, the kernel moves it
+//! to the new place (`d_splice_alias`). So the mount walks the new path itself:
+//!
+//! * Before the kernel follows `..`, it checks the directory's permissions, which a rename has invalidated. If the
+//!   attributes show another parent, the mount walks before it replies.
+//! * A `rename` or `rmdir` that looks the directory up holds a lock that the move needs, so the kernel retries the call
+//!   (`__d_unalias`). The mount makes the retry check the new parent's permissions, and walks before it replies.
+//! * `getcwd(2)` sends no request. So while a name has no lease, the mount checks the places of the working
+//!   directories that it sees in `/proc`.
+
+use super::{FileSystem, Volume};
+use crate::cache::{Place, is_past_path_walk};
+use crate::device::kernel;
+use crate::pool;
+use holdfast_client::{Call, Reply as Answered};
+use holdfast_types::{FileName, InodeId};
+use holdfast_wire::namespace::{Attributes, FileKind};
+use rustix::fd::{AsFd, OwnedFd};
+use rustix::fs::{AtFlags, CWD, Dev, Mode, OFlags, StatxFlags};
+use rustix::io::Errno;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+/// How long a request waits for the walk. The walk may need a directory's lock that the request's caller holds.
+const WALK_PATIENCE: Duration = Duration::from_secs(1);
+/// How long the search for a path waits for each answer of the cluster.
+const CALL_PATIENCE: Duration = Duration::from_secs(5);
+/// A longer path has no room in `PATH_MAX`. Concurrent renames can also make the search go in a circle.
+const DEPTH_MAX: usize = 2048;
+/// The kernel fails a lookup with `ESTALE` if it cannot lock the old parent at once (`__d_unalias`).
+const WALKS_MAX: u32 = 20;
+const WALK_PAUSE: Duration = Duration::from_millis(5);
+const ENTRIES_AT_ONCE: u32 = 4096;
+
+/// A directory and the place that it has now.
+struct Step {
+    directory: InodeId,
+    place: Place,
+    /// The kernel may have it elsewhere.
+    has_moved: bool,
+}
+
+impl<V: Volume> FileSystem<V> {
+    /// Records a lookup that is about to show the kernel a directory in another parent than it may have.
+    pub(super) fn note_arrival(&self, found: &Attributes, parent: InodeId, thread: u32) {
+        if found.kind != FileKind::Directory {
+            return;
+        }
+        let (directory, places) = (found.inode, self.cache.places());
+        self.cache.detect_inherited(directory);
+        let may_move = match places.knows(directory) {
+            true => places.has_other_parent(directory, parent),
+            false => self.cache.known().kind(directory).is_some(),
+        };
+        if may_move && places.arrives(directory, parent, thread) {
+            self.cache.kernel().into_iter().for_each(|kernel| _ = kernel.forget_attributes(parent));
+        }
+    }
+
+    /// Whether the mount must walk before it sends these attributes to a thread.
+    pub(super) fn needs_walk(&self, attributes: &Attributes, thread: u32) -> bool {
+        let places = self.cache.places();
+        attributes.kind == FileKind::Directory
+            && attributes.links > 0
+            && places.needs_walk(attributes.inode, attributes.parent)
+            && !places.is_walker(thread)
+    }
+
+    /// Moves a directory and those that have arrived in it, then calls `then`. `thread` waits for its attributes.
+    pub(super) fn follow_then(
+        self: &Arc<Self>,
+        attributes: &Attributes,
+        thread: u32,
+        then: impl FnOnce(&Arc<Self>) + Send + 'static,
+    ) {
+        let (fs, directory, parent) = (self.clone(), attributes.inode, attributes.parent);
+        pool::run(move || {
+            // Such a caller follows no `..` any more, and may hold locks.
+            if is_past_path_walk(thread) {
+                return then(&fs);
+            }
+            let (walker, (done, finished)) = (fs.clone(), mpsc::channel::<()>());
+            pool::run(move || {
+                let places = walker.cache.places();
+                if places.has_other_parent(directory, parent) {
+                    walker.follow(directory, true);
+                }
+                for arrival in places.arrivals(directory) {
+                    walker.follow(arrival, true);
+                    places.confirm(arrival, directory);
+                }
+                drop(done);
+            });
+            let _ = finished.recv_timeout(WALK_PATIENCE);
+            then(&fs);
+        });
+    }
+
+    /// Starts a check of the working directories, if one is due.
+    pub(super) fn sweep_places(self: &Arc<Self>) {
+        if !self.cache.places().begin_check(Instant::now()) {
+            return;
+        }
+        let fs = self.clone();
+        pool::run(move || {
+            for directory in fs.view().device.map(working_directories).unwrap_or_default() {
+                if !fs.is_pinned_by_leases(directory) {
+                    fs.follow(directory, false);
+                }
+            }
+            fs.cache.places().end_check();
+        });
+    }
+
+    /// Whether leases show that a directory and all above it are where the kernel has them.
+    fn is_pinned_by_leases(&self, mut directory: InodeId) -> bool {
+        for _ in 0..DEPTH_MAX {
+            if directory == self.view().root {
+                return true;
+            }
+            match self.cache.places().of(directory) {
+                Some(place) if self.is_leased_at(directory, &place) => directory = place.0,
+                _ => return false,
+            }
+        }
+        false
+    }
+
+    fn is_leased_at(&self, directory: InodeId, (parent, name): &Place) -> bool {
+        self.volume.leased_name(*parent, name).is_some_and(|(found, _)| found == Some(directory))
+    }
+
+    /// Brings a directory and all above it to their places in the kernel. Blocks.
+    ///
+    /// `may_be_elsewhere`: the kernel may not have the directory at its recorded place.
+    fn follow(&self, directory: InodeId, may_be_elsewhere: bool) {
+        let places = self.cache.places();
+        let Some(path) = self.path_to(directory) else {
+            // It was removed or has left the mounted directory, or the cluster does not answer.
+            return places.remove(directory);
+        };
+        let has_moved = may_be_elsewhere || path.iter().any(|step| step.has_moved);
+        let is_followed = !has_moved || self.walk(&path, directory);
+        if is_followed {
+            path.iter().for_each(|step| places.put(step.directory, step.place.0, &step.place.1));
+        } else {
+            places.remove(directory);
+        }
+        let is_unleased = |step: &Step| !self.is_leased_at(step.directory, &step.place);
+        if self.volume.cache_ttl().is_zero() && path.iter().any(is_unleased) {
+            self.cache.doubt_places();
+        }
+    }
+
+    /// The steps from the mounted directory down to this one.
+    fn path_to(&self, mut directory: InodeId) -> Option<Vec<Step>> {
+        let mut path = Vec::new();
+        while directory != self.view().root {
+            if directory == InodeId::ROOT || path.len() == DEPTH_MAX {
+                return None;
+            }
+            let step = match self.cache.places().of(directory).filter(|place| self.is_at(directory, place)) {
+                Some(place) => Step { directory, place, has_moved: false },
+                None => Step { directory, place: self.find(directory)?, has_moved: true },
+            };
+            directory = step.place.0;
+            path.push(step);
+        }
+        path.reverse();
+        Some(path)
+    }
+
+    fn is_at(&self, directory: InodeId, (parent, name): &Place) -> bool {
+        let found = self.call_blocking(Call::Lookup { parent: *parent, name: name.clone() });
+        matches!(found, Some(Answered::Attributes(found)) if found.inode == directory)
+    }
+
+    /// Searches a directory's parent for its name.
+    fn find(&self, directory: InodeId) -> Option<Place> {
+        let Answered::Attributes(Attributes { parent, .. }) =
+            self.call_blocking(Call::GetAttributes { inode: directory })?
+        else {
+            return None;
+        };
+        let mut after = 0;
+        loop {
+            let call = Call::ReadDirectory { inode: parent, after, limit: ENTRIES_AT_ONCE, plus: false };
+            let Answered::Directory { entries, end, .. } = self.call_blocking(call)? else { return None };
+            if let Some(entry) = entries.iter().find(|entry| entry.inode == directory) {
+                return Some((parent, entry.name.clone()));
+            }
+            after = entries.last().filter(|_| !end)?.cookie;
+        }
+    }
+
+    fn call_blocking(&self, call: Call) -> Option<Answered> {
+        let (sender, answer) = mpsc::channel();
+        let id = self.volume.call(call, Box::new(move |result| drop(sender.send(result))));
+        answer.recv_timeout(CALL_PATIENCE).inspect_err(|_| self.volume.cancel(id)).ok()?.ok()
+    }
+
+    /// Looks a path up through the kernel. Returns whether it led to `directory`.
+    fn walk(&self, path: &[Step], directory: InodeId) -> bool {
+        let (Some(point), Some(device)) = (self.mount_point.get(), self.view().device) else { return false };
+        let names: Vec<&FileName> = path.iter().map(|step| &step.place.1).collect();
+        for _ in 0..WALKS_MAX {
+            match kernel::without_descriptors(|| self.cache.places().walking(|| open_path(point, device, &names))) {
+                Ok(Err(Errno::STALE)) => std::thread::sleep(WALK_PAUSE),
+                Ok(found) => return found == Ok(directory),
+                Err(_) => return false,
+            }
+        }
+        false
+    }
+}
+
+/// Opens directories one below the other, from a mount point that still has this device. Returns the last one.
+fn open_path(point: &Path, device: Dev, names: &[&FileName]) -> Result<InodeId, Errno> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let inode_of = |directory: &OwnedFd| inode_on(device, directory, "").ok_or(Errno::XDEV);
+    let mut directory = rustix::fs::open(point, flags, Mode::empty())?;
+    for name in names {
+        inode_of(&directory)?;
+        directory = rustix::fs::openat(&directory, name.as_bytes(), flags, Mode::empty())?;
+    }
+    inode_of(&directory)
+}
+
+/// The working directories, on this device, of the processes that the mount can see.
+fn working_directories(device: Dev) -> BTreeSet<InodeId> {
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+    let processes = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
+    processes.filter_map(|process| inode_on(device, CWD, &format!("/proc/{process}/cwd"))).collect()
+}
+
+/// The inode of a path if it is on this device. Sends no request to any file system.
+fn inode_on(device: Dev, from: impl AsFd, path: &str) -> Option<InodeId> {
+    let flags = AtFlags::STATX_DONT_SYNC | AtFlags::EMPTY_PATH | AtFlags::NO_AUTOMOUNT;
+    let found = rustix::fs::statx(from, path, flags, StatxFlags::INO).ok()?;
+    (rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor) == device).then_some(InodeId(found.stx_ino))
+}

@@ -1,0 +1,162 @@
+//! The appends that the kernel has split into pieces, while their system calls last (see `appends`).
+//!
+//! Invariants:
+//! * A piece is in the recovery journal before its bytes are written, so the next worker appends no byte twice.
+//! * The requests with `O_APPEND` for one file are written one at a time, in the order of their arrival.
+
+use super::writes::Write;
+use crate::journal::Store;
+use crate::sync::lock;
+use holdfast_client::memory::{Key, Kind};
+use holdfast_types::InodeId;
+use serde::{Deserialize, Serialize};
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+/// An append of several pieces. All offsets are those that the kernel assumes, not those in the file.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct SplitCall {
+    handle: u64,
+    thread: u32,
+    /// Tells this call of the thread from its next.
+    pub writes_finished: Option<u64>,
+    pub start: u64,
+    pub end: u64,
+    /// The bytes below this were written before the current piece.
+    pub written_to: u64,
+    /// Whether the mount may take later pieces from the caller's memory. It must have seen the first one for that.
+    pub may_copy: bool,
+}
+
+impl SplitCall {
+    pub fn new(first: &Write, end: u64, writes_finished: Option<u64>, may_copy: bool) -> Self {
+        let (handle, thread, start) = (first.handle, first.caller.pid, first.offset);
+        Self { handle, thread, writes_finished, start, end, written_to: start, may_copy }
+    }
+}
+
+/// The latest piece of a call.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Piece {
+    pub request: u64,
+    pub end: u64,
+    /// The bytes below this are written once the piece is acknowledged.
+    pub written_to: u64,
+}
+
+type Waiting = Box<dyn FnOnce(Turn) + Send>;
+
+#[derive(Default)]
+struct Table {
+    /// The kernel holds a file's lock during an append, so a file has one call at a time.
+    calls: HashMap<InodeId, (SplitCall, Piece)>,
+    /// The files with an append in progress, and the appends that wait for it.
+    turns: HashMap<InodeId, VecDeque<Waiting>>,
+    store: Option<Arc<Store>>,
+}
+
+impl Table {
+    fn remove(&mut self, inode: InodeId) {
+        if self.calls.remove(&inode).is_some() {
+            self.store.iter().for_each(|store| store.remove(key(inode)));
+        }
+    }
+}
+
+fn key(inode: InodeId) -> Key {
+    Key(Kind::Mount, Key::SPLIT_APPENDS.1, inode.0)
+}
+
+/// The right to append to a file. Dropping it starts the next append.
+pub(super) struct Turn(Arc<Mutex<Table>>, InodeId);
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let mut table = lock(&self.0);
+        match table.turns.get_mut(&self.1).and_then(VecDeque::pop_front) {
+            Some(next) => {
+                drop(table);
+                next(Self(self.0.clone(), self.1));
+            }
+            None => drop(table.turns.remove(&self.1)),
+        }
+    }
+}
+
+/// Guard for a write that has not made its call yet.
+pub(super) struct Inspection(Arc<AtomicUsize>);
+
+impl Drop for Inspection {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[derive(Default)]
+pub(super) struct SplitCalls {
+    table: Arc<Mutex<Table>>,
+    inspections: Arc<AtomicUsize>,
+}
+
+impl SplitCalls {
+    /// Records calls in the recovery journal from now on, and takes over those that are there. Returns their files.
+    pub fn remember(&self, store: &Arc<Store>) -> Vec<InodeId> {
+        let mut table = lock(&self.table);
+        for (key, value) in store.memory().all_of(Kind::Mount, Key::SPLIT_APPENDS.1) {
+            table.calls.extend(value.read().ok().map(|call| (InodeId(key.2), call)));
+        }
+        table.store = Some(store.clone());
+        table.calls.keys().copied().collect()
+    }
+
+    /// Runs an append once the earlier ones to its file are written.
+    pub fn in_turn(&self, inode: InodeId, append: impl FnOnce(Turn) + Send + 'static) {
+        match lock(&self.table).turns.entry(inode) {
+            Entry::Occupied(mut waiting) => return waiting.get_mut().push_back(Box::new(append)),
+            Entry::Vacant(free) => _ = free.insert(VecDeque::new()),
+        }
+        append(Turn(self.table.clone(), inode));
+    }
+
+    /// The call that a request may belong to, as it was before that request.
+    pub fn continued_by(&self, write: &Write, request: u64) -> Option<SplitCall> {
+        let (call, piece) = *lock(&self.table).calls.get(&write.inode)?;
+        if piece.request == request {
+            // The previous worker has not replied.
+            return Some(call);
+        }
+        let is_next = (call.handle, call.thread, piece.end) == (write.handle, write.caller.pid, write.offset);
+        (is_next && piece.end < call.end).then_some(SplitCall { written_to: piece.written_to, ..call })
+    }
+
+    /// Forgets a file's latest call. While it is recorded, the next worker knows that no other call is in progress.
+    pub fn forget(&self, inode: InodeId) {
+        lock(&self.table).remove(inode);
+    }
+
+    /// Records a piece that is about to be written or acknowledged.
+    pub fn record(&self, inode: InodeId, call: SplitCall, piece: Piece) {
+        let mut table = lock(&self.table);
+        table.calls.insert(inode, (call, piece));
+        table.store.iter().for_each(|store| store.put(key(inode), &(call, piece)));
+    }
+
+    /// Ends the call of a handle that was closed, or whose write has failed.
+    pub fn end(&self, inode: InodeId, handle: u64) {
+        let mut table = lock(&self.table);
+        if table.calls.get(&inode).is_some_and(|(call, _)| call.handle == handle) {
+            table.remove(inode);
+        }
+    }
+
+    pub fn begin_inspection(&self) -> Inspection {
+        self.inspections.fetch_add(1, Ordering::SeqCst);
+        Inspection(self.inspections.clone())
+    }
+
+    pub fn is_inspecting(&self) -> bool {
+        self.inspections.load(Ordering::SeqCst) > 0
+    }
+}

@@ -1,0 +1,39 @@
+//! What the kernel keeps or splits stays right when a second host acts: ACLs, working directories, names that are
+//! replaced, sizes, and calls of several requests. The checks are in `kernel_state.py`.
+
+use std::process::Command;
+use std::time::Duration;
+
+use holdfast_tests::command::repository;
+use holdfast_tests::{Cluster, Options, Told, can_mount, until};
+use rustix::process::{Pid, Signal, kill_process};
+
+const LIMIT: Duration = Duration::from_secs(120);
+
+fn kill_worker(cluster: &mut Cluster, mount: usize) {
+    let worker = until("a worker", LIMIT, || cluster.mounted(mount).process().worker()).expect("there");
+    kill_process(Pid::from_raw(worker).expect("a process"), Signal::KILL).expect("signalled");
+}
+
+#[test]
+fn the_kernel_acts_on_nothing_that_another_host_has_outdated() {
+    if !can_mount("kernel_state::the_kernel_acts_on_nothing_that_another_host_has_outdated", &["python3"]) {
+        return;
+    }
+    let options = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
+    let mut cluster = Cluster::start(&options).expect("cluster");
+    let mounts = [cluster.mount().expect("mount"), cluster.prepare_mount().expect("prepared")];
+    let paths = mounts.map(|mount| cluster.mounted(mount).path().to_path_buf());
+    let program = repository().join("tests/cluster/kernel_state.py");
+    let mut checks = Told::start(Command::new("python3").arg("-I").arg(program).args(paths));
+    loop {
+        match checks.answers.recv_timeout(LIMIT).expect("it answers").as_str() {
+            "alone" => cluster.mounted(mounts[1]).restart().expect("mount"),
+            "freeze storage" => cluster.server("storage-1").expect("a node").suspend().expect("frozen"),
+            "thaw storage" => cluster.server("storage-1").expect("a node").signal(Signal::CONT).expect("thawed"),
+            "kill the worker" => kill_worker(&mut cluster, mounts[0]),
+            last => return assert_eq!(last, "failed: []"),
+        }
+        checks.begin("done");
+    }
+}
