@@ -38,6 +38,11 @@ fn write(at: &Path, name: &str) {
     std::fs::rename(at.join("new"), at.join(name)).expect("renamed");
 }
 
+/// Makes a durable file with "old", and appends "new". Unlike a new file's content, that stays in the buffer.
+fn append(path: &Path) {
+    shell(&format!("printf old >{0} && sync {0} && printf new >>{0}", quote(path)), LIMIT).expect("written");
+}
+
 fn check(at: &Path, name: &str) {
     for n in 0..FILES {
         assert!(std::fs::read(at.join(format!("{name}/{n}"))).is_ok_and(|read| read == [n; 50_000]), "{name}/{n}");
@@ -103,6 +108,7 @@ fn synced_data_survives_host_loss() {
     for (name, options, shared, command, warns) in cases {
         let other = shared.then(|| mount(&mut cluster, "main", "").0);
         let (number, at) = mount(&mut cluster, "main", options);
+        append(&at.join(format!("{name}.log")));
         write(&at, name);
         shell(&format!("{command} {}", quote(&at)), LIMIT).expect("synced");
         let log = cluster.mounted(number).process().log();
@@ -113,7 +119,10 @@ fn synced_data_survives_host_loss() {
         assert_eq!(log.contains("-o flush_on_close"), warns, "{name}: {log}");
     }
     let (number, at) = mount(&mut cluster, "main", "");
-    cases.iter().for_each(|(name, ..)| check(&at, name));
+    for (name, ..) in cases {
+        check(&at, name);
+        assert_eq!(std::fs::read_to_string(at.join(format!("{name}.log"))).expect("read"), "oldnew", "{name}");
+    }
     cluster.mounted(number).unmount().expect("unmounts");
 }
 
@@ -465,7 +474,7 @@ fn dead_mounts_fail_sync_and_forced_unmounts_do_not_wait() {
         let (number, at) = mount(&mut cluster, "main", options);
         check(&at, "forced");
         let root = File::open(&at).expect("opened");
-        write(&at, &format!("fenced{options}"));
+        append(&at.join(format!("fenced{options}")));
         cluster.admin(&["fence", "--volume", "main"]).expect("fenced");
         assert!(rustix::fs::syncfs(&root).is_err(), "{options}: the data is not durable");
         cluster.mounted(number).process().kill().expect("killed");

@@ -4,6 +4,7 @@ use crate::fsck::fsck;
 use anyhow::{Result, ensure};
 use holdfast_tests::{Cluster, Options, can_mount, metrics, until};
 use std::fs::File;
+use std::io::Write;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -30,12 +31,21 @@ fn small_files_are_written_and_purged_in_envelopes() -> Result<()> {
         return Ok(());
     }
     let mut cluster = Cluster::start(&Options { metadata: 1, groups: Some(4), ..Options::default() })?;
-    // The files stay in the buffer until the unmount writes them back together.
+    let mount = cluster.mount()?;
+    let at = cluster.mounted(mount).path().to_path_buf();
+    (0..FILES).try_for_each(|number| std::fs::write(at.join(number.to_string()), vec![0; content(number).len()]))?;
+    cluster.mounted(mount).unmount()?;
+    let before = enveloped(&cluster)?;
+
+    // Overwrites stay in the buffer until the unmount writes them back together.
     let mount = cluster.mount_on("client", "writeback_delay=120")?;
     let at = cluster.mounted(mount).path().to_path_buf();
-    (0..FILES).try_for_each(|number| std::fs::write(at.join(number.to_string()), content(number)))?;
+    for number in 0..FILES {
+        File::options().write(true).open(at.join(number.to_string()))?.write_all(&content(number))?;
+    }
     cluster.mounted(mount).unmount()?;
-    let (envelopes, writes) = enveloped(&cluster)?;
+    let written = enveloped(&cluster)?;
+    let (envelopes, writes) = (written.0 - before.0, written.1 - before.1);
     assert!(writes >= 100.0 && writes >= 4.0 * envelopes, "{writes} writes in {envelopes} envelopes");
     assert_eq!(fsck(&cluster).0["chunks"], FILES);
 
@@ -51,7 +61,7 @@ fn small_files_are_written_and_purged_in_envelopes() -> Result<()> {
         ensure!(is_clean && report["chunks"] == 0, "{report}");
         Ok(())
     })?;
-    let purges = enveloped(&cluster)?.1 - writes;
+    let purges = enveloped(&cluster)?.1 - written.1;
     assert!(purges >= 100.0, "{purges} purges came in envelopes");
     cluster.mounted(mount).unmount()
 }

@@ -278,6 +278,8 @@ fn a_mount_ends_with_its_supervisor_and_can_be_remounted() {
 fn with_bytes_under_way(options: &str) -> (Cluster, usize, Vec<u8>) {
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
     let mount = cluster.mount_on("client", options).expect("mounted");
+    // A mount's first create is synchronous, and that file's `close` would wait for storage.
+    std::fs::create_dir(cluster.mounted(mount).path().join("first")).expect("made");
     for server in cluster.servers().iter().filter(|server| server.name().starts_with("storage")) {
         server.signal(Signal::STOP).expect("frozen");
     }

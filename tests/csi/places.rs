@@ -108,11 +108,13 @@ async fn buffered_writes_survive_a_driver_replacement() {
     let id = made(&mut a, "late").await.volume_id;
     let mut on_a = OnNode::new(&world, &id, "a", Mode::SingleNodeWriter);
     on_a.up(&mut a).await;
-    // The storage nodes accept nothing, so all data stays buffered in the mount.
+    // The storage nodes accept nothing, so all data stays buffered in the mount. `close` does not wait for a small
+    // file, unless its create is synchronous, as a mount's first one is.
+    std::fs::create_dir(on_a.target.join("first")).expect("made");
     for server in ["storage-1", "storage-2"] {
         world.cluster.server(server).expect("a server").suspend().expect("stopped");
     }
-    let written = vec![7; 4 * MIB as usize];
+    let written = vec![7; MIB as usize / 2];
     std::fs::write(on_a.target.join("late"), &written).expect("written");
     a.node.node_unpublish_volume(on_a.unpublish()).await.expect("unpublished");
     world.kill("a");

@@ -153,7 +153,7 @@ impl File {
             && !(start + 1..end).contains(&self.limit())
             && !self.data.is_flushing();
         // An overwrite shows when it is stored, and an append when the size covers it.
-        let is_overwrite = end <= self.base.size && !self.has_grown();
+        let is_overwrite = end <= self.stored_end() && self.surviving_size() == self.stored_end();
         let is_append = start >= self.stored_end();
         !(is_one_write && (is_overwrite || is_append))
     }

@@ -21,9 +21,9 @@ use holdfast_wire::namespace::Staged;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long an operation waits for its file to be closed. By eye: a program that copies a small file needs far less, also on
-/// a busy host. All later operations wait too, so it is short beside the write-back delay.
-const CLOSE_PATIENCE: Duration = Duration::from_millis(100);
+/// The longest that an operation waits for its file to be closed. By eye: a program that writes a small file needs far
+/// less, also on a busy host. All later operations wait too.
+const CLOSE_PATIENCE_MAX: Duration = Duration::from_millis(500);
 /// How long an operation waits for storage while something waits for it. Several times a failover. Without a limit,
 /// one unavailable group would stop every `fsync` of the mount.
 const STORAGE_PATIENCE: Duration = Duration::from_secs(10);
@@ -43,9 +43,10 @@ enum Progress {
 }
 
 struct Pending {
-    /// The number and the time of the operation.
+    /// The number of the operation.
     number: u64,
-    since: Instant,
+    /// Until when the operation waits for the file's `close`.
+    close_by: Instant,
     /// `None`: it has not been closed with content.
     content: Option<(ClosedContent, Progress)>,
     /// A later operation sets its mtime, and so overrides the one that this one commits.
@@ -84,15 +85,17 @@ impl Staging {
             let content = ClosedContent { pieces: value.data.clone(), number: 0, mtime: value.read()? };
             staging.bytes += content.size();
             let file =
-                Pending { number: 0, since: now, content: Some((content, Progress::Closed)), has_set_mtime: true };
+                Pending { number: 0, close_by: now, content: Some((content, Progress::Closed)), has_set_mtime: true };
             staging.files.insert(InodeId(*inode), file);
         }
         Ok(staging)
     }
 
     /// The asynchronous operation `number` has created or emptied a file that is open for writing.
-    pub fn on_emptied(&mut self, inode: InodeId, number: u64, now: Instant) {
-        let earlier = self.files.insert(inode, Pending { number, since: now, content: None, has_set_mtime: false });
+    pub fn on_emptied(&mut self, inode: InodeId, number: u64, now: Instant, writeback_delay: Duration) {
+        // The writes cannot leave before the operation, and must within the delay.
+        let close_by = now + CLOSE_PATIENCE_MAX.min(writeback_delay / 2);
+        let earlier = self.files.insert(inode, Pending { number, close_by, content: None, has_set_mtime: false });
         assert!(earlier.is_none(), "{inode} is emptied by two uncommitted operations");
     }
 
@@ -149,9 +152,8 @@ impl Staging {
     /// What a file's operation waits for. `may_write`: the file may get more writes, which it should wait for.
     pub fn wait_of(&self, inode: InodeId, now: Instant, may_write: impl Fn() -> bool) -> Wait {
         let Some(file) = self.files.get(&inode) else { return Wait::Nothing };
-        let close_by = file.since + CLOSE_PATIENCE;
         match file.content.as_ref().map(|(_, progress)| *progress) {
-            None | Some(Progress::Closed) if now < close_by && may_write() => Wait::Close(close_by),
+            None | Some(Progress::Closed) if now < file.close_by && may_write() => Wait::Close(file.close_by),
             None | Some(Progress::Stored { .. }) => Wait::Nothing,
             Some(Progress::Closed) => Wait::Round,
             Some(Progress::Announcing) => Wait::Leader,

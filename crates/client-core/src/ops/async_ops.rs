@@ -85,10 +85,10 @@ fn enter(cx: &mut Mount, id: CallId, change: EarlyChange, changed: &Changed, out
     }
     match &change.mutation {
         Mutation::Create { node: NewNode::File, open: Some(Access::Write), .. } if stage::is_enabled(cx) => {
-            cx.staging.on_emptied(change.inode, number, now);
+            cx.staging.on_emptied(change.inode, number, now, cx.config.writeback_delay);
         }
         Mutation::SetAttributes { inode, set } if set.size.is_some() => {
-            cx.staging.on_emptied(*inode, number, now);
+            cx.staging.on_emptied(*inode, number, now, cx.config.writeback_delay);
             cx.files.get_mut(*inode).into_iter().for_each(File::on_async_truncation);
         }
         Mutation::SetAttributes { inode, set } if set.mtime.is_some() => cx.staging.on_mtime_set(*inode),

@@ -92,7 +92,7 @@ fn a_small_new_file_is_whole_or_absent_and_its_close_does_not_wait() {
 #[test]
 fn a_new_file_that_cannot_commit_with_its_create_is_durable_after_close() {
     // Its size, the offset of its bytes, and how long it stays open.
-    for (size, offset, open_ms) in [(LARGE, 0, 0), (SMALL, 100_000, 0), (SMALL, 0, 300)] {
+    for (size, offset, open_ms) in [(LARGE, 0, 0), (SMALL, 100_000, 0), (SMALL, 0, 700)] {
         let mut world = early(1, false);
         let (_, handle) = create(&mut world, "f");
         write(&mut world, handle, offset, &vec![7; size]);

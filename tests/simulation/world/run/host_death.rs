@@ -20,7 +20,7 @@ use std::time::Duration;
 const WRITER: usize = 0;
 const READER: usize = 1;
 /// Deadlines for the whole scenario, and for each call.
-const OVER_BY: Duration = Duration::from_secs(25);
+const OVER_BY: Duration = Duration::from_secs(40);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(15);
 /// A file of more than ten slots takes several writes to storage.
 const REQUEST_BYTES: u64 = 16 * KIB;
@@ -74,7 +74,7 @@ impl Scenario<'_> {
 
     /// Lets a little time pass, and sometimes more than a create waits for its file's close.
     fn pause(&mut self) -> Result<(), String> {
-        let longest_us = *self.sim.prng.pick(&[1, 1, 1, 1, 3_000, 3_000, 30_000, 300_000]);
+        let longest_us = *self.sim.prng.pick(&[1, 1, 1, 1, 3_000, 3_000, 30_000, 800_000]);
         let pause = Duration::from_micros(self.sim.prng.below(longest_us));
         if self.sim.prng.chance(1, 25) {
             self.sim.forget_what_was_read(WRITER);
