@@ -4,13 +4,18 @@ use crate::Fixtures;
 use holdfast_types::{Generation, InodeId, Timestamp};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
-use holdfast_wire::namespace::{Mutation, NewNode, Outcome, SetAttributes, Staged};
+use holdfast_wire::namespace::{
+    MTIME_UNCHANGED, Mutation, NewNode, ONLY_CLEARS_SET_IDS, Outcome, SetAttributes, Staged,
+};
 
 #[test]
 fn messages_of_level_3_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.3.0");
     fixtures.check("envelope.raise-level-3", &crate::samples::envelope(Request::RaiseLevel { to: Level::V3 }));
     staging(&mut fixtures);
+    let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
+    fixtures.check("set-attributes.relative-mode", &set);
+    fixtures.check("mtime-unchanged", &MTIME_UNCHANGED);
     fixtures.finish();
 }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use holdfast_client_core::{Call, HandleId, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_types::prng::Prng;
-use holdfast_wire::namespace::{SetAttributes, XattrMode};
+use holdfast_wire::namespace::{ONLY_CLEARS_SET_IDS, SetAttributes, XattrMode};
 use holdfast_wire::open::{OPEN_XATTR, OpenRule};
 
 const XATTRS: [&str; 3] = ["user.a", "user.b", "user.c"];
@@ -20,6 +20,7 @@ pub(super) fn run(prng: &mut Prng) -> std::ops::Range<u64> {
 
 pub(super) fn attributes(prng: &mut Prng, number: u64) -> SetAttributes {
     let mode = prng.chance(1, 2).then(|| prng.below(0o1000) as u16);
+    let mode = mode.map(|mode| if number.is_multiple_of(8) { mode | ONLY_CLEARS_SET_IDS } else { mode });
     SetAttributes { mode, gid: Some(number as u32), ..SetAttributes::default() }
 }
 

@@ -126,6 +126,14 @@ pub(super) fn begin(cx: &mut Mount, inode: InodeId, allocating: Allocating) {
 pub(super) fn on_counted(cx: &mut Mount, inode: InodeId, result: Result<Outcome, ClientError>) {
     let Some(file) = cx.files.touch(inode) else { return };
     let added = counting::on_counted(file, result);
+    if added == Err(NamespaceError::Stale.into())
+        && !file.is_gone()
+        && let Some(allocating) = file.queue.finish_allocating()
+    {
+        // Another host has emptied the file. The call goes on after that truncate, with the new generation.
+        file.fresh.invalidate();
+        return file.queue.push_front(Change::Allocate(*allocating));
+    }
     let (generation, cuts) = (file.base().generation, file.base().cuts);
     if let Some(allocating) = file.queue.allocating() {
         allocating.on_counted(added);

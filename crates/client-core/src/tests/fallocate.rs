@@ -74,6 +74,22 @@ fn a_new_worker_does_not_repeat_an_extension_after_another_hosts_truncate() {
 }
 
 #[test]
+fn an_allocation_succeeds_whenever_another_host_empties_the_file() {
+    for moment in 0..12 {
+        let mut world = uncached(1);
+        let (inode, handle) = written(&mut world);
+        let call = world.start(Call::Allocate { handle, offset: 8192, length: 4096 });
+        for _ in 0..moment {
+            world.happen();
+        }
+        let row = world.service.inodes.get_mut(&inode).expect("it exists");
+        (row.attributes.size, row.attributes.generation, row.bound) = (0, row.attributes.generation.next(), 0);
+        world.service.index += 1;
+        assert_eq!(world.wait(call), Ok(Reply::Done), "at {moment}");
+    }
+}
+
+#[test]
 fn an_extension_beyond_the_limit_fails() {
     let mut world = uncached(1);
     let (inode, handle) = written(&mut world);
