@@ -154,6 +154,24 @@ def locks_order_mapped_io(name, syncs, lock_name):
     return check
 
 
+def closing_a_lock_file_writes_mapped_pages_back(a, b):
+    yield
+    counters = [Mapped(f"{host}/beside", 2 * PAGE) for host in (b, a)]
+    for _ in range(5):
+        counters[1].increment()
+        holder, follower = (os.open(f"{a}/beside.lock", os.O_CREAT | os.O_RDONLY) for _ in range(2))
+        fcntl.flock(holder, fcntl.LOCK_EX)
+        os.close(holder)
+        fcntl.flock(follower, fcntl.LOCK_EX)
+        os.close(follower)
+    other = os.open(f"{b}/beside.lock", os.O_RDONLY)
+    fcntl.flock(other, fcntl.LOCK_EX)
+    assert counters[0].count() == 5
+    os.close(other)
+    for counter in counters:
+        counter.close()
+
+
 def hosts_write_separate_pages(a, b):
     first = Mapped(f"{a}/pages", 2 * PAGE)
     first.increment(0)
@@ -228,6 +246,7 @@ CHECKS = [
     locks_order_mapped_io("synced", syncs=True, lock_name="synced"),
     locks_order_mapped_io("unsynced", syncs=False, lock_name="unsynced"),
     locks_order_mapped_io("data", syncs=True, lock_name="data.lock"),
+    closing_a_lock_file_writes_mapped_pages_back,
     hosts_write_separate_pages,
     a_running_program_cannot_be_overwritten("early program", is_early=True),
     a_running_program_cannot_be_overwritten("late program", is_early=False),

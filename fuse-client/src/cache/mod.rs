@@ -483,18 +483,13 @@ impl Cache {
         self.pages.in_doubt(inode)
     }
 
-    /// Calls `then` once the kernel has dropped the pages of these files. It writes dirty ones back first.
-    pub fn after_dropping(self: &Arc<Self>, files: Vec<InodeId>, then: impl FnOnce() + Send + 'static) {
-        let Some(threads) = self.threads().filter(|_| !files.is_empty()) else { return then() };
-        let cache = self.clone();
-        threads.start(move |kernel| {
-            for inode in files {
-                cache.pages.begin_drop(inode);
-                kernel.forget_inode(inode);
-                cache.pages.dropped(inode);
-            }
-            then();
-        });
+    /// Makes the kernel drop the pages of open files. It writes dirty ones back first, so this may wait for the cluster.
+    pub fn drop_now(&self, files: &[InodeId]) {
+        let Self { growth, pages, readers, .. } = self;
+        let Some(kernel) = self.kernel() else { return };
+        // A drop makes the kernel ignore the attribute replies in flight. An announcement makes up for that.
+        let unchanged = |inode: &InodeId| holdfast_client::GrownFile { inode: *inode, size: 0, has_writers: true };
+        Raiser { kernel, growth, pages, readers }.announce(&Vec::from_iter(files.iter().map(unchanged)));
     }
 
     /// Whether attributes may be sent without [`Self::after_pages`].

@@ -17,18 +17,23 @@ type Locker = (InodeId, LockSpace, u64, u64);
 
 /// The owners that may hold locks.
 #[derive(Debug, Default)]
-pub(super) struct Lockers(Mutex<BTreeSet<Locker>>, OnceLock<Arc<Store>>);
+pub(super) struct Lockers {
+    owners: Mutex<BTreeSet<Locker>>,
+    /// Released handles whose unlocks wait until mapped pages are written back.
+    deferred: Mutex<BTreeSet<(InodeId, u64)>>,
+    store: OnceLock<Arc<Store>>,
+}
 
 impl Lockers {
     /// Starts recording owners in the recovery journal.
     pub(super) fn remember(&self, store: Arc<Store>) {
         // Called only once.
-        let _ = self.1.set(store);
+        let _ = self.store.set(store);
     }
 
     /// Restores the owners that the previous worker recorded.
     pub(super) fn restore(&self, memory: &Memory) {
-        let mut lockers = locked(&self.0);
+        let mut lockers = locked(&self.owners);
         for (Key(_, inode, handle), value) in memory.of(Kind::Locker) {
             let owners: Vec<(LockSpace, u64)> = value.read().unwrap_or_default();
             lockers.extend(owners.into_iter().map(|(space, owner)| (InodeId(*inode), space, owner, *handle)));
@@ -37,22 +42,36 @@ impl Lockers {
 
     /// The files and handles through which locks were requested.
     pub(super) fn handles(&self) -> BTreeSet<(InodeId, u64)> {
-        locked(&self.0).iter().map(|(inode, _, _, handle)| (*inode, *handle)).collect()
+        locked(&self.owners).iter().map(|(inode, _, _, handle)| (*inode, *handle)).collect()
     }
 
     /// Whether locks were requested through a handle.
     pub(super) fn has_locked_through(&self, inode: InodeId, handle: u64) -> bool {
-        locked(&self.0).range(of_file(inode)).any(|(.., through)| *through == handle)
+        locked(&self.owners).range(of_file(inode)).any(|(.., through)| *through == handle)
+    }
+
+    pub(super) fn defer(&self, inode: InodeId, handle: u64) {
+        locked(&self.deferred).insert((inode, handle));
+    }
+
+    /// The released handles of a file whose unlocks are not sent yet.
+    pub(super) fn deferred(&self, inode: InodeId) -> Vec<u64> {
+        locked(&self.deferred).range((inode, 0)..=(inode, u64::MAX)).map(|(_, handle)| *handle).collect()
+    }
+
+    /// Returns whether the caller must send the unlocks of a released handle.
+    pub(super) fn take_deferred(&self, inode: InodeId, handle: u64) -> bool {
+        locked(&self.deferred).remove(&(inode, handle))
     }
 
     /// Writes the current owners for these handles of a file to the recovery journal.
     pub(super) fn note(&self, inode: InodeId, handles: impl IntoIterator<Item = u64>) {
-        let lockers = locked(&self.0);
+        let lockers = locked(&self.owners);
         handles.into_iter().for_each(|handle| self.note_one(&lockers, inode, handle));
     }
 
     fn note_one(&self, lockers: &BTreeSet<Locker>, inode: InodeId, handle: u64) {
-        let Some(store) = self.1.get() else { return };
+        let Some(store) = self.store.get() else { return };
         let through = lockers.range(of_file(inode)).filter(|(.., through)| *through == handle);
         let owners: Vec<(LockSpace, u64)> = through.map(|(_, space, owner, _)| (*space, *owner)).collect();
         let key = Key(Kind::Locker, inode.0, handle);
@@ -60,7 +79,7 @@ impl Lockers {
     }
 
     pub(super) fn asked(&self, inode: InodeId, lock: &Lock, handle: u64) {
-        let mut lockers = locked(&self.0);
+        let mut lockers = locked(&self.owners);
         if lockers.insert((inode, lock.space, lock.owner, handle)) {
             self.note_one(&lockers, inode, handle);
         }
@@ -69,7 +88,7 @@ impl Lockers {
     /// Handles a process closing a descriptor. If it may hold byte-range locks, returns the unlock request and the
     /// handles that it locked through. The caller must [note](Self::note) them after the unlock.
     pub(super) fn closed(&self, inode: InodeId, owner: u64) -> Option<(Lock, Vec<u64>)> {
-        let found = take(&mut locked(&self.0), of_owner(inode, LockSpace::Range, owner), |_| true);
+        let found = take(&mut locked(&self.owners), of_owner(inode, LockSpace::Range, owner), |_| true);
         let handles: Vec<u64> = found.into_iter().map(|(.., handle)| handle).collect();
         (!handles.is_empty()).then(|| (unlock(LockSpace::Range, owner), handles))
     }
@@ -77,7 +96,7 @@ impl Lockers {
     /// Handles the release of an open file. Returns the unlock requests for all locks taken through the handle, which
     /// the caller must note afterwards.
     pub(super) fn released(&self, inode: InodeId, handle: u64) -> Vec<Lock> {
-        let mut lockers = locked(&self.0);
+        let mut lockers = locked(&self.owners);
         let found = take(&mut lockers, of_file(inode), |(.., through)| *through == handle);
         // RELEASE arrives late, so the kernel may already have reused the owner number for another open file.
         let goes = |space, owner| lockers.range(of_owner(inode, space, owner)).next().is_none();

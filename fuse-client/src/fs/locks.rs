@@ -34,11 +34,31 @@ impl<V: Volume> FileSystem<V> {
             // Record it before the grant: a caller that is killed while it waits closes its files at once.
             self.lockers.asked(inode, &lock, handle);
         }
-        if lock.kind == Some(LockKind::Exclusive) {
-            return self.request_lock(reply, inode, handle, lock, wait);
-        }
+        let caller = Some(reply.pid());
         // A request for a shared lock may be a downgrade.
-        self.before_unlock(move |fs| fs.request_lock(reply, inode, handle, lock, wait));
+        let may_release = lock.kind != Some(LockKind::Exclusive);
+        self.after_releases(inode, caller, may_release, move |fs| fs.request_lock(reply, inode, handle, lock, wait));
+    }
+
+    /// Calls `then` once the unlocks of a file's released handles are sent, so that no later request overtakes them.
+    /// Mapped pages are written back before those, and also if `then` may release a lock.
+    fn after_releases(
+        self: &Arc<Self>,
+        inode: InodeId,
+        caller: Option<u32>,
+        may_release: bool,
+        then: impl FnOnce(&Arc<Self>) + Send + 'static,
+    ) {
+        let released = self.lockers.deferred(inode);
+        if released.is_empty() && !may_release {
+            return then(self);
+        }
+        self.before_unlock(caller, move |fs| {
+            for handle in released.into_iter().filter(|handle| fs.lockers.take_deferred(inode, *handle)) {
+                fs.unlock_handle(inode, handle);
+            }
+            then(fs);
+        });
     }
 
     fn request_lock(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: u64, lock: Lock, wait: bool) {
@@ -49,7 +69,7 @@ impl<V: Volume> FileSystem<V> {
             Answered::Locked { granted: true } => {
                 // Record it again: another thread may have closed a descriptor of the file meanwhile.
                 fs.lockers.asked(inode, &lock, handle);
-                fs.after_lock(inode, move || reply.done());
+                fs.after_lock(inode, reply.pid(), move || reply.done());
             }
             Answered::Locked { granted: false } => reply.error(Errno::AGAIN),
             _ => unexpected(reply),
@@ -57,6 +77,10 @@ impl<V: Volume> FileSystem<V> {
     }
 
     pub(super) fn test_lock(self: &Arc<Self>, reply: Reply, inode: InodeId, lock: Lock) {
+        self.after_releases(inode, Some(reply.pid()), false, move |fs| fs.find_conflict(reply, inode, lock));
+    }
+
+    fn find_conflict(self: &Arc<Self>, reply: Reply, inode: InodeId, lock: Lock) {
         self.ask(reply, Call::TestLock { inode, lock }, |fs, reply, answered| match answered {
             Answered::Conflict(conflict) => {
                 // A pid from another host is meaningless here.
@@ -89,7 +113,8 @@ impl<V: Volume> FileSystem<V> {
     /// Releases the locks taken through a handle, in the background.
     pub(super) fn unlock_released(self: &Arc<Self>, inode: InodeId, handle: u64) {
         if self.lockers.has_locked_through(inode, handle) {
-            self.before_unlock(move |fs| fs.unlock_handle(inode, handle));
+            self.lockers.defer(inode, handle);
+            self.after_releases(inode, None, true, |_| {});
         } else {
             self.lockers.note(inode, [handle]);
         }

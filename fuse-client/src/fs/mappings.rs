@@ -7,17 +7,23 @@
 //! Invariants:
 //! * A file that no other host uses keeps its pages. They are written back when its lease is recalled.
 //! * Pages are dropped only on threads that serve no request, because the kernel sends requests meanwhile.
+//! * A drop may wait for the cluster, but a caller that is being killed does not wait for the drop.
 
 use super::state::unexpected;
+use super::waiting::is_being_killed;
 use super::{FileSystem, Volume};
 use crate::device::Reply;
-use crate::errno;
+use crate::{errno, pool};
 use holdfast_client::{Call, HandleId, PageLease, Reply as Answered};
 use holdfast_types::InodeId;
 use std::sync::Arc;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 /// The kernel's `__FMODE_EXEC`, which `execve` adds to the flags of its open. `open(2)` cannot pass it.
 const FMODE_EXEC: u32 = 0x20;
+/// How often a caller that waits for a drop is checked for a fatal signal. By eye.
+const SIGNAL_POLL: Duration = Duration::from_millis(200);
 
 impl<V: Volume> FileSystem<V> {
     /// Calls `then` once a file that was just opened may be used. If `execve` has opened it, that is when other hosts
@@ -57,35 +63,47 @@ impl<V: Volume> FileSystem<V> {
     pub fn write_back_mappings(self: &Arc<Self>, inode: InodeId) {
         let may_be_dirty = self.handles.may_be_mapped(inode) && self.cache.has_pages(inode);
         let fs = self.clone();
-        self.after_dropping(Vec::from_iter(may_be_dirty.then_some(inode)), move || {
+        self.after_dropping(Vec::from_iter(may_be_dirty.then_some(inode)), None, move || {
             fs.volume.call(Call::MappingsWrittenBack { inode }, Box::new(drop));
         });
     }
 
     /// Calls `then` once other hosts can read what programs have stored in their mappings.
-    pub(super) fn before_unlock(self: &Arc<Self>, then: impl FnOnce(&Arc<Self>) + Send + 'static) {
+    pub(super) fn before_unlock(self: &Arc<Self>, caller: Option<u32>, then: impl FnOnce(&Arc<Self>) + Send + 'static) {
         let mut files = self.mappable_on_shared_volume();
         files.retain(|inode| self.cache.has_pages(*inode) && self.volume.page_lease(*inode) != PageLease::Exclusive);
         let fs = self.clone();
-        self.after_dropping(files, move || then(&fs));
+        self.after_dropping(files, caller, move || then(&fs));
     }
 
     /// Calls `then` once mappings show what other hosts wrote before they released the lock on `locked`.
-    pub(super) fn after_lock(&self, locked: InodeId, then: impl FnOnce() + Send + 'static) {
+    pub(super) fn after_lock(&self, locked: InodeId, caller: u32, then: impl FnOnce() + Send + 'static) {
         let mut files = self.mappable_on_shared_volume();
         if !self.handles.may_be_mapped(locked) {
             files.push(locked);
         }
         files.retain(|inode| self.cache.has_stale_pages(*inode));
-        self.after_dropping(files, then);
+        self.after_dropping(files, Some(caller), then);
     }
 
-    fn after_dropping(&self, files: Vec<InodeId>, then: impl FnOnce() + Send + 'static) {
+    fn after_dropping(&self, files: Vec<InodeId>, caller: Option<u32>, then: impl FnOnce() + Send + 'static) {
         // Once the session is over, pages cannot be filled again, and programs would get SIGBUS.
         if files.is_empty() || self.volume.is_over() {
             return then();
         }
-        self.cache.after_dropping(files, then);
+        let (cache, (done, finished)) = (self.cache.clone(), mpsc::channel::<()>());
+        pool::run(move || {
+            cache.drop_now(&files);
+            drop(done);
+        });
+        pool::run(move || {
+            while finished.recv_timeout(SIGNAL_POLL) == Err(RecvTimeoutError::Timeout) {
+                if caller.is_some_and(is_being_killed) {
+                    break;
+                }
+            }
+            then();
+        });
     }
 
     /// The files that may have a shared writable mapping here while another host uses them.

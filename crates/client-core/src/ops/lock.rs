@@ -3,7 +3,7 @@
 
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose};
-use super::{cache, lease, open_wait, request};
+use super::{cache, lease, mappings, open_wait, request};
 use crate::call::{Call, CallId, Reply};
 use crate::error::{ClientError, End};
 use crate::file::Files;
@@ -95,7 +95,13 @@ fn follow_removal(cx: &mut Mount, inode: InodeId, result: &Result<Outcome, Clien
 pub(super) fn on_inspection(cx: &mut Mount, number: u64) {
     // Each renewal repeats the request.
     if !cx.is_recovering() {
-        cx.locks.begin_inspection(number, &cx.leases).into_iter().for_each(|inode| _ = lease::recall(cx, inode, 0));
+        cx.locks.begin_inspection(number, &cx.leases).into_iter().for_each(|inode| release_lease(cx, inode));
+    }
+}
+
+fn release_lease(cx: &mut Mount, inode: InodeId) {
+    if !mappings::delay_recall(cx, inode) {
+        lease::recall(cx, inode, 0);
     }
 }
 
@@ -107,7 +113,7 @@ pub(super) fn settle(cx: &mut Mount) {
     }
     for inode in cx.locks.hidden_waits() {
         if cx.leases.is_shared() && cx.leases.table.get(Scope::Inode(inode)).is_some() {
-            lease::recall(cx, inode, 0);
+            release_lease(cx, inode);
         }
     }
     cx.locks.begin_hand_overs(&cx.leases, cx.is_draining());

@@ -71,6 +71,7 @@ pub(super) fn on_sync(cx: &mut Mount, inode: InodeId) {
 /// A lock is requested. Returns whether the request must wait until the file's guard is recorded.
 pub(super) fn delay_lock(cx: &mut Mount, inode: InodeId, lock: &Lock) -> bool {
     if lock.kind.is_none() {
+        judge_unlock(cx, inode);
         return false;
     }
     if is_watched(cx, inode) {
@@ -82,6 +83,15 @@ pub(super) fn delay_lock(cx: &mut Mount, inode: InodeId, lock: &Lock) -> bool {
     // Another host may be waiting for a shared lock, which a downgrade would give it.
     guards::advance(cx, inode);
     cx.guards.is_changing(inode)
+}
+
+/// Stores that were made under exclusive locks alone say nothing about the shared locks that follow.
+fn judge_unlock(cx: &mut Mount, inode: InodeId) {
+    if cx.mappings.sync_deadline(inode).is_some()
+        && cx.locks.held_on(inode).iter().all(|held| held.kind == Some(LockKind::Exclusive))
+    {
+        cx.mappings.clear_stores(inode);
+    }
 }
 
 /// A program that downgrades its lock has made all the stores and syncs that it meant to make under it.

@@ -143,6 +143,27 @@ fn a_downgrade_after_stores_waits_for_the_guard_which_ends_with_the_last_writer(
 }
 
 #[test]
+fn stores_under_an_exclusive_lock_are_not_judged_by_the_next_readers_lock() {
+    let (mut world, inode, _) = world();
+    world.service.write_leases = Some(Default::default());
+    let request = |owner, kind, wait| {
+        let lock = Lock { space: LockSpace::Whole, owner, pid: 1, start: 0, end: i64::MAX as u64, kind };
+        Call::SetLock { inode, lock, wait }
+    };
+    for _ in 0..3 {
+        world.ask(request(1, Some(LockKind::Exclusive), false)).expect("locked");
+    }
+    world.run_for(Duration::from_millis(100));
+    assert!(world.service.write_leases.as_ref().is_some_and(|held| held.contains(&inode)));
+    let reader = world.start(request(2, Some(LockKind::Shared), true));
+    store(&mut world, inode);
+    world.ask(request(1, None, false)).expect("unlocked");
+    assert_eq!(world.wait(reader), Ok(Reply::Locked { granted: true }));
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(world.core.mount().guards.needed(inode), None);
+}
+
+#[test]
 fn below_level_3_nothing_is_guarded() {
     let (mut world, inode) = world_with_program();
     world.core.mount().metadata.cluster.map_mut().feature_level = 2;
