@@ -2,6 +2,7 @@
 
 use crate::Fixtures;
 use holdfast_types::{Generation, InodeId, Timestamp};
+use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{
@@ -12,11 +13,26 @@ use holdfast_wire::namespace::{
 fn messages_of_level_3_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.3.0");
     fixtures.check("envelope.raise-level-3", &crate::samples::envelope(Request::RaiseLevel { to: Level::V3 }));
+    guards(&mut fixtures);
     staging(&mut fixtures);
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
     fixtures.check("set-attributes.relative-mode", &set);
     fixtures.check("mtime-unchanged", &MTIME_UNCHANGED);
     fixtures.finish();
+}
+
+fn guards(fixtures: &mut Fixtures) {
+    use holdfast_wire::namespace::{NamespaceError, Query};
+    use holdfast_wire::open::Access;
+    let inode = InodeId(7);
+    fixtures.check("mutation.guard-program", &Mutation::Guard { inode, guard: Some(Guard::Program), is_running: true });
+    let guard = Some(Guard::SharedMemory);
+    fixtures.check("mutation.guard-shared-memory", &Mutation::Guard { inode, guard, is_running: false });
+    for (name, intent) in [("open", Intent::Open(Access::Write)), ("execute", Intent::Execute), ("lock", Intent::Lock)]
+    {
+        fixtures.check(&format!("query.await-access-{name}"), &Query::AwaitAccess { inode, intent, waited_ms: 300 });
+    }
+    fixtures.check("error.text-busy", &NamespaceError::TextBusy);
 }
 
 fn staging(fixtures: &mut Fixtures) {
