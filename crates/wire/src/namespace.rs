@@ -69,7 +69,8 @@ pub struct Attributes {
     /// A directory's parent, for `..`. The root is its own parent. For a regular file, see
     /// [`Self::allocation`]. 0 for other inodes.
     pub parent: InodeId,
-    /// The number of shrinking truncations. While it is unchanged, no byte below the size has been removed.
+    /// The number of truncations that shrank the file or, from feature level 3, freed blocks above its size.
+    /// While it is unchanged, no byte below the size has been removed.
     pub cuts: u64,
     /// The file may have holes: it was extended without being written, or a range was zeroed. Copy programs look for
     /// holes only if the block count is less than the size needs. Reset by a truncation to zero.

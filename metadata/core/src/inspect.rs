@@ -10,6 +10,7 @@ use crate::tables::absence::{self, AbsenceRow, ReplayRow};
 use crate::tables::applied::{self, AppliedRow};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{Generation, InodeId, InstanceGeneration, LogIndex, NodeId, Sequence, SessionId, VolumeId};
+use holdfast_wire::level::Level;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::Resume;
@@ -134,8 +135,8 @@ pub enum VolumesEntry {
         /// The snapshot.
         snapshot: VolumeId,
     },
-    /// Raises the feature level to 2.
-    RaiseLevel,
+    /// Raises the feature level.
+    RaiseLevel(Level),
     /// Anything else, the empty entry of a new term included.
     Other,
 }
@@ -223,6 +224,6 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
         | VolumesCommand::DropVolume { .. }
         | VolumesCommand::DropStep { .. }
         | VolumesCommand::Dropped { .. } => VolumesEntry::Other,
-        VolumesCommand::RaiseLevel { .. } => VolumesEntry::RaiseLevel,
+        VolumesCommand::RaiseLevel { to } => VolumesEntry::RaiseLevel(to),
     })
 }

@@ -8,6 +8,7 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{FileName, Generation, InodeId, InstanceGeneration, Sequence, SessionId, Timestamp};
 use holdfast_wire::early::EarlyChange;
 use holdfast_wire::guard::{Guard, Intent};
+use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::{
     Attributes, DirectoryEntry, FileKind, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes,
@@ -317,6 +318,7 @@ pub(super) struct Names {
     staged: BTreeSet<(SessionId, InodeId, u64)>,
     generation_floor: u64,
     level_2: bool,
+    level_3: bool,
     /// The first change that ignored a write lease.
     pub(super) conflict: Option<String>,
 }
@@ -398,7 +400,10 @@ impl Names {
                     }
                 }
             }
-            VolumesEntry::RaiseLevel => self.level_2 = true,
+            VolumesEntry::RaiseLevel(to) => {
+                self.level_2 = true;
+                self.level_3 |= *to >= Level::V3;
+            }
             VolumesEntry::Resume { session, resume } if self.admitted.contains(&index) => self.resume(*session, resume),
             VolumesEntry::Resume { .. } | VolumesEntry::Snapshot { .. } | VolumesEntry::Other => {}
         }
@@ -1187,7 +1192,7 @@ impl Names {
         is_cut: bool,
     ) -> Result<Outcome> {
         if let Some(size) = set.size {
-            let (level_2, floor) = (self.level_2, self.generation_floor);
+            let (level_2, level_3, floor) = (self.level_2, self.level_3, self.generation_floor);
             let file = self.file(inode)?;
             let (end, is_cut) = (file.end(), is_cut || size <= file.size);
             let is_counted_above = |size: u64| file.counted_to > size.next_multiple_of(BLOCK_BYTES);
@@ -1208,7 +1213,7 @@ impl Names {
                 file.unbind(session);
                 file.trim_from(from, extent);
             }
-            file.cuts += u64::from(size < file.size);
+            file.cuts += u64::from(size < file.size || (frees && level_3));
             file.sparse = size > 0 && (file.sparse || size.div_ceil(BLOCK_BYTES) > file.size.div_ceil(BLOCK_BYTES));
             file.size = size;
         }

@@ -192,6 +192,19 @@ fn a_refused_size_does_not_undo_its_batch() {
 }
 
 #[test]
+fn a_size_commit_without_a_write_keeps_the_time() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = world.attach();
+    let (inode, time) = (reserved_files(&mut world, session, 1)[0], Timestamp { seconds: 1000, nanos: 0 });
+    let set = SetAttributes { mtime: Some(SetTime::At(time)), ..SetAttributes::default() };
+    world.mutate(session, Mutation::SetAttributes { inode, set }).expect("set");
+    let release = SizeCommit { mtime: holdfast_wire::namespace::MTIME_UNCHANGED, ..size_commit(inode, 0) };
+    world.mutate(session, release.into()).expect("committed");
+    let found = world.attributes(session, inode);
+    assert_eq!((found.mtime, found.size_bound), (time, 0));
+}
+
+#[test]
 fn a_batch_of_sizes_needs_level_2() {
     let mut world = super::levels::mixed();
     let (session, _) = world.attach();
