@@ -1,10 +1,12 @@
 //! The kernel of a host learns how far other hosts have extended a file that is open there.
 
-use holdfast_tests::{Cluster, Options, can_mount};
-use rustix::fs::{FallocateFlags, fallocate};
+use anyhow::ensure;
+use holdfast_tests::{Cluster, Options, can_mount, until};
+use rustix::fs::{AtFlags, FallocateFlags, StatxFlags, fallocate, statx};
 use std::fs::{File, OpenOptions};
 use std::io::{Seek, Write};
 use std::os::unix::fs::FileExt;
+use std::time::Duration;
 
 const RECORD: &[u8] = b"a record\n";
 
@@ -52,5 +54,17 @@ fn hosts_that_append_by_turns_get_the_positions_of_their_records() {
     other.set_len(5).expect("truncated");
     size = logs[1].metadata().expect("fstat").len();
     take_turns(&mut size, &[1, 0], "a truncation");
-    assert_eq!(std::fs::read(&paths[1]).expect("read"), [&RECORD[..5], RECORD, RECORD].concat());
+    assert_eq!(std::fs::read(&paths[0]).expect("read"), [&RECORD[..5], RECORD, RECORD].concat());
+
+    // A host that only reads gets the size in the background. Its asynchronous reads end there.
+    let [writer, closed] = logs;
+    drop(closed);
+    let reader = File::open(&paths[1]).expect("opened");
+    let size = append(&writer);
+    let has_size = || {
+        let cached = statx(&reader, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::SIZE)?.stx_size;
+        ensure!(cached == size, "the kernel has {cached}");
+        Ok(())
+    };
+    until("the reader's kernel to have the size", Duration::from_secs(30), has_size).expect("announced");
 }

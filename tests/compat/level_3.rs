@@ -1,12 +1,13 @@
 //! One sample of each message that protocol level 3 has added.
 
 use crate::Fixtures;
-use holdfast_types::{Generation, InodeId, Timestamp};
+use holdfast_types::{Generation, InodeId, LogIndex, Timestamp};
+use holdfast_wire::growth::Growth;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::level::Level;
-use holdfast_wire::metadata::Request;
+use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::{
-    MTIME_UNCHANGED, Mutation, NewNode, ONLY_CLEARS_SET_IDS, Outcome, SetAttributes, Staged,
+    MTIME_UNCHANGED, Mutation, NewNode, ONLY_CLEARS_SET_IDS, Outcome, Query, SetAttributes, Staged,
 };
 
 #[test]
@@ -14,6 +15,7 @@ fn messages_of_level_3_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.3.0");
     fixtures.check("envelope.raise-level-3", &crate::samples::envelope(Request::RaiseLevel { to: Level::V3 }));
     guards(&mut fixtures);
+    growth(&mut fixtures);
     staging(&mut fixtures);
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
     fixtures.check("set-attributes.relative-mode", &set);
@@ -43,4 +45,11 @@ fn staging(fixtures: &mut Fixtures) {
     fixtures.check("mutation.rewrite", &Mutation::Rewrite { inode, set, content });
     fixtures.check("node.written", &NewNode::Written(content));
     fixtures.check("outcome.staged", &Outcome::Staged { generation });
+}
+
+fn growth(fixtures: &mut Fixtures) {
+    let await_growth = Request::Query(Query::AwaitGrowth { seen: LogIndex(900) });
+    fixtures.check("envelope.await-growth", &crate::samples::envelope(await_growth));
+    let grown = Outcome::Grown(Growth { through: LogIndex(950), sizes: vec![(InodeId(500), 4096)] });
+    fixtures.check("answer.grown", &crate::samples::answer(Ok(Response::Outcome(grown))));
 }

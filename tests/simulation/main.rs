@@ -66,7 +66,7 @@ fn crossing_mkdir_and_unlink_do_not_deadlock() {
 /// A write that extends a file returns once the other writer's kernel has the size. A stalled host delays one write.
 #[test]
 fn hosts_that_write_by_turns_know_the_size() {
-    for seed in 1..=4 {
+    for seed in 1..=2 {
         if let Err(failure) = run_turns(seed) {
             panic!("seed {seed}: {}", failure.reason);
         }

@@ -26,7 +26,7 @@ pub(super) const WORD: usize = 8;
 const LEFT_BITS: u32 = 20;
 
 /// Builds the record for the call with this number.
-fn record(number: u64, words: u64) -> Bytes {
+pub(super) fn record(number: u64, words: u64) -> Bytes {
     (0..words).rev().flat_map(|left| (number << LEFT_BITS | left).to_le_bytes()).collect::<Vec<u8>>().into()
 }
 

@@ -54,6 +54,8 @@ pub(super) struct Mount {
     steps: u64,
     kernel: Kernel,
     raised: BTreeMap<InodeId, u64>,
+    /// How many notices have raised sizes.
+    pub(super) raises: u64,
 }
 
 /// A worker with a recovery journal is killed in one of this many steps, partway through its effects. That happens a
@@ -166,6 +168,7 @@ impl Sim {
             steps: 0,
             kernel: Kernel::default(),
             raised: BTreeMap::new(),
+            raises: 0,
         });
         self.call(at, super::script::LIFE, Call::Mount);
     }
@@ -461,6 +464,7 @@ impl Sim {
     pub(super) fn raise_sizes(&mut self, at: usize, worker: (usize, u64), event: u64, files: &[GrownFile]) {
         let is_same = |mount: &&mut Mount| (mount.number, mount.restarts) == worker;
         let Some(mount) = self.clients[at].mount.as_mut().filter(is_same) else { return };
+        mount.raises += 1;
         mount.raised.extend(files.iter().map(|file| (file.inode, file.size)));
         match files.iter().try_for_each(|file| self.logs.check_size(file.inode, file.size)) {
             Ok(()) => self.client_input(at, Input::Raised { event }),

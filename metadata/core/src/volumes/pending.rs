@@ -108,6 +108,14 @@ impl Pending {
         Some(purpose)
     }
 
+    /// The size reservations in flight, each with its session.
+    pub(super) fn reservations(&self) -> impl Iterator<Item = (SessionId, &VolumesCommand)> {
+        self.purposes.values().filter_map(|purpose| match purpose {
+            Purpose::Mutation { session, again: Some(command), .. } => Some((*session, &**command)),
+            _ => None,
+        })
+    }
+
     /// Whether a command of this kind is in flight.
     pub(super) fn is_busy(&self, work: Work) -> bool {
         self.own.contains(&work)

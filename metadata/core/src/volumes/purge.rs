@@ -138,12 +138,12 @@ impl Cleaner {
         self.held.iter().map(|held| (held.session, held.sequence))
     }
 
-    /// Whether a reservation waits for this file of a session's volume.
+    /// Whether a reservation of this file of a session's volume waits, or is in flight.
     pub(super) fn is_end_awaited(&self, cx: &VolumesContext<'_>, session: SessionId, inode: InodeId) -> bool {
         let volume_of = |session| cx.volumes.machine.sessions().get(&session).map(|row| row.volume);
-        let awaits =
-            |held: &Held| inode_of(&held.command) == Some(inode) && volume_of(held.session) == volume_of(session);
-        self.held.iter().any(awaits)
+        let held = self.held.iter().map(|held| (held.session, &held.command));
+        let mut reservations = held.chain(cx.pending.reservations());
+        reservations.any(|(by, command)| inode_of(command) == Some(inode) && volume_of(by) == volume_of(session))
     }
 
     /// The waiting reads.

@@ -1,13 +1,16 @@
 //! Two hosts extend one file by turns. When a write returns, the other host's kernel has the new size, also after that
-//! host's worker was replaced. A host that stalls delays one write.
+//! host's worker was replaced. A host that stalls delays one write. Hosts that append at once do not pay a
+//! message for each append.
 
-use super::crossing::run_told;
+use super::crossing::{make, run_told};
 use super::exchange::WRITES;
 use super::timing::{call, create_open, mount};
 use super::{Failure, Outcome, Sim};
+use crate::appends::{LOG_START, record};
 use crate::blocks::{SLOT_BYTES, fill};
-use holdfast_client_core::{Call, Config, HandleId, Reply};
-use holdfast_types::InodeId;
+use holdfast_client_core::{Call, Config, HandleId, OpenMode, Reply};
+use holdfast_types::{FileName, InodeId};
+use holdfast_wire::namespace::{NewNode, SetAttributes};
 use std::time::Duration;
 
 /// Deadline for the scenario.
@@ -16,6 +19,10 @@ const OVER_BY: Duration = Duration::from_secs(30);
 const STALL: Duration = Duration::from_secs(3);
 /// A write that takes this long has waited for the stalled host.
 const DELAYED: Duration = Duration::from_millis(400);
+/// The appends of both hosts at once, and the most announcements that they may cause. They take about a second, in
+/// which each host gets ten in the background.
+const APPENDS: u64 = 60;
+const ANNOUNCEMENTS_MAX: u64 = APPENDS / 2;
 
 /// A file that both hosts have open for writing.
 struct Turns {
@@ -48,6 +55,50 @@ impl Turns {
     }
 }
 
+/// Creates a log, and opens it for appending on both hosts.
+fn open_log(sim: &mut Sim) -> Result<Vec<HandleId>, String> {
+    let create = make(InodeId::ROOT, FileName::new(b"log").expect("a valid name"), NewNode::File);
+    let inode = match call(sim, 0, create)?.as_slice() {
+        [Reply::Created { attributes, .. }] => attributes.inode,
+        replies => return Err(format!("no log: {replies:?}")),
+    };
+    let set = SetAttributes { size: Some(LOG_START), ..SetAttributes::default() };
+    call(sim, 0, Call::SetAttributes { inode, set })?;
+    call(sim, 0, Call::Fsync { inode, handle: None, data_only: false })?;
+    sim.logs.ready.push(inode);
+    let open = |host| match call(sim, host, Call::Open { inode, mode: OpenMode { append: true, ..WRITES } })?[..] {
+        [Reply::Opened { handle, .. }] => Ok(handle),
+        _ => Err(format!("host {host} has no handle")),
+    };
+    (0..2).map(open).collect()
+}
+
+/// Each host starts its next append when its last has returned.
+fn append_at_once(sim: &mut Sim) -> Result<(), String> {
+    let raises = |sim: &Sim| sim.clients.iter().flat_map(|client| &client.mount).map(|mount| mount.raises).sum::<u64>();
+    let (handles, before) = (open_log(sim)?, raises(sim));
+    let (first, begun, mut newest) = (sim.record.calls.len(), sim.world.now(), [None::<usize>; 2]);
+    while sim.record.calls.len() < first + APPENDS as usize && sim.world.now().since(begun) < STALL {
+        for host in 0..2 {
+            if newest[host].is_none_or(|call| sim.record.calls[call].returned.is_some()) {
+                let number = sim.record.calls.len();
+                let data = record(number as u64 + 1, 16);
+                sim.call(host, 0, Call::Write { handle: handles[host], offset: 0, data, clear_set_ids: false });
+                newest[host] = Some(number);
+            }
+        }
+        sim.advance(Duration::from_micros(200))?;
+    }
+    let appends = sim.answers(first..sim.record.calls.len(), STALL)?.len() as u64;
+    match raises(sim) - before {
+        announcements if appends >= APPENDS && announcements <= ANNOUNCEMENTS_MAX => Ok(()),
+        announcements => Err(format!(
+            "{appends} appends at once caused {announcements} announcements in {:?}",
+            sim.world.now().since(begun)
+        )),
+    }
+}
+
 /// Runs the scenario, followed by the audit and all checks.
 ///
 /// # Errors
@@ -73,6 +124,7 @@ pub fn run_turns(seed: u64) -> Result<Outcome, Failure> {
             return Err(format!("beside a stalled host, writes took {times:?}"));
         }
         sim.advance(STALL)?;
-        turns.take_turns(sim)
+        turns.take_turns(sim)?;
+        append_at_once(sim)
     })
 }

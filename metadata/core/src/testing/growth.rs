@@ -1,0 +1,179 @@
+//! Tests of the announcement of file sizes: whom the leader tells, and when it holds the committer's answer.
+
+use super::sessions::two_sessions;
+use super::{World, envelope, outcome};
+use crate::api::{Caller, ticks};
+use crate::volumes::growth::{BACKGROUND_DELAY, HOLD_MAX};
+use holdfast_types::{Generation, InodeId, LogIndex, SessionId, ShardId, Timestamp};
+use holdfast_wire::growth::Growth;
+use holdfast_wire::metadata::{MetadataError, Request};
+use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, SetAttributes};
+use holdfast_wire::open::Access;
+use std::time::Duration;
+
+const VOLUMES: ShardId = ShardId::VOLUMES;
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A file that `writer` extends while `watcher` has it open and asks for announcements.
+struct Shared {
+    world: World,
+    writer: SessionId,
+    watcher: SessionId,
+    file: InodeId,
+    /// The watcher's request.
+    request: u64,
+}
+
+impl Shared {
+    fn new(access: Access) -> Self {
+        let mut world = World::formed(3, 3);
+        let (writer, watcher) = two_sessions(&mut world);
+        let file = world.create(writer, InodeId::ROOT, "f", NewNode::File).inode;
+        let mut shared = Self { world, writer, watcher, file, request: 0 };
+        shared.confirm(LogIndex(0));
+        for (session, access) in [(writer, Access::Write), (watcher, access)] {
+            shared.world.mutate(session, Mutation::Open { inode: file, access }).unwrap();
+            shared.world.return_all();
+        }
+        // The read leases that came with those answers expire.
+        shared.world.run(ticks(Duration::from_secs(5)));
+        shared
+    }
+
+    /// Sends a mutation, and lets the servers do all that takes no time.
+    fn begin(&mut self, session: SessionId, mutation: Mutation) -> u64 {
+        let (leader, envelope) = (self.world.leader(VOLUMES).unwrap(), self.world.mutation(session, mutation));
+        let request = self.world.ask_until(leader, Caller::Client, envelope, PATIENCE);
+        self.world.deliver();
+        request
+    }
+
+    fn confirm(&mut self, seen: LogIndex) {
+        let (leader, query) = (self.world.leader(VOLUMES).unwrap(), Request::Query(Query::AwaitGrowth { seen }));
+        self.request = self.world.ask_until(leader, Caller::Client, envelope(VOLUMES, self.watcher, query), PATIENCE);
+        self.world.deliver();
+    }
+
+    fn reserve(&mut self, session: SessionId, bound: u64) -> u64 {
+        self.begin(session, Mutation::Reserve { inode: self.file, generation: Generation(1), bound, least: bound })
+    }
+
+    fn commit(&mut self, size: u64) -> u64 {
+        let (inode, generation, mtime) = (self.file, Generation(1), Timestamp::default());
+        let commit =
+            Mutation::Publish { inode, generation, size, mtime, release: true, clear_set_ids: false, sparse: false };
+        self.begin(self.writer, commit)
+    }
+
+    fn append(&mut self, size: u64) -> u64 {
+        self.reserve(self.writer, size);
+        self.commit(size)
+    }
+
+    fn resize(&mut self, size: u64) -> u64 {
+        let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
+        self.begin(self.writer, Mutation::SetAttributes { inode: self.file, set })
+    }
+
+    fn is_answered(&self, request: u64) -> bool {
+        self.world.answer(request).inspect(|answer| assert!(answer.result.is_ok(), "{answer:?}")).is_some()
+    }
+
+    /// Takes the announcement, which must name this size. Returns the index that confirms it.
+    fn announced(&mut self, size: u64) -> LogIndex {
+        match self.world.take(self.request).map(outcome) {
+            Some(Ok(Outcome::Grown(Growth { through, sizes }))) if sizes == [(self.file, size)] => through,
+            other => panic!("size {size} is not announced: {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn growth_is_answered_once_the_other_writer_has_the_size() {
+    let mut shared = Shared::new(Access::Write);
+    for (size, grow) in [(10, Shared::append as fn(&mut Shared, u64) -> u64), (20, Shared::resize)] {
+        let growth = grow(&mut shared, size);
+        let through = shared.announced(size);
+        shared.confirm(LogIndex(through.0 - 1));
+        assert_eq!(shared.announced(size), through, "an announcement that was lost is repeated");
+        assert!(!shared.is_answered(growth));
+        shared.confirm(through);
+        assert!(shared.is_answered(growth));
+    }
+    let overwrite = shared.commit(20);
+    assert!(shared.is_answered(overwrite) && !shared.is_answered(shared.request));
+}
+
+#[test]
+fn a_silent_writer_delays_one_append() {
+    let mut shared = Shared::new(Access::Write);
+    let first = shared.append(10);
+    shared.world.run(ticks(HOLD_MAX) - 1);
+    assert!(!shared.is_answered(first));
+    shared.world.run(1);
+    let second = shared.append(20);
+    assert!(shared.is_answered(first) && shared.is_answered(second));
+
+    shared.announced(10);
+    shared.confirm(LogIndex(0));
+    let third = shared.append(30);
+    assert!(shared.is_answered(third), "a request that confirms nothing shows no progress");
+
+    let through = shared.announced(20);
+    shared.confirm(through);
+    let fourth = shared.append(40);
+    assert!(!shared.is_answered(fourth), "it is awaited again once it has caught up");
+    shared.announced(40);
+}
+
+#[test]
+fn hosts_that_append_at_once_do_not_wait_for_announcements() {
+    let mut shared = Shared::new(Access::Write);
+    shared.reserve(shared.writer, 10);
+    let waiting = shared.reserve(shared.watcher, 20);
+    assert!(!shared.is_answered(waiting));
+    let commit = shared.commit(10);
+    assert!(shared.is_answered(commit) && !shared.is_answered(shared.request));
+    shared.world.run(ticks(BACKGROUND_DELAY));
+    shared.announced(10);
+}
+
+#[test]
+fn a_reader_gets_one_announcement_for_many_appends_and_delays_only_a_truncation() {
+    let mut shared = Shared::new(Access::Read);
+    for size in [10, 20, 30] {
+        let append = shared.append(size);
+        assert!(shared.is_answered(append) && !shared.is_answered(shared.request));
+    }
+    shared.world.run(ticks(BACKGROUND_DELAY));
+    let through = shared.announced(30);
+    let truncation = shared.resize(5);
+    assert!(!shared.is_answered(truncation), "the reader's kernel may still get the old size");
+    shared.confirm(through);
+    assert!(shared.is_answered(truncation) && !shared.is_answered(shared.request));
+}
+
+#[test]
+fn a_new_leader_announces_what_a_writer_may_have_missed() {
+    let mut shared = Shared::new(Access::Write);
+    let old = shared.world.leader(VOLUMES).unwrap();
+    shared.append(10);
+    shared.announced(10);
+    shared.world.crash(old, 1);
+    shared.world.until("a new leader", |world| world.leader(VOLUMES).is_some());
+    shared.world.run(4);
+    shared.confirm(LogIndex(0));
+    shared.announced(10);
+}
+
+#[test]
+fn a_request_ends_before_its_deadline_and_with_its_session() {
+    let mut shared = Shared::new(Access::Write);
+    shared.confirm(LogIndex(0));
+    shared.world.run(ticks(PATIENCE) - 1);
+    assert_eq!(shared.world.take(shared.request).map(outcome), Some(Ok(Outcome::Grown(Growth::default()))));
+    shared.world.call(VOLUMES, shared.watcher, Request::Detach).unwrap();
+    shared.confirm(LogIndex(0));
+    let refusal = shared.world.take(shared.request).map(outcome);
+    assert!(matches!(refusal, Some(Err(MetadataError::SessionEnded { .. }))), "{refusal:?}");
+}
