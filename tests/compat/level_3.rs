@@ -24,7 +24,7 @@ fn messages_of_level_3_keep_their_encoding() {
 }
 
 fn guards(fixtures: &mut Fixtures) {
-    use holdfast_wire::namespace::{NamespaceError, Query};
+    use holdfast_wire::namespace::NamespaceError;
     use holdfast_wire::open::Access;
     let inode = InodeId(7);
     fixtures.check("mutation.guard-program", &Mutation::Guard { inode, guard: Some(Guard::Program), is_running: true });

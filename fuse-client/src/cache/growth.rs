@@ -32,13 +32,24 @@ struct File {
     new_permissions: Option<Delivery>,
     /// The size in the last attribute reply, and when that was sent.
     replied: Option<(u64, Instant)>,
-    /// The size of the last notification, and when that was sent.
+    /// The size of the last notification, and when the last one was sent that no reply caused.
     raised: Option<(u64, Instant)>,
+    /// When the last reply to `SETATTR` was sent.
+    resized: Option<Instant>,
 }
 
 /// A size that was sent so lately that its message and another may overtake each other.
 fn if_recent(sent: Option<(u64, Instant)>) -> Option<u64> {
     sent.filter(|(_, at)| at.elapsed() < APPLY_TIME_MAX).map(|(size, _)| size)
+}
+
+/// Why the mount raises a size.
+#[derive(Clone, Copy)]
+pub enum Cause {
+    /// Another host has extended the file.
+    Growth,
+    /// The kernel may ignore the attribute reply that has the size.
+    Reply,
 }
 
 #[derive(Default)]
@@ -57,7 +68,8 @@ impl Growth {
         let mut table = lock(&self.0);
         table.handles.insert(handle, inode);
         let permissions = file.map(permissions);
-        let new = File { descriptors: 0, permissions, new_permissions: None, replied: None, raised: None };
+        let new =
+            File { descriptors: 0, permissions, new_permissions: None, replied: None, raised: None, resized: None };
         table.files.entry(inode).or_insert(new).descriptors += 1;
     }
 
@@ -92,20 +104,30 @@ impl Growth {
 
     /// Records the size in a reply to `SETATTR`, which outdates all earlier ones.
     pub fn resized(&self, inode: InodeId) {
-        lock(&self.0).files.entry(inode).and_modify(|file| (file.replied, file.raised) = (None, None));
+        if let Some(file) = lock(&self.0).files.get_mut(&inode) {
+            (file.replied, file.raised, file.resized) = (None, None, Some(Instant::now()));
+        }
     }
 
     fn take_new_permissions(&self, inode: InodeId) -> Option<Delivery> {
         lock(&self.0).files.get_mut(&inode)?.new_permissions.take()
     }
 
-    /// Records a notification, and returns its size. That includes the size in a reply that it may overtake.
-    fn raises(&self, inode: InodeId, size: u64) -> u64 {
+    /// Records a notification, and returns its size. That includes the size in a reply that it may overtake. Returns
+    /// `None` if a truncation may have outdated the size since it was `learned`.
+    fn raises(&self, inode: InodeId, size: u64, learned: Instant, cause: Cause) -> Option<u64> {
         let mut table = lock(&self.0);
-        let Some(file) = table.files.get_mut(&inode) else { return size };
+        let Some(file) = table.files.get_mut(&inode) else { return Some(size) };
+        if file.resized.is_some_and(|resized| resized > learned) {
+            return None;
+        }
         let size = size.max(if_recent(file.replied).unwrap_or(0));
-        file.raised = Some((size, Instant::now()));
-        size
+        file.raised = match cause {
+            Cause::Growth => Some((size, Instant::now())),
+            // Otherwise a program that writes and calls `fstat` by turns would cause notifications for ever.
+            Cause::Reply => file.raised.map(|(_, at)| (size, at)),
+        };
+        Some(size)
     }
 }
 
@@ -116,6 +138,8 @@ pub struct Raiser<'a> {
     pub known: &'a Known,
     pub pages: &'a Pages,
     pub readers: &'a Readers,
+    /// When the mount learned the sizes.
+    pub learned: Instant,
 }
 
 impl Raiser<'_> {
@@ -130,21 +154,21 @@ impl Raiser<'_> {
             while self.pages.has_requests(inode) && Instant::now() < deadline {
                 std::thread::sleep(POLL);
             }
-            if let Some(reply) = self.growth.take_new_permissions(inode) {
-                reply.wait(self.kernel);
-            }
-            self.raise(inode, size);
+            self.raise(inode, size, Cause::Growth);
         }
     }
 
     /// Raises the kernel's size of a file to at least `size`.
-    pub fn raise(&self, inode: InodeId, size: u64) {
+    pub fn raise(&self, inode: InodeId, size: u64, cause: Cause) {
+        if let Some(reply) = self.growth.take_new_permissions(inode) {
+            reply.wait(self.kernel);
+        }
         if self.pages.may_have(inode) {
             self.pages.begin_drop(inode);
             self.kernel.forget_inode(inode);
             self.pages.dropped(inode);
         }
-        let size = self.growth.raises(inode, size);
+        let Some(size) = self.growth.raises(inode, size, self.learned, cause) else { return };
         self.known.size_may_rise(inode, size);
         self.readers.writes(inode);
         self.readers.extends(inode, size);
@@ -212,7 +236,14 @@ mod tests {
 
     fn announce(growth: &Growth, pages: &Pages, size: u64, has_writers: bool) -> Vec<Sent> {
         let (kernel, readers) = (Kernel::default(), Readers::default());
-        let raiser = Raiser { kernel: &kernel, growth, known: &Known::default(), pages, readers: &readers };
+        let raiser = Raiser {
+            kernel: &kernel,
+            growth,
+            known: &Known::default(),
+            pages,
+            readers: &readers,
+            learned: Instant::now(),
+        };
         raiser.announce(&[GrownFile { inode: A, size, has_writers }]);
         std::mem::take(&mut lock(&kernel.0))
     }
@@ -238,5 +269,25 @@ mod tests {
         assert!(!growth.replies(&file(40, 0o600), 0), "the kernel must apply the new mode");
         growth.closed(1);
         assert!(!growth.has(A));
+    }
+
+    #[test]
+    fn a_notification_for_a_reply_causes_no_further_ones() {
+        let growth = Growth::default();
+        growth.opened(1, A, Some(&file(0, 0o644)));
+        let long_ago = Instant::now().checked_sub(APPLY_TIME_MAX).expect("the clock has run that long");
+        lock(&growth.0).files.get_mut(&A).expect("open").raised = Some((10, long_ago));
+        assert_eq!(growth.raises(A, 20, Instant::now(), Cause::Reply), Some(20));
+        assert!(!growth.replies(&file(30, 0o644), 0));
+    }
+
+    #[test]
+    fn a_size_from_before_a_truncation_is_not_raised() {
+        let growth = Growth::default();
+        growth.opened(1, A, Some(&file(0, 0o644)));
+        let before = Instant::now().checked_sub(POLL).expect("the clock has run that long");
+        growth.resized(A);
+        assert_eq!(growth.raises(A, 1000, before, Cause::Growth), None);
+        assert_eq!(growth.raises(A, 10, Instant::now(), Cause::Growth), Some(10));
     }
 }

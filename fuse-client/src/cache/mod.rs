@@ -36,7 +36,7 @@ use crate::sync::{read, write};
 use crate::volume::Volume;
 use callers::{Callers, Delivery, POLL};
 use directories::Directories;
-use growth::{Growth, Raiser};
+use growth::{Cause, Growth, Raiser};
 use holdfast_client::{Expired, PageLease};
 use holdfast_types::limits::LEASE_TTL;
 use holdfast_types::{FileName, InodeId};
@@ -435,7 +435,7 @@ impl Cache {
         // `readers` raises the size for the files that it has.
         if self.growth.replies(&attributes, asked.thread()) && !self.readers.has(inode) {
             let size = attributes.size;
-            return self.with_raiser(move |raiser| raiser.raise(inode, size), move || tell(attributes));
+            return self.with_raiser(move |raiser| raiser.raise(inode, size, Cause::Reply), move || tell(attributes));
         }
         if !asked.has_handle() && self.pages.hides_change(&attributes) {
             // `sendfile` sends current data after `fstat`.
@@ -485,11 +485,10 @@ impl Cache {
 
     /// Makes the kernel drop the pages of open files. It writes dirty ones back first, so this may wait for the cluster.
     pub fn drop_now(&self, files: &[InodeId]) {
-        let Self { growth, pages, readers, .. } = self;
-        let Some(kernel) = self.kernel() else { return };
+        let Some(raiser) = self.raiser(Instant::now()) else { return };
         // A drop makes the kernel ignore the attribute replies in flight. An announcement makes up for that.
         let unchanged = |inode: &InodeId| holdfast_client::GrownFile { inode: *inode, size: 0, has_writers: true };
-        Raiser { kernel, growth, pages, readers }.announce(&Vec::from_iter(files.iter().map(unchanged)));
+        raiser.announce(&Vec::from_iter(files.iter().map(unchanged)));
     }
 
     /// Whether attributes may be sent without [`Self::after_pages`].
@@ -512,17 +511,26 @@ impl Cache {
         self.growth.resized(attributes.inode);
     }
 
-    /// Raises sizes on a thread that may block in the kernel, and calls `then` afterwards.
+    fn raiser(&self, learned: Instant) -> Option<Raiser<'_>> {
+        let Self { growth, known, pages, readers, .. } = self;
+        Some(Raiser { kernel: self.kernel()?, growth, known, pages, readers, learned })
+    }
+
+    /// Raises sizes on a thread that may block in the kernel, and calls `then` afterwards. A writer waits for that, so
+    /// the job does not queue behind the drops of other files.
     pub fn with_raiser(
         self: &Arc<Self>,
         raise: impl FnOnce(&Raiser<'_>) + Send + 'static,
         then: impl FnOnce() + Send + 'static,
     ) {
-        let Some(threads) = self.threads() else { return then() };
-        let cache = self.clone();
-        threads.start(move |kernel| {
-            let Self { growth, known, pages, readers, .. } = &*cache;
-            raise(&Raiser { kernel, growth, known, pages, readers });
+        if self.kernel().is_none() {
+            return then();
+        }
+        let (cache, learned) = (self.clone(), Instant::now());
+        crate::pool::run(move || {
+            if let Some(raiser) = cache.raiser(learned) {
+                raise(&raiser);
+            }
             then();
         });
     }
@@ -530,7 +538,7 @@ impl Cache {
     /// Like [`Self::after_direct_write`], for an append that landed above the offset that the kernel assumed. Also
     /// raises the kernel's size to `end`, so that the next append starts there.
     pub fn after_misplaced_append(self: &Arc<Self>, inode: InodeId, end: u64, answer: impl FnOnce() + Send + 'static) {
-        self.with_raiser(move |raiser| raiser.raise(inode, end), answer);
+        self.with_raiser(move |raiser| raiser.raise(inode, end, Cause::Growth), answer);
     }
 
     /// Calls `answer` once no cached page holds data that a direct write replaced: `length` bytes at `offset`, or
