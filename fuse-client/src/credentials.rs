@@ -15,6 +15,8 @@ use rustix::fs::Dev;
 /// A capability, by its number in capabilities(7).
 #[derive(Clone, Copy, Debug)]
 pub enum Capability {
+    /// `CAP_CHOWN`: changes any file's owner and group.
+    ChangeOwner = 0,
     /// `CAP_FOWNER`: acts as any file's owner.
     ActAsOwner = 3,
     /// `CAP_FSETID`: keeps set-id bits.

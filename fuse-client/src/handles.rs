@@ -52,8 +52,8 @@ struct Table {
     open: HashMap<InodeId, usize>,
     /// Open files that have lost writes for lack of space since their last `fsync`.
     out_of_space: HashMap<u64, Errno>,
-    /// The open files whose last failure was that of a write, with its thread.
-    failed_writers: HashMap<u64, u32>,
+    /// The open files through which a write has failed, with its thread and offset.
+    failed_writes: HashMap<u64, (u32, u64)>,
     /// How many open files of an inode read through the page cache and set the access time.
     cached_readers: HashMap<InodeId, usize>,
     /// The recovery journal, if this mount has a supervisor.
@@ -159,16 +159,16 @@ impl Handles {
     }
 
     /// Records that a thread's write has failed.
-    pub fn set_failed_writer(&self, number: u64, thread: u32) {
+    pub fn set_failed_write(&self, number: u64, thread: u32, offset: u64) {
         let mut table = lock(&self.0);
         if table.files.contains_key(&number) {
-            table.failed_writers.insert(number, thread);
+            table.failed_writes.insert(number, (thread, offset));
         }
     }
 
-    /// Whether a write of this thread has failed since the last call.
-    pub fn take_failed_writer(&self, number: u64, thread: u32) -> bool {
-        lock(&self.0).failed_writers.remove(&number) == Some(thread)
+    /// The offset of this thread's write that has failed since the last call.
+    pub fn take_failed_write(&self, number: u64, thread: u32) -> Option<u64> {
+        lock(&self.0).failed_writes.remove(&number).filter(|(writer, _)| *writer == thread).map(|(_, offset)| offset)
     }
 
     /// The mode that a file was opened with.
@@ -236,7 +236,7 @@ impl Handles {
             store.remove(Key(Kind::Handle, number, 0));
         }
         table.out_of_space.remove(&number);
-        table.failed_writers.remove(&number);
+        table.failed_writes.remove(&number);
         count_down(&mut table.open, file.inode);
         if file.may_map {
             count_down(&mut table.mappable, file.inode);

@@ -118,6 +118,13 @@ impl WriteCall {
         read(self.thread, "maps").is_none_or(|maps| maps.lines().any(names_inode))
     }
 
+    /// Whether the call's bytes begin with these.
+    pub fn starts_with(&self, data: &[u8]) -> bool {
+        let mut own = Vec::new();
+        self.copy(0, data.len() as u64, &mut own);
+        own == data
+    }
+
     /// Adds the call's bytes from `start` to `end` to `data`. Stops at the first byte that the kernel cannot read either.
     pub fn copy(&self, start: u64, end: u64, data: &mut Vec<u8>) {
         for Segment { address, length } in cut(&self.segments, start, end) {

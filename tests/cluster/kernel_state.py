@@ -123,6 +123,33 @@ def a_revoked_acl_grants_nothing_under_a_new_name(a, b):
     assert [may_open(f"{name}2") for name in names] == [False, False]
 
 
+def a_former_owner_cannot_take_a_file_back(a, b):
+    calls = {
+        "chmod": "os.chmod('chmod', 0o777)",
+        "fchmod": "os.fchmod(fd, 0o777)",
+        "utime": "os.utime('utime', (1, 1))",
+        "chown": "os.chown('chown', -1, 1234)",
+        "unlink": "os.unlink('unlink')",
+        "rename": "os.rename('rename', 'mine')",
+    }
+    os.mkdir(f"{a}/sticky")
+    os.chmod(f"{a}/sticky", 0o1777)
+    for name in calls:
+        put(f"{a}/sticky/{name}")
+        os.chown(f"{a}/sticky/{name}", 1234, 1234)
+    yield
+    for name, call in calls.items():
+        program = (
+            "import os; os.setgroups([]); os.setgid(1234); os.setuid(1234); "
+            f"fd = os.open('{name}', 0); input('ready\\n'); {call}"
+        )
+        pipes = {stream: subprocess.PIPE for stream in ("stdin", "stdout", "stderr")}
+        with subprocess.Popen([sys.executable, "-c", program], cwd=f"{b}/sticky", **pipes) as owner:
+            assert owner.stdout.readline() == b"ready\n"
+            os.chown(f"{a}/sticky/{name}", 4321, 4321)
+            assert b"PermissionError" in owner.communicate(b"\n")[1], name
+
+
 def a_directory_in_use_follows_a_remote_rename(a, b):
     for directory in "queue/job/step", "queue/open", "done":
         os.makedirs(f"{a}/moves/{directory}")
@@ -278,6 +305,11 @@ def the_flags_of_a_call_decide_where_it_writes(a, b):
     try:
         os.pwritev(files[3], [b"LINE"], 0, RWF_NOAPPEND)
         assert get(f"{b}/flags").startswith(b"LINE 000")
+        files.append(os.open(f"{a}/header", os.O_CREAT | os.O_WRONLY | os.O_APPEND))
+        put(f"{b}/header", b"their body")
+        os.fstat(files[4])
+        os.pwritev(files[4], [b"OUR  "], 0, RWF_NOAPPEND)
+        assert get(f"{b}/header") == b"OUR   body"
     except OSError as error:
         assert error.errno == errno.EOPNOTSUPP, "before Linux 6.9"
     for fd in files:
@@ -362,6 +394,7 @@ def a_new_worker_appends_no_piece_twice(a, b):
 
 CHECKS = [
     a_revoked_acl_grants_nothing_under_a_new_name,
+    a_former_owner_cannot_take_a_file_back,
     a_directory_in_use_follows_a_remote_rename,
     a_directory_that_another_host_has_moved_can_be_renamed,
     what_another_host_has_removed_stays_usable,

@@ -49,6 +49,8 @@ struct Inode {
     last: Option<Box<Attributes>>,
     /// The ctime that was sent last.
     ctime: Option<Timestamp>,
+    /// The owner that the kernel has, unless it may have another.
+    owner: Option<u32>,
     acls: Acls,
     size: KernelSize,
     open_end: OpenEnd,
@@ -64,6 +66,7 @@ const UNKNOWN: Inode = Inode {
     wal_index: false,
     last: None,
     ctime: None,
+    owner: None,
     acls: Acls::MaybeOutdated,
     size: KernelSize::UNKNOWN,
     open_end: OpenEnd::Unknown,
@@ -96,7 +99,8 @@ impl Known {
         let kind = attributes.kind;
         let mut inodes = lock(&self.inodes);
         let size = KernelSize::exactly(attributes.size);
-        let new = Inode { acls: Acls::NotCached, size, open_end: OpenEnd::None, ..UNKNOWN };
+        let owner = Some(attributes.uid);
+        let new = Inode { owner, acls: Acls::NotCached, size, open_end: OpenEnd::None, ..UNKNOWN };
         let known = inodes.entry(attributes.inode).or_insert(new);
         if known.has_outdated_acls(attributes) {
             known.acls = Acls::MaybeOutdated;
@@ -146,6 +150,30 @@ impl Known {
         lock(&self.inodes).get(&attributes.inode).is_some_and(|known| known.has_outdated_acls(attributes))
     }
 
+    // ---- owners ----
+
+    /// Whether the kernel may have another owner of an inode than these attributes show.
+    pub fn may_have_other_owner(&self, attributes: &Attributes) -> bool {
+        lock(&self.inodes).get(&attributes.inode).is_none_or(|known| known.owner != Some(attributes.uid))
+    }
+
+    /// Records that the kernel takes the owner from these attributes.
+    pub fn set_owner(&self, attributes: &Attributes) {
+        lock(&self.inodes).entry(attributes.inode).and_modify(|known| known.owner = Some(attributes.uid));
+    }
+
+    /// Like [`Self::may_have_other_owner`] and then [`Self::set_owner`], for an inode that the kernel is known to have.
+    pub fn take_other_owner(&self, attributes: &Attributes) -> bool {
+        let is_other = |known: &mut Inode| known.owner.replace(attributes.uid) != Some(attributes.uid);
+        lock(&self.inodes).get_mut(&attributes.inode).is_some_and(is_other)
+    }
+
+    /// Whether a directory had the sticky bit when its attributes were sent last.
+    pub fn is_sticky(&self, directory: InodeId) -> bool {
+        let is_sticky = |known: &Inode| known.last.as_ref().is_some_and(|last| last.mode & 0o1000 != 0);
+        lock(&self.inodes).get(&directory).is_some_and(is_sticky)
+    }
+
     // ---- the sizes of files ----
 
     /// What the kernel may believe a file's size to be.
@@ -178,7 +206,12 @@ impl Known {
         self.change(inode, |known| known.open_end = end.map_or(OpenEnd::None, OpenEnd::At));
     }
 
-    /// Whether a write at `offset` may continue the system call of that write. Forgets that write.
+    /// Whether a call that may go on has written beyond `end`.
+    pub fn has_open_end_above(&self, inode: InodeId, end: u64) -> bool {
+        lock(&self.inodes).get(&inode).is_some_and(|known| matches!(known.open_end, OpenEnd::At(open) if open > end))
+    }
+
+    /// Whether a write at `offset` may continue the system call of the latest write. Forgets that write.
     pub fn take_open_end(&self, inode: InodeId, offset: u64) -> bool {
         let open_end = self.change(inode, |known| std::mem::replace(&mut known.open_end, OpenEnd::None));
         open_end == OpenEnd::Unknown || open_end == OpenEnd::At(offset)
@@ -302,6 +335,8 @@ impl Inode {
 
     fn told(&mut self, attributes: &Attributes, valid: Duration) {
         self.ctime = Some(attributes.ctime);
+        // The kernel may ignore this reply.
+        self.owner = self.owner.filter(|owner| *owner == attributes.uid);
         self.size.told(attributes.size);
         self.set_ids = attributes.mode & 0o6000 != 0;
         let is_kept = !matches!(attributes.kind, FileKind::File | FileKind::Symlink);

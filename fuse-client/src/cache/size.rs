@@ -44,9 +44,9 @@ impl KernelSize {
         (self.least..=self.most).contains(&offset)
     }
 
-    /// Whether this is one of the bounds, as the kernel's size nearly always is.
-    pub fn is_bound(self, offset: u64) -> bool {
-        offset == self.least || offset == self.most
+    /// Whether this is the largest size that the kernel has been given, as its size nearly always is.
+    pub fn is_largest(self, size: u64) -> bool {
+        size == self.most
     }
 }
 

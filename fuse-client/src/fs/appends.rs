@@ -43,7 +43,7 @@ impl<V: Volume> FileSystem<V> {
             if !has_flag && !size.may_be(offset) {
                 return self.store(reply, write, false);
             }
-            if has_flag && is_last_piece(&write) && size.is_bound(offset) {
+            if has_flag && is_last_piece(&write) && size.is_largest(offset) {
                 return self.store(reply, write, true);
             }
             if self.volume.buffered_length(inode) == Some(offset) {
@@ -78,6 +78,13 @@ impl<V: Volume> FileSystem<V> {
         }
         let Some(call) = WriteCall::of(thread, inode) else {
             tracing::debug!(%inode, thread, "cannot read the system call of a write");
+            let end = write.offset + write.data.len() as u64;
+            let is_appending =
+                self.split_calls.is_unfinished(inode) || self.cache.known().has_open_end_above(inode, end);
+            if !has_flag && is_appending {
+                // An asynchronous overwrite holds no lock, so it can arrive between the pieces of another call.
+                return self.store(reply, write, false);
+            }
             return self.store_unseen(reply, write);
         };
         if !call.appends(has_flag) {
@@ -88,6 +95,10 @@ impl<V: Volume> FileSystem<V> {
             return self.store(reply, write, false);
         }
         let may_be_later_piece = self.cache.known().take_open_end(inode, write.offset);
+        if !has_flag && !may_be_later_piece && write.offset < call.kernel_size && !call.starts_with(&write.data) {
+            // An asynchronous overwrite, whose thread has gone on to an append.
+            return self.store(reply, write, false);
+        }
         if call.length() <= write.data.len() as u64 {
             return self.store(reply, write, true);
         }
@@ -160,16 +171,18 @@ impl<V: Volume> FileSystem<V> {
     ) {
         let (Some(size), Some(handle)) = (new.size, new.handle) else { return then(self, reply) };
         let thread = reply.pid();
-        let has_failed = self.handles.take_failed_writer(handle, thread);
-        let is_kernel_size = self.cache.known().kernel_size(inode).may_be(size);
+        let kernel_size = self.cache.known().kernel_size(inode);
+        let is_kernel_size = kernel_size.may_be(size);
+        let failed_at = self.handles.take_failed_write(handle, thread);
+        let matches_failure = failed_at.is_some_and(|offset| offset == size || kernel_size.is_largest(size));
         // A write from unmapped memory fails without a request.
-        let may_undo = has_failed || (is_kernel_size && self.volume.buffered_length(inode) != Some(size));
+        let may_undo = failed_at.is_some() || (is_kernel_size && self.volume.buffered_length(inode) != Some(size));
         if !may_undo || self.volume.is_exclusive() {
             return then(self, reply);
         }
         let fs = self.clone();
         pool::run(move || {
-            let is_undoing = SystemCall::of(thread).map_or(has_failed && is_kernel_size, submits_writes);
+            let is_undoing = SystemCall::of(thread).map_or(matches_failure && is_kernel_size, submits_writes);
             if !is_undoing {
                 return then(&fs, reply);
             }

@@ -1,6 +1,7 @@
 //! Attributes, extended attributes, totals.
 
 use super::names::permissions;
+use super::owners::Right;
 use super::privileges::privileges_of;
 use super::replaced::is_gone;
 use super::state::unexpected;
@@ -101,8 +102,9 @@ impl<V: Volume> FileSystem<V> {
 
     pub(super) fn set_attributes(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId, new: &NewAttributes) {
         let wanted = *new;
+        let change = move |fs: &Arc<Self>, reply| fs.change_attributes(reply, caller, inode, &wanted);
         self.unless_undoing_write(reply, inode, new, move |fs, reply| {
-            fs.change_attributes(reply, caller, inode, &wanted)
+            fs.if_still_owner(reply, inode, Right::to_set(&wanted), change);
         });
     }
 
@@ -188,6 +190,7 @@ impl<V: Volume> FileSystem<V> {
 
     pub(super) fn answer_set_attributes(&self, reply: Reply, attributes: Attributes) {
         self.cache.resized(&attributes);
+        self.cache.known().set_owner(&attributes);
         self.answer_attributes(reply, attributes);
     }
 
@@ -229,11 +232,13 @@ impl<V: Volume> FileSystem<V> {
         let value = value.map(Bytes::copy_from_slice);
         let removes = value.is_none();
         let call = Call::SetAcl { inode, default, value, clear_set_group_id };
-        self.ask_all(reply, call, move |_, reply, result| match result {
-            Ok(_) => reply.done(),
-            // Removing an absent ACL succeeds.
-            Err(ClientError::Namespace(NamespaceError::NoAttribute)) if removes => reply.done(),
-            Err(error) => reply.error(errno::of_client(&error)),
+        self.if_still_owner(reply, inode, Right::Owner, move |fs, reply| {
+            fs.ask_all(reply, call, move |_, reply, result| match result {
+                Ok(_) => reply.done(),
+                // Removing an absent ACL succeeds.
+                Err(ClientError::Namespace(NamespaceError::NoAttribute)) if removes => reply.done(),
+                Err(error) => reply.error(errno::of_client(&error)),
+            });
         });
     }
 

@@ -23,6 +23,7 @@ mod locks;
 mod mappings;
 mod moves;
 mod names;
+mod owners;
 mod privileges;
 mod replaced;
 mod retries;

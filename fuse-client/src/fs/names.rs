@@ -2,7 +2,7 @@
 
 use super::state::{is_wal_index, name_of, unexpected};
 use super::{FileSystem, Volume};
-use crate::cache::{Asked, Changing};
+use crate::cache::Asked;
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
 use bytes::Bytes;
@@ -129,19 +129,22 @@ impl<V: Volume> FileSystem<V> {
 
     pub(super) fn unlink(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
         let Some((name, reply)) = name_of(name, reply) else { return };
-        self.remove(reply, self.cache.changes(parent, &name), Call::Unlink { parent, name });
+        self.remove(reply, parent, &name.clone(), Call::Unlink { parent, name });
     }
 
     pub(super) fn remove_directory(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
         let Some((name, reply)) = name_of(name, reply) else { return };
-        self.remove(reply, self.cache.changes(parent, &name), Call::RemoveDirectory { parent, name });
+        self.remove(reply, parent, &name.clone(), Call::RemoveDirectory { parent, name });
     }
 
-    fn remove(self: &Arc<Self>, reply: Reply, changing: Option<Changing>, call: Call) {
-        self.ask(reply, call, |fs, reply, answered| {
-            fs.removed(answered);
-            reply.done();
-            drop(changing);
+    fn remove(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &FileName, call: Call) {
+        let changing = self.cache.changes(parent, name);
+        self.if_removal_was_checked(reply, parent, name, move |fs, reply| {
+            fs.ask(reply, call, |fs, reply, answered| {
+                fs.removed(answered);
+                reply.done();
+                drop(changing);
+            });
         });
     }
 
@@ -176,8 +179,9 @@ impl<V: Volume> FileSystem<V> {
         let back = (mode == RenameMode::Exchange).then(|| (target.clone(), source.clone()));
         let moves: Vec<_> = [(source, target)].into_iter().chain(back).collect();
         let changing = [self.cache.changes(from.0, &from_name), self.cache.changes(to.0, &to_name)];
+        let (parent, source_name) = (from.0, from_name.clone());
         let call = Call::Rename { from_parent: from.0, from_name, to_parent: to.0, to_name, mode };
-        self.ask(reply, call, move |fs, reply, answered| {
+        let renamed = move |fs: &Arc<Self>, reply: Reply, answered| {
             let _changing = changing;
             fs.removed(answered);
             let (from, to, is_exchange) = places;
@@ -196,7 +200,9 @@ impl<V: Volume> FileSystem<V> {
                 }
                 reply.done();
             });
-        });
+        };
+        // The kernel always looks the target of a rename up again.
+        self.if_removal_was_checked(reply, parent, &source_name, move |fs, reply| fs.ask(reply, call, renamed));
     }
 
     pub(super) fn read_link(self: &Arc<Self>, reply: Reply, inode: InodeId) {

@@ -50,7 +50,7 @@ type Waiting = Box<dyn FnOnce(Turn) + Send>;
 
 #[derive(Default)]
 struct Table {
-    /// The kernel holds a file's lock during an append, so a file has one call at a time.
+    /// The kernel holds a file's lock during an append, so a file has one such call at a time.
     calls: HashMap<InodeId, (SplitCall, Piece)>,
     /// The files with an append in progress, and the appends that wait for it.
     turns: HashMap<InodeId, VecDeque<Waiting>>,
@@ -129,6 +129,11 @@ impl SplitCalls {
         }
         let is_next = (call.handle, call.thread, piece.end) == (write.handle, write.caller.pid, write.offset);
         (is_next && piece.end < call.end).then_some(SplitCall { written_to: piece.written_to, ..call })
+    }
+
+    /// Whether a file's latest call has pieces left.
+    pub fn is_unfinished(&self, inode: InodeId) -> bool {
+        lock(&self.table).calls.get(&inode).is_some_and(|(call, piece)| piece.end < call.end)
     }
 
     /// Forgets a file's latest call. While it is recorded, the next worker knows that no other call is in progress.

@@ -57,6 +57,10 @@ impl<V: Volume> FileSystem<V> {
             return reply.error(Errno::PERM);
         }
         let (mut needs, caller) = (needs(&call), reply.caller());
+        if self.cache.places().is_walker(caller.pid) {
+            // The mount's own lookups show nothing to any program.
+            needs.clear();
+        }
         let is_root = caller.uid == 0
             || (caller.uid == Caller::UNKNOWN_ID && !needs.is_empty() && Credentials::of(caller).may_be_root());
         // The kernel has checked the others, and the service has no rule about reading.

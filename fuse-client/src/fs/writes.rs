@@ -204,7 +204,7 @@ impl<V: Volume> FileSystem<V> {
     fn fail_write(&self, reply: Reply, write: &Write, errno: Errno) {
         if !write.from_cache && !self.volume.is_exclusive() {
             self.split_calls.end(write.inode, write.handle);
-            self.handles.set_failed_writer(write.handle, write.caller.pid);
+            self.handles.set_failed_write(write.handle, write.caller.pid, write.offset);
         }
         reply.error(errno);
     }
