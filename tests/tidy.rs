@@ -452,7 +452,7 @@ fn a_row_without_a_test_is_found() {
         "| difference | why | test |\n| --- | --- | --- |\n| a `x|y` | b | `f.rs::t`, `g.py::u` |\n| c | d | |\n";
     let rows = rows_with_tests(page);
     assert_eq!(rows, [("a `x|y`".into(), vec!["f.rs::t".into(), "g.py::u".into()]), ("c".to_string(), Vec::new())]);
-    assert!(test_exists("tests/posix/oracle.py::op_chown") && !test_exists("tests/posix/oracle.py::op_nothing"));
+    assert!(test_exists("tests/oracle/calls.py::chown") && !test_exists("tests/oracle/calls.py::nothing"));
 }
 
 /// Whether `path/to/file.rs::name` is a function marked as a test in that file, or `path/to/file.py::name` a function

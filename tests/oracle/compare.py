@@ -8,9 +8,6 @@ from typing import NamedTuple
 import rules
 from results import CLOCK_NS_MIN, Attributes, Errno, Finding
 
-# What ext4 may count for a file's extent tree and extended attributes, in units of 512 bytes.
-_OVERHEAD_BLOCKS = 24
-
 
 class Difference(NamedTuple):
     # The same for similar differences: it has no path or number.
@@ -67,11 +64,8 @@ def _of_attributes(found, expected, blocks):
             fields.append("mtime")
         if not rules.reads_may_not_set_the_access_time(found, expected):
             fields.append("atime")
-    if (
-        blocks
-        and stat.S_ISREG(expected.mode)
-        and not expected.blocks - _OVERHEAD_BLOCKS <= found.blocks <= expected.blocks
-    ):
+    # ext4 also counts its own structures, and keeps some space that was reserved beyond the end.
+    if blocks and stat.S_ISREG(expected.mode) and found.blocks > expected.blocks:
         fields.append("blocks")
     for name in fields:
         values = [getattr(attributes, name) for attributes in (found, expected)]

@@ -140,9 +140,7 @@ class Lockstep:
             return False
         _, flags = slots["fds"][step.get("fd")]
         is_too_high = found["position"] > expected["position"]
-        return is_too_high and rules.positions_after_appends_may_be_stale(
-            step, flags, earlier_calls=self.reference.history
-        )
+        return is_too_high and rules.a_remote_truncation_leaves_high_positions(step, flags, self.reference.history)
 
     def _converge(self, step, slots, found, expected):
         deadline = time.monotonic() + self._lag_seconds
@@ -150,8 +148,17 @@ class Lockstep:
             if not self._may_be_late(step, slots, found) or time.monotonic() > deadline:
                 raise wrong.as_finding(step.name)
             time.sleep(0.02)
+            if rules.a_new_owner_may_be_refused_until_a_stat(step, found):
+                self._stat_operands(step)
             found = self.agents.call(step)
         return found
+
+    def _stat_operands(self, step):
+        for where in ({"fd": "fd"}, {"path": "path", "at": "at"}, {"path": "new", "at": "new_at"}):
+            arguments = {name: step.get(argument) for name, argument in where.items()}
+            if arguments.get("path") or arguments.get("fd") in self.reference.slots(step.process)["fds"]:
+                for follow in (False, True):
+                    self.agents.call(call(step.process, "stat", follow=follow, **arguments))
 
     def _may_be_late(self, step, slots, found):
         if rules.the_last_close_is_asynchronous(step, found):
@@ -160,7 +167,7 @@ class Lockstep:
             return False
         if rules.mappings_follow_within_a_second(step, self._mappings.has_just_locked(step, slots)):
             return True
-        if rules.getcwd_follows_within_a_second(step):
+        if rules.getcwd_follows_within_a_second(step) or rules.a_new_owner_may_be_refused_until_a_stat(step, found):
             return True
         return step.name == "send" and rules.sendfile_follows_within_a_second(step)
 
@@ -171,7 +178,7 @@ class Lockstep:
             return found == "EOPNOTSUPP"
         if not isinstance(found, Errno):
             return False
-        if rules.removed_inodes_are_stale(found, _anchors(step, slots)):
+        if rules.removed_inodes_are_stale(step, found, _anchors(step, slots)):
             return True
         return rules.shared_memory_stays_on_one_host(step, found, lambda: self._is_shared_memory_elsewhere(step))
 

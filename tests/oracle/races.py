@@ -43,7 +43,7 @@ def race(lockstep, lanes, offsets_us=()):
         for (step, slots), timed in zip(lane, results, strict=True):
             made[-1].append((step, timed))
             _, flags = slots["fds"].get(step.get("fd"), (None, 0))
-            if rules.positions_after_appends_may_be_stale(step, flags, is_race=True):
+            if rules.simultaneous_appends_leave_low_positions(step, flags):
                 appends.append(step)
     if made:
         _find_order(lockstep, made, appends)

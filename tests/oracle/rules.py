@@ -44,10 +44,12 @@ def ranges_cannot_be_collapsed_or_inserted(step):
     return step.name == "fallocate" and step.get("mode") in ("COLLAPSE_RANGE", "INSERT_RANGE")
 
 
-def removed_inodes_are_stale(error, anchors):
+def removed_inodes_are_stale(step, error, anchors):
     """`anchors` has the attributes and open flags of each descriptor or working directory that the call starts at."""
+    changes_attributes = step.name in ("chmod", "chown", "utimens", "setxattr", "removexattr", "set_acl")
     return error == "ESTALE" and any(
-        file.links == 0 and (not stat.S_ISREG(file.mode) or flags & os.O_PATH) for file, flags in anchors
+        file.links == 0 and (flags & os.O_PATH or (changes_attributes and not stat.S_ISREG(file.mode)))
+        for file, flags in anchors
     )
 
 
@@ -80,6 +82,11 @@ def the_last_close_is_asynchronous(step, found):
     return isinstance(found, str) and found in ("EAGAIN", "EBUSY", "ETXTBSY")
 
 
+def a_new_owner_may_be_refused_until_a_stat(step, found):
+    """The tester calls `stat` before it repeats the call."""
+    return isinstance(found, str) and found == "EPERM" and step.get("user", 0) != 0
+
+
 def blocks_are_counted_at_the_flush(step):
     return step.name == "audit"
 
@@ -99,16 +106,19 @@ def the_kernel_stamps_cached_writes(mount_options):
     return "writeback_cache" in mount_options
 
 
-def positions_after_appends_may_be_stale(step, flags, is_race=False, earlier_calls=()):
-    """In a race, or if another host may have shrunk the file since this descriptor's `open` or last `fstat`."""
-    if not _appends(step, flags):
-        return False
+def simultaneous_appends_leave_low_positions(step, flags):
+    """Applies in races."""
+    return _appends(step, flags)
+
+
+def a_remote_truncation_leaves_high_positions(step, flags, earlier_calls):
+    """Another host may have shrunk the file since this descriptor's `open` or last `fstat`."""
     for earlier in reversed(earlier_calls):
         if earlier.name in ("open", "stat") and (earlier.process, earlier.get("fd")) == (step.process, step.get("fd")):
             break
         if earlier.host != step.host and (earlier.name in ("truncate", "put") or "TRUNC" in str(earlier.get("flags"))):
-            return True
-    return is_race
+            return _appends(step, flags)
+    return False
 
 
 def _appends(step, flags):

@@ -11,7 +11,6 @@ mod mount_helper;
 mod old_kernel;
 mod oracle;
 mod permissions;
-mod turns;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

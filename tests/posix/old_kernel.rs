@@ -1,5 +1,5 @@
-//! The checks of `permissions.py` and `two_hosts.py` on Debian 12's Linux 6.1, which cannot map a file that is open for
-//! direct I/O.
+//! The checks of `permissions.py` and `two_hosts.py`, and some programs of `tests/oracle`, on Debian 12's Linux 6.1,
+//! which cannot map a file that is open for direct I/O.
 
 use std::process::Command;
 use std::time::Duration;

@@ -11,6 +11,7 @@ mkdir -p "$root"/{bin,proc,sys,dev,scratch,tmp}
 cp "$holdfast" "$root/bin/holdfast"
 cp "$(command -v busybox)" "$root/bin"
 cp "$here"/{old_kernel_guest,permissions,../cluster/two_hosts}.py "$root"
+cp -r "$here/../oracle" "$root"
 programs=("$(command -v python3)" "$(command -v mkfs.ext4)")
 cp -L --parents "${programs[@]}" /etc/mke2fs.conf "$root"
 tar -C / --exclude=test --exclude='config-3*' -c "${python#/}" | tar -xC "$root"

@@ -1,4 +1,5 @@
 """Runs in the guest of old_kernel.sh: starts a one-replica cluster, and runs the checks on one mount and on two.
+The tester of tests/oracle then runs some programs.
 
 Usage: old_kernel_guest.py FOLDER
 """
@@ -23,6 +24,8 @@ def main(top):
     failed = permissions.check_all(first)
     failed += two_hosts.check_all(first, second, lambda: start("mount", "--cluster", f"{data}/cluster.toml", "main", second))
     failed += permissions.check_all(first)
+    tester = [sys.executable, "/oracle", "--binary=/bin/holdfast", "--seed=1", "--programs=12", "--shrink-seconds=0"]
+    failed += subprocess.run([*tester, "--verbose", "--keep-going", f"--out={top}/findings"], check=False).returncode != 0
     print(f"Linux {os.uname().release}: {failed} checks failed")
 
 

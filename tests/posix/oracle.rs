@@ -1,71 +1,90 @@
-//! Runs the same random operations on the mount and on a local directory, and compares all results. This covers what
-//! the conformance suites miss: zeroed ranges, holes, exchanges, ACLs, open file description locks, copied ranges,
-//! mappings mixed with direct I/O, arbitrary names, and other users.
+//! Runs the tester of `tests/oracle`, which compares random programs on real mounts with ext4.
+//!
+//! The default run has fixed seeds and takes about a minute in all. `--long` takes 30 minutes, on fresh seeds.
 
-use std::path::Path;
+use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
-use holdfast_tests::command::{repository, run};
-use holdfast_tests::{Cluster, Options, Up, can_mount, note};
+use holdfast_tests::command::{holdfast, repository, run};
+use holdfast_tests::report::{long, seed, seed_given};
+use holdfast_tests::{can_mount, note};
 
-const LIMIT: Duration = Duration::from_secs(1800);
+const LIMIT: Duration = Duration::from_secs(3600);
 
-/// Operations of one run; with `--long` ten times as many.
-const OPERATIONS: u64 = 2_500;
-
-/// `HOLDFAST_SEED`, or else a fresh seed, since old seeds are known to pass.
-pub(super) fn seed() -> u64 {
-    let given = std::env::var("HOLDFAST_SEED").ok().map(|text| text.parse().expect("HOLDFAST_SEED is a number"));
-    let now = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(1, |now| now.as_micros());
-    given.unwrap_or_else(|| u64::try_from(now() % 1_000_000_007).unwrap_or(1))
+/// How much a test runs.
+struct Extent {
+    /// By default: this many programs, from this seed.
+    programs: u32,
+    first_seed: u64,
+    /// With `--long`.
+    minutes: u32,
 }
 
-/// Runs the comparison and reports what it covered. `name` is the test's name, for reproducing a failure.
-fn compare(mount: &Path, name: &str) -> String {
-    let seed = seed();
-    let long = if holdfast_tests::report::long() { "HOLDFAST_TEST_LONG=1 " } else { "" };
-    let again = format!("{long}HOLDFAST_SEED={seed} cargo test --release -p holdfast-tests --test posix -- {name}");
-    println!("{again}");
-    let local = tempfile::tempdir().expect("a folder on the local file system");
-    let operations = if holdfast_tests::report::long() { OPERATIONS * 10 } else { OPERATIONS };
+fn compare(name: &str, extent: &Extent, arguments: &[&str]) {
+    if !can_mount(name, &["python3", "mkfs.ext4"]) {
+        return;
+    }
     let mut command = Command::new("python3");
-    command.arg("-I").arg(repository().join("tests/posix/oracle.py")).arg(mount).arg(local.path());
-    command.args([seed.to_string(), operations.to_string()]);
+    command.arg("-IB").arg(repository().join("tests/oracle")).args(arguments);
+    command.arg("--binary").arg(holdfast().expect("built"));
+    command.arg("--out").arg(repository().join("target/oracle"));
+    if long() {
+        command.args([format!("--seed={}", seed()), format!("--minutes={}", extent.minutes)]);
+    } else {
+        let first_seed = seed_given().unwrap_or(extent.first_seed);
+        command.args([format!("--seed={first_seed}"), format!("--programs={}", extent.programs)]);
+    }
     let said = run(&mut command, LIMIT).expect("ends");
-    assert!(said.success, "{}{}\nto repeat it: {again}", said.stdout, said.stderr);
-    format!("seed {seed}, {}", said.stdout)
+    assert!(said.success, "{command:?}\n{}{}", said.stdout, said.stderr);
+    note(&format!("{name}: {}", said.stdout.trim_end()));
 }
 
 #[test]
-fn a_sole_mount_matches_a_local_file_system() {
-    let name = "oracle::a_sole_mount_matches_a_local_file_system";
-    if !can_mount(name, &["python3"]) {
-        return;
-    }
-    let up = Up::start(&[]).expect("up is ready");
-    note(&format!("oracle, caching: {}", compare(up.mount(), name)));
+fn several_hosts_match_one_ext4() {
+    let extent = Extent { programs: 16, first_seed: 1, minutes: 26 };
+    compare("oracle::several_hosts_match_one_ext4", &extent, &[]);
+}
+
+/// The arguments for long programs with every kind of call, and without failures.
+const EVERY_CALL: [&str; 3] = ["--with=calls", "--without=events", "--steps=400"];
+
+#[test]
+fn every_call_matches_ext4_on_a_sole_mount() {
+    let arguments = [&EVERY_CALL[..], &["--hosts=1", "--options="]].concat();
+    let extent = Extent { programs: 1, first_seed: 1, minutes: 1 };
+    compare("oracle::every_call_matches_ext4_on_a_sole_mount", &extent, &arguments);
 }
 
 #[test]
-fn a_shared_mount_matches_a_local_file_system() {
-    let name = "oracle::a_shared_mount_matches_a_local_file_system";
-    if !can_mount(name, &["python3"]) {
-        return;
-    }
-    let mut cluster = Cluster::start(&Options::default()).expect("cluster");
-    let (first, _second) = (cluster.mount().expect("mount"), cluster.mount().expect("mount"));
-    let path = cluster.mounted(first).path().to_path_buf();
-    note(&format!("oracle, not caching: {}", compare(&path, name)));
+fn every_call_matches_ext4_with_the_writeback_cache() {
+    let arguments = [&EVERY_CALL[..], &["--hosts=1", "--options=writeback_cache"]].concat();
+    let extent = Extent { programs: 1, first_seed: 1, minutes: 1 };
+    compare("oracle::every_call_matches_ext4_with_the_writeback_cache", &extent, &arguments);
 }
 
 #[test]
-fn a_writeback_mount_matches_a_local_file_system() {
-    let name = "oracle::a_writeback_mount_matches_a_local_file_system";
-    if !can_mount(name, &["python3"]) {
-        return;
+fn every_call_matches_ext4_on_two_hosts() {
+    let arguments = [&EVERY_CALL[..], &["--hosts=2"]].concat();
+    let extent = Extent { programs: 1, first_seed: 1, minutes: 2 };
+    compare("oracle::every_call_matches_ext4_on_two_hosts", &extent, &arguments);
+}
+
+#[test]
+fn each_rule_of_the_tester_is_one_documented_difference() {
+    let read = |path: &str| std::fs::read_to_string(repository().join(path)).expect("readable");
+    let (rules, page) = (read("tests/oracle/rules.py"), read("docs/posix.md"));
+    let defined = rules.lines().filter_map(|line| Some(line.strip_prefix("def ")?.split_once('(')?.0));
+    let expected: BTreeMap<&str, u32> = defined.filter(|name| !name.starts_with('_')).map(|name| (name, 1)).collect();
+    assert!(!expected.is_empty(), "the rules are read");
+
+    let mut rows_by_rule = BTreeMap::new();
+    for row in page.lines().filter(|line| line.starts_with('|')) {
+        let named: Vec<&str> = row.split('`').filter_map(|span| span.strip_prefix("tests/oracle/rules.py::")).collect();
+        assert!(named.len() <= 1, "a row has one rule: {row}");
+        for name in named {
+            *rows_by_rule.entry(name).or_default() += 1;
+        }
     }
-    let mut cluster = Cluster::start(&Options { storage: 1, replicas: 1, ..Options::default() }).expect("cluster");
-    let mount = cluster.mount_on("client", "writeback_cache").expect("mount");
-    note(&format!("oracle, write-back cache: {}", compare(cluster.mounted(mount).path(), name)));
+    assert_eq!(rows_by_rule, expected, "exactly one row of docs/posix.md names each rule");
 }

@@ -9,13 +9,11 @@ use crate::needs;
 use crate::step::Step;
 
 /// Scripts that are older than the linters, and are not checked. This list only shrinks.
-const EXEMPT: [&str; 9] = [
+const EXEMPT: [&str; 7] = [
     ".ci/run",
     "benches/failover.py",
     "benches/fsbench.py",
     "deploy/docker/plugin/build.sh",
-    "tests/posix/oracle.py",
-    "tests/posix/turns.py",
     "tests/src/janitor.sh",
     "tests/src/power.py",
     "xtask/rustc",
