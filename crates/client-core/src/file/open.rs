@@ -39,6 +39,9 @@ pub(crate) struct OpenState {
     is_recorded_writer: bool,
     /// The cluster has part of what the present writers have changed.
     is_exposed: bool,
+    /// The cluster has a change that is newer than the last `close`, and the number of the last write before that.
+    has_unclosed_change: bool,
+    closed_to: u64,
     in_flight: Option<Message>,
     opened_at: Instant,
     closed_at: Instant,
@@ -52,6 +55,8 @@ impl OpenState {
             record: Record::No,
             is_recorded_writer: false,
             is_exposed: false,
+            has_unclosed_change: false,
+            closed_to: 0,
             in_flight: None,
             opened_at: now,
             closed_at: now,
@@ -115,6 +120,21 @@ impl OpenState {
     /// say whether it is a descriptor's last.
     pub fn expose(&mut self) {
         self.is_exposed = self.has_writers();
+    }
+
+    /// The file's content up to the write `number` leaves the mount, perhaps only in part.
+    pub fn on_sent(&mut self, number: u64) {
+        self.expose();
+        self.has_unclosed_change |= self.has_writers() && number > self.closed_to;
+    }
+
+    /// A `close` follows the write `number`, and makes sure that a crash does not tear what is written so far.
+    pub fn on_close(&mut self, number: u64) {
+        (self.has_unclosed_change, self.closed_to) = (false, number);
+    }
+
+    pub(super) fn has_unclosed_change(&self) -> bool {
+        self.has_unclosed_change
     }
 
     pub(super) fn is_exposed(&self) -> bool {

@@ -78,6 +78,8 @@ pub(crate) enum Then {
     SnapshotFlush,
     /// The file is renamed over another.
     Rename(Box<Call>),
+    /// The file gets its first name.
+    Link(Box<Call>),
     Restart(Box<Call>),
 }
 

@@ -398,7 +398,7 @@ impl File {
             self.retained.push(stored_end - 1, Bytes::from_static(&[0]));
         }
         self.size.on_zero(&self.base, stamp, now);
-        self.open.expose();
+        self.open.on_sent(u64::MAX);
         self.data.next_number()
     }
 
@@ -406,7 +406,7 @@ impl File {
     pub fn take_flush(&mut self, start: u64, end: u64, cache_epoch: u64, marks_end: bool) -> Flush {
         let (flush, size) = (self.data.take(start, end, self.base.generation), self.base.size);
         self.blocks.on_sent(&self.base, ByteRange::new(start, end));
-        self.open.expose();
+        self.open.on_sent(self.data.last_number());
         let is_last = marks_end
             && end > size
             && self.data.dirty().start_above(size).is_none_or(|dirty| dirty >= end)
@@ -604,7 +604,12 @@ impl File {
         let is_contended = self.data.has_unconfirmed() || self.data.has_race() || self.queue.has_appends();
         // A sync that waits for the dropped writes must not end while the old content could return.
         let is_awaited = !self.syncs.is_empty() || self.is_recalled;
-        self.open.has_writers() && is_fresh && !(self.is_gone || is_trimming || is_contended || is_awaited)
+        // A crash must not return to a state that no `close` saw. With a synchronous truncation, `close` waits.
+        let has_old_content = self.stored_end() > 0 && !self.open.has_unclosed_change();
+        self.open.has_writers()
+            && has_old_content
+            && is_fresh
+            && !(self.is_gone || is_trimming || is_contended || is_awaited)
     }
 
     /// A truncation to zero is answered. Until it is committed, the file has no limit up to which it could flush.
@@ -672,6 +677,7 @@ impl File {
         match self.queue.finish().filter(|_| is_ok) {
             Some(Op::Set { mode: true }) => self.size.on_mode_set(),
             Some(Op::Change { .. }) => {
+                self.open.on_sent(u64::MAX);
                 // The new size covers the stored bytes below it, and removes the others.
                 self.size.drop_end();
                 if self.base.size_bound > 0 {

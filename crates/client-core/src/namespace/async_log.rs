@@ -227,6 +227,11 @@ impl AsyncLog {
         self.batch.is_empty() && !self.queue.is_empty()
     }
 
+    /// Whether a sync waits for a batch.
+    pub fn has_syncs(&self) -> bool {
+        !self.syncs.is_empty()
+    }
+
     /// Whether a request waits for a batch.
     pub fn has_requests(&self) -> bool {
         !self.requests.is_empty()

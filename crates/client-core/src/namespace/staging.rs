@@ -24,8 +24,8 @@ use std::time::Duration;
 /// The longest that an operation waits for its file to be closed. By eye: a program that writes a small file needs far
 /// less, also on a busy host. All later operations wait too.
 const CLOSE_PATIENCE_MAX: Duration = Duration::from_millis(500);
-/// How long an operation waits for storage while something waits for it. Several times a failover. Without a limit,
-/// one unavailable group would stop every `fsync` of the mount.
+/// How long a round waits for storage. Several times a failover. Without a limit, one unavailable group would stop every
+/// `fsync` of the mount, and the flushes of all later new files.
 const STORAGE_PATIENCE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,6 @@ enum Progress {
     Announcing,
     Writing {
         generation: Generation,
-        since: Instant,
     },
     Stored {
         generation: Generation,
@@ -59,12 +58,10 @@ pub(crate) enum Wait {
     Nothing,
     /// The next round.
     Round,
-    /// The answer to `Stage`.
-    Leader,
+    /// The end of the round in flight.
+    Storage,
     /// The file's last `close`, or this time.
     Close(Instant),
-    /// The write of its content, or this time if the operation is urgent.
-    Storage(Instant),
 }
 
 #[derive(Default)]
@@ -75,6 +72,8 @@ pub(crate) struct Staging {
     /// The number of files that are `Announcing` or `Writing`, and of those that are `Stored`.
     in_round: usize,
     stored: usize,
+    /// When the round in flight stops waiting for its writes.
+    writes_due: Option<Instant>,
 }
 
 impl Staging {
@@ -156,8 +155,7 @@ impl Staging {
             None | Some(Progress::Closed) if now < file.close_by && may_write() => Wait::Close(file.close_by),
             None | Some(Progress::Stored { .. }) => Wait::Nothing,
             Some(Progress::Closed) => Wait::Round,
-            Some(Progress::Announcing) => Wait::Leader,
-            Some(Progress::Writing { since, .. }) => Wait::Storage(since + STORAGE_PATIENCE),
+            Some(Progress::Announcing | Progress::Writing { .. }) => Wait::Storage,
         }
     }
 
@@ -167,20 +165,38 @@ impl Staging {
 
     /// The `Stage` request for these files is sent.
     pub fn begin_round(&mut self, inodes: &[InodeId]) {
+        self.writes_due = None;
         for inode in inodes {
             self.advance(*inode, Progress::Announcing);
         }
     }
 
+    /// The leader has answered `Stage`. Returns when [`Self::expire`] will end the round.
+    pub fn on_announced(&mut self, now: Instant) -> Instant {
+        *self.writes_due.insert(now + STORAGE_PATIENCE)
+    }
+
+    /// Forgets the content whose writes are overdue. The files still have the bytes, and flush them after the commit.
+    pub fn expire(&mut self, now: Instant, journal: &mut Journal) {
+        if self.writes_due.take_if(|due| *due <= now).is_none() {
+            return;
+        }
+        let is_writing = |file: &Pending| matches!(file.content, Some((_, Progress::Writing { .. })));
+        let overdue = self.files.iter().filter(|(_, file)| is_writing(file)).map(|(inode, _)| *inode);
+        for inode in overdue.collect::<Vec<_>>() {
+            self.forget(inode, journal);
+        }
+    }
+
     /// The leader has recorded a file of the round. Returns the bytes to write.
-    pub fn begin_write(&mut self, inode: InodeId, generation: Generation, now: Instant) -> Option<Vec<Bytes>> {
-        self.advance(inode, Progress::Writing { generation, since: now }).map(|content| content.pieces.clone())
+    pub fn begin_write(&mut self, inode: InodeId, generation: Generation) -> Option<Vec<Bytes>> {
+        self.advance(inode, Progress::Writing { generation }).map(|content| content.pieces.clone())
     }
 
     /// Storage has answered the write to a generation. The mount may have stopped waiting for it.
     pub fn on_written(&mut self, inode: InodeId, written: Generation, is_stored: bool, journal: &mut Journal) {
         let progress = self.files.get(&inode).and_then(|file| file.content.as_ref()).map(|(_, progress)| *progress);
-        if !matches!(progress, Some(Progress::Writing { generation, .. }) if generation == written) {
+        if !matches!(progress, Some(Progress::Writing { generation }) if generation == written) {
             return;
         }
         if is_stored {

@@ -106,13 +106,11 @@ pub(super) fn send_batch(cx: &mut Mount) {
     if !cx.recovery.may_send_async() || !cx.log.can_send() {
         return;
     }
-    let is_awaited = cx.awaits_batches() || cx.log.has_requests();
-    if cx.staging.is_in_round() && !is_awaited {
-        return;
-    }
+    cx.staging.expire(cx.sink.now(), &mut cx.sink.journal);
+    let (is_awaited, is_in_round) = (cx.awaits_batches() || cx.log.has_requests(), cx.staging.is_in_round());
     // What a round has stored has lingered before the round.
-    let has_lingered = cx.staging.has_stored() && stage::sendable(cx) > 0;
-    let is_urgent = is_awaited || has_lingered || cx.log.is_full(cx.config.early_changes);
+    let has_lingered = !is_in_round && cx.staging.has_stored() && stage::sendable(cx) > 0;
+    let is_urgent = is_awaited || has_lingered || (!is_in_round && cx.log.is_full(cx.config.early_changes));
     if !cx.log_linger.ends(&mut cx.sink, is_urgent) {
         return;
     }

@@ -93,6 +93,12 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     }
 }
 
+pub(super) fn link(cx: &mut Mount, id: CallId, call: Call) {
+    if let Some(Call::Link { inode, parent, name }) = cx.changes.lock_names(&mut cx.sink.calls, id, call) {
+        request::mutate(cx, Mutation::Link { inode, parent, name }, Purpose::Reply(id));
+    }
+}
+
 fn route(cx: &mut Mount, id: CallId, call: Call) {
     match call {
         Call::Mount => cx.sink.complete(id, Ok(cx.session.mounted())),
@@ -112,13 +118,9 @@ fn route(cx: &mut Mount, id: CallId, call: Call) {
         Call::Link { inode, .. } if cx.files.get(inode).is_some_and(File::is_unsafe_orphan) => {
             // No `close` has waited for the content of a file without a name.
             let file = cx.files.touch(inode).expect("just seen");
-            file.await_writes(id, true, Then::Restart(Box::new(call)));
+            file.await_writes(id, true, Then::Link(Box::new(call)));
         }
-        Call::Link { .. } => {
-            if let Some(Call::Link { inode, parent, name }) = cx.changes.lock_names(&mut cx.sink.calls, id, call) {
-                request::mutate(cx, Mutation::Link { inode, parent, name }, Purpose::Reply(id));
-            }
-        }
+        Call::Link { .. } => link(cx, id, call),
         Call::Unlink { .. } | Call::RemoveDirectory { .. } => remove::remove(cx, id, call),
         Call::Rename { .. } => remove::rename(cx, id, call),
         Call::SetAttributes { inode, set } => setattr::start(cx, id, inode, set),

@@ -155,7 +155,9 @@ pub(super) fn on_replayed(
 
 /// Acknowledges recalls while old requests are unanswered. Events are left for later.
 pub(crate) fn renew(cx: &mut Mount) {
-    if cx.recovery.needs_renewal() && !cx.leases.read.awaits_records() {
+    // Staged content keeps the session from attaching until storage answers.
+    let is_staging = cx.staging.has_content() && !cx.session.is_attached();
+    if cx.recovery.needs_renewal(is_staging) && !cx.leases.read.awaits_records() {
         let request =
             Request::Renew { seen: u64::MAX, wait: true, recalled: cx.leases.read.recalled(), unused: Vec::new() };
         let number = request::session(cx, request, SessionPurpose::RecoveryRenew);
@@ -201,7 +203,7 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
         if handle.mode.write {
             file.losses.inherit(handle.handle);
             // The journal does not say what the previous worker has sent.
-            file.open.expose();
+            file.open.on_sent(u64::MAX);
         }
     }
     // The cache that made the leases useful is gone. Their releases commit what the previous worker left under them.

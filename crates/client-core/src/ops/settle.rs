@@ -107,7 +107,8 @@ fn finish_sync(cx: &mut Mount, Sync { id, then, .. }: Sync) {
         Then::SyncAll => cx.buffer.on_file_synced(&mut cx.sink, id, None),
         Then::SnapshotFlush => cx.flush.on_synced(),
         Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, id, *call),
-        Then::Rename(_) => {}
+        Then::Link(call) if cx.sink.calls.is_pending(id) => dispatch::link(cx, id, *call),
+        Then::Rename(_) | Then::Link(_) => {}
         Then::Restart(call) => cx.sink.calls.restart(id, *call),
     }
 }

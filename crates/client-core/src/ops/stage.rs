@@ -27,7 +27,9 @@ pub(super) fn is_enabled(cx: &Mount) -> bool {
 
 /// Whether a file's truncation to zero may be an asynchronous operation, which waits for the new content.
 pub(super) fn may_defer_truncation(cx: &Mount, inode: InodeId) -> bool {
-    is_enabled(cx) && !cx.log.changes(inode) && cx.files.get(inode).is_some_and(File::may_defer_truncation)
+    // A sync in the log covers the writes that the truncation drops, but would not wait for the truncation.
+    let is_free = !cx.log.changes(inode) && !cx.log.has_syncs();
+    is_enabled(cx) && is_free && cx.files.get(inode).is_some_and(File::may_defer_truncation)
 }
 
 /// A file is being closed. Returns whether its create or truncation will commit all that was written to it.
@@ -86,22 +88,13 @@ fn wait_of(cx: &Mount, inode: InodeId) -> Wait {
 
 /// How many of the queued operations may be sent now. A timer causes another look if time alone frees the next one.
 pub(super) fn sendable(cx: &mut Mount) -> usize {
-    loop {
-        let is_ready = |change: &&EarlyChange| change.empties().is_none_or(|inode| wait_of(cx, inode) == Wait::Nothing);
-        let count = cx.log.next_changes().take_while(is_ready).count();
-        let Some(inode) = cx.log.next_changes().nth(count).and_then(EarlyChange::empties) else { return count };
-        let wait = wait_of(cx, inode);
-        match wait {
-            Wait::Close(until) | Wait::Storage(until) if until > cx.now() => cx.sink.timer_at(until, Timer::Batch),
-            Wait::Storage(_) if cx.log.is_hurried(cx.staging.number_of(inode)) || is_log_awaited(cx) => {
-                // The file still has the bytes, and flushes them after the commit.
-                cx.staging.forget(inode, &mut cx.sink.journal);
-                continue;
-            }
-            Wait::Nothing | Wait::Round | Wait::Leader | Wait::Close(_) | Wait::Storage(_) => {}
-        }
-        return count;
+    let is_ready = |change: &&EarlyChange| change.empties().is_none_or(|inode| wait_of(cx, inode) == Wait::Nothing);
+    let count = cx.log.next_changes().take_while(is_ready).count();
+    let blocker = cx.log.next_changes().nth(count).and_then(EarlyChange::empties);
+    if let Some(Wait::Close(until)) = blocker.map(|inode| wait_of(cx, inode)) {
+        cx.sink.timer_at(until, Timer::Batch);
     }
+    count
 }
 
 /// Begins a round, unless one is in flight or no file waits for one. Returns whether it did.
@@ -121,6 +114,8 @@ pub(super) fn begin_round(cx: &mut Mount) -> bool {
 
 /// The leader has answered `Stage`.
 pub(super) fn on_announced(cx: &mut Mount, inodes: &[InodeId], result: &Result<Outcome, ClientError>) {
+    let due = cx.staging.on_announced(cx.sink.now());
+    cx.sink.timer_at(due, Timer::Batch);
     for inode in inodes.iter().copied() {
         match result {
             Ok(Outcome::Staged { generation }) => write(cx, inode, *generation),
@@ -131,7 +126,7 @@ pub(super) fn on_announced(cx: &mut Mount, inodes: &[InodeId], result: &Result<O
 }
 
 fn write(cx: &mut Mount, inode: InodeId, generation: Generation) {
-    let Some(pieces) = cx.staging.begin_write(inode, generation, cx.sink.now()) else { return };
+    let Some(pieces) = cx.staging.begin_write(inode, generation) else { return };
     let (volume, index) = (cx.session.volume(), ChunkIndex(0));
     let chunk = ChunkKey { volume: volume.family(), inode, generation, index, born: volume.snapshot };
     let op = ChunkOp::Write { chunk, offset: 0, sums: Vec::new() };

@@ -58,7 +58,7 @@ pub(super) fn lose(cx: &mut Mount, inode: InodeId, number: u64, error: ClientErr
         match sync.then {
             Then::SyncAll => cx.buffer.on_file_synced(&mut cx.sink, sync.id, Some(error.clone())),
             Then::SnapshotFlush => cx.flush.on_synced(),
-            Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Restart(_) => {
+            Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Link(_) | Then::Restart(_) => {
                 cx.sink.report_loss(sync.id, error.clone())
             }
         }

@@ -220,8 +220,8 @@ impl Recovery {
         self.inheritance.contended.extend(start_of(op).map(write));
     }
 
-    pub fn needs_renewal(&self) -> bool {
-        self.stage == Stage::Settling && self.unanswered > 0 && self.renewal.is_none()
+    pub fn needs_renewal(&self, is_staging: bool) -> bool {
+        self.stage == Stage::Settling && (self.unanswered > 0 || is_staging) && self.renewal.is_none()
     }
 
     pub fn set_renewal(&mut self, renewal: Option<u64>) {

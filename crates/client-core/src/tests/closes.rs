@@ -298,6 +298,29 @@ fn a_recall_and_a_snapshot_find_closed_files_whole_and_do_not_wait_for_open_ones
 }
 
 #[test]
+fn a_truncation_is_not_deferred_if_the_cluster_has_content_that_no_close_saw() {
+    let truncate = |world: &mut World, inode| {
+        let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
+        world.ask(Call::SetAttributes { inode, set }).expect("truncated");
+    };
+    for before in ["a truncation", "a create", "a flush"] {
+        let (mut world, mut inode, mut handle) = with_file(&[1; SMALL]);
+        match before {
+            "a truncation" => truncate(&mut world, inode),
+            "a create" => (inode, handle) = create(&mut world, "new"),
+            _ => {
+                write(&mut world, handle, 0, b"half");
+                world.run_for(Duration::from_secs(3));
+            }
+        }
+        truncate(&mut world, inode);
+        write(&mut world, handle, 0, b"new");
+        close(&mut world, handle);
+        assert_always(&mut world, if before == "a create" { "new" } else { "f" }, &[Some(b"new")]);
+    }
+}
+
+#[test]
 fn content_that_storage_refuses_is_reported_lost() {
     let mut world = early(1, false);
     let (inode, has_waited) = put(&mut world, "f", &[7; SMALL]);
@@ -309,11 +332,16 @@ fn content_that_storage_refuses_is_reported_lost() {
 #[test]
 fn an_unavailable_group_holds_up_other_syncs_only_for_a_while() {
     let (mut world, data) = (early(1, false), [7; SMALL]);
+    let (_, earlier) = create(&mut world, "earlier");
+    write(&mut world, earlier, 0, &data);
     let (inode, _) = put(&mut world, "f", &data);
     let group: GroupId = world.core.mount().session.group(inode, holdfast_types::ChunkIndex(0));
     world.service.stuck = Some(group);
-    world.run_for(Duration::from_secs(20));
-    assert_eq!(surviving(&world, "f"), None, "nothing waits for the create");
+    world.run_for(Duration::from_millis(50));
+    // The round begins without the file at the head of the log, which is closed later.
+    close(&mut world, earlier);
+    world.run_for(Duration::from_secs(5));
+    assert_eq!(surviving(&world, "f"), None);
     world.ask(sync_root()).expect("synced");
     world.service.stuck = None;
     world.run_until("the flush", |world| surviving(world, "f").as_deref() == Some(&data[..]));
