@@ -23,6 +23,8 @@ pub struct Regain {
     pub if_alone: Vec<InodeId>,
     /// The entries that are removed, moved or replaced. A new worker does not know their inodes.
     pub entries: Vec<(InodeId, FileName)>,
+    /// The files whose content changes. No other session may guard one, as it does while it runs the file.
+    pub written: Vec<InodeId>,
 }
 
 /// The answer to a [`Regain`] that was granted.

@@ -72,6 +72,9 @@ pub(crate) struct Locks {
     recorded: BTreeSet<Owner>,
     /// Owners whose locks may differ from that record.
     changed: BTreeSet<Owner>,
+    /// Files whose write leases a recovery has inherited and not released yet. After a replay, other sessions may hold
+    /// locks on them.
+    inherited: BTreeSet<InodeId>,
     /// Owners with a request in flight, and their next calls.
     busy: BTreeMap<Owner, VecDeque<LockCall>>,
     /// Calls that wait at the service, each with the number of its query.
@@ -106,7 +109,19 @@ impl Locks {
         if !leases.rights(inode).has(Rights::LOCK) {
             return Some(Decider::Service);
         }
+        if leases.is_shared() && self.inherited.contains(&inode) {
+            return None;
+        }
         (leases.may(inode, Rights::LOCK, now) && !self.is_busy(inode)).then_some(Decider::Local)
+    }
+
+    /// No lock is granted under a file's write lease until [`Self::on_lease_released`].
+    pub fn on_lease_inherited(&mut self, inode: InodeId) {
+        self.inherited.insert(inode);
+    }
+
+    pub fn on_lease_released(&mut self, inode: InodeId) {
+        self.inherited.remove(&inode);
     }
 
     fn is_busy(&self, inode: InodeId) -> bool {

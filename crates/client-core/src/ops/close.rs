@@ -100,6 +100,7 @@ pub(super) fn retire(cx: &mut Mount, inode: InodeId) {
         return;
     }
     if record == Record::No && !file.size.is_reserved() {
+        cx.files.get_mut(inode).into_iter().for_each(|file| cx.buffer.recount_retained(file));
         cx.files.remove(inode);
         cx.buffer.forget(inode);
     } else if record != Record::No && may_send {

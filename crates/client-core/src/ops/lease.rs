@@ -252,6 +252,7 @@ pub(super) fn on_released(
     let mut uncovered = Vec::new();
     for (inode, open) in compat::released_by(request) {
         let rights = cx.leases.table.released(Scope::Inode(inode), at);
+        cx.locks.on_lease_released(inode);
         let mut is_written = false;
         if let Some(file) = cx.files.touch(inode) {
             file.set_recalled(false);

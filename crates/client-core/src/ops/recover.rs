@@ -211,6 +211,7 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
         if is_shared {
             cx.leases.table.grant(Scope::Inode(inode), Rights::WRITE, 0, now);
         }
+        cx.locks.on_lease_inherited(inode);
         if !mappings::delay_recall(cx, inode) {
             lease::recall(cx, inode, 0);
         }

@@ -34,7 +34,7 @@ pub(crate) struct Replay {
 impl Replay {
     /// The request for the write leases.
     pub fn request(&self) -> Mutation {
-        let mut entries = BTreeSet::new();
+        let (mut entries, mut written) = (BTreeSet::new(), self.written.clone());
         for change in self.sent.1.iter().chain(&self.queued) {
             match &change.mutation {
                 Mutation::Unlink { parent, name, .. } | Mutation::RemoveDirectory { parent, name } => {
@@ -43,6 +43,7 @@ impl Replay {
                 Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
                     entries.extend([(*from_parent, from_name.clone()), (*to_parent, to_name.clone())]);
                 }
+                Mutation::SetAttributes { inode, set } if set.size.is_some() => _ = written.insert(*inode),
                 _ => {}
             }
         }
@@ -52,6 +53,7 @@ impl Replay {
             inodes: self.inodes.iter().copied().collect(),
             if_alone: self.if_alone.iter().copied().collect(),
             entries: entries.into_iter().collect(),
+            written: written.into_iter().collect(),
         }))
     }
 

@@ -23,7 +23,7 @@ const USES_PER_SLOT: usize = 8;
 pub(crate) struct AbsenceRow {
     pub(crate) volume: VolumeId,
     pub(crate) client: ClientRecord,
-    /// The index of its end, or of the previous session's if it ended while its replay was awaited.
+    /// The index of its end.
     pub(crate) since: LogIndex,
     /// Whether it held the volume lease.
     pub(crate) had_volume: bool,
@@ -35,12 +35,17 @@ pub(crate) struct AbsenceRow {
 
 impl Row for AbsenceRow {}
 
-/// The sequences of an absent session's applied batches of asynchronous directory operations, as far as its mount may
-/// lack their answers. Feature level 3.
+/// What a replay needs to know of an absent session. Feature level 3.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BatchesRow(pub(crate) Vec<Sequence>);
+pub(crate) struct UncommittedRow {
+    /// Its mount's changes conflict with writes after this index: its end, or that of the previous session if it ended
+    /// while its replay was awaited.
+    pub(crate) since: LogIndex,
+    /// Its applied batches of asynchronous directory operations, as far as its mount may lack their answers.
+    pub(crate) batches: Vec<Sequence>,
+}
 
-impl Row for BatchesRow {}
+impl Row for UncommittedRow {}
 
 /// A session that has resumed with buffered changes. Feature level 3.
 ///
@@ -154,8 +159,8 @@ pub(crate) fn count() -> Vec<u8> {
     Key::of(ABSENCE).number(3).done()
 }
 
-/// Key of an absent session's applied batches.
-pub(crate) fn batches(session: SessionId) -> Vec<u8> {
+/// Key of an absent session's [`UncommittedRow`].
+pub(crate) fn uncommitted(session: SessionId) -> Vec<u8> {
     Key::of(ABSENCE).number(4).number(session.0).done()
 }
 

@@ -225,7 +225,11 @@ fn resumed_with_changes() -> (Outage, SessionId, Regain) {
     outage.claim.buffered = vec![outage.f, InodeId(999)];
     let (origin, inodes) = (outage.claim.previous, outage.claim.buffered.clone());
     let (session, _) = outage.resume().unwrap();
-    (outage, session, Regain { origin, batch: None, inodes, if_alone: Vec::new(), entries: Vec::new() })
+    (
+        outage,
+        session,
+        Regain { origin, batch: None, inodes, if_alone: Vec::new(), entries: Vec::new(), written: Vec::new() },
+    )
 }
 
 impl Outage {
@@ -273,11 +277,21 @@ fn a_change_between_the_resume_and_the_replay_refuses_all_leases() {
     // The mount falls silent again before it has asked, or heard the refusal.
     outage.silence(session);
     outage.claim.previous = session;
-    let error = outage.resume_with(|outage| {
+    let resumed = outage.resume_with(|outage| {
         outage.report(4, Some(Vec::new()));
         outage.world.call(VOLUMES, outage.other, Request::StoppedCaching { event: 4, open: vec![] }).unwrap();
     });
-    assert!(error.unwrap_err().contains("another host has changed"));
+    assert_eq!(outage.regain(resumed.unwrap().0, &regain), Err(NamespaceError::Stale));
+}
+
+#[test]
+fn a_replay_does_not_write_to_a_program_that_another_host_runs() {
+    let (outage, session, regain) = resumed_with_changes();
+    let guard = Some(holdfast_wire::guard::Guard::Program);
+    let mut outage = outage.does(|inode| Mutation::Guard { inode, guard, is_running: true });
+    let writing = Regain { written: vec![outage.f], ..regain.clone() };
+    assert_eq!(outage.regain(session, &writing), Err(NamespaceError::Stale));
+    assert!(outage.regain(session, &regain).is_ok(), "it may be renamed or removed");
 }
 
 #[test]
@@ -307,7 +321,23 @@ fn a_replay_learns_whether_its_unanswered_batch_was_applied() {
     let (session, _) = outage.resume().unwrap();
     for (sequence, is_batch_applied) in [(1, false), (2, true), (3, false)] {
         let (batch, inodes) = (Some(Sequence(sequence)), vec![ROOT]);
-        let regain = Regain { origin: previous, batch, inodes, if_alone: Vec::new(), entries: Vec::new() };
+        let regain =
+            Regain { origin: previous, batch, inodes, if_alone: Vec::new(), entries: Vec::new(), written: Vec::new() };
         assert_eq!(outage.regain(session, &regain), Ok(Regained { is_batch_applied, was_alone: true }));
     }
+}
+
+#[test]
+fn a_sole_mount_that_falls_silent_again_before_its_replay_still_replays() {
+    let mut world = World::formed(1, 3);
+    let (origin, _) = world.attach();
+    let claim = Claim { previous: origin, buffered: vec![ROOT], ..Claim::default() };
+    let mut outage = Outage { world, other: origin, f: ROOT, claim, client: ClientRecord::default() };
+    for _ in 0..2 {
+        outage.silence(outage.claim.previous);
+        outage.claim.previous = outage.resume().unwrap().0;
+    }
+    let (if_alone, entries, written) = Default::default();
+    let regain = Regain { origin, batch: None, inodes: vec![ROOT], if_alone, entries, written };
+    assert!(outage.regain(outage.claim.previous, &regain).is_ok());
 }

@@ -17,7 +17,7 @@
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::ops::{Op, find_inode};
-use crate::tables::absence::{self, AbsenceRow, BatchesRow, NumberRow, ReplayRow, UsesRow, WatchRow};
+use crate::tables::absence::{self, AbsenceRow, NumberRow, ReplayRow, UncommittedRow, UsesRow, WatchRow};
 use crate::tables::answer::{self, AnswerRow, AnswersRow};
 use crate::tables::session::{self, EndedRow, Phase, SessionRow, Told};
 use crate::tables::volume::{self, VolumeRow};
@@ -49,7 +49,10 @@ pub(super) fn ended(
     (session, row): (SessionId, &SessionRow),
     reason: &str,
 ) -> Applied<()> {
-    if row.caching {
+    // A mount whose replay is awaited may have used the lease, but that concerns only other absent mounts.
+    let watch: Option<WatchRow> = txn.get(&absence::watch(row.volume))?;
+    let is_only_absence = watch.is_some_and(|watch| watch.absent == 1) && awaited_absence(txn, session)?.is_some();
+    if row.caching && !is_only_absence {
         // A mount that did not leave by itself may have used the lease again after a report.
         volume_lease_ended(txn, context, row.volume, (reason == DETACHED).then_some(session))?;
     }
@@ -61,7 +64,10 @@ pub(super) fn ended(
 
 fn begin_absence(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId, row: &SessionRow) -> Applied<()> {
     // The mount may still want to replay what it buffered before its previous absence.
-    let earlier = awaited_absence(txn, session)?.map(|absent| absent.since);
+    let earlier = match txn.get(&absence::replay(session))? {
+        Some(ReplayRow::Awaited { previous }) => txn.get::<UncommittedRow>(&absence::uncommitted(previous))?,
+        Some(ReplayRow::Granted { .. }) | None => None,
+    };
     let NumberRow(number) = txn.get(&absence::count())?.unwrap_or_default();
     if let Some(NumberRow(oldest)) = txn.get(&absence::ring(number))? {
         forget(txn, SessionId(oldest))?;
@@ -72,7 +78,7 @@ fn begin_absence(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId, r
     let absent = AbsenceRow {
         volume,
         client: row.client.clone(),
-        since: earlier.unwrap_or(since),
+        since,
         had_volume: row.caching,
         unapplied_from: unapplied_from(txn, session)?,
         resumed: None,
@@ -80,7 +86,8 @@ fn begin_absence(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId, r
     txn.put(absence::key(session), &absent);
     if txn.level()? >= Level::V3 {
         let batches = applied_batches(txn, session)?;
-        txn.put(absence::batches(session), &batches);
+        let since = earlier.map_or(since, |earlier| earlier.since);
+        txn.put(absence::uncommitted(session), &UncommittedRow { since, batches });
     }
     let totals: Option<VolumeRow> = txn.get(&volume::key(volume))?;
     let before: Option<WatchRow> = txn.get(&absence::watch(volume))?;
@@ -107,7 +114,7 @@ fn unapplied_from(txn: &Txn<'_>, session: SessionId) -> Applied<Sequence> {
 }
 
 /// The batches of asynchronous directory operations in a session's reply cache.
-fn applied_batches(txn: &Txn<'_>, session: SessionId) -> Applied<BatchesRow> {
+fn applied_batches(txn: &Txn<'_>, session: SessionId) -> Applied<Vec<Sequence>> {
     let kept: AnswersRow = txn.get(&answer::answers(session))?.unwrap_or_default();
     let range = KeyRange::between(answer::key(session, kept.floor), answer::key(session, Sequence(u64::MAX)));
     let mut batches = Vec::new();
@@ -117,7 +124,7 @@ fn applied_batches(txn: &Txn<'_>, session: SessionId) -> Applied<BatchesRow> {
             batches.push(Sequence(number_at(&key, 1)));
         }
     }
-    Ok(BatchesRow(batches))
+    Ok(batches)
 }
 
 /// The watch that has recorded every use since an absence began.
@@ -154,7 +161,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
             None => unwatch(txn, &absent)?,
         }
         txn.remove(absence::key(session));
-        remove_if_present(txn, absence::batches(session))?;
+        remove_if_present(txn, absence::uncommitted(session))?;
     }
     Ok(())
 }
@@ -208,12 +215,13 @@ fn stop_awaiting_replay(txn: &mut Txn<'_>, session: SessionId) -> Applied<()> {
 /// Whether it is certain that no session has written any of these inodes since `previous` fell silent.
 pub(super) fn are_unchanged(txn: &Txn<'_>, previous: SessionId, inodes: &BTreeSet<InodeId>) -> Applied<bool> {
     let Some(absent) = txn.get::<AbsenceRow>(&absence::key(previous))? else { return Ok(false) };
-    if watch_since(txn, &absent)?.is_none_or(|watch| watch.unknown > absent.since) {
+    let Some(UncommittedRow { since, .. }) = txn.get(&absence::uncommitted(previous))? else { return Ok(false) };
+    if watch_since(txn, &absent)?.is_none_or(|watch| watch.from > since || watch.unknown > since) {
         return Ok(false);
     }
     for inode in inodes {
         let row: UsesRow = txn.get(&absence::uses(absent.volume, *inode))?.unwrap_or_default();
-        if row.evicted_write > absent.since || row.after(*inode, absent.since).any(|used| used == Use::Write) {
+        if row.evicted_write > since || row.after(*inode, since).any(|used| used == Use::Write) {
             return Ok(false);
         }
     }

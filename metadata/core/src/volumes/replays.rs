@@ -8,7 +8,7 @@
 use super::absences;
 use crate::error::Applied;
 use crate::ops::{Op, lease_rows};
-use crate::tables::absence::{self, AbsenceRow, BatchesRow, ReplayRow};
+use crate::tables::absence::{self, AbsenceRow, ReplayRow, UncommittedRow};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::mark;
@@ -24,13 +24,15 @@ use std::collections::BTreeSet;
 /// # Errors
 /// `Stale`, if another session may have changed one of the inodes, or the records to tell are gone.
 pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Applied<Outcome> {
-    if regain.inodes.len() + regain.if_alone.len() > CLAIMED_MAX || regain.entries.len() > CLAIMED_MAX {
+    if regain.inodes.len() + regain.if_alone.len() > CLAIMED_MAX
+        || regain.entries.len().max(regain.written.len()) > CLAIMED_MAX
+    {
         return Err(NamespaceError::Invalid.into());
     }
     let stale = NamespaceError::Stale;
     let replay: ReplayRow = op.txn.get(&absence::replay(op.session))?.ok_or(stale)?;
     let origin: AbsenceRow = op.txn.get(&absence::key(regain.origin))?.ok_or(stale)?;
-    let BatchesRow(batches) = op.txn.get(&absence::batches(regain.origin))?.ok_or(stale)?;
+    let UncommittedRow { batches, .. } = op.txn.get(&absence::uncommitted(regain.origin))?.ok_or(stale)?;
     if absences::latest(op.txn, regain.origin)? != op.session {
         return Err(stale.into());
     }
@@ -39,10 +41,11 @@ pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Appl
         if !absences::are_unchanged(op.txn, previous, &inodes)? {
             return Err(stale.into());
         }
-        let mut leased = Vec::new();
+        let (mut leased, written) = (Vec::new(), regain.written.iter().collect::<BTreeSet<_>>());
         for inode in inodes {
             let Some(row) = op.txn.get::<InodeRow>(&inode::key(op.volume, inode))? else { continue };
-            if is_written_elsewhere(op, inode, &row)? {
+            if is_written_elsewhere(op, inode, &row)? || (written.contains(&inode) && is_guarded_elsewhere(op, inode)?)
+            {
                 return Err(stale.into());
             }
             leased.push(inode);
@@ -66,6 +69,18 @@ fn touched(op: &Op<'_, '_>, regain: &Regain, was_alone: bool) -> Applied<BTreeSe
         inodes.extend(entry.map(|entry| entry.inode));
     }
     Ok(inodes)
+}
+
+/// Whether another session runs a file, or uses it as shared memory.
+fn is_guarded_elsewhere(op: &Op<'_, '_>, inode: InodeId) -> Applied<bool> {
+    for (key, _) in op.txn.prefix(mark::openers(op.volume, inode), usize::MAX)? {
+        let session = mark::opener_in(&key);
+        let opened = op.txn.get_raw(&mark::opened(session, op.volume, inode))?;
+        if session != op.session && opened.is_some_and(|value| mark::guard_in(&value).is_some()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Whether another session has an inode leased, reserved or open for writing.
