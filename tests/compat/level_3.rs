@@ -1,7 +1,7 @@
 //! One sample of each message that protocol level 3 has added.
 
 use crate::Fixtures;
-use holdfast_types::{Generation, InodeId, LogIndex, Timestamp};
+use holdfast_types::{FileName, Generation, InodeId, LogIndex, Sequence, SessionId, Timestamp};
 use holdfast_wire::growth::Growth;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::level::Level;
@@ -9,6 +9,7 @@ use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::{
     MTIME_UNCHANGED, Mutation, NewNode, ONLY_CLEARS_SET_IDS, Outcome, Query, SetAttributes, Staged,
 };
+use holdfast_wire::replay::{Regain, Regained};
 
 #[test]
 fn messages_of_level_3_keep_their_encoding() {
@@ -17,6 +18,7 @@ fn messages_of_level_3_keep_their_encoding() {
     guards(&mut fixtures);
     growth(&mut fixtures);
     staging(&mut fixtures);
+    replay(&mut fixtures);
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
     fixtures.check("set-attributes.relative-mode", &set);
     fixtures.check("mtime-unchanged", &MTIME_UNCHANGED);
@@ -35,6 +37,19 @@ fn guards(fixtures: &mut Fixtures) {
         fixtures.check(&format!("query.await-access-{name}"), &Query::AwaitAccess { inode, intent, waited_ms: 300 });
     }
     fixtures.check("error.text-busy", &NamespaceError::TextBusy);
+}
+
+fn replay(fixtures: &mut Fixtures) {
+    let regain = Regain {
+        origin: SessionId(10),
+        batch: Some(Sequence(3)),
+        inodes: vec![InodeId(7)],
+        if_alone: vec![InodeId(8)],
+        entries: vec![(InodeId(1), FileName::new(b"a").expect("a name"))],
+        written: vec![InodeId(9)],
+    };
+    fixtures.check("mutation.regain", &Mutation::Regain(Box::new(regain)));
+    fixtures.check("outcome.regained", &Outcome::Regained(Regained { is_batch_applied: true, was_alone: false }));
 }
 
 fn staging(fixtures: &mut Fixtures) {
