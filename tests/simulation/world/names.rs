@@ -507,7 +507,11 @@ impl Names {
             inode.leased = None;
             left -= 1;
         }
-        left -= self.staged.extract_if(.., |(of, ..)| *of == session).take(left).count();
+        self.staged.retain(|(of, ..)| {
+            let is_removed = *of == session && left > 0;
+            left -= usize::from(is_removed);
+            !is_removed
+        });
         let floor = self.floors.get(&session).copied().unwrap_or_default();
         let answers = self.first.keys().filter(|(of, sequence)| *of == session && *sequence >= floor).count();
         let gone = self.answers_gone.entry(session).or_default();

@@ -116,7 +116,8 @@ pub(super) fn send_batch(cx: &mut Mount) {
     }
     let count = stage::sendable(cx);
     // The operations before the round's first file go with the round's batch, unless that would delay something.
-    if (is_awaited || !has_lingered) && stage::begin_round(cx) && !is_awaited {
+    let has_begun_round = (is_awaited || !has_lingered) && stage::begin_round(cx);
+    if has_begun_round && !is_awaited {
         return;
     }
     let is_limited = cx.is_limited();

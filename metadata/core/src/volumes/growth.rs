@@ -239,8 +239,10 @@ impl Announcements {
     /// Forgets the sessions that are gone.
     pub(super) fn drop_ended_sessions(&mut self, cx: &mut VolumesContext<'_>) {
         let rows = cx.volumes.machine.sessions();
-        let ended: Vec<_> = self.watchers.extract_if(.., |session, _| !rows.contains_key(session)).collect();
-        ended.into_iter().for_each(|(_, mut watcher)| watcher.announce(cx));
+        let ended: Vec<_> = self.watchers.keys().copied().filter(|session| !rows.contains_key(session)).collect();
+        for session in ended {
+            self.watchers.remove(&session).into_iter().for_each(|mut watcher| watcher.announce(cx));
+        }
     }
 
     /// Sends the held answers, whose mutations are applied whoever leads. Returns the requests for announcements.

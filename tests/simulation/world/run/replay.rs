@@ -187,7 +187,7 @@ impl Sim {
                     self.world.network().block(self.servers[server].actor, absent);
                 }
             } else if round == cut_at {
-                self.cut_off(self.seed / 4 % 3 == 0);
+                self.cut_off((self.seed / 4).is_multiple_of(3));
             }
             waiting = self.change_tree(&mut tree, handle, round)?;
             if waiting.is_some() {
