@@ -83,6 +83,8 @@ pub struct Service {
     pub resumes: Option<Sequence>,
     /// The answer to a request for the write leases of a replay. Without one, that is refused.
     pub regained: Option<Regained>,
+    /// The write leases that a recovery finds.
+    pub regained_leases: Vec<InodeId>,
     /// The nonce of the last `OpenSession`.
     nonce: u128,
     pub chunks: BTreeMap<ChunkKey, Vec<u8>>,
@@ -182,6 +184,7 @@ impl Service {
             detached: false,
             resumes: None,
             regained: None,
+            regained_leases: Vec::new(),
             nonce: 0,
             chunks: BTreeMap::new(),
             ends: BTreeMap::new(),
@@ -640,7 +643,7 @@ impl Service {
                 .map(|v| Outcome::Bytes(v.clone()))
                 .ok_or(NamespaceError::NoAttribute),
             Query::AwaitGrowth { .. } => unreachable!("only a mount with a kernel asks"),
-            Query::ListLeases => Ok(Outcome::Leases(Vec::new())),
+            Query::ListLeases => Ok(Outcome::Leases(self.regained_leases.clone())),
             Query::StatVolume => {
                 let (bytes_max, bytes_used) = (self.bytes_max, self.charged(|_| 0));
                 let bytes_free = bytes_max.saturating_sub(bytes_used);

@@ -1,9 +1,10 @@
 //! A mount that gets its write leases back commits what it had buffered under its ended session, exactly once.
 
 use super::early::{ROOT, WRITE, create, early, made, make, rename};
+use super::fake::Service;
 use super::reconnect::{DONE, DROPPED, end, fsync};
-use super::world::{World, name};
-use crate::{Call, HandleId, Input, Notice};
+use super::world::{World, config, name};
+use crate::{Call, Config, HandleId, Input, Notice, Reply};
 use holdfast_types::size::MIB;
 use holdfast_types::{InodeId, Sequence, Timestamp};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
@@ -153,4 +154,23 @@ fn a_stream_commits_its_size_so_that_it_stays_replayable() {
     }
     let size = world.service.inodes[&inode].attributes.size;
     assert!((16 * MIB..48 * MIB).contains(&size), "{size} bytes are committed");
+}
+
+#[test]
+fn a_regained_lease_grants_no_lock_that_a_reader_holds() {
+    let mut service = Service::new();
+    (service.caching, service.leases, service.delegates) = (false, true, true);
+    // The mount keeps the lease until the kernel has written the file's mapped pages back.
+    let mut world = World::with(7, Config { writes_back_mappings: true, ..config() }, service);
+    world.mount();
+    world.run_for(Duration::from_millis(100));
+    let (inode, handle) = world.create("db");
+    world.cut = true;
+    world.write(handle, 0, &b"new"[..]).expect("buffered");
+    fence(&mut world, Regained { was_alone: false, ..GRANTED });
+    (world.service.regained_leases, world.service.locked_elsewhere) = (vec![inode], true);
+    let lock = Lock { space: LockSpace::Range, owner: 1, pid: 1, start: 0, end: 0, kind: Some(LockKind::Exclusive) };
+    assert_eq!(world.ask(Call::SetLock { inode, lock, wait: false }), Ok(Reply::Locked { granted: false }));
+    assert_eq!(world.ask(fsync(inode, Some(handle))), DONE);
+    assert_eq!(world.service.content(inode), b"new");
 }
