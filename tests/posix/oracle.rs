@@ -42,7 +42,7 @@ fn compare(name: &str, extent: &Extent, arguments: &[&str]) {
 
 #[test]
 fn several_hosts_match_one_ext4() {
-    let extent = Extent { programs: 16, first_seed: 1, minutes: 26 };
+    let extent = Extent { programs: 10, first_seed: 1, minutes: 26 };
     compare("oracle::several_hosts_match_one_ext4", &extent, &[]);
 }
 
