@@ -1,7 +1,7 @@
 //! Unlink, rmdir and rename. The inode that loses a name may be open here, and the one that moves may be dirty.
 
 use super::mount::Mount;
-use super::purpose::{FilePurpose, Purpose};
+use super::purpose::Purpose;
 use super::{async_ops, cache, lease, lookup, request};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
@@ -143,16 +143,9 @@ fn on_unlinked(cx: &mut Mount, attributes: &Attributes, is_orphan: bool, at: Log
             }
         }
         Some(_) => cache::on_gone(cx, inode),
-        // The open in flight decides whether it stays in use.
-        None if is_orphan && is_opening => cache::file(cx, attributes, at).open.note(Record::Maybe, false),
-        // It was closed while the removal was in flight.
-        None if is_orphan => {
-            request::mutate(
-                cx,
-                Mutation::Close { inode, keep_reading: false },
-                Purpose::File(inode, FilePurpose::Close { releases: false }),
-            );
-        }
+        // It was closed while the removal was in flight, or an open in flight decides whether it stays in use. The close
+        // is sent as any other, so that a later open waits for it: the close would undo the record of one that it follows.
+        None if is_orphan => cache::file(cx, attributes, at).open.note(Record::Maybe, false),
         None => cx.pages.remove_file(inode),
     }
     false
