@@ -26,6 +26,9 @@ struct OpenFile {
     /// Reads through it use the page cache and set the access time. Not stored in the recovery journal.
     #[serde(skip)]
     reads_cached: bool,
+    /// The thread that has opened it for writing or has written last, until its process closes it. 0 if unknown.
+    #[serde(skip)]
+    writer: u32,
 }
 
 /// The client handle to use for a write.
@@ -116,7 +119,7 @@ impl Handles {
     /// reading and writing, as shared writable mappings require. With the write-back cache, writing is enough.
     pub fn opened(&self, handle: HandleId, inode: InodeId, mode: OpenMode, may_map: bool, request: u64) -> u64 {
         let mut table = lock(&self.0);
-        let file = OpenFile { inode, mode, other: None, may_map, request, reads_cached: false };
+        let file = OpenFile { inode, mode, other: None, may_map, request, reads_cached: false, writer: 0 };
         table.count(&file);
         table.files.insert(handle.0, file);
         table.note(handle.0);
@@ -151,6 +154,16 @@ impl Handles {
     /// All files that may have dirty mapped pages.
     pub fn mappable(&self) -> Vec<InodeId> {
         lock(&self.0).mappable.keys().copied().collect()
+    }
+
+    /// Records the thread whose process will close the file after its latest change, or 0 if that is unknown.
+    pub fn set_writer(&self, number: u64, thread: u32) {
+        lock(&self.0).files.entry(number).and_modify(|file| file.writer = thread);
+    }
+
+    /// The thread from [`Self::set_writer`].
+    pub fn writer(&self, number: u64) -> u32 {
+        lock(&self.0).files.get(&number).map_or(0, |file| file.writer)
     }
 
     /// The inodes that are open for writing.

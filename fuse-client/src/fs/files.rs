@@ -49,6 +49,13 @@ fn finish(reply: Reply, result: Result<Answered, ClientError>, earlier: Option<E
     }
 }
 
+/// Whether a thread is known to be alive, in another process than the caller.
+fn is_of_other_process(thread: u32, caller: u32) -> bool {
+    let is_in = |process: u32| std::path::Path::new(&format!("/proc/{process}/task/{thread}")).exists();
+    // In this order, a thread that ends meanwhile is not taken for another process.
+    thread != 0 && caller != 0 && thread != caller && !is_in(caller) && is_in(thread)
+}
+
 /// A range of a file to search for holes. `room` is the free space, in bytes, that is left to fill them.
 #[derive(Clone, Copy)]
 struct HoleSearch {
@@ -119,6 +126,10 @@ impl<V: Volume> FileSystem<V> {
     ) -> (u64, OpenHints) {
         let number =
             self.handles.opened(handle, file.inode, self.open_mode(flags), self.may_map(flags), reply.unique());
+        // With the write-back cache, the mount does not learn who writes.
+        if access_mode(flags) != libc::O_RDONLY && !self.writes_back() {
+            self.handles.set_writer(number, reply.pid());
+        }
         (number, self.watch_reads(number, file, flags, pass.open(number, file, flags, keep)))
     }
 
@@ -258,6 +269,12 @@ impl<V: Volume> FileSystem<V> {
 
     pub(super) fn flush(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: u64, owner: u64) {
         let flush = move |fs: &Arc<Self>, reply: Reply| {
+            // A child closes what it has inherited when it starts a program. The writer is not done with the file, so
+            // the child neither waits for the data nor takes an error that the writer is to get.
+            if is_of_other_process(fs.handles.writer(handle), reply.pid()) {
+                return reply.done();
+            }
+            fs.handles.set_writer(handle, 0);
             let call = Call::Flush { handle: HandleId(handle) };
             fs.ask_patiently(reply, call, Patience::LongUnlessKilled, move |fs, reply, result| {
                 if let Err(error) = &result

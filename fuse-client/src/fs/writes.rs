@@ -79,6 +79,7 @@ impl<V: Volume> FileSystem<V> {
             turn: None,
         };
         write.sync = self.sync_after(flags, &write);
+        self.handles.set_writer(handle, if from_cache { 0 } else { caller.pid });
         if from_cache || self.volume.is_exclusive() {
             // The kernel's offsets are exact. The pieces of a direct append arrive in any order.
             let append = write.has_append_flag && !write.is_direct();

@@ -109,7 +109,7 @@ pub(super) fn open(cx: &mut Mount, id: CallId, inode: InodeId, mode: OpenMode) {
 /// `may_get_lease`: a query may bring a read lease, which spares the open and the close a commit each.
 fn open_or_ask(cx: &mut Mount, id: CallId, inode: InodeId, mode: OpenMode, may_get_lease: bool) {
     let (now, file) = (cx.now(), cx.files.get(inode));
-    if cx.changes.is_removing(inode) {
+    if cx.changes.is_removing(inode) && !cx.files.is_open(inode) {
         return cx.sink.calls.park(WaitFor::Removal(inode), id, Call::Open { inode, mode });
     }
     if file.is_some_and(|file| file.open.is_closing()) {

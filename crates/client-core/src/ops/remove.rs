@@ -85,7 +85,8 @@ pub(super) fn on_target(cx: &mut Mount, id: CallId, call: Call, target: Option<I
     let target = target.or_else(|| target_of(&call).and_then(|(parent, name)| cx.names.entry(parent, name).inode()));
     // An open in flight may be answered before the removal is applied.
     let open = target.filter(|inode| cx.files.is_open(*inode) || cx.files.is_opening(*inode));
-    let guarded = target.filter(|_| open.is_none() && !matches!(call, Call::RemoveDirectory { .. }));
+    // Also if it is open now: its last close may purge it before the removal is answered.
+    let guarded = target.filter(|_| !matches!(call, Call::RemoveDirectory { .. }));
     let mutation = match call {
         Call::Unlink { parent, name } => Mutation::Unlink { parent, name, open },
         Call::RemoveDirectory { parent, name } => Mutation::RemoveDirectory { parent, name },
