@@ -232,6 +232,24 @@ def a_name_that_is_replaced_or_removed_never_gives_estale(a, b):
     together(repeat(publish), repeat(read), repeat(read), repeat(lock, a), repeat(lock, b))
 
 
+def an_open_file_outlives_a_removal_on_its_own_host(a, b):
+    def write():
+        while time.monotonic() < end:
+            with open(f"{a}/brief", "wb", buffering=0) as file:
+                file.write(b"content")
+                os.fsync(file.fileno())
+            os.unlink(f"{a}/brief")
+
+    def read(at):
+        while time.monotonic() < end:
+            with contextlib.suppress(FileNotFoundError):
+                assert get(f"{at}/brief") in (b"", b"content")
+
+    yield
+    end = time.monotonic() + 4
+    together(write, lambda: read(a), lambda: read(a), lambda: read(b))
+
+
 def append_in_one_call(fd, how, data):
     if how == "write":
         return os.write(fd, data)
@@ -399,6 +417,7 @@ CHECKS = [
     a_directory_that_another_host_has_moved_can_be_renamed,
     what_another_host_has_removed_stays_usable,
     a_name_that_is_replaced_or_removed_never_gives_estale,
+    an_open_file_outlives_a_removal_on_its_own_host,
     appends_of_several_requests_stay_whole,
     a_recall_does_not_split_an_append,
     the_flags_of_a_call_decide_where_it_writes,

@@ -135,7 +135,8 @@ fn on_unlinked(cx: &mut Mount, attributes: &Attributes, is_orphan: bool, at: Log
     let is_wanted = is_opening || !cx.sink.calls.parked(&WaitFor::Removal(inode)).is_empty();
     match cx.files.touch(inode) {
         Some(file) if is_orphan => {
-            file.open.note(Record::Yes, false);
+            // Without a handle, a close may have followed the removal, and another host may be what keeps the orphan.
+            file.open.note(if file.open.is_open() { Record::Yes } else { Record::Maybe }, false);
             if !file.open.is_open() && cx.leases.is_delegated(inode) && !is_wanted {
                 // No host has it open, so its buffered writes are of no use. A flush in flight may take long.
                 let is_prompt = !file.data.is_flushing();
