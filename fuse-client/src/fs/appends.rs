@@ -38,7 +38,7 @@ impl<V: Volume> FileSystem<V> {
     /// Writes the data of a program's request where it belongs.
     pub(super) fn place(self: &Arc<Self>, reply: Reply, write: Write) {
         let (inode, offset, has_flag) = (write.inode, write.offset, write.has_append_flag);
-        if self.split_calls.continued_by(&write, reply.unique()).is_none() {
+        if self.split_calls.continued_by(inode, write.origin(), reply.unique()).is_none() {
             let size = self.cache.known().kernel_size(inode);
             if !has_flag && !size.may_be(offset) {
                 return self.store(reply, write, false);
@@ -72,7 +72,7 @@ impl<V: Volume> FileSystem<V> {
     /// Like [`Self::place`], by what `/proc` shows. Blocks.
     fn place_by_call(self: &Arc<Self>, reply: Reply, write: Write) {
         let (inode, thread, has_flag) = (write.inode, write.caller.pid, write.has_append_flag);
-        let earlier = self.split_calls.continued_by(&write, reply.unique());
+        let earlier = self.split_calls.continued_by(inode, write.origin(), reply.unique());
         if let Some(split) = earlier.filter(|split| split.writes_finished == writes_finished(thread)) {
             return self.append_piece(reply, write, split, None);
         }
@@ -105,7 +105,7 @@ impl<V: Volume> FileSystem<V> {
         // A cached write keeps a page of the file locked, so a fault on the caller's mapping of it would deadlock.
         let may_copy = !may_be_later_piece && (write.is_direct() || !call.may_map_its_file());
         let end = write.offset.saturating_add(call.length()).min(call.offset_limit());
-        let split = SplitCall::new(&write, end, writes_finished(thread), may_copy);
+        let split = SplitCall::new(write.origin(), end, writes_finished(thread), may_copy);
         self.append_piece(reply, write, split, Some(call));
     }
 

@@ -4,7 +4,6 @@
 //! * A piece is in the recovery journal before its bytes are written, so the next worker appends no byte twice.
 //! * The requests with `O_APPEND` for one file are written one at a time, in the order of their arrival.
 
-use super::writes::Write;
 use crate::journal::Store;
 use crate::sync::lock;
 use holdfast_client::memory::{Key, Kind};
@@ -14,6 +13,14 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+
+/// Who has sent a write request, and for which offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Origin {
+    pub handle: u64,
+    pub thread: u32,
+    pub offset: u64,
+}
 
 /// An append of several pieces. All offsets are those that the kernel assumes, not those in the file.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -31,8 +38,8 @@ pub(super) struct SplitCall {
 }
 
 impl SplitCall {
-    pub fn new(first: &Write, end: u64, writes_finished: Option<u64>, may_copy: bool) -> Self {
-        let (handle, thread, start) = (first.handle, first.caller.pid, first.offset);
+    pub fn new(first: Origin, end: u64, writes_finished: Option<u64>, may_copy: bool) -> Self {
+        let Origin { handle, thread, offset: start } = first;
         Self { handle, thread, writes_finished, start, end, written_to: start, may_copy }
     }
 }
@@ -121,13 +128,13 @@ impl SplitCalls {
     }
 
     /// The call that a request may belong to, as it was before that request.
-    pub fn continued_by(&self, write: &Write, request: u64) -> Option<SplitCall> {
-        let (call, piece) = *lock(&self.table).calls.get(&write.inode)?;
+    pub fn continued_by(&self, inode: InodeId, origin: Origin, request: u64) -> Option<SplitCall> {
+        let (call, piece) = *lock(&self.table).calls.get(&inode)?;
         if piece.request == request {
             // The previous worker has not replied.
             return Some(call);
         }
-        let is_next = (call.handle, call.thread, piece.end) == (write.handle, write.caller.pid, write.offset);
+        let is_next = origin == Origin { handle: call.handle, thread: call.thread, offset: piece.end };
         (is_next && piece.end < call.end).then_some(SplitCall { written_to: piece.written_to, ..call })
     }
 

@@ -1,7 +1,7 @@
 //! Write requests: stores their data, clears privileges, syncs if the call asks for that, and replies.
 
 use super::files::open_mode;
-use super::split::Turn;
+use super::split::{Origin, Turn};
 use super::state::unexpected;
 use super::{FileSystem, Volume};
 use crate::cache::Busy;
@@ -53,6 +53,10 @@ impl Write {
     /// Whether the write bypasses the kernel's page cache.
     pub fn is_direct(&self) -> bool {
         !self.from_cache && self.fill.is_none()
+    }
+
+    pub fn origin(&self) -> Origin {
+        Origin { handle: self.handle, thread: self.caller.pid, offset: self.offset }
     }
 
     /// The end that the kernel assumes.
