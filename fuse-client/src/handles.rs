@@ -26,7 +26,7 @@ struct OpenFile {
     /// Reads through it use the page cache and set the access time. Not stored in the recovery journal.
     #[serde(skip)]
     reads_cached: bool,
-    /// The thread that has opened it for writing or has written last, until its process closes it. 0 if unknown.
+    /// The thread that has opened it for writing or has written last. 0 if unknown.
     #[serde(skip)]
     writer: u32,
 }

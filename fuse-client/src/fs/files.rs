@@ -274,7 +274,6 @@ impl<V: Volume> FileSystem<V> {
             if is_of_other_process(fs.handles.writer(handle), reply.pid()) {
                 return reply.done();
             }
-            fs.handles.set_writer(handle, 0);
             let call = Call::Flush { handle: HandleId(handle) };
             fs.ask_patiently(reply, call, Patience::LongUnlessKilled, move |fs, reply, result| {
                 if let Err(error) = &result
