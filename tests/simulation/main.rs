@@ -101,7 +101,7 @@ fn batched_sizes_survive_recalls_and_worker_restarts() {
 /// After a host dies, each file that it has closed is as it was at some close, and a new one is whole or absent.
 #[test]
 fn a_dead_hosts_closed_files_are_old_or_new() {
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=300 } else { 1..=24 };
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=300 } else { 1..=80 };
     let mut staged = 0;
     for seed in seeds {
         let outcome = run_host_death(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
