@@ -60,6 +60,16 @@ impl Scenario<'_> {
         self.try_ask(host, call.clone())?.map_err(|error| format!("host {host}: {call:?} failed: {error}"))
     }
 
+    /// A new worker does not get a handle whose release was in flight, so it may not know the handle.
+    fn release(&mut self, host: usize, handle: HandleId) -> Result<(), String> {
+        let killed_before = self.sim.stats.cores_killed;
+        match self.try_ask(host, Call::Release { handle })? {
+            Ok(_) => Ok(()),
+            Err(ClientError::BadHandle) if self.sim.stats.cores_killed > killed_before => Ok(()),
+            Err(error) => Err(format!("host {host}: the release of {handle:?} failed: {error}")),
+        }
+    }
+
     fn new_name(&mut self) -> FileName {
         self.names += 1;
         FileName::new(format!("d{}", self.names).as_bytes()).expect("a valid name")
@@ -99,7 +109,7 @@ impl Scenario<'_> {
     fn close(&mut self, at: usize, handle: HandleId, content: Vec<u8>) -> Result<(), String> {
         self.ask(WRITER, Call::Flush { handle })?;
         self.files[at].versions.push(content);
-        self.ask(WRITER, Call::Release { handle }).map(drop)
+        self.release(WRITER, handle)
     }
 
     fn slot_count(&mut self) -> u64 {
@@ -187,7 +197,7 @@ impl Scenario<'_> {
         };
         let handle = self.open(READER, inode, OpenMode::default())?;
         let reply = self.ask(READER, Call::Read { handle, offset: 0, length: (REGION * SLOT_BYTES) as u32 })?;
-        self.ask(READER, Call::Release { handle })?;
+        self.release(READER, handle)?;
         match reply {
             Reply::Data(data) => Ok(Some(data.into_bytes().to_vec())),
             other => Err(format!("a read returned {other:?}")),
