@@ -136,6 +136,52 @@ fn a_snapshot_is_one_instant_across_hosts_and_has_their_buffered_writes() {
 }
 
 #[test]
+fn a_snapshot_goes_without_frozen_hosts_which_lose_nothing() {
+    if !can_mount("snapshots::a_snapshot_goes_without_frozen_hosts_which_lose_nothing", &["python3"]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 1);
+    let (idle, _) = lab.attach("main", "");
+    let idle_session = lab.json("sessions")[0]["id"].clone();
+    let (writer, path) = lab.attach("main", "writeback_delay=60s");
+    // A shell would flush the file each time it closes a copy of the descriptor.
+    let script = "import os; f = os.open('file', os.O_WRONLY | os.O_CREAT); os.write(f, b'synced\\n'); os.fsync(f); \
+                  os.write(f, b'buffered\\n'); os.write(1, b'ready\\n'); os.read(0, 1); os.fsync(f)";
+    let mut holder = std::process::Command::new("python3")
+        .args(["-c", script])
+        .current_dir(&path)
+        .stdin(std::process::Stdio::piped())
+        .stdout(std::process::Stdio::piped())
+        .spawn()
+        .expect("started");
+    std::io::Read::read_exact(holder.stdout.as_mut().expect("piped"), &mut [0; 6]).expect("ready");
+    for mount in [idle, writer] {
+        lab.mounted(mount).process().suspend().expect("frozen");
+    }
+    lab.refuses("snapshot create main s", "--fence-silent");
+    let taken = lab.json("snapshot create main s --fence-silent");
+    let lacking = taken["lacks_writes_of"].as_str().expect("a mark");
+    assert!(lacking.contains(&*path.to_string_lossy()) && lacking.matches("session").count() == 1, "{lacking}");
+    assert!(lab.run("snapshot list --quick").contains("lacks the unflushed writes of"));
+    assert_eq!(lab.within("main@s", "cat file"), "synced\n");
+    lab.run("schedule set main --snapshots hourly=1");
+    until("a scheduled snapshot", LIMIT, || {
+        ensure!(lab.json("snapshot list --quick")[1]["lacks_writes_of"] == lacking);
+        Ok(())
+    })
+    .expect("in time");
+
+    for mount in [idle, writer] {
+        lab.mounted(mount).process().signal(Signal::CONT).expect("thawed");
+    }
+    drop(holder.stdin.take());
+    assert!(holder.wait().expect("ended").success(), "the resumed mount syncs");
+    assert_eq!(lab.script(idle, "echo idle >> file; cat file"), "synced\nbuffered\nidle\n");
+    assert_eq!(lab.json("sessions")[0]["id"], idle_session);
+    assert_eq!(lab.within("main@s", "cat file"), "synced\n");
+}
+
+#[test]
 fn a_frozen_mount_fails_the_snapshot_by_name_and_is_not_fenced() {
     if !can_mount("snapshots::a_frozen_mount_fails_the_snapshot_by_name_and_is_not_fenced", &[]) {
         return;

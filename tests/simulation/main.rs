@@ -128,6 +128,14 @@ fn a_fenced_host_replays_its_changes_after_readers() {
     assert_eq!((0..rounds * REPLAYS).filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
+#[test]
+fn a_snapshot_goes_without_a_dead_host_and_stays_unchanged_when_that_returns() {
+    use holdfast_simulation::{DEAD_HOSTS, run_dead_host};
+    let failed = |seed| Some(format!("seed {seed}: {}", run_dead_host(seed).err()?.reason));
+    let rounds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 20 } else { 2 };
+    assert_eq!((0..rounds * DEAD_HOSTS).filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
 /// The checks notice if a resumed mount serves a page of its ended session.
 #[test]
 fn pages_that_outlive_a_session_are_caught() {

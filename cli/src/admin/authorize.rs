@@ -50,7 +50,7 @@ fn needs(command: &AdminCommand) -> (&'static str, Roles) {
         AdminCommand::Volume(VolumeCommand::Retention { seconds: None }) => ("volume retention", Roles::INSPECT),
         AdminCommand::Volume(_) => ("volume", Roles::ADMINISTER),
         AdminCommand::Snapshot(SnapshotCommand::List { .. }) => ("snapshot list", Roles::INSPECT),
-        AdminCommand::Snapshot(SnapshotCommand::Create(_)) => ("snapshot create", Roles::PROVISION),
+        AdminCommand::Snapshot(SnapshotCommand::Create { .. }) => ("snapshot create", Roles::PROVISION),
         AdminCommand::Snapshot(SnapshotCommand::Delete(_)) => ("snapshot delete", Roles::PROVISION),
         AdminCommand::Schedule(ScheduleCommand::List { .. }) => ("schedule list", Roles::INSPECT),
         AdminCommand::Schedule(ScheduleCommand::Set { .. }) => ("schedule set", Roles::PROVISION),

@@ -13,7 +13,7 @@ use holdfast_wire::family::Held;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::scheduler::is_scheduled;
-use holdfast_wire::snapshot::{Snapshot, split_name};
+use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot, split_name};
 use serde::Serialize;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +39,8 @@ struct SnapshotReport<'a> {
     bytes_exclusive: Option<u64>,
     scheduled: bool,
     volume_deleted: bool,
+    /// The silent mounts whose unflushed writes it lacks.
+    lacks_writes_of: Option<&'a str>,
 }
 
 impl<'a> SnapshotReport<'a> {
@@ -53,11 +55,13 @@ impl<'a> SnapshotReport<'a> {
             bytes_exclusive: None,
             scheduled: is_scheduled(snapshot),
             volume_deleted: false,
+            lacks_writes_of: snapshot.lacks_writes_of(),
         }
     }
 
     fn row(&self) -> [String; 7] {
         let notes = [(self.scheduled, "scheduled"), (self.volume_deleted, "volume deleted")];
+        let notes = notes.into_iter().filter(|(holds, _)| *holds).map(|(_, note)| note.to_owned());
         [
             self.volume.into(),
             self.name.into(),
@@ -65,15 +69,19 @@ impl<'a> SnapshotReport<'a> {
             readable::bytes(self.bytes_used),
             self.inodes_used.to_string(),
             self.bytes_exclusive.map_or_else(|| "unknown".into(), readable::bytes),
-            notes.iter().filter(|(holds, _)| *holds).map(|(_, note)| *note).collect::<Vec<_>>().join(", "),
+            notes.chain(self.lacks_writes_of.map(lacking)).collect::<Vec<_>>().join(", "),
         ]
     }
+}
+
+fn lacking(mounts: &str) -> String {
+    format!("lacks the unflushed writes of {mounts}")
 }
 
 /// Runs a snapshot subcommand.
 pub async fn run(cluster: &Cluster, command: SnapshotCommand, prompt: Prompt, output: Output) -> Result<()> {
     match command {
-        SnapshotCommand::Create(which) => create(cluster, &which, output).await,
+        SnapshotCommand::Create { which, fence_silent } => create(cluster, &which, fence_silent, output).await,
         SnapshotCommand::List { volume, quick } => list(cluster, volume.as_deref(), quick, output).await,
         SnapshotCommand::Delete(which) => {
             let snapshot = get(cluster, which.split()?).await?;
@@ -101,7 +109,7 @@ pub async fn get(cluster: &Cluster, (volume, name): (&str, &str)) -> Result<Snap
     found.ok_or_else(|| anyhow!("there is no snapshot {:?}; see {LIST}", format!("{volume}@{name}")))
 }
 
-async fn create(cluster: &Cluster, which: &SnapshotName, output: Output) -> Result<()> {
+async fn create(cluster: &Cluster, which: &SnapshotName, fence_silent: bool, output: Output) -> Result<()> {
     let (volume, name) = which.split()?;
     let (full, known) = (format!("{volume}@{name}"), volumes(cluster).await?);
     let is_shadowed = known.iter().any(|record| record.name == full);
@@ -111,14 +119,17 @@ async fn create(cluster: &Cluster, which: &SnapshotName, output: Output) -> Resu
     );
     ensure!(!is_shadowed, "a volume has the name {full:?}, so that snapshot could not be mounted; choose another name");
     ensure!(known.iter().any(|record| record.name == volume), "{}", names::no_volume(volume));
-    let snapshot = match Snapshots::of(cluster, LEADER_TIMEOUT).create(volume, name, Labels::new()).await {
+    let labels: Labels = fence_silent.then(|| (FENCE_SILENT_LABEL.into(), String::new())).into_iter().collect();
+    let snapshot = match Snapshots::of(cluster, LEADER_TIMEOUT).create(volume, name, labels).await {
         Err(error @ RequestError::Refused(MetadataError::SnapshotExists { .. })) => {
             bail!("{error}; choose another name, or delete it first")
         }
         Err(error @ RequestError::Unavailable { .. }) => bail!("{error}; {LIST} shows whether the snapshot was taken"),
         taken => taken?,
     };
-    output.print(&SnapshotReport::new(&snapshot), format!("created snapshot {}", escape::name(&full)))
+    let note = snapshot.lacks_writes_of().map(|mounts| format!("; it {}", lacking(&escape::name(mounts).to_string())));
+    let text = format!("created snapshot {}{}", escape::name(&full), note.unwrap_or_default());
+    output.print(&SnapshotReport::new(&snapshot), text)
 }
 
 /// Prints all snapshots, those of a volume name, or one.

@@ -26,8 +26,14 @@ impl SnapshotName {
 pub enum SnapshotCommand {
     /// Take a snapshot: one instant across all hosts, with every write that has returned. It copies no data.
     ///
-    /// Fails, and fences no session, if a mount that can write does not flush in time.
-    Create(SnapshotName),
+    /// Fails, and fences no session, if a mount that may have unflushed writes does not flush in time.
+    Create {
+        #[command(flatten)]
+        which: SnapshotName,
+        /// Fence such a mount if it is silent, and take the snapshot without its unflushed writes. It can resume.
+        #[arg(long)]
+        fence_silent: bool,
+    },
     /// List the snapshots, oldest first, with the space that each alone holds.
     List {
         /// Only the snapshots of this volume, or only VOLUME@NAME.

@@ -9,7 +9,7 @@ use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::schedule::Rules;
 use holdfast_wire::scheduler::{Job, Outcome, RUN_LABEL, Run, SCHEDULED_LABEL, Task};
-use holdfast_wire::snapshot::Snapshot;
+use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -31,14 +31,15 @@ fn offset_ms(snapshot: &Snapshot) -> Option<u64> {
 /// Takes a run's snapshot, unless an earlier attempt has. Fails if the outcome is unknown.
 pub async fn take(snapshots: Snapshots<'_>, job: &Job) -> Result<Outcome, RequestError> {
     let name = name_of(job.task, &job.run);
-    let labels = Labels::from([match job.task {
+    let (label, value): (String, String) = match job.task {
         Task::Snapshot => (SCHEDULED_LABEL.into(), job.run.offset_ms.to_string()),
         Task::Backup => (RUN_LABEL.into(), job.run.number.to_string()),
-    }]);
-    match snapshots.create(&job.name, &name, labels.clone()).await {
+    };
+    let labels = Labels::from([(label.clone(), value.clone()), (FENCE_SILENT_LABEL.into(), String::new())]);
+    match snapshots.create(&job.name, &name, labels).await {
         Ok(_) => Ok(Outcome::Done),
         Err(error @ RequestError::Refused(MetadataError::SnapshotExists { .. })) => {
-            let is_ours = |found: Snapshot| found.source == job.volume && found.labels == labels;
+            let is_ours = |found: Snapshot| found.source == job.volume && found.labels.get(&label) == Some(&value);
             let exists = snapshots.find(&job.name, &name).await?.is_some_and(is_ours);
             Ok(if exists { Outcome::Done } else { Outcome::Failed(error.to_string()) })
         }

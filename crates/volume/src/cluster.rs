@@ -9,7 +9,7 @@ use holdfast_wire::health::Health;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
-use holdfast_wire::snapshot::Snapshot;
+use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot};
 use std::future::Future;
 use std::time::Duration;
 
@@ -302,7 +302,9 @@ impl Cluster for holdfast_client::Cluster {
         }
     }
 
-    async fn snapshot(&self, volume: &str, name: &str, labels: Labels) -> Result<Snapshot, Refusal> {
+    async fn snapshot(&self, volume: &str, name: &str, mut labels: Labels) -> Result<Snapshot, Refusal> {
+        // An orchestrator promises only crash consistency, and would retry for as long as a dead host's session lasts.
+        labels.insert(FENCE_SILENT_LABEL.into(), String::new());
         match Snapshots::of(self, PATIENCE).create(volume, name, labels).await {
             Ok(snapshot) => Ok(snapshot),
             Err(error) => Err(refusal(self, error).await),

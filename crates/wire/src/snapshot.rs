@@ -27,6 +27,12 @@ pub const FLUSH_PATIENCE: Duration = Duration::from_secs(15);
 /// How long the writers may be paused before the snapshot fails.
 pub const PAUSE_PATIENCE: Duration = Duration::from_secs(10);
 
+/// The label of a request that may fence the silent mounts which could have unflushed writes. They can resume. Its
+/// value is unused, and the snapshot does not keep it. Without effect below feature level 3.
+pub const FENCE_SILENT_LABEL: &str = "holdfast.io/fence-silent";
+/// The label that the service gives a snapshot for [`Snapshot::lacks_writes_of`].
+pub const LACKS_WRITES_LABEL: &str = "holdfast.io/lacks-writes-of";
+
 /// How the refusal of a writable session on a snapshot ends. A mount then asks again for a read-only one.
 pub const READ_ONLY: &str = "is a snapshot, which can only be mounted read-only";
 
@@ -61,6 +67,11 @@ impl Snapshot {
     /// `VOLUME@NAME`
     pub fn full_name(&self) -> String {
         format!("{}@{}", self.volume, self.name)
+    }
+
+    /// The mounts whose unflushed writes it lacks, in words. They were fenced for silence and could still resume.
+    pub fn lacks_writes_of(&self) -> Option<&str> {
+        self.labels.get(LACKS_WRITES_LABEL).map(String::as_str)
     }
 }
 
@@ -112,7 +123,7 @@ pub struct Seal {
     pub new: NewSnapshot,
     /// The number of the pause. Unique across leaders.
     pub pause: u64,
-    /// The paused sessions, ascending. Shard 0 refuses if the volume has other sessions that can write.
+    /// The paused and the skipped sessions, ascending. Shard 0 refuses if the volume has other sessions that can write.
     pub writers: Vec<SessionId>,
 }
 
@@ -121,7 +132,8 @@ pub struct Seal {
 pub enum SnapshotRequest {
     /// Takes a snapshot. It goes on after the request's deadline, and a retry gets its result. Answer: `Snapshots` of one.
     Create(NewSnapshot),
-    /// Sent by shard 1's leader. Answer: `Done`.
+    /// Sent by shard 1's leader. Answer: `Fenced`, once the storage nodes have the new layer. Release 0.2.0 answers
+    /// `Done` at once.
     Seal(Seal),
     /// Lists snapshots by id. Answer: `Snapshots`, which is empty only if there are no more.
     List {

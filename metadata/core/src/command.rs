@@ -126,7 +126,7 @@ pub(crate) struct TakeSnapshot {
     pub(crate) change: FamilyChange,
     pub(crate) volume: VolumeRecord,
     pub(crate) snapshot: VolumeRecord,
-    /// The paused sessions, ascending.
+    /// The paused and the skipped sessions, ascending.
     pub(crate) writers: Vec<SessionId>,
 }
 

@@ -583,7 +583,7 @@ impl MetadataCore {
         // The other results become visible when this server's replica of shard 0 applies them.
         match (self.forwards.answered(id, answer), &answer.result) {
             (Some(ShardRequest::Fence(session)), _) => self.on_volumes(|lead, cx| lead.session_fenced(cx, session)),
-            (Some(ShardRequest::Seal(seal)), Err(error)) => self.volumes_lead.seal_refused(seal.pause, error.clone()),
+            (Some(ShardRequest::Seal(seal)), result) => self.volumes_lead.seal_answered(seal.pause, result),
             _ => {}
         }
     }

@@ -50,6 +50,7 @@ mod upgrade;
 
 pub use bugs::{BUGS, Scenario, scenario_for};
 pub use run::crossing::run_crossing;
+pub use run::dead_host::{DEAD_HOSTS, run_dead_host};
 pub use run::exchange::run_exchange;
 pub use run::host_death::run_host_death;
 pub use run::orders::{Start, all_orders, run_in_order};

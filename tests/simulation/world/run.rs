@@ -2,6 +2,7 @@
 
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod crossing;
+pub(super) mod dead_host;
 pub(super) mod evicted;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod exchange;

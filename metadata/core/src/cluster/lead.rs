@@ -206,7 +206,7 @@ impl ClusterLead {
                 let clock_ms = self.retention.clock_ms(cx);
                 self.propose_for(cx, asker, ClusterCommand::RetainVolume { name, seen, clock_ms });
             }
-            Request::Snapshot(request) => self.snapshot_request(cx, asker, *request),
+            Request::Snapshot(request) => self.snapshot_request(cx, waiter, *request),
             Request::Schedule(request) => self.schedule_request(cx, asker, request),
             Request::ListDeleted { after } => self.read(cx, ReadFor::Deleted(asker, after)),
             Request::UndeleteVolume { volume, name } => {
@@ -328,7 +328,12 @@ impl ClusterLead {
         }
     }
 
-    fn snapshot_request(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, request: SnapshotRequest) {
+    fn snapshot_request(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, request: SnapshotRequest) {
+        let asker = waiter.asker;
+        let purpose = match &request {
+            SnapshotRequest::Seal(seal) => Purpose::Enforce(waiter, Some(seal.new.volume)),
+            _ => Purpose::Answer(asker),
+        };
         let command = match request {
             SnapshotRequest::List { volume, name, after } => {
                 return self.read(cx, ReadFor::Snapshots(asker, volume, name, after));
@@ -344,7 +349,7 @@ impl ClusterLead {
             SnapshotRequest::Create(_) | SnapshotRequest::Measure { .. } => unreachable!("never routed to shard 0"),
         };
         match cx.replica.machine.level().require(Level::V2, "a snapshot") {
-            Ok(()) => self.propose_for(cx, asker, ClusterCommand::Snapshot(command)),
+            Ok(()) => self.propose(cx, purpose, ClusterCommand::Snapshot(command)),
             Err(error) if cx.replica.is_ready_to_lead() => cx.refuse(asker, error.into()),
             Err(_) => cx.refuse(asker, MetadataError::Unavailable { reason: "the leader is new; try again".into() }),
         }

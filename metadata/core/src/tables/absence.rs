@@ -43,6 +43,8 @@ pub(crate) struct UncommittedRow {
     pub(crate) since: LogIndex,
     /// Its applied batches of asynchronous directory operations, as far as its mount may lack their answers.
     pub(crate) batches: Vec<Sequence>,
+    /// Whether its mount may have unflushed writes.
+    pub(crate) held_writable: bool,
 }
 
 impl Row for UncommittedRow {}

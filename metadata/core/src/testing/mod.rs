@@ -41,6 +41,7 @@ mod rollback;
 mod room;
 mod sessions;
 mod sets;
+mod silent_mounts;
 mod slow;
 mod snapshots;
 mod sources;

@@ -324,12 +324,12 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
 #[test]
 fn rows_of_a_replay_keep_their_bytes() {
     let mut lines = Lines::default();
-    let row = absence::UncommittedRow { since: LogIndex(5), batches: vec![Sequence(6)] };
+    let row = absence::UncommittedRow { since: LogIndex(5), batches: vec![Sequence(6)], held_writable: true };
     lines.row("uncommitted", absence::uncommitted(SESSION), row);
     lines.row("replay", absence::replay(SESSION), absence::ReplayRow::Awaited { previous: SessionId(9) });
     lines.row("replay", absence::replay(SESSION), absence::ReplayRow::Granted { at: LogIndex(7) });
     lines.assert_are(concat!(
-        "uncommitted 1c0000000000000004000000000000000a 01050106\n",
+        "uncommitted 1c0000000000000004000000000000000a 0105010601\n",
         "replay 1c0000000000000005000000000000000a 010009\n",
         "replay 1c0000000000000005000000000000000a 010107\n",
     ));

@@ -51,13 +51,13 @@ fn verify(world: &mut World, volume: &str, model: &Model) {
 }
 
 /// Asks the leader for a snapshot. Returns the request's number.
-fn begin(world: &mut World, new: &NewSnapshot) -> u64 {
+pub(super) fn begin(world: &mut World, new: &NewSnapshot) -> u64 {
     let request = envelope(VOLUMES, SessionId::NONE, Request::Snapshot(SnapshotRequest::Create(new.clone()).into()));
     world.ask_until(world.leader(VOLUMES).unwrap(), Caller::Admin, request, Duration::from_secs(50))
 }
 
 /// Does what a mount does about the leader's requests. Returns the number of its `Paused` request, if it sent one.
-fn obey(world: &mut World, session: SessionId) -> Option<u64> {
+pub(super) fn obey(world: &mut World, session: SessionId) -> Option<u64> {
     let (events, _) = renew(world, session, 0).unwrap();
     let mut paused = None;
     for (number, event) in events {
@@ -75,7 +75,11 @@ pub(super) fn new_snapshot(world: &mut World, volume: VolumeId, name: &str) -> N
     NewSnapshot { volume, name: name.into(), labels: Default::default(), nonce: nonce(world) }
 }
 
-fn finish(world: &mut World, new: &NewSnapshot, writer: Option<SessionId>) -> Result<Snapshot, MetadataError> {
+pub(super) fn finish(
+    world: &mut World,
+    new: &NewSnapshot,
+    writer: Option<SessionId>,
+) -> Result<Snapshot, MetadataError> {
     let request = begin(world, new);
     world.until("the snapshot has a result", |world| {
         writer.and_then(|session| obey(world, session));

@@ -14,6 +14,7 @@
 //! * From feature level 3, a mount that resumes with buffered changes stays watched until it has its write leases back
 //!   (`replays.rs`) or has gone on without them.
 
+use super::unflushed::holds_writable;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::ops::{Op, find_inode};
@@ -87,7 +88,8 @@ fn begin_absence(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId, r
     if txn.level()? >= Level::V3 {
         let batches = applied_batches(txn, session)?;
         let since = earlier.map_or(since, |earlier| earlier.since);
-        txn.put(absence::uncommitted(session), &UncommittedRow { since, batches });
+        let held_writable = holds_writable(txn, session, row)?;
+        txn.put(absence::uncommitted(session), &UncommittedRow { since, batches, held_writable });
     }
     let totals: Option<VolumeRow> = txn.get(&volume::key(volume))?;
     let before: Option<WatchRow> = txn.get(&absence::watch(volume))?;
@@ -189,6 +191,20 @@ pub(super) fn resumable(txn: &Txn<'_>) -> Applied<Vec<Resumable>> {
         let absent: AbsenceRow = decode(&key, &value)?;
         if watch_of(txn, &absent)?.is_some() {
             found.push(Resumable { session: absence::session_in(&key), volume: absent.volume, client: absent.client });
+        }
+    }
+    Ok(found)
+}
+
+/// The absent mounts of a volume that may yet replay unflushed writes.
+pub(super) fn with_unflushed(txn: &Txn<'_>, volume: VolumeId) -> Applied<Vec<Resumable>> {
+    if !is_watched(txn, volume)? {
+        return Ok(Vec::new());
+    }
+    let mut found = Vec::new();
+    for absent in resumable(txn)?.into_iter().filter(|absent| absent.volume == volume) {
+        if txn.get::<UncommittedRow>(&absence::uncommitted(absent.session))?.is_some_and(|row| row.held_writable) {
+            found.push(absent);
         }
     }
     Ok(found)

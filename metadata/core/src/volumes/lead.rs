@@ -147,9 +147,9 @@ impl VolumesLead {
         }
     }
 
-    /// Handles shard 0's refusal to seal a layer.
-    pub(crate) fn seal_refused(&mut self, pause: u64, error: MetadataError) {
-        self.snapshotting.on_refused(pause, error);
+    /// Handles shard 0's answer to a seal.
+    pub(crate) fn seal_answered(&mut self, pause: u64, result: &Result<Response, MetadataError>) {
+        self.snapshotting.on_sealed(pause, result);
     }
 
     /// Ends a session for an administrator. Once applied, the fence covers the namespace as well as data, however far
@@ -513,7 +513,7 @@ impl VolumesLead {
         if !cx.liveness.is_leading() || !cx.volumes.is_ready_to_lead() {
             return;
         }
-        self.snapshotting.drive(cx, &mut self.leasing);
+        self.snapshotting.drive(cx, &mut self.leasing, &mut self.waiting);
         self.following.drive(cx, |family| self.snapshotting.is_sealing(family));
         self.waiting.drive_sessions(cx);
         self.cleaner.drive_cleaning(cx);

@@ -36,6 +36,7 @@ mod sessions;
 mod snapshotting;
 mod surveys;
 mod takeovers;
+mod unflushed;
 mod waiting;
 
 use crate::command::{Command, FamilyCommand, Trimmed, VolumesCommand};

@@ -6,12 +6,17 @@
 //!    └───────────────────────────────────────────────────────────────────┘
 //! ```
 //! * A paused session is released only when no command of its pause can be committed any more.
-//! * One snapshot of a family is taken at a time. A snapshot recalls no lease and ends no session.
+//! * One snapshot of a family is taken at a time. A snapshot recalls no lease.
+//! * A silent session that holds nothing writable is skipped. It needs the leader before it can write, so the snapshot
+//!   is committed only if it is still silent when the storage nodes have the new layer.
+//! * Any other silent session fails the snapshot, or on request is ended so that it can resume.
 
 use super::context::VolumesContext;
 use super::leasing::Leasing;
 use super::pending::Purpose;
-use super::{families, following};
+use super::unflushed::holds_writable;
+use super::waiting::Waiting;
+use super::{absences, families, following};
 use crate::api::ticks;
 use crate::cluster::snapshots;
 use crate::command::{FamilyCommand, TakeSnapshot, VolumesCommand};
@@ -20,16 +25,22 @@ use crate::replica::Outcome as Proposed;
 use crate::replies::Waiter;
 use crate::tables::session::{Phase, SessionRow};
 use crate::tables::versions::{self, MemberRow};
+use holdfast_types::limits::SESSION_TTL;
 use holdfast_types::{SessionId, VolumeId};
-use holdfast_wire::metadata::{Event, MetadataError, Response};
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{ClientRecord, Event, MetadataError, Response};
 use holdfast_wire::namespace::Outcome;
-use holdfast_wire::snapshot::{FLUSH_PATIENCE, NewSnapshot, PAUSE_PATIENCE, Seal, Snapshot};
+use holdfast_wire::snapshot::{
+    FENCE_SILENT_LABEL, FLUSH_PATIENCE, LACKS_WRITES_LABEL, NewSnapshot, PAUSE_PATIENCE, Seal, Snapshot,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The most snapshots that are queued or being taken.
 const ATTEMPTS_MAX: usize = 1024;
 /// How often a snapshot starts over because the volume's mounts have changed.
 const ROUNDS_MAX: u32 = 5;
+/// The most characters with which a snapshot names the mounts whose writes it lacks.
+const LACKING_CHARS_MAX: usize = 256;
 
 #[derive(Debug, PartialEq, Eq)]
 enum Stage {
@@ -50,6 +61,12 @@ struct Attempt {
     /// The number of the event that the writers must acknowledge.
     number: u64,
     acknowledged: BTreeSet<SessionId>,
+    /// The silent sessions that the seal goes without.
+    skipped: Vec<SessionId>,
+    /// The storage nodes have the sealed layer.
+    is_enforced: bool,
+    /// The sessions that it has asked to end.
+    fenced: BTreeSet<SessionId>,
     /// The tick at which the stage fails.
     until: u64,
     rounds: u32,
@@ -62,6 +79,7 @@ struct Attempt {
 enum Next {
     Wait,
     Enter(Stage),
+    Fence(Vec<SessionId>),
     Finish(Result<Snapshot, MetadataError>),
 }
 
@@ -126,6 +144,9 @@ impl Snapshotting {
             stage,
             number: 0,
             acknowledged,
+            skipped: Vec::new(),
+            is_enforced: false,
+            fenced: BTreeSet::new(),
             until,
             rounds: 0,
             refusal: None,
@@ -152,12 +173,14 @@ impl Snapshotting {
         self.release(cx);
     }
 
-    /// Takes shard 0's refusal of a seal.
-    pub(super) fn on_refused(&mut self, number: u64, error: MetadataError) {
+    /// Takes shard 0's answer to a seal.
+    pub(super) fn on_sealed(&mut self, number: u64, result: &Result<Response, MetadataError>) {
         if let Some(attempt) =
             self.attempts.iter_mut().find(|one| one.number == number && matches!(one.stage, Stage::Sealing(_)))
         {
-            (attempt.refusal, self.look) = (Some(error), true);
+            attempt.is_enforced = matches!(result, Ok(Response::Fenced { .. }));
+            attempt.refusal = result.as_ref().err().cloned();
+            self.look = true;
         }
     }
 
@@ -196,7 +219,7 @@ impl Snapshotting {
     }
 
     /// Advances every attempt as far as possible.
-    pub(super) fn drive(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing) {
+    pub(super) fn drive(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing, waiting: &mut Waiting) {
         if !std::mem::take(&mut self.look) {
             return;
         }
@@ -207,6 +230,10 @@ impl Snapshotting {
             match self.attempts[at].next(cx, is_busy) {
                 Next::Wait => at += 1,
                 Next::Enter(stage) => self.enter(cx, at, stage),
+                Next::Fence(sessions) => {
+                    sessions.into_iter().for_each(|session| waiting.end_for_snapshot(cx, session));
+                    at += 1;
+                }
                 Next::Finish(result) => {
                     let Attempt { new, number, waiters, .. } = self.attempts.remove(at);
                     cx.forwards.cancel_seal(number);
@@ -236,8 +263,15 @@ impl Snapshotting {
                 attempt.acknowledged.clear();
             }
             Stage::Sealing(writers) => {
-                let seal = Seal { new: attempt.new.clone(), pause: attempt.number, writers: writers.clone() };
-                cx.forwards.ask(ShardRequest::Seal(Box::new(seal)), cx.cluster, cx.ticks, cx.out);
+                attempt.skipped = writers.iter().copied().filter(|id| !attempt.acknowledged.contains(id)).collect();
+                attempt.is_enforced = false;
+                match attempt.labelled(cx) {
+                    Ok(new) => {
+                        let seal = Seal { new, pause: attempt.number, writers: writers.clone() };
+                        cx.forwards.ask(ShardRequest::Seal(Box::new(seal)), cx.cluster, cx.ticks, cx.out);
+                    }
+                    Err(error) => attempt.refusal = Some(error),
+                }
             }
             Stage::Committing(id) => match attempt.command(cx, *id) {
                 Some(take) => {
@@ -306,10 +340,7 @@ impl Attempt {
         let is_late = cx.ticks >= self.until;
         let wait = |reason: &str| if is_late { Next::Finish(Err(failed(reason.into()))) } else { Next::Wait };
         match (&self.stage, self.refusal.take(), listed) {
-            (_, Some(MetadataError::SnapshotFailed { .. }), _) if self.rounds < ROUNDS_MAX => {
-                self.rounds += 1;
-                Next::Enter(Stage::Queued)
-            }
+            (_, Some(MetadataError::SnapshotFailed { reason }), _) => self.start_over(reason),
             (_, Some(error), _) => Next::Finish(Err(error)),
             (Stage::Committing(_), ..) => Next::Wait,
             (Stage::Listing(id), ..) => match families.snapshots().get(id) {
@@ -325,8 +356,14 @@ impl Attempt {
             }
             (Stage::Queued, ..) => Next::Enter(Stage::Flushing),
             (Stage::Flushing | Stage::Pausing, ..) => self.await_writers(cx, is_late),
+            (Stage::Sealing(_), ..) if !self.skipped.iter().all(|session| is_skippable(cx, *session)) => {
+                self.start_over("a silent mount has come back meanwhile".into())
+            }
             (Stage::Sealing(_), ..) => {
                 match families.pending().find(|row| row.pending.is_some_and(|at| at.0 == self.number)) {
+                    Some(_) if !self.skipped.is_empty() && !self.is_enforced => {
+                        wait("a storage node has not acknowledged the snapshot; see `holdfast admin status`")
+                    }
                     Some(row) => Next::Enter(Stage::Committing(row.snapshot.id)),
                     None => wait("the cluster's metadata shard has no leader"),
                 }
@@ -334,32 +371,72 @@ impl Attempt {
         }
     }
 
-    fn await_writers(&self, cx: &VolumesContext<'_>, is_late: bool) -> Next {
-        let hold_up = |session: SessionId, why: &str, is_final: bool| {
-            let client = cx.volumes.machine.sessions().get(&session).map(|row| &row.client);
-            let client = client.or_else(|| cx.cluster.machine.live.get(&session).map(|row| &row.client));
-            let at = client.map_or_else(String::new, |client| format!(" at {}:{}", client.host, client.mount_point));
-            let reason =
-                format!("the mount{at} (session {0}) {why}; if it is dead, run `holdfast admin fence {0}`", session.0);
-            if is_final { Next::Finish(Err(failed(reason))) } else { Next::Wait }
-        };
-        let awaited = || {
-            self.writers(cx)
-                .filter(|(session, row)| row.phase == Phase::Attached && !self.acknowledged.contains(session))
-        };
-        if let Some((session, _)) = awaited().find(|(session, row)| cx.is_session_silent(*session, row)) {
-            return hold_up(session, "does not respond", true);
+    fn start_over(&mut self, reason: String) -> Next {
+        self.rounds += 1;
+        if self.rounds <= ROUNDS_MAX { Next::Enter(Stage::Queued) } else { Next::Finish(Err(failed(reason))) }
+    }
+
+    /// The request with the labels that the snapshot gets.
+    fn labelled(&self, cx: &VolumesContext<'_>) -> Result<NewSnapshot, MetadataError> {
+        let mut new = self.new.clone();
+        new.labels.remove(FENCE_SILENT_LABEL);
+        let absent = cx.look(|txn| absences::with_unflushed(txn, new.volume))?;
+        if !absent.is_empty() {
+            let mounts: Vec<String> = absent.iter().map(|one| describe(one.session, Some(&one.client))).collect();
+            new.labels.insert(LACKS_WRITES_LABEL.into(), mounts.join(", ").chars().take(LACKING_CHARS_MAX).collect());
         }
-        if let Some((session, _)) = awaited().next() {
-            return hold_up(session, "did not flush in time, or runs release 0.1.0 and must be upgraded", is_late);
+        Ok(new)
+    }
+
+    /// What to do about the attached writers that have neither acknowledged the stage nor can be skipped, if any.
+    fn await_acknowledgements(&mut self, cx: &VolumesContext<'_>, is_late: bool) -> Option<Next> {
+        let awaited: Vec<(SessionId, &SessionRow)> = self
+            .writers(cx)
+            .filter(|(session, row)| row.phase == Phase::Attached && !self.acknowledged.contains(session))
+            .filter(|(session, _)| !is_skippable(cx, *session))
+            .collect();
+        let first = awaited.first()?.0;
+        let silent: Vec<SessionId> =
+            awaited.iter().filter(|(id, row)| cx.is_session_silent(*id, row)).map(|(id, _)| *id).collect();
+        let has_level = cx.volumes.machine.level() >= Level::V3;
+        let may_fence = has_level && self.new.labels.contains_key(FENCE_SILENT_LABEL);
+        // A host that dies during the attempt does not count as silent before the stage is over.
+        let is_fading = |session: SessionId| cx.liveness.ticks_left(session, cx.ticks) < ticks(SESSION_TTL) / 2;
+        Some(match silent.first() {
+            Some(session) if !has_level => hold_up(cx, *session, "does not respond", true),
+            Some(session) if !may_fence => Next::Finish(Err(failed(format!(
+                "{} does not respond, and may have unflushed writes. To go without them, add --fence-silent; the mount \
+                 can still resume. If it is dead, run `holdfast admin fence {}`",
+                describe(*session, client_of(cx, *session)),
+                session.0
+            )))),
+            // The others must not stay paused while it is fenced.
+            Some(_) if self.stage == Stage::Pausing => self.start_over("its mounts keep falling silent".into()),
+            Some(_) => {
+                if silent.iter().any(|session| !self.fenced.contains(session)) {
+                    self.fenced.extend(&silent);
+                    self.until = cx.ticks + ticks(FLUSH_PATIENCE);
+                }
+                Next::Fence(silent)
+            }
+            None if is_late && may_fence && awaited.iter().all(|(session, _)| is_fading(*session)) => {
+                self.start_over("its mounts keep falling silent".into())
+            }
+            None => hold_up(cx, first, "did not flush in time, or runs release 0.1.0 and must be upgraded", is_late),
+        })
+    }
+
+    fn await_writers(&mut self, cx: &VolumesContext<'_>, is_late: bool) -> Next {
+        if let Some(next) = self.await_acknowledgements(cx, is_late) {
+            return next;
         }
         if let Some((session, _)) = self.writers(cx).find(|(_, row)| row.phase != Phase::Attached) {
-            return hold_up(session, "has ended, and a storage node has not acknowledged that", is_late);
+            return hold_up(cx, session, "has ended, and a storage node has not acknowledged that", is_late);
         }
         let writers: Vec<SessionId> = self.writers(cx).map(|(session, _)| session).collect();
         if let Some(session) = snapshots::writers(&cx.cluster.machine, self.new.volume).find(|id| !writers.contains(id))
         {
-            return hold_up(session, "has not finished mounting", is_late);
+            return hold_up(cx, session, "has not finished mounting", is_late);
         }
         if self.stage == Stage::Flushing {
             return Next::Enter(Stage::Pausing);
@@ -383,6 +460,34 @@ impl Attempt {
             writers: writers.clone(),
         })
     }
+}
+
+/// Whether a session is silent and holds nothing writable.
+fn is_skippable(cx: &VolumesContext<'_>, session: SessionId) -> bool {
+    cx.volumes.machine.level() >= Level::V3
+        && cx.volumes.machine.sessions().get(&session).is_some_and(|row| {
+            cx.is_session_silent(session, row) && cx.look(|txn| holds_writable(txn, session, row)) == Ok(false)
+        })
+}
+
+/// A mount in words.
+fn describe(session: SessionId, client: Option<&ClientRecord>) -> String {
+    let at = client.map_or_else(String::new, |client| format!(" at {}:{}", client.host, client.mount_point));
+    format!("the mount{at} (session {})", session.0)
+}
+
+/// The session's client, whichever shard knows it.
+fn client_of<'a>(cx: &'a VolumesContext<'_>, session: SessionId) -> Option<&'a ClientRecord> {
+    let attached = cx.volumes.machine.sessions().get(&session).map(|row| &row.client);
+    attached.or_else(|| cx.cluster.machine.live.get(&session).map(|row| &row.client))
+}
+
+fn hold_up(cx: &VolumesContext<'_>, session: SessionId, why: &str, is_final: bool) -> Next {
+    if !is_final {
+        return Next::Wait;
+    }
+    let mount = describe(session, client_of(cx, session));
+    Next::Finish(Err(failed(format!("{mount} {why}; if it is dead, run `holdfast admin fence {}`", session.0))))
 }
 
 fn failed(reason: String) -> MetadataError {

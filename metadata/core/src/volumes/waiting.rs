@@ -123,6 +123,13 @@ impl Waiting {
         self.takeovers.request_end(cx, session, None, cx.now);
     }
 
+    /// Ends a silent session that holds up a snapshot, unless it sends a request first.
+    pub(super) fn end_for_snapshot(&mut self, cx: &VolumesContext<'_>, session: SessionId) {
+        self.takeovers.request_end(cx, session, None, cx.now);
+        self.endings.end_if_silent(session, format!("{SILENT} {WANTED} a snapshot"));
+        self.look = true;
+    }
+
     /// Reports the takeovers that a session change has completed.
     pub(super) fn follow_takeovers(&mut self, cx: &mut VolumesContext<'_>) {
         self.takeovers.follow_takeovers(cx);
@@ -281,6 +288,8 @@ impl Waiting {
                 && row.phase == Phase::Attached
                 && !row.caching
                 && !wanted.contains(volume)
+                // With the lease, a dead host's session would hold up snapshots and mounts.
+                && !cx.is_session_silent(*session, row)
             {
                 cx.propose_own(Work::Start(*session), VolumesCommand::StartCaching { session: *session });
             }
