@@ -127,7 +127,7 @@ async fn create(cluster: &Cluster, which: &SnapshotName, fence_silent: bool, out
         Err(error @ RequestError::Unavailable { .. }) => bail!("{error}; {LIST} shows whether the snapshot was taken"),
         taken => taken?,
     };
-    let note = snapshot.lacks_writes_of().map(|mounts| format!("; it {}", lacking(&escape::name(mounts).to_string())));
+    let note = snapshot.lacks_writes_of().map(|mounts| format!("; it {}", lacking(&escape::name(mounts))));
     let text = format!("created snapshot {}{}", escape::name(&full), note.unwrap_or_default());
     output.print(&SnapshotReport::new(&snapshot), text)
 }
