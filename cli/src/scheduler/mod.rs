@@ -8,6 +8,7 @@
 //! * It can be dropped at any moment. A run stays open, and the next scheduler finds its result or repeats it.
 
 mod backups;
+mod slots;
 mod snapshots;
 
 pub use backups::check_target;
@@ -19,8 +20,10 @@ use holdfast_metadata_server::config::Config;
 use holdfast_metadata_server::{Listening, Mandate};
 use holdfast_types::{ClusterId, VolumeId};
 use holdfast_wire::scheduler::{Job, Outcome, Task};
+use slots::Occupant;
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -30,11 +33,33 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// The time between two requests for open runs, and the pause after an error.
 const POLL: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_secs(5);
-/// How many runs of each task are carried out at once. A snapshot mostly waits, and a backup can use a core.
-const SNAPSHOTS_AT_ONCE: usize = 16;
-const BACKUPS_AT_ONCE: usize = 2;
 
 type Mandates = watch::Receiver<Option<Mandate>>;
+
+/// A run that is being carried out.
+struct Running {
+    job: Job,
+    cancel: watch::Sender<bool>,
+    /// When it started, or last made progress.
+    progressed: watch::Receiver<Instant>,
+}
+
+impl Running {
+    fn new(job: Job) -> (Self, Control) {
+        let (cancel, cancelled) = watch::channel(false);
+        let (progress, progressed) = watch::channel(Instant::now());
+        let progress = Arc::new(move |_| _ = progress.send_replace(Instant::now()));
+        (Self { job, cancel, progressed }, Control { cancel: Some(cancelled), progress: Some(progress) })
+    }
+
+    fn occupant(&self) -> Occupant<'_> {
+        Occupant { task: self.job.task, target: target_of(&self.job), quiet: self.progressed.borrow().elapsed() }
+    }
+}
+
+fn target_of(job: &Job) -> Option<&str> {
+    job.target.as_ref().map(|(name, _)| name.as_str())
+}
 
 /// Runs a metadata server, and the scheduler while that leads.
 pub async fn with_server(
@@ -94,8 +119,7 @@ async fn work(id: ClusterId, mandates: Mandates) {
         tokio::time::sleep(PAUSE).await;
     };
     tokio::spawn(snapshots::keep_pruned(cluster.clone(), TIMEOUT));
-    // Each run that is being carried out, with its number and what cancels it.
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<(VolumeId, Task), (u64, watch::Sender<bool>)>::new());
+    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<(VolumeId, Task), Running>::new());
     while let Ok(file) = cluster_file(id, &mandates) {
         cluster.learn(&file.metadata.iter().map(|server| (server.server(), server.address.clone())).collect());
         let jobs = match Schedules::of(&cluster, TIMEOUT).jobs().await {
@@ -106,18 +130,17 @@ async fn work(id: ClusterId, mandates: Mandates) {
                 continue;
             }
         };
-        for (key, (number, cancel)) in &running {
-            if !jobs.iter().any(|job| (job.volume, job.task) == *key && job.run.number == *number) {
-                cancel.send_replace(true);
+        for (key, run) in &running {
+            if !jobs.iter().any(|job| (job.volume, job.task) == *key && job.run.number == run.job.run.number) {
+                run.cancel.send_replace(true);
             }
         }
         for job in jobs {
-            let most = if job.task == Task::Snapshot { SNAPSHOTS_AT_ONCE } else { BACKUPS_AT_ONCE };
-            let has_room = running.keys().filter(|(_, task)| *task == job.task).count() < most;
+            let has_room = slots::has_room(running.values().map(Running::occupant), job.task, target_of(&job));
             if has_room && !running.contains_key(&(job.volume, job.task)) {
-                let (cancel, cancelled) = watch::channel(false);
-                running.insert((job.volume, job.task), (job.run.number, cancel));
-                tasks.spawn(carry_out(file.clone(), cluster.clone(), job, cancelled));
+                let (run, control) = Running::new(job.clone());
+                running.insert((job.volume, job.task), run);
+                tasks.spawn(carry_out(file.clone(), cluster.clone(), job, control));
             }
         }
         tokio::select! {
@@ -128,16 +151,10 @@ async fn work(id: ClusterId, mandates: Mandates) {
 }
 
 /// Carries out a run and reports its outcome. Leaves it open if the outcome is unknown.
-async fn carry_out(
-    file: ClusterFile,
-    cluster: Cluster,
-    job: Job,
-    cancelled: watch::Receiver<bool>,
-) -> (VolumeId, Task) {
+async fn carry_out(file: ClusterFile, cluster: Cluster, job: Job, control: Control) -> (VolumeId, Task) {
     let (asked, wanted) = (cluster.clone(), job.clone());
     let attempt = tokio::spawn(async move {
-        let (taker, control) =
-            (Snapshots::of(&asked, TIMEOUT), Control { cancel: Some(cancelled), ..Control::default() });
+        let taker = Snapshots::of(&asked, TIMEOUT);
         match wanted.task {
             Task::Snapshot => snapshots::take(taker, &wanted).await,
             Task::Backup => backups::make(&file, taker, &wanted, &control).await,

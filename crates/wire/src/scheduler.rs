@@ -21,6 +21,8 @@ pub const SCHEDULED_LABEL: &str = "holdfast.io/scheduled";
 pub const RUN_LABEL: &str = "holdfast.io/run";
 /// The most backup targets. All fit in one answer.
 pub const TARGETS_MAX: usize = 256;
+/// The most backups to one target that are made at once.
+pub const BACKUPS_PER_TARGET: usize = 2;
 /// The most bytes of a target's URL, and of each of its options.
 const TEXT_BYTES_MAX: usize = 1024;
 
@@ -62,7 +64,7 @@ pub struct Run {
     pub number: u64,
     /// The cluster's running time between the first run and this one.
     pub offset_ms: u64,
-    /// When it began, by the leader's wall clock. For names only.
+    /// When it began, by the leader's wall clock.
     pub began: Timestamp,
 }
 
@@ -94,7 +96,7 @@ pub enum Outcome {
     Failed(String),
 }
 
-/// The state of one task of a volume. Durations are in the cluster's running time.
+/// The state of one task of a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
     /// The volume.

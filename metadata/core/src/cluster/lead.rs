@@ -41,6 +41,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Ticks between two scans for credentials that expire.
 const AGE_TICKS: u64 = 10;
+/// Ticks between two looks at the recorded uptime. An election can lose that much of it.
+const WATCH_TICKS: u64 = 4;
 
 /// What a proposed command is for.
 #[derive(Debug)]
@@ -498,6 +500,7 @@ impl ClusterLead {
             Event::Leading => {
                 self.nodes.begin(cx.clock.ticks());
                 self.retention.begin(cx);
+                self.uptime.stop();
             }
             Event::Deposed => self.deposed(cx),
             Event::Changed => self.subscribers.publish(cx),
@@ -610,7 +613,8 @@ impl ClusterLead {
                 Response::Credentials(listed)
             }
             ReadFor::Schedules(_, request) => {
-                scheduling::answer(machine, &request, self.uptime.read(&machine.credentials, cx.clock.now()))
+                let uptime_ms = self.uptime.read(&machine.credentials, cx.clock.now());
+                scheduling::answer(machine, &request, (uptime_ms, cx.clock.stamp()))
             }
             ReadFor::Status(_) => Response::Status(Box::new(self.nodes.status(cx))),
         };
@@ -634,7 +638,7 @@ impl ClusterLead {
         let tasks = scheduling::statuses(
             machine,
             machine.volumes.values(),
-            self.uptime.peek(&machine.credentials, cx.clock.now()),
+            (self.uptime.peek(&machine.credentials, cx.clock.now()), cx.clock.stamp()),
         );
         Observation { tasks, scheduler: scheduling::busy_scheduler(cx.replica), ..self.nodes.observe(cx) }
     }
@@ -659,7 +663,7 @@ impl ClusterLead {
         self.nodes = Nodes::default();
         self.membership = Membership::default();
         self.retention = Retention::default();
-        self.uptime = Uptime::default();
+        self.uptime.stop();
     }
 
     /// Answers the requests that have reached their deadline, and counts the nodes' silence.
@@ -675,11 +679,15 @@ impl ClusterLead {
         {
             self.propose_work(cx, Work::Retention, command);
         }
+        if cx.clock.ticks().is_multiple_of(WATCH_TICKS) {
+            let machine = &cx.replica.machine;
+            let is_recorded = scheduling::has_tasks(machine) || machine.credentials.next_expiry_ms().is_some();
+            self.uptime.watch(&machine.credentials, is_recorded, cx.clock.now());
+        }
         if scheduling::is_due(cx)
             && self.is_ready(cx)
             && !self.in_flight.contains(&Work::Schedules)
-            && let Some(command) =
-                scheduling::look(cx, self.uptime.read(&cx.replica.machine.credentials, cx.clock.now()))
+            && let Some(command) = scheduling::look(cx, &mut self.uptime)
         {
             self.propose_work(cx, Work::Schedules, ClusterCommand::Schedule(command));
         }

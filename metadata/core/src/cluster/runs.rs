@@ -5,8 +5,10 @@
 //!                                            └────failure──▶ waiting for a retry
 //! ```
 //! Invariants:
-//! * Every decision uses the uptime. The wall clock only goes into names.
-//! * A task has at most one open run, and one successful run in each interval unless its setting changes.
+//! * Intervals count the uptime, and so does what the rules keep. A task has at most one open run, and one successful
+//!   run in each interval unless its setting changes.
+//! * The uptime stands still in an outage, so the wall clock adds a run if the last result is older than an interval.
+//!   That run is not the first of its interval, so a wrong clock displaces no result that a rule keeps.
 
 use crate::tables::schedule::ProgressRow;
 use holdfast_types::Timestamp;
@@ -19,23 +21,39 @@ const RETRY_MS: (u64, u64) = (10_000, 600_000);
 const GRACE_MS_MIN: u64 = 30_000;
 /// A snapshot's time does not depend on its volume, so a long interval gives it no longer grace than this.
 const SNAPSHOT_GRACE_MS_MAX: u64 = 600_000;
+/// How much the wall clock must be ahead to add a run. It covers what the uptime loses in an ordinary restart.
+const WALL_SLACK_MS: u64 = 10_000;
 /// The most characters of an error that are stored.
 const ERROR_CHARS_MAX: usize = 600;
 
+/// The uptime in milliseconds, and the wall clock.
+pub(super) type Now = (u64, Timestamp);
+
+/// The milliseconds by the wall clock since `then`, or 0 if it has gone back.
+fn wall_ms_since(then: Timestamp, wall: Timestamp) -> u64 {
+    u64::try_from((wall.as_nanos() - then.as_nanos()).max(0) / 1_000_000).unwrap_or(u64::MAX)
+}
+
+/// By how much the last result is older than an interval, if the wall clock calls for a run. Retries keep their pause.
+fn missed_ms(row: &ProgressRow, rules: &Rules, wall: Timestamp) -> Option<u64> {
+    let (_, began) = row.success.filter(|_| row.failures == 0)?;
+    wall_ms_since(began, wall).checked_sub(rules.shortest_ms()).filter(|late_ms| *late_ms > WALL_SLACK_MS)
+}
+
 /// The progress that follows, if something is due. `wanted` has the task's rules, and all its settings as text.
-pub(super) fn step(
-    row: &ProgressRow,
-    wanted: Option<(&Rules, &str)>,
-    (now_ms, began): (u64, Timestamp),
-) -> Option<ProgressRow> {
+pub(super) fn step(row: &ProgressRow, wanted: Option<(&Rules, &str)>, (now_ms, began): Now) -> Option<ProgressRow> {
     let is_changed = row.setting.as_deref() != wanted.map(|(_, setting)| setting);
-    if !is_changed && (wanted.is_none() || row.open.is_some() || now_ms < row.begin_ms) {
+    let missed_ms = wanted.and_then(|(rules, _)| missed_ms(row, rules, began));
+    let is_due = wanted.is_some() && row.open.is_none() && (now_ms >= row.begin_ms || missed_ms.is_some());
+    if !is_changed && !is_due {
         return None;
     }
     let mut next = ProgressRow { revision: row.revision + 1, ..row.clone() };
     if is_changed {
         next.setting = wanted.map(|(_, setting)| setting.to_owned());
         (next.open, next.due_ms, next.failures, next.error) = (None, now_ms, 0, None);
+    } else if let Some(missed_ms) = missed_ms {
+        next.due_ms = row.due_ms.min(now_ms.saturating_sub(missed_ms));
     }
     if let Some((rules, _)) = wanted {
         next.origin_ms = if row.runs == 0 { now_ms } else { row.origin_ms };
@@ -69,11 +87,24 @@ pub(super) fn finish(
     Some(next)
 }
 
+/// The time since the last successful run began, or else the first run.
+pub(super) fn age_ms(row: &ProgressRow, (now_ms, wall): Now) -> u64 {
+    match row.success {
+        Some((at_ms, began)) => now_ms.saturating_sub(at_ms).max(wall_ms_since(began, wall)),
+        None => now_ms.saturating_sub(row.origin_ms),
+    }
+}
+
 /// How long ago a result was due, if that is more than a run should take.
-pub(super) fn overdue_ms(row: &ProgressRow, task: Task, rules: &Rules, now_ms: u64) -> Option<u64> {
+pub(super) fn overdue_ms(row: &ProgressRow, task: Task, rules: &Rules, (now_ms, wall): Now) -> Option<u64> {
     let longest_ms = if task == Task::Snapshot { SNAPSHOT_GRACE_MS_MAX } else { u64::MAX };
     let grace_ms = (rules.shortest_ms() / 2).clamp(GRACE_MS_MIN, longest_ms);
-    now_ms.checked_sub(row.due_ms).filter(|late_ms| row.setting.is_some() && *late_ms > grace_ms)
+    let open_ms = row.open.map_or(0, |(run, _)| wall_ms_since(run.began, wall));
+    // The run for a new setting was due when it began, however old the last result is.
+    let began_late = row.open.is_some_and(|(run, _)| row.due_ms < row.origin_ms + run.offset_ms);
+    let missed_ms = missed_ms(row, rules, wall).filter(|_| began_late).unwrap_or(0);
+    let late_ms = now_ms.saturating_sub(row.due_ms).max(open_ms).max(missed_ms);
+    (row.setting.is_some() && late_ms > grace_ms).then_some(late_ms)
 }
 
 #[cfg(test)]
@@ -96,20 +127,40 @@ mod tests {
     }
 
     #[test]
-    fn each_interval_has_one_run_whatever_the_wall_clock_and_the_elections_do() {
+    fn each_interval_has_one_run_although_the_wall_clock_and_the_uptime_go_back() {
         let (mut row, mut now_ms, mut intervals) = (ProgressRow::default(), 777, Vec::new());
         for look in 0..10_000i64 {
             // An election loses the uptime since the last record.
             now_ms = if look % 97 == 96 { now_ms - 30_000 } else { now_ms + 7_001 };
-            let wall = Timestamp { seconds: (look % 3 - 1) * 1_000_000_000, nanos: 0 };
+            let wall = Timestamp { seconds: -look * 1_000_000, nanos: 0 };
             row = step(&row, Some((&hourly(), "a")), (now_ms, wall)).unwrap_or(row);
             if let Some((run, _)) = row.open.filter(|_| look % 5 == 0) {
                 intervals.push(run.offset_ms / HOUR);
                 row = ended(&row, &Outcome::Done, now_ms);
             }
-            assert_eq!(overdue_ms(&row, Task::Snapshot, &hourly(), now_ms), None);
+            assert_eq!(overdue_ms(&row, Task::Snapshot, &hourly(), (now_ms, wall)), None);
         }
         assert_eq!(intervals, (0..=now_ms / HOUR).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_jumping_wall_clock_adds_runs_but_displaces_no_result() {
+        let (mut row, mut offsets_ms) = (ProgressRow::default(), Vec::new());
+        for minute in 0..90 {
+            let (now_ms, wall) = (minute * 60_000, Timestamp { seconds: minute as i64 % 2 * 1_000_000_000, nanos: 0 });
+            if let Some(open) = step(&row, Some((&hourly(), "a")), (now_ms, wall)) {
+                offsets_ms.push(open.open.unwrap().0.offset_ms);
+                row = ended(&open, &Outcome::Done, now_ms);
+            }
+        }
+        assert_eq!(offsets_ms, [0, 60_000, HOUR, HOUR + 60_000]);
+        assert_eq!(hourly().keeps(&offsets_ms), [true, false, true, true]);
+    }
+
+    #[test]
+    fn an_outage_during_a_run_makes_it_overdue() {
+        let (row, later) = (stepped(&ProgressRow::default(), 0).unwrap(), Timestamp { seconds: 3605, nanos: 0 });
+        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), (1000, later)), Some(HOUR));
     }
 
     #[test]
@@ -123,8 +174,8 @@ mod tests {
         }
         assert_eq!(pauses, [10, 20, 40, 80, 160, 320, 600, 600, 600]);
         assert_eq!((row.failures, row.success, row.error.as_ref().unwrap().len()), (9, None, ERROR_CHARS_MAX));
-        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), now_ms), Some(now_ms));
-        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), HOUR / 2), None);
+        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), (now_ms, WALL)), Some(now_ms));
+        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), (HOUR / 2, WALL)), None);
         row = ended(&stepped(&row, now_ms).unwrap(), &Outcome::Unpruned("why".into()), now_ms);
         assert_eq!((row.failures, row.error.as_deref(), row.begin_ms), (0, Some("why"), HOUR));
     }
@@ -137,7 +188,7 @@ mod tests {
         assert_eq!(finish(&second, &hourly(), (1, &Outcome::Done), 30), None);
         let cleared = step(&second, None, (30, WALL)).unwrap();
         assert_eq!((cleared.open, step(&cleared, None, (9 * HOUR, WALL))), (None, None));
-        assert_eq!(overdue_ms(&cleared, Task::Backup, &hourly(), 9 * HOUR), None);
-        assert_eq!(overdue_ms(&stepped(&cleared, 9 * HOUR).unwrap(), Task::Backup, &hourly(), 9 * HOUR), None);
+        assert_eq!(overdue_ms(&cleared, Task::Backup, &hourly(), (9 * HOUR, WALL)), None);
+        assert_eq!(overdue_ms(&stepped(&cleared, 9 * HOUR).unwrap(), Task::Backup, &hourly(), (9 * HOUR, WALL)), None);
     }
 }

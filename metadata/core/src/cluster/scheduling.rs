@@ -4,6 +4,8 @@
 //! refuses its requests, so two schedulers never work at once.
 
 use super::context::ClusterContext;
+use super::runs::Now;
+use super::uptime::Uptime;
 use super::{Cluster, runs};
 use crate::api::ticks;
 use crate::command::ScheduleCommand;
@@ -20,14 +22,15 @@ use holdfast_wire::credential::{CredentialId, Standing};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::schedule::{Rules, Schedule, TARGET_LABEL};
-use holdfast_wire::scheduler::{CREDENTIAL, Job, ScheduleAnswer, ScheduleRequest, Task, TaskStatus};
+use holdfast_wire::scheduler::{
+    BACKUPS_PER_TARGET, CREDENTIAL, Job, ScheduleAnswer, ScheduleRequest, Task, TaskStatus,
+};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The time between two looks. Each reads every volume, so it grows by as much again for each `VOLUMES_PER_LOOK`.
 const LOOK_TICKS: u64 = ticks(Duration::from_millis(200));
 const VOLUMES_PER_LOOK: usize = 500;
-/// How often the uptime is recorded while there is a schedule: the most that an election delays a run.
-const RECORD_MS: u64 = 30_000;
 /// The most rows in one command, and the most volumes in one answer. Each has up to 3 KiB.
 const BATCH_MAX: usize = 256;
 
@@ -85,6 +88,11 @@ pub(super) fn busy_scheduler(replica: &Replica<Cluster>) -> Option<CredentialId>
     scheduler(replica).filter(|_| !replica.machine.schedules.progress().is_empty())
 }
 
+/// Whether any task has begun to run. The leader then records the uptime.
+pub(super) fn has_tasks(machine: &Cluster) -> bool {
+    machine.schedules.progress().values().any(|row| row.setting.is_some())
+}
+
 /// Whether [`look`] is due at this tick.
 pub(super) fn is_due(cx: &ClusterContext<'_>) -> bool {
     let machine = &cx.replica.machine;
@@ -93,8 +101,10 @@ pub(super) fn is_due(cx: &ClusterContext<'_>) -> bool {
 }
 
 /// The leader's next command, if there is one.
-pub(super) fn look(cx: &ClusterContext<'_>, uptime_ms: u64) -> Option<ScheduleCommand> {
-    let (machine, now, none) = (&cx.replica.machine, (uptime_ms, cx.clock.stamp()), ProgressRow::default());
+pub(super) fn look(cx: &ClusterContext<'_>, uptime: &mut Uptime) -> Option<ScheduleCommand> {
+    let machine = &cx.replica.machine;
+    let uptime_ms = uptime.read(&machine.credentials, cx.clock.now());
+    let (now, none) = ((uptime_ms, cx.clock.stamp()), ProgressRow::default());
     let progress = machine.schedules.progress();
     if !progress.is_empty() && scheduler(cx.replica).is_none() {
         return Some(ScheduleCommand::Appoint);
@@ -106,8 +116,7 @@ pub(super) fn look(cx: &ClusterContext<'_>, uptime_ms: u64) -> Option<ScheduleCo
     let unwanted = progress.iter().filter(|(key, row)| row.setting.is_some() && task_of(machine, **key).is_none());
     let stopped = unwanted.filter_map(|(key, row)| Some((*key, runs::step(row, None, now)?)));
     let rows: Vec<_> = begun.chain(stopped).take(BATCH_MAX).collect();
-    let is_unrecorded =
-        uptime_ms >= machine.credentials.uptime_ms() + RECORD_MS && progress.values().any(|row| row.setting.is_some());
+    let is_unrecorded = has_tasks(machine) && uptime.is_unrecorded(&machine.credentials, cx.clock.now());
     (is_unrecorded || !rows.is_empty()).then_some(ScheduleCommand::Advance { uptime_ms, rows })
 }
 
@@ -131,11 +140,11 @@ pub(super) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u
 }
 
 /// The answer to a request that reads.
-pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u64) -> Response {
+pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> Response {
     Response::Schedules(match request {
         ScheduleRequest::List { after } => {
             let later = machine.volumes.range(*after..).filter(|(id, row)| *id > after && tasks(row).next().is_some());
-            ScheduleAnswer::Tasks(statuses(machine, later.take(BATCH_MAX).map(|(_, row)| row), uptime_ms))
+            ScheduleAnswer::Tasks(statuses(machine, later.take(BATCH_MAX).map(|(_, row)| row), now))
         }
         ScheduleRequest::Targets => ScheduleAnswer::Targets(machine.schedules.targets().clone()),
         ScheduleRequest::Jobs => ScheduleAnswer::Jobs(
@@ -157,8 +166,9 @@ pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u6
 pub(super) fn statuses<'a>(
     machine: &'a Cluster,
     volumes: impl Iterator<Item = &'a VolumeEntryRow>,
-    uptime_ms: u64,
+    now: Now,
 ) -> Vec<TaskStatus> {
+    let (uptime_ms, _) = now;
     let none = ProgressRow { origin_ms: uptime_ms, ..ProgressRow::default() };
     let status = |wanted: Wanted<'_>| {
         let row = machine.schedules.progress().get(&wanted.key()).unwrap_or(&none);
@@ -170,9 +180,9 @@ pub(super) fn statuses<'a>(
             task: wanted.task,
             rules: wanted.rules.to_string(),
             last_success: row.success.map(|(_, at)| at),
-            age_ms: uptime_ms.saturating_sub(row.success.map_or(row.origin_ms, |(at_ms, _)| at_ms)),
+            age_ms: runs::age_ms(row, now),
             next_ms: current.open.is_none().then(|| current.begin_ms.saturating_sub(uptime_ms)),
-            overdue_ms: runs::overdue_ms(current, wanted.task, &wanted.rules, uptime_ms),
+            overdue_ms: runs::overdue_ms(current, wanted.task, &wanted.rules, now),
             failures: current.failures,
             error: current.error.clone(),
             target: wanted.target,
@@ -181,7 +191,7 @@ pub(super) fn statuses<'a>(
     volumes.flat_map(tasks).map(status).collect()
 }
 
-/// The oldest open runs of a task.
+/// The oldest open runs of a task. Those that must wait for older ones to the same target come last.
 fn jobs(machine: &Cluster, task: Task) -> Vec<Job> {
     let rows = machine.schedules.progress().iter().filter(|(key, _)| key.1 == task);
     let mut open: Vec<_> = rows.filter_map(|(key, row)| Some((*key, row, row.open?.0))).collect();
@@ -198,7 +208,14 @@ fn jobs(machine: &Cluster, task: Task) -> Vec<Job> {
             target,
         })
     });
-    jobs.take(BATCH_MAX).collect()
+    let mut queued: BTreeMap<String, usize> = BTreeMap::new();
+    let (first, last): (Vec<Job>, Vec<Job>) = jobs.partition(|job| {
+        let Some((target, _)) = &job.target else { return true };
+        let count = queued.entry(target.clone()).or_default();
+        *count += 1;
+        *count <= BACKUPS_PER_TARGET
+    });
+    first.into_iter().chain(last).take(BATCH_MAX).collect()
 }
 
 impl Cluster {

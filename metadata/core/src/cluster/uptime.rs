@@ -1,40 +1,81 @@
 //! The leader's reading of the clock that credentials expire by, and that schedules run by.
 //!
-//! It continues the recorded uptime with this server's monotonic clock, so a jump of the wall clock expires nothing. An
-//! outage and each election make a credential last longer.
+//! It continues the recorded uptime with this server's monotonic clock, so a jump of the wall clock expires nothing.
+//!
+//! * Every server notes when it sees a record, and counts from there if it is elected. An election thus loses time only
+//!   if the new leader has restarted since the last record.
+//! * A new leader records often, so the uptime advances even if no leader lasts.
 
 use super::credentials::Credentials;
 use holdfast_types::Instant;
 
-/// How often the uptime is recorded while a credential has a lifetime: the most that an election adds to it.
-const RECORD_MS: u64 = 30_000;
+/// The least and the most time between two records. In between, it is a quarter of the time that the leader has counted.
+const RECORD_MS: (u64, u64) = (1_000, 30_000);
+/// The most that a new leader adds for the time before its election. Beyond that, nothing was being recorded.
+const BRIDGED_MS_MAX: u64 = 2 * RECORD_MS.1;
 
-/// An uptime in milliseconds, and when it was read.
+/// Uptimes in milliseconds, each with the time at which it held.
 #[derive(Debug, Default)]
-pub(super) struct Uptime(Option<(u64, Instant)>);
+pub(super) struct Uptime {
+    /// The last record, and when this server first saw it.
+    seen: Option<(u64, Instant)>,
+    /// The leader's first reading.
+    counting: Option<(u64, Instant)>,
+}
 
 impl Uptime {
+    /// Follows the records, on every server. `is_recorded` tells whether a leader has a reason to make them.
+    pub(super) fn watch(&mut self, credentials: &Credentials, is_recorded: bool, now: Instant) {
+        let recorded_ms = credentials.uptime_ms();
+        if !is_recorded || self.seen.is_none_or(|(seen_ms, _)| seen_ms != recorded_ms) {
+            self.seen = Some((recorded_ms, now));
+        }
+    }
+
+    /// Forgets the leader's count, when this server's role changes.
+    pub(super) fn stop(&mut self) {
+        self.counting = None;
+    }
+
     /// The current uptime in milliseconds.
     pub(super) fn read(&mut self, credentials: &Credentials, now: Instant) -> u64 {
         self.counted(credentials, now).unwrap_or_else(|| {
-            self.0 = Some((credentials.uptime_ms(), now));
-            credentials.uptime_ms()
+            let uptime_ms = self.bridged(credentials, now);
+            self.counting = Some((uptime_ms, now));
+            uptime_ms
         })
     }
 
     /// Like [`Self::read`], but does not start to count.
     pub(super) fn peek(&self, credentials: &Credentials, now: Instant) -> u64 {
-        self.counted(credentials, now).unwrap_or(credentials.uptime_ms())
+        self.counted(credentials, now).unwrap_or_else(|| self.bridged(credentials, now))
     }
 
     fn counted(&self, credentials: &Credentials, now: Instant) -> Option<u64> {
-        let counted = self.0.map(|(then_ms, then)| then_ms + now.since(then).as_millis() as u64);
+        let counted = self.counting.map(|(then_ms, then)| then_ms + millis_between(then, now));
         counted.filter(|counted| *counted >= credentials.uptime_ms())
     }
 
-    /// The uptime, if it must be recorded now.
-    pub(super) fn due(&mut self, credentials: &Credentials, now: Instant) -> Option<u64> {
-        let next = credentials.next_expiry_ms()?.min(credentials.uptime_ms() + RECORD_MS);
-        Some(self.read(credentials, now)).filter(|uptime_ms| *uptime_ms >= next)
+    /// The last record, plus the time since this server saw it.
+    fn bridged(&self, credentials: &Credentials, now: Instant) -> u64 {
+        let seen = self.seen.filter(|(seen_ms, _)| *seen_ms == credentials.uptime_ms());
+        credentials.uptime_ms() + seen.map_or(0, |(_, then)| millis_between(then, now).min(BRIDGED_MS_MAX))
     }
+
+    /// Whether it is time for another record.
+    pub(super) fn is_unrecorded(&self, credentials: &Credentials, now: Instant) -> bool {
+        let counted_ms = self.counting.map_or(0, |(_, then)| millis_between(then, now));
+        self.peek(credentials, now) >= credentials.uptime_ms() + (counted_ms / 4).clamp(RECORD_MS.0, RECORD_MS.1)
+    }
+
+    /// The uptime, if a credential's lifetime needs a record now.
+    pub(super) fn due(&mut self, credentials: &Credentials, now: Instant) -> Option<u64> {
+        let expiry_ms = credentials.next_expiry_ms()?;
+        let uptime_ms = self.read(credentials, now);
+        (uptime_ms >= expiry_ms || self.is_unrecorded(credentials, now)).then_some(uptime_ms)
+    }
+}
+
+fn millis_between(then: Instant, now: Instant) -> u64 {
+    now.since(then).as_millis() as u64
 }

@@ -26,7 +26,7 @@ impl World {
         status.extensions.get::<Health>().unwrap().expect("an assessment").findings
     }
 
-    fn finding(&mut self, code: &str) -> Option<Finding> {
+    pub(super) fn finding(&mut self, code: &str) -> Option<Finding> {
         self.findings().into_iter().find(|finding| finding.code == code)
     }
 

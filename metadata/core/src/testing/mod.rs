@@ -39,6 +39,7 @@ mod restore;
 mod resumes;
 mod rollback;
 mod room;
+mod schedules;
 mod sessions;
 mod sets;
 mod silent_mounts;
