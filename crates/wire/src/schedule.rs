@@ -35,8 +35,8 @@ const DAY: u64 = 86_400;
 const INTERVAL_MAX: u64 = 366 * DAY;
 const NAMED: [(&str, u64); 5] =
     [("hourly", 3600), ("daily", DAY), ("weekly", 7 * DAY), ("monthly", 30 * DAY), ("yearly", 365 * DAY)];
-/// Largest first. The first spelling of each is the one that is printed.
-const UNITS: [(&str, u64); 6] = [("w", 7 * DAY), ("d", DAY), ("h", 3600), ("min", 60), ("m", 60), ("s", 1)];
+/// The units that are printed, largest first.
+const UNITS: [(&str, u64); 5] = [("w", 7 * DAY), ("d", DAY), ("h", 3600), ("min", 60), ("s", 1)];
 const GRAMMAR: &str = "write INTERVAL=COUNT, separated by commas, such as hourly=24,daily=7,weekly=4 or 15min=8";
 
 /// Intervals in seconds, each with the number of results to keep: `hourly=24,daily=7,weekly=4`. Never empty.
@@ -73,13 +73,34 @@ impl Rules {
     }
 }
 
+fn unit_seconds(unit: &str) -> Option<u64> {
+    Some(match unit.to_ascii_lowercase().as_str() {
+        // Some tools mean a month by it, and others a minute.
+        _ if unit == "M" => return None,
+        "s" | "sec" | "secs" | "second" | "seconds" => 1,
+        "m" | "min" | "mins" | "minute" | "minutes" => 60,
+        "h" | "hr" | "hrs" | "hour" | "hours" => 3600,
+        "d" | "day" | "days" => DAY,
+        "w" | "wk" | "wks" | "week" | "weeks" => 7 * DAY,
+        "mo" | "month" | "months" => 30 * DAY,
+        "y" | "yr" | "year" | "years" => 365 * DAY,
+        _ => return None,
+    })
+}
+
+/// Reads a name such as `daily`, or whole numbers with units such as `1 hour` and `1h30m`.
 fn interval_seconds(text: &str) -> Option<u64> {
-    if let Some((_, seconds)) = NAMED.iter().find(|(name, _)| *name == text) {
+    if let Some((_, seconds)) = NAMED.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)) {
         return Some(*seconds);
     }
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
-    let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit.trim_start())?;
-    number.parse::<u64>().ok()?.checked_mul(*factor).filter(|seconds| (1..=INTERVAL_MAX).contains(seconds))
+    let (mut rest, mut seconds) = (text, 0_u64);
+    while !rest.is_empty() {
+        let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
+        let (unit, next) = after.split_at(after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len()));
+        seconds = seconds.checked_add(number.parse::<u64>().ok()?.checked_mul(unit_seconds(unit.trim())?)?)?;
+        rest = next;
+    }
+    (1..=INTERVAL_MAX).contains(&seconds).then_some(seconds)
 }
 
 impl FromStr for Rules {
@@ -93,7 +114,7 @@ impl FromStr for Rules {
             let seconds = interval_seconds(interval).ok_or_else(|| {
                 format!(
                     "{interval:?} is not an interval: use hourly, daily, weekly, monthly, yearly, or a whole number with \
-                     s, min, h, d or w, from 1s to 366d"
+                     s, min, h, d, w or months, from 1s to 366d"
                 )
             })?;
             let count = count.parse().ok().filter(|count| (1..=KEPT_MAX).contains(count)).ok_or_else(|| {
@@ -222,11 +243,22 @@ mod tests {
     }
 
     #[test]
+    fn intervals_are_read_as_people_type_them() {
+        for text in ["1H", "1 hour", "1hr", "Hourly", "60 Minutes", "3600 secs", "30m 30 min"] {
+            assert_eq!(rules(&format!("{text}=2")).to_string(), "hourly=2", "{text}");
+        }
+        assert_eq!(rules("1h30m=1, 2 days=2, 1 month=3").to_string(), "90min=1,2d=2,monthly=3");
+    }
+
+    #[test]
     fn bad_rules_are_refused_with_their_cause() {
         let cases = [
             ("daily", "not a rule"),
             ("daily=7,", "not a rule"),
             ("5=1", "not an interval"),
+            ("1M=1", "not an interval"),
+            ("1.5h=1", "not an interval"),
+            ("1h30=1", "not an interval"),
             ("0s=1", "not an interval"),
             ("367d=1", "not an interval"),
             ("99999999999999999999w=1", "not an interval"),
