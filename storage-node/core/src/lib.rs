@@ -13,6 +13,7 @@ pub mod combine;
 pub mod contenders;
 mod facts;
 mod families;
+mod former;
 mod group;
 pub mod invariants;
 pub mod latency;

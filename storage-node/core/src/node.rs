@@ -6,6 +6,7 @@
 
 use crate::api::{Config, Counters, Effect, Input, Scrubbed};
 use crate::catch_up::CatchUp;
+use crate::former::FormerReplicas;
 use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
 use crate::node_state::{Ctx, NodeState};
@@ -36,6 +37,7 @@ pub struct StorageCore {
     pub(crate) config: Config,
     pub(crate) map: ClusterMap,
     pub(crate) groups: BTreeMap<GroupId, Group>,
+    former: FormerReplicas,
     pub(crate) node_state: NodeState,
     /// State reported by the stores at start, for groups that are in no view yet.
     stored: BTreeMap<(DiskId, GroupId), GroupState>,
@@ -75,6 +77,7 @@ impl StorageCore {
             config,
             map: ClusterMap::default(),
             groups: BTreeMap::new(),
+            former: FormerReplicas::default(),
             node_state: NodeState::new(slice, shared, scrubs),
             stored: groups.into_iter().map(|(disk, state)| ((disk, state.group), state)).collect(),
             failed: BTreeSet::new(),
@@ -260,13 +263,14 @@ impl StorageCore {
     fn tick(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let slept = now.since(self.ticked) > SLEPT;
         self.ticked = now;
-        let (groups, mut ctx) = self.split(now, effects);
+        let mut ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
         ctx.want_map_again();
-        scrub_next(groups, &mut ctx);
+        scrub_next(&mut self.groups, &mut ctx);
         for id in std::mem::take(&mut ctx.node_state.active) {
-            let Some(group) = groups.get_mut(&id) else { continue };
-            if group.tick(&mut ctx, slept) {
-                ctx.node_state.active.insert(id);
+            for group in self.groups.get_mut(&id).into_iter().chain(self.former.of(id)) {
+                if group.tick(&mut ctx, slept) {
+                    ctx.node_state.active.insert(id);
+                }
             }
         }
     }
@@ -311,37 +315,36 @@ impl StorageCore {
         let slice = self.node_state.slice;
         for (id, view) in self.map.groups().filter(|(id, _)| slice.owns(*id)) {
             let me = listed(&self.config, view).filter(|me| !self.failed.contains(&me.disk));
-            let moved = |group: &Group| me.is_some_and(|me| me.disk != group.base.me.disk);
             let ctx = &mut Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
-            // A group may return on another disk of this node. That ends its work on the first disk.
-            if self.groups.get(&id).is_some_and(moved)
-                && let Some(mut old) = self.groups.remove(&id)
-            {
-                old.fail(ctx);
-                let (last, settled) = (old.base.last, old.base.settled);
-                let state = GroupState { group: id, last, settled, complete: true };
-                self.stored.insert((old.base.me.disk, id), state);
-            }
-            // A leftover replica of a group that moved elsewhere gets a state machine too, to discard it.
-            let left = || {
-                let disks = self.config.disks.iter().filter(|(disk, _)| !self.failed.contains(disk));
-                let mut left = disks.filter(|(disk, _)| self.stored.contains_key(&(*disk, id)));
-                left.next().map(|(disk, incarnation)| MemberId {
-                    node: self.config.node,
-                    disk: *disk,
-                    incarnation: *incarnation,
-                })
+            let start = |me: MemberId, stored: Option<&GroupState>| {
+                let (last, settled) = stored.map(|state| (state.last, state.settled)).unwrap_or_default();
+                Group::new(id, me, last.max(settled), settled)
             };
-            if let (Some(me), false) = (me.or_else(left), self.groups.contains_key(&id)) {
-                let stored = self.stored.get(&(me.disk, id));
-                let none = OpNumber::default();
-                let (last, settled) = stored.map_or((none, none), |state| (state.last, state.settled));
-                self.groups.insert(id, Group::new(id, me, last.max(settled), settled));
-                let (every, disk) = (ctx.config.limits.scrub_every, me.disk);
+            let disk_before = self.groups.get(&id).map(|group| group.base.me.disk);
+            if disk_before.is_none() {
+                // Every stored replica gets a state machine, if only to discard it.
+                for &(disk, incarnation) in self.config.disks.iter().filter(|(disk, _)| !self.failed.contains(disk)) {
+                    if let Some(stored) = self.stored.get(&(disk, id)) {
+                        self.former.insert(start(MemberId { node: self.config.node, disk, incarnation }, Some(stored)));
+                    }
+                }
+            }
+            let left = || self.former.of(id).next().map(|group| group.base.me).filter(|_| disk_before.is_none());
+            if let Some(current) = me.or_else(left).filter(|current| Some(current.disk) != disk_before) {
+                let disk = current.disk;
+                let group = self.former.take(id, disk).unwrap_or_else(|| start(current, None));
+                // A group may return on another disk of this node. That ends its work on the first disk.
+                if let Some(old) = self.groups.insert(id, group) {
+                    let (last, settled) = (old.base.last, old.base.settled);
+                    self.stored.insert((old.base.me.disk, id), GroupState { group: id, last, settled, complete: true });
+                    self.former.insert(old);
+                }
+                let every = ctx.config.limits.scrub_every;
                 if let Some(age) = ctx.node_state.scrubs.meet(id, every, ctx.config.seed, now) {
                     ctx.effects.push(Effect::ScrubNoted(Scrubbed { disk, group: id, age, result: None }));
                 }
             }
+            self.former.of(id).for_each(|group| group.adopt(ctx, view, None));
             if let Some(group) = self.groups.get_mut(&id) {
                 group.adopt(ctx, view, me);
             }
@@ -419,8 +422,9 @@ impl StorageCore {
             }
             return effects.push(Effect::DiskFailed { disk });
         }
-        let (groups, mut ctx) = self.split(now, effects);
-        if let Some(group) = groups.get_mut(&id).filter(|group| group.base.me.disk == disk) {
+        let mut ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
+        let mut replicas = self.groups.get_mut(&id).into_iter().chain(self.former.of(id));
+        if let Some(group) = replicas.find(|group| group.base.me.disk == disk) {
             group.local_done(&mut ctx, ticket, result);
         }
     }
@@ -430,8 +434,8 @@ impl StorageCore {
         if !self.failed.insert(disk) {
             return;
         }
-        let (groups, mut ctx) = self.split(now, effects);
-        for group in groups.values_mut().filter(|group| group.base.me.disk == disk) {
+        let mut ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
+        for group in self.groups.values_mut().filter(|group| group.base.me.disk == disk).chain(self.former.on(disk)) {
             group.fail(&mut ctx);
         }
     }

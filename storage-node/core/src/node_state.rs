@@ -33,8 +33,8 @@ pub(crate) struct NodeState {
     pub(crate) copied_bytes: u64,
     /// The limits of the whole node.
     pub(crate) shared: SharedLimits,
-    /// Groups whose local replicas are being discarded.
-    pub(crate) discarding: BTreeSet<GroupId>,
+    /// The replicas that are being discarded.
+    pub(crate) discarding: BTreeSet<(GroupId, DiskId)>,
     /// Chunks discarded so far.
     pub(crate) discarded: u64,
     /// Scrub schedule.

@@ -11,6 +11,7 @@ use crate::group::base::Tag;
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOp, LocalOutcome, Origin};
 use crate::node_state::Ctx;
 use crate::slice::Slices;
+use holdfast_types::{DiskId, GroupId};
 
 /// Chunks that a node removes per tick: a few hundred per second.
 const CHUNKS_AT_ONCE: usize = 32;
@@ -19,6 +20,11 @@ const GROUPS_AT_ONCE: usize = 2;
 const _: () = assert!(CHUNKS_AT_ONCE >= Slices::MAX as usize, "each slice removes at least one chunk");
 
 impl Group {
+    /// Identifies this replica on its node.
+    pub(super) fn replica(&self) -> (GroupId, DiskId) {
+        (self.base.group, self.base.me.disk)
+    }
+
     /// Whether the map allows removing this disk's replica.
     fn may_discard(&self, ctx: &Ctx<'_>) -> bool {
         let place = (self.base.me.node, self.base.me.disk);
@@ -35,7 +41,7 @@ impl Group {
     pub(super) fn discard(&mut self, ctx: &mut Ctx<'_>) -> bool {
         let group = self.base.group;
         if self.discarded || !self.may_discard(ctx) {
-            ctx.node_state.discarding.remove(&group);
+            ctx.node_state.discarding.remove(&self.replica());
             return !self.discarded;
         }
         if self.base.applying > 0 || self.base.has(Tag::DiscardList) {
@@ -43,8 +49,8 @@ impl Group {
         }
         let slices = ctx.node_state.slice.among.count();
         let groups = GROUPS_AT_ONCE.div_ceil(slices);
-        if ctx.node_state.discarding.contains(&group) || ctx.node_state.discarding.len() < groups {
-            ctx.node_state.discarding.insert(group);
+        if ctx.node_state.discarding.contains(&self.replica()) || ctx.node_state.discarding.len() < groups {
+            ctx.node_state.discarding.insert(self.replica());
             let limit = (CHUNKS_AT_ONCE / (groups * slices)) as u32;
             let command = LocalCommand::List { group, range: KeyRange::ALL, limit };
             self.base.local(ctx, command, Tag::DiscardList);
@@ -61,7 +67,7 @@ impl Group {
         let chunks = if let Ok(LocalOutcome::Chunks { chunks }) = result { chunks } else { Vec::new() };
         if chunks.is_empty() {
             self.discarded = true;
-            ctx.node_state.discarding.remove(&self.base.group);
+            ctx.node_state.discarding.remove(&self.replica());
         }
         ctx.node_state.discarded += chunks.len() as u64;
         for found in chunks {

@@ -99,7 +99,7 @@ impl Group {
         self.base.end_era();
         self.checks.clear();
         self.discarded = false;
-        ctx.node_state.discarding.remove(&self.base.group);
+        ctx.node_state.discarding.remove(&self.replica());
         self.known.extend(&before.in_sync);
         ctx.node_state.active.insert(self.base.group);
         let leads = me.is_some_and(|me| view.primary == me && view.in_sync.contains(&me));
@@ -397,7 +397,7 @@ impl Group {
             Role::Member(member) => member.reads.refuse_all(ctx, &Refusal::Io),
             Role::Primary(primary) => primary.resign(&self.base, ctx, &Refusal::Io),
         }
-        ctx.node_state.discarding.remove(&self.base.group);
+        ctx.node_state.discarding.remove(&self.replica());
         self.role = Role::Failed;
     }
 }

@@ -2,8 +2,13 @@
 
 use super::authority::DISK;
 use super::client::Outgoing;
-use super::world::World;
-use holdfast_types::{GroupId, InjectedBugs, NodeId};
+use super::rig::{Rig, SECOND_DISK, member, view};
+use super::world::{World, at};
+use crate::local::{Change, GroupState, LocalCommand};
+use crate::node::StorageCore;
+use holdfast_types::{DiskId, GroupId, InjectedBugs, MemberId, NodeId};
+use holdfast_wire::group::GroupBody;
+use holdfast_wire::map::View;
 
 const G: GroupId = GroupId(0);
 
@@ -135,4 +140,55 @@ fn a_node_reports_its_map_version_and_group_progress() {
         assert!(world.authority.map.views[0].in_sync.contains(&group.member), "in its current incarnation");
         assert!(group.last.epoch.0 > 0 && group.last.count.0 >= 40, "{:?}", group.last);
     }
+}
+
+/// Moves the group to a disk of node 1, which is in sync there or not.
+fn move_to(rig: &mut Rig, epoch: u64, disk: DiskId, is_in_sync: bool) {
+    let mut view: View = view(epoch, &[2, 3], &[]);
+    let list = if is_in_sync { &mut view.in_sync } else { &mut view.syncing };
+    list.push(MemberId { disk, ..member(1) });
+    rig.map.homes = vec![view.members().map(|member| (member.node, member.disk)).collect()];
+    rig.enter(view);
+}
+
+/// Lets some ticks pass, and returns the disks that were told to delete a chunk.
+fn deleting_disks(rig: &mut Rig) -> Vec<DiskId> {
+    for _ in 0..3 {
+        rig.tick(50);
+        rig.finish(|command| !matches!(command, LocalCommand::Apply(_)));
+    }
+    let deletions = rig.given.iter().filter(|(_, op)| matches!(op.change, Change::DeleteChunk { .. }));
+    deletions.map(|(disk, _)| *disk).collect()
+}
+
+#[test]
+fn a_group_that_moves_between_two_disks_of_a_node_is_discarded_on_the_first() {
+    for restarts in [false, true] {
+        let mut rig = Rig::new(view(2, &[2, 3, 1], &[]));
+        rig.fill();
+        move_to(&mut rig, 3, SECOND_DISK, false);
+        assert_eq!(deleting_disks(&mut rig), [], "the new replica is not complete");
+        if restarts {
+            let state = GroupState { group: G, last: Default::default(), settled: Default::default(), complete: true };
+            let stored = vec![(DISK, state.clone()), (SECOND_DISK, state)];
+            rig.core = StorageCore::new(rig.core.config.clone(), stored, at(rig.now_ms));
+        }
+        move_to(&mut rig, 4, SECOND_DISK, true);
+        assert_eq!(deleting_disks(&mut rig), [DISK]);
+    }
+}
+
+#[test]
+fn a_group_that_returns_to_its_first_disk_waits_for_the_deletions_there() {
+    let mut rig = Rig::new(view(2, &[2, 3, 1], &[]));
+    rig.fill();
+    move_to(&mut rig, 3, SECOND_DISK, true);
+    assert_eq!(deleting_disks(&mut rig), [DISK]);
+    move_to(&mut rig, 4, DISK, true);
+    rig.hear(2, GroupBody::Query { stream: 1 });
+    let has_reported = |rig: &Rig| rig.sent.iter().any(|message| matches!(message.body, GroupBody::Report { .. }));
+    rig.finish(|command| !matches!(command, LocalCommand::Apply(_)));
+    assert!(!has_reported(&rig));
+    rig.sync();
+    assert!(has_reported(&rig));
 }
