@@ -10,7 +10,7 @@
 //!   slow writes is removed from the view. Slow reads alone remove no member.
 //! * A disk is never removed from a view that needs it ([`Slow::slow_to_leave`]), or while too many nodes are
 //!   already out.
-//! * A syncing disk is slow because of its resync and delays no write. Removing it would restart the resync forever.
+//! * A syncing disk is slow because of its resync. Removing it would restart the resync forever.
 //! * A node that data cannot reach ([`super::paths`]) leaves the views that can write without it. In the others it
 //!   only loses the primary role: below feature level 2, a group cannot restart from a replica that has left its view.
 //! * All state is in the leader's memory and counted in its ticks. A mistake costs a resync, never acknowledged data.

@@ -11,6 +11,7 @@
 pub(crate) mod admit;
 pub(crate) mod adopt;
 pub(crate) mod base;
+mod brake;
 mod checks;
 pub(crate) mod compare;
 mod copies;

@@ -199,9 +199,9 @@ impl Primary {
             return;
         }
         let counted = self.pipeline.counted(base, ctx.config.bugs);
-        let awaited = self.repairs.of.iter().filter(|(_, repair)| repair.is_awaited(ctx.now)).map(|(member, _)| member);
+        let braked = self.repairs.commit_limit(&self.pipeline, base, ctx);
         let held_by = |member| self.pipeline.streams.get(member).map_or(OpCount(0), |stream| stream.acked_count);
-        let through = counted.iter().chain(awaited).map(held_by).min().unwrap_or(OpCount(u64::MAX));
+        let through = counted.iter().map(held_by).chain(braked).min().unwrap_or(OpCount(u64::MAX));
         // Operations carried over from a larger view stay applied, but their clients must retry.
         let too_few = self.pipeline.too_few(base, ctx);
         while let Some(first) = self.pipeline.ops.first_entry() {

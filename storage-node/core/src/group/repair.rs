@@ -15,10 +15,11 @@
 //!   the older one, which is therefore copied first.
 //! * A copy starts on this group's turn ([`crate::pace`]), which bounds the bytes in flight to a node across all
 //!   groups.
-//! * Under continuous writes, a slightly slower member would never hold all committed operations. Commits therefore
-//!   wait for it briefly from time to time, which delays them but does not affect safety.
+//! * Under continuous writes, a slower member would never hold all committed operations. A [`Brake`] therefore slows
+//!   commits down until it does.
 
 use crate::group::base::{Base, Tag};
+use crate::group::brake::Brake;
 use crate::group::checks::Checks;
 use crate::group::copies::{Read, Source};
 use crate::group::pipeline::{PendingOp, Phase, Pipeline};
@@ -34,10 +35,6 @@ use std::time::Duration;
 
 /// A disk that takes longer to read a chunk is hung, or so busy that other disks should copy meanwhile.
 const HANGS: Duration = Duration::from_millis(500);
-/// How long commits wait for a syncing member at a time: about 25 MiB of disk writes, and too short to be an outage.
-const AWAITED: Duration = Duration::from_millis(250);
-/// Interval between those waits. A member that never catches up costs clients an eighth of the time.
-const AWAITED_EVERY: Duration = Duration::from_secs(2);
 
 /// A repair in progress.
 #[derive(Debug)]
@@ -51,8 +48,7 @@ pub(crate) struct Repair {
     todo: VecDeque<Difference>,
     copying: BTreeMap<ChunkKey, Copying>,
     next_id: u64,
-    /// When commits last began to wait for the member.
-    awaited: Option<Instant>,
+    brake: Brake,
     /// In a resync: the mark that follows the last copy.
     pub(crate) end_mark: Option<OpCount>,
 }
@@ -89,7 +85,16 @@ impl Repair {
     /// Creates a repair of these ranges, which must be sorted and disjoint.
     pub(crate) fn new(ranges: Vec<KeyRange>) -> Self {
         let (step, lengths, todo, copying) = (Step::Idle, BTreeMap::new(), VecDeque::new(), BTreeMap::new());
-        Self { ranges: ranges.into(), step, lengths, todo, copying, next_id: 1, awaited: None, end_mark: None }
+        Self {
+            ranges: ranges.into(),
+            step,
+            lengths,
+            todo,
+            copying,
+            next_id: 1,
+            brake: Brake::default(),
+            end_mark: None,
+        }
     }
 
     /// Creates a repair that copies a whole chunk, whose bytes differ although its checksums match.
@@ -122,28 +127,6 @@ impl Repair {
     /// Everything was compared, and copies were put on the stream.
     pub(crate) fn is_done(&self) -> bool {
         self.ranges.is_empty() && self.todo.is_empty() && self.copying.is_empty()
-    }
-
-    /// Whether the repair only waits for the member to make operations durable, before it can continue or finish.
-    pub(crate) fn waits_for_operations(&self, keeps_up: bool) -> bool {
-        self.is_done() || (!self.todo.is_empty() && !keeps_up)
-    }
-
-    /// Makes commits wait for the member, unless they did so recently.
-    pub(crate) fn be_awaited(&mut self, now: Instant) {
-        if self.awaited.is_none_or(|since| now.since(since) >= AWAITED_EVERY) {
-            self.awaited = Some(now);
-        }
-    }
-
-    /// Whether commits currently wait for the member.
-    pub(crate) fn is_awaited(&self, now: Instant) -> bool {
-        self.awaited.is_some_and(|since| now.since(since) < AWAITED)
-    }
-
-    /// Ends the wait once the member's promotion is requested. Commits then wait for it as a counted member.
-    pub(crate) fn be_counted(&mut self) {
-        self.awaited = None;
     }
 
     /// When the member was asked, if its answer is outstanding.
@@ -200,6 +183,19 @@ impl Repairs {
             base.local(ctx, command, Tag::RepairList(member));
         }
         repair.is_done()
+    }
+
+    /// The greatest count that the members' brakes allow to be committed, if any is on. A brake is needed if its member
+    /// lags too far to be sent copies, or lacks only operations.
+    pub(crate) fn commit_limit(&mut self, pipeline: &Pipeline, base: &Base, ctx: &Ctx<'_>) -> Option<OpCount> {
+        let is_uncounted = |member| base.view.syncing.contains(member) && !pipeline.promoting.contains_key(member);
+        let limits = self.of.iter_mut().filter(|(member, _)| is_uncounted(*member)).filter_map(|(member, repair)| {
+            let stream = pipeline.streams.get(member)?;
+            let lags = !stream.keeps_up(pipeline.window_bytes, &ctx.config.limits);
+            let is_needed = lags || (repair.is_done() && stream.copies == 0);
+            repair.brake.limit(stream, pipeline.committed, is_needed, ctx.now)
+        });
+        limits.min()
     }
 
     /// Resends unanswered comparisons, and flags hung copies.

@@ -68,6 +68,8 @@ pub(crate) struct StreamOut {
     pub(crate) acked_count: OpCount,
     /// Last progress, or when the stream stopped being empty.
     pub(crate) quiet_since: Instant,
+    /// The member has made an item durable.
+    pub(crate) has_progressed: bool,
     /// When the member was last polled, or the stream stopped being empty.
     asked_at: Instant,
     /// When, and up to which position, items were last sent again.
@@ -92,6 +94,7 @@ impl StreamOut {
             copies: 0,
             acked_count: held,
             quiet_since: now,
+            has_progressed: false,
             asked_at: now,
             resent: None,
             low: false,
@@ -169,6 +172,7 @@ impl StreamOut {
                 self.acked_count = self.acked_count.max(item.number.count);
             }
             self.quiet_since = ctx.now;
+            self.has_progressed = true;
         }
         if ack.gap {
             self.resend(base, ctx, ack.received);

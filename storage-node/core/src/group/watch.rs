@@ -149,23 +149,17 @@ impl Primary {
             let mark = self.pipeline.mark(base, ctx);
             self.repairs.of.entry(member).and_modify(|repair| repair.end_mark = Some(mark));
         }
-        let (Some(stream), Some(repair)) = (self.pipeline.streams.get(&member), self.repairs.of.get_mut(&member))
-        else {
+        let (Some(stream), Some(repair)) = (self.pipeline.streams.get(&member), self.repairs.of.get(&member)) else {
             return;
         };
         let no_copies = stream.copies == 0 && stream.stuck.is_none();
         let marked = repair.end_mark.is_some_and(|mark| mark <= self.pipeline.committed);
         let holds_all = no_copies && marked && stream.acked_count >= self.pipeline.committed;
         if (repair.is_done() && holds_all) || ctx.config.bugs.has(InjectedBug::PromotedEarly) {
-            repair.be_counted();
             ctx.node_state.counters.promotions += 1;
             ctx.node_state.shared.progress(|progress| progress.caught_up(member.node));
             self.pipeline.promoting.insert(member, ctx.now - ctx.config.limits.ask_again);
             self.ask_promotion(base, ctx, member);
-        } else if no_copies
-            && repair.waits_for_operations(stream.keeps_up(self.pipeline.window_bytes, &ctx.config.limits))
-        {
-            repair.be_awaited(ctx.now);
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod alone;
 mod authority;
+mod brake;
 mod checks;
 mod client;
 mod discard;
