@@ -1,7 +1,9 @@
 //! One sample of each message that protocol level 3 has added.
 
 use crate::Fixtures;
-use holdfast_types::{FileName, Generation, InodeId, LogIndex, Sequence, SessionId, Timestamp};
+use holdfast_types::{FileName, Generation, InodeId, LogIndex, MapVersion, Sequence, SessionId, Timestamp, VolumeId};
+use holdfast_wire::extensions::Extensions;
+use holdfast_wire::fences::OpenFences;
 use holdfast_wire::growth::Growth;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::level::Level;
@@ -17,6 +19,7 @@ fn messages_of_level_3_keep_their_encoding() {
     fixtures.check("envelope.raise-level-3", &crate::samples::envelope(Request::RaiseLevel { to: Level::V3 }));
     guards(&mut fixtures);
     growth(&mut fixtures);
+    heartbeats(&mut fixtures);
     staging(&mut fixtures);
     replay(&mut fixtures);
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
@@ -37,6 +40,11 @@ fn guards(fixtures: &mut Fixtures) {
         fixtures.check(&format!("query.await-access-{name}"), &Query::AwaitAccess { inode, intent, waited_ms: 300 });
     }
     fixtures.check("error.text-busy", &NamespaceError::TextBusy);
+}
+
+fn heartbeats(fixtures: &mut Fixtures) {
+    let open = OpenFences { map: MapVersion(300), volumes: [VolumeId(7)].into() };
+    fixtures.check("extension.open-fences", &Extensions::default().with(&open));
 }
 
 fn replay(fixtures: &mut Fixtures) {

@@ -22,6 +22,8 @@ pub mod tag {
     pub const NODE_EVIDENCE: u16 = 10;
     /// [`crate::evidence::DiskFaults`]
     pub const DISK_FAULTS: u16 = 11;
+    /// [`crate::fences::OpenFences`]
+    pub const OPEN_FENCES: u16 = 20;
     /// [`crate::health::Health`]
     pub const HEALTH: u16 = 80;
     /// [`crate::health::DiskReports`]

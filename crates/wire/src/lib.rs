@@ -25,6 +25,7 @@ pub mod events;
 pub mod evidence;
 pub mod extensions;
 pub mod family;
+pub mod fences;
 pub mod frame;
 pub mod group;
 pub mod growth;

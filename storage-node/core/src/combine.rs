@@ -7,6 +7,7 @@ use crate::slice::Slices;
 use holdfast_types::MapVersion;
 use holdfast_wire::admin::{GroupScrub, HeldByNode};
 use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::fences::OpenFences;
 
 /// The map version that each slice has acknowledged. The node acknowledges the lowest: a fence is complete only when
 /// no slice can still accept or settle an operation of the session.
@@ -29,6 +30,17 @@ impl Acknowledgements {
     fn lowest(&self) -> Option<MapVersion> {
         self.0.iter().copied().min()
     }
+}
+
+/// The node's open fences, from those of each slice. `None` if there are none, or if a slice does not report them.
+pub fn open_fences(slices: impl IntoIterator<Item = Option<OpenFences>>) -> Option<OpenFences> {
+    let add = |mut node: OpenFences, slice: OpenFences| {
+        node.map = node.map.min(slice.map);
+        node.volumes.extend(slice.volumes);
+        node
+    };
+    let slices: Vec<OpenFences> = slices.into_iter().collect::<Option<_>>()?;
+    slices.into_iter().reduce(add).filter(|node| !node.volumes.is_empty())
 }
 
 /// The node's evidence, from that of each slice.

@@ -22,7 +22,9 @@ use holdfast_wire::admin::{AdminRequest, GroupScrub, HeldByNode, HeldGroup};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::credential::{Caller, MapAccess, Operators};
 use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::fences::OpenFences;
 use holdfast_wire::group::{GroupBody, GroupMessage};
+use holdfast_wire::level::Level;
 use holdfast_wire::map::{ClusterMap, MapUpdate, View};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,6 +119,12 @@ impl StorageCore {
     /// The highest version emitted in [`Effect::Acknowledged`].
     pub fn acknowledged(&self) -> MapVersion {
         self.acknowledged
+    }
+
+    /// What keeps this slice from acknowledging its map. `None` below feature level 3.
+    pub fn open_fences(&self) -> Option<OpenFences> {
+        let volumes = self.node_state.fences.keys().map(|fence| fence.volume).collect();
+        (self.map.level() >= Level::V3).then_some(OpenFences { map: self.map.version, volumes })
     }
 
     /// The current map, and the last operation number of each group on each disk.
@@ -294,18 +302,18 @@ impl StorageCore {
             self.node_state.families.update(is_full, std::mem::take(&mut access.families));
         }
         self.node_state.access.update(&self.map, access);
-        let mut ended = false;
-        for session in sessions_before.keys().filter(|session| !self.map.sessions.contains_key(session)) {
+        let mut ended = BTreeMap::new();
+        for (session, grant) in sessions_before.iter().filter(|(session, _)| !self.map.sessions.contains_key(session)) {
             if self.node_state.slice.index == 0 {
                 effects.push(Effect::SessionEnded(*session));
             }
-            ended = true;
+            ended.insert(*session, grant.volume);
         }
         self.enter_views(now, effects);
-        if ended {
+        if !ended.is_empty() {
             let (groups, mut ctx) = self.split(now, effects);
             for group in groups.values_mut() {
-                group.sessions_ended(&mut ctx);
+                group.sessions_ended(&mut ctx, &ended);
             }
         }
     }
@@ -466,7 +474,7 @@ impl StorageCore {
 
     /// Acknowledges the highest map version up to which all fences are complete in this slice.
     fn acknowledge(&mut self, effects: &mut Vec<Effect>) {
-        let open = self.node_state.fences.first_key_value().map(|(version, _)| MapVersion(version.0 - 1));
+        let open = self.node_state.fences.first_key_value().map(|(fence, _)| MapVersion(fence.version.0 - 1));
         let passed = open.unwrap_or(self.map.version);
         if passed > self.acknowledged {
             self.acknowledged = passed;

@@ -8,11 +8,18 @@ use crate::scrub::Scrubs;
 use crate::shared_limits::SharedLimits;
 use crate::slice::Slice;
 use bytes::Bytes;
-use holdfast_types::{DiskId, GroupId, Instant, MapVersion, NodeId};
+use holdfast_types::{DiskId, GroupId, Instant, MapVersion, NodeId, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet};
+
+/// The end of a volume's sessions in one map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Fence {
+    pub(crate) version: MapVersion,
+    pub(crate) volume: VolumeId,
+}
 
 /// Bookkeeping across the groups of one slice.
 #[derive(Debug, Default)]
@@ -49,8 +56,8 @@ pub(crate) struct NodeState {
     pub(crate) refused: BTreeMap<NodeId, Instant>,
     /// The send time of the last heartbeat that the leader answered.
     pub(crate) leader_heard: Option<Instant>,
-    /// Map versions whose ended sessions still have unsettled operations, and in how many groups.
-    pub(crate) fences: BTreeMap<MapVersion, usize>,
+    /// The fences that wait for unsettled operations, and in how many groups.
+    pub(crate) fences: BTreeMap<Fence, usize>,
     /// The newest map version known to exist. `map_asked` is when it was last requested.
     map_wanted: MapVersion,
     map_asked: Option<Instant>,
@@ -148,12 +155,12 @@ impl Ctx<'_> {
         self.node_state.leader_heard.is_some_and(|sent| self.now.since(sent) < self.config.limits.leader_ttl)
     }
 
-    /// Records that one group has no operations left that this version's fence waits for.
-    pub(crate) fn fence_passed(&mut self, version: MapVersion) {
-        if let Some(groups) = self.node_state.fences.get_mut(&version) {
+    /// Records that one group has no operations left that this fence waits for.
+    pub(crate) fn fence_passed(&mut self, fence: Fence) {
+        if let Some(groups) = self.node_state.fences.get_mut(&fence) {
             *groups -= 1;
             if *groups == 0 {
-                self.node_state.fences.remove(&version);
+                self.node_state.fences.remove(&fence);
             }
         }
     }

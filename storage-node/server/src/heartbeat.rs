@@ -134,10 +134,17 @@ impl Beat {
         }
     }
 
+    fn extensions(&self, owner: &Owner) -> Extensions {
+        let mut extensions = Extensions::default().with(&owner.evidence()).with(&self.disk_reports());
+        if let Some(open) = owner.open_fences() {
+            extensions.set(&open);
+        }
+        extensions
+    }
+
     async fn once(&self) {
         let sent_at = now();
-        let Some(evidence) = self.owner.upgrade().map(|owner| owner.evidence()) else { return };
-        let extensions = Extensions::default().with(&evidence).with(&self.disk_reports());
+        let Some(extensions) = self.owner.upgrade().map(|owner| self.extensions(&owner)) else { return };
         let request = Request::HeartbeatV2 { heartbeat: self.message(), extensions };
         match self.control.ask(request, NODE_TTL, PATIENCE).await {
             Ok(Response::HeardV2 { version, extensions, .. }) => {

@@ -21,6 +21,7 @@ use holdfast_rpc::{Cork, TraceContext};
 use holdfast_storage_core::{Effect, Input, Route, Slices, StorageCore, combine};
 use holdfast_wire::admin::{GroupScrub, HeldByNode};
 use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::fences::OpenFences;
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::{Mutex, Weak};
@@ -241,6 +242,11 @@ impl Owner {
     /// The node's evidence, for a heartbeat.
     pub fn evidence(&self) -> NodeEvidence {
         combine::evidence(self.look_at_all(StorageCore::evidence))
+    }
+
+    /// The node's open fences, for a heartbeat.
+    pub fn open_fences(&self) -> Option<OpenFences> {
+        combine::open_fences(self.look_at_all(StorageCore::open_fences))
     }
 
     /// What the node knows and holds, for an administrator.

@@ -8,7 +8,6 @@ use holdfast_sim::Actor;
 use holdfast_storage_core::Input;
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{Instant, LogIndex, ShardId};
-use holdfast_wire::extensions::Extensions;
 use holdfast_wire::map::KERNEL_LABEL;
 use holdfast_wire::metadata::{Answer, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
 use std::collections::BTreeMap;
@@ -230,8 +229,7 @@ impl Sim {
             round_trip_us,
         };
         let purpose = Purpose::Heartbeat { sent_at };
-        let request =
-            Request::HeartbeatV2 { heartbeat, extensions: Extensions::default().with(&process.cores.evidence()) };
+        let request = Request::HeartbeatV2 { heartbeat, extensions: process.cores.extensions() };
         self.ask(at, purpose, request, (NODE_TTL, PATIENCE));
     }
 }

@@ -5,7 +5,7 @@ use holdfast_storage_core::combine::{self, Acknowledgements};
 use holdfast_storage_core::{Input, Route, Slices, StorageCore};
 use holdfast_types::{Instant, MapVersion};
 use holdfast_wire::admin::GroupScrub;
-use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::extensions::Extensions;
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -47,8 +47,13 @@ impl Cores {
         self.all.iter().map(StorageCore::map_version).max().expect("a node has a slice")
     }
 
-    pub(super) fn evidence(&self) -> NodeEvidence {
-        combine::evidence(self.all.iter().map(StorageCore::evidence))
+    /// The extensions of a heartbeat.
+    pub(super) fn extensions(&self) -> Extensions {
+        let mut extensions = Extensions::default().with(&combine::evidence(self.all.iter().map(StorageCore::evidence)));
+        if let Some(open) = combine::open_fences(self.all.iter().map(StorageCore::open_fences)) {
+            extensions.set(&open);
+        }
+        extensions
     }
 
     pub(super) fn scrubs(&self, now: Instant) -> Vec<GroupScrub> {

@@ -18,8 +18,8 @@ struct FenceWaiter {
     session: SessionId,
     /// A map version that includes the fence. `None` until the fence is committed.
     version: Option<MapVersion>,
-    /// The set that holds the session's chunks, if known. A fault in another set then delays nothing.
-    set: Option<SetId>,
+    /// The session's volume, if known. A fault in another set, or another volume's stuck write, then delays nothing.
+    volume: Option<VolumeId>,
 }
 
 /// The waiting requests, in arrival order.
@@ -51,15 +51,13 @@ impl Fences {
         }
         self.waiting.retain(|fence| fence.waiter.asker != waiter.asker);
         let volume = replica.machine.live.get(&session).map(|row| row.grant.volume).or(volume);
-        let set = set_of(&replica.machine, volume);
-        self.waiting.push(FenceWaiter { waiter, session, version: None, set });
+        self.waiting.push(FenceWaiter { waiter, session, version: None, volume });
         Ok(())
     }
 
     /// Queues a request whose change of rights is in the current map. `volume` is the only one that it concerns.
     pub(super) fn add_committed(&mut self, machine: &Cluster, waiter: Waiter, volume: Option<VolumeId>) {
-        let (version, set) = (Some(machine.version()), set_of(machine, volume));
-        self.waiting.push(FenceWaiter { waiter, session: SessionId::NONE, version, set });
+        self.waiting.push(FenceWaiter { waiter, session: SessionId::NONE, version: Some(machine.version()), volume });
     }
 
     /// Notes which fences are committed, and returns the sessions whose fence is not.
@@ -80,17 +78,17 @@ impl Fences {
     pub(super) fn take_enforced(&mut self, live: Liveness<'_>) -> Vec<(Asker, MapVersion)> {
         let mut settled = BTreeMap::new();
         let mut is_enforced =
-            |version, set| *settled.entry((version, set)).or_insert_with(|| is_settled(live, version, set));
-        let is_everywhere = |version| {
+            |version, volume| *settled.entry((version, volume)).or_insert_with(|| is_settled(live, version, volume));
+        let is_everywhere = |version, volume| {
             let mut present = live.machine.present().map(|(node, _)| *node);
             present.all(|node| {
-                live.is_silent(node) || live.heard().get(&node).is_some_and(|at| at.acknowledged >= version)
+                live.is_silent(node) || live.heard().get(&node).is_some_and(|at| at.acknowledged_for(volume) >= version)
             })
         };
         let done = self.waiting.extract_if(.., |fence| {
-            fence
-                .version
-                .is_some_and(|at| is_enforced(at, fence.set) && (fence.session != SessionId::NONE || is_everywhere(at)))
+            fence.version.is_some_and(|at| {
+                is_enforced(at, fence.volume) && (fence.session != SessionId::NONE || is_everywhere(at, fence.volume))
+            })
         });
         done.filter_map(|fence| Some((fence.waiter.asker, fence.version?))).collect()
     }
@@ -98,7 +96,7 @@ impl Fences {
     /// Takes the requests that have reached their deadline, each with the reason.
     pub(super) fn take_due(&mut self, live: Liveness<'_>, now: Instant) -> Vec<(Asker, String)> {
         let due = self.waiting.extract_if(.., |fence| fence.waiter.is_due(now));
-        due.map(|fence| (fence.waiter.asker, unsettled(live, fence.version, fence.set))).collect()
+        due.map(|fence| (fence.waiter.asker, unsettled(live, fence.version, fence.volume))).collect()
     }
 }
 
@@ -106,22 +104,23 @@ fn set_of(machine: &Cluster, volume: Option<VolumeId>) -> Option<SetId> {
     snapshots::record(machine, volume?).map(|record| SetId::of(record.family()))
 }
 
-/// Whether all storage nodes refuse the sessions that ended at or before `version`.
+/// Whether all storage nodes refuse the volume's sessions that ended at or before `version`.
 ///
-/// That holds once every member of every view in `set` has acknowledged both `version` and its current view. A
+/// That holds once every member of every view in its set has acknowledged both `version` and its current view. A
 /// member that was removed meanwhile then has no peer left that would accept its operations.
-fn is_settled(live: Liveness<'_>, version: MapVersion, set: Option<SetId>) -> bool {
-    first_unsettled(live, version, set).is_none()
+fn is_settled(live: Liveness<'_>, version: MapVersion, volume: Option<VolumeId>) -> bool {
+    first_unsettled(live, version, volume).is_none()
 }
 
-fn first_unsettled(live: Liveness<'_>, version: MapVersion, set: Option<SetId>) -> Option<NodeId> {
+fn first_unsettled(live: Liveness<'_>, version: MapVersion, volume: Option<VolumeId>) -> Option<NodeId> {
     let machine = live.machine;
+    let set = set_of(machine, volume);
     for (group, row) in machine.groups.iter().filter(|(group, _)| set.is_none_or(|set| group.set() == set)) {
         let needed =
             if live.config.bugs.has(InjectedBug::PeersNotAwaited) { version } else { version.max(row.changed) };
         for member in row.view.members() {
             let heard = live.heard().get(&member.node);
-            if heard.is_some_and(|heard| heard.acknowledged >= needed) {
+            if heard.is_some_and(|heard| heard.acknowledged_for(volume) >= needed) {
                 continue;
             }
             // A primary that may acknowledge alone stops by itself once it loses contact, so wait out its timeout.
@@ -135,8 +134,8 @@ fn first_unsettled(live: Liveness<'_>, version: MapVersion, set: Option<SetId>) 
     None
 }
 
-fn unsettled(live: Liveness<'_>, version: Option<MapVersion>, set: Option<SetId>) -> String {
-    let node = version.and_then(|version| first_unsettled(live, version, set));
+fn unsettled(live: Liveness<'_>, version: Option<MapVersion>, volume: Option<VolumeId>) -> String {
+    let node = version.and_then(|version| first_unsettled(live, version, volume));
     match node {
         Some(node) => format!("storage node {node} has not acknowledged the fence yet"),
         None if version.is_some() => "a storage node has not acknowledged the change yet".into(),

@@ -2,8 +2,10 @@
 
 use super::source::Presence;
 use crate::command::NodeChange;
-use holdfast_types::{DiskId, Incarnation, Instant, MapVersion, MemberId, NodeId};
+use holdfast_types::{DiskId, Incarnation, Instant, MapVersion, MemberId, NodeId, VolumeId};
 use holdfast_wire::evidence::NodeEvidence;
+use holdfast_wire::extensions::Extensions;
+use holdfast_wire::fences::OpenFences;
 use holdfast_wire::map::{DiskRecord, NodeRecord};
 use holdfast_wire::metadata::{DiskState, Heartbeat};
 
@@ -18,7 +20,7 @@ pub(crate) struct Heard {
     pub(super) at: Instant,
     /// The tick at which its disks' current incarnations were first reported.
     pub(super) incarnations_since: u64,
-    pub(super) acknowledged: MapVersion,
+    acknowledged: MapVersion,
     pub(super) leaving: bool,
     pub(super) pid: u32,
     pub(super) address: String,
@@ -27,6 +29,20 @@ pub(crate) struct Heard {
     /// The recent round-trip time of its heartbeats.
     pub(super) round_trip_us: Option<u32>,
     pub(super) evidence: Option<NodeEvidence>,
+    pub(super) extras: Extras,
+}
+
+/// The extensions of a heartbeat that the leader can do without.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Extras {
+    open_fences: Option<OpenFences>,
+}
+
+impl Extras {
+    /// Skips those that it cannot decode.
+    pub(super) fn of(extensions: &Extensions) -> Self {
+        Self { open_fences: extensions.get().ok().flatten() }
+    }
 }
 
 /// The health of a member's disk.
@@ -48,7 +64,7 @@ impl Heard {
     /// A heartbeat that arrives at `tick`, after `before`.
     pub(super) fn new(
         heartbeat: Heartbeat,
-        evidence: Option<NodeEvidence>,
+        (evidence, extras): (Option<NodeEvidence>, Extras),
         before: Option<&Self>,
         (tick, at): (u64, Instant),
     ) -> Self {
@@ -69,6 +85,15 @@ impl Heard {
             disks,
             round_trip_us,
             evidence,
+            extras,
+        }
+    }
+
+    /// The newest map that the node has acknowledged as far as this volume is concerned, or else for all volumes.
+    pub(super) fn acknowledged_for(&self, volume: Option<VolumeId>) -> MapVersion {
+        match (&self.extras.open_fences, volume) {
+            (Some(open), Some(volume)) if !open.volumes.contains(&volume) => open.map.max(self.acknowledged),
+            _ => self.acknowledged,
         }
     }
 

@@ -6,7 +6,7 @@ use super::Cluster;
 use super::context::ClusterContext;
 use super::fences::Fences;
 use super::growth;
-use super::heard::Heard;
+use super::heard::{Extras, Heard};
 use super::membership::{Membership, are_servers_on_record, may_leave, may_replace};
 use super::nodes::Nodes;
 use super::retention::Retention;
@@ -383,7 +383,8 @@ impl ClusterLead {
             Ok(evidence) => evidence,
             Err(error) => return cx.refuse(asker, MetadataError::Invalid { reason: error.to_string() }),
         };
-        if let Err(error) = self.nodes.hear(cx, heartbeat, evidence) {
+        let extras = extensions.as_ref().map(Extras::of).unwrap_or_default();
+        if let Err(error) = self.nodes.hear(cx, heartbeat, evidence, extras) {
             return cx.refuse(asker, error);
         }
         self.read(cx, if extensions.is_some() { ReadFor::HeardV2(asker) } else { ReadFor::Heard(asker) });

@@ -6,7 +6,7 @@ use super::Cluster;
 use super::admission::{Admission, INCUMBENT_TICKS, Incumbent};
 use super::context::ClusterContext;
 use super::gone::{DiskIncarnation, Gone};
-use super::heard::{DiskHealth, Heard};
+use super::heard::{DiskHealth, Extras, Heard};
 use crate::api::{Config, ticks};
 use crate::clock::Clock;
 use holdfast_types::limits::NODE_TTL;
@@ -63,6 +63,7 @@ impl Heartbeats {
         cx: &ClusterContext<'_>,
         heartbeat: Heartbeat,
         evidence: Option<NodeEvidence>,
+        extras: Extras,
     ) -> Result<Beat, MetadataError> {
         let (node, machine, tick) = (heartbeat.node, &cx.replica.machine, cx.clock.ticks());
         if self.gone.is_late_word(node, heartbeat.disks.iter().map(|disk| (disk.id, disk.incarnation)), tick) {
@@ -72,7 +73,7 @@ impl Heartbeats {
         let is_active = self.at(machine, cx.config, cx.clock).silent_for(node) <= INCUMBENT_TICKS;
         let before = self.heard.get(&node);
         self.admission.admit(&heartbeat, evidence.as_ref(), Incumbent::of(before, record, is_active), tick)?;
-        let heard = Heard::new(heartbeat, evidence, before, (tick, cx.clock.now()));
+        let heard = Heard::new(heartbeat, (evidence, extras), before, (tick, cx.clock.now()));
         let changed = before.is_none_or(|old| heard.differs_from(old)) || record.is_none();
         self.heard.insert(node, heard);
         Ok(if changed { Beat::Changed } else { Beat::Same })

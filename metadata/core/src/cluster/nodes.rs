@@ -3,7 +3,7 @@
 use super::context::ClusterContext;
 use super::formation::form_pool;
 use super::gone::DiskIncarnation;
-use super::heard::{DiskHealth, Heard};
+use super::heard::{DiskHealth, Extras, Heard};
 use super::liveness::{Beat, Heartbeats, Liveness};
 use super::rebuild::Rebuild;
 use super::slow::Slow;
@@ -81,9 +81,10 @@ impl Nodes {
         cx: &ClusterContext<'_>,
         heartbeat: Heartbeat,
         evidence: Option<NodeEvidence>,
+        extras: Extras,
     ) -> Result<(), MetadataError> {
         let node = heartbeat.node;
-        match self.heartbeats.hear(cx, heartbeat, evidence)? {
+        match self.heartbeats.hear(cx, heartbeat, evidence, extras)? {
             Beat::Changed => self.watch.heard(node),
             Beat::Same if self.watch.is_waiting() => self.watch.heard(node),
             Beat::Same | Beat::Late => {}

@@ -41,6 +41,25 @@ fn a_fence_waits_for_every_storage_node() {
 }
 
 #[test]
+fn a_stuck_write_delays_only_the_fences_of_its_volume() {
+    let mut world = World::formed(3, 3);
+    let other = super::credentials::new_volume(&mut world, Caller::Admin, "other").id;
+    let (session, _) = world.attach();
+    let volume = world.map().session(session).unwrap().volume;
+    let node = world.storage.get_mut(&3).unwrap();
+    (node.deaf, node.stuck) = (true, Some(volume));
+    let request = begin_fence(&mut world, session);
+    world.run(100);
+    assert!(world.answer(request).is_none());
+    world.storage.get_mut(&3).unwrap().stuck = Some(other);
+    world.run(12);
+    assert!(matches!(world.take(request).unwrap().result, Ok(Response::Fenced { .. })));
+    // The takeover completes, too.
+    assert!(world.attach().1);
+    world.check();
+}
+
+#[test]
 fn waiter_gets_the_volume_once_its_holder_is_fenced() {
     let mut world = World::formed(3, 3);
     let (held, caching) = world.attach();

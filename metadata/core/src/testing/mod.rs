@@ -62,6 +62,7 @@ use holdfast_types::{
     Timestamp,
 };
 use holdfast_wire::chunk::ChunkRequest;
+use holdfast_wire::fences::OpenFences;
 use holdfast_wire::history::Trust;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Answer, ClientRecord, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
@@ -394,8 +395,11 @@ impl World {
                 leaving: node.leaving,
                 round_trip_us: Some(node.round_trip_us),
             };
-            let extensions =
+            let mut extensions =
                 sources::evidence(&node, self.core(leader).cluster.machine.groups.iter().map(|(id, _)| id));
+            if let Some(volume) = node.stuck {
+                extensions.set(&OpenFences { map: version, volumes: [volume].into() });
+            }
             let request = Request::HeartbeatV2 { heartbeat, extensions };
             self.ask_as(leader, Caller::Storage(NodeId(id)), envelope(ShardId::CLUSTER, SessionId::NONE, request));
         }

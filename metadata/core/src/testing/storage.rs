@@ -1,6 +1,6 @@
 //! The storage nodes of the test cluster.
 
-use holdfast_types::{MapVersion, OpNumber};
+use holdfast_types::{MapVersion, OpNumber, VolumeId};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp};
 
 /// The answer of a node that holds no chunks, except that ended sessions have written files up to `end`.
@@ -23,6 +23,8 @@ pub(crate) struct Storage {
     /// It ignores newer maps.
     pub(crate) deaf: bool,
     pub(crate) acknowledged: MapVersion,
+    /// It is deaf only because a write to this volume is stuck, and says so.
+    pub(crate) stuck: Option<VolumeId>,
     pub(crate) leaving: bool,
     pub(crate) failed: bool,
     /// It could not open its disk, and does not report it.
@@ -45,6 +47,7 @@ impl Storage {
             holds: Some(1),
             deaf: false,
             acknowledged: MapVersion(0),
+            stuck: None,
             leaving: false,
             failed: false,
             diskless: false,

@@ -39,7 +39,7 @@ use crate::pace::Turn;
 use base::{Base, Tag};
 use bytes::Bytes;
 use checks::Checks;
-use holdfast_types::{DiskId, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId, OpNumber};
+use holdfast_types::{DiskId, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId, OpNumber, SessionId, VolumeId};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::group::{GroupBody, GroupMessage, ScrubResult};
 use holdfast_wire::map::View;
@@ -47,6 +47,7 @@ use member::Member;
 use pipeline::Phase;
 use primary::Primary;
 use query::Report;
+use std::collections::BTreeMap;
 use stream::Ack;
 use verification::Verified;
 
@@ -149,11 +150,11 @@ impl Group {
     }
 
     /// Refuses the waiting requests of ended sessions, and fences their pending operations.
-    pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>, ended: &BTreeMap<SessionId, VolumeId>) {
         match &mut self.role {
             Role::Outside | Role::Failed => {}
             Role::Member(member) => member.reads.sessions_ended(ctx),
-            Role::Primary(primary) => primary.sessions_ended(ctx),
+            Role::Primary(primary) => primary.sessions_ended(ctx, ended),
         }
     }
 

@@ -15,12 +15,10 @@ use crate::group::base::{Base, Tag};
 use crate::group::query::Query;
 use crate::group::stream::StreamOut;
 use crate::local::{Change, LocalError, LocalOp, Origin};
-use crate::node_state::Ctx;
+use crate::node_state::{Ctx, Fence};
 use crate::span::Span;
 use bytes::Bytes;
-use holdfast_types::{
-    InjectedBug, InjectedBugs, Instant, MapVersion, MemberId, OpCount, OpNumber, Sequence, SessionId,
-};
+use holdfast_types::{InjectedBug, InjectedBugs, Instant, MemberId, OpCount, OpNumber, Sequence, SessionId, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use std::collections::BTreeMap;
 
@@ -76,7 +74,7 @@ pub(crate) struct Pipeline {
     /// Members whose promotion was requested, and the time of the last request.
     pub(crate) promoting: BTreeMap<MemberId, Instant>,
     /// Fences, and the count up to which each waits for operations.
-    pub(crate) fences: Vec<(MapVersion, OpCount)>,
+    pub(crate) fences: Vec<(Fence, OpCount)>,
     /// The local replica is damaged and could not be repaired, so this primary should step down.
     pub(crate) steps_down: bool,
 }
@@ -246,23 +244,26 @@ impl Pipeline {
         }
     }
 
-    /// Registers a fence for the pending operations of sessions that the map no longer lists.
-    pub(crate) fn fence(&mut self, ctx: &mut Ctx<'_>) {
-        let over = |session: SessionId| {
-            session != SessionId::SERVICE && session != SessionId::NONE && ctx.map.session(session).is_none()
-        };
-        if let Some((count, _)) = self.ops.iter().rev().find(|(_, op)| over(op.origin.session)) {
-            self.fences.push((ctx.map.version, *count));
-            *ctx.node_state.fences.entry(ctx.map.version).or_default() += 1;
+    /// Registers fences for the pending operations of the sessions that have `ended` with this map.
+    pub(crate) fn fence(&mut self, ctx: &mut Ctx<'_>, ended: &BTreeMap<SessionId, VolumeId>) {
+        let mut last_counts = BTreeMap::new();
+        for (count, op) in &self.ops {
+            if let Some(volume) = ended.get(&op.origin.session) {
+                last_counts.insert(Fence { version: ctx.map.version, volume: *volume }, *count);
+            }
+        }
+        for (fence, count) in last_counts {
+            self.fences.push((fence, count));
+            *ctx.node_state.fences.entry(fence).or_default() += 1;
         }
     }
 
     /// Passes the fences whose operations are all committed.
     pub(crate) fn pass_fences(&mut self, ctx: &mut Ctx<'_>) {
         let committed = self.committed;
-        self.fences.retain(|(version, count)| {
+        self.fences.retain(|(fence, count)| {
             if *count <= committed {
-                ctx.fence_passed(*version);
+                ctx.fence_passed(*fence);
             }
             *count > committed
         });

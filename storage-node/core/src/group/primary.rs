@@ -23,7 +23,7 @@ use crate::local::{LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use crate::pace::Turn;
 use bytes::Bytes;
-use holdfast_types::{ChunkKey, Instant, MemberId, OpCount, SessionId};
+use holdfast_types::{ChunkKey, Instant, MemberId, OpCount, SessionId, VolumeId};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::group::CheckedChunk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -232,8 +232,8 @@ impl Primary {
         }
         self.refuse_all_unnumbered(ctx, refusal);
         self.forget_members(base, ctx);
-        for (version, _) in std::mem::take(&mut self.pipeline.fences) {
-            ctx.fence_passed(version);
+        for (fence, _) in std::mem::take(&mut self.pipeline.fences) {
+            ctx.fence_passed(fence);
         }
     }
 
@@ -246,13 +246,13 @@ impl Primary {
     }
 
     /// Refuses the waiting requests of ended sessions, and fences their pending operations.
-    pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>) {
+    pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>, ended: &BTreeMap<SessionId, VolumeId>) {
         let map = ctx.map;
-        let ended = |_, session, _| session != SessionId::SERVICE && map.session(session).is_none();
-        for id in self.take_unnumbered(ctx, ended) {
+        let is_over = |_, session, _| session != SessionId::SERVICE && map.session(session).is_none();
+        for id in self.take_unnumbered(ctx, is_over) {
             ctx.refuse(id, Refusal::SessionEnded);
         }
-        self.pipeline.fence(ctx);
+        self.pipeline.fence(ctx, ended);
         self.admission.forget_ended(ctx);
     }
 
