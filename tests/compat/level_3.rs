@@ -1,7 +1,9 @@
 //! One sample of each message that protocol level 3 has added.
 
 use crate::Fixtures;
-use holdfast_types::{FileName, Generation, InodeId, LogIndex, MapVersion, Sequence, SessionId, Timestamp, VolumeId};
+use holdfast_types::{
+    FileName, Generation, InodeId, LogIndex, MapVersion, NodeId, Sequence, SessionId, Timestamp, VolumeId,
+};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::fences::OpenFences;
 use holdfast_wire::growth::Growth;
@@ -11,6 +13,7 @@ use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::{
     MTIME_UNCHANGED, Mutation, NewNode, ONLY_CLEARS_SET_IDS, Outcome, Query, SetAttributes, Staged,
 };
+use holdfast_wire::reach::PathTimes;
 use holdfast_wire::replay::{Regain, Regained};
 
 #[test]
@@ -45,6 +48,7 @@ fn guards(fixtures: &mut Fixtures) {
 fn heartbeats(fixtures: &mut Fixtures) {
     let open = OpenFences { map: MapVersion(300), volumes: [VolumeId(7)].into() };
     fixtures.check("extension.open-fences", &Extensions::default().with(&open));
+    fixtures.check("extension.path-times", &Extensions::default().with(&PathTimes([(NodeId(2), 900)].into())));
 }
 
 fn replay(fixtures: &mut Fixtures) {

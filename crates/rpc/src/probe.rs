@@ -12,15 +12,17 @@ use crate::stream::Transport;
 use bytes::Bytes;
 use holdfast_types::NodeId;
 use holdfast_wire::kind::Kind;
-use holdfast_wire::reach::PathReport;
-use std::collections::BTreeMap;
-use std::time::Duration;
+use holdfast_wire::reach::{PathReport, PathTimes};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// The pause between two rounds of probes.
 pub const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// How long a probe may take: as long as a primary waits for a member.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// A path's time is the least of so many probes, so that a handshake or a busy moment does not count.
+const SAMPLES: usize = 5;
 /// More than a jumbo frame of 9,000 bytes holds.
 static PAYLOAD: [u8; 12 << 10] = [0; 12 << 10];
 
@@ -29,12 +31,14 @@ static PAYLOAD: [u8; 12 << 10] = [0; 12 << 10];
 pub struct Prober {
     identity: Identity,
     peers: BTreeMap<(NodeId, String), Peer>,
+    /// How long the last probes of each node took, if none of them failed.
+    times: BTreeMap<NodeId, VecDeque<Duration>>,
 }
 
 impl Prober {
     /// A prober without connections.
     pub fn new(identity: Identity) -> Self {
-        Self { identity, peers: BTreeMap::new() }
+        Self { identity, peers: BTreeMap::new(), times: BTreeMap::new() }
     }
 
     /// Probes these nodes concurrently, each at its `HOST:PORT`. Takes at most two seconds.
@@ -47,10 +51,25 @@ impl Prober {
             self.peers.insert(target, peer);
         }
         let mut report = PathReport::default();
-        while let Some(Ok((node, reached))) = probes.join_next().await {
-            if reached { report.reached.push(node) } else { report.failed.push(node) }
+        while let Some(Ok((node, took))) = probes.join_next().await {
+            let Some(took) = took else {
+                report.failed.push(node);
+                continue;
+            };
+            report.reached.push(node);
+            let times = self.times.entry(node).or_default();
+            times.push_front(took);
+            times.truncate(SAMPLES);
         }
+        self.times.retain(|node, _| report.reached.contains(node));
         report
+    }
+
+    /// The times of the paths that have been probed often enough.
+    pub fn times(&self) -> PathTimes {
+        let measured = self.times.iter().filter(|(_, times)| times.len() == SAMPLES);
+        let least = |times: &VecDeque<Duration>| u32::try_from(times.iter().min()?.as_micros()).ok();
+        PathTimes(measured.filter_map(|(node, times)| Some((*node, least(times)?))).collect())
     }
 
     fn connect(&self, node: NodeId, address: &str) -> Option<Peer> {
@@ -60,7 +79,9 @@ impl Prober {
     }
 }
 
-async fn probe(node: NodeId, peer: Peer) -> (NodeId, bool) {
+/// Returns how long the probe took, unless it failed.
+async fn probe(node: NodeId, peer: Peer) -> (NodeId, Option<Duration>) {
+    let began = Instant::now();
     let answer = peer.call(Kind::Probe as u16, Bytes::new(), Bytes::from_static(&PAYLOAD), PATIENCE).await;
     // Release 0.1 refuses a probe, but only after it has received all of it.
     let reached = matches!(answer, Ok(_) | Err(RpcError::Refused { .. }));
@@ -68,5 +89,5 @@ async fn probe(node: NodeId, peer: Peer) -> (NodeId, bool) {
         // TCP retransmits ever more rarely, so this connection would hide that the path has recovered.
         link.close();
     }
-    (node, reached)
+    (node, reached.then(|| began.elapsed()))
 }

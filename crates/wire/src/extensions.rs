@@ -24,6 +24,8 @@ pub mod tag {
     pub const DISK_FAULTS: u16 = 11;
     /// [`crate::fences::OpenFences`]
     pub const OPEN_FENCES: u16 = 20;
+    /// [`crate::reach::PathTimes`]
+    pub const PATH_TIMES: u16 = 21;
     /// [`crate::health::Health`]
     pub const HEALTH: u16 = 80;
     /// [`crate::health::DiskReports`]

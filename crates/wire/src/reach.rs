@@ -1,7 +1,9 @@
 //! How processes find a server whose name does not resolve, and what they report about their paths to storage nodes.
 
+use crate::extensions::{Extension, tag};
 use holdfast_types::NodeId;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// Asks a server where it last saw another server. Answer: [`Located`].
@@ -27,4 +29,13 @@ pub struct PathReport {
     pub reached: Vec<NodeId>,
     /// The nodes that did not.
     pub failed: Vec<NodeId>,
+}
+
+/// The microseconds that the fastest of a storage node's recent probes took, for each peer that answered them all: an
+/// extension of its heartbeat. Feature level 3.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathTimes(pub BTreeMap<NodeId, u32>);
+
+impl Extension for PathTimes {
+    const TAG: u16 = tag::PATH_TIMES;
 }

@@ -14,6 +14,7 @@ use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{DiskDamage, DiskReports};
 use holdfast_wire::metadata::{DiskState, Heartbeat, MetadataError, Request, Response};
+use holdfast_wire::reach::PathTimes;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -45,6 +46,7 @@ pub(crate) struct Beat {
     pub metrics: Arc<Metrics>,
     /// Recent round-trip time of heartbeats.
     pub round_trip: Mutex<Gauge>,
+    pub path_times: watch::Receiver<PathTimes>,
     pub failing: Mutex<Failing>,
     pub contact: watch::Sender<Contact>,
 }
@@ -138,6 +140,10 @@ impl Beat {
         let mut extensions = Extensions::default().with(&owner.evidence()).with(&self.disk_reports());
         if let Some(open) = owner.open_fences() {
             extensions.set(&open);
+        }
+        let times = self.path_times.borrow();
+        if !times.0.is_empty() {
+            extensions.set(&*times);
         }
         extensions
     }

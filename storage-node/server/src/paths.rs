@@ -5,20 +5,26 @@ use crate::owner::Owner;
 use holdfast_rpc::{Identity, PROBE_PAUSE, Prober};
 use holdfast_types::NodeId;
 use holdfast_wire::admin::AdminRequest;
+use holdfast_wire::level::Level;
 use holdfast_wire::map::ClusterMap;
+use holdfast_wire::reach::PathTimes;
 use std::sync::Arc;
+use tokio::sync::watch;
 
 /// Peers that each node probes. The leader needs two witnesses, and the cost does not grow with the pool.
 const TARGETS: usize = 3;
 
-/// Probes forever.
-pub(crate) async fn run(identity: Identity, owner: Arc<Owner>, control: Arc<Control>) {
+/// Probes forever. The heartbeats carry `times`.
+pub(crate) async fn run(identity: Identity, owner: Arc<Owner>, control: Arc<Control>, times: watch::Sender<PathTimes>) {
     let me = NodeId(identity.me().id);
     let mut prober = Prober::new(identity);
     loop {
         tokio::time::sleep_until(holdfast_rpc::next_beat(PROBE_PAUSE)).await;
         let report = prober.round(owner.look(|core| targets(core.map(), me))).await;
         control.tell(&AdminRequest::ReportPaths(report));
+        if owner.look(|core| core.map().level() >= Level::V3) {
+            times.send_replace(prober.times());
+        }
     }
 }
 

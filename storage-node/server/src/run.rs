@@ -364,6 +364,7 @@ impl Node {
         ready: impl FnOnce(String) + Send,
     ) -> Result<Ended, Error> {
         let (contact, mut contacts) = watch::channel(Contact::Waiting);
+        let (probed, path_times) = watch::channel(Default::default());
         let beat = Arc::new(Beat {
             node: config.node_id(),
             address: address.clone(),
@@ -374,6 +375,7 @@ impl Node {
             fetching: Arc::clone(&self.fetching),
             metrics: Arc::clone(&self.metrics),
             round_trip: Mutex::default(),
+            path_times,
             failing: Mutex::default(),
             contact,
         });
@@ -382,7 +384,8 @@ impl Node {
         tasks.spawn(beat.follow_map());
         tasks.spawn(Arc::clone(&self.map_file).run());
         tasks.spawn(tick(Arc::clone(&self.owner), Arc::clone(&self.requests), Arc::clone(&self.audit)));
-        tasks.spawn(crate::paths::run(renewal.identity().clone(), Arc::clone(&self.owner), Arc::clone(&self.control)));
+        let identity = renewal.identity().clone();
+        tasks.spawn(crate::paths::run(identity, Arc::clone(&self.owner), Arc::clone(&self.control), probed));
         let control = Arc::clone(&self.control);
         tasks.spawn(renewal.run(move || Some(control.peers())));
         tasks.spawn(keep_scrubs(Arc::clone(&self.scrubs)));

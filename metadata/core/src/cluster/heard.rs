@@ -8,6 +8,7 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::fences::OpenFences;
 use holdfast_wire::map::{DiskRecord, NodeRecord};
 use holdfast_wire::metadata::{DiskState, Heartbeat};
+use holdfast_wire::reach::PathTimes;
 
 /// A disk counts as hung once an operation has been in flight for longer than this many milliseconds.
 pub(super) const DISK_HANGS_MS: u64 = 5_000;
@@ -36,12 +37,16 @@ pub(crate) struct Heard {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Extras {
     open_fences: Option<OpenFences>,
+    pub(super) path_times: PathTimes,
 }
 
 impl Extras {
     /// Skips those that it cannot decode.
     pub(super) fn of(extensions: &Extensions) -> Self {
-        Self { open_fences: extensions.get().ok().flatten() }
+        Self {
+            open_fences: extensions.get().ok().flatten(),
+            path_times: extensions.get().ok().flatten().unwrap_or_default(),
+        }
     }
 }
 

@@ -28,6 +28,7 @@ mod liveness;
 pub(crate) mod map;
 mod membership;
 mod nodes;
+mod path_times;
 mod paths;
 pub(crate) mod placement;
 mod progress;

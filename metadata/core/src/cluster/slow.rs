@@ -17,6 +17,7 @@
 
 use super::heard::DiskHealth;
 use super::liveness::Liveness;
+use super::path_times::RoundTrips;
 use super::paths::Paths;
 use super::placement::Place;
 use super::views::next_view;
@@ -47,6 +48,11 @@ const PROBATION_MAX: u64 = ticks(Duration::from_secs(40));
 const FORGIVEN: u64 = ticks(Duration::from_secs(600));
 /// One in this many nodes, and at least one, may have disks removed for slowness.
 const OUT_ONE_IN: usize = 4;
+
+/// Whether a latency counts as slow beside the usual one.
+pub(super) fn is_far_slower(takes_us: u32, usual_us: u32) -> bool {
+    takes_us > usual_us.saturating_mul(SLOW_TIMES).max(SLOW_US_MIN)
+}
 
 /// A latency compared with the peers'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,7 +121,7 @@ pub(super) struct Slow {
     paths: Paths,
 }
 
-/// A disk's reported latencies: reads, writes, and its node's heartbeat round trip.
+/// A disk's reported latencies: reads, writes, and its node's round trip to the leader or its peers.
 type Readings = [Option<u32>; 3];
 const KINDS: [SlowIn; 3] = [SlowIn::Reads, SlowIn::Writes, SlowIn::Answers];
 
@@ -152,7 +158,7 @@ impl<'a> Peers<'a> {
     /// Compares a reading with those of disks on other nodes. `None` if there is nothing to compare.
     fn level(&self, kind: usize, place: Place) -> Option<Level> {
         let (takes, usual) = (self.all[&place][kind]?, self.usual[&place.0][kind]?);
-        Some(if takes > usual.saturating_mul(SLOW_TIMES).max(SLOW_US_MIN) {
+        Some(if is_far_slower(takes, usual) {
             Level::Slow
         } else if takes < usual.saturating_mul(FAST_TIMES).max(FAST_US_MIN) {
             Level::Fast
@@ -253,11 +259,13 @@ impl Slow {
     /// Re-evaluates which disks are slow. Called periodically. Returns whether a verdict changed.
     pub(super) fn judge_slowness(&mut self, live: Liveness<'_>, counters: &mut Counters) -> bool {
         let mut all: BTreeMap<Place, Readings> = BTreeMap::new();
+        let round_trips = RoundTrips::of(live);
         let present = live.machine.present().map(|(node, _)| *node);
         for node in present.filter(|node| !live.is_silent(*node)) {
             let Some(heard) = live.heard().get(&node) else { continue };
+            let answers_us = heard.round_trip_us.max(round_trips.of_node(node));
             for disk in heard.disks.iter().filter(|disk| !disk.failed) {
-                all.insert((node, disk.id), [disk.read_us, disk.write_us, heard.round_trip_us]);
+                all.insert((node, disk.id), [disk.read_us, disk.write_us, answers_us]);
             }
         }
         let machine = live.machine;

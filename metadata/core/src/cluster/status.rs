@@ -2,8 +2,9 @@
 
 use super::heard::{DISK_HANGS_MS, DiskHealth};
 use super::liveness::Liveness;
+use super::path_times::RoundTrips;
 use super::rebuild::Rebuild;
-use super::slow::Slow;
+use super::slow::{Slow, is_far_slower};
 use super::space::space;
 use super::{Cluster, sets};
 use crate::health::{Absence, DiskFacts, Observation};
@@ -59,6 +60,7 @@ pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
         pool: space(machine, live.heard(), machine.formed()),
         disks: disks.map(|(node, disk)| ((node, disk.id), facts(disk))).collect(),
         absences: down.map(|node| (node.id, absence(live, node.id))).collect(),
+        slow_paths: RoundTrips::of(live).outliers(is_far_slower),
         level: machine.level(),
         ..Observation::of_status(status)
     }

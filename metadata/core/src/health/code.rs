@@ -48,6 +48,7 @@ codes! {
     DiskFailed "disk_failed" Warning "Its groups have one replica fewer until they are rebuilt on other disks.";
     DiskEmpty "disk_empty" Warning "Its groups have one replica fewer until they are rebuilt on other disks.";
     DiskSlow "disk_slow" Degraded "Writes are slow in the groups that cannot spare the disk.";
+    PathSlow "path_slow" Notice "Writes are slow in the groups that have replicas on both nodes.";
     BlocksDamaged "blocks_damaged" Degraded "Reads of a block that no reachable replica has wait, and then fail with EIO.";
     GroupsDegraded "groups_degraded" Degraded "The data in these groups survives fewer further failures.";
     GroupsBlocked "groups_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up.";

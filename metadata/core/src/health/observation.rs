@@ -32,6 +32,8 @@ pub struct Observation {
     pub disks: BTreeMap<(NodeId, DiskId), DiskFacts>,
     /// What the nodes have reported about their disks.
     pub reports: BTreeMap<NodeId, DiskReports>,
+    /// The slow paths that neither end is to blame for, each with its round trip in microseconds.
+    pub slow_paths: Vec<(NodeId, NodeId, u32)>,
     /// Why nodes are down.
     pub absences: BTreeMap<NodeId, Absence>,
     /// The metadata servers that do not answer the leader.
@@ -67,6 +69,7 @@ impl Observation {
             pool: None,
             disks: BTreeMap::new(),
             reports: BTreeMap::new(),
+            slow_paths: Vec::new(),
             absences: BTreeMap::new(),
             unheard: BTreeSet::new(),
             low_on_space: BTreeSet::new(),

@@ -24,6 +24,11 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
             "Do that, then run: holdfast admin status",
         ));
     }
+    for (one, other, takes_us) in &seen.slow_paths {
+        let subject = format!("the path between storage nodes {} and {}", one.0, other.0);
+        let summary = format!("{subject} is slow: a round trip takes {} ms", takes_us / 1000);
+        findings.push(Code::PathSlow.finding(subject, summary, "Check the network between these nodes."));
+    }
     let groups = groups(seen, &findings);
     findings.extend(groups);
     findings.extend(seen.faults.blocked.iter().map(of_blocked));

@@ -397,6 +397,7 @@ impl World {
             };
             let mut extensions =
                 sources::evidence(&node, self.core(leader).cluster.machine.groups.iter().map(|(id, _)| id));
+            extensions.set(&node.path_times);
             if let Some(volume) = node.stuck {
                 extensions.set(&OpenFences { map: version, volumes: [volume].into() });
             }

@@ -327,3 +327,34 @@ fn probes_that_failed_during_an_outage_are_not_held_against_a_node() {
     assert_eq!(member_of(&world, 3), 16);
     world.check();
 }
+
+/// Lets time pass, in which the probes among three nodes take 200 ms where `is_slow(from, to)`.
+fn time_paths(world: &mut World, seconds: u64, is_slow: impl Fn(u64, u64) -> bool) {
+    for (from, node) in &mut world.storage {
+        let took = |to: u64| (NodeId(to), if is_slow(*from, to) { 200_000 } else { 500 });
+        node.path_times.0 = (1..=3).filter(|to| to != from).map(took).collect();
+    }
+    work(world, seconds);
+}
+
+#[test]
+fn a_node_whose_data_port_is_slow_leaves_its_views_until_it_is_fast() {
+    let mut world = pool(3, 3);
+    time_paths(&mut world, 8, |_, to| to == 3);
+    assert_eq!([1, 2, 3].map(|node| member_of(&world, node)), [16, 16, 0]);
+    assert_eq!(slowness(&mut world, 3).map(|slow| (slow.what, slow.takes_us)), Some((SlowIn::Answers, 200_000)));
+    assert_eq!(world.finding("path_slow"), None);
+    time_paths(&mut world, 15, |_, _| false);
+    assert!(world.map().views.iter().all(|view| view.in_sync.len() == 3));
+    world.check();
+}
+
+#[test]
+fn one_slow_path_is_a_finding_and_changes_no_view() {
+    let mut world = pool(3, 3);
+    let before = epochs(&world);
+    time_paths(&mut world, 8, |from, to| (from, to) == (2, 1));
+    assert!(world.finding("path_slow").unwrap().summary.contains("nodes 1 and 2 is slow: a round trip takes 200 ms"));
+    time_paths(&mut world, 8, |_, _| true);
+    assert_eq!((world.finding("path_slow"), epochs(&world)), (None, before), "no path stands out");
+}

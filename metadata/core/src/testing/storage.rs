@@ -2,6 +2,7 @@
 
 use holdfast_types::{MapVersion, OpNumber, VolumeId};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp};
+use holdfast_wire::reach::PathTimes;
 
 /// The answer of a node that holds no chunks, except that ended sessions have written files up to `end`.
 pub(super) fn answer(op: &ChunkOp, end: u64, allocated: &[ByteRange]) -> ChunkAnswer {
@@ -36,6 +37,7 @@ pub(crate) struct Storage {
     pub(crate) read_us: u32,
     pub(crate) write_us: u32,
     pub(crate) round_trip_us: u32,
+    pub(crate) path_times: PathTimes,
     pub(crate) oldest_operation_ms: u64,
 }
 
@@ -57,6 +59,7 @@ impl Storage {
             read_us: 200,
             write_us: 2_000,
             round_trip_us: 900,
+            path_times: PathTimes::default(),
             oldest_operation_ms: 0,
         }
     }
