@@ -9,6 +9,7 @@ mod confirmed;
 pub(crate) mod counting;
 mod dropped;
 mod extents;
+mod filling;
 mod freshness;
 mod growth;
 mod guards;

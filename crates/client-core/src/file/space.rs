@@ -13,9 +13,10 @@
 //! * Under the volume lease, only this mount uses up the free space. Acknowledged writes may exceed a limit that is
 //!   lowered meanwhile. Below feature level 2 they may not, so `close` waits as on a shared mount.
 //! * The session has a share of the pool ([`VolumeUsage::pool_share`]), to which overwrites are charged too. The share
-//!   is not reserved, so it is not trusted while the pool is low.
+//!   is not reserved, so it is not trusted while the pool is low: nearly full, or filling fast.
 //! * Doubtful bytes count twice. That costs speed near the limit and never an error, because only the cluster refuses.
 
+use super::filling::Filling;
 use super::reclaim::Reclaim;
 use super::state::File;
 use super::table::Files;
@@ -137,6 +138,7 @@ pub(crate) struct Space {
     is_limited: bool,
     pool: Grant,
     is_pool_low: bool,
+    filling: Filling,
     /// The end of each file's writes that were acknowledged on the strength of `volume`.
     promised: BTreeMap<InodeId, u64>,
     /// The length that each file was charged for, where that may exceed its size.
@@ -357,8 +359,9 @@ impl Space {
         // An outage of all storage nodes does not fill the pool.
         if !usage.has_no_storage() || self.is_exclusive {
             self.pool.set(self.stored.front().map_or(0, |(_, stored)| *stored) + u128::from(usage.pool_share));
-            self.is_pool_low =
+            let is_nearly_full =
                 usage.bytes_available < POOL_LOW_BYTES && (usage.shows_pool() || usage.pool_share < SHARE_LOW_BYTES);
+            self.is_pool_low = self.filling.is_fast(usage, now) || is_nearly_full;
         }
         self.closers.keys().for_each(|inode| _ = files.touch(*inode));
         if self.is_pool_low {

@@ -90,6 +90,25 @@ fn close_waits_for_the_data_only_while_the_pool_is_low() {
 }
 
 #[test]
+fn no_closed_file_is_lost_while_other_hosts_fill_a_large_pool_fast() {
+    for (exclusive, limit) in [(false, u64::MAX), (true, u64::MAX), (false, 64 * MIB)] {
+        let mut world = mounted(4, exclusive, (limit, 100_000 * MIB));
+        let mut closed = Vec::new();
+        // 4 GB a second.
+        for number in 0..260 {
+            let (inode, handle) = world.create(&format!("f{number}"));
+            let stored = world.write(handle, 0, vec![1; 5000]).and_then(|_| world.ask(Call::Flush { handle }));
+            closed.extend(stored.is_ok().then_some(inode));
+            world.service.pool = world.service.pool.saturating_sub(400 * MIB);
+            world.run_for(Duration::from_millis(100));
+        }
+        world.run_for(Duration::from_secs(5));
+        assert!((240..260).contains(&closed.len()), "{} files were closed", closed.len());
+        assert!(closed.iter().all(|inode| world.service.content(*inode) == [1; 5000]), "{exclusive}, {limit}");
+    }
+}
+
+#[test]
 fn writes_that_were_acknowledged_before_a_lower_limit_was_known_are_stored() {
     for exclusive in [false, true] {
         let mut world = mounted(5, exclusive, (64 * MIB, u64::MAX));
