@@ -77,6 +77,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             holdfast_fuse_client::watchdog(detached).context("the mount's watchdog failed")?;
             Ok(ExitCode::SUCCESS)
         }
+        Command::ScheduledBackup => runtime::start(None)?.block_on(scheduler::run_backup()),
         Command::Syncfs { directory } => {
             holdfast_fuse_client::syncfs(&directory).with_context(|| format!("cannot open {}", directory.display()))?;
             Ok(ExitCode::SUCCESS)

@@ -132,3 +132,40 @@ fn scheduled_backups_are_pruned_and_a_failure_is_a_finding_that_prunes_nothing()
     lab.run(&format!("backup restore {url} {newest} --as restored --key-file {}", key.display()));
     assert_eq!(lab.within("restored", "cat file"), "precious\n");
 }
+
+/// Waits until the task of a volume has an error with this text.
+fn wait_for_error(lab: &Lab, volume: &str, text: &str) {
+    wait("a failed run", || {
+        let tasks = lab.json("schedule list");
+        let has_it = |task: &serde_json::Value| task["volume"] == volume && task["error"].to_string().contains(text);
+        ensure!(tasks.as_array().expect("a list").iter().any(has_it), "{tasks}");
+        Ok(())
+    });
+}
+
+#[test]
+fn backups_that_hang_or_need_too_much_memory_harm_only_themselves() {
+    let mut lab = Lab::start(1, 1);
+    // Opening it blocks, like a file on a hung NFS server.
+    let key = lab.folder().join("key");
+    shell(&format!("mkfifo {}", quote(&key)), LIMIT).expect("created");
+    let (hung, healthy) = (lab.folder().join("hung"), lab.folder().join("healthy"));
+    lab.run(&format!("schedule target set hung {} --key-file {}", hung.display(), key.display()));
+    for volume in ["a", "b", "c"] {
+        lab.run(&format!("volume create {volume} --backups daily=1 --to hung"));
+    }
+    lab.run(&format!("schedule set main --backups daily=1 --to {}", healthy.display()));
+    wait("a backup to the healthy target", || {
+        let tasks = lab.json("schedule list");
+        let succeeded = tasks.as_array().expect("a list").iter().filter(|task| !task["last_success_at"].is_null());
+        ensure!(succeeded.map(|task| &task["volume"]).eq(["main"]), "{tasks}");
+        Ok(())
+    });
+
+    let config = lab.folder().join("metadata-1/config.toml");
+    let text = std::fs::read_to_string(&config).expect("read");
+    std::fs::write(&config, format!("backup-memory = \"64 KiB\"\n{text}")).expect("written");
+    lab.server("metadata-1").and_then(|server| server.kill()).expect("killed");
+    lab.server("metadata-1").and_then(|server| server.start()).expect("started");
+    wait_for_error(&lab, "c", "backup-memory");
+}

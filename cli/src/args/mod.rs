@@ -29,6 +29,9 @@ pub use volume::{Limit, LimitArguments, NewVolume, VolumeCommand};
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 
+/// The hidden subcommand that makes a scheduled backup.
+pub const BACKUP_SUBCOMMAND: &str = "scheduled-backup";
+
 /// A fault-tolerant distributed POSIX file system for containers.
 #[derive(Debug, Parser)]
 #[command(name = "holdfast", version = crate::version::TEXT.as_str(), about, propagate_version = true)]
@@ -97,6 +100,9 @@ pub enum Command {
         #[arg(long)]
         detached: bool,
     },
+    /// Make one scheduled backup. Used internally by the metadata server.
+    #[command(name = BACKUP_SUBCOMMAND, hide = true)]
+    ScheduledBackup,
     /// Flush the kernel's write-back cache for a mount. Used internally by the mount.
     #[command(name = holdfast_fuse_client::SYNCFS_SUBCOMMAND, hide = true)]
     Syncfs {

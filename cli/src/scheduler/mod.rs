@@ -1,28 +1,31 @@
-//! The scheduler: carries out the runs that shard 0's leader opens, in that server's process.
+//! The scheduler: carries out the runs that shard 0's leader opens, from that server's process.
 //!
 //! It is an ordinary client with a credential of its own, and keeps no state. `metadata/core/src/cluster/runs.rs` decides
 //! when to run, and [`holdfast_wire::schedule::Rules`] what to keep.
 //!
 //! Invariants:
-//! * It has its own threads, so that compressing a backup does not delay the server's heartbeats.
+//! * It has its own threads, and each backup its own process, so that neither delays the server's heartbeats.
 //! * It can be dropped at any moment. A run stays open, and the next scheduler finds its result or repeats it.
 
 mod backups;
+mod child;
+mod memory;
 mod slots;
 mod snapshots;
 
 pub use backups::check_target;
+pub use child::run as run_backup;
 
 use anyhow::{Context, Result};
-use holdfast_backup::Control;
+use child::Supervision;
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, Schedules, Snapshots, TlsFiles};
 use holdfast_metadata_server::config::Config;
 use holdfast_metadata_server::{Listening, Mandate};
 use holdfast_types::{ClusterId, VolumeId};
 use holdfast_wire::scheduler::{Job, Outcome, Task};
+use memory::Budget;
 use slots::Occupant;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -45,11 +48,10 @@ struct Running {
 }
 
 impl Running {
-    fn new(job: Job) -> (Self, Control) {
+    fn new(job: Job, budget: Budget) -> (Self, Supervision) {
         let (cancel, cancelled) = watch::channel(false);
         let (progress, progressed) = watch::channel(Instant::now());
-        let progress = Arc::new(move |_| _ = progress.send_replace(Instant::now()));
-        (Self { job, cancel, progressed }, Control { cancel: Some(cancelled), progress: Some(progress) })
+        (Self { job, cancel, progressed }, Supervision { budget, cancelled, progress })
     }
 
     fn occupant(&self) -> Occupant<'_> {
@@ -68,9 +70,10 @@ pub async fn with_server(
     ready: Box<dyn FnOnce(Listening) + Send>,
 ) -> Result<()> {
     let (cluster, (granted, mandates)) = (config.cluster_id(), watch::channel(None));
+    let budget_bytes = config.backup_memory.map(|size| size.0);
     let server = holdfast_metadata_server::run(config, stopped, granted, ready);
     // It ends when the server drops the sender.
-    let (ended, ()) = tokio::join!(server, follow(cluster, mandates));
+    let (ended, ()) = tokio::join!(server, follow(cluster, budget_bytes, mandates));
     Ok(ended?)
 }
 
@@ -83,7 +86,7 @@ impl Drop for Threads {
     }
 }
 
-async fn follow(cluster: ClusterId, mut mandates: Mandates) {
+async fn follow(cluster: ClusterId, budget_bytes: Option<u64>, mut mandates: Mandates) {
     let mut threads = Threads(None);
     while mandates.changed().await.is_ok() {
         drop(std::mem::replace(&mut threads, Threads(None)));
@@ -96,7 +99,9 @@ async fn follow(cluster: ClusterId, mut mandates: Mandates) {
             .enable_all()
             .build()
         {
-            Ok(runtime) => drop(threads.0.insert(runtime).spawn(work(cluster, mandates.clone()))),
+            Ok(runtime) => {
+                drop(threads.0.insert(runtime).spawn(work(cluster, Budget::new(budget_bytes), mandates.clone())))
+            }
             Err(error) => tracing::error!(%error, "cannot start the scheduler's threads, so no schedule runs"),
         }
     }
@@ -110,7 +115,7 @@ fn cluster_file(cluster: ClusterId, mandates: &Mandates) -> Result<ClusterFile> 
     Ok(ClusterFile { cluster, tls, metadata })
 }
 
-async fn work(id: ClusterId, mandates: Mandates) {
+async fn work(id: ClusterId, budget: Budget, mandates: Mandates) {
     let cluster = loop {
         match cluster_file(id, &mandates).and_then(|file| Ok(Cluster::connect(&file)?)) {
             Ok(cluster) => break cluster,
@@ -138,9 +143,9 @@ async fn work(id: ClusterId, mandates: Mandates) {
         for job in jobs {
             let has_room = slots::has_room(running.values().map(Running::occupant), job.task, target_of(&job));
             if has_room && !running.contains_key(&(job.volume, job.task)) {
-                let (run, control) = Running::new(job.clone());
+                let (run, supervision) = Running::new(job.clone(), budget.clone());
                 running.insert((job.volume, job.task), run);
-                tasks.spawn(carry_out(file.clone(), cluster.clone(), job, control));
+                tasks.spawn(carry_out(file.clone(), cluster.clone(), job, supervision));
             }
         }
         tokio::select! {
@@ -151,13 +156,12 @@ async fn work(id: ClusterId, mandates: Mandates) {
 }
 
 /// Carries out a run and reports its outcome. Leaves it open if the outcome is unknown.
-async fn carry_out(file: ClusterFile, cluster: Cluster, job: Job, control: Control) -> (VolumeId, Task) {
+async fn carry_out(file: ClusterFile, cluster: Cluster, job: Job, supervision: Supervision) -> (VolumeId, Task) {
     let (asked, wanted) = (cluster.clone(), job.clone());
     let attempt = tokio::spawn(async move {
-        let taker = Snapshots::of(&asked, TIMEOUT);
         match wanted.task {
-            Task::Snapshot => snapshots::take(taker, &wanted).await,
-            Task::Backup => backups::make(&file, taker, &wanted, &control).await,
+            Task::Snapshot => Ok(snapshots::take(Snapshots::of(&asked, TIMEOUT), &wanted).await?),
+            Task::Backup => child::make(file, &wanted, &supervision).await,
         }
     });
     let outcome = attempt.await.unwrap_or_else(|panic| Ok(Outcome::Failed(format!("{panic}; please report this bug"))));
@@ -170,7 +174,7 @@ async fn carry_out(file: ClusterFile, cluster: Cluster, job: Job, control: Contr
         Err(_) => {}
     }
     let finished = match outcome {
-        Ok(outcome) => Schedules::of(&cluster, TIMEOUT).finish(&job, outcome).await,
+        Ok(outcome) => Schedules::of(&cluster, TIMEOUT).finish(&job, outcome).await.map_err(Into::into),
         Err(error) => Err(error),
     };
     if let Err(error) = finished {

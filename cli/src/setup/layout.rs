@@ -231,6 +231,7 @@ fn metadata_config(
         storage_expected: plan.sizes.storage,
         out_after: plan.out_after,
         cache: Size(64 << 20),
+        backup_memory: None,
         telemetry_address: telemetry(telemetry_port),
         slow_operation: SLOW_OPERATION,
         test_skip_sync: false,

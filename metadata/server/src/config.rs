@@ -45,6 +45,10 @@ pub struct Config {
     /// The block cache of the tables. The server needs about 100 MiB more. Default "64 MiB", at least "1 MiB".
     #[serde(default = "default_cache")]
     pub cache: Size,
+    /// The memory that the scheduled backups may use together. Beyond it the largest one fails. Default: half of what
+    /// the host or the container has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_memory: Option<Size>,
     /// The `HOST:PORT` of `/healthz`, `/readyz` and `/metrics` (plain HTTP), or "off". Default "127.0.0.1:0", a free
     /// port that the `ready` line reports. `holdfast init` writes a fixed port.
     #[serde(default = "default_telemetry_address")]
@@ -213,6 +217,7 @@ mod tests {
             storage_expected: 3,
             out_after: default_out_after(),
             cache: default_cache(),
+            backup_memory: None,
             telemetry_address: default_telemetry_address(),
             slow_operation: default_slow_operation(),
             test_skip_sync: false,

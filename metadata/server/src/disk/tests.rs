@@ -20,6 +20,7 @@ pub(crate) fn config(data: &Path) -> Config {
         storage_expected: 3,
         out_after: holdfast_config::Span(std::time::Duration::from_secs(600)),
         cache: holdfast_config::Size(1 << 20),
+        backup_memory: None,
         telemetry_address: "off".into(),
         slow_operation: holdfast_config::Span(std::time::Duration::from_secs(1)),
         test_skip_sync: false,

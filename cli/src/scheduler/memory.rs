@@ -1,0 +1,98 @@
+//! Bounds the memory of the backup processes, so that the kernel never has to kill the metadata server beside them.
+
+use holdfast_types::VolumeId;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// The memory that all backup processes share.
+#[derive(Clone)]
+pub struct Budget {
+    pub bytes: u64,
+    used: Arc<Mutex<BTreeMap<VolumeId, u64>>>,
+}
+
+impl Budget {
+    /// Without a configured size, half of what the host or the control group has.
+    pub fn new(configured: Option<u64>) -> Self {
+        let half = || {
+            let host = field(&read("/proc/meminfo"), "MemTotal:");
+            let group = group_limit(&read("/proc/self/cgroup"), Path::new("/sys/fs/cgroup"));
+            host.into_iter().chain(group).min().unwrap_or(u64::MAX) / 2
+        };
+        Self { bytes: configured.unwrap_or_else(half), used: Arc::default() }
+    }
+
+    fn used(&self) -> MutexGuard<'_, BTreeMap<VolumeId, u64>> {
+        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes what a volume's backup uses now. Returns false if it must end: all use too much, and it uses the most.
+    pub fn admits(&self, volume: VolumeId, bytes: u64) -> bool {
+        let mut used = self.used();
+        used.insert(volume, bytes);
+        used.values().sum::<u64>() <= self.bytes || used.values().any(|other| *other > bytes)
+    }
+
+    /// A volume's backup has ended.
+    pub fn release(&self, volume: VolumeId) {
+        self.used().remove(&volume);
+    }
+}
+
+/// The bytes of this process that the kernel cannot simply drop.
+pub fn used_here() -> u64 {
+    field(&read("/proc/self/status"), "RssAnon:").unwrap_or(0)
+}
+
+fn read(path: impl AsRef<Path>) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+/// The bytes in a line such as `MemTotal: 16 kB`.
+fn field(text: &str, name: &str) -> Option<u64> {
+    let value = text.lines().find_map(|line| line.strip_prefix(name))?;
+    value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
+}
+
+/// The lowest memory limit of the control groups in `membership` and of their ancestors, in either version.
+fn group_limit(membership: &str, root: &Path) -> Option<u64> {
+    let files = membership.lines().filter_map(|line| match line.split_once(':')?.1.split_once(":/")? {
+        ("", group) => Some((root.to_owned(), group, "memory.max")),
+        ("memory", group) => Some((root.join("memory"), group, "memory.limit_in_bytes")),
+        _ => None,
+    });
+    let limits = files.flat_map(|(root, group, file)| {
+        Path::new(group).ancestors().filter_map(move |group| read(root.join(group).join(file)).trim().parse().ok())
+    });
+    limits.min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_largest_backup_ends_when_all_use_too_much() {
+        let (budget, small, large) = (Budget::new(Some(100)), VolumeId(1), VolumeId(2));
+        assert!(budget.admits(large, 70) && budget.admits(small, 30));
+        assert!(budget.admits(small, 40) && !budget.admits(large, 70));
+        budget.release(large);
+        assert!(budget.admits(small, 100));
+    }
+
+    #[test]
+    fn a_limit_of_an_outer_control_group_counts() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, text) in
+            [("a/memory.max", "700\n"), ("a/b/memory.max", "max\n"), ("memory/memory.limit_in_bytes", "9")]
+        {
+            let path = root.path().join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+        let limits =
+            ["0::/a/b\n", "0::/\n", "5:cpu:/a\n4:memory:/docker/x\n"].map(|text| group_limit(text, root.path()));
+        assert_eq!(limits, [Some(700), None, Some(9)]);
+    }
+}
