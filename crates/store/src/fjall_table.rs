@@ -13,7 +13,9 @@
 //!
 //! fjall silently treats corruption in the unsealed part of its journal as a torn tail. The table then holds fewer
 //! commits than were persisted. A caller that keeps a log will find its applied index before the start of the log, and
-//! must refuse to continue.
+//! must refuse to continue. Other damage to a journal is an error (`journals`).
+
+mod journals;
 
 use crate::scan_cache::ScanCache;
 use crate::table::{Batch, KeyRange, Pair, Pairs, Replacement, StoreError, Table, View};
@@ -183,6 +185,7 @@ impl Content {
     /// Opens or creates a content directory.
     fn open(path: &Path, number: u64, config: FjallConfig, retired: bool) -> Result<Self, StoreError> {
         let path = content_path(path, number);
+        journals::check(&path)?;
         let scan_bytes = config.cache_bytes / SCAN_CACHE_PART;
         let database = Database::builder(&path)
             .cache_size(config.cache_bytes - scan_bytes)

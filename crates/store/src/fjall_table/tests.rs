@@ -80,3 +80,64 @@ fn repeated_scan_does_not_read_the_tree_and_a_replacement_starts_uncached() {
     replacement.finish().unwrap();
     assert_eq!(keys(), ["k-new"]);
 }
+
+/// Commits that each overwrite one row and add another. Returns the journal's path and its used bytes.
+fn journal_of_commits(directory: &Path, commits: u8) -> (PathBuf, Vec<u8>) {
+    let table = FjallTable::open(directory, FjallConfig::default()).unwrap();
+    for commit in 1..=commits {
+        let mut rows = batch(b"last", &[commit]);
+        rows.put(vec![commit], vec![commit]);
+        table.commit(rows).unwrap();
+    }
+    drop(table);
+    // Recovery trims the preallocated space.
+    drop(FjallTable::open(directory, FjallConfig::default()).unwrap());
+    let path = content_path(directory, 1).join("0.jnl");
+    let bytes = fs::read(&path).unwrap();
+    (path, bytes)
+}
+
+/// Checks that the table is reported as damaged, or holds a prefix of the commits of `journal_of_commits`.
+fn assert_damaged_or_prefix(directory: &Path, case: &str) {
+    let table = match FjallTable::open(directory, FjallConfig::default()) {
+        Ok(table) => table,
+        Err(StoreError::Damaged(_)) => return,
+        Err(other) => panic!("{case}: {other}"),
+    };
+    let last = table.get(b"last").unwrap().map_or(0, |value| value[0]);
+    let present: Vec<u8> = (1..=9).filter(|commit| table.get(&[*commit]).unwrap().is_some()).collect();
+    assert_eq!(present, (1..=last).collect::<Vec<_>>(), "{case}");
+}
+
+#[test]
+fn a_flipped_bit_in_the_journal_leaves_a_prefix_of_the_commits_or_is_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, whole) = journal_of_commits(directory.path(), 3);
+    for place in whole.len() / 3..whole.len() * 2 / 3 {
+        let mut bytes = whole.clone();
+        bytes[place] ^= 0x02;
+        fs::write(&path, bytes).unwrap();
+        assert_damaged_or_prefix(directory.path(), &format!("byte {place}"));
+    }
+}
+
+#[test]
+fn damage_in_a_sealed_journal_leaves_no_gap_before_the_next_journal() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, whole) = journal_of_commits(directory.path(), 3);
+    let (sealed, newest) = whole.split_at(whole.len() * 2 / 3);
+    let write = |sealed: &[u8]| {
+        fs::write(&path, sealed).unwrap();
+        fs::write(path.with_file_name("1.jnl"), newest).unwrap();
+    };
+    let second_batch = whole.len() / 3;
+    for (place, value) in [(second_batch, 0), (second_batch, 9), (sealed.len() - 1, 9)] {
+        let mut bytes = sealed.to_vec();
+        bytes[place] = value;
+        write(&bytes);
+        assert_damaged_or_prefix(directory.path(), &format!("byte {place} is {value}"));
+    }
+    write(sealed);
+    let table = FjallTable::open(directory.path(), FjallConfig::default()).unwrap();
+    assert_eq!(table.get(b"last").unwrap().as_deref(), Some(&[3][..]));
+}
