@@ -6,9 +6,11 @@
 //!
 //! Invariants:
 //! * The watchdog holds no `/dev/fuse` descriptor and no file of the mount.
-//! * It is in neither the mount's session nor its process tree, so that a signal to those does not reach it.
+//! * It is in neither the mount's session nor its process tree, so that a signal to those does not reach it. If it
+//!   may, it also leaves the mount's cgroup.
 //! * It holds descriptors of the supervisor and of the connection, so a reused number cannot mislead it.
 
+use holdfast_mounts::Cgroup;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fd::OwnedFd;
 use rustix::fs::{Mode, OFlags};
@@ -63,6 +65,8 @@ fn open_abort_file(device: &str) -> io::Result<OwnedFd> {
 pub fn watchdog(is_detached: bool) -> io::Result<()> {
     if !is_detached {
         rustix::process::setsid()?;
+        // Without the privilege to move, the watchdog still covers every kill but that of the whole cgroup.
+        let _ = Cgroup::WATCHDOGS.join();
         return command().arg("--detached").spawn().map(drop);
     }
     let supervisor = io::stdin();

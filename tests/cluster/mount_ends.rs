@@ -1,6 +1,7 @@
 //! What an unmount or the death of a mount's process leaves behind, and what it does not wait for.
 
 use crate::fsck::fsck;
+use holdfast_tests::mount::Mount;
 use holdfast_tests::{Cluster, Options, Told, can_mount, until};
 use rustix::process::Signal;
 use std::fs::File;
@@ -141,14 +142,12 @@ fn invalidates(process: i32) -> bool {
     stacks.any(|stack| stack.contains("invalidate_inode_pages2"))
 }
 
-#[test]
-fn a_mount_that_is_killed_while_it_drops_dirty_pages_ends() {
-    if !can_mount("mount_ends::a_mount_that_is_killed_while_it_drops_dirty_pages_ends", &["python3"]) {
-        return;
-    }
+/// Starts a mount with `prepare`, kills it with `kill` while it drops dirty pages, and expects calls to fail.
+fn kill_during_an_invalidation(prepare: impl FnOnce(&mut Mount), kill: impl FnOnce(&mut Mount)) {
     let small = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
     let mut cluster = Cluster::start(&small).expect("a healthy cluster");
     let mounts = [cluster.mount().expect("mounted"), cluster.mount().expect("mounted")];
+    prepare(cluster.mounted(mounts[0]));
     let [ours, theirs] = mounts.map(|mount| cluster.mounted(mount).path().join("f"));
     std::fs::write(&ours, vec![0; 16 * MIB]).expect("written");
     let mut writer = Told::new(MAPPED_WRITER, &ours);
@@ -163,7 +162,38 @@ fn a_mount_that_is_killed_while_it_drops_dirty_pages_ends() {
         Ok(())
     })
     .expect("it begins");
-    cluster.mounted(mounts[0]).process().kill().expect("no thread is left");
+    kill(cluster.mounted(mounts[0]));
     assert!(holdfast_tests::command::shell(&format!("touch '{}'", ours.display()), LIMIT).is_err());
     other.kill().and_then(|()| other.wait()).expect("it ends");
+}
+
+#[test]
+fn a_mount_that_is_killed_while_it_drops_dirty_pages_ends() {
+    if can_mount("mount_ends::a_mount_that_is_killed_while_it_drops_dirty_pages_ends", &["python3"]) {
+        kill_during_an_invalidation(|_| (), |mount| mount.process().kill().expect("no thread is left"));
+    }
+}
+
+#[test]
+fn a_mount_whose_whole_cgroup_is_killed_ends() {
+    let name = "mount_ends::a_mount_whose_whole_cgroup_is_killed_ends";
+    if !can_mount(name, &["python3"]) {
+        return;
+    }
+    let mut tops = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"].map(Path::new).into_iter();
+    let Some(top) = tops.find(|top| top.join("cgroup.controllers").exists()) else {
+        return holdfast_tests::skip(name, "this host has no cgroup v2");
+    };
+    let group = top.join(format!("holdfast-test-{}", std::process::id()));
+    std::fs::create_dir(&group).expect("a cgroup");
+    let start_in_the_group = |mount: &mut Mount| {
+        mount.unmount().expect("unmounts");
+        let members = group.join("cgroup.procs").display().to_string();
+        mount.process().run_through(&["sh", "-c", r#"echo $$ >"$0" && exec "$@""#, &members]);
+        mount.restart().expect("mounted again");
+    };
+    kill_during_an_invalidation(start_in_the_group, |_| {
+        std::fs::write(group.join("cgroup.kill"), "1").expect("killed");
+        until("the cgroup to be empty", LIMIT, || Ok(std::fs::remove_dir(&group)?)).expect("no thread is left");
+    });
 }

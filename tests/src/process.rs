@@ -62,6 +62,11 @@ impl Process {
         self.command.extend(words.iter().map(ToString::to_string));
     }
 
+    /// Puts a program before the command, from the next start on. That program must `exec` its last arguments.
+    pub fn run_through(&mut self, words: &[&str]) {
+        self.command.splice(..0, words.iter().map(ToString::to_string));
+    }
+
     /// Sets an environment variable, from the next start on.
     pub fn set_variable(&mut self, name: &str, value: &str) {
         self.variables.push((name.into(), value.into()));

@@ -14,19 +14,18 @@
 //! * A mount that has left holds nothing of the container's image, secrets, network or cgroup, and runs no program or
 //!   library of the host's.
 
-mod cgroup;
 mod error;
 mod files;
 mod program;
 mod root;
 mod tend;
 
-pub use cgroup::leave_cgroup;
 pub use error::OutliveError;
 pub use root::leave_root;
 
 use error::cannot;
 use files::check_own_mounts;
+use holdfast_mounts::Cgroup;
 use holdfast_types::ClusterId;
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
@@ -50,6 +49,14 @@ pub enum Outlive {
     Cgroup,
     /// Its container.
     Container,
+}
+
+/// Moves this process, and so its future children, into the cgroup of the host's mounts.
+///
+/// # Errors
+/// When the host has no hierarchy, or one refuses the move.
+pub fn leave_cgroup() -> Result<(), OutliveError> {
+    Cgroup::MOUNTS.join().map_err(|error| cannot("join a cgroup at", error.path)(error.source))
 }
 
 /// Starts the processes of mounts.

@@ -7,7 +7,6 @@
 //! * A mount is told only once to upgrade to this binary. If that fails, the previous binary continues and is left
 //!   alone.
 
-use super::cgroup;
 use super::files::below;
 use super::program::PROGRAM;
 use super::root::{HOME, furnish};
@@ -28,7 +27,7 @@ const STAGGER: Duration = Duration::from_millis(200);
 pub(super) async fn tend(home: PathBuf) {
     let mut told = HashSet::new();
     loop {
-        let members = cgroup::members();
+        let members = holdfast_mounts::Cgroup::MOUNTS.members();
         told.retain(|supervisor| members.contains(supervisor));
         let processes: Vec<Process> = members.iter().filter_map(|process| Process::of(*process, &home)).collect();
         // Find the mounts by their supervisors, because one with outdated credentials may have no worker.
