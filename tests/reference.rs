@@ -63,6 +63,7 @@ fn words(kind: &str) -> &str {
         faults if faults.ends_with("Faults") => "table",
         "f64" => "number",
         "Option<Span>" => "duration, \"250 ms\"",
+        "Option<Delay>" => "duration or \"never\"",
         "Vec<u32>" => "list of whole numbers",
         list if list.starts_with("Vec<") => "tables",
         other => panic!("no description for the type {other}"),

@@ -1,9 +1,11 @@
 //! A metadata directory that is an old copy, a clone, another server's, or empty never wins: its server catches up,
-//! waits, or is refused with the remedy. Volumes stand for acknowledged changes, so these tests need no mount.
+//! waits, or is refused with the remedy. An intact majority resumes without the others. In most of these tests, volumes
+//! stand for acknowledged changes.
 
+use anyhow::Context;
 use holdfast_tests::command::{holdfast, run, shell};
 use holdfast_tests::process::Process;
-use holdfast_tests::{Cluster, Options, until};
+use holdfast_tests::{Cluster, Options, can_mount, until};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -79,6 +81,18 @@ fn configure(cluster: &Cluster, id: u64, changes: &[(&str, toml::Value)]) -> Pat
     path
 }
 
+/// Sets `resume-after` on three servers, for their next start.
+fn resume_after(cluster: &Cluster, delay: &str) {
+    (1..=3).for_each(|id| in_folder(cluster, id, &format!("sed -i '1i resume-after = \"{delay}\"' config.toml")));
+}
+
+/// Kills every server, and stops all first so that none sees another die.
+fn crash_all(cluster: &mut Cluster) {
+    let running = cluster.servers().iter_mut().filter_map(|server| server.is_running().then_some(server));
+    running.for_each(|server| server.suspend().expect("stopped"));
+    cluster.servers().iter_mut().for_each(|server| server.kill().expect("killed"));
+}
+
 fn assert_no_panic(cluster: &mut Cluster) {
     for server in cluster.servers() {
         assert!(!server.log().contains("panicked"), "{}", server.log_tail());
@@ -120,8 +134,71 @@ fn an_old_metadata_directory_catches_up_and_never_wins() {
 }
 
 #[test]
-fn two_of_three_need_an_operator_only_after_both_crash() {
+fn a_majority_serves_again_after_a_power_cut_that_one_host_does_not_survive() {
+    if !can_mount("a_majority_serves_again_after_a_power_cut_that_one_host_does_not_survive", &[]) {
+        return;
+    }
+    let mut cluster = Cluster::start(&Options { groups: Some(4), ..Options::default() }).expect("a healthy cluster");
+    let mount = cluster.mount().expect("mounted");
+    let at = cluster.mounted(mount).path().to_path_buf();
+    let write = |prefix: &str| {
+        let line = format!("cd '{0}' && for n in $(seq 16); do echo $n > {prefix}$n; done && sync . *", at.display());
+        shell(&line, LIMIT).expect("written");
+    };
+    write("before");
+    resume_after(&cluster, "2 s");
+    crash_all(&mut cluster);
+    cluster.mounted(mount).kill().expect("killed");
+    for name in ["storage-2", "storage-3", "metadata-2", "metadata-3"] {
+        cluster.server(name).expect("ours").start().expect("starts");
+    }
+    assert_volumes(&cluster, &["main"]);
+    until("the dead mount is fenced", LIMIT, || cluster.admin(&["fence", "--volume", "main"])).expect("it is");
+    cluster.mounted(mount).restart().expect("mounted again");
+    write("after");
+    for n in 1..=16 {
+        assert_eq!(std::fs::read_to_string(at.join(format!("before{n}"))).expect("read"), format!("{n}\n"));
+    }
+    cluster.start_all().expect("the host may still return");
+    assert_no_panic(&mut cluster);
+}
+
+#[test]
+fn a_storage_node_exposes_a_metadata_server_that_was_rolled_back_in_place() {
     let mut cluster = Cluster::start(&options(3)).expect("a healthy cluster");
+    resume_after(&cluster, "1 s");
+    kill(&mut cluster, &[2, 3]);
+    // Putting this back keeps the identities of HISTORY and of the logs' directories, as a block snapshot does.
+    in_folder(&cluster, 2, "cp -a data old && ln data/HISTORY kept");
+    start(&mut cluster, &[2]);
+    create(&cluster, "first");
+    // The first watermarks that the node stores may be older than the copy.
+    let file = cluster.folder().join("cluster/storage-1/data/.watermark");
+    for volume in ["second", "third", "fourth"] {
+        let before = std::fs::read(&file).ok();
+        create(&cluster, volume);
+        let stored = || (std::fs::read(&file).ok() != before).then_some(()).context("the watermark is unchanged");
+        until("the node stores a newer watermark", LIMIT, stored).expect("it does");
+    }
+    crash_all(&mut cluster);
+    in_folder(&cluster, 2, "find data -type f -delete && rm old/HISTORY && cp -a old/. data && mv kept data/HISTORY");
+    cluster.server("storage-1").expect("ours").start().expect("starts");
+    start(&mut cluster, &[2, 3]);
+    until("status names the witness", LIMIT, || {
+        let (status, _) = cluster.admin_json(&["status", "--json"], LIMIT)?;
+        anyhow::ensure!(status["reasons"].to_string().contains("storage node 1 has seen changes"), "{status}");
+        Ok(())
+    })
+    .expect("the servers wait");
+    start(&mut cluster, &[1]);
+    assert_volumes(&cluster, &["first", "second", "third", "fourth"]);
+    assert_no_panic(&mut cluster);
+}
+
+#[test]
+fn with_resume_after_never_two_of_three_need_an_operator_only_after_both_crash() {
+    let mut cluster = Cluster::start(&options(3)).expect("a healthy cluster");
+    resume_after(&cluster, "never");
     kill(&mut cluster, &[3]);
     create(&cluster, "first");
     kill(&mut cluster, &[1]);
@@ -143,6 +220,7 @@ fn two_of_three_need_an_operator_only_after_both_crash() {
     let logged = server(&mut cluster, 1).log().len();
     start(&mut cluster, &[1, 2]);
     until_logged(server(&mut cluster, 1), logged, "admin metadata proceed --without 3");
+    until_logged(server(&mut cluster, 1), logged, "It does not resume by itself");
     let refused = cluster.admin(&["metadata", "proceed", "--without", "2"]).expect_err("server 2 is running");
     assert!(format!("{refused:#}").contains("is not lost"), "{refused:#}");
     cluster.admin(&["metadata", "proceed", "--without", "3"]).expect("the servers proceed");

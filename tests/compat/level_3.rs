@@ -2,12 +2,13 @@
 
 use crate::Fixtures;
 use holdfast_types::{
-    FileName, Generation, InodeId, LogIndex, MapVersion, NodeId, Sequence, SessionId, Timestamp, VolumeId,
+    FileName, Generation, InodeId, LogIndex, MapVersion, NodeId, Sequence, SessionId, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::fences::OpenFences;
 use holdfast_wire::growth::Growth;
 use holdfast_wire::guard::{Guard, Intent};
+use holdfast_wire::history::Watermark;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::{
@@ -28,6 +29,8 @@ fn messages_of_level_3_keep_their_encoding() {
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
     fixtures.check("set-attributes.relative-mode", &set);
     fixtures.check("mtime-unchanged", &MTIME_UNCHANGED);
+    let watermark = Watermark([(Term(2), LogIndex(300)), (Term(4), LogIndex(500))]);
+    fixtures.check("extensions.watermark", &Extensions::default().with(&watermark));
     fixtures.finish();
 }
 

@@ -193,6 +193,18 @@ fn a_rolled_back_metadata_directory_catches_up_and_never_wins() {
     );
 }
 
+#[test]
+fn a_majority_resumes_after_a_power_cut_unless_it_was_rolled_back() {
+    use holdfast_simulation::{Survivors, run_power_cut};
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=90 } else { 1..=3 };
+    for seed in seeds {
+        let survivors = [Survivors::Current, Survivors::OneLags, Survivors::RolledBack][seed as usize % 3];
+        run_power_cut(seed, survivors).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+    }
+    let failure = run_power_cut(2, Survivors::RolledBackUnseen).expect_err("only the witnesses prevent the loss");
+    assert!(failure.reason.contains("applied an entry of"), "{}", failure.reason);
+}
+
 /// Regression: a zombie renews before the leader has swept its leases, and a file that it cached is removed. The leader
 /// panicked.
 #[test]

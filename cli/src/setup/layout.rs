@@ -230,6 +230,7 @@ fn metadata_config(
         groups: plan.groups,
         storage_expected: plan.sizes.storage,
         out_after: plan.out_after,
+        resume_after: None,
         cache: Size(64 << 20),
         backup_memory: None,
         telemetry_address: telemetry(telemetry_port),

@@ -8,7 +8,7 @@ mod nearest;
 mod units;
 
 pub use nearest::nearest;
-pub use units::{Size, Span, UnitError};
+pub use units::{Delay, Size, Span, UnitError};
 
 use serde::de::DeserializeOwned;
 use std::path::{Path, PathBuf};

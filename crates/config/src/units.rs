@@ -22,6 +22,10 @@ pub struct Size(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span(pub Duration);
 
+/// How long to wait before an automatic step: a [`Span`], or "never".
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Delay(pub Option<Duration>);
+
 /// An error in parsing a size or a duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{given:?} is not {wanted}")]
@@ -34,6 +38,8 @@ const SIZE_WANTED: &str = "a size: bytes, or a number with a unit (K, M, G, T or
                            KB, MB, GB, TB for powers of 1000), for instance \"64 MiB\"";
 const SPAN_WANTED: &str = "a duration in whole milliseconds: seconds, or numbers with units (ms, s, min, h, d), for \
                            instance \"250 ms\" or \"1h30m\"";
+const DELAY_WANTED: &str = "\"never\" or a duration: seconds, or numbers with units (ms, s, min, h, d), for instance \
+                            \"30 s\"";
 
 /// Splits off the leading number and the unit after it. Also returns the rest.
 fn term(text: &str) -> (&str, &str, &str) {
@@ -115,6 +121,27 @@ impl FromStr for Span {
     }
 }
 
+impl FromStr for Delay {
+    type Err = UnitError;
+
+    fn from_str(text: &str) -> Result<Self, UnitError> {
+        if text.trim().eq_ignore_ascii_case("never") {
+            return Ok(Self(None));
+        }
+        let delay = duration(text).ok_or_else(|| UnitError { given: text.into(), wanted: DELAY_WANTED })?;
+        Ok(Self(Some(delay)))
+    }
+}
+
+impl fmt::Display for Delay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some(delay) => Span(delay).fmt(f),
+            None => f.write_str("never"),
+        }
+    }
+}
+
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         show(self.0, SIZES, f)
@@ -164,6 +191,7 @@ macro_rules! written {
 
 written!(Size, SIZE_WANTED);
 written!(Span, SPAN_WANTED);
+written!(Delay, DELAY_WANTED);
 
 #[cfg(test)]
 mod tests;

@@ -26,6 +26,8 @@ pub mod tag {
     pub const OPEN_FENCES: u16 = 20;
     /// [`crate::reach::PathTimes`]
     pub const PATH_TIMES: u16 = 21;
+    /// [`crate::history::Watermark`]
+    pub const WATERMARK: u16 = 22;
     /// [`crate::health::Health`]
     pub const HEALTH: u16 = 80;
     /// [`crate::health::DiskReports`]

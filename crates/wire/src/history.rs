@@ -3,7 +3,7 @@
 //!
 //! Protocol level 2. The rules are in `metadata/core/src/admission`.
 
-use crate::extensions::Extensions;
+use crate::extensions::{Extension, Extensions, tag};
 use holdfast_types::{LogIndex, ServerId, Term};
 use serde::{Deserialize, Serialize};
 
@@ -84,4 +84,25 @@ pub struct HistoryReport {
     pub servers: Vec<(ServerId, String)>,
     /// None so far.
     pub extensions: Extensions,
+}
+
+/// The term and index of a committed entry in each shard. Feature level 3.
+///
+/// The leader adds it to its answer to a heartbeat. The storage node stores it, and adds it to its own heartbeats.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Watermark(pub [(Term, LogIndex); 2]);
+
+impl Watermark {
+    /// The higher term and the higher index of each shard. A log that holds both watermarks ends at or beyond them.
+    #[must_use]
+    pub fn furthest(self, other: Self) -> Self {
+        Self([0, 1].map(|shard| {
+            let ((term, index), (other_term, other_index)) = (self.0[shard], other.0[shard]);
+            (term.max(other_term), index.max(other_index))
+        }))
+    }
+}
+
+impl Extension for Watermark {
+    const TAG: u16 = tag::WATERMARK;
 }

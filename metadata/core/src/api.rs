@@ -27,6 +27,9 @@ use std::time::Duration;
 /// Time between two ticks.
 pub const TICK: Duration = Duration::from_millis(50);
 
+/// The default of [`Config::resume_after`]. Hosts that get power together normally boot within this time of each other.
+pub const RESUME_AFTER: Duration = Duration::from_secs(30);
+
 /// Ticks that cover a duration, rounded up.
 pub const fn ticks(duration: Duration) -> u64 {
     duration.as_millis().div_ceil(TICK.as_millis()) as u64
@@ -58,6 +61,8 @@ pub struct Config {
     pub storage_expected: u32,
     /// How long a disk may be absent before its data is rebuilt on other disks.
     pub out_after: Duration,
+    /// How long a restarted majority waits for silent servers before it resumes without them. `None` means for ever.
+    pub resume_after: Option<Duration>,
     /// Name of the volume that is made when the pool forms.
     pub first_volume: String,
     /// This server's build. The pool forms at its highest level, unless an older server has connected.
@@ -83,6 +88,7 @@ impl Config {
             groups: 256,
             storage_expected: 3,
             out_after: holdfast_types::limits::OUT_AFTER,
+            resume_after: Some(RESUME_AFTER),
             first_volume: "main".into(),
             build: Build::THIS,
             limits: Limits::default(),

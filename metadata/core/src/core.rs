@@ -399,6 +399,12 @@ impl MetadataCore {
                 self.monitor.refused(from, reason, &self.cluster.machine, self.clock, &mut self.out);
                 error = access::as_understood(&self.cluster.machine, from, &envelope, reason.clone());
             }
+            // A storage node that finds no leader sends its heartbeats to every server in turn.
+            if let (MetadataError::NotLeader { .. }, Caller::Storage(node)) = (&error, from)
+                && let Request::HeartbeatV2 { extensions, .. } = &envelope.request
+            {
+                self.admission.hear_node(node, extensions);
+            }
             return self.refuse(waiter.asker, shard, error);
         }
         if let Some(reason) = access::read_only_refusal(&self.cluster.machine, from, &envelope) {
@@ -530,6 +536,7 @@ impl MetadataCore {
             sessions: self.volumes.machine.sessions(),
             dropped: self.volumes.machine.dropped(),
             families: self.volumes.machine.families(),
+            volumes_applied: self.volumes.applied_end(),
             clock: self.clock,
             tokens: &mut self.tokens,
             replies: &mut self.replies,

@@ -2,7 +2,8 @@
 //!
 //! Relative paths are relative to the directory of the file, so that the directory can be copied to its host as it is.
 
-use holdfast_config::{Checked, Nonsense, Size, Span, nonsense, port};
+use holdfast_config::{Checked, Delay, Nonsense, Size, Span, nonsense, port};
+use holdfast_metadata_core::api::RESUME_AFTER;
 use holdfast_telemetry::http::OFF;
 use holdfast_types::{ClusterId, ServerId, limits};
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,10 @@ pub struct Config {
     /// s".
     #[serde(default = "default_out_after")]
     pub out_after: Span,
+    /// After a crash of all servers, a majority waits this long for the others and then resumes without them. Needs
+    /// feature level 3. Set it on every server. Default "30 s", at least "1 s".
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resume_after: Option<Delay>,
     /// The block cache of the tables. The server needs about 100 MiB more. Default "64 MiB", at least "1 MiB".
     #[serde(default = "default_cache")]
     pub cache: Size,
@@ -128,6 +133,11 @@ impl Config {
         self.listen_address.as_deref().unwrap_or(&self.address)
     }
 
+    /// How long a majority waits for silent servers; `None` means for ever.
+    pub fn resume_delay(&self) -> Option<Duration> {
+        self.resume_after.map_or(Some(RESUME_AFTER), |delay| delay.0)
+    }
+
     /// This server's id.
     pub fn server_id(&self) -> ServerId {
         ServerId(self.id)
@@ -171,6 +181,10 @@ impl Checked for Config {
         }
         if self.out_after.0 < Duration::from_secs(1) {
             return nonsense("out-after", format!("{} is less than 1 s", self.out_after));
+        }
+        if let Some(delay) = self.resume_delay().filter(|delay| *delay < Duration::from_secs(1)) {
+            let reason = format!("{} is less than 1 s; write for instance \"30 s\", or \"never\"", Span(delay));
+            return nonsense("resume-after", reason);
         }
         if self.cache < Size(1 << 20) {
             return nonsense("cache", format!("{} is less than 1 MiB; write for instance \"64 MiB\"", self.cache));
@@ -216,6 +230,7 @@ mod tests {
             groups: 256,
             storage_expected: 3,
             out_after: default_out_after(),
+            resume_after: None,
             cache: default_cache(),
             backup_memory: None,
             telemetry_address: default_telemetry_address(),
@@ -234,6 +249,23 @@ mod tests {
         assert_eq!(holdfast_config::parse::<Config>(&text, path).expect("decodes"), sample());
         let error = holdfast_config::parse::<Config>(&format!("relicas = 1\n{text}"), path).expect_err("unknown key");
         assert_eq!(error.to_string(), "m/config.toml:1: unknown key \"relicas\"; did you mean \"replicas\"?");
+    }
+
+    #[test]
+    fn resume_after_is_a_duration_or_never() {
+        let text = toml::to_string(&sample()).expect("encodes");
+        assert!(!text.contains("resume-after"), "release 0.2.0 must be able to read a new file");
+        let delay = |value: &str| {
+            let parsed = holdfast_config::parse::<Config>(&format!("resume-after = {value}\n{text}"), Path::new("c"));
+            parsed.map(|config| config.resume_delay().map(|delay| delay.as_secs())).map_err(|error| error.to_string())
+        };
+        assert_eq!(sample().resume_delay(), Some(Duration::from_secs(30)));
+        for (value, seconds) in [("5", Some(5)), ("'2 min'", Some(120)), ("'never'", None), ("'Never'", None)] {
+            assert_eq!(delay(value), Ok(seconds), "{value}");
+        }
+        for value in ["0", "-1", "false", "'soon'"] {
+            assert!(delay(value).is_err_and(|error| error.contains("\"never\"")), "{value}: {:?}", delay(value));
+        }
     }
 
     #[test]

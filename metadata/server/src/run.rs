@@ -382,6 +382,7 @@ fn core_config(config: &Config, birth: &Birth) -> CoreConfig {
         groups: config.groups,
         storage_expected: config.storage_expected,
         out_after: config.out_after.0,
+        resume_after: config.resume_delay(),
         servers,
         listed: config.servers.iter().map(|server| ServerId(server.id)).collect(),
         incarnation: birth.incarnation,

@@ -92,6 +92,8 @@ impl Control {
         loop {
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() {
+                // Start here next time, or a few dead servers could use up every deadline before the others are asked.
+                self.leader.store(at, Ordering::Relaxed);
                 return Err(MetadataError::Unavailable { reason });
             }
             // The server's build is unknown before the first hello. An older server then refuses the request, and is

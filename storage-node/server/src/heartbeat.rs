@@ -6,6 +6,7 @@ use crate::metrics::Metrics;
 use crate::owner::Owner;
 use crate::shell::{fetch_map, take_map};
 use crate::status::{Missing, SharedStatus, Vitals};
+use crate::watermark_file::WatermarkFile;
 use holdfast_storage_core::Input;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
@@ -44,6 +45,7 @@ pub(crate) struct Beat {
     pub owner: Weak<Owner>,
     pub fetching: Arc<AtomicBool>,
     pub metrics: Arc<Metrics>,
+    pub watermark_file: Arc<WatermarkFile>,
     /// Recent round-trip time of heartbeats.
     pub round_trip: Mutex<Gauge>,
     pub path_times: watch::Receiver<PathTimes>,
@@ -141,6 +143,9 @@ impl Beat {
         if let Some(open) = owner.open_fences() {
             extensions.set(&open);
         }
+        if let Some(watermark) = self.watermark_file.newest() {
+            extensions.set(&watermark);
+        }
         let times = self.path_times.borrow();
         if !times.0.is_empty() {
             extensions.set(&*times);
@@ -159,6 +164,9 @@ impl Beat {
                 self.round_trip().add(now, now.since(sent_at));
                 *self.failing.lock().unwrap_or_else(PoisonError::into_inner) = Failing::default();
                 self.contact.send_if_modified(|contact| std::mem::replace(contact, Contact::Heard) != Contact::Heard);
+                if let Ok(Some(watermark)) = extensions.get() {
+                    self.watermark_file.take(watermark);
+                }
                 if let Some(owner) = self.owner.upgrade() {
                     let reclaimable = matches!(extensions.get(), Ok(Some(Reclaimable)));
                     owner.submit([Input::LeaderHeard { sent_at }, Input::Reclaimable(reclaimable)]);

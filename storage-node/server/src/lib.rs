@@ -37,6 +37,7 @@ mod shell;
 mod status;
 mod timings;
 mod verdict;
+mod watermark_file;
 
 pub use error::Error;
 pub use run::{Listening, run};

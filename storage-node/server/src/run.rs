@@ -30,6 +30,7 @@ use crate::shell::Shell;
 use crate::status::{Missing, SharedStatus};
 use crate::timings::RequestTimings;
 use crate::verdict::{self, Verdict};
+use crate::watermark_file::WatermarkFile;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
@@ -245,6 +246,7 @@ struct Node {
     fetching: Arc<AtomicBool>,
     inspector: Arc<Inspector>,
     map_file: Arc<MapFile>,
+    watermark_file: Arc<WatermarkFile>,
     scrubs: Arc<ScrubFile>,
     threads: Threads,
 }
@@ -277,6 +279,7 @@ impl Node {
         let scrubs = Arc::new(ScrubFile::open(open.clone().map(|disk| (disk.disk_id(), disk.path.clone())).collect()));
         let directories: Vec<PathBuf> = open.map(|disk| disk.path.clone()).collect();
         let map_file = Arc::new(MapFile::new(directories.clone()));
+        let watermark_file = Arc::new(WatermarkFile::open(directories.clone()));
         let lineage =
             Lineage::new(map_file.read().version, stores.iter().map(|(id, store)| (*id, store.earlier_incarnations())));
         let (disks, threads) = disk::start(stores, &report, &metrics, disk::SLOW)?;
@@ -348,6 +351,7 @@ impl Node {
             fetching,
             inspector,
             map_file,
+            watermark_file,
             scrubs,
             threads,
         })
@@ -374,6 +378,7 @@ impl Node {
             owner: Arc::downgrade(&self.owner),
             fetching: Arc::clone(&self.fetching),
             metrics: Arc::clone(&self.metrics),
+            watermark_file: Arc::clone(&self.watermark_file),
             round_trip: Mutex::default(),
             path_times,
             failing: Mutex::default(),
@@ -383,6 +388,7 @@ impl Node {
         tasks.spawn(Arc::clone(&beat).run());
         tasks.spawn(beat.follow_map());
         tasks.spawn(Arc::clone(&self.map_file).run());
+        tasks.spawn(Arc::clone(&self.watermark_file).run());
         tasks.spawn(tick(Arc::clone(&self.owner), Arc::clone(&self.requests), Arc::clone(&self.audit)));
         let identity = renewal.identity().clone();
         tasks.spawn(crate::paths::run(identity, Arc::clone(&self.owner), Arc::clone(&self.control), probed));

@@ -8,6 +8,7 @@ use holdfast_sim::Actor;
 use holdfast_storage_core::Input;
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{Instant, LogIndex, ShardId};
+use holdfast_wire::history::Watermark;
 use holdfast_wire::map::KERNEL_LABEL;
 use holdfast_wire::metadata::{Answer, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
 use std::collections::BTreeMap;
@@ -45,11 +46,13 @@ pub(super) struct Control {
     questions: BTreeMap<u64, Question>,
     next: u64,
     leader: usize,
+    /// The leader's last watermark.
+    pub(super) watermark: Option<Watermark>,
 }
 
 impl Control {
-    pub(super) fn new(leader: usize) -> Self {
-        Self { questions: BTreeMap::new(), next: 1, leader }
+    pub(super) fn new(leader: usize, watermark: Option<Watermark>) -> Self {
+        Self { questions: BTreeMap::new(), next: 1, leader, watermark }
     }
 
     fn count(&self, is: impl Fn(&Purpose) -> bool) -> usize {
@@ -149,7 +152,10 @@ impl Sim {
         let Some(question) = process.control.questions.remove(&id) else { return };
         match question.purpose {
             Purpose::Heartbeat { sent_at } => {
-                if let Ok(Response::HeardV2 { version, .. }) = result {
+                if let Ok(Response::HeardV2 { version, extensions, .. }) = result {
+                    if let Ok(Some(watermark)) = extensions.get() {
+                        process.control.watermark = Some(watermark);
+                    }
                     let behind = version > process.cores.map_version();
                     process.gauges.heard(self.world.local_now(actor), sent_at);
                     self.node_input(at, Input::LeaderHeard { sent_at });
@@ -229,7 +235,10 @@ impl Sim {
             round_trip_us,
         };
         let purpose = Purpose::Heartbeat { sent_at };
-        let request = Request::HeartbeatV2 { heartbeat, extensions: process.cores.extensions() };
-        self.ask(at, purpose, request, (NODE_TTL, PATIENCE));
+        let mut extensions = process.cores.extensions();
+        if let Some(watermark) = &process.control.watermark {
+            extensions.set(watermark);
+        }
+        self.ask(at, purpose, Request::HeartbeatV2 { heartbeat, extensions }, (NODE_TTL, PATIENCE));
     }
 }

@@ -55,6 +55,7 @@ pub use run::exchange::run_exchange;
 pub use run::host_death::run_host_death;
 pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
+pub use run::power_cut::{Survivors, run_power_cut};
 pub use run::replay::{REPLAYS, run_replay};
 pub use run::rollback::run_with_rollbacks;
 pub use run::sets::run_with_replicas;

@@ -20,6 +20,7 @@ use holdfast_types::{ChunkKey, ClusterId, DiskId, GroupId, Incarnation, Injected
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::group::GroupBody;
+use holdfast_wire::history::Watermark;
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -45,6 +46,8 @@ pub(super) struct Node {
     pub(super) rotten: BTreeSet<(GroupId, ChunkKey)>,
     /// Set on the one node whose disk is restored from copies.
     pub(super) restores: Option<Restores>,
+    /// The watermark on its disk.
+    pub(super) watermark: Option<Watermark>,
 }
 
 /// The state that a crash loses.
@@ -100,6 +103,7 @@ impl Node {
             noted: BTreeMap::new(),
             rotten: BTreeSet::new(),
             restores: None,
+            watermark: None,
         }
     }
 }
@@ -169,7 +173,7 @@ impl Sim {
             requests: BTreeMap::new(),
             request_next: 1,
             peers: BTreeMap::new(),
-            control: Control::new(self.prng.below(3) as usize),
+            control: Control::new(self.prng.below(3) as usize, node.watermark),
             map_told: MapVersion(0),
             acknowledged: MapVersion(0),
             failed: false,
@@ -418,8 +422,9 @@ impl Sim {
         if let Node { restores: Some(restores), disk, table, .. } = &mut self.nodes[at] {
             restores.maybe_copy(disk, table);
         }
-        let actor = self.nodes[at].actor;
-        let Some(process) = &mut self.nodes[at].process else { return };
+        let Node { actor, process: Some(process), watermark, .. } = &mut self.nodes[at] else { return };
+        let actor = *actor;
+        *watermark = process.control.watermark;
         process.chores += 1;
         process.store.tick();
         if let Some(job) = process.store.begin_punch() {

@@ -13,6 +13,7 @@ pub(super) mod host_death;
 pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod outage;
+pub(super) mod power_cut;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod replay;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]

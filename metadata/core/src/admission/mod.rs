@@ -16,11 +16,14 @@
 //! * A suspect directory stays suspect, across restarts, until it has caught up.
 //! * A directory may date from when its server was the only voter. It rejoins only if the server has not since used it
 //!   to lead alone.
+//! * A server stops waiting for a silent peer only if the operator says so, or if the witnesses agree (`resume`).
 
 mod history;
 mod notice;
+mod resume;
 mod roster;
 mod rule;
+mod witnesses;
 
 use crate::api::{Caller, Config, Effect, StartError, ticks};
 use crate::cluster::Cluster;
@@ -30,15 +33,18 @@ use crate::replica::gate::LogEnd;
 use crate::report::Report;
 use crate::volumes::Volumes;
 use history::Recorder;
-use holdfast_types::{InjectedBug, Instant, LogIndex, ServerId, ShardId, Term, prng};
+use holdfast_types::{InjectedBug, Instant, LogIndex, NodeId, ServerId, ShardId, Term, prng};
 use holdfast_wire::build::Build;
+use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::{HistoryReport, Mark, Run, ShardHistory, Trust};
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PeerMessage;
+use resume::{Outlook, Resume};
 use roster::Roster;
 use rule::Witness;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use witnesses::Survivor;
 
 /// Time between two reports to a peer that has not asked.
 const REPORT_TICKS: u64 = ticks(Duration::from_millis(250));
@@ -77,18 +83,22 @@ struct Peer {
     /// The nonce of its last report, and the tick at which that came.
     nonce: u64,
     heard: u64,
+    /// The tick of the first report with that nonce.
+    met: u64,
     /// The nonce of the last report that the peer sent while not admitted. A different one means that it has restarted.
     restarted: u64,
     /// The trust level in the peer's last report that echoed this server's nonce.
     trust: Option<Trust>,
     terms: [Term; 2],
+    /// Per shard: the end of the peer's log in its last report.
+    logs: [LogEnd; 2],
     /// Per shard: the end of the peer's log. Cleared once this server's log has reached it.
     floors: [Option<LogEnd>; 2],
     /// The highest run number of this server that the peer has seen.
     seen_run: u64,
     /// It runs a release that sends no reports.
     released: bool,
-    /// The operator has declared it lost.
+    /// It counts as lost, and is not waited for.
     waived: bool,
 }
 
@@ -114,6 +124,9 @@ pub(crate) struct Admission {
     paused: Option<u64>,
     /// The tick since which the server waits.
     waiting_since: Option<u64>,
+    resume: Resume,
+    /// Whether the server will stop waiting by itself, as of the last tick. `None` if no silent peer holds it up.
+    outlook: Option<Outlook>,
     /// Injected bug: every directory is trusted.
     trusting: bool,
 }
@@ -150,6 +163,8 @@ impl Admission {
             active_at: now,
             paused: None,
             waiting_since: None,
+            resume: Resume::new(config.resume_after),
+            outlook: None,
             trusting,
         })
     }
@@ -167,6 +182,7 @@ impl Admission {
         if !periodic && self.is_caught_up() {
             return;
         }
+        self.resume_if_due(&shards, out);
         self.advance(&mut shards, out);
         let mut members = self.roster.members();
         if self.phase == Phase::Comparing {
@@ -181,6 +197,55 @@ impl Admission {
         if waited % NOTICE_AGAIN_TICKS == NOTICE_TICKS {
             let report = if waited == NOTICE_TICKS { Report::AdmissionDelayed } else { Report::Admission };
             out.extend(self.waiting().map(|text| Effect::Report(report(text))));
+        }
+    }
+
+    /// Stops waiting for the silent voters once the delay has passed and the witnesses agree.
+    fn resume_if_due(&mut self, shards: &Shards<'_>, out: &mut Vec<Effect>) {
+        self.outlook = None;
+        let survivors = self.survivors(shards);
+        let silent: Vec<ServerId> = self.waits_for().into_iter().filter(|id| !survivors.contains_key(id)).collect();
+        if silent.is_empty() {
+            return;
+        }
+        // The delay starts again whenever a peer arrives or leaves.
+        let reported = self.peers.iter().filter(|(_, peer)| peer.trust.is_some());
+        let changes = reported.map(|(id, peer)| if silent.contains(id) { peer.heard } else { peer.met });
+        let waited = self.ticks - changes.max().unwrap_or(0);
+        let outlook = self.resume.outlook(&shards.0.machine, self.roster.sets(), &survivors, waited);
+        self.outlook = Some(outlook);
+        if outlook == Outlook::Now {
+            silent.iter().for_each(|id| self.peers.entry(*id).or_default().waived = true);
+            out.push(Effect::Report(Report::Admission(notice::resuming(self.me.0, &silent))));
+        }
+    }
+
+    /// This server and the voters that are present.
+    fn survivors(&self, shards: &Shards<'_>) -> BTreeMap<ServerId, Survivor> {
+        let own = Survivor { trust: self.trust, logs: shards.histories().map(|log| log.last) };
+        let present = self.roster.voters().into_iter().filter_map(|id| {
+            let peer = self.peers.get(&id).filter(|peer| self.ticks < peer.heard + PRESENT_TICKS)?;
+            Some((id, Survivor { trust: peer.trust?, logs: peer.logs }))
+        });
+        present.chain([(self.me.0, own)]).collect()
+    }
+
+    /// The voters whose reports or entries this server lacks.
+    fn waits_for(&self) -> BTreeSet<ServerId> {
+        match self.phase {
+            Phase::Comparing => {
+                let is_silent = |id: &ServerId| *id != self.me.0 && self.witness(*id) == Witness::Silent;
+                self.roster.voters().into_iter().filter(is_silent).collect()
+            }
+            Phase::Recording => BTreeSet::new(),
+            Phase::Admitted => (0..2).flat_map(|shard| self.floors(shard)).map(|(id, _)| id).collect(),
+        }
+    }
+
+    /// A storage node that looks for the leader has sent a heartbeat with these extensions.
+    pub(crate) fn hear_node(&mut self, node: NodeId, extensions: &Extensions) {
+        if !self.is_caught_up() {
+            self.resume.witnesses.hear_node(node, extensions);
         }
     }
 
@@ -221,6 +286,7 @@ impl Admission {
         }
         self.watch_for_pause(now, &shards);
         self.roster.learn(&report.shards, &report.servers);
+        self.resume.witnesses.hear_server(from, report.shards.each_ref().map(|shard| shard.applied));
         if self.is_reverted(&report.seen, &shards) {
             // The reports so far, and the nonce that they echo, belong to the abandoned history.
             self.nonce = prng::mix(self.nonce ^ report.nonce ^ now.0).max(1);
@@ -228,6 +294,9 @@ impl Admission {
             self.compare_again(&mut shards, out);
         }
         let peer = self.peers.entry(from).or_default();
+        if peer.nonce != report.nonce {
+            peer.met = self.ticks;
+        }
         (peer.nonce, peer.heard, peer.released) = (report.nonce, self.ticks, false);
         if report.run.is_none() && std::mem::replace(&mut peer.restarted, report.nonce) != report.nonce {
             shards.0.probe_again(from);
@@ -256,6 +325,7 @@ impl Admission {
         let peer = self.peers.entry(from).or_default();
         let first = peer.trust.replace(report.trust).is_none();
         peer.waived = false;
+        peer.logs = report.shards.each_ref().map(|shard| shard.last);
         peer.seen_run = peer.seen_run.max(report.seen.run.number);
         for (at, shard) in report.shards.iter().enumerate() {
             peer.terms[at] = peer.terms[at].max(shard.term);
@@ -465,13 +535,12 @@ impl Admission {
                 let is_silent = |id: &ServerId| *id != me && !matches!(self.witness(*id), Witness::Reported(_));
                 let silent: Vec<ServerId> = self.roster.voters().into_iter().filter(is_silent).collect();
                 let is_quorum = |set: &[ServerId]| set.iter().filter(|id| !is_silent(id)).count() > set.len() / 2;
-                Some(notice::comparing(me, self.trust, &silent, self.roster.sets().all(is_quorum)))
+                Some(notice::comparing(me, self.trust, &silent, self.roster.sets().all(is_quorum), self.outlook))
             }
             Phase::Recording => Some(notice::starting(me)),
             Phase::Admitted => {
-                let ahead: BTreeSet<ServerId> = (0..2).flat_map(|at| self.floors(at)).map(|(id, _)| id).collect();
-                let ahead: Vec<ServerId> = ahead.into_iter().collect();
-                (!ahead.is_empty()).then(|| notice::catching_up(me, self.trust, &ahead))
+                let ahead: Vec<ServerId> = self.waits_for().into_iter().collect();
+                (!ahead.is_empty()).then(|| notice::catching_up(me, self.trust, &ahead, self.outlook))
             }
         }
     }

@@ -1,6 +1,9 @@
 //! Messages for the operator about a server that does not vote yet.
 
-use holdfast_types::ServerId;
+use super::resume::Outlook;
+use super::witnesses::Obstacle;
+use crate::api::{Caller, TICK};
+use holdfast_types::{ServerId, readable};
 use holdfast_wire::history::Trust;
 
 /// Why a server has to compare its history.
@@ -21,13 +24,19 @@ pub(super) fn starting(me: ServerId) -> String {
 }
 
 /// A server waits for reports from the `silent` voters. `has_quorum` means that it could continue without them.
-pub(super) fn comparing(me: ServerId, trust: Trust, silent: &[ServerId], has_quorum: bool) -> String {
+pub(super) fn comparing(
+    me: ServerId,
+    trust: Trust,
+    silent: &[ServerId],
+    has_quorum: bool,
+    outlook: Option<Outlook>,
+) -> String {
     let start = format!("metadata server {} does not vote yet: {}", me.0, cause(trust));
     if silent.is_empty() {
         return format!("{start}, and it waits for the other metadata servers to contact it");
     }
     let way_out = if has_quorum {
-        proceed(silent)
+        prospect(outlook) + &proceed(silent)
     } else {
         "If a majority is lost for good, restore a backup: holdfast admin metadata restore".to_owned()
     };
@@ -59,14 +68,53 @@ pub(super) fn forked(peer: ServerId) -> String {
 }
 
 /// A server waits for entries that the servers `ahead` hold.
-pub(super) fn catching_up(me: ServerId, trust: Trust, ahead: &[ServerId]) -> String {
+pub(super) fn catching_up(me: ServerId, trust: Trust, ahead: &[ServerId], outlook: Option<Outlook>) -> String {
     format!(
-        "metadata server {} is catching up: {}, and it votes only for a log that is as new as that of {}. {}",
+        "metadata server {} is catching up: {}, and it votes only for a log that is as new as that of {}. {}{}",
         me.0,
         cause(trust),
         list(ahead),
+        prospect(outlook),
         proceed(ahead)
     )
+}
+
+/// A server stops waiting by itself.
+pub(super) fn resuming(me: ServerId, silent: &[ServerId]) -> String {
+    format!(
+        "metadata server {} resumes without {}: a majority is back, and the storage nodes have seen no change that it lacks",
+        me.0,
+        list(silent)
+    )
+}
+
+/// Whether the wait will end by itself, as a sentence that another can follow.
+fn prospect(outlook: Option<Outlook>) -> String {
+    let reason = match outlook {
+        None | Some(Outlook::Now | Outlook::Blocked(Obstacle::NoMajority)) => return String::new(),
+        Some(Outlook::After(ticks)) => {
+            let seconds = ticks.div_ceil(1000 / TICK.as_millis() as u64);
+            return format!("It resumes without them in {}. ", readable::seconds(seconds));
+        }
+        Some(Outlook::Blocked(Obstacle::FewWitnesses(missing))) => {
+            let nodes = if missing == 1 { "node" } else { "nodes" };
+            return format!("To resume without them, it must hear from {missing} more storage {nodes}. ");
+        }
+        Some(Outlook::Never) => "`resume-after` is \"never\"".to_owned(),
+        Some(Outlook::LevelTooLow) => "the cluster is below feature level 3".to_owned(),
+        Some(Outlook::Blocked(Obstacle::Suspect(id))) => {
+            format!("the directory of metadata server {} may be out of date", id.0)
+        }
+        Some(Outlook::Blocked(Obstacle::Contradicted(witness))) => {
+            let witness = match witness {
+                Caller::Storage(node) => format!("storage node {}", node.0),
+                Caller::Server(server) => list(&[server]),
+                other => other.certificate_name(),
+            };
+            format!("{witness} has seen changes that the running servers lack, so a directory was rolled back")
+        }
+    };
+    format!("It does not resume by itself, because {reason}. ")
 }
 
 fn proceed(without: &[ServerId]) -> String {

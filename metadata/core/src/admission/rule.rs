@@ -16,7 +16,7 @@ use holdfast_wire::history::Trust;
 pub(super) enum Witness {
     /// It has not reported since this server started.
     Silent,
-    /// It is silent, and the operator has declared it lost.
+    /// It is silent, and counts as lost.
     Waived,
     Reported(Trust),
 }

@@ -5,6 +5,7 @@ use crate::api::{Config, Counters, Effect};
 use crate::builds::Builds;
 use crate::clock::Clock;
 use crate::health::Observation;
+use crate::replica::gate::LogEnd;
 use crate::replica::{Replica, Token};
 use crate::replies::{self, Asker, Replies};
 use crate::tables::session::SessionRow;
@@ -30,6 +31,8 @@ pub(crate) struct ClusterContext<'a> {
     pub(crate) used: &'a dyn Fn(VolumeId) -> (u64, u64),
     /// Completes the leader's observation with what the rest of the server knows, and assesses it.
     pub(crate) assess: &'a dyn Fn(&Replica<Cluster>, Observation) -> Health,
+    /// The last entry that this server has applied in shard 1.
+    pub(crate) volumes_applied: LogEnd,
     pub(crate) clock: Clock,
     pub(crate) tokens: &'a mut Token,
     pub(crate) replies: &'a mut Replies,

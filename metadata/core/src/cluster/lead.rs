@@ -28,6 +28,7 @@ use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::evidence::{NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
+use holdfast_wire::history::Watermark;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
@@ -574,6 +575,9 @@ impl ClusterLead {
                 let mut extensions = Extensions::default();
                 if self.retention.is_reclaimable(machine) {
                     extensions.set(&Reclaimable);
+                }
+                if machine.level() >= Level::V3 {
+                    extensions.set(&Watermark([cx.replica.applied_end(), cx.volumes_applied]));
                 }
                 Response::HeardV2 {
                     version: machine.version(),

@@ -193,6 +193,11 @@ impl<M: Machine> Replica<M> {
         self.applied.index
     }
 
+    /// The term and index of the last applied entry.
+    pub(crate) fn applied_end(&self) -> LogEnd {
+        (self.applied.term, self.applied.index)
+    }
+
     pub(crate) fn table(&self) -> &Arc<dyn Table> {
         &self.table
     }

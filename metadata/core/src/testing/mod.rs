@@ -363,14 +363,23 @@ impl World {
         panic!("it does not come to this: {what}");
     }
 
+    /// Sends each storage node's heartbeat to the leader, or to every server if there is none.
     fn heartbeats(&mut self) {
-        let Some(leader) = self.leader(ShardId::CLUSTER) else { return };
-        let version = self.core(leader).map_version();
+        let leader = self.leader(ShardId::CLUSTER);
+        let running = self.servers.iter().filter(|(id, server)| server.core.is_some() && !self.isolated.contains(id));
+        let receivers: Vec<u64> = running.map(|(id, _)| *id).filter(|id| leader.is_none_or(|led| led == *id)).collect();
+        for node in self.storage.values_mut() {
+            let answer = self.answers.remove(&node.heartbeat).map(|answer| answer.result);
+            if let Some(Ok(Response::HeardV2 { extensions, .. })) = answer {
+                node.watermark = extensions.get().unwrap();
+            }
+        }
+        let version = leader.map(|leader| self.core(leader).map_version());
         for (id, node) in self.storage.clone() {
             if !node.alive {
                 continue;
             }
-            if !node.deaf {
+            if let Some(version) = version.filter(|_| !node.deaf) {
                 self.storage.get_mut(&id).unwrap().acknowledged = version;
             }
             let disk = DiskState {
@@ -395,14 +404,20 @@ impl World {
                 leaving: node.leaving,
                 round_trip_us: Some(node.round_trip_us),
             };
-            let mut extensions =
-                sources::evidence(&node, self.core(leader).cluster.machine.groups.iter().map(|(id, _)| id));
-            extensions.set(&node.path_times);
-            if let Some(volume) = node.stuck {
-                extensions.set(&OpenFences { map: version, volumes: [volume].into() });
+            for to in receivers.iter().copied() {
+                let groups = self.core(to).cluster.machine.groups.iter().map(|(id, _)| id);
+                let mut extensions = sources::evidence(&node, groups);
+                extensions.set(&node.path_times);
+                if let Some(volume) = node.stuck {
+                    extensions.set(&OpenFences { map: version, volumes: [volume].into() });
+                }
+                if let Some(watermark) = &node.watermark {
+                    extensions.set(watermark);
+                }
+                let request = Request::HeartbeatV2 { heartbeat: heartbeat.clone(), extensions };
+                let asked = envelope(ShardId::CLUSTER, SessionId::NONE, request);
+                self.storage.get_mut(&id).unwrap().heartbeat = self.ask_as(to, Caller::Storage(NodeId(id)), asked);
             }
-            let request = Request::HeartbeatV2 { heartbeat, extensions };
-            self.ask_as(leader, Caller::Storage(NodeId(id)), envelope(ShardId::CLUSTER, SessionId::NONE, request));
         }
     }
 

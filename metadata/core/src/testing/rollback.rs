@@ -1,6 +1,8 @@
 //! A server whose directory is rolled back catches up or waits; it never decides an election with what it has
 //! forgotten.
 
+mod power_cut;
+
 use super::{Server, World, name};
 use crate::History;
 use crate::api::{Caller, Config, Input, Limits, Recovered, StartError};

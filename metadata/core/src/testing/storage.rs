@@ -2,6 +2,7 @@
 
 use holdfast_types::{MapVersion, OpNumber, VolumeId};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp};
+use holdfast_wire::history::Watermark;
 use holdfast_wire::reach::PathTimes;
 
 /// The answer of a node that holds no chunks, except that ended sessions have written files up to `end`.
@@ -26,6 +27,9 @@ pub(crate) struct Storage {
     pub(crate) acknowledged: MapVersion,
     /// It is deaf only because a write to this volume is stuck, and says so.
     pub(crate) stuck: Option<VolumeId>,
+    /// The leader's last watermark, and the number of the heartbeat whose answer brings the next.
+    pub(crate) watermark: Option<Watermark>,
+    pub(crate) heartbeat: u64,
     pub(crate) leaving: bool,
     pub(crate) failed: bool,
     /// It could not open its disk, and does not report it.
@@ -50,6 +54,8 @@ impl Storage {
             deaf: false,
             acknowledged: MapVersion(0),
             stuck: None,
+            watermark: None,
+            heartbeat: 0,
             leaving: false,
             failed: false,
             diskless: false,

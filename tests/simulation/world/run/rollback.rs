@@ -21,7 +21,7 @@ const OVER_BY: Duration = Duration::from_secs(100);
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(15);
 
 /// A server's directory at one moment.
-struct Snapshot {
+pub(super) struct Snapshot {
     logs: [MemoryDisk; 2],
     tables: [MemoryTable; 2],
     history: History,
@@ -53,7 +53,7 @@ fn copy_table(table: &MemoryTable) -> MemoryTable {
     copy
 }
 
-fn snapshot(sim: &Sim, at: usize) -> Snapshot {
+pub(super) fn snapshot(sim: &Sim, at: usize) -> Snapshot {
     let server = &sim.servers[at];
     Snapshot {
         logs: server.disks.each_ref().map(|disk| copy_disk(disk, sim.seed).expect("a disk in memory has room")),
@@ -62,21 +62,26 @@ fn snapshot(sim: &Sim, at: usize) -> Snapshot {
     }
 }
 
+/// Restores the whole directory.
+pub(super) fn put_back(sim: &mut Sim, at: usize, snapshot: Snapshot) {
+    let server = &mut sim.servers[at];
+    (server.disks, server.tables, server.history) = (snapshot.logs, snapshot.tables, snapshot.history);
+}
+
 /// Restores the whole directory, one shard's folder, or one log.
 fn restore(sim: &mut Sim, at: usize, snapshot: Snapshot) {
     let (part, shard) = (sim.prng.below(4), sim.prng.below(2) as usize);
-    let server = &mut sim.servers[at];
     if part < 2 {
-        (server.disks, server.tables, server.history) = (snapshot.logs, snapshot.tables, snapshot.history);
-        return;
+        return put_back(sim, at, snapshot);
     }
+    let server = &mut sim.servers[at];
     server.disks[shard] = snapshot.logs[shard].clone();
     if part == 2 {
         server.tables[shard] = snapshot.tables[shard].clone();
     }
 }
 
-fn pause(sim: &mut Sim, ms_min: u64, ms_max: u64) -> Result<(), String> {
+pub(super) fn pause(sim: &mut Sim, ms_min: u64, ms_max: u64) -> Result<(), String> {
     let length = Duration::from_millis(sim.prng.between(ms_min, ms_max));
     sim.advance(length)
 }
@@ -144,9 +149,18 @@ fn round(sim: &mut Sim) -> Result<(), String> {
 /// # Errors
 /// [`Failure`]: a rolled-back directory has won, a server has panicked or halted, or the servers did not catch up.
 pub fn run_with_rollbacks(seed: u64, trusting: bool) -> Result<Outcome, Failure> {
+    run_working(seed, (OVER_BY, 1_500), trusting, |sim| (0..ROUNDS).try_for_each(|_| round(sim)))
+}
+
+/// Runs `act` while three clients make so many calls, and then all checks. The faults end after `hostile`.
+pub(super) fn run_working(
+    seed: u64,
+    (hostile, calls): (Duration, u32),
+    trusting: bool,
+    act: impl FnOnce(&mut Sim) -> Result<(), String>,
+) -> Result<Outcome, Failure> {
     // This flavour has no ambushes.
-    let (flavour, hostile) = (Flavour::Slow, OVER_BY);
-    let (calls, slots, think_ms) = (1_500, 2, 300);
+    let (flavour, slots, think_ms) = (Flavour::Slow, 2, 300);
     let setup = Setup {
         flavour,
         hostile,
@@ -169,7 +183,7 @@ pub fn run_with_rollbacks(seed: u64, trusting: bool) -> Result<Outcome, Failure>
         }
         sim.world.after(sim.director, hostile, Local::Heal);
         sim.advance(Duration::from_secs(5))?;
-        (0..ROUNDS).try_for_each(|_| round(sim))?;
+        act(sim)?;
         sim.run_to_the_end()
     })
 }

@@ -1,0 +1,137 @@
+//! Stores the newest [`Watermark`] beside the data. Metadata servers that restart without a peer compare their logs
+//! with it.
+//!
+//! ```text
+//! .watermark:  "HFMARK01" | crc32 of the rest | term and index of shard 0, then of shard 1 (u64, little-endian)
+//! ```
+//! * The file has a fixed size and is overwritten in place, so a write needs no space and one sync.
+//! * Each write goes to the next of the node's disks. A start takes the furthest watermark that it finds.
+//! * It is best effort. A write that fails or hangs is repeated on the next disk, and a damaged file is ignored.
+
+use crate::kept;
+use holdfast_types::checksum::crc32;
+use holdfast_types::{LogIndex, Term};
+use holdfast_wire::history::Watermark;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Mutex, watch};
+
+/// The dot keeps it out of the disk's own list of files.
+const NAME: &str = ".watermark";
+const MAGIC: &[u8; 8] = b"HFMARK01";
+/// Minimum interval between writes, and how long one may take before the next disk is tried.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The file in each of a node's disk directories, and the newest watermark.
+pub(crate) struct WatermarkFile {
+    /// Each is locked while it is written.
+    directories: Vec<Arc<Mutex<PathBuf>>>,
+    /// What the files held at the start.
+    found: Option<Watermark>,
+    newest: watch::Sender<Option<Watermark>>,
+}
+
+impl WatermarkFile {
+    pub fn open(directories: Vec<PathBuf>) -> Self {
+        let found = directories.iter().filter_map(|directory| read(directory)).reduce(Watermark::furthest);
+        let directories = directories.into_iter().map(|directory| Arc::new(Mutex::new(directory))).collect();
+        Self { directories, found, newest: watch::channel(found).0 }
+    }
+
+    /// The watermark that was last read or taken.
+    pub fn newest(&self) -> Option<Watermark> {
+        *self.newest.borrow()
+    }
+
+    /// Takes the leader's watermark. A lower one counts too, because an operator may have given up the last changes.
+    pub fn take(&self, watermark: Watermark) {
+        self.newest.send_if_modified(|newest| newest.replace(watermark) != Some(watermark));
+    }
+
+    /// Writes changed watermarks forever.
+    pub async fn run(self: Arc<Self>) {
+        let (mut newest, mut stored) = (self.newest.subscribe(), self.found);
+        for directory in self.directories.iter().cycle() {
+            let changed = newest.wait_for(|newest| *newest != stored).await.map(|newest| *newest);
+            let Ok(Some(watermark)) = changed else { return };
+            let next = tokio::time::Instant::now() + PAUSE;
+            if let Ok(directory) = Arc::clone(directory).try_lock_owned() {
+                let writing = tokio::task::spawn_blocking(move || write(&directory, watermark));
+                match tokio::time::timeout_at(next, writing).await {
+                    Ok(Ok(Ok(()))) => stored = Some(watermark),
+                    outcome => tracing::debug!(?outcome, "the watermark is not saved yet; will retry"),
+                }
+            }
+            tokio::time::sleep_until(next).await;
+        }
+    }
+}
+
+fn write(directory: &Path, watermark: Watermark) -> io::Result<()> {
+    let numbers = watermark.0.into_iter().flat_map(|(term, index)| [term.0, index.0]);
+    let body: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
+    let content = [&MAGIC[..], &crc32(&body).to_le_bytes(), &body].concat();
+    match File::options().write(true).open(directory.join(NAME)) {
+        Ok(file) if file.metadata()?.len() == content.len() as u64 => {
+            file.write_all_at(&content, 0)?;
+            file.sync_data()
+        }
+        Ok(_) | Err(_) => kept::replace(directory, NAME, &content),
+    }
+}
+
+fn read(directory: &Path) -> Option<Watermark> {
+    let bytes = std::fs::read(directory.join(NAME)).ok()?;
+    let (sum, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
+    let ([term_0, index_0, term_1, index_1], []) = body.as_chunks() else { return None };
+    let position = |term, index| (Term(u64::from_le_bytes(term)), LogIndex(u64::from_le_bytes(index)));
+    let watermark = Watermark([position(*term_0, *index_0), position(*term_1, *index_1)]);
+    (crc32(body) == u32::from_le_bytes(*sum)).then_some(watermark)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn watermark(index: u64) -> Watermark {
+        Watermark([(Term(1), LogIndex(index)), (Term(2), LogIndex(index + 1))])
+    }
+
+    #[test]
+    fn a_start_takes_the_furthest_intact_watermark() {
+        let disks = [tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory")];
+        let found = || WatermarkFile::open(disks.iter().map(|disk| disk.path().into()).collect()).newest();
+        assert_eq!(found(), None);
+        for (disk, index) in [(0, 5), (1, 6), (0, 7)] {
+            write(disks[disk].path(), watermark(index)).expect("written");
+            assert_eq!(found(), Some(watermark(index)));
+        }
+        let path = disks[0].path().join(NAME);
+        let mut bytes = std::fs::read(&path).expect("written");
+        *bytes.last_mut().expect("not empty") ^= 1;
+        for damaged in [&bytes[..], &bytes[..20], &[&bytes[..], b"more"].concat()] {
+            std::fs::write(&path, damaged).expect("damaged");
+            assert_eq!(found(), Some(watermark(6)));
+        }
+        write(disks[0].path(), watermark(8)).expect("written");
+        assert_eq!(found(), Some(watermark(8)));
+    }
+
+    #[tokio::test]
+    async fn a_failed_write_is_repeated_on_the_next_disk() {
+        let disk = tempfile::tempdir().expect("a directory");
+        let file = Arc::new(WatermarkFile::open(vec![disk.path().join("away"), disk.path().into()]));
+        file.take(watermark(5));
+        tokio::spawn(file.run());
+        let written = async {
+            while read(disk.path()) != Some(watermark(5)) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), written).await.expect("the second disk has it");
+    }
+}
