@@ -6,7 +6,6 @@ use holdfast_tests::command::{holdfast, run, shell};
 use holdfast_tests::load::Load;
 use holdfast_tests::{Cluster, Options, can_mount};
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
@@ -148,7 +147,7 @@ fn go_on_after_the_backup(cluster: &mut Cluster, at: &Path, writer: Writer) {
     // Overwrite in place: truncating first would start a new generation of the file.
     let changed = OpenOptions::new().write(true).open(at.join("changed")).expect("opened");
     changed.write_all_at(&content(11, 100_000), 0).and_then(|()| changed.sync_all()).expect("changed");
-    // Beyond the size reservation of any session in the backup: cleaning up such a session would cut the data off.
+    // Beyond the size reservation of any session in the backup.
     let grown = OpenOptions::new().append(true).open(at.join("grown"));
     grown.and_then(|mut file| file.write_all(&content(3, 9 << 20)).and_then(|()| file.sync_all())).expect("grown");
     let chunks = |report: &Value| report["chunks"].as_u64().expect("a number");
@@ -179,21 +178,18 @@ fn restore(cluster: &mut Cluster, file: &str) {
     cluster.wait_healthy(Duration::from_secs(120)).expect("whole again");
 }
 
-/// Checks the changes made after the backup. Overwritten data is current, and files that were being written may be
-/// longer. A removed file has its name and size again, and reads as zeros. Newer files are missing.
+/// Checks the changes made after the backup. Overwritten and appended data is current. A removed file has its name and
+/// size again, and cannot be read. Newer files are missing.
 fn check_what_came_after(cluster: &Cluster, now: &Path) {
     assert!(!now.join("late").exists());
-    let removed = std::fs::read(now.join("removed")).expect("read");
-    assert!(removed.len() == 5 << 20 && removed.iter().all(|byte| *byte == 0), "it is gone");
-    // The file was open for writing during the backup. The storage nodes know its length, up to the size reservation of
-    // that time.
-    let (grown, whole) =
-        (std::fs::read(now.join("grown")).expect("read"), [content(3, 5000), content(3, 9 << 20)].concat());
-    assert!((5000..=4 << 20).contains(&grown.len()) && whole.starts_with(&grown), "{} bytes", grown.len());
+    let error = std::fs::read(now.join("removed")).expect_err("its chunks are gone");
+    assert_eq!(rustix::io::Errno::from_io_error(&error), Some(rustix::io::Errno::IO));
+    let grown = std::fs::read(now.join("grown")).expect("read");
+    assert!(grown == [content(3, 5000), content(3, 9 << 20)].concat(), "{} bytes", grown.len());
     let report = fsck(cluster);
     let findings = report["findings"].as_array().expect("a list").iter();
-    let kinds: BTreeSet<&str> = findings.filter_map(|found| found["kind"].as_str()).collect();
-    assert_eq!(kinds, BTreeSet::from(["length", "lost", "orphan-chunk"]), "{report}");
+    let kinds: Vec<&str> = findings.filter_map(|found| found["kind"].as_str()).collect();
+    assert_eq!(kinds, ["lost"], "{report}");
     assert_eq!(report["not_checked"], Value::Array(Vec::new()), "{report}");
 }
 

@@ -112,7 +112,7 @@ fn a_credential_reaches_what_its_role_and_volume_allow_and_nothing_else() {
     assert!(is_denied(&reader.open("b", false)));
     let (reading, _) = reader.open("b", true).expect("opened");
     for op in &ops {
-        let is_forbidden = op.is_change() || matches!(op, ChunkOp::Survey { .. });
+        let is_forbidden = op.is_change() || matches!(op, ChunkOp::Survey { .. } | ChunkOp::List { .. });
         assert_eq!(reader.chunk(reading, chunk, op, b"other").0 == FORBIDDEN, is_forbidden, "{op:?}");
     }
 

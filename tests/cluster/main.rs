@@ -46,6 +46,7 @@ mod process_loss;
 mod rebuild;
 mod released_data;
 mod replicas;
+mod restored_data;
 mod resume;
 mod rolling_upgrade;
 mod schedules;

@@ -26,6 +26,7 @@ fn messages_of_level_3_keep_their_encoding() {
     heartbeats(&mut fixtures);
     staging(&mut fixtures);
     replay(&mut fixtures);
+    inventory(&mut fixtures);
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
     fixtures.check("set-attributes.relative-mode", &set);
     fixtures.check("mtime-unchanged", &MTIME_UNCHANGED);
@@ -52,6 +53,27 @@ fn heartbeats(fixtures: &mut Fixtures) {
     let open = OpenFences { map: MapVersion(300), volumes: [VolumeId(7)].into() };
     fixtures.check("extension.open-fences", &Extensions::default().with(&open));
     fixtures.check("extension.path-times", &Extensions::default().with(&PathTimes([(NodeId(2), 900)].into())));
+}
+
+fn inventory(fixtures: &mut Fixtures) {
+    use holdfast_types::{DiskId, GroupId, Incarnation, MapVersion, MemberId, NodeId, VolumeId};
+    use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+    use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
+    use holdfast_wire::family::Family;
+    use holdfast_wire::group::KeyRange;
+    use holdfast_wire::inventory::{KnownFamilies, Listing, StoredVersion};
+    let (volume, member) = (VolumeId(3), MemberId { node: NodeId(1), disk: DiskId(2), incarnation: Incarnation(4) });
+    let range = KeyRange::volume(volume);
+    let versions = vec![StoredVersion { chunk: range.first, length: 100, reserved_end: 8192 }];
+    let listing = Listing { versions, through: range.last };
+    fixtures.check("chunk-op.list", &ChunkOp::List { range });
+    fixtures.check("chunk-answer.listed", &ChunkAnswer::Listed(listing.clone()));
+    fixtures.check("admin.request-held-families", &AdminRequest::HeldFamilies);
+    fixtures.check("admin.request-list-versions", &AdminRequest::ListVersions { member, group: GroupId(5), range });
+    fixtures.check("admin.versions", &AdminAnswer::Versions(listing));
+    let known = KnownFamilies { version: MapVersion(9), families: [(volume, Family::of(volume))].into() };
+    fixtures.check("admin.families", &AdminAnswer::Families(known));
+    fixtures.check("lost-tail", &[0, 5000, 3 << 30].map(holdfast_wire::lost_tail::encode));
 }
 
 fn replay(fixtures: &mut Fixtures) {

@@ -3,7 +3,7 @@
 
 use holdfast_simulation::{
     OUTAGES, REPLAYS, SlowIn, Totals, run, run_crossing, run_exchange, run_host_death, run_outage, run_replay,
-    run_small_files, run_turns, run_upgrade, run_with_one_slow,
+    run_restore, run_small_files, run_turns, run_upgrade, run_with_one_slow,
 };
 use holdfast_types::InjectedBug;
 
@@ -51,6 +51,15 @@ fn missing_coverage_is_reported() {
     (some.elections, some.stats.storage.reconciliations) = (0, 0);
     let after = some.missing();
     assert!(after.contains(&"elections") && after.contains(&"reconciliations"), "{after:?}");
+}
+
+/// Whatever happens between a metadata backup and its restore, each file is right or is reported as lost, and no space
+/// leaks.
+#[test]
+fn a_metadata_restore_shows_no_wrong_contents() {
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=300 } else { 1..=12 };
+    let failed = |seed| Some(format!("seed {seed}: {}", run_restore(seed).err()?.reason));
+    assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
 }
 
 /// Two hosts that remove each other's entries in one directory never deadlock.

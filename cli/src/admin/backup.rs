@@ -11,6 +11,7 @@ use super::clock::{date, now};
 use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status};
 use super::output::Output;
 use super::progress::Progress;
+use super::stored_data::{self, Nodes};
 use crate::args::MetadataCommand;
 use crate::error::format_chain;
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -312,7 +313,8 @@ async fn run_restore(
     );
     eprintln!("{}", summary(&head, totals, from));
     let before = survey.before()?;
-    let held = ask_storage(cluster, &before, lost).await?;
+    let (held, nodes) = ask_storage(cluster, &before, lost).await?;
+    let (families, can_list) = nodes.families().await?;
     // The backup and the storage nodes' maps may name servers that joined after the cluster file was written.
     let asked = cluster.servers();
     let maps = held.values().map(|held| &held.map.servers);
@@ -321,11 +323,13 @@ async fn run_restore(
     ensure_stopped(cluster, more).await?;
     let written = Progress::new("restoring, in KiB");
     let plan = |plan: &mut holdfast_metadata_server::restore::Plan| {
-        (plan.held, plan.accept_unknown) = (held, accept_unknown);
+        (plan.held, plan.families, plan.accept_unknown) = (held, families, accept_unknown);
     };
     let (volumes, inodes) = survey.totals();
-    let outcome =
-        restore::restore(&config, (from, &head), survey, plan, &mut |bytes| written.at(0, bytes >> 10, length))?;
+    let list: restore::Lister<'_> = &mut |member, group, range| nodes.list(member, group, range);
+    let outcome = restore::restore(&config, (from, &head), survey, plan, can_list.then_some(list), &mut |bytes| {
+        written.at(0, bytes >> 10, length)
+    })?;
     written.end();
     let first = format!("restored: {inodes} files and directories in {volumes} volumes, as of {}", date(head.created));
     let result = json!({
@@ -337,6 +341,13 @@ async fn run_restore(
         "sessions_ended": outcome.sessions,
         "groups_compared": outcome.compared.len(),
         "groups_unknown": outcome.unknown.len(),
+        "gone": outcome.gone,
+        "rolled_back": outcome.rolled_back,
+        "snapshots_verified": !outcome.are_snapshots_unverified,
+        "files_compared": outcome.are_files_compared,
+        "files_lost": outcome.files_lost,
+        "files_extended": outcome.files_extended,
+        "files_dropped": outcome.files_dropped,
     });
     output.print(&result, format!("{first}\n{}", next_steps(&outcome, config.id, at).join("\n")))?;
     Ok(ExitCode::SUCCESS)
@@ -362,6 +373,7 @@ fn next_steps(outcome: &restore::Outcome, id: u64, at: &Path) -> Vec<String> {
             outcome.unknown.len()
         ));
     }
+    lines.extend(stored_data::changes(outcome));
     if outcome.deleted > 0 {
         lines.push(format!(
             "{} volumes are deleted, and their retention starts again: see `holdfast admin volume list --deleted`",
@@ -401,11 +413,11 @@ async fn ensure_stopped(cluster: &Cluster, servers: Vec<ServerId>) -> Result<()>
 }
 
 /// Fetches each storage node's map and replicas, including those of nodes that only another node's map names.
-async fn ask_storage(
-    cluster: &Cluster,
+async fn ask_storage<'a>(
+    cluster: &'a Cluster,
     before: &Before,
     lost: &BTreeSet<NodeId>,
-) -> Result<BTreeMap<NodeId, HeldByNode>> {
+) -> Result<(BTreeMap<NodeId, HeldByNode>, Nodes<'a>)> {
     let mut held: BTreeMap<NodeId, HeldByNode> = BTreeMap::new();
     let mut known = before.storage.clone();
     let mut asked = lost.clone();
@@ -437,7 +449,8 @@ async fn ask_storage(
             names.join(", ")
         );
     }
-    Ok(held)
+    known.retain(|node, _| held.contains_key(node));
+    Ok((held, Nodes { cluster, addresses: known }))
 }
 
 /// Whether an unreachable node was removed after the backup. An older map proves nothing: it may predate the node.

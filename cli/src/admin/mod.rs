@@ -25,6 +25,7 @@ mod sessions;
 mod snapshot;
 mod status;
 mod storage;
+mod stored_data;
 mod token;
 mod upgrade;
 mod volume;

@@ -23,7 +23,7 @@ pub enum ClientError {
     /// The storage nodes' disks are full (ENOSPC).
     #[error("no space left on the storage nodes")]
     NoSpace,
-    /// Every copy that could be asked is damaged (EIO).
+    /// Every copy that could be asked is damaged, or the bytes were gone at a metadata restore (EIO).
     #[error("stored data is damaged")]
     Damaged,
     /// The file was changed or removed under this handle (ESTALE).

@@ -120,6 +120,19 @@ pub enum AdminRequest {
     },
     /// A storage node tells the metadata servers what to record as an event. Answer: `Noted`.
     ReportAudit(crate::credential::AuditReport),
+
+    // ---- protocol level 3 ----
+    /// The newest families that a storage node has seen, in this process or an earlier one. Answer: `Families`.
+    HeldFamilies,
+    /// Lists the versions of a group's first chunks on one of the storage node's disks. Answer: `Versions`.
+    ListVersions {
+        /// The member, including its incarnation.
+        member: MemberId,
+        /// The group.
+        group: GroupId,
+        /// The keys to list.
+        range: KeyRange,
+    },
 }
 
 /// Answers to [`AdminRequest`].
@@ -184,6 +197,12 @@ pub enum AdminAnswer {
     Traffic(Box<crate::traffic::Traffic>),
     /// An answer about certificates.
     Authority(crate::authority::AuthorityAnswer),
+
+    // ---- protocol level 3 ----
+    /// The families that a storage node knows.
+    Families(crate::inventory::KnownFamilies),
+    /// The versions of some chunks.
+    Versions(crate::inventory::Listing),
 }
 
 /// The scrub status of a group, from its primary.
@@ -284,7 +303,7 @@ pub struct InodeFacts {
     pub content: Option<(Generation, u64)>,
     /// Generations whose chunks are being removed.
     pub purging: Vec<Generation>,
-    /// The whole volume is being removed.
+    /// The whole volume is being removed, or its family's chunks are being swept.
     pub volume_gone: bool,
     /// The length of the fully written prefix. 0 if the inode is empty, is not a file, or may have holes.
     pub whole: u64,

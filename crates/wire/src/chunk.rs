@@ -166,6 +166,12 @@ pub enum ChunkOp {
         /// The keys.
         range: KeyRange,
     },
+    // ---- feature level 3 ----
+    /// Lists the versions of the first chunks of a range of one family. Sent by the metadata service. Answer: `Listed`.
+    List {
+        /// The keys.
+        range: KeyRange,
+    },
 }
 
 /// A node adds no more chunks to an `Allocated` answer once it has this many ranges. A chunk has at most half as many
@@ -197,6 +203,7 @@ impl ChunkOp {
             | Self::Allocated { .. }
             | Self::End { .. }
             | Self::Survey { .. }
+            | Self::List { .. }
             | Self::Collect { .. } => None,
         }
     }
@@ -216,6 +223,7 @@ impl ChunkOp {
             | Self::Highest { .. }
             | Self::Allocated { .. }
             | Self::End { .. }
+            | Self::List { .. }
             | Self::Survey { .. } => false,
         }
     }
@@ -234,7 +242,7 @@ impl ChunkOp {
             | Self::Highest { volume, .. }
             | Self::Allocated { volume, .. }
             | Self::End { volume, .. } => *volume,
-            Self::Survey { range } | Self::Collect { range } => range.first.volume,
+            Self::Survey { range } | Self::Collect { range } | Self::List { range } => range.first.volume,
         }
     }
 }
@@ -287,6 +295,9 @@ pub enum ChunkAnswer {
         /// Whether a `Collect` would delete something there.
         has_garbage: bool,
     },
+    // ---- feature level 3 ----
+    /// The answer to `List`.
+    Listed(crate::inventory::Listing),
 }
 
 /// Why a request was refused. A refused message has had no effect and never will.

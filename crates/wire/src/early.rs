@@ -121,6 +121,7 @@ pub fn empty(file: &mut Attributes) {
     file.cuts += u64::from(file.size > 0);
     (file.size, file.size_bound, file.trim_from) = (0, 0, None);
     (file.sparse, file.parent) = (false, Allocation::Plain.encode());
+    file.rdev = 0;
 }
 
 /// The attributes of the inode that an early `Create` makes, before any write. `None` for any other change.

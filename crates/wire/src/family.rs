@@ -208,6 +208,29 @@ impl Family {
         }
     }
 
+    /// Moves each volume to where it is in a later state of the family, and so follows its rollbacks.
+    pub fn follow_volumes(&mut self, later: &Self) {
+        for (volume, layer) in &mut self.volumes {
+            match later.volumes.get(volume) {
+                Some(now) if branch(*now) == branch(*layer) => *layer = (*layer).max(*now),
+                Some(now) => *layer = *now,
+                None => {}
+            }
+        }
+        self.parents.extend(&later.parents);
+        self.branch_next = self.branch_next.max(later.branch_next);
+    }
+
+    /// The member whose present rows a volume starts from when it moves to `path`: a snapshot, or the volume itself if
+    /// the path leads through its layer. `None` if the path starts from a state that no member has.
+    pub fn origin(&self, volume: VolumeId, path: &Ancestry) -> Option<VolumeId> {
+        if self.volumes.get(&volume).is_some_and(|own| path.contains(*own)) {
+            return Some(volume);
+        }
+        let known = path.0.iter().skip(1).find(|last| branch(**last) < self.branch_next)?;
+        self.snapshots.iter().find(|(_, layer)| *layer == known).map(|(snapshot, _)| *snapshot)
+    }
+
     /// Skips the layers and branches that may have been used since a metadata backup. Each volume then reads what was
     /// written to its branch meanwhile.
     pub fn leap(&mut self, by: u64) {

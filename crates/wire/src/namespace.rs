@@ -47,7 +47,7 @@ pub struct Attributes {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Device number of a device, in the kernel's 32-bit encoding.
+    /// Device number of a device, in the kernel's 32-bit encoding. For a regular file, see [`crate::lost_tail`].
     pub rdev: u32,
     /// The size in bytes. For a symlink, its target's length; for a directory, its number of entries.
     pub size: u64,

@@ -106,6 +106,8 @@ impl AdminRequest {
             | Self::BackupRows { .. }
             | Self::BackupEnd { .. }
             | Self::HeldMap
+            | Self::HeldFamilies
+            | Self::ListVersions { .. }
             | Self::Proceed { .. } => Roles::ADMINISTER,
             Self::ReportMount(_) => Roles::MOUNT,
             Self::ReportPaths(_) => Roles::MOUNT.and(&[Role::Storage]),

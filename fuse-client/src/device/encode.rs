@@ -34,7 +34,7 @@ impl Writer {
         for time in [a.atime, a.mtime, a.ctime] {
             self.u32(time.nanos);
         }
-        self.u32(attrs::mode(a)).u32(a.links).u32(a.uid).u32(a.gid).u32(a.rdev);
+        self.u32(attrs::mode(a)).u32(a.links).u32(a.uid).u32(a.gid).u32(a.device());
         self.u32(attrs::BLOCK_SIZE_SHOWN).u32(0);
     }
 
@@ -51,7 +51,7 @@ impl Writer {
             self.u64(time.seconds.cast_unsigned()).u32(time.nanos).u32(0);
         }
         // Major and minor number, as the kernel packs them into 32 bits.
-        self.u32(a.rdev >> 8 & 0xfff).u32(a.rdev & 0xff | a.rdev >> 12 & 0xfff00).u32(0).u32(0);
+        self.u32(a.device() >> 8 & 0xfff).u32(a.device() & 0xff | a.device() >> 12 & 0xfff00).u32(0).u32(0);
         for _ in 0..14 {
             self.u64(0);
         }

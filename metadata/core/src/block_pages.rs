@@ -69,6 +69,16 @@ impl BlockMap {
         Ok(edited)
     }
 
+    /// The end of the last used range below `limit`, or 0.
+    pub(crate) fn used_end(self, txn: &Txn<'_>, limit: u64) -> Applied<u64> {
+        let mut end = 0;
+        for (key, value) in txn.prefix(self.prefix().done(), usize::MAX)? {
+            let PageRow(ranges) = decode(&key, &value)?;
+            end = ranges.iter().rfind(|range| range.start < limit).map_or(end, |last| last.end.min(limit));
+        }
+        Ok(end)
+    }
+
     fn store(self, txn: &mut Txn<'_>, limit: u64, ranges: Vec<ByteRange>) {
         if ranges.is_empty() {
             return txn.remove(self.key(limit));

@@ -106,6 +106,8 @@ pub(crate) enum FamilyCommand {
     Sweep { family: VolumeId, rows: u32 },
     /// Records the completed purges above layer 0, and the releases whose chunks are gone. Then applies `rest`.
     Cleaned { purged: Vec<(Content, SnapshotNumber)>, swept: Vec<(VolumeId, u64)>, rest: VolumesCommand },
+    /// Queues the purges of what a survey has found left over. Then applies `rest`. Feature level 3.
+    Reclaim { leftovers: Vec<crate::leftovers::Leftover>, rest: VolumesCommand },
 }
 
 /// One generation of a file, with the volume in its chunks' keys.

@@ -1,6 +1,6 @@
 //! What each release can read. The simulator checks that nothing else is written before an upgrade is finalized.
 
-use crate::command::{ClusterCommand, Command, Proposal, VolumesCommand};
+use crate::command::{ClusterCommand, Command, FamilyCommand, Proposal, VolumesCommand};
 use holdfast_wire::codec;
 use holdfast_wire::level::Level;
 use serde::Serialize;
@@ -29,6 +29,7 @@ pub fn release_reads_entry(release: Level, data: &[u8]) -> bool {
         }
         Command::Volumes(VolumesCommand::RaiseLevel { to })
         | Command::Cluster(ClusterCommand::RaiseLevel { to, .. }) => release >= Level::V2 && to <= release,
+        Command::Volumes(VolumesCommand::Family(command)) if matches!(*command, FamilyCommand::Reclaim { .. }) => false,
         Command::Volumes(command) => variant(&command) < known.volumes_commands,
         Command::Cluster(ClusterCommand::Update { nodes, views }) => {
             nodes.iter().all(|change| variant(change) < known.node_changes)

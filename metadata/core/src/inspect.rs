@@ -177,7 +177,7 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
     let counts = |volume| only.is_none_or(|only| only == volume);
     Some(match command {
         VolumesCommand::Family(command) => match *command {
-            FamilyCommand::Cleaned { rest, .. } => return entry_of(rest, only),
+            FamilyCommand::Cleaned { rest, .. } | FamilyCommand::Reclaim { rest, .. } => return entry_of(rest, only),
             FamilyCommand::Take(take) => VolumesEntry::Snapshot { volume: take.volume.id, snapshot: take.snapshot.id },
             FamilyCommand::Follow(_) | FamilyCommand::Sweep { .. } => VolumesEntry::Other,
         },

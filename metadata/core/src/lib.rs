@@ -33,6 +33,7 @@ pub mod health;
 mod history;
 pub mod inspect;
 pub mod invariants;
+mod leftovers;
 mod logical;
 mod machine;
 mod monitor;

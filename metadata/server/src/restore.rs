@@ -18,7 +18,7 @@ use crate::log_store::Birth;
 use holdfast_journal::Syncing;
 use holdfast_metadata_core::restore as core;
 use holdfast_metadata_core::restore::Restoration;
-pub use holdfast_metadata_core::restore::{Before, Outcome, Plan, Survey};
+pub use holdfast_metadata_core::restore::{Before, Lister, Outcome, Plan, Survey};
 use holdfast_metadata_core::{HardState, LogRecord};
 use holdfast_store::Batch;
 use holdfast_types::{ClusterId, ServerId, ShardId};
@@ -149,6 +149,7 @@ pub fn restore(
     (path, head): (&Path, &Head),
     survey: Survey,
     plan: impl FnOnce(&mut Plan),
+    list: Option<Lister<'_>>,
     progress: Progress<'_>,
 ) -> Result<Outcome, RestoreError> {
     if head.cluster != config.cluster_id() {
@@ -166,13 +167,15 @@ pub fn restore(
         created: head.created,
         now: crate::node::wall(),
         held: Default::default(),
+        families: Default::default(),
         accept_unknown: false,
     };
     plan(&mut decided);
-    let restoration = survey.plan(&decided).map_err(|source| RestoreError::Core { path: path.into(), source })?;
+    let mut restoration = survey.plan(&decided).map_err(|source| RestoreError::Core { path: path.into(), source })?;
     begin(data).map_err(io)?;
-    write(config, path, &restoration, decided.incarnation, progress)?;
-    let identity = format!("{}{:016x}\n", disk::expected(config, head.rows_format), decided.incarnation);
+    write(config, path, (&mut restoration, list), decided.incarnation, progress)?;
+    let format = head.rows_format.max(crate::format::of_level(restoration.level()));
+    let identity = format!("{}{:016x}\n", disk::expected(config, format), decided.incarnation);
     crate::format::write_identity(data, &identity).map_err(io)?;
     disk::make_private(data);
     std::fs::remove_file(data.join(RESTORING)).map_err(io)?;
@@ -201,7 +204,7 @@ fn begin(data: &Path) -> std::io::Result<()> {
 fn write(
     config: &Config,
     path: &Path,
-    restoration: &Restoration,
+    (restoration, list): (&mut Restoration, Option<Lister<'_>>),
     incarnation: u64,
     progress: Progress<'_>,
 ) -> Result<(), RestoreError> {
@@ -228,7 +231,8 @@ fn write(
         }
         progress(reader.totals().bytes);
     }
-    commit(ShardId::VOLUMES, restoration.volumes_end())?;
+    let finished = restoration.finish_volumes(&*shards[ShardId::VOLUMES.0 as usize].table, list);
+    finished.map_err(|source| RestoreError::Core { path: path.into(), source })?;
     commit(ShardId::CLUSTER, restoration.cluster_rows())?;
     let birth = Birth { incarnation, founders: vec![ServerId(config.id)] };
     for ((shard, opened), base) in SHARDS.into_iter().zip(&mut shards).zip(restoration.at) {

@@ -124,6 +124,8 @@ impl Desk for Parts {
             }
             AdminRequest::ListChunks { .. }
             | AdminRequest::HeldMap
+            | AdminRequest::HeldFamilies
+            | AdminRequest::ListVersions { .. }
             | AdminRequest::ScrubStatus
             | AdminRequest::ScrubNow => {
                 AdminAnswer::Refused("this request is for a storage node, but was sent to a metadata server".into())

@@ -51,6 +51,7 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
         // The primary numbers the deletions that it finds before this mark.
         ChunkOp::Collect { .. } => Change::Mark,
         ChunkOp::Survey { .. }
+        | ChunkOp::List { .. }
         | ChunkOp::Read { .. }
         | ChunkOp::Made { .. }
         | ChunkOp::Highest { .. }

@@ -4,6 +4,7 @@ use crate::blocks::BlockSet;
 use crate::contenders::Contenders;
 use holdfast_types::{ChunkKey, OpNumber};
 use holdfast_wire::group::SharedBlocks;
+use holdfast_wire::inventory::{Listing, StoredVersion};
 use std::ops::Range;
 
 /// The space that some blocks of a version have.
@@ -26,8 +27,8 @@ pub struct Version {
     pub length: u32,
     /// Whether its contender list has entries.
     pub has_contenders: bool,
-    /// Whether it has a reservation.
-    pub has_reservation: bool,
+    /// The offset just past its reservation; 0 without one.
+    pub reserved_end: u32,
     /// Its blocks that no other version shares, if they were counted.
     pub unshared_blocks: u32,
 }
@@ -35,7 +36,18 @@ pub struct Version {
 impl Version {
     /// Whether all that it does is hide older versions.
     pub fn is_tombstone(&self) -> bool {
-        self.length == 0 && !self.has_contenders && !self.has_reservation
+        self.length == 0 && !self.has_contenders && !self.has_reservation()
+    }
+
+    /// Whether it has a reservation.
+    pub fn has_reservation(&self) -> bool {
+        self.reserved_end > 0
+    }
+
+    /// A listing in the form in which it is sent.
+    pub fn listing(versions: &[Self], through: ChunkKey) -> Listing {
+        let sent = |&Self { chunk, length, reserved_end, .. }: &Self| StoredVersion { chunk, length, reserved_end };
+        Listing { versions: versions.iter().map(sent).collect(), through }
     }
 }
 

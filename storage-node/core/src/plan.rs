@@ -33,7 +33,7 @@ pub(crate) fn writable(readers: &Readers, head: Layer, versions: &[Version]) -> 
     let is_others = |(member, path, read): (VolumeId, &Ancestry, Layer)| {
         read == own && path.tip() != head && readers.family().volumes().contains_key(&member)
     };
-    let moves_reservation = find(versions, own).is_some_and(|own| own.has_reservation)
+    let moves_reservation = find(versions, own).is_some_and(Version::has_reservation)
         && (branch(own) == branch(head) || !readers.of(&layers).any(is_others));
     (head, Some(Change::Fork { chunk: versions[0].chunk.at(head), from: own, moves_reservation }))
 }
@@ -124,7 +124,7 @@ mod tests {
             chunk: key(*layer),
             length: blocks * 4096,
             has_contenders: false,
-            has_reservation: false,
+            reserved_end: 0,
             unshared_blocks: *blocks,
         };
         layers.iter().map(version).collect()
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_full_pool_takes_writes_to_reserved_blocks_but_none_to_those_of_a_snapshot() {
-        let reserved = [Version { has_reservation: true, ..stored(&[(0, 1)])[0] }];
+        let reserved = [Version { reserved_end: 4096, ..stored(&[(0, 1)])[0] }];
         let fit = |readers: &Readers, head| {
             [Cover::Lacking, Cover::Own, Cover::Unused].map(|cover| fits(readers, head, &reserved, cover))
         };

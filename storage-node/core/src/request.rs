@@ -40,7 +40,7 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
             here(*chunk) && within_chunk(*offset, u64::from(*length)) && payload.is_empty()
         }
         ChunkOp::Delete { .. } | ChunkOp::DeleteVolume { .. } => true,
-        ChunkOp::Survey { range } | ChunkOp::Collect { range } => {
+        ChunkOp::Survey { range } | ChunkOp::Collect { range } | ChunkOp::List { range } => {
             range.first <= range.last && range.first.volume == range.last.volume && *range == range.with_all_versions()
         }
         ChunkOp::Made { chunk, .. } => here(*chunk) && payload.is_empty(),
@@ -71,8 +71,10 @@ fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<()
     let Some(grant) = ctx.map.session(request.session) else { return Err(Refusal::SessionEnded) };
     let foreign = !ctx.node_state.families.is_keyed(grant.volume, request.op.volume())
         || !ctx.node_state.access.owns(from, request.session);
-    let whole_volume =
-        matches!(request.op, ChunkOp::DeleteVolume { .. } | ChunkOp::Survey { .. } | ChunkOp::Collect { .. });
+    let whole_volume = matches!(
+        request.op,
+        ChunkOp::DeleteVolume { .. } | ChunkOp::Survey { .. } | ChunkOp::Collect { .. } | ChunkOp::List { .. }
+    );
     if foreign || whole_volume || (grant.read_only && request.op.is_change()) {
         return Err(Refusal::Forbidden);
     }

@@ -207,7 +207,7 @@ impl Beat {
             let have = MapVersion(self.shared_status.map_version.load(Ordering::Relaxed));
             let asked = Instant::now();
             let result = self.control.ask(Request::GetMapV2 { have, wait: true }, MAP_WAIT, MAP_WAIT).await;
-            let took = take_map(&self.control, self.owner.upgrade().as_deref(), result);
+            let took = take_map(&self.control, &self.shared_status, &self.owner, result).await;
             let newer = self.shared_status.map_version.load(Ordering::Relaxed) > have.0;
             if !(took && newer) && asked.elapsed() < MAP_PAUSE {
                 tokio::time::sleep(MAP_PAUSE).await;

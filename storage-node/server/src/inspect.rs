@@ -1,5 +1,5 @@
-//! Answers `holdfast admin`: lists and verifies a disk's chunks for `fsck`, and reports the node's map and groups for a
-//! restore of the metadata service.
+//! Answers `holdfast admin`: lists and verifies a disk's chunks for `fsck`, and reports the node's map, families and
+//! chunks for a restore of the metadata service.
 //!
 //! It runs on its own threads, outside the core. It changes no data and no client waits for it. Requests run one at a
 //! time, so a check takes only one reader's share of the disks.
@@ -7,14 +7,15 @@
 use crate::audit::Audit;
 use crate::chunk_store::Reader;
 use crate::disk::Disk;
+use crate::families_file::FamiliesFile;
 use crate::map_file::MapFile;
 use crate::medium::Medium;
 use crate::metrics::Metrics;
 use crate::owner::Owner;
 use holdfast_rpc::Responder;
 use holdfast_storage_core::Input;
-use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOutcome};
-use holdfast_types::{DiskId, Incarnation, NodeId};
+use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOutcome, Version};
+use holdfast_types::{DiskId, Incarnation, MemberId, NodeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts};
 use holdfast_wire::codec;
 use holdfast_wire::credential::Caller;
@@ -33,6 +34,7 @@ pub(crate) struct Inspector {
     turn: Mutex<()>,
     owner: Arc<OnceLock<Weak<Owner>>>,
     map_file: Arc<MapFile>,
+    families: Arc<FamiliesFile>,
     metrics: Arc<Metrics>,
     audit: Arc<Audit>,
     runtime: tokio::runtime::Handle,
@@ -44,7 +46,7 @@ impl Inspector {
         node: NodeId,
         disks: &[Disk],
         owner: Arc<OnceLock<Weak<Owner>>>,
-        map_file: Arc<MapFile>,
+        (map_file, families): (Arc<MapFile>, Arc<FamiliesFile>),
         metrics: Arc<Metrics>,
         audit: Arc<Audit>,
     ) -> Self {
@@ -54,6 +56,7 @@ impl Inspector {
             turn: Mutex::new(()),
             owner,
             map_file,
+            families,
             metrics,
             audit,
             runtime: tokio::runtime::Handle::current(),
@@ -106,22 +109,34 @@ impl Inspector {
         }
     }
 
+    /// Answers from the disk of a member.
+    fn on_disk(
+        &self,
+        member: MemberId,
+        answer: impl FnOnce(&Reader<Medium>) -> Result<AdminAnswer, LocalError>,
+    ) -> AdminAnswer {
+        let found =
+            self.disks.iter().find(|(id, incarnation, _)| (*id, *incarnation) == (member.disk, member.incarnation));
+        let Some((.., reader)) = found.filter(|_| member.node == self.node) else {
+            return AdminAnswer::Refused(format!("{member} is not in service here"));
+        };
+        answer(reader).unwrap_or_else(|error| AdminAnswer::Refused(format!("{member}: {error}")))
+    }
+
     fn answer(&self, request: &AdminRequest) -> AdminAnswer {
         match *request {
             AdminRequest::ListChunks { member, group, range, limit, verify } => {
-                let found = self
-                    .disks
-                    .iter()
-                    .find(|(id, incarnation, _)| (*id, *incarnation) == (member.disk, member.incarnation));
-                let Some((.., reader)) = found.filter(|_| member.node == self.node) else {
-                    return AdminAnswer::Refused(format!("{member} is not in service here"));
-                };
-                let limit = limit.clamp(1, CHUNKS_MAX);
-                match list(reader, &LocalCommand::List { group, range, limit }, verify) {
-                    Ok(chunks) => AdminAnswer::Chunks(chunks),
-                    Err(error) => AdminAnswer::Refused(format!("{member}: {error}")),
-                }
+                let command = LocalCommand::List { group, range, limit: limit.clamp(1, CHUNKS_MAX) };
+                self.on_disk(member, |reader| list(reader, &command, verify).map(AdminAnswer::Chunks))
             }
+            AdminRequest::ListVersions { member, group, range } => self.on_disk(member, |reader| {
+                let command = LocalCommand::Versions { group, range, limit: CHUNKS_MAX, measures: false };
+                let LocalOutcome::Versions { versions, through } = reader.serve(&command)? else {
+                    unreachable!("a listing lists")
+                };
+                Ok(AdminAnswer::Versions(Version::listing(&versions, through)))
+            }),
+            AdminRequest::HeldFamilies => AdminAnswer::Families(self.families.newest()),
             AdminRequest::Traffic => AdminAnswer::Traffic(Box::new(self.metrics.traffic())),
             AdminRequest::ScrubNow => self.scrubs(true),
             AdminRequest::ScrubStatus => self.scrubs(false),
@@ -151,6 +166,8 @@ fn is_for_storage(request: &AdminRequest) -> bool {
             | AdminRequest::ScrubNow
             | AdminRequest::ScrubStatus
             | AdminRequest::HeldMap
+            | AdminRequest::HeldFamilies
+            | AdminRequest::ListVersions { .. }
     )
 }
 

@@ -15,6 +15,7 @@ mod control;
 mod disk;
 mod error;
 mod failure;
+mod families_file;
 mod heartbeat;
 mod inlet;
 mod inspect;

@@ -9,9 +9,7 @@
 //! * It is best effort. The node continues if the file is corrupt or cannot be written, and retries a failed write.
 
 use crate::kept;
-use holdfast_types::checksum::crc32;
 use holdfast_types::{MapVersion, prng};
-use holdfast_wire::codec;
 use holdfast_wire::map::ClusterMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -91,8 +89,7 @@ impl MapFile {
             (pending.map.take(), pending.left.take())
         };
         let Some(map) = map else { return true };
-        let encoded = codec::encode(&*map);
-        let content = [&MAGIC[..], &crc32(&encoded).to_le_bytes(), &encoded].concat();
+        let content = kept::seal(MAGIC, &*map);
         let mut failed = Vec::new();
         for directory in left.as_ref().unwrap_or(&self.directories) {
             if let Err(error) = kept::replace(directory, NAME, &content) {
@@ -124,15 +121,7 @@ fn sum(map: &ClusterMap) -> u64 {
 }
 
 fn read(path: &Path) -> Option<ClusterMap> {
-    let bytes = std::fs::read(path).ok()?;
-    let kept = bytes.strip_prefix(MAGIC).and_then(|rest| {
-        let (sum, encoded) = rest.split_first_chunk::<4>()?;
-        (crc32(encoded) == u32::from_le_bytes(*sum)).then(|| codec::decode(encoded).ok())?
-    });
-    if kept.is_none() {
-        tracing::warn!(path = %path.display(), "ignoring a cluster map file that this release cannot read");
-    }
-    kept
+    kept::read_sealed(path, MAGIC)
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use crate::config::Config;
 use crate::control::Control;
 use crate::disk::{self, Report, Store, Threads};
 use crate::error::Error;
+use crate::families_file::FamiliesFile;
 use crate::heartbeat::{Beat, Contact};
 use crate::inspect::Inspector;
 use crate::map_file::MapFile;
@@ -284,12 +285,14 @@ impl Node {
             Lineage::new(map_file.read().version, stores.iter().map(|(id, store)| (*id, store.earlier_incarnations())));
         let (disks, threads) = disk::start(stores, &report, &metrics, disk::SLOW)?;
         let operators_file = Arc::new(OperatorsFile::open(directories.clone()));
+        let families = Arc::new(FamiliesFile::open(directories.clone()));
         let control = Arc::new(Control::new(identity, &config.metadata, ServersFile::new(directories))?);
         let audit = Arc::new(Audit::new(Arc::clone(&control)));
+        let files = (map_file.clone(), families.clone());
         let inspector =
-            Inspector::new(config.node_id(), &disks, late.clone(), map_file.clone(), metrics.clone(), audit.clone());
-        let inspector = Arc::new(inspector);
+            Arc::new(Inspector::new(config.node_id(), &disks, late.clone(), files, metrics.clone(), audit.clone()));
         let shared_status = Arc::new(SharedStatus {
+            families,
             map_version: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
             disks: disks.iter().map(|disk| (disk.id, disk.incarnation, Arc::clone(&disk.vitals))).collect(),

@@ -214,19 +214,23 @@ pub(crate) fn fetch_map(
         let have = MapVersion(shared_status.map_version.load(Ordering::Relaxed));
         let result = control.ask(Request::GetMapV2 { have, wait: false }, ASK_DEADLINE, ASK_PATIENCE).await;
         fetching.store(false, Ordering::Release);
-        take_map(&control, owner.upgrade().as_deref(), result);
+        take_map(&control, &shared_status, &owner, result).await;
     });
 }
 
 /// Submits a fetched map to the core. Returns whether the reply held one.
-pub(crate) fn take_map(
+pub(crate) async fn take_map(
     control: &Control,
-    owner: Option<&(impl Inlet + ?Sized)>,
+    shared_status: &SharedStatus,
+    owner: &Weak<impl Inlet + ?Sized>,
     result: Result<Response, MetadataError>,
 ) -> bool {
     let input = match result {
         Ok(Response::Map(update)) => Input::Map(update),
-        Ok(Response::MapV2(update, access)) => Input::MapWithAccess(update, access),
+        Ok(Response::MapV2(update, access)) => {
+            shared_status.families.take(&update, &access.families).await;
+            Input::MapWithAccess(update, access)
+        }
         Ok(other) => {
             tracing::warn!(?other, "unexpected reply to a request for the cluster map");
             return false;
@@ -239,5 +243,5 @@ pub(crate) fn take_map(
     if let Input::Map(MapUpdate::Full(map)) | Input::MapWithAccess(MapUpdate::Full(map), _) = &input {
         control.learn(&map.servers);
     }
-    owner.map(|owner| owner.send(input)).is_some()
+    owner.upgrade().map(|owner| owner.send(input)).is_some()
 }

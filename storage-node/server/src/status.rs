@@ -2,6 +2,7 @@
 
 use crate::clock::now;
 use crate::failure::Failure;
+use crate::families_file::FamiliesFile;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_types::{DiskId, Incarnation, Instant};
 use std::collections::BTreeMap;
@@ -12,6 +13,8 @@ use tokio::sync::{Notify, watch};
 
 /// The node's status, shared with the heartbeat task.
 pub(crate) struct SharedStatus {
+    /// The newest families that the node has seen.
+    pub families: Arc<FamiliesFile>,
     /// The newest map of any slice. The other slices have it in their queues.
     pub map_version: AtomicU64,
     /// The highest map version whose fences have all passed.

@@ -168,6 +168,8 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         ("-", "ao", AdminRequest::ScrubStatus),
         ("-", "a", AdminRequest::ScrubNow),
         ("-", "a", AdminRequest::HeldMap),
+        ("-", "a", AdminRequest::HeldFamilies),
+        ("-", "a", AdminRequest::ListVersions { member: MEMBER, group: GroupId(0), range }),
     ]
 }
 
@@ -206,5 +208,6 @@ pub fn to_chunks(chunk: ChunkKey, data: &[u8]) -> Vec<ChunkOp> {
         ChunkOp::Allocate { chunk, offset: 0, length: 4096 },
         ChunkOp::Survey { range: KeyRange::versions(chunk) },
         ChunkOp::Collect { range: KeyRange::versions(chunk) },
+        ChunkOp::List { range: KeyRange::versions(chunk) },
     ]
 }

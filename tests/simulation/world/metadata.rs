@@ -130,7 +130,7 @@ impl Server {
         Self { id: ServerId(id), actor, disks, tables: Default::default(), history, trusting, process: None, starts: 0 }
     }
 
-    fn open(&self, shard: usize) -> Result<(LogStore<MemoryDisk>, RecoveredShard), String> {
+    pub(super) fn open(&self, shard: usize) -> Result<(LogStore<MemoryDisk>, RecoveredShard), String> {
         let id = u128::from(mix(self.id.0 * 2 + shard as u64));
         let config = JournalConfig { segment_bytes: 256 << 10, ..JournalConfig::new("raft", id) };
         let (log, found) = LogStore::open(self.disks[shard].clone(), &config)

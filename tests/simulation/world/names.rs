@@ -1218,7 +1218,8 @@ impl Names {
                 file.trim_from(from, extent);
             }
             file.cuts += u64::from(size < file.size || (frees && level_3));
-            file.sparse = size > 0 && (file.sparse || size.div_ceil(BLOCK_BYTES) > file.size.div_ceil(BLOCK_BYTES));
+            let unit = if level_3 { 1 } else { BLOCK_BYTES };
+            file.sparse = size > 0 && (file.sparse || size.div_ceil(unit) > file.size.div_ceil(unit));
             file.size = size;
         }
         let found = self.inode(inode)?;

@@ -21,6 +21,7 @@ use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::group::GroupBody;
 use holdfast_wire::history::Watermark;
+use holdfast_wire::inventory::KnownFamilies;
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -48,6 +49,8 @@ pub(super) struct Node {
     pub(super) restores: Option<Restores>,
     /// The watermark on its disk.
     pub(super) watermark: Option<Watermark>,
+    /// The newest families, kept across restarts.
+    pub(super) families: KnownFamilies,
 }
 
 /// The state that a crash loses.
@@ -104,6 +107,7 @@ impl Node {
             rotten: BTreeSet::new(),
             restores: None,
             watermark: None,
+            families: KnownFamilies::default(),
         }
     }
 }

@@ -16,6 +16,7 @@ pub(super) mod outage;
 pub(super) mod power_cut;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod replay;
+pub(super) mod restore;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod rollback;
 pub(super) mod sets;

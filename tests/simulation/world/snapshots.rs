@@ -5,6 +5,7 @@
 //! carries that out. The operator has an actor for administration and one for its mount (`visitor`).
 
 pub(super) mod album;
+mod direct;
 mod hands;
 pub(super) mod image;
 pub(super) mod plan;
@@ -127,7 +128,7 @@ impl Sim {
     }
 
     fn call_returned(&mut self, task: u64, result: Result<Reply, ClientError>) {
-        if result != Err(ClientError::Damaged) {
+        if self.setup.directed || result != Err(ClientError::Damaged) {
             self.wake(task, Duration::ZERO, Got::Reply(result));
         } else if let Err(reason) = self.stands_still("snapshots: a read met a damaged block".into()) {
             self.fail(reason);

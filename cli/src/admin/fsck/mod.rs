@@ -24,6 +24,7 @@ use end_sums::EndSums;
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
 use holdfast_types::ServerId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, TableCheck};
+use holdfast_wire::lost_tail::FINDING_PREFIX;
 use holdfast_wire::map::ClusterMap;
 use report::Report;
 use std::collections::BTreeSet;
@@ -82,6 +83,8 @@ pub(super) async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options
 async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
     let progress = Progress::new("names and attributes");
     let mut servers = JoinSet::new();
+    // Every server reports the same files.
+    let mut lost = BTreeSet::new();
     for id in ids {
         let (cluster, progress) = (cluster.clone(), progress.clone());
         servers.spawn(async move { (id, table(&cluster, id, &progress).await) });
@@ -95,7 +98,10 @@ async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
                 report.metadata_servers += 1;
                 let more = check.findings_total - check.findings.len() as u64;
                 for what in check.findings {
-                    report.found("namespace", format!("metadata server {}", id.0), what);
+                    match what.strip_prefix(FINDING_PREFIX) {
+                        Some(file) => _ = lost.insert(file.to_owned()),
+                        None => report.found("namespace", format!("metadata server {}", id.0), what),
+                    }
                 }
                 if more > 0 {
                     report.found("namespace", format!("metadata server {}", id.0), format!("and {more} more"));
@@ -108,6 +114,10 @@ async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
         }
     }
     progress.end();
+    for file in lost {
+        let (place, what) = file.rsplit_once(": ").unwrap_or(("", &file));
+        report.found("lost", place.into(), what.into());
+    }
 }
 
 /// Starts one metadata server's check and polls it until it ends.

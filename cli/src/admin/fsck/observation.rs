@@ -2,8 +2,8 @@
 //!
 //! * Every version must be intact and the same on all members.
 //! * Every volume and snapshot whose file has no holes must find its end.
-//! * Only a version that one volume wrote and alone reads can be left over. A snapshot keeps whatever its layer held, and
-//!   the sweep removes what no member reads.
+//! * Every version with data must belong to a file of a volume that reads it, be held by a snapshot, or be queued for
+//!   removal. A snapshot keeps whatever its layer held.
 
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::{ChunkKey, Epoch, GroupId, MemberId, SnapshotNumber as Layer, VolumeId};
@@ -46,6 +46,8 @@ struct Use {
     inode: InodeFacts,
     /// It is a volume, which wrote the version and is its only reader.
     is_private: bool,
+    /// One of them is a snapshot.
+    has_snapshot: bool,
 }
 
 impl Observation {
@@ -60,6 +62,7 @@ impl Observation {
                     version,
                     inode: inode.clone(),
                     is_private: true,
+                    has_snapshot: false,
                 };
                 file.versions.first().map(only).into_iter().collect()
             }
@@ -106,10 +109,14 @@ impl Observation {
         found
     }
 
+    /// Whether the file exists, and is at the chunk's generation.
+    fn is_current(&self, it: &Use) -> bool {
+        it.inode.content.is_some_and(|(generation, _)| generation == self.chunk.generation)
+    }
+
     /// The length that the chunk must have, if it is the last one of a file without holes.
     fn needed(&self, it: &Use) -> Option<u64> {
-        let is_present = it.inode.content.is_some_and(|(generation, _)| generation == self.chunk.generation);
-        let last = it.inode.whole.checked_sub(1).filter(|_| is_present)?;
+        let last = it.inode.whole.checked_sub(1).filter(|_| self.is_current(it))?;
         (last / CHUNK_BYTES == self.chunk.index.0).then_some(last % CHUNK_BYTES + 1)
     }
 
@@ -129,9 +136,17 @@ impl Observation {
         if layer.0 > 0 && !self.has_family {
             return Some(("orphan-chunk", "belongs to a snapshot or a clone that does not exist".into()));
         }
-        let inode = &self.uses.iter().find(|it| it.is_private && it.version == Some(layer))?.inode;
+        let is_queued = |it: &Use| it.inode.volume_gone || it.inode.purging.contains(&self.chunk.generation);
         // An empty version of a deleted file hides an older one, or did.
-        if inode.volume_gone || inode.purging.contains(&self.chunk.generation) || (layer.0 > 0 && length == 0) {
+        if self.uses.first().is_none_or(is_queued) || (self.has_family && length == 0) {
+            return None;
+        }
+        let readers: Vec<&Use> = self.uses.iter().filter(|it| it.version == Some(layer)).collect();
+        let is_kept = |it: &&Use| it.has_snapshot || (!it.is_private && self.is_current(it));
+        let Some(Use { inode, .. }) = readers.first() else {
+            return Some(("orphan-chunk", "no volume or snapshot reads it".into()));
+        };
+        if readers.iter().any(is_kept) {
             return None;
         }
         match inode.content {
@@ -153,16 +168,19 @@ impl Observation {
 fn uses(readers: &Readers, layers: &[Layer], inodes: &[(Layer, InodeFacts)]) -> Vec<Use> {
     let rows: Vec<Layer> = inodes.iter().map(|(layer, _)| *layer).collect();
     let (mut firsts, mut counts) = (BTreeMap::new(), BTreeMap::<_, u32>::new());
+    let mut in_snapshots = BTreeSet::new();
     for (member, path, row) in readers.of(&rows) {
         let version = path.resolve(layers);
         *counts.entry(version).or_default() += 1;
         firsts.entry((version, row)).or_insert(member);
+        in_snapshots.extend(readers.family().snapshots().contains_key(&member).then_some((version, row)));
     }
     let describe = |((version, row), member): ((Option<Layer>, Layer), VolumeId)| {
         let is_writer =
             version.zip(readers.family().volumes().get(&member)).is_some_and(|(at, own)| branch(at) == branch(*own));
         let inode = inodes.iter().find(|(layer, _)| *layer == row)?.1.clone();
-        Some(Use { member, version, inode, is_private: is_writer && counts[&version] == 1 })
+        let has_snapshot = in_snapshots.contains(&(version, row));
+        Some(Use { member, version, inode, is_private: is_writer && counts[&version] == 1, has_snapshot })
     };
     firsts.into_iter().filter_map(describe).collect()
 }
@@ -279,8 +297,13 @@ mod tests {
         family.branch_from(VolumeId(10), VolumeId(11)).expect("room");
         family.remove(VolumeId(10));
         assert_eq!(judge(&family, &[(1, 9000)], &grown), ["lost"], "in the clone");
+        assert_eq!(judge(&family, &[(0, 5000), (1, 0)], &[(0, None)]), ["orphan-chunk"], "only the clone holds it");
+        assert_eq!(judge(&family, &[(0, 5000)], &deleted), NONE, "the clone still has the file");
         family.remove(VolumeId(11));
         assert_eq!(judge(&family, &[(1, 9000)], &grown), NONE);
-        assert_eq!(judge(&family, &[(0, 5000), (1, 0)], &deleted), NONE, "garbage");
+        let mut garbage = observe(Some(&family), &[(0, 5000), (1, 0)], &deleted);
+        assert_eq!(kinds(&garbage), ["orphan-chunk"]);
+        garbage.uses[0].inode.volume_gone = true;
+        assert_eq!(kinds(&garbage), NONE, "the sweep has not ended");
     }
 }

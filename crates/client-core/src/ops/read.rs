@@ -67,6 +67,10 @@ pub(super) fn on_size(cx: &mut Mount, id: CallId, call: Call) {
             let lease = cache::data_lease(cx, inode);
             begin(cx, id, (handle, offset, length), lease, false);
         }
+        // Storage would report the lost bytes as a hole, which a copy skips.
+        Some((inode, _)) if cx.files.get(inode).is_some_and(|file| file.base().lost_from().is_some()) => {
+            cx.sink.fail(id, ClientError::Damaged);
+        }
         Some((_, Call::Seek { handle, offset, seek })) => seek::begin(cx, id, (handle, offset, seek)),
         _ => {}
     }
@@ -81,6 +85,9 @@ fn begin(cx: &mut Mount, id: CallId, request: (HandleId, u64, u32), lease: Optio
     let end = offset.saturating_add(u64::from(length)).min(view.size(file));
     if offset >= end {
         return cx.sink.complete(id, Ok(Reply::Data(Data::default())));
+    }
+    if file.base().lost_from().is_some_and(|from| end > from) {
+        return cx.sink.fail(id, ClientError::Damaged);
     }
     let done = cx.reads.begin((id, request), end, (file, view), &mut cx.pages);
     if is_cached {

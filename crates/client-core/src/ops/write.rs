@@ -38,6 +38,8 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
         cx.sink.fail(id, NamespaceError::ReadOnly);
     } else if file.is_blocked() {
         cx.sink.calls.park(WaitFor::File(inode), id, call);
+    } else if reaches_lost_tail(file, mode, &call) {
+        cx.sink.fail(id, ClientError::Damaged);
     } else if !may_go {
         cx.buffer.enqueue(&mut cx.files, id, call);
     } else if mode.append && is_through {
@@ -46,6 +48,12 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     } else {
         buffer(cx, id, call);
     }
+}
+
+/// Whether a write would go where no read can get it back.
+fn reaches_lost_tail(file: &File, mode: OpenMode, call: &Call) -> bool {
+    let Call::Write { offset, data, .. } = call else { return false };
+    file.base().lost_from().is_some_and(|from| mode.append || offset.saturating_add(data.len() as u64) > from)
 }
 
 /// The previous worker has buffered this write. It only waits until it is as safe as its caller wants.

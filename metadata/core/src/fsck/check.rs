@@ -36,6 +36,8 @@ pub(super) struct Check<'a> {
     pub(super) dropped: BTreeSet<VolumeId>,
     pub(super) volumes: BTreeMap<VolumeId, volume::VolumeRow>,
     pub(super) looked_at: (u64, u64),
+    /// The number of findings about lost files.
+    pub(super) lost_reported: usize,
     pub(super) stopped: bool,
 }
 
@@ -45,7 +47,15 @@ impl<'a> Check<'a> {
         for pair in view.range(KeyRange::prefix(vec![volume::DROPPED])) {
             dropped.insert(VolumeId(number_at(&pair?.0, 0)));
         }
-        let mut check = Self { view, watch, dropped, volumes: BTreeMap::new(), looked_at: (0, 0), stopped: false };
+        let mut check = Self {
+            view,
+            watch,
+            dropped,
+            volumes: BTreeMap::new(),
+            looked_at: (0, 0),
+            lost_reported: 0,
+            stopped: false,
+        };
         for pair in view.range(KeyRange::prefix(vec![volume::VOLUME])) {
             let (key, value) = pair?;
             let id = VolumeId(number_at(&key, 0));

@@ -32,9 +32,12 @@ pub fn inodes(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result<Vec<Ino
 /// A message if the table cannot be read.
 pub fn inode_versions(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result<InodeVersions, String> {
     let run = || -> Applied<_> {
-        let mut found = InodeVersions::default();
+        let (mut found, mut in_sweep) = (InodeVersions::default(), BTreeSet::new());
         for volume in wanted.iter().map(|(volume, _)| *volume).collect::<BTreeSet<_>>() {
-            found.families.extend(family(view, volume)?);
+            if let Some(row) = get::<FamilyRow>(view, &versions::family(volume))? {
+                in_sweep.extend((row.chunks_swept < row.family.releases()).then_some(volume));
+                found.families.push(row.family);
+            }
         }
         let mut staged = BTreeSet::new();
         for pair in view.range(KeyRange::prefix(vec![mark::STAGED])) {
@@ -43,7 +46,7 @@ pub fn inode_versions(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result
         for &(volume, number) in wanted {
             let of_inode = |table| KeyRange::prefix(Key::of(table).number(volume.0).number(number.0).done());
             let dropped: Option<DroppedRow> = get(view, &volume::dropped(volume))?;
-            let volume_gone = dropped.is_some_and(|row| row != DroppedRow::Done);
+            let volume_gone = dropped.is_some_and(|row| row != DroppedRow::Done) || in_sweep.contains(&volume);
             // Staged content is purged unless its session commits it.
             let of_file = staged.range((volume, number, Generation(0))..=(volume, number, Generation(u64::MAX)));
             let mut purging: Vec<Generation> = of_file.map(|(.., generation)| *generation).collect();
@@ -123,7 +126,7 @@ fn version(key: &[u8], stored: &Bytes) -> Applied<(Layer, Option<InodeRow>)> {
     Ok((layer, versions::value_of(layer, stored).map(|value| decode(key, &value)).transpose()?))
 }
 
-/// The size of a file without holes, or 0 for any other inode.
+/// The size of a file without holes, or 0 for any other inode. A file that is marked as lost is reported by that mark.
 fn whole(row: &InodeRow) -> u64 {
-    if row.kind == FileKind::File && !row.sparse { row.size } else { 0 }
+    if row.kind == FileKind::File && !row.sparse && row.lost_from().is_none() { row.size } else { 0 }
 }

@@ -1,6 +1,7 @@
 //! One merged pass over the tables that are sorted by volume and inode, checking each inode with all its rows.
 
 use super::check::{At, Check, Cursor, get};
+use super::lost::Lost;
 use super::names::Names;
 use crate::error::Applied;
 use crate::tables::blocks::{self, PageRow, PageSum};
@@ -64,12 +65,13 @@ struct Pass {
     totals: BTreeMap<VolumeId, (u128, u128, u64)>,
     /// Directories known to be reachable from the root.
     known: BTreeSet<At>,
+    lost: Lost,
 }
 
 /// Checks every inode with all its rows. Returns `None` if the check was cancelled.
 pub(super) fn run(check: &mut Check<'_>) -> Applied<Option<Names>> {
     let mut cursors = Cursors::new(check)?;
-    let mut pass = Pass { names: Names::new(), totals: BTreeMap::new(), known: BTreeSet::new() };
+    let mut pass = Pass { names: Names::new(), totals: BTreeMap::new(), known: BTreeSet::new(), lost: Lost::default() };
     while let Some(at) = cursors.all().into_iter().filter_map(|cursor| cursor.at()).min() {
         if check.dropped.contains(&at.0) {
             for cursor in cursors.all() {
@@ -95,6 +97,7 @@ pub(super) fn run(check: &mut Check<'_>) -> Applied<Option<Names>> {
             check.found(format!("{id}: inodes of a volume that does not exist"));
         }
     }
+    pass.lost.report(check)?;
     Ok(Some(pass.names))
 }
 
@@ -112,6 +115,7 @@ fn look_at(check: &mut Check<'_>, cursors: &mut Cursors, pass: &mut Pass, at: At
         return leftovers(check, cursors, at);
     };
     pass.names.exists(at, &row);
+    pass.lost.look_at(check, at, &row)?;
     let total = pass.totals.entry(volume).or_default();
     let charges = row.charges();
     *total = (total.0 + u128::from(charges.bytes), total.1 + u128::from(charges.granted), total.2 + 1);

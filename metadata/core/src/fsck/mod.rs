@@ -16,6 +16,7 @@
 
 mod check;
 mod files;
+mod lost;
 mod merge;
 mod names;
 #[cfg(test)]

@@ -143,7 +143,7 @@ pub(crate) fn recounted(op: &mut Op<'_, '_>, found: &Recounted) -> Applied<()> {
     Ok(())
 }
 
-fn charge(op: &mut Op<'_, '_>, before: inode::Charges, row: &InodeRow, overdraws: bool) -> Applied<()> {
+pub(super) fn charge(op: &mut Op<'_, '_>, before: inode::Charges, row: &InodeRow, overdraws: bool) -> Applied<()> {
     let given = if overdraws { Some(InodeId(0)) } else { op.given };
     let (volume, session, caching, stamp) = (op.volume, op.session, op.caching, op.stamp);
     Op { txn: &mut *op.txn, volume, session, caching, stamp, given }.charge(before, row.charges(), 0)

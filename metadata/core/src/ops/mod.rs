@@ -25,6 +25,7 @@ mod obstacles;
 mod open;
 mod query;
 pub(crate) mod rename;
+mod restored;
 mod set_attributes;
 mod squash;
 mod staging;

@@ -5,6 +5,7 @@
 
 use super::{InodeRow, Op, lease_rows, obstacles, settle_bounds};
 use crate::error::Applied;
+use crate::leftovers;
 use crate::tables::{inode, mark};
 use bytes::Bytes;
 use holdfast_types::{InodeId, LogIndex, SessionId};
@@ -137,6 +138,7 @@ impl Op<'_, '_> {
             let row = self.inode(inode)?;
             self.txn.remove(mark::orphan(self.volume, inode));
             self.delete_inode(inode, &row)?;
+            leftovers::on_orphan_deleted(self.txn, (self.volume, inode), &row)?;
         }
         Ok(Outcome::Done)
     }

@@ -116,8 +116,12 @@ impl Op<'_, '_> {
         if size == 0 {
             row.sparse = false;
             row.set_allocation(Allocation::Plain);
-        } else if blocks(size) > blocks(row.size) {
+        } else if blocks(size) > blocks(row.size) || (size > row.size && self.txn.level()? >= Level::V3) {
+            // Also within a block, so that a metadata restore can tell unwritten bytes from truncated ones.
             block_map::set_sparse(self, row)?;
+        }
+        if row.lost_from().is_some_and(|from| size <= from) {
+            row.rdev = 0;
         }
         row.size = size;
         block_map::unmap_if_full(self, inode, row)

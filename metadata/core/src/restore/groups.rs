@@ -101,6 +101,13 @@ impl Known<'_> {
         Some(Regrouped { row, compared, unknown })
     }
 
+    /// The in-sync member that has the most operations of a group, with its present incarnation.
+    pub(super) fn source(&self, group: GroupId, view: &View) -> Option<MemberId> {
+        let is_in_sync = |member: MemberId| view.in_sync.iter().any(|other| home(*other) == home(member));
+        let holders = self.holders.get(&group)?.iter().filter(|(member, _)| is_in_sync(*member));
+        holders.max_by_key(|(_, last)| *last).map(|(member, _)| *member)
+    }
+
     /// Splits a map's single list of a group's disks into homes and former homes.
     fn homes(&self, group: GroupId, before: &GroupRow, view: &View, kept: Vec<Place>) -> (Vec<Place>, Vec<Place>) {
         let same = |places: &[Place]| {

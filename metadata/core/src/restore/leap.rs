@@ -4,7 +4,9 @@
 //! therefore leaps beyond what the first one issued. This assumes that no counter outran its rate plus margin over that
 //! time, and that the clocks of the backup host and the restore host are correct to within an hour.
 
-use holdfast_types::Timestamp;
+use super::error::RestoreError;
+use crate::tables::volume::VolumeRow;
+use holdfast_types::{InodeId, Timestamp};
 
 /// The tolerated clock error.
 const CLOCKS_SECONDS: u64 = 3600;
@@ -71,12 +73,15 @@ impl Leap {
         self.seconds.saturating_add(1 << 16)
     }
 
-    pub(super) fn inode(self, number: u64) -> Option<u64> {
-        self.over(number, INODE)
+    /// A volume's row, with its inode numbers and generations advanced.
+    pub(super) fn volume_row(self, row: VolumeRow) -> Result<VolumeRow, RestoreError> {
+        let next = self.inode(row.inode_next.0).ok_or(RestoreError::Exhausted("inode"))?;
+        let floor = self.over(row.generation_floor.0, GENERATION).ok_or(RestoreError::Exhausted("generation"))?;
+        Ok(VolumeRow { inode_next: InodeId(next), generation_floor: floor.into(), ..row })
     }
 
-    pub(super) fn generation(self, number: u64) -> Option<u64> {
-        self.over(number, GENERATION)
+    fn inode(self, number: u64) -> Option<u64> {
+        self.over(number, INODE)
     }
 }
 

@@ -9,24 +9,33 @@
 //! * Every earlier session ends: shard 0 lists none, and shard 1 releases those that it knew in the usual way.
 //! * Newer views on the storage nodes take precedence (`groups`): an old view's members may have missed writes, and a
 //!   disk outside that view may hold the only replica.
+//! * File data is not rolled back, so the rows follow what happened to it since (`families`, `namespace`).
 //! * All other metadata servers are permanently removed, and their messages are ignored. The storage nodes' maps
 //!   identify those that joined after the backup.
 //!
-//! Like the rest of this crate, the module is pure: it takes and returns encoded rows.
+//! Like the rest of this crate, the module is pure: it works on the rows and the table that it is given.
 
+mod contents;
+mod error;
 mod families;
 mod groups;
+mod inventory;
 pub mod leap;
+mod namespace;
+mod outcome;
 #[cfg(test)]
 mod tests;
+
+pub use error::RestoreError;
+pub use inventory::Lister;
+pub use outcome::Outcome;
 
 use crate::api::LogPosition;
 use crate::cluster::Cluster;
 use crate::machine::Machine;
-use crate::replica::describe;
 use crate::tables::absence;
 use crate::tables::applied::{self, AppliedRow};
-use crate::tables::cluster::{self as rows, NodeRow, ServerRow, VolumeEntryRow};
+use crate::tables::cluster::{self as rows, NodeRow, ServerRow, SettingsRow, VolumeEntryRow};
 use crate::tables::deleted::{self, DeletedRow};
 use crate::tables::members::{self, MembersRow};
 use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
@@ -35,84 +44,23 @@ use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Row, number_at, snapshot};
 use bytes::Bytes;
 use groups::Known;
-use holdfast_store::{Batch, KeyRange, MemoryTable, StoreError, Table, View};
+use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
 use holdfast_types::{
-    GroupId, GroupRange, InodeId, LogIndex, MapVersion, MemberId, NodeId, ServerId, SessionId, ShardId, Term,
-    Timestamp, VolumeId,
+    GroupId, GroupRange, LogIndex, MapVersion, MemberId, NodeId, ServerId, SessionId, ShardId, Term, Timestamp,
+    VolumeId,
 };
 use holdfast_wire::admin::{HeldByNode, ServerPlace, StoragePlace};
 use holdfast_wire::family::Family;
+use holdfast_wire::inventory::KnownFamilies;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::namespace::VolumeRecord;
 use leap::Leap;
+use namespace::{Decided, Namespace};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The end reason shown to the users of earlier sessions.
 const ENDED: &str = "the metadata service was restored from a backup";
-
-/// Why a backup cannot be restored.
-#[derive(Debug, thiserror::Error)]
-pub enum RestoreError {
-    /// The backup's rows are invalid.
-    #[error("the backup has invalid rows: {0}. Use another backup")]
-    Rows(String),
-    /// It is from the future.
-    #[error(
-        "the backup's time ({created} s) is later than this host's clock ({now} s): set the clock right. The \
-         restore uses the backup's age to skip the ids that were allocated since"
-    )]
-    Clock {
-        /// When the backup was made, in seconds since 1970.
-        created: i64,
-        /// The current time, in seconds since 1970.
-        now: i64,
-    },
-    /// The server had been removed when the backup was made.
-    #[error(
-        "metadata server {id} had left the cluster when the backup was made: restore with another server's \
-         configuration"
-    )]
-    Gone {
-        /// The server.
-        id: ServerId,
-    },
-    /// The storage nodes' maps show that the server was removed after the backup.
-    #[error(
-        "metadata server {id} is not among the servers that storage nodes have seen since the backup ({listed}): \
-         it was removed, and ids cannot be reused. Restore with the configuration of one of those servers or, if \
-         {id} was never a metadata server of this cluster, pass --accept-unknown"
-    )]
-    Removed {
-        /// The server.
-        id: ServerId,
-        /// The servers that the newest map lists.
-        listed: String,
-    },
-    /// The members of some groups cannot be determined.
-    #[error(
-        "the views of {} groups have changed since the backup, and no reachable storage node knows their current \
-         members ({}). Start the stopped storage nodes and try again. If they are lost, --accept-unknown uses \
-         the most recently written replica of each group, which may lack data", .0.len(), few(.0)
-    )]
-    Unknown(Vec<GroupId>),
-    /// A counter would overflow, after too many restores.
-    #[error("a counter would overflow if the restore advanced it: {0}")]
-    Exhausted(&'static str),
-}
-
-impl From<StoreError> for RestoreError {
-    fn from(error: StoreError) -> Self {
-        Self::Rows(error.to_string())
-    }
-}
-
-/// Formats the first few groups for a message.
-fn few(groups: &[GroupId]) -> String {
-    let shown: Vec<String> = groups.iter().take(8).map(ToString::to_string).collect();
-    let more = if groups.len() > shown.len() { ", …" } else { "" };
-    format!("{}{more}", shown.join(", "))
-}
 
 /// What a restore must first read from a backup: all of shard 0, and a summary of shard 1.
 pub struct Survey {
@@ -170,6 +118,8 @@ pub struct Plan {
     pub now: Timestamp,
     /// What each storage node that was asked knows and holds.
     pub held: BTreeMap<NodeId, HeldByNode>,
+    /// The newest families that any of them knows.
+    pub families: KnownFamilies,
     /// Whether to accept an unlisted server, and the replica written last for a group whose members are unknown.
     pub accept_unknown: bool,
 }
@@ -187,23 +137,6 @@ impl Plan {
             Some(_) | None => Ok(()),
         }
     }
-}
-
-/// The result of a restore, for the operator.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outcome {
-    /// The storage node with the newest map, if that was newer than the backup.
-    pub learned_from: Option<NodeId>,
-    /// The total number of groups.
-    pub groups: usize,
-    /// Groups whose views changed in an unknown way. Each restarts from one replica, and the others resync from it.
-    pub compared: Vec<GroupId>,
-    /// Of those, the groups whose replica may be incomplete.
-    pub unknown: Vec<GroupId>,
-    /// The number of sessions ended.
-    pub sessions: u64,
-    /// The number of deleted volumes that can be undeleted.
-    pub deleted: u64,
 }
 
 impl Survey {
@@ -253,7 +186,7 @@ impl Survey {
     /// # Errors
     /// [`RestoreError::Rows`]
     pub fn before(&self) -> Result<Before, RestoreError> {
-        let machine = Cluster::load(&self.cluster).map_err(|fail| RestoreError::Rows(describe(&fail)))?;
+        let machine = Cluster::load(&self.cluster)?;
         Ok(Before {
             version: machine.version(),
             storage: machine.present().map(|(id, row)| (*id, row.record.address.clone())).collect(),
@@ -274,7 +207,7 @@ impl Survey {
         if self.applied.iter().any(|row| row.index.0 == 0) {
             return Err(RestoreError::Rows("a shard has no applied index".into()));
         }
-        let machine = Cluster::load(&self.cluster).map_err(|fail| RestoreError::Rows(describe(&fail)))?;
+        let machine = Cluster::load(&self.cluster)?;
         if machine.servers.get(&plan.server).is_some_and(|row| row.place == ServerPlace::Gone) {
             return Err(RestoreError::Gone { id: plan.server });
         }
@@ -305,7 +238,10 @@ impl Survey {
             leap,
             applied: self.applied,
             server: plan.server,
+            now: plan.now,
             cluster: Batch::new(),
+            settings: machine.settings,
+            decided: Decided::default(),
             outcome: Outcome {
                 learned_from: newest.map(|(node, _)| *node),
                 sessions: self.attached,
@@ -326,7 +262,11 @@ pub struct Restoration {
     leap: Leap,
     applied: [AppliedRow; 2],
     server: ServerId,
+    now: Timestamp,
+    /// Shard 0's rows, except for its settings.
     cluster: Batch,
+    settings: SettingsRow,
+    decided: Decided,
     outcome: Outcome,
 }
 
@@ -336,9 +276,16 @@ impl Restoration {
         &self.outcome
     }
 
-    /// All rows of shard 0.
+    /// The feature level of the restored cluster.
+    pub fn level(&self) -> Level {
+        Level::from_stored(self.settings.feature_level)
+    }
+
+    /// All rows of shard 0. They are final after [`Self::finish_volumes`].
     pub fn cluster_rows(&self) -> Batch {
-        self.cluster.clone()
+        let mut batch = self.cluster.clone();
+        batch.put(rows::settings(), self.settings.encode());
+        batch
     }
 
     /// Converts one of the backup's shard 1 rows and adds it to `batch`.
@@ -359,24 +306,35 @@ impl Restoration {
                 }
                 batch.put(key.clone(), row.encode());
             }
-            Some(&volume::VOLUME) => {
-                let mut row: VolumeRow = decode(key, value)?;
-                let next = self.leap.inode(row.inode_next.0).ok_or(RestoreError::Exhausted("inode"))?;
-                row.inode_next = InodeId(next);
-                let floor = self.leap.generation(row.generation_floor.0);
-                row.generation_floor = floor.ok_or(RestoreError::Exhausted("generation"))?.into();
-                batch.put(key.clone(), row.encode());
-            }
+            Some(&volume::VOLUME) => batch.put(key.clone(), self.leap.volume_row(decode(key, value)?)?.encode()),
             Some(_) => batch.put(key.clone(), value.clone()),
         }
         Ok(())
     }
 
-    /// The remaining rows of shard 1, written after all converted ones.
-    pub fn volumes_end(&self) -> Batch {
+    /// Completes the table of shard 1, which holds all converted rows. `list` is `None` unless every storage node that was
+    /// asked speaks protocol level 3; the files are then not compared with their chunks.
+    ///
+    /// # Errors
+    /// [`RestoreError`]. The table must be discarded.
+    pub fn finish_volumes(&mut self, table: &dyn Table, list: Option<Lister<'_>>) -> Result<(), RestoreError> {
         let mut batch = self.own_rows(ShardId::VOLUMES);
         batch.put(session::ended_floor(), EndedFloorRow { floor: self.sessions }.encode());
-        batch
+        table.commit(batch)?;
+        let mut namespace = Namespace::open(table, self.at[1], self.now)?;
+        namespace.raise_level(self.level())?;
+        namespace.make_roots(&self.decided.volumes, self.leap)?;
+        namespace.follow(&self.decided.families)?;
+        let Some(list) = list else { return Ok(()) };
+        namespace.compare(&self.decided, list, &mut self.outcome)?;
+        self.outcome.are_files_compared = true;
+        // An older server would not clear the marks.
+        if self.outcome.files_lost > 0 && self.level() < Level::V3 {
+            namespace.raise_level(Level::V3)?;
+            self.settings.feature_level = Level::V3.0;
+            self.outcome.raised_to = Some(Level::V3);
+        }
+        Ok(())
     }
 
     /// A shard's applied position and membership rows.
@@ -428,7 +386,7 @@ impl Restoration {
         let newest_volume =
             settings.volume_newest.max(survey.volumes.keys().map(|id| id.serial()).max().unwrap_or_default());
         settings.volume_newest = VolumeId(self.leap.volume(newest_volume.0).ok_or(RestoreError::Exhausted("volume"))?);
-        batch.put(rows::settings(), settings.encode());
+        (self.settings, self.decided.groups) = (settings, settings.groups);
         let nodes = nodes(&machine, newest);
         nodes.iter().for_each(|(id, row)| batch.put(rows::node(*id), row.encode()));
         let known = Known {
@@ -441,7 +399,7 @@ impl Restoration {
         if !self.outcome.unknown.is_empty() && !plan.accept_unknown {
             return Err(RestoreError::Unknown(self.outcome.unknown.clone()));
         }
-        self.volumes(survey, &machine, Level::from_stored(settings.feature_level), &mut batch);
+        self.volumes(survey, &machine, plan, &mut batch);
         for (id, row) in servers(&machine, plan) {
             batch.put(rows::server(id), row.encode());
         }
@@ -471,6 +429,7 @@ impl Restoration {
             let mut regrouped = known.regroup(group, &row).ok_or(RestoreError::Exhausted("epoch"))?;
             regrouped.row.changed = MapVersion(self.at[0].index.0);
             batch.put(rows::group(group), regrouped.row.encode());
+            self.decided.sources.extend(known.source(group, &regrouped.row.view).map(|member| (group, member)));
             self.outcome.compared.extend((regrouped.compared || !is_known).then_some(group));
             self.outcome.unknown.extend((regrouped.unknown || !is_known).then_some(group));
         }
@@ -478,21 +437,33 @@ impl Restoration {
     }
 
     /// Builds shard 0's rows of volumes, families and snapshots.
-    fn volumes(&mut self, survey: &Survey, machine: &Cluster, level: Level, batch: &mut Batch) {
+    fn volumes(&mut self, survey: &Survey, machine: &Cluster, plan: &Plan, batch: &mut Batch) {
         let mut entries = volumes(machine, survey);
         let mut kept = machine.deleted.rows().clone();
         // Shard 0 lags shard 1 in a backup that no leader confirmed.
         let mut lost: Vec<VolumeId> = kept.keys().copied().filter(|id| survey.purged.contains(id)).collect();
-        if level >= Level::V2 {
+        let mut rebuilt = families::Rebuilt::default();
+        if self.level() >= Level::V2 {
             let deleted = kept.values().map(|row| &row.entry).filter(|row| !survey.purged.contains(&row.record.id));
             let with_data = entries.values().filter(|row| !row.deleting).chain(deleted);
+            let with_data = with_data.map(|row| (row.record.id, row.record.family())).collect();
             let leap = (MapVersion(self.at[0].index.0), self.leap.layers());
-            lost.extend(families::rebuild(machine, survey.families.clone(), with_data, leap, batch));
+            rebuilt = families::rebuild((machine, &plan.families), survey.families.clone(), &with_data, leap, batch);
         }
+        let name = |id: &VolumeId| Some(entries.get(id).or_else(|| Some(&kept.get(id)?.entry))?.record.name.clone());
+        self.outcome.gone = rebuilt.lost.iter().filter_map(name).chain(rebuilt.snapshots_gone).collect();
+        self.outcome.rolled_back = rebuilt.rolled_back.iter().filter_map(name).collect();
+        self.outcome.are_snapshots_unverified =
+            plan.families.version == MapVersion(0) && !machine.families.snapshots().is_empty();
+        lost.extend(rebuilt.lost);
         for id in lost {
             let entry = kept.remove(&id).map(|row| row.entry).or_else(|| entries.remove(&id));
             entries.extend(entry.map(|entry| (id, VolumeEntryRow { deleting: true, ..entry })));
         }
+        let with_data = entries.values().filter(|row| !row.deleting).chain(kept.values().map(|row| &row.entry));
+        self.decided.volumes = with_data.map(|row| row.record.clone()).collect();
+        self.decided.purged = entries.values().filter(|row| row.deleting).map(|row| row.record.id).collect();
+        self.decided.families = rebuilt.families;
         entries.into_iter().for_each(|(id, row)| batch.put(rows::volume(id), row.encode()));
         // The retention starts again, because the volume may have been undeleted and used after the backup.
         let since_ms = machine.deleted.retention().clock_ms;

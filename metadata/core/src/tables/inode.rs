@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::{Key, Row};
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::allocation::Allocation;
+use holdfast_wire::lost_tail;
 use holdfast_wire::namespace::{Attributes, FileKind};
 use holdfast_wire::open::OpenPolicy;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,7 @@ pub(crate) struct InodeRow {
     pub(crate) links: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
+    /// For a regular file, see [`lost_tail`].
     pub(crate) rdev: u32,
     /// Bytes of a file or symlink; entries of a directory.
     pub(crate) size: u64,
@@ -111,6 +113,11 @@ impl InodeRow {
     /// The end of everything that storage may hold under this generation, including space that was set aside.
     pub(crate) fn extent(&self) -> u64 {
         if self.tail() > blocks(self.size) { self.end().max(self.tail()) } else { self.end() }
+    }
+
+    /// See [`Attributes::lost_from`].
+    pub(crate) fn lost_from(&self) -> Option<u64> {
+        lost_tail::decode(self.kind, self.rdev)
     }
 
     /// How its blocks are counted.

@@ -34,6 +34,7 @@ pub(super) fn plan() -> Plan {
         created: Timestamp { seconds: 1_700_000_000, nanos: 0 },
         now: Timestamp { seconds: 1_700_000_100, nanos: 0 },
         held: BTreeMap::new(),
+        families: Default::default(),
         accept_unknown: false,
     }
 }
@@ -48,15 +49,15 @@ pub(super) fn survey(rows: &Rows) -> Survey {
 
 /// One server restored from the rows, with the original storage nodes.
 pub(super) fn restored(rows: &Rows, plan: &Plan, before: &World) -> World {
-    let restoration = survey(rows).plan(plan).unwrap();
+    let mut restoration = survey(rows).plan(plan).unwrap();
     let [cluster, volumes] = [MemoryTable::new(), MemoryTable::new()];
-    cluster.commit(restoration.cluster_rows()).unwrap();
     for (key, value) in &rows[1] {
         let mut batch = Batch::new();
         restoration.volumes_row(key, value, &mut batch).unwrap();
         volumes.commit(batch).unwrap();
     }
-    volumes.commit(restoration.volumes_end()).unwrap();
+    restoration.finish_volumes(&volumes, None).unwrap();
+    cluster.commit(restoration.cluster_rows()).unwrap();
     let mut tables = [cluster, volumes].into_iter();
     let disks = restoration.at.map(|base| {
         let LogPosition { index, term } = base;

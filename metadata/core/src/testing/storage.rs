@@ -3,6 +3,7 @@
 use holdfast_types::{MapVersion, OpNumber, VolumeId};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp};
 use holdfast_wire::history::Watermark;
+use holdfast_wire::inventory::Listing;
 use holdfast_wire::reach::PathTimes;
 
 /// The answer of a node that holds no chunks, except that ended sessions have written files up to `end`.
@@ -11,6 +12,7 @@ pub(super) fn answer(op: &ChunkOp, end: u64, allocated: &[ByteRange]) -> ChunkAn
         ChunkOp::Allocated { upto, .. } => ChunkAnswer::Allocated { ranges: allocated.to_vec(), through: *upto },
         ChunkOp::End { .. } => ChunkAnswer::End { end },
         ChunkOp::Survey { range } => ChunkAnswer::Surveyed { through: range.last, held: [].into(), has_garbage: false },
+        ChunkOp::List { range } => ChunkAnswer::Listed(Listing { versions: Vec::new(), through: range.last }),
         _ => ChunkAnswer::Done { number: OpNumber::default() },
     }
 }

@@ -15,7 +15,7 @@ use crate::tables::session::{self, Phase, SessionRow};
 use crate::tables::versions::{self, FamilyRow, MemberRow, VERSIONED};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Key, absence, blocks, mark, number_at, purge};
-use crate::txn::Txn;
+use crate::txn::{Txn, decode};
 use bytes::Bytes;
 use holdfast_store::{KeyRange, Pair};
 use holdfast_types::{InodeId, SessionId, SnapshotNumber as Layer, VolumeId};
@@ -36,8 +36,11 @@ pub(super) fn follow(txn: &mut Txn<'_>, change: &FamilyChange) -> Applied<Respon
     let is_moved = |member, layer| old.layer(member).is_none_or(|before| branch(before) != branch(layer));
     // First, because the snapshot that a volume starts from may be gone by now.
     for (volume, layer) in new.volumes().iter().filter(|(volume, layer)| is_moved(**volume, **layer)) {
-        let origin = old.snapshots().iter().find(|(_, at)| Some(**at) == new.parent(*layer)).map(|(id, _)| *id);
-        start(txn, *volume, origin, &change.records)?;
+        // After a metadata restore, a volume may have been rolled back to a snapshot that is newer than its rows.
+        match old.origin(*volume, &new.ancestry(*layer)) {
+            Some(origin) if origin == *volume => {}
+            origin => start(txn, *volume, origin, &change.records)?,
+        }
     }
     for (member, _) in old.members().filter(|(member, _)| new.layer(*member).is_none()) {
         stop(txn, member)?;
@@ -242,6 +245,14 @@ fn collect(txn: &mut Txn<'_>, readers: &Readers, stored: &[Pair]) {
 pub(super) fn chunks_swept(txn: &mut Txn<'_>, id: VolumeId, releases: u64) -> Applied<()> {
     if let Some(row) = txn.get::<FamilyRow>(&versions::family(id))? {
         put_or_forget(txn, &FamilyRow { chunks_swept: row.chunks_swept.max(releases), ..row });
+    }
+    Ok(())
+}
+
+/// Makes the survey of every family that has lost a member due. Below feature level 3, none looked for leftovers.
+pub(super) fn sweep_chunks_again(txn: &mut Txn<'_>) -> Applied<()> {
+    for (key, value) in txn.prefix(vec![versions::FAMILY], usize::MAX)? {
+        txn.put(key.to_vec(), &FamilyRow { chunks_swept: 0, ..decode(&key, &value)? });
     }
     Ok(())
 }

@@ -39,6 +39,8 @@ mod takeovers;
 mod unflushed;
 mod waiting;
 
+pub(crate) use sessions::make_root;
+
 use crate::command::{Command, FamilyCommand, Trimmed, VolumesCommand};
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
@@ -323,6 +325,10 @@ impl Machine for Volumes {
                     swept.iter().try_for_each(|(family, releases)| families::chunks_swept(txn, *family, *releases))?;
                     return self.apply(txn, context, &Command::Volumes(rest.clone()));
                 }
+                FamilyCommand::Reclaim { leftovers, rest } => {
+                    crate::leftovers::reclaim(txn, leftovers)?;
+                    return self.apply(txn, context, &Command::Volumes(rest.clone()));
+                }
             },
             VolumesCommand::Recall { session } => sessions::recall(txn, *session)?,
             VolumesCommand::StoppedCaching { session, event, open } => {
@@ -375,6 +381,9 @@ fn raise_level(txn: &mut Txn<'_>, to: Level) -> Applied<Response> {
     let from = txn.level()?;
     if from < Level::V2 && to >= Level::V2 {
         recount_queue::search_all(txn)?;
+    }
+    if from < Level::V3 && to >= Level::V3 {
+        families::sweep_chunks_again(txn)?;
     }
     txn.put(level::key(), &LevelRow(from.max(to)));
     Ok(Response::Done)

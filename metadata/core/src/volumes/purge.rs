@@ -254,11 +254,9 @@ impl Cleaner {
         let volumes = cx.volumes.machine.dropped().iter().filter(|(_, row)| **row == DroppedRow::Chunks);
         let volumes = volumes.map(|(volume, _)| (Target::Volume(*volume), volume_job(*volume, groups)));
         let surveys = cx.volumes.machine.families().values().filter(|row| self.surveys.is_due(row)).map(|row| {
-            let (survey, op) = Survey::begin(row, cx.now);
-            (
-                Target::Family(row.family.id),
-                ask_each(GroupRange::of(row.family.id, groups).ids(), &op, Finding::Surveyed(survey)),
-            )
+            let (survey, ops) = Survey::begin(row, cx.volumes.machine.level(), cx.now);
+            let left = GroupRange::of(row.family.id, groups).ids().map(|group| (group, ops.clone().into())).collect();
+            (Target::Family(row.family.id), Job { left, result: Finding::Surveyed(survey), layer: SnapshotNumber(0) })
         });
         let surveys: Vec<_> = surveys.collect();
         self.start_jobs(purges.chain(volumes).chain(surveys), room)
@@ -289,7 +287,7 @@ impl Cleaner {
         result: Result<ChunkAnswer, ChunkFailure>,
     ) {
         let end = match result {
-            Ok(ChunkAnswer::Done { .. } | ChunkAnswer::Surveyed { .. }) => Some(0),
+            Ok(ChunkAnswer::Done { .. } | ChunkAnswer::Surveyed { .. } | ChunkAnswer::Listed(_)) => Some(0),
             Ok(ChunkAnswer::End { end }) => Some(end),
             _ => None,
         };
@@ -302,7 +300,8 @@ impl Cleaner {
         let (Some(end), Some(work)) = (end, self.jobs.get_mut(&target)) else { return };
         if let Some(ops) = work.left.get_mut(&group) {
             if let (Some(op), Finding::Surveyed(survey), Ok(answer)) = (ops.pop_front(), &mut work.result, result) {
-                ops.extend(survey.on_answer(group, &op, answer));
+                let next = cx.look(|txn| Ok(survey.on_answer(txn, group, &op, answer))).unwrap_or_default();
+                next.into_iter().rev().for_each(|op| ops.push_front(op));
             }
             if ops.is_empty() {
                 work.left.remove(&group);
@@ -333,6 +332,7 @@ impl Cleaner {
         self.reported = done.keys().copied().collect();
         let (mut purged, mut trimmed, mut measured, mut dropped) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (mut layered, mut swept, families) = (Vec::new(), Vec::new(), cx.volumes.machine.families());
+        let mut leftovers = Vec::new();
         for (target, Job { result, layer, .. }) in done {
             // After a rollback, the same file may need the same work again.
             let is_moved =
@@ -344,7 +344,9 @@ impl Cleaner {
                 }
                 (_, Finding::Measured(file)) => measured.push(file),
                 (Target::Family(id), Finding::Surveyed(survey)) => {
-                    let releases = self.surveys.finish(id, survey, |id| families.contains_key(id));
+                    leftovers.extend(survey.leftovers());
+                    let releases =
+                        self.surveys.finish(id, (survey, cx.volumes.machine.level()), |id| families.contains_key(id));
                     swept.extend(releases.map(|releases| (id, releases)));
                 }
                 (Target::Trim(..) | Target::Length(..) | Target::Family(_), _) => {}
@@ -360,6 +362,9 @@ impl Cleaner {
         if !layered.is_empty() || !swept.is_empty() {
             command =
                 VolumesCommand::Family(Box::new(FamilyCommand::Cleaned { purged: layered, swept, rest: command }));
+        }
+        if !leftovers.is_empty() {
+            command = VolumesCommand::Family(Box::new(FamilyCommand::Reclaim { leftovers, rest: command }));
         }
         cx.propose_own(Work::Cleaned, command);
     }

@@ -114,7 +114,7 @@ fn attached(txn: &Txn<'_>, context: &Context<'_>, session: SessionId, row: &Sess
     })
 }
 
-pub(super) fn make_root(txn: &mut Txn<'_>, record: &VolumeRecord, stamp: Timestamp) {
+pub(crate) fn make_root(txn: &mut Txn<'_>, record: &VolumeRecord, stamp: Timestamp) {
     let root = InodeRow {
         kind: FileKind::Directory,
         mode: 0o755,

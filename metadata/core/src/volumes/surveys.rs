@@ -2,15 +2,26 @@
 //!
 //! ```text
 //! each group, page by page:  Survey ──it has garbage──▶ Collect ──▶ Survey again
+//!                            List ──▶ the leftovers, which are committed with the result
 //! ```
+//! A survey lists the chunks only after the family has lost a member, and from feature level 3.
 
-use crate::tables::versions::FamilyRow;
-use holdfast_types::{GroupId, Instant, VolumeId};
+use crate::command::Content;
+use crate::error::Applied;
+use crate::leftovers::{self, Leftover};
+use crate::tables::versions::{self, FamilyRow};
+use crate::txn::Txn;
+use holdfast_types::{GroupId, Instant, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
-use holdfast_wire::family::Held;
+use holdfast_wire::family::{Held, Readers};
 use holdfast_wire::group::KeyRange;
+use holdfast_wire::inventory::Listing;
+use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+/// The leftovers that one survey commits, which bounds its command to about 200 KiB. With more, another survey follows.
+const LEFTOVERS_MAX: usize = 4096;
 
 /// A survey in progress.
 #[derive(Clone, Debug)]
@@ -21,21 +32,48 @@ pub(super) struct Survey {
     held: Held,
     /// The groups whose present page has been collected.
     collected: BTreeSet<GroupId>,
+    /// The feature level when it began.
+    level: Level,
+    /// With the end of each.
+    leftovers: BTreeMap<(Content, Layer), u64>,
 }
 
 impl Survey {
-    /// A new survey, and its first request to each group.
-    pub(super) fn begin(row: &FamilyRow, began: Instant) -> (Self, ChunkOp) {
-        let volume = row.family.id;
-        let op = match row.family.is_empty() {
-            true => ChunkOp::DeleteVolume { volume },
-            false => ChunkOp::Survey { range: KeyRange::volume(volume) },
+    /// A new survey, and its first requests to each group.
+    pub(super) fn begin(row: &FamilyRow, level: Level, began: Instant) -> (Self, Vec<ChunkOp>) {
+        let (volume, releases) = (row.family.id, row.family.releases());
+        let range = KeyRange::volume(volume);
+        let ops = if row.family.is_empty() {
+            vec![ChunkOp::DeleteVolume { volume }]
+        } else if level >= Level::V3 && row.chunks_swept < releases {
+            vec![ChunkOp::Survey { range }, ChunkOp::List { range }]
+        } else {
+            vec![ChunkOp::Survey { range }]
         };
-        (Self { releases: Some(row.family.releases()), began, held: Held::new(), collected: BTreeSet::new() }, op)
+        let (held, collected, leftovers) = Default::default();
+        (Self { releases: Some(releases), began, held, collected, level, leftovers }, ops)
+    }
+
+    /// What it has found left over.
+    pub(super) fn leftovers(&self) -> impl Iterator<Item = Leftover> + '_ {
+        self.leftovers.iter().map(|(&(content, layer), &end)| Leftover { content, layer, end })
     }
 
     /// Takes a group's answer, and returns the requests that follow it.
-    pub(super) fn on_answer(&mut self, group: GroupId, op: &ChunkOp, answer: ChunkAnswer) -> Vec<ChunkOp> {
+    pub(super) fn on_answer(
+        &mut self,
+        txn: &Txn<'_>,
+        group: GroupId,
+        op: &ChunkOp,
+        answer: ChunkAnswer,
+    ) -> Vec<ChunkOp> {
+        if let (&ChunkOp::List { range }, ChunkAnswer::Listed(listing)) = (op, &answer) {
+            // A table that cannot be read halts the replica at its next command.
+            if self.on_listed(txn, range.first.volume, listing).is_err() {
+                self.releases = None;
+            }
+            return range.after(listing.through).map(|range| ChunkOp::List { range }).into_iter().collect();
+        }
         let (&ChunkOp::Survey { range }, ChunkAnswer::Surveyed { through, held, has_garbage }) = (op, answer) else {
             return Vec::new();
         };
@@ -48,6 +86,19 @@ impl Survey {
             self.held.entry(member).and_modify(|sum| *sum = sum.saturating_add(bytes)).or_insert(bytes);
         }
         range.after(through).map(|range| ChunkOp::Survey { range }).into_iter().collect()
+    }
+
+    fn on_listed(&mut self, txn: &Txn<'_>, family: VolumeId, listing: &Listing) -> Applied<()> {
+        let Some(row) = txn.get::<FamilyRow>(&versions::family(family))? else { return Ok(()) };
+        for Leftover { content, layer, end } in leftovers::find(txn, &Readers::new(row.family), &listing.versions)? {
+            if self.leftovers.len() < LEFTOVERS_MAX || self.leftovers.contains_key(&(content, layer)) {
+                let known = self.leftovers.entry((content, layer)).or_default();
+                *known = end.max(*known);
+            } else {
+                self.releases = None;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -77,12 +128,12 @@ impl Surveys {
     pub(super) fn finish(
         &mut self,
         family: VolumeId,
-        survey: Survey,
+        (survey, level): (Survey, Level),
         exists: impl Fn(&VolumeId) -> bool,
     ) -> Option<u64> {
         self.wanted.retain(|other, since| exists(other) && (*other != family || *since > survey.began));
         self.results.insert(family, (survey.began, survey.held));
         self.results.retain(|other, _| exists(other));
-        survey.releases
+        survey.releases.filter(|_| survey.level == level)
     }
 }

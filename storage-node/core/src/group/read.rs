@@ -15,7 +15,7 @@ use crate::group::checks::Checks;
 use crate::group::pipeline::{Pipeline, refusal};
 use crate::group::rounds::Rounds;
 use crate::group::verification::Verified;
-use crate::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Made};
+use crate::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Made, Version};
 use crate::node_state::Ctx;
 use crate::plan;
 use crate::span::Span;
@@ -37,6 +37,8 @@ const AWAY_CHUNKS_MAX: usize = 4096;
 
 /// The versions in one answer to a survey: a few milliseconds of work.
 const SURVEYED_MAX: u32 = 1024;
+/// The versions in one listing. The metadata leader looks up the file of each.
+const LISTED_MAX: u32 = 256;
 
 /// A read in flight.
 #[derive(Debug)]
@@ -98,6 +100,9 @@ impl Reads {
             // Its answer is only advice, so it waits for no operation.
             ChunkOp::Survey { range } => {
                 (LocalCommand::Versions { group, range, limit: SURVEYED_MAX, measures: true }, Span::Nothing)
+            }
+            ChunkOp::List { range } => {
+                (LocalCommand::Versions { group, range, limit: LISTED_MAX, measures: false }, Span::Nothing)
             }
             ChunkOp::Collect { .. }
             | ChunkOp::Allocate { .. }
@@ -178,6 +183,11 @@ impl Reads {
             return checks.verifications.check(base, ctx, chunk);
         }
         let (answer, bytes) = match result {
+            Ok(LocalOutcome::Versions { versions, through })
+                if matches!(read.command, LocalCommand::Versions { measures: false, .. }) =>
+            {
+                (ChunkAnswer::Listed(Version::listing(&versions, through)), Bytes::new())
+            }
             Ok(LocalOutcome::Versions { versions, through }) => {
                 let readers = ctx.node_state.families.get(through.volume);
                 let (held, has_garbage) = readers.map(|readers| plan::survey(&readers, &versions)).unwrap_or_default();

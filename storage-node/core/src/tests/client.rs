@@ -275,7 +275,10 @@ impl Client {
                 }
                 None
             }
-            ChunkAnswer::Made { .. } | ChunkAnswer::End { .. } | ChunkAnswer::Surveyed { .. } => {
+            ChunkAnswer::Made { .. }
+            | ChunkAnswer::End { .. }
+            | ChunkAnswer::Surveyed { .. }
+            | ChunkAnswer::Listed(_) => {
                 unreachable!("not requested")
             }
             ChunkAnswer::Highest { found } => {
@@ -420,6 +423,8 @@ fn touches(op: &ChunkOp, group: GroupId, chunk: ChunkKey, client: &Client) -> bo
             chunk.inode == client.inode && chunk.index >= *from && client.group(chunk) == group
         }
         ChunkOp::DeleteVolume { .. } => true,
-        ChunkOp::Allocate { .. } | ChunkOp::Survey { .. } | ChunkOp::Collect { .. } => unreachable!("not requested"),
+        ChunkOp::Allocate { .. } | ChunkOp::Survey { .. } | ChunkOp::Collect { .. } | ChunkOp::List { .. } => {
+            unreachable!("not requested")
+        }
     }
 }

@@ -8,6 +8,7 @@ use super::space::Run;
 use holdfast_storage_core::local::{Composition, Cover, KeyRange, LocalOutcome, Version};
 use holdfast_store::View;
 use holdfast_types::checksum::crc32;
+use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId, SnapshotNumber as Layer};
 use holdfast_wire::family::Ancestry;
 use holdfast_wire::group::SharedBlocks;
@@ -94,8 +95,9 @@ fn describe(found: &[Found], measures: bool, versions: &mut Vec<Version>) {
     for (chunk, row) in found {
         let parts = used(row).into_iter().flat_map(|(_, run)| counts.parts(run));
         let unshared_blocks = parts.filter(|(_, count)| *count == 1).map(|(part, _)| part.blocks).sum();
-        let (has_contenders, has_reservation) = (!row.contenders.is_empty(), !row.reserved.is_empty());
-        versions.push(Version { chunk: *chunk, length: row.length, has_contenders, has_reservation, unshared_blocks });
+        let has_contenders = !row.contenders.is_empty();
+        let reserved_end = row.reserved.ranges().last().map_or(0, |last| last.end * BLOCK_BYTES as u32);
+        versions.push(Version { chunk: *chunk, length: row.length, has_contenders, reserved_end, unshared_blocks });
     }
 }
 

@@ -1,0 +1,45 @@
+//! The changes with which a metadata restore fits a file to its stored chunks. None is refused for a volume's limits.
+
+use super::{Op, block_map, settle_bounds};
+use crate::error::Applied;
+use holdfast_types::InodeId;
+use holdfast_wire::level::Level;
+use holdfast_wire::lost_tail;
+
+impl Op<'_, '_> {
+    /// Marks a file as lost from an offset below its size.
+    pub(crate) fn lose_tail(&mut self, inode: InodeId, from: u64) -> Applied<()> {
+        let mut row = self.file(inode)?;
+        row.rdev = lost_tail::encode(from.min(row.lost_from().unwrap_or(from)));
+        self.put_inode(inode, &row);
+        Ok(())
+    }
+
+    /// Raises a file's size over bytes that were written since the backup.
+    pub(crate) fn extend_over_stored(&mut self, inode: InodeId, size: u64, has_gaps: bool) -> Applied<()> {
+        let mut row = self.file(inode)?;
+        let before = row.charges();
+        if (has_gaps || row.allocation().is_mapped()) && self.txn.level()? >= Level::V2 {
+            block_map::before_resize(self, inode, &mut row, (size, Some(0)), false)?;
+            block_map::request_recount(self, inode)?;
+        }
+        row.sparse |= has_gaps;
+        (row.size, row.mtime, row.ctime) = (size, row.mtime.max(self.stamp), row.ctime.max(self.stamp));
+        block_map::unmap_if_full(self, inode, &mut row)?;
+        settle_bounds(self, inode, &mut row);
+        block_map::charge(self, before, &row, true)?;
+        self.put_inode(inode, &row);
+        Ok(())
+    }
+
+    /// Has what storage holds between a file's size and `end` removed, like the writes of an ended session.
+    pub(crate) fn trim_stored(&mut self, inode: InodeId, end: u64) -> Applied<()> {
+        let mut row = self.file(inode)?;
+        let before = row.charges();
+        row.stale_bound = row.stale_bound.max(end);
+        settle_bounds(self, inode, &mut row);
+        block_map::charge(self, before, &row, true)?;
+        self.put_inode(inode, &row);
+        Ok(())
+    }
+}

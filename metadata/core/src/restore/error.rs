@@ -1,0 +1,78 @@
+//! The reasons for which a restore is refused.
+
+use crate::error::Fail;
+use crate::replica::describe;
+use holdfast_store::StoreError;
+use holdfast_types::{GroupId, ServerId};
+
+/// Why a backup cannot be restored.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The backup's rows are invalid.
+    #[error("the backup has invalid rows: {0}. Use another backup")]
+    Rows(String),
+    /// It is from the future.
+    #[error(
+        "the backup's time ({created} s) is later than this host's clock ({now} s): set the clock right. The \
+         restore uses the backup's age to skip the ids that were allocated since"
+    )]
+    Clock {
+        /// When the backup was made, in seconds since 1970.
+        created: i64,
+        /// The current time, in seconds since 1970.
+        now: i64,
+    },
+    /// The server had been removed when the backup was made.
+    #[error(
+        "metadata server {id} had left the cluster when the backup was made: restore with another server's \
+         configuration"
+    )]
+    Gone {
+        /// The server.
+        id: ServerId,
+    },
+    /// The storage nodes' maps show that the server was removed after the backup.
+    #[error(
+        "metadata server {id} is not among the servers that storage nodes have seen since the backup ({listed}): \
+         it was removed, and ids cannot be reused. Restore with the configuration of one of those servers or, if \
+         {id} was never a metadata server of this cluster, pass --accept-unknown"
+    )]
+    Removed {
+        /// The server.
+        id: ServerId,
+        /// The servers that the newest map lists.
+        listed: String,
+    },
+    /// The members of some groups cannot be determined.
+    #[error(
+        "the views of {} groups have changed since the backup, and no reachable storage node knows their current \
+         members ({}). Start the stopped storage nodes and try again. If they are lost, --accept-unknown uses \
+         the most recently written replica of each group, which may lack data", .0.len(), few(.0)
+    )]
+    Unknown(Vec<GroupId>),
+    /// A counter would overflow, after too many restores.
+    #[error("a counter would overflow if the restore advanced it: {0}")]
+    Exhausted(&'static str),
+    /// A storage node did not list its chunks.
+    #[error("cannot compare the backup with the stored data: {0}. Run the restore again")]
+    Listing(String),
+}
+
+impl From<StoreError> for RestoreError {
+    fn from(error: StoreError) -> Self {
+        Self::Rows(error.to_string())
+    }
+}
+
+impl From<Fail> for RestoreError {
+    fn from(fail: Fail) -> Self {
+        Self::Rows(describe(&fail))
+    }
+}
+
+/// Formats the first few groups for a message.
+fn few(groups: &[GroupId]) -> String {
+    let shown: Vec<String> = groups.iter().take(8).map(ToString::to_string).collect();
+    let more = if groups.len() > shown.len() { ", …" } else { "" };
+    format!("{}{more}", shown.join(", "))
+}

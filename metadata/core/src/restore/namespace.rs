@@ -1,0 +1,241 @@
+//! Fits the restored table of shard 1 to the families and chunks that the storage nodes hold, before any server runs.
+//!
+//! | since the backup | the restore |
+//! | --- | --- |
+//! | a file lost bytes | marks it, so that they read as an error and not as zeros |
+//! | a file grew | raises its size, because its older bytes may have been overwritten to match |
+//! | a file or a volume was made | queues its chunks for removal |
+
+use super::contents::Contents;
+use super::error::RestoreError;
+use super::inventory::{FileKey, Inventory, Lister};
+use super::leap::Leap;
+use super::outcome::Outcome;
+use crate::api::{Counters, LogPosition};
+use crate::block_pages::BlockMap;
+use crate::command::{Command, FamilyChange, FamilyCommand, VolumesCommand};
+use crate::error::Applied;
+use crate::leftovers::{self, InodeVersions};
+use crate::machine::{Context, Machine};
+use crate::ops::Op;
+use crate::tables::inode::{self, InodeRow};
+use crate::tables::session::{self, SessionRow};
+use crate::tables::volume::{self, DroppedRow, VolumeRow};
+use crate::tables::{Key, number_at, versions};
+use crate::txn::{Hot, Txn, decode};
+use crate::volumes::{Volumes, make_root};
+use holdfast_store::{Batch, KeyRange, Table};
+use holdfast_types::{ChunkIndex, GroupId, InjectedBugs, InodeId, MemberId, SessionId, Timestamp, VolumeId};
+use holdfast_wire::family::{Family, Readers};
+use holdfast_wire::inventory::StoredVersion;
+use holdfast_wire::level::Level;
+use holdfast_wire::namespace::{FileKind, VolumeRecord};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+/// The rows that are read or removed at a time.
+const ROWS_AT_A_TIME: usize = 1024;
+
+/// What shard 0 has decided, and shard 1 must follow.
+#[derive(Default)]
+pub(super) struct Decided {
+    /// The volumes that keep their data.
+    pub(super) volumes: Vec<VolumeRecord>,
+    /// The volumes that are being purged.
+    pub(super) purged: BTreeSet<VolumeId>,
+    /// Empty below feature level 2.
+    pub(super) families: BTreeMap<VolumeId, Family>,
+    /// The disk that is asked about each group. A group without one never had a change, or none of its members answers.
+    pub(super) sources: BTreeMap<GroupId, MemberId>,
+    /// The number of groups that the pool was formed with.
+    pub(super) groups: u32,
+}
+
+/// The table of shard 1, while only the restore uses it.
+pub(super) struct Namespace<'a> {
+    table: &'a dyn Table,
+    hot: Hot,
+    at: LogPosition,
+    stamp: Timestamp,
+}
+
+impl<'a> Namespace<'a> {
+    pub(super) fn open(table: &'a dyn Table, at: LogPosition, stamp: Timestamp) -> Applied<Self> {
+        Ok(Self { table, hot: Hot::load(table)?, at, stamp })
+    }
+
+    /// Runs a transaction and commits it.
+    fn change<T>(&mut self, work: impl FnOnce(&mut Txn<'_>) -> Applied<T>) -> Applied<T> {
+        let nothing = Batch::new();
+        let mut txn = Txn::new(self.table, &self.hot, &nothing);
+        let (result, batch) = (work(&mut txn)?, txn.into_batch()?);
+        if !batch.is_empty() {
+            self.hot.follow(&batch);
+            self.table.commit(batch)?;
+        }
+        Ok(result)
+    }
+
+    fn apply(&mut self, command: VolumesCommand) -> Applied<()> {
+        let (LogPosition { index, term }, counters) = (self.at, &mut Counters::default());
+        let mut context = Context { index, term, stamp: self.stamp, bugs: InjectedBugs::default(), counters };
+        self.change(|txn| Volumes::default().apply(txn, &mut context, &Command::Volumes(command)).map(drop))
+    }
+
+    pub(super) fn raise_level(&mut self, to: Level) -> Applied<()> {
+        if self.change(|txn| txn.level())? < to { self.apply(VolumesCommand::RaiseLevel { to }) } else { Ok(()) }
+    }
+
+    /// Gives a root to each volume that was never mounted before the backup, so that its counters leap too.
+    pub(super) fn make_roots(&mut self, volumes: &[VolumeRecord], leap: Leap) -> Result<(), RestoreError> {
+        let stamp = self.stamp;
+        for record in volumes {
+            let key = volume::key(record.id);
+            let made = self.change(|txn| {
+                if txn.get_raw(&key)?.is_some() {
+                    return Ok(None);
+                }
+                make_root(txn, record, stamp);
+                txn.get::<VolumeRow>(&key)
+            })?;
+            if let Some(row) = made.map(|row| leap.volume_row(row)).transpose()? {
+                self.change(|txn| {
+                    txn.put(key, &row);
+                    Ok(())
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Follows the families. It first releases the sessions of the members that leave or lose their rows.
+    pub(super) fn follow(&mut self, families: &BTreeMap<VolumeId, Family>) -> Applied<()> {
+        for (key, value) in self.change(|txn| txn.prefix(vec![session::SESSION], usize::MAX))? {
+            let (session, volume) = (SessionId(number_at(&key, 0)), decode::<SessionRow>(&key, &value)?.volume);
+            let (id, tip) = self.change(|txn| txn.place_of(volume))?;
+            let stays = |family: &Family| family.layer(volume).is_some_and(|now| family.ancestry(now).contains(tip));
+            while !families.get(&id).is_none_or(stays) && self.change(|txn| txn.get_raw(&key))?.is_some() {
+                self.apply(VolumesCommand::EndStep { session, rows: ROWS_AT_A_TIME as u32 })?;
+            }
+        }
+        for family in families.values() {
+            let change = FamilyChange { family: family.clone(), records: Vec::new() };
+            self.apply(VolumesCommand::Family(Box::new(FamilyCommand::Follow(change))))?;
+        }
+        Ok(())
+    }
+
+    /// Compares every inode with its chunks.
+    pub(super) fn compare(
+        &mut self,
+        decided: &Decided,
+        list: Lister<'_>,
+        outcome: &mut Outcome,
+    ) -> Result<(), RestoreError> {
+        let mut inventory = Inventory::new(list, &decided.sources)?;
+        let alone = decided.volumes.iter().map(|record| (record.family(), Family::of(record.id)));
+        let families: BTreeMap<_, _> = alone.chain(decided.families.clone()).collect();
+        let families: BTreeMap<_, _> = families.into_iter().map(|(id, family)| (id, Readers::new(family))).collect();
+        let mut inodes = self.inodes_after(None)?;
+        while let Some(file) = inodes.first().copied().into_iter().chain(inventory.next_file()).min() {
+            if inodes.remove(&file) && inodes.is_empty() {
+                inodes = self.inodes_after(Some(file))?;
+            }
+            let (stored, stamp) = (inventory.take(file)?, self.stamp);
+            match families.get(&file.0) {
+                Some(readers) => {
+                    let file = File { readers, inode: file.1, stored: &stored, decided, stamp };
+                    self.change(|txn| file.fit(txn, outcome))?;
+                }
+                None if stored.is_empty() || decided.purged.contains(&file.0) => {}
+                None => self.change(|txn| drop_unknown(txn, file.0, &stored, outcome))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The next inodes that have a stored row.
+    fn inodes_after(&self, after: Option<FileKey>) -> Applied<BTreeSet<FileKey>> {
+        let mut range = KeyRange::prefix(vec![inode::INODE]);
+        if let Some((family, inode)) = after {
+            // Every layer begins with a 0.
+            range.start =
+                Bound::Included(Key::of(inode::INODE).number(family.0).number(inode.0).name(&[1]).done().into());
+        }
+        let keys = self.table.range(range).take(ROWS_AT_A_TIME).map(|pair| pair.map(|(key, _)| key));
+        keys.map(|key| Ok(key.map(|key| (VolumeId(number_at(&key, 0)), InodeId(number_at(&key, 1))))?)).collect()
+    }
+}
+
+/// Queues the removal of a volume that was made after the backup. An emptied family is swept as usual.
+fn drop_unknown(txn: &mut Txn<'_>, id: VolumeId, stored: &[StoredVersion], outcome: &mut Outcome) -> Applied<()> {
+    if txn.get_raw(&versions::family(id))?.is_none() {
+        outcome.files_dropped += u64::from(stored.iter().any(|version| version.extent() > 0));
+        if txn.get(&volume::dropped(id))? != Some(DroppedRow::Chunks) {
+            txn.put(volume::dropped(id), &DroppedRow::Chunks);
+        }
+    }
+    Ok(())
+}
+
+/// An inode of a family, with all versions of its chunks.
+struct File<'a> {
+    readers: &'a Readers,
+    inode: InodeId,
+    stored: &'a [StoredVersion],
+    decided: &'a Decided,
+    stamp: Timestamp,
+}
+
+impl File<'_> {
+    /// Fits the file of each volume. That of a snapshot cannot have changed.
+    fn fit(&self, txn: &mut Txn<'_>, outcome: &mut Outcome) -> Applied<()> {
+        let (family, inode) = (self.readers.family(), self.inode);
+        let rows = InodeVersions::read(txn, family.id, inode)?;
+        let is_listed = |index| {
+            self.decided.sources.contains_key(&GroupId::of(family.id, inode, ChunkIndex(index), self.decided.groups))
+        };
+        let of = |member: &VolumeId| {
+            let path = self.readers.path(*member)?;
+            let row = rows.on(path).filter(|row| row.kind == FileKind::File)?;
+            Some((*member, row, Contents::new(self.stored, (path, row.generation), &is_listed)))
+        };
+        for (volume, row, contents) in family.volumes().keys().filter_map(of).filter(|(_, row, _)| row.links > 0) {
+            let mut op =
+                Op { txn, volume, session: SessionId::SERVICE, caching: false, stamp: self.stamp, given: None };
+            let end = row.trim.map_or(row.size, |(from, _)| from.min(row.size));
+            let used_end =
+                if row.allocation().is_mapped() { BlockMap(volume, inode).used_end(op.txn, end)? } else { end };
+            // Space that was set aside stays with one volume, so its clones may lack used blocks.
+            let is_unchanged = || {
+                family.snapshots().keys().filter_map(of).any(|(_, same, other)| same == row && other.is_same(&contents))
+            };
+            let lost_from = contents.lost_from(row, used_end).filter(|_| !is_unchanged());
+            if let Some(from) = lost_from {
+                op.lose_tail(inode, from)?;
+            }
+            let is_lost = lost_from.or(row.lost_from()).is_some();
+            outcome.files_lost += u64::from(is_lost);
+            outcome.files_extended += u64::from(self.fit_end(&mut op, row, &contents, is_lost)?);
+        }
+        let found = leftovers::find(txn, self.readers, self.stored)?;
+        outcome.files_dropped += u64::from(!found.is_empty());
+        if found.is_empty() { Ok(()) } else { leftovers::reclaim(txn, &found) }
+    }
+
+    /// Adopts or trims what is stored above a file's size. Returns whether the size has risen.
+    fn fit_end(&self, op: &mut Op<'_, '_>, row: &InodeRow, contents: &Contents<'_>, is_lost: bool) -> Applied<bool> {
+        let (written, extent) = (contents.written_end(), contents.extent(u64::MAX));
+        // Such bytes may be from before a truncation.
+        let may_be_stale = row.trim.is_some() || row.stale_bound > 0;
+        let is_extended = written > row.size && !is_lost && !may_be_stale;
+        if is_extended {
+            op.extend_over_stored(self.inode, written, contents.first_gap(row.size, written).is_some())?;
+        }
+        let now = op.inode(self.inode)?;
+        if written > now.size || extent > now.extent().max(now.tail()) {
+            op.trim_stored(self.inode, extent)?;
+        }
+        Ok(is_extended)
+    }
+}

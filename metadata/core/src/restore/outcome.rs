@@ -1,0 +1,37 @@
+//! What a restore reports.
+
+use holdfast_types::{GroupId, NodeId};
+use holdfast_wire::level::Level;
+
+/// The result of a restore, for the operator.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Outcome {
+    /// The storage node with the newest map, if that was newer than the backup.
+    pub learned_from: Option<NodeId>,
+    /// The total number of groups.
+    pub groups: usize,
+    /// Groups whose views changed in an unknown way. Each restarts from one replica, and the others resync from it.
+    pub compared: Vec<GroupId>,
+    /// Of those, the groups whose replica may be incomplete.
+    pub unknown: Vec<GroupId>,
+    /// The number of sessions ended.
+    pub sessions: u64,
+    /// The number of deleted volumes that can be undeleted.
+    pub deleted: u64,
+    /// The volumes and snapshots that were purged or deleted after the backup, and stay gone.
+    pub gone: Vec<String>,
+    /// The volumes that were rolled back after the backup, and stay so.
+    pub rolled_back: Vec<String>,
+    /// The backup has snapshots, and no storage node could say which of them still exist.
+    pub are_snapshots_unverified: bool,
+    /// Whether the files were compared with the stored chunks.
+    pub are_files_compared: bool,
+    /// The files that lack bytes.
+    pub files_lost: u64,
+    /// The files that have grown since the backup.
+    pub files_extended: u64,
+    /// The files with chunks that the backup does not know, and that the restored service will remove.
+    pub files_dropped: u64,
+    /// The level to which the restore has raised the cluster, to mark lost files.
+    pub raised_to: Option<Level>,
+}

@@ -1,0 +1,107 @@
+//! Metadata backup and restore: the real `restore` module, with a stand-in for the command that drives it.
+//!
+//! A restore leaves the first server as the only one.
+
+use super::Sim;
+use bytes::Bytes;
+use holdfast_journal::MemoryDisk;
+use holdfast_journal::memory::Loss;
+use holdfast_metadata_core::restore::{Outcome, Plan, Survey};
+use holdfast_metadata_core::{HardState, History, LogRecord};
+use holdfast_storage_core::combine;
+use holdfast_storage_core::local::{LocalCommand, LocalOutcome, Version};
+use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
+use holdfast_types::{GroupId, MemberId, ServerId, ShardId, Timestamp};
+use holdfast_wire::inventory::Listing;
+
+/// The versions in one listing. Few, so that a group needs several.
+const LISTED_MAX: u32 = 3;
+
+/// The rows of both shards.
+pub(super) struct Backup {
+    created: Timestamp,
+    rows: [Vec<(Bytes, Bytes)>; 2],
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+impl Sim {
+    /// Copies the tables of each shard's leader.
+    pub(super) fn back_up_metadata(&self) -> Result<Backup, String> {
+        let rows = |shard: usize| {
+            let leader = self.leader_of(shard).ok_or("a backup needs a leader")?;
+            self.servers[leader].tables[shard].range(KeyRange::all()).collect::<Result<Vec<_>, _>>().map_err(text)
+        };
+        Ok(Backup { created: self.world.civil_now(self.servers[0].actor), rows: [rows(0)?, rows(1)?] })
+    }
+
+    /// Stops every metadata server for good.
+    pub(super) fn lose_metadata(&mut self) {
+        for at in 0..self.servers.len() {
+            self.crash_actor(self.servers[at].actor, Loss::Process);
+        }
+    }
+
+    /// Restores a backup into the first server, and starts that.
+    pub(super) fn restore_metadata(&mut self, backup: &Backup) -> Result<Outcome, String> {
+        let mut survey = Survey::default();
+        for (shard, rows) in [ShardId::CLUSTER, ShardId::VOLUMES].into_iter().zip(&backup.rows) {
+            rows.iter().try_for_each(|(key, value)| survey.row(shard, key, value)).map_err(text)?;
+        }
+        let mut restoration = survey.plan(&self.restore_plan(backup)).map_err(text)?;
+        let (tables, mut batch) = ([MemoryTable::new(), MemoryTable::new()], Batch::new());
+        backup.rows[1]
+            .iter()
+            .try_for_each(|(key, value)| restoration.volumes_row(key, value, &mut batch))
+            .map_err(text)?;
+        tables[1].commit(batch).map_err(text)?;
+        let mut list = |member, group, range| self.list_versions(member, group, range);
+        restoration.finish_volumes(&tables[1], Some(&mut list)).map_err(text)?;
+        tables[0].commit(restoration.cluster_rows()).map_err(text)?;
+        tables.iter().try_for_each(Table::persist).map_err(text)?;
+        let disks = [(); 2].map(|()| MemoryDisk::new(self.prng.next_u64()));
+        let server = &mut self.servers[0];
+        (server.tables, server.disks, server.history) = (tables, disks, History::default());
+        for (shard, base) in restoration.at.into_iter().enumerate() {
+            let (mut log, _) = server.open(shard)?;
+            let hard_state = HardState { term: base.term, vote: ServerId(0), commit: base.index };
+            log.append(&[LogRecord::Restart { base }, LogRecord::HardState(hard_state)]).map_err(text)?;
+            log.sync().map_err(text)?;
+        }
+        self.restart_actor(self.servers[0].actor);
+        Ok(restoration.outcome().clone())
+    }
+
+    fn restore_plan(&self, backup: &Backup) -> Plan {
+        let running = || self.nodes.iter().filter_map(|node| Some((node, node.process.as_ref()?)));
+        let held =
+            running().map(|(node, process)| (node.id, combine::held(process.cores.all.iter().map(|core| core.held()))));
+        let families = running().map(|(node, _)| &node.families).max_by_key(|known| known.version);
+        Plan {
+            server: self.servers[0].id,
+            address: "m1:1".into(),
+            incarnation: 0,
+            created: backup.created,
+            now: self.world.civil_now(self.servers[0].actor),
+            held: held.collect(),
+            families: families.cloned().unwrap_or_default(),
+            accept_unknown: false,
+        }
+    }
+
+    fn list_versions(
+        &self,
+        member: MemberId,
+        group: GroupId,
+        range: holdfast_wire::group::KeyRange,
+    ) -> Result<Listing, String> {
+        let process = self.nodes.iter().find(|node| node.id == member.node).and_then(|node| node.process.as_ref());
+        let command = LocalCommand::Versions { group, range, limit: LISTED_MAX, measures: false };
+        match process.map(|process| process.store.reader().serve(&command)) {
+            Some(Ok(LocalOutcome::Versions { versions, through })) => Ok(Version::listing(&versions, through)),
+            other => Err(format!("{member} cannot list {group}: {other:?}")),
+        }
+    }
+}
