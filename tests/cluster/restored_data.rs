@@ -76,7 +76,11 @@ fn after_a_restore_each_file_is_right_or_reported_as_lost() {
     let before = chunks(&lab);
     let sums = lab.within("plain", &format!("({CHANGES}); {SUMS}"));
     // `removed`, both chunks of `holey`, and the last ones of `halved` and `holey-cut` go. `new` comes.
-    until("the chunks are gone", LIMIT, || Ok(ensure!(chunks(&lab) + 4 == before))).expect("purged");
+    let are_gone = || {
+        ensure!(chunks(&lab) + 4 == before);
+        Ok(())
+    };
+    until("the chunks are gone", LIMIT, are_gone).expect("purged");
     lab.run("snapshot delete db tuesday");
     lab.run("volume rollback db monday");
     lab.run("volume delete purged --now");

@@ -141,6 +141,7 @@ pub async fn run() -> Result<ExitCode> {
 }
 
 /// Sends a report, or ends this process if the scheduler is gone.
+#[allow(clippy::disallowed_methods, reason = "the main thread may hang in a call to the target")]
 fn report(report: &Report) {
     let line = serde_json::to_string(report).expect("a report has only texts and numbers");
     if writeln!(std::io::stdout(), "{line}").is_err() {

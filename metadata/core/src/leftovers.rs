@@ -161,11 +161,18 @@ pub(crate) fn on_orphan_deleted(
     let earlier = family.snapshots().iter().filter(|(_, layer)| member.path.contains(**layer));
     let mut earlier: Vec<(Layer, VolumeId)> = earlier.map(|(snapshot, layer)| (*layer, *snapshot)).collect();
     earlier.sort_unstable();
+    // A member with an older generation of the file would issue this one again.
+    let mut holders = Vec::new();
+    for (holder, tip) in family.members() {
+        if txn.get_raw(&inode::key(holder, inode))?.is_some() {
+            holders.push(family.ancestry(tip));
+        }
+    }
     let mut first = None;
     for (layer, snapshot) in earlier.into_iter().rev() {
         // A clone of a snapshot from before the file would give its number to another one.
         let is_issued = txn.get::<VolumeRow>(&volume::key(snapshot))?.is_some_and(|totals| inode < totals.inode_next);
-        if !is_issued || txn.get_raw(&inode::key(snapshot, inode))?.is_some() {
+        if !is_issued || holders.iter().any(|path| path.contains(layer)) {
             break;
         }
         first = Some(layer);

@@ -171,8 +171,9 @@ impl Chunks {
             };
         let families: BTreeMap<_, _> =
             families.into_iter().map(|family| (family.id, Arc::new(Readers::new(family)))).collect();
-        let file =
-            |(at, versions): ((VolumeId, InodeId), _)| (at, File { readers: families.get(&at.0).cloned(), versions });
+        let file = |(at, versions): ((VolumeId, InodeId), _)| {
+            (at, File { readers: families.get(&at.0).cloned(), versions, are_leftovers_purged: level >= Level::V3 })
+        };
         Ok(wanted.into_iter().zip(inodes).map(file).collect())
     }
 }

@@ -24,6 +24,8 @@ pub(super) struct File {
     pub readers: Option<Arc<Readers>>,
     /// By ascending layer.
     pub versions: Vec<(Layer, InodeFacts)>,
+    /// The service purges what a family no longer needs, and says while it does. From feature level 3.
+    pub are_leftovers_purged: bool,
 }
 
 /// One observation of a chunk. Two observations are equal if nothing changed between them.
@@ -35,6 +37,7 @@ pub(super) struct Observation {
     versions: BTreeMap<Layer, Replicas>,
     uses: Vec<Use>,
     has_family: bool,
+    are_leftovers_purged: bool,
 }
 
 /// The volumes and snapshots that read one version of the chunk through one version of the inode.
@@ -67,7 +70,14 @@ impl Observation {
                 file.versions.first().map(only).into_iter().collect()
             }
         };
-        Self { chunk, epoch, versions, uses, has_family: file.readers.is_some() }
+        Self {
+            chunk,
+            epoch,
+            versions,
+            uses,
+            has_family: file.readers.is_some(),
+            are_leftovers_purged: file.are_leftovers_purged,
+        }
     }
 
     pub fn chunk(&self) -> ChunkKey {
@@ -142,6 +152,9 @@ impl Observation {
             return None;
         }
         let readers: Vec<&Use> = self.uses.iter().filter(|it| it.version == Some(layer)).collect();
+        if !self.are_leftovers_purged && !readers.iter().any(|it| it.is_private) {
+            return None;
+        }
         let is_kept = |it: &&Use| it.has_snapshot || (!it.is_private && self.is_current(it));
         let Some(Use { inode, .. }) = readers.first() else {
             return Some(("orphan-chunk", "no volume or snapshot reads it".into()));
@@ -230,7 +243,7 @@ mod tests {
             (Layer(layer), InodeFacts { content, purging: Vec::new(), volume_gone: false, whole: size.unwrap_or(0) })
         };
         let readers = family.map(|family| Arc::new(Readers::new(family.clone())));
-        let file = File { readers, versions: inodes.iter().map(inode).collect() };
+        let file = File { readers, versions: inodes.iter().map(inode).collect(), are_leftovers_purged: true };
         Observation::new(CHUNK, Epoch(1), chunks.iter().map(replicas).collect(), &file)
     }
 
@@ -303,6 +316,8 @@ mod tests {
         assert_eq!(judge(&family, &[(1, 9000)], &grown), NONE);
         let mut garbage = observe(Some(&family), &[(0, 5000), (1, 0)], &deleted);
         assert_eq!(kinds(&garbage), ["orphan-chunk"]);
+        let below_level_3 = Observation { are_leftovers_purged: false, ..garbage.clone() };
+        assert_eq!(kinds(&below_level_3), NONE, "older servers do not say that a sweep runs");
         garbage.uses[0].inode.volume_gone = true;
         assert_eq!(kinds(&garbage), NONE, "the sweep has not ended");
     }

@@ -101,11 +101,13 @@ impl Known<'_> {
         Some(Regrouped { row, compared, unknown })
     }
 
-    /// The in-sync member that has the most operations of a group, with its present incarnation.
-    pub(super) fn source(&self, group: GroupId, view: &View) -> Option<MemberId> {
+    /// The in-sync members of a group with their present incarnations. The one with the most operations comes first.
+    pub(super) fn sources(&self, group: GroupId, view: &View) -> Vec<MemberId> {
         let is_in_sync = |member: MemberId| view.in_sync.iter().any(|other| home(*other) == home(member));
-        let holders = self.holders.get(&group)?.iter().filter(|(member, _)| is_in_sync(*member));
-        holders.max_by_key(|(_, last)| *last).map(|(member, _)| *member)
+        let holders = self.holders.get(&group).into_iter().flatten();
+        let mut holders: Vec<_> = holders.filter(|(member, _)| is_in_sync(*member)).collect();
+        holders.sort_by_key(|(_, last)| std::cmp::Reverse(*last));
+        holders.into_iter().map(|(member, _)| *member).collect()
     }
 
     /// Splits a map's single list of a group's disks into homes and former homes.

@@ -14,7 +14,8 @@ pub(super) type FileKey = (VolumeId, InodeId);
 
 /// What is left of one group's listing.
 struct Cursor {
-    member: MemberId,
+    /// The disks that have not failed to list it. The first one is asked.
+    members: VecDeque<MemberId>,
     group: GroupId,
     page: VecDeque<StoredVersion>,
     rest: Option<KeyRange>,
@@ -28,11 +29,12 @@ pub(super) struct Inventory<'a> {
 }
 
 impl<'a> Inventory<'a> {
-    /// `sources` has the disk to ask about each group.
-    pub(super) fn new(list: Lister<'a>, sources: &BTreeMap<GroupId, MemberId>) -> Result<Self, RestoreError> {
+    /// `sources` has the disks to ask about each group, and at least one.
+    pub(super) fn new(list: Lister<'a>, sources: &BTreeMap<GroupId, Vec<MemberId>>) -> Result<Self, RestoreError> {
         let mut inventory = Self { list, cursors: BTreeMap::new() };
-        for (&group, &member) in sources {
-            inventory.put_back(Cursor { member, group, page: VecDeque::new(), rest: Some(KeyRange::ALL) })?;
+        for (&group, members) in sources {
+            let members = members.iter().copied().collect();
+            inventory.put_back(Cursor { members, group, page: VecDeque::new(), rest: Some(KeyRange::ALL) })?;
         }
         Ok(inventory)
     }
@@ -56,12 +58,36 @@ impl<'a> Inventory<'a> {
 
     fn put_back(&mut self, mut cursor: Cursor) -> Result<(), RestoreError> {
         while let Some(range) = cursor.rest.filter(|_| cursor.page.is_empty()) {
-            let listing = (self.list)(cursor.member, cursor.group, range).map_err(RestoreError::Listing)?;
-            (cursor.page, cursor.rest) = (listing.versions.into(), range.after(listing.through));
+            match (self.list)(cursor.members[0], cursor.group, range) {
+                Ok(listing) => (cursor.page, cursor.rest) = (listing.versions.into(), range.after(listing.through)),
+                Err(reason) if cursor.members.len() == 1 => return Err(RestoreError::Listing(reason)),
+                Err(_) => _ = cursor.members.pop_front(),
+            }
         }
         if let Some(next) = cursor.page.front() {
             self.cursors.insert((next.chunk, cursor.group), cursor);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::{DiskId, Incarnation, NodeId};
+
+    #[test]
+    fn a_disk_that_cannot_list_a_group_is_passed_over_unless_it_is_the_last() {
+        let member = |node| MemberId { node: NodeId(node), disk: DiskId(0), incarnation: Incarnation(1) };
+        let version = StoredVersion { chunk: KeyRange::volume(VolumeId(3)).first, length: 1, reserved_end: 0 };
+        let mut list = |asked, _, range: KeyRange| {
+            let listing = Listing { versions: vec![version], through: range.last };
+            if asked == member(1) { Err("unreadable".to_owned()) } else { Ok(listing) }
+        };
+        let both = [(GroupId(0), vec![member(1), member(2)])].into();
+        let next = Inventory::new(&mut list, &both).expect("listed").next_file();
+        assert_eq!(next, Some((VolumeId(3), version.chunk.inode)));
+        let only = [(GroupId(0), vec![member(1)])].into();
+        assert!(matches!(Inventory::new(&mut list, &only), Err(RestoreError::Listing(_))));
     }
 }

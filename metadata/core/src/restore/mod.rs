@@ -429,7 +429,10 @@ impl Restoration {
             let mut regrouped = known.regroup(group, &row).ok_or(RestoreError::Exhausted("epoch"))?;
             regrouped.row.changed = MapVersion(self.at[0].index.0);
             batch.put(rows::group(group), regrouped.row.encode());
-            self.decided.sources.extend(known.source(group, &regrouped.row.view).map(|member| (group, member)));
+            let sources = known.sources(group, &regrouped.row.view);
+            if !sources.is_empty() {
+                self.decided.sources.insert(group, sources);
+            }
             self.outcome.compared.extend((regrouped.compared || !is_known).then_some(group));
             self.outcome.unknown.extend((regrouped.unknown || !is_known).then_some(group));
         }

@@ -45,8 +45,8 @@ pub(super) struct Decided {
     pub(super) purged: BTreeSet<VolumeId>,
     /// Empty below feature level 2.
     pub(super) families: BTreeMap<VolumeId, Family>,
-    /// The disk that is asked about each group. A group without one never had a change, or none of its members answers.
-    pub(super) sources: BTreeMap<GroupId, MemberId>,
+    /// The disks to ask about each group, in order. A group without any never had a change, or no member of it answers.
+    pub(super) sources: BTreeMap<GroupId, Vec<MemberId>>,
     /// The number of groups that the pool was formed with.
     pub(super) groups: u32,
 }

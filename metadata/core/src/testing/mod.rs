@@ -408,8 +408,8 @@ impl World {
                 let groups = self.core(to).cluster.machine.groups.iter().map(|(id, _)| id);
                 let mut extensions = sources::evidence(&node, groups);
                 extensions.set(&node.path_times);
-                if let Some(volume) = node.stuck {
-                    extensions.set(&OpenFences { map: version, volumes: [volume].into() });
+                if let Some((volume, map)) = node.stuck.zip(version) {
+                    extensions.set(&OpenFences { map, volumes: [volume].into() });
                 }
                 if let Some(watermark) = &node.watermark {
                     extensions.set(watermark);

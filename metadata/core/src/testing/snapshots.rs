@@ -7,9 +7,10 @@ use crate::api::Caller;
 use crate::tables::versions::{FAMILY, MEMBER, VERSIONED};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::prng::Prng;
-use holdfast_types::{InodeId, SessionId, ShardId, VolumeId};
+use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp, VolumeId};
+use holdfast_wire::early::EarlyChange;
 use holdfast_wire::metadata::{ClientRecord, Event, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, VolumeRecord};
+use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord};
 use holdfast_wire::snapshot::{NewSnapshot, Snapshot, SnapshotRequest};
 use std::time::Duration;
 
@@ -310,6 +311,36 @@ fn a_snapshot_leaves_out_an_open_file_without_a_name() {
     let (reader, _) = mount(&mut world, "main@s");
     assert!(world.query(reader, Query::GetAttributes { inode: attributes.inode }).is_err());
     world.check();
+}
+
+/// The clone has the file at an older generation, so its next truncation issues the generation that is purged.
+#[test]
+fn the_purge_of_an_orphan_does_not_reach_a_clone_that_has_the_file() {
+    let mut world = World::formed(1, 3);
+    let (session, _) = world.attach();
+    let taken = world.mutate(session, Mutation::TakeNumbers { count: 8 });
+    let Ok(Outcome::Numbers { first: inode, .. }) = taken else { panic!("{taken:?}") };
+    take(&mut world, VolumeId(1), "before", Some(session));
+    let (stamp, mutation) =
+        (Timestamp { seconds: 2_000_000_000, nanos: 0 }, super::create(ROOT, "f", NewNode::File, false));
+    world.mutate(session, Mutation::Early { first: 1, changes: vec![EarlyChange { stamp, inode, mutation }] }).unwrap();
+    let reserve = |generation| Mutation::Reserve { inode, generation: Generation(generation), bound: 9, least: 9 };
+    world.mutate(session, reserve(1)).unwrap();
+    super::limits::publish(&mut world, session, inode, 9, true);
+    let origin = take(&mut world, VolumeId(1), "origin", Some(session));
+    clone(&mut world, origin.id, "clone");
+    ask(&mut world, SnapshotRequest::Delete { snapshot: origin.id }).unwrap();
+    world.run(100);
+
+    world.chunks_stuck = true;
+    let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
+    world.mutate(session, Mutation::SetAttributes { inode, set }).unwrap();
+    world.mutate(session, reserve(2)).unwrap();
+    world.mutate(session, Mutation::Unlink { parent: ROOT, name: name("f"), open: Some(inode) }).unwrap();
+    world.mutate(session, Mutation::Close { inode, keep_reading: false }).unwrap();
+    let table = world.table(world.leader(VOLUMES).unwrap(), VOLUMES);
+    let queued = table.range(KeyRange::prefix(crate::tables::purge::purge(VolumeId(1), inode, Generation(2))));
+    assert_eq!(queued.count(), 1, "only in the volume's own layer");
 }
 
 #[test]
