@@ -55,7 +55,7 @@ fn words(kind: &str) -> &str {
         "PathBuf" => "path",
         "u64" | "u32" | "Option<u32>" => "whole number",
         "bool" => "true or false",
-        "Size" => "size, \"64 MiB\"",
+        "Size" | "Option<Size>" => "size, \"64 MiB\"",
         "Span" => "duration, \"250 ms\"",
         "Vec<(String, String)>" => "list of string pairs",
         "IoChoice" => "\"auto\", \"io_uring\" or \"threads\"",
@@ -154,7 +154,9 @@ fn defaults_match_the_reference() {
     let storage = "cluster = \"00000000000000000000000000000007\"\nid = 1\naddress = \"127.0.0.1:4001\"\n\
                    authority = \"a\"\ncertificate = \"c\"\nkey = \"k\"\n[[disks]]\nid = 1\npath = \"d\"\n\
                    [[metadata]]\nid = 1\naddress = \"127.0.0.1:4000\"\n";
-    let metadata: metadata::Config = holdfast_config::parse(metadata, here).expect("a minimal configuration");
+    let mut metadata: metadata::Config = holdfast_config::parse(metadata, here).expect("a minimal configuration");
+    // A file leaves this key out, so that release 0.2.0 can read it.
+    metadata.resume_after = Some(holdfast_config::Delay(metadata.resume_delay()));
     let storage: storage::Config = holdfast_config::parse(storage, here).expect("a minimal configuration");
     let as_written =
         |text: Result<String, toml::ser::Error>| -> toml::Table { text.expect("encodes").parse().expect("TOML") };

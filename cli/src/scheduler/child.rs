@@ -6,8 +6,8 @@
 //! ```
 //! Both ends are the same build, so these messages may change freely.
 
+use super::backups;
 use super::memory::{self, Budget};
-use super::{TIMEOUT, backups};
 use crate::args::BACKUP_SUBCOMMAND;
 use anyhow::{Context, Result, bail};
 use holdfast_backup::Control;
@@ -29,6 +29,8 @@ use tokio::sync::watch;
 const REPORT_EVERY: Duration = Duration::from_millis(250);
 /// How long a cancelled child may clean up.
 const CLEANUP: Duration = Duration::from_secs(5);
+/// How long a request of the child waits for a leader.
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Serialize, Deserialize)]
 struct Order {

@@ -15,11 +15,13 @@
 //! commits than were persisted. A caller that keeps a log will find its applied index before the start of the log, and
 //! must refuse to continue. Other damage to a journal is an error (`journals`).
 
+mod errors;
 mod journals;
 
 use crate::scan_cache::ScanCache;
 use crate::table::{Batch, KeyRange, Pair, Pairs, Replacement, StoreError, Table, View};
 use bytes::Bytes;
+use errors::{damaged, failed};
 use fjall::compaction::Leveled;
 use fjall::config::{PartitioningPolicy, PinningPolicy};
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, UserKey};
@@ -467,40 +469,6 @@ fn write_current(path: &Path, number: u64) -> Result<(), StoreError> {
         File::open(path)?.sync_all()
     };
     write().map_err(failed)
-}
-
-fn failed(error: io::Error) -> StoreError {
-    if error.kind() == io::ErrorKind::StorageFull {
-        StoreError::Full(error.into())
-    } else {
-        StoreError::Failed(error.into())
-    }
-}
-
-fn damaged(what: String) -> StoreError {
-    StoreError::Damaged(what.into())
-}
-
-impl From<fjall::Error> for StoreError {
-    fn from(error: fjall::Error) -> Self {
-        use fjall::Error;
-        let full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
-        // The system call worked, but the data is truncated, invalid or missing.
-        let wrong = |error: &io::Error| {
-            matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData | io::ErrorKind::NotFound)
-        };
-        match &error {
-            Error::Locked => Self::InUse,
-            Error::Io(io) if full(io) => Self::Full(error.into()),
-            Error::Io(io) if wrong(io) => Self::Damaged(error.into()),
-            Error::Io(_) | Error::Poisoned | Error::KeyspaceDeleted => Self::Failed(error.into()),
-            Error::Storage(fjall::LsmError::Io(io)) if full(io) => Self::Full(error.into()),
-            Error::Storage(fjall::LsmError::Io(io)) if wrong(io) => Self::Damaged(error.into()),
-            Error::Storage(fjall::LsmError::Io(_)) => Self::Failed(error.into()),
-            // Bad checksums, tags or versions, and missing files. Errors that a later fjall adds count as damage too.
-            _ => Self::Damaged(error.into()),
-        }
-    }
 }
 
 #[cfg(test)]

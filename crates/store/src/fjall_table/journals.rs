@@ -8,7 +8,7 @@
 //!
 //! This reads the framing of fjall's disk format 3, which fjall does not expose. It leaves checksums to fjall.
 
-use super::{damaged, failed};
+use super::errors::{damaged, failed};
 use crate::table::StoreError;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
