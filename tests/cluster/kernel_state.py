@@ -169,6 +169,25 @@ def a_directory_in_use_follows_a_remote_rename(a, b):
             eventually(lambda wanted=wanted: os.readlink(f"/proc/{worker.pid}/cwd") == wanted)
 
 
+def a_working_directory_that_another_host_removes_loses_its_path(a, b):
+    places = ["gone/alone", "gone/with/parent", "gone/replaced", "gone/from/renamed"]
+    for directory in [*places, "gone/first", "gone/second"]:
+        os.makedirs(f"{a}/{directory}")
+    yield
+    workers = [subprocess.Popen(["cat"], cwd=f"{a}/{place}", stdin=subprocess.PIPE) for place in places]
+    try:
+        os.rmdir(f"{b}/gone/alone")
+        os.removedirs(f"{b}/gone/with/parent")
+        os.rename(f"{b}/gone/first", f"{b}/gone/replaced")
+        os.rename(f"{a}/gone/from/renamed", f"{a}/gone/renamed")
+        os.rename(f"{b}/gone/second", f"{b}/gone/renamed")
+        for worker in workers:
+            eventually(lambda worker=worker: os.readlink(f"/proc/{worker.pid}/cwd").endswith(" (deleted)"))
+    finally:
+        for worker in workers:
+            worker.communicate()
+
+
 def a_directory_that_another_host_has_moved_can_be_renamed(a, b):
     for directory in "from/one/child", "from/two", "to":
         os.makedirs(f"{a}/twice/{directory}")
@@ -414,6 +433,7 @@ CHECKS = [
     a_revoked_acl_grants_nothing_under_a_new_name,
     a_former_owner_cannot_take_a_file_back,
     a_directory_in_use_follows_a_remote_rename,
+    a_working_directory_that_another_host_removes_loses_its_path,
     a_directory_that_another_host_has_moved_can_be_renamed,
     what_another_host_has_removed_stays_usable,
     a_name_that_is_replaced_or_removed_never_gives_estale,

@@ -162,7 +162,7 @@ fn backups_that_hang_or_need_too_much_memory_harm_only_themselves() {
         Ok(())
     });
 
-    let config = lab.folder().join("metadata-1/config.toml");
+    let config = lab.folder().join("cluster/metadata-1/config.toml");
     let text = std::fs::read_to_string(&config).expect("read");
     std::fs::write(&config, format!("backup-memory = \"64 KiB\"\n{text}")).expect("written");
     lab.server("metadata-1").and_then(|server| server.kill()).expect("killed");

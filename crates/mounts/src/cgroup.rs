@@ -6,8 +6,6 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The host's root, reachable wherever its processes are visible.
-const HOST: &str = "/proc/1/root";
 /// Where the host mounts its hierarchies. A cgroup mount elsewhere only shows a part of one of them.
 const HIERARCHIES: &str = "/sys/fs/cgroup";
 /// A version 1 cgroup with these files accepts no process while they are empty, as they are initially.
@@ -17,6 +15,8 @@ const INHERITED: [&str; 2] = ["cpuset.cpus", "cpuset.mems"];
 #[derive(Clone, Copy, Debug)]
 pub struct Cgroup {
     name: &'static str,
+    /// The name in `/proc` of the process through whose mounts the hierarchies are reached.
+    seen_by: &'static str,
     is_in_version_1: bool,
 }
 
@@ -38,9 +38,10 @@ struct Hierarchy {
 impl Cgroup {
     /// The mounts that plugins start. It is in every hierarchy: container runtimes use different ones to find the
     /// processes to kill, and they cannot remove a cgroup that has a member.
-    pub const MOUNTS: Self = Self { name: "holdfast-mounts", is_in_version_1: true };
-    /// The mounts' watchdogs. It is only in the version 2 hierarchy, which can kill a whole cgroup at once.
-    pub const WATCHDOGS: Self = Self { name: "holdfast-watchdogs", is_in_version_1: false };
+    pub const MOUNTS: Self = Self { name: "holdfast-mounts", seen_by: "1", is_in_version_1: true };
+    /// The mounts' watchdogs. It is only in the version 2 hierarchy, which can kill a whole cgroup at once. A
+    /// mount may lack the right to look into process 1.
+    pub const WATCHDOGS: Self = Self { name: "holdfast-watchdogs", seen_by: "self", is_in_version_1: false };
 
     /// Moves this process, and so its future children, into the cgroup.
     ///
@@ -65,18 +66,21 @@ impl Cgroup {
     }
 
     fn hierarchies(self) -> impl Iterator<Item = Hierarchy> {
-        Hierarchy::all().filter(move |hierarchy| self.is_in_version_1 || !hierarchy.is_version_1)
+        Hierarchy::seen_by(self.seen_by).filter(move |hierarchy| self.is_in_version_1 || !hierarchy.is_version_1)
     }
 }
 
 impl Hierarchy {
-    fn all() -> impl Iterator<Item = Self> {
+    fn seen_by(process: &'static str) -> impl Iterator<Item = Self> {
         let usual = |point: &Path| point.ancestors().take(2).any(|above| above == Path::new(HIERARCHIES));
-        mounted_in(OsStr::new("1"))
+        mounted_in(OsStr::new(process))
             .into_iter()
             .filter(move |there| ["cgroup", "cgroup2"].contains(&there.kind.as_str()) && usual(&there.point))
-            .map(|there| Self {
-                top: Path::new(HOST).join(there.point.strip_prefix("/").unwrap_or(&there.point)),
+            .map(move |there| Self {
+                top: Path::new("/proc")
+                    .join(process)
+                    .join("root")
+                    .join(there.point.strip_prefix("/").unwrap_or(&there.point)),
                 is_version_1: there.kind == "cgroup",
             })
             // On a host with only version 2, `/sys/fs/cgroup` is the single hierarchy, so skip the mounts inside it.

@@ -79,12 +79,13 @@ impl Places {
         lock(&self.0).vacate(place);
     }
 
-    /// Records a rename, in which the kernel moves its own entries.
-    pub fn renamed(&self, from: Place, to: Place, is_exchange: bool) {
+    /// Records a rename, in which the kernel moves its own entries. Returns whether a directory has moved.
+    pub fn renamed(&self, from: Place, to: Place, is_exchange: bool) -> bool {
         let mut table = lock(&self.0);
         let (source, target) = (table.vacate(&from), table.vacate(&to));
         source.into_iter().for_each(|directory| table.put(directory, to.clone()));
         target.filter(|_| is_exchange).into_iter().for_each(|directory| table.put(directory, from.clone()));
+        source.or(target).is_some()
     }
 
     /// Removes a directory whose place is no longer known, or that the kernel has forgotten.

@@ -325,8 +325,13 @@ pub fn store_byte(inode: u64, offset: u64) -> Vec<u8> {
 
 /// The body of a notification that expires a name.
 pub fn expire_entry(parent: u64, name: &[u8]) -> Vec<u8> {
+    invalidate_entry(parent, name, abi::EXPIRE_ONLY)
+}
+
+/// The body of a notification that invalidates a name.
+pub fn invalidate_entry(parent: u64, name: &[u8], flags: u32) -> Vec<u8> {
     let mut w = Writer::default();
-    w.u64(parent).u32(name.len() as u32).u32(abi::EXPIRE_ONLY);
+    w.u64(parent).u32(name.len() as u32).u32(flags);
     w.0.extend_from_slice(name);
     w.0.push(0);
     w.0

@@ -45,6 +45,8 @@ pub trait KernelCache: Send + Sync + 'static {
     fn await_replies(&self) {}
     /// Forces a new lookup before the next use of a name, if [`Self::expires_names`]. May block.
     fn forget_name(&self, parent: InodeId, name: &[u8]);
+    /// Removes a name at once, and detaches what is mounted there. May block.
+    fn drop_name(&self, _parent: InodeId, _name: &[u8]) {}
 }
 
 /// The kernel behind a mount.
@@ -151,6 +153,12 @@ impl<T: Transport> KernelCache for Notifier<T> {
     fn forget_name(&self, parent: InodeId, name: &[u8]) {
         if let Err(errno) = self.notify(NOTIFY_INVAL_ENTRY, &encode::expire_entry(self.node(parent), name)) {
             tracing::warn!(%parent, name = %name.escape_ascii(), %errno, "kernel did not invalidate a name");
+        }
+    }
+
+    fn drop_name(&self, parent: InodeId, name: &[u8]) {
+        if let Err(errno) = self.notify(NOTIFY_INVAL_ENTRY, &encode::invalidate_entry(self.node(parent), name, 0)) {
+            tracing::warn!(%parent, name = %name.escape_ascii(), %errno, "kernel did not drop a name");
         }
     }
 }

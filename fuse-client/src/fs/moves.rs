@@ -8,13 +8,14 @@
 //! * A `rename` or `rmdir` that looks the directory up holds a lock that the move needs, so the kernel retries the call
 //!   (`__d_unalias`). The mount makes the retry check the new parent's permissions, and walks before it replies.
 //! * `getcwd(2)` sends no request. So while a name has no lease, the mount checks the places of the working
-//!   directories that it sees in `/proc`.
+//!   directories that it sees in `/proc`. One that was removed loses its name.
 
+use super::replaced::is_gone;
 use super::{FileSystem, Volume};
 use crate::cache::{Place, is_past_path_walk};
 use crate::device::kernel;
 use crate::pool;
-use holdfast_client::{Call, Reply as Answered};
+use holdfast_client::{Call, ClientError, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind};
 use rustix::fd::{AsFd, OwnedFd};
@@ -141,6 +142,9 @@ impl<V: Volume> FileSystem<V> {
         let places = self.cache.places();
         let Some(path) = self.path_to(directory) else {
             // It was removed or has left the mounted directory, or the cluster does not answer.
+            if self.is_removed(directory) {
+                self.drop_name(directory);
+            }
             return places.remove(directory);
         };
         let has_moved = may_be_elsewhere || path.iter().any(|step| step.has_moved);
@@ -153,6 +157,26 @@ impl<V: Volume> FileSystem<V> {
         let is_unleased = |step: &Step| !self.is_leased_at(step.directory, &step.place);
         if self.volume.cache_ttl().is_zero() && path.iter().any(is_unleased) {
             self.cache.doubt_places();
+        }
+    }
+
+    fn is_removed(&self, inode: InodeId) -> bool {
+        match self.try_blocking(Call::GetAttributes { inode }) {
+            Some(Ok(Answered::Attributes(attributes))) => attributes.links == 0,
+            Some(Err(error)) => is_gone(&error),
+            _ => false,
+        }
+    }
+
+    /// Makes the kernel drop the name of a removed directory.
+    fn drop_name(&self, directory: InodeId) {
+        let Some(place) = self.cache.places().of(directory) else { return };
+        if let Some(mut path) = self.path_to(place.0) {
+            // A notification could hit a new directory of that name.
+            path.push(Step { directory, place, has_moved: true });
+            self.walk(&path, directory);
+        } else if let Some(kernel) = self.cache.kernel().filter(|_| self.is_removed(place.0)) {
+            kernel.drop_name(place.0, place.1.as_bytes());
         }
     }
 
@@ -198,9 +222,14 @@ impl<V: Volume> FileSystem<V> {
     }
 
     fn call_blocking(&self, call: Call) -> Option<Answered> {
+        self.try_blocking(call)?.ok()
+    }
+
+    /// `None` if the cluster does not answer in time.
+    fn try_blocking(&self, call: Call) -> Option<Result<Answered, ClientError>> {
         let (sender, answer) = mpsc::channel();
         let id = self.volume.call(call, Box::new(move |result| drop(sender.send(result))));
-        answer.recv_timeout(CALL_PATIENCE).inspect_err(|_| self.volume.cancel(id)).ok()?.ok()
+        answer.recv_timeout(CALL_PATIENCE).inspect_err(|_| self.volume.cancel(id)).ok()
     }
 
     /// Looks a path up through the kernel. Returns whether it led to `directory`.

@@ -185,7 +185,10 @@ impl<V: Volume> FileSystem<V> {
             let _changing = changing;
             fs.removed(answered);
             let (from, to, is_exchange) = places;
-            fs.cache.places().renamed(from, to, is_exchange);
+            // No recall follows if the new name has no lease.
+            if fs.cache.places().renamed(from, to, is_exchange) && fs.volume.cache_ttl().is_zero() {
+                fs.cache.doubt_places();
+            }
             let pass = fs.pass();
             moves.iter().for_each(|(from, to)| pass.renamed((from.0, &from.1), (to.0, &to.1)));
             let Some((_, (parent, name))) = moves.into_iter().find(|(_, (_, name))| is_wal_index(name.as_bytes()))
