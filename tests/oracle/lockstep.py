@@ -148,7 +148,8 @@ class Lockstep:
             if not self._may_be_late(step, slots, found) or time.monotonic() > deadline:
                 raise wrong.as_finding(step.name)
             time.sleep(0.02)
-            if rules.a_new_owner_may_be_refused_until_a_stat(step, found):
+            is_short = rules.sendfile_may_stop_at_the_old_size_until_fstat(step, found, expected)
+            if is_short or rules.a_new_owner_may_be_refused_until_a_stat(step, found):
                 self._stat_operands(step)
             found = self.agents.call(step)
         return found

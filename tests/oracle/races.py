@@ -77,6 +77,7 @@ def _find_order(lockstep, lanes, appends):
         return result
 
     found, mark, nearest = observe(lockstep.agents.call), reference.mark(), None
+    states = []
     for order in sorted(_interleavings(lanes), key=_inversions):
         reference.return_to(mark)
         pairs = [
@@ -91,14 +92,15 @@ def _find_order(lockstep, lanes, appends):
         if wrong is None:
             lockstep.calls_compared += len(order)
             return
+        if results_agree and wrong.text not in states:
+            states.append(wrong.text)
         if nearest is None or results_agree > nearest[0]:
             nearest = (results_agree, wrong)
     calls = [(step, timed) for lane in lanes for step, timed in lane]
     names = " and ".join(sorted({step.name for step, _ in calls}))
     results = "; ".join(f"{step.process}.{step.name} gave {timed.result!r:.120}" for step, timed in calls)
-    raise Finding(
-        f"race of {names}: {nearest[1].kind}", f"no order fits ({results}). In the nearest, {nearest[1].text}"
-    )
+    differences = "; or ".join(states) or nearest[1].text
+    raise Finding(f"race of {names}: {nearest[1].kind}", f"no order fits ({results}). In the nearest, {differences}")
 
 
 def _interleavings(lanes):

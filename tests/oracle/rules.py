@@ -72,6 +72,10 @@ def sendfile_follows_within_a_second(step):
     return step.name in ("send", "copy")
 
 
+def sendfile_may_stop_at_the_old_size_until_fstat(step, found, expected):
+    return step.name == "send" and isinstance(found, bytes) and isinstance(expected, bytes) and len(found) < len(expected)
+
+
 def getcwd_follows_within_a_second(step):
     return step.name == "getcwd"
 
