@@ -1,7 +1,7 @@
 //! Attributes and truncation.
 
-use super::{InodeRow, Op, block_map};
-use crate::error::Applied;
+use super::{InodeRow, Op, block_map, in_the_way};
+use crate::error::{Applied, Fail};
 use crate::tables::inode::{self, blocks};
 use crate::tables::{mark, purge};
 use holdfast_types::limits::FILE_BYTES_MAX;
@@ -82,6 +82,10 @@ impl Op<'_, '_> {
         }
         if size > FILE_BYTES_MAX {
             return Err(NamespaceError::TooLarge.into());
+        }
+        // Another session may be appending at the old size, and would overwrite what is appended at the new one.
+        if !self.caching && in_the_way(row, self.session).next().is_some() && self.txn.level()? >= Level::V3 {
+            return Err(Fail::Wait);
         }
         let (end, extent, is_cut) = (row.end(), row.extent(), resize.is_cut || size <= row.size);
         let frees_set_aside = is_cut && row.tail() > blocks(size.max(row.size));

@@ -1,6 +1,6 @@
 //! Tests of the announcement of file sizes: whom the leader tells, and when it holds the committer's answer.
 
-use super::sessions::two_sessions;
+use super::sessions::{renew, two_sessions};
 use super::{World, envelope, outcome};
 use crate::api::{Caller, ticks};
 use crate::volumes::growth::{BACKGROUND_DELAY, HOLD_MAX};
@@ -151,6 +151,31 @@ fn a_reader_gets_one_announcement_for_many_appends_and_delays_only_a_truncation(
     assert!(!shared.is_answered(truncation), "the reader's kernel may still get the old size");
     shared.confirm(through);
     assert!(shared.is_answered(truncation) && !shared.is_answered(shared.request));
+}
+
+#[test]
+fn a_truncation_waits_for_the_append_of_another_host() {
+    for (size, is_writer_alive) in [(0, true), (50, true), (500, true), (50, false)] {
+        let mut shared = Shared::new(Access::Write);
+        shared.reserve(shared.writer, 100);
+        let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
+        let truncation = Mutation::SetAttributes { inode: shared.file, set };
+        let request = shared.begin(shared.watcher, truncation.clone());
+        shared.world.run(ticks(Duration::from_secs(1)));
+        assert!(!shared.is_answered(request), "the append may still land at the old size");
+        if is_writer_alive {
+            shared.commit(100);
+            shared.world.until("it is truncated", |world| world.answer(request).is_some());
+            assert!(shared.is_answered(request));
+        } else {
+            shared.world.until("the silent writer is fenced", |world| {
+                renew(world, shared.watcher, 0).unwrap();
+                world.mutate(shared.watcher, truncation.clone()).is_ok()
+            });
+        }
+        assert_eq!(shared.world.attributes(shared.watcher, shared.file).size, size);
+        shared.world.check();
+    }
 }
 
 #[test]

@@ -310,8 +310,8 @@ fn extending_a_file_never_exposes_an_ended_sessions_writes() {
     world.check();
 }
 
-/// Another session's truncation revokes a size reservation while a write under it may be in flight, so the trim may run
-/// first.
+/// Below feature level 3, another session's truncation revokes a size reservation while a write under it may be in
+/// flight, so the trim may run first.
 #[test]
 fn late_write_under_a_revoked_reservation_stays_hidden() {
     use holdfast_wire::namespace::SetAttributes;
@@ -320,7 +320,7 @@ fn late_write_under_a_revoked_reservation_stays_hidden() {
         Mutation::SetAttributes { inode, set }
     };
     let taken_back = || {
-        let mut world = World::formed(3, 3);
+        let mut world = super::levels::formed_with(holdfast_wire::level::Build::RELEASE_0_2);
         let (first, second) = two_sessions(&mut world);
         let f = world.create(first, ROOT, "f", NewNode::File).inode;
         world.mutate(first, reserve(f, 500)).unwrap();

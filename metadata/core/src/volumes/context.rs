@@ -143,12 +143,11 @@ impl VolumesContext<'_> {
 
     /// Proposes a mutation. No other session may still cache what it changes.
     pub(super) fn propose_mutation(&mut self, request: MutationRequest, change: Option<Change>) {
+        let again = request.needs_end_of().map(|_| Box::new(request.clone()));
         let MutationRequest { session, sequence, command, .. } = request;
-        let may_wait = matches!(command, VolumesCommand::Mutate { mutation: Mutation::Reserve { .. }, .. });
         if self.config.bugs.has(InjectedBug::ReplyBeforeCommit) {
             self.answer_too_early((session, sequence), &command);
         }
-        let again = may_wait.then(|| Box::new(command.clone()));
         let change = change.map(Box::new);
         let may_resize = matches!(&command, VolumesCommand::Mutate { mutation, .. } if may_resize(mutation));
         self.propose_volumes(Purpose::Mutation { session, sequence, again, change, may_resize }, command);

@@ -269,8 +269,9 @@ impl VolumesLead {
                 }
                 self.cleaner.mutation_applied();
             }
-            (Purpose::Mutation { session, sequence, again: Some(command), .. }, Outcome::Wait) => {
-                self.cleaner.hold((session, sequence), *command, cx.now);
+            (Purpose::Mutation { again: Some(request), change, .. }, Outcome::Wait) => {
+                self.cleaner.hold(*request, cx.now);
+                self.leasing.end_change(cx, &self.lock_waits, change.as_deref(), None);
             }
             (Purpose::Mutation { session, sequence, change, .. }, Outcome::Lost | Outcome::Wait) => {
                 self.leasing.end_change(cx, &self.lock_waits, change.as_deref(), None);
@@ -517,6 +518,10 @@ impl VolumesLead {
         self.following.drive(cx, |family| self.snapshotting.is_sealing(family));
         self.waiting.drive_sessions(cx);
         self.cleaner.drive_cleaning(cx);
+        // Leases may have been granted while they waited.
+        for request in self.cleaner.take_woken() {
+            self.leasing.submit(cx, &self.lock_waits, request);
+        }
         self.recounter.drive(cx);
     }
 

@@ -3,8 +3,7 @@
 //! Each command and read gets one completion event, even after the leader is deposed.
 
 use super::generations::Superseded;
-use super::leases::Change;
-use crate::command::VolumesCommand;
+use super::leases::{Change, MutationRequest};
 use crate::replica::Token;
 use crate::replies::{Asker, Waiter};
 use holdfast_types::{Instant, Sequence, SessionId};
@@ -19,7 +18,8 @@ pub(super) enum Purpose {
     Mutation {
         session: SessionId,
         sequence: Sequence,
-        again: Option<Box<VolumesCommand>>,
+        /// A copy, if it may have to wait for the end of a file.
+        again: Option<Box<MutationRequest>>,
         change: Option<Box<Change>>,
         /// It can change the size of a file that other sessions have open.
         may_resize: bool,
@@ -108,10 +108,10 @@ impl Pending {
         Some(purpose)
     }
 
-    /// The size reservations in flight, each with its session.
-    pub(super) fn reservations(&self) -> impl Iterator<Item = (SessionId, &VolumesCommand)> {
+    /// The mutations in flight that need the end of a file.
+    pub(super) fn at_ends_of_files(&self) -> impl Iterator<Item = &MutationRequest> {
         self.purposes.values().filter_map(|purpose| match purpose {
-            Purpose::Mutation { session, again: Some(command), .. } => Some((*session, &**command)),
+            Purpose::Mutation { again, .. } => again.as_deref(),
             _ => None,
         })
     }

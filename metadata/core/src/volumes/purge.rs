@@ -22,8 +22,9 @@ mod jobs;
 use self::dispatch::{Answered, Dispatcher};
 use self::jobs::{Finding, Job, Target, ask_each, purge_job, trim_job, volume_job};
 use super::context::VolumesContext;
+use super::leases::MutationRequest;
 use super::lengths;
-use super::pending::{Purpose, ReadFor, Work};
+use super::pending::{ReadFor, Work};
 use super::queues::first_rows;
 use super::surveys::{Survey, Surveys};
 use super::takeovers::Claim;
@@ -51,12 +52,11 @@ use std::time::Duration;
 const WEIGHT_MAX: usize = 4096;
 /// With more jobs than this, purges do not wait for a tick.
 const BACKLOG_JOBS: usize = 64;
-/// A reservation that waits for a trim, or for another session's reservation to end.
+
+/// A reservation or a truncation that waits for a trim, or for another session's reservation to end.
 #[derive(Debug)]
 struct Held {
-    session: SessionId,
-    sequence: Sequence,
-    command: VolumesCommand,
+    request: MutationRequest,
     since: Instant,
 }
 
@@ -75,6 +75,8 @@ pub(super) struct Cleaner {
     look: bool,
     unscanned: Unscanned,
     held: Vec<Held>,
+    /// Those whose wait has just ended.
+    woken: Vec<MutationRequest>,
     held_reads: Vec<(Waiter, SessionId, InodeId)>,
 }
 
@@ -123,9 +125,14 @@ impl Cleaner {
         self.look |= !self.held.is_empty();
     }
 
-    /// Queues a reservation that has to wait.
-    pub(super) fn hold(&mut self, (session, sequence): (SessionId, Sequence), command: VolumesCommand, since: Instant) {
-        self.held.push(Held { session, sequence, command, since });
+    /// Queues a mutation that has to wait.
+    pub(super) fn hold(&mut self, request: MutationRequest, since: Instant) {
+        self.held.push(Held { request, since });
+    }
+
+    /// The mutations to submit again after [`Self::drive_cleaning`], in the order of their arrival.
+    pub(super) fn take_woken(&mut self) -> Vec<MutationRequest> {
+        std::mem::take(&mut self.woken)
     }
 
     /// Queues a read until a file's trim is done.
@@ -133,17 +140,16 @@ impl Cleaner {
         self.held_reads.push((waiter, session, inode));
     }
 
-    /// The waiting reservations.
+    /// The waiting mutations.
     pub(super) fn waiting_mutations(&self) -> impl Iterator<Item = (SessionId, Sequence)> + '_ {
-        self.held.iter().map(|held| (held.session, held.sequence))
+        self.held.iter().map(|held| held.request.key())
     }
 
     /// Whether a reservation of this file of a session's volume waits, or is in flight.
     pub(super) fn is_end_awaited(&self, cx: &VolumesContext<'_>, session: SessionId, inode: InodeId) -> bool {
         let volume_of = |session| cx.volumes.machine.sessions().get(&session).map(|row| row.volume);
-        let held = self.held.iter().map(|held| (held.session, &held.command));
-        let mut reservations = held.chain(cx.pending.reservations());
-        reservations.any(|(by, command)| inode_of(command) == Some(inode) && volume_of(by) == volume_of(session))
+        let mut requests = self.held.iter().map(|held| &held.request).chain(cx.pending.at_ends_of_files());
+        requests.any(|request| request.reserves() == Some(inode) && volume_of(request.session) == volume_of(session))
     }
 
     /// The waiting reads.
@@ -388,17 +394,13 @@ impl Cleaner {
         };
         let (kept, ready): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held)
             .into_iter()
-            .partition(|held| inode_of(&held.command).is_some_and(|inode| waits(held.session, inode)));
+            .partition(|held| held.request.needs_end_of().is_some_and(|inode| waits(held.request.session, inode)));
         let (kept_reads, reads): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held_reads)
             .into_iter()
             .partition(|(_, session, inode)| trimming(*session, *inode));
         self.held = kept;
         self.held_reads = kept_reads;
-        for Held { session, sequence, command, .. } in ready {
-            let again = Some(Box::new(command.clone()));
-            let purpose = Purpose::Mutation { session, sequence, again, change: None, may_resize: false };
-            cx.propose_volumes(purpose, command);
-        }
+        self.woken.extend(ready.into_iter().map(|held| held.request));
         for (waiter, session, inode) in reads {
             cx.volumes_read(ReadFor::Query(waiter, session, Query::AwaitTrim { inode }));
         }
@@ -415,9 +417,9 @@ impl Cleaner {
             cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         let (late, kept): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.held).into_iter().partition(|held| cx.is_due((held.session, held.sequence)));
+            std::mem::take(&mut self.held).into_iter().partition(|held| cx.is_due(held.request.key()));
         self.held = kept;
-        late.into_iter().for_each(|held| cx.abort(held.command));
+        late.into_iter().for_each(|held| cx.abort(held.request.command));
     }
 
     /// The sessions whose reservations block another session's.
@@ -425,23 +427,13 @@ impl Cleaner {
         let nothing = Batch::new();
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         let sessions = cx.volumes.machine.sessions();
-        let waited_for = |held: &Held| {
-            let (inode, volume) = (inode_of(&held.command)?, sessions.get(&held.session)?.volume);
+        let waited_for = |Held { request, since }: &Held| {
+            let (inode, volume) = (request.needs_end_of()?, sessions.get(&request.session)?.volume);
             let file: Option<InodeRow> = txn.get(&inode::key(volume, inode)).unwrap_or_default();
-            let claim = (held.session, held.since);
-            Some(in_the_way(&file?, held.session).map(|holder| (holder, claim)).collect::<Vec<_>>())
+            let claim = (request.session, *since);
+            Some(in_the_way(&file?, request.session).map(|holder| (holder, claim)).collect::<Vec<_>>())
         };
         self.held.iter().filter_map(waited_for).flatten().collect()
-    }
-}
-
-/// The inode that a held mutation is about.
-fn inode_of(command: &VolumesCommand) -> Option<InodeId> {
-    match command {
-        VolumesCommand::Mutate { mutation: holdfast_wire::namespace::Mutation::Reserve { inode, .. }, .. } => {
-            Some(*inode)
-        }
-        _ => None,
     }
 }
 

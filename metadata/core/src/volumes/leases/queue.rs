@@ -10,7 +10,7 @@ use holdfast_wire::namespace::{Mutation, Query};
 use std::collections::BTreeMap;
 
 /// A mutation that has not been proposed yet.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct MutationRequest {
     pub(crate) session: SessionId,
     pub(crate) sequence: Sequence,
@@ -20,13 +20,26 @@ pub(crate) struct MutationRequest {
 }
 
 impl MutationRequest {
-    pub(super) fn key(&self) -> (SessionId, Sequence) {
+    pub(crate) fn key(&self) -> (SessionId, Sequence) {
         (self.session, self.sequence)
     }
 
     pub(super) fn mutation(&self) -> Option<&Mutation> {
         let VolumesCommand::Mutate { mutation, .. } = &self.command else { return None };
         Some(mutation)
+    }
+
+    /// The file whose end it reserves.
+    pub(crate) fn reserves(&self) -> Option<InodeId> {
+        if let Mutation::Reserve { inode, .. } = self.mutation()? { Some(*inode) } else { None }
+    }
+
+    /// The file whose end it reserves or sets. It waits while another session may be writing there.
+    pub(crate) fn needs_end_of(&self) -> Option<InodeId> {
+        match self.mutation()? {
+            Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. } => set.size.map(|_| *inode),
+            _ => self.reserves(),
+        }
     }
 }
 
