@@ -320,7 +320,7 @@ fn late_write_under_a_revoked_reservation_stays_hidden() {
         Mutation::SetAttributes { inode, set }
     };
     let taken_back = || {
-        let mut world = super::levels::formed_with(holdfast_wire::level::Build::RELEASE_0_2);
+        let mut world = super::levels::formed_with(holdfast_wire::build::Build::RELEASE_0_2);
         let (first, second) = two_sessions(&mut world);
         let f = world.create(first, ROOT, "f", NewNode::File).inode;
         world.mutate(first, reserve(f, 500)).unwrap();
