@@ -21,14 +21,22 @@ struct Extent {
     minutes: u32,
 }
 
-fn compare(name: &str, extent: &Extent, arguments: &[&str]) {
-    if !can_mount(name, &["python3", "mkfs.ext4"]) {
-        return;
-    }
+const NEEDS: [&str; 2] = ["python3", "mkfs.ext4"];
+
+fn tester() -> Command {
     let mut command = Command::new("python3");
-    command.arg("-IB").arg(repository().join("tests/oracle")).args(arguments);
+    command.arg("-IB").arg(repository().join("tests/oracle"));
     command.arg("--binary").arg(holdfast().expect("built"));
     command.arg("--out").arg(repository().join("target/oracle"));
+    command
+}
+
+fn compare(name: &str, extent: &Extent, arguments: &[&str]) {
+    if !can_mount(name, &NEEDS) {
+        return;
+    }
+    let mut command = tester();
+    command.args(arguments);
     if long() {
         command.args([format!("--seed={}", seed()), format!("--minutes={}", extent.minutes)]);
     } else {
@@ -44,6 +52,19 @@ fn compare(name: &str, extent: &Extent, arguments: &[&str]) {
 fn several_hosts_match_one_ext4() {
     let extent = Extent { programs: 10, first_seed: 1, minutes: 26 };
     compare("oracle::several_hosts_match_one_ext4", &extent, &[]);
+}
+
+#[test]
+fn races_that_once_failed_match_ext4() {
+    if !can_mount("oracle::races_that_once_failed_match_ext4", &NEEDS) {
+        return;
+    }
+    for program in std::fs::read_dir(repository().join("tests/oracle/found")).expect("listed") {
+        let mut command = tester();
+        command.arg("--programs=3").arg("--replay").arg(program.expect("listed").path());
+        let said = run(&mut command, LIMIT).expect("ends");
+        assert!(said.success, "{command:?}\n{}{}", said.stdout, said.stderr);
+    }
 }
 
 /// The arguments for long programs with every kind of call, and without failures.

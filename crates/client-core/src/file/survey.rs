@@ -18,6 +18,8 @@ pub(crate) struct Zeroing {
     pub offset: u64,
     pub length: u64,
     pub mode: ZeroMode,
+    /// It may extend a contended file, and has yet to ask for the reservation that holds other hosts' appends back.
+    pub needs_end: bool,
 }
 
 /// A question to one group.

@@ -1,7 +1,7 @@
 //! `fallocate(2)` with the flags that punch holes and zero ranges.
 
 use super::mount::Mount;
-use super::purpose::StoragePurpose;
+use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::{blocks, cache, request, sync, write};
 use crate::call::{Call, CallId, Reply, ZeroMode};
 use crate::error::ClientError;
@@ -36,13 +36,14 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     }
     let file = cx.files.touch(inode).expect("a handle keeps its file");
     // If the previous worker has zeroed the range, only the count, the size or the time is left.
+    let whole = Zeroing { id, offset, length, mode, needs_end: is_through && mode == ZeroMode::Extend && length > 0 };
     let zeroing = match repeated {
         Some(None) => {
-            free_next(file, Zeroing { id, offset, length, mode });
+            free_next(file, whole);
             return file.await_writes(id, !is_through, Then::Reply(Reply::Done));
         }
-        Some(_) => Zeroing { id, offset: offset + length, length: 0, mode },
-        None => Zeroing { id, offset, length, mode },
+        Some(_) => Zeroing { offset: offset + length, length: 0, needs_end: false, ..whole },
+        None => whole,
     };
     if is_through {
         file.fresh.require(file.data.next_number());
@@ -53,6 +54,13 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
 /// The call has its turn. A large range is surveyed first.
 pub(super) fn begin(cx: &mut Mount, inode: InodeId, zeroing: Zeroing) {
     let Some(file) = cx.files.get_mut(inode) else { return };
+    let wanted = zeroing.offset + zeroing.length;
+    if zeroing.needs_end && wanted > file.limit() {
+        // An append between the zeroing and the size commit would stay in the middle of the range.
+        file.queue.push_front(Change::Zero(Zeroing { needs_end: false, ..zeroing }));
+        let mutation = file.begin_reserve(wanted, 0);
+        return request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Reserve));
+    }
     let (end, generation) = ((zeroing.offset + zeroing.length).min(file.stored_end()), file.base().generation);
     if end.saturating_sub(zeroing.offset) <= UNSURVEYED_BYTES_MAX {
         return run(cx, inode, zeroing, None);
@@ -84,7 +92,7 @@ pub(super) fn on_allocated(cx: &mut Mount, inode: InodeId, question: Question, a
 
 /// `held`: the chunks that hold data, if the range was surveyed.
 fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u64>>) {
-    let Zeroing { id, offset, length, mode } = zeroing;
+    let Zeroing { id, offset, length, mode, .. } = zeroing;
     let (stamp, is_through) = (cx.stamp(), write::is_through(cx, inode));
     let Some(file) = cx.files.touch(inode) else { return };
     let end = if mode == ZeroMode::Extend { offset + length } else { (offset + length).min(file.length()) };
