@@ -29,6 +29,7 @@ mod leases;
 mod limits;
 mod local_reads;
 mod locks;
+mod lost_block;
 mod many_sessions;
 mod mappings;
 mod membership;

@@ -23,6 +23,7 @@ fn messages_of_level_3_keep_their_encoding() {
     fixtures.check("envelope.raise-level-3", &crate::samples::envelope(Request::RaiseLevel { to: Level::V3 }));
     guards(&mut fixtures);
     growth(&mut fixtures);
+    lost_blocks(&mut fixtures);
     heartbeats(&mut fixtures);
     staging(&mut fixtures);
     replay(&mut fixtures);
@@ -74,6 +75,27 @@ fn inventory(fixtures: &mut Fixtures) {
     let known = KnownFamilies { version: MapVersion(9), families: [(volume, Family::of(volume))].into() };
     fixtures.check("admin.families", &AdminAnswer::Families(known));
     fixtures.check("lost-tail", &[0, 5000, 3 << 30].map(holdfast_wire::lost_tail::encode));
+}
+
+fn lost_blocks(fixtures: &mut Fixtures) {
+    use holdfast_types::{DiskId, GroupId, SnapshotNumber};
+    use holdfast_wire::admin::{AdminAnswer, AdminRequest, DamagedChunk, FoundPaths};
+    use holdfast_wire::group::{CopyRun, GroupBody, GroupChange, KeyRange};
+    let (volume, name) = (VolumeId(3), FileName::new(b"a").expect("a name"));
+    let (chunk, place) = (KeyRange::volume(volume).first, Some((InodeId(1), name.clone())));
+    let runs = vec![CopyRun { offset: 4096, length: 0, sums: vec![77] }];
+    fixtures.check("group-change.copy-lost", &GroupChange::Copy { chunk, length: 9000, runs, contenders: Vec::new() });
+    fixtures.check("group-change.cut-lost", &GroupChange::CutLost { chunk, length: 5000 });
+    fixtures.check("group.leaving", &GroupBody::Leaving);
+    fixtures.check("group.released", &GroupBody::Released);
+    fixtures.check("admin.request-list-damage", &AdminRequest::ListDamage);
+    let layers = vec![SnapshotNumber(0), SnapshotNumber(2)];
+    let damaged = DamagedChunk { disk: DiskId(2), group: GroupId(5), chunk, layers, blocks: vec![1, 9] };
+    fixtures.check("admin.damage", &AdminAnswer::Damage(vec![damaged]));
+    let find = AdminRequest::FindPaths { volume, inodes: vec![InodeId(7)], after: place.clone() };
+    fixtures.check("admin.request-find-paths", &find);
+    let found = FoundPaths { paths: vec![(InodeId(7), vec![name])], next: place };
+    fixtures.check("admin.paths", &AdminAnswer::Paths(found));
 }
 
 fn replay(fixtures: &mut Fixtures) {

@@ -24,17 +24,11 @@ fn tracing_does_not_change_a_run() {
     assert_eq!(unwatched.trace, watched.trace);
 }
 
-/// Each complete run has at least 2,000 client operations and 20 faults. A run ends early if the faults destroy every
-/// copy of a block, which must stay rare.
+/// Each run has at least 2,000 client operations and 20 faults.
 #[test]
 fn a_seed_has_enough_calls_and_faults() {
-    let mut ended_early = None;
     for seed in 1..=11 {
         let totals = run(seed, None, 0).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason)).totals;
-        if totals.stats.lost_to_damage > 0 {
-            assert_eq!(ended_early.replace(seed), None, "seed {seed} ended early too");
-            continue;
-        }
         assert!(totals.stats.calls >= 2_000, "seed {seed} has {} calls", totals.stats.calls);
         assert!(totals.stats.faults >= 20, "seed {seed} has {} faults", totals.stats.faults);
     }
@@ -60,6 +54,22 @@ fn a_metadata_restore_shows_no_wrong_contents() {
     let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=300 } else { 1..=12 };
     let failed = |seed| Some(format!("seed {seed}: {}", run_restore(seed).err()?.reason));
     assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+/// A block that rots on its only in-sync replica fails alone, in every snapshot and clone, until it is repaired or gone.
+#[test]
+fn a_lost_block_is_a_loss_of_one_block() {
+    for seed in 1..=4 {
+        holdfast_simulation::run_lost_block(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+    }
+}
+
+/// A run in which blocks are lost passes its final checks like any other.
+#[test]
+fn random_faults_and_calls_go_on_beside_lost_blocks() {
+    let outcome =
+        holdfast_simulation::run_with_losses(3, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
+    assert_eq!(outcome.totals.stats.lost_to_damage, 1);
 }
 
 /// Two hosts that remove each other's entries in one directory never deadlock.

@@ -1,12 +1,15 @@
-//! Runs seeds: `cargo xtask sim --seeds N --from S [--bugs] [--bug NAME] [--threads 2] [--upgrade] [--snapshots]`.
+//! Runs seeds: `cargo xtask sim --seeds N --from S [--bugs] [--bug NAME] [--threads 2] [--upgrade] [--snapshots]
+//! [--losses]`.
 //!
 //! `--bugs` checks that each injected bug is caught, or only the one that `--bug` names.
 //!
 //! `--upgrade` starts each cluster with the previous release and upgrades it during the faults. `--snapshots` takes
-//! snapshots in every seed. `--notes` marks the result lines for the test runner, which prints only those.
+//! snapshots in every seed. `--losses` lets all replicas of some blocks rot.
+//! `--notes` marks the result lines for the test runner, which prints only those.
 
 use holdfast_simulation::{
-    BUGS, DISKS_RESTORED, Failure, Outcome, RESUMES, Totals, run, run_upgrade, run_with_snapshots, scenario_for,
+    BUGS, DISKS_RESTORED, Failure, Outcome, RESUMES, Totals, run, run_upgrade, run_with_losses, run_with_snapshots,
+    scenario_for,
 };
 use holdfast_types::InjectedBug;
 use std::collections::VecDeque;
@@ -37,11 +40,13 @@ struct Options {
     notes: bool,
     upgrade: bool,
     snapshots: bool,
+    losses: bool,
 }
 
 impl Options {
     fn run(&self, seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
         match (self.upgrade, self.snapshots) {
+            _ if self.losses => run_with_losses(seed, bug, keep),
             (true, _) => run_upgrade(seed, bug, keep),
             (false, true) => run_with_snapshots(seed, bug, keep),
             (false, false) => run(seed, bug, keep),
@@ -68,6 +73,7 @@ fn options() -> Result<Options, String> {
         notes: false,
         upgrade: false,
         snapshots: false,
+        losses: false,
     };
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
@@ -86,6 +92,7 @@ fn options() -> Result<Options, String> {
             "--keep-going" => options.keep_going = true,
             "--upgrade" => options.upgrade = true,
             "--snapshots" => options.snapshots = true,
+            "--losses" => options.losses = true,
             "--notes" => options.notes = true,
             other => return Err(format!("unknown option {other:?}")),
         }
@@ -113,8 +120,9 @@ fn main() -> ExitCode {
 fn replay_command(seed: u64, options: &Options) -> String {
     let upgrade = if options.upgrade { " --upgrade" } else { "" };
     let snapshots = if options.snapshots { " --snapshots" } else { "" };
+    let losses = if options.losses { " --losses" } else { "" };
     let injected = options.bug.map(|bug| format!(" --bug {bug:?}")).unwrap_or_default();
-    format!("cargo xtask sim --seeds 1 --from {seed} --threads 1 --trace 2000{injected}{upgrade}{snapshots}")
+    format!("cargo xtask sim --seeds 1 --from {seed} --threads 1 --trace 2000{injected}{upgrade}{snapshots}{losses}")
 }
 
 /// Runs seeds on several threads until one fails or all are done. Calls `done` for each, one at a time.

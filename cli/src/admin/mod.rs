@@ -14,6 +14,7 @@ mod deleted;
 mod events;
 mod fsck;
 mod holders;
+mod lost;
 mod metadata;
 mod names;
 mod output;

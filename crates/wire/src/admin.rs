@@ -6,8 +6,8 @@ use crate::map::ClusterMap;
 use crate::open::{Access, OpenPolicy};
 use bytes::Bytes;
 use holdfast_types::{
-    ChunkKey, ClusterId, DiskId, Generation, GroupId, Incarnation, InodeId, InstanceGeneration, LogIndex, MapVersion,
-    MemberId, NodeId, OpNumber, ServerId, SessionId, ShardId, Term, Timestamp, VolumeId,
+    ChunkKey, ClusterId, DiskId, FileName, Generation, GroupId, Incarnation, InodeId, InstanceGeneration, LogIndex,
+    MapVersion, MemberId, NodeId, OpNumber, ServerId, SessionId, ShardId, Term, Timestamp, VolumeId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -133,6 +133,17 @@ pub enum AdminRequest {
         /// The keys to list.
         range: KeyRange,
     },
+    /// The first chunks in which a storage node has found damaged blocks. Answer: `Damage`.
+    ListDamage,
+    /// Searches a page of a volume's or snapshot's entries, in a metadata server's local table. Answer: `Paths`.
+    FindPaths {
+        /// The volume or snapshot.
+        volume: VolumeId,
+        /// The inodes whose paths are wanted.
+        inodes: Vec<InodeId>,
+        /// The directory and name of the previous page's last entry.
+        after: Option<(InodeId, FileName)>,
+    },
 }
 
 /// Answers to [`AdminRequest`].
@@ -203,6 +214,42 @@ pub enum AdminAnswer {
     Families(crate::inventory::KnownFamilies),
     /// The versions of some chunks.
     Versions(crate::inventory::Listing),
+    /// Chunks with damaged blocks.
+    Damage(Vec<DamagedChunk>),
+    /// The paths that a page of entries has led to.
+    Paths(FoundPaths),
+}
+
+/// A version of a chunk in which one disk has damaged blocks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DamagedChunk {
+    /// The disk.
+    pub disk: DiskId,
+    /// The group.
+    pub group: GroupId,
+    /// The version.
+    pub chunk: ChunkKey,
+    /// The layers of all the chunk's versions, ascending. They tell who reads this one.
+    pub layers: Vec<holdfast_types::SnapshotNumber>,
+    /// The damaged blocks, ascending.
+    pub blocks: Vec<u32>,
+}
+
+/// One page of a search for the paths of inodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FoundPaths {
+    /// At most one path for each inode, as its components from the root.
+    pub paths: Vec<(InodeId, Vec<FileName>)>,
+    /// The `after` for the next page. `None` if this is the last, or has a path for every inode.
+    pub next: Option<(InodeId, FileName)>,
+}
+
+impl FoundPaths {
+    /// The paths for a report, each with its inode.
+    pub fn texts(&self) -> impl Iterator<Item = (InodeId, String)> + '_ {
+        let component = |name: &FileName| format!("/{}", String::from_utf8_lossy(name.as_bytes()));
+        self.paths.iter().map(move |(inode, path)| (*inode, path.iter().map(component).collect()))
+    }
 }
 
 /// The scrub status of a group, from its primary.

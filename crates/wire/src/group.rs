@@ -191,6 +191,11 @@ pub enum GroupBody {
     },
     /// To members in sync: a scrub of the group has ended.
     Scrubbed(ScrubResult),
+    // ---- feature level 3 ----
+    /// To the primary: a disk outside the view is about to discard its replica, which may have blocks that are lost.
+    Leaving,
+    /// To that disk: the primary has fetched what it needs.
+    Released,
 }
 
 /// Maximum blocks in one `Fetch`.
@@ -371,6 +376,9 @@ pub struct Contender {
 }
 
 /// One contiguous range of a copy.
+///
+/// From feature level 3, runs of length 0 may follow the others. Each stands for one block that no member can supply,
+/// and has the checksum that the block should have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyRun {
     /// First byte within the chunk.
@@ -492,5 +500,13 @@ pub enum GroupChange {
         chunk: ChunkKey,
         /// Ranges of block numbers, sorted and apart.
         blocks: Vec<std::ops::Range<u32>>,
+    },
+    // ---- feature level 3 ----
+    /// Like `Cut`, within a block that no member can supply. That block stays unreadable.
+    CutLost {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// The chunk's maximum length afterwards.
+        length: u32,
     },
 }

@@ -95,11 +95,12 @@ impl AdminRequest {
             Self::ServerStatus | Self::UpgradeStatus | Self::Admission | Self::Findings | Self::Usage { .. } => {
                 Roles::INSPECT
             }
-            Self::Events { .. } | Self::Traffic | Self::ScrubStatus => Roles::OBSERVE,
+            Self::Events { .. } | Self::Traffic | Self::ScrubStatus | Self::ListDamage => Roles::OBSERVE,
             Self::CheckBegin
             | Self::CheckPoll { .. }
             | Self::ListChunks { .. }
             | Self::ListFiles { .. }
+            | Self::FindPaths { .. }
             | Self::ScrubNow
             | Self::BackupBegin { .. }
             | Self::BackupJoin { .. }

@@ -5,7 +5,7 @@
 
 use holdfast_metadata_core::{fsck, invariants};
 use holdfast_store::Table;
-use holdfast_types::{InodeId, ShardId, VolumeId};
+use holdfast_types::{FileName, InodeId, ShardId, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, TableCheck};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,6 +17,8 @@ const FINDINGS_MAX: usize = 1000;
 
 /// The most inodes scanned for one reply.
 const FILES_MAX: u32 = 10_000;
+/// The most entries searched for one reply.
+const ENTRIES_MAX: usize = 100_000;
 
 /// The state shared by a check's thread and its pollers.
 struct Shared {
@@ -73,6 +75,12 @@ impl Checks {
             Ok((files, next)) => AdminAnswer::Files { files, next },
             Err(reason) => AdminAnswer::Refused(reason),
         }
+    }
+
+    /// Searches the current table for the paths of inodes. Reads the disk.
+    pub fn paths(&self, volume: VolumeId, inodes: &[InodeId], after: Option<(InodeId, FileName)>) -> AdminAnswer {
+        let view = self.tables[1].snapshot();
+        fsck::paths(&*view, volume, inodes, after, ENTRIES_MAX).map_or_else(AdminAnswer::Refused, AdminAnswer::Paths)
     }
 
     /// Returns a check's progress.

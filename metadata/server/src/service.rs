@@ -122,7 +122,12 @@ impl Desk for Parts {
                 let checks = self.checks.clone();
                 return self.in_the_background(respond, move || checks.files(after, limit));
             }
+            AdminRequest::FindPaths { volume, inodes, after } => {
+                let checks = self.checks.clone();
+                return self.in_the_background(respond, move || checks.paths(volume, &inodes, after));
+            }
             AdminRequest::ListChunks { .. }
+            | AdminRequest::ListDamage
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
             | AdminRequest::ListVersions { .. }

@@ -1,7 +1,7 @@
 //! Converts a change between its three forms: client request, replication message and store command.
 
 use crate::contenders::Contenders;
-use crate::local::{BlockSet, Change, Run};
+use crate::local::{BadBlock, BlockSet, Change, Run};
 use bytes::{Bytes, BytesMut};
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
@@ -69,18 +69,19 @@ pub(crate) fn to_wire(change: &Change) -> (GroupChange, Bytes) {
         }
         Change::Zero { chunk, offset, length } => GroupChange::Zero { chunk, offset, length },
         Change::Cut { chunk, length } => GroupChange::Cut { chunk, length },
+        Change::CutLost { chunk, length } => GroupChange::CutLost { chunk, length },
         Change::Delete { volume, inode, generation, from } => GroupChange::Delete { volume, inode, generation, from },
         Change::DeleteChunk { chunk } => GroupChange::DeleteChunk { chunk },
         Change::DeleteVolume { volume } => GroupChange::DeleteVolume { volume },
-        Change::Copy { chunk, length, ref runs, ref contenders } => {
-            let ((runs, payload), contenders) = (runs_to_wire(runs), contenders.list().to_vec());
+        Change::Copy { chunk, length, ref runs, ref lost, ref contenders } => {
+            let ((runs, payload), contenders) = (runs_to_wire(runs, lost), contenders.list().to_vec());
             return (GroupChange::Copy { chunk, length, runs, contenders }, payload);
         }
         Change::Fork { chunk, from, moves_reservation } => GroupChange::Fork { chunk, from, moves_reservation },
         Change::Allocate { chunk, offset, length } => GroupChange::Allocate { chunk, offset, length },
         Change::Reserve { chunk, ref blocks } => GroupChange::Reserve { chunk, blocks: blocks.ranges().to_vec() },
-        Change::Replace { chunk, length, ref shared, ref runs, ref contenders } => {
-            let ((runs, payload), contenders) = (runs_to_wire(runs), contenders.list().to_vec());
+        Change::Replace { chunk, length, ref shared, ref runs, ref lost, ref contenders } => {
+            let ((runs, payload), contenders) = (runs_to_wire(runs, lost), contenders.list().to_vec());
             return (GroupChange::Replace { chunk, length, shared: shared.clone(), runs, contenders }, payload);
         }
         Change::Mark => GroupChange::Mark,
@@ -89,32 +90,40 @@ pub(crate) fn to_wire(change: &Change) -> (GroupChange, Bytes) {
     (wire, Bytes::new())
 }
 
-fn runs_to_wire(runs: &[Run]) -> (Vec<CopyRun>, Bytes) {
+fn runs_to_wire(runs: &[Run], lost: &[BadBlock]) -> (Vec<CopyRun>, Bytes) {
     let mut payload = BytesMut::with_capacity(runs.iter().map(|run| run.bytes.len()).sum());
     runs.iter().for_each(|run| payload.extend_from_slice(&run.bytes));
     let run = |run: &Run| CopyRun { offset: run.offset, length: run.bytes.len() as u32, sums: run.sums.clone() };
-    (runs.iter().map(run).collect(), payload.freeze())
+    let empty = |&(block, sum): &BadBlock| CopyRun { offset: block * BLOCK_BYTES as u32, length: 0, sums: vec![sum] };
+    (runs.iter().map(run).chain(lost.iter().map(empty)).collect(), payload.freeze())
 }
 
-/// Whether the runs and the shared blocks of a version are whole blocks below its length, and do not overlap.
-fn is_tiled(length: u32, shared: Option<&SharedBlocks>, runs: &[Run]) -> bool {
+/// Whether the runs, the lost and the shared blocks of a version are whole blocks below its length, and do not overlap.
+fn is_tiled(length: u32, shared: Option<&SharedBlocks>, runs: &[Run], lost: &[BadBlock]) -> bool {
     let block = BLOCK_BYTES as u32;
     let own = runs.iter().map(|run| run.offset / block..(run.offset + run.bytes.len() as u32).div_ceil(block));
     let mut all: Vec<_> = shared.iter().flat_map(|shared| shared.blocks.clone()).chain(own).collect();
+    all.extend(lost.iter().map(|(block, _)| *block..block + 1));
     all.sort_unstable_by_key(|blocks| blocks.start);
     all.iter().all(|blocks| blocks.start < blocks.end && blocks.end <= length.div_ceil(block))
         && all.windows(2).all(|pair| pair[0].end <= pair[1].start)
 }
 
-/// Decodes the runs of a copy. `None` if they are out of order or bounds, or fail their checksums.
-fn runs_from_wire(length: u32, runs: Vec<CopyRun>, mut payload: Bytes) -> Option<Vec<Run>> {
+/// Decodes the runs and the lost blocks of a copy. `None` if they are out of order or bounds, or fail their checksums.
+fn runs_from_wire(length: u32, mut runs: Vec<CopyRun>, mut payload: Bytes) -> Option<(Vec<Run>, Vec<BadBlock>)> {
     if !within_chunk(0, u64::from(length)) {
         return None;
     }
+    let empty = runs.split_off(runs.iter().take_while(|run| run.length > 0).count());
+    let lost = |run: &CopyRun| match run.sums[..] {
+        [sum] if run.length == 0 => Some((run.offset / BLOCK_BYTES as u32, sum)),
+        _ => None,
+    };
+    let lost = empty.iter().map(lost).collect::<Option<Vec<_>>>()?;
     let mut out = Vec::with_capacity(runs.len());
     let mut from = 0;
     for CopyRun { offset, length: bytes, sums } in runs {
-        let end = offset.checked_add(bytes).filter(|end| offset >= from && *end <= length && bytes > 0)?;
+        let end = offset.checked_add(bytes).filter(|end| offset >= from && *end <= length)?;
         if payload.len() < bytes as usize {
             return None;
         }
@@ -126,7 +135,7 @@ fn runs_from_wire(length: u32, runs: Vec<CopyRun>, mut payload: Bytes) -> Option
         // The next run must begin in a later block.
         from = end.next_multiple_of(BLOCK_BYTES as u32);
     }
-    payload.is_empty().then_some(out)
+    payload.is_empty().then_some((out, lost))
 }
 
 /// Decodes the wire form. `None` if it was damaged in transit: its checksums or bounds do not match.
@@ -145,12 +154,16 @@ pub(crate) fn from_wire(change: GroupChange, payload: Bytes) -> Option<Change> {
             Change::Zero { chunk, offset, length }
         }
         GroupChange::Cut { chunk, length } => Change::Cut { chunk, length },
+        GroupChange::CutLost { chunk, length } => Change::CutLost { chunk, length },
         GroupChange::Delete { volume, inode, generation, from } => Change::Delete { volume, inode, generation, from },
         GroupChange::DeleteChunk { chunk } => Change::DeleteChunk { chunk },
         GroupChange::DeleteVolume { volume } => Change::DeleteVolume { volume },
         GroupChange::Copy { chunk, length, runs, contenders } => {
-            let runs = runs_from_wire(length, runs, payload)?;
-            Change::Copy { chunk, length, runs, contenders: Contenders::from_list(contenders)? }
+            let (runs, lost) = runs_from_wire(length, runs, payload)?;
+            if !is_tiled(length, None, &runs, &lost) {
+                return None;
+            }
+            Change::Copy { chunk, length, runs, lost, contenders: Contenders::from_list(contenders)? }
         }
         GroupChange::Mark => Change::Mark,
         GroupChange::Fork { chunk, from, moves_reservation } => {
@@ -161,13 +174,13 @@ pub(crate) fn from_wire(change: GroupChange, payload: Bytes) -> Option<Change> {
         }
         GroupChange::Reserve { chunk, blocks } => Change::Reserve { chunk, blocks: BlockSet::from_ranges(blocks)? },
         GroupChange::Replace { chunk, length, shared, runs, contenders } => {
-            let runs = runs_from_wire(length, runs, payload)?;
-            if !is_tiled(length, shared.as_ref(), &runs)
+            let (runs, lost) = runs_from_wire(length, runs, payload)?;
+            if !is_tiled(length, shared.as_ref(), &runs, &lost)
                 || shared.as_ref().is_some_and(|shared| shared.from >= chunk.born)
             {
                 return None;
             }
-            Change::Replace { chunk, length, shared, runs, contenders: Contenders::from_list(contenders)? }
+            Change::Replace { chunk, length, shared, runs, lost, contenders: Contenders::from_list(contenders)? }
         }
     })
 }

@@ -7,6 +7,9 @@ use holdfast_wire::group::SharedBlocks;
 use holdfast_wire::inventory::{Listing, StoredVersion};
 use std::ops::Range;
 
+/// The number of a block that cannot be read, and the checksum that it should have.
+pub type BadBlock = (u32, u32);
+
 /// The space that some blocks of a version have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cover {
@@ -90,8 +93,8 @@ pub struct Checked {
     pub digest: u32,
     /// BLAKE3 over each non-zero block's number (4 bytes, little-endian) and bytes. Meaningless if a block is `bad`.
     pub hash: [u8; 32],
-    /// Damaged blocks, and the sums that they should have.
-    pub bad: Vec<(u32, u32)>,
+    /// Damaged blocks.
+    pub bad: Vec<BadBlock>,
     /// Bytes read.
     pub bytes: u64,
 }

@@ -31,6 +31,9 @@
 //!   and a `Copy` that shortens the chunk remove the whole blocks of their range, and `Replace` removes all.
 //! * Blocks found damaged, until they are fully overwritten. Their checksums are *reported* (`BlockSums`, `digest`) as
 //!   the complement, so that the next comparison with another member repairs them.
+//! * *Lost* blocks, which a copy could not bring. Each is stored as a damaged block: its checksum, over bytes that do not
+//!   match it. A block that has this checksum already keeps its bytes, which may be the last good ones. So does an intact
+//!   block that has its complement.
 //!
 //! Readers cannot tell an empty chunk (`Cut` to 0) from an absent one. `Highest` omits empty chunks, and so do `List`
 //! and `BlockSums` unless the chunk has contenders. `Cut` and `Zero` of an absent chunk change only numbers and
@@ -40,7 +43,7 @@
 pub use crate::blocks::BlockSet;
 use crate::blocks::touched;
 pub use crate::contenders::{Contenders, Made};
-pub use crate::facts::{Checked, ChunkSummary, ChunkSums, Composition, Cover, Version};
+pub use crate::facts::{BadBlock, Checked, ChunkSummary, ChunkSums, Composition, Cover, Version};
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{
@@ -128,6 +131,8 @@ pub enum Change {
         length: u32,
         /// The ranges to replace: below the length, sorted and disjoint.
         runs: Vec<Run>,
+        /// The lost blocks: below the length, sorted, and outside the runs.
+        lost: Vec<BadBlock>,
         /// The new contender list.
         contenders: Contenders,
     },
@@ -177,8 +182,18 @@ pub enum Change {
         shared: Option<SharedBlocks>,
         /// Its other written ranges: below the length, sorted and disjoint.
         runs: Vec<Run>,
+        /// Its other written blocks, which are lost.
+        lost: Vec<BadBlock>,
         /// The new contender list.
         contenders: Contenders,
+    },
+    /// Like `Cut`, but succeeds if the block that it splits is damaged. That block is then lost for good, because
+    /// the checksum of its remaining bytes is unknown.
+    CutLost {
+        /// Which chunk.
+        chunk: ChunkKey,
+        /// The maximum remaining length.
+        length: u32,
     },
 }
 
@@ -205,6 +220,7 @@ impl Change {
             | Self::Reserve { chunk, .. }
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
+            | Self::CutLost { chunk, .. }
             | Self::Copy { chunk, .. }
             | Self::Fork { chunk, .. }
             | Self::Replace { chunk, .. }
@@ -230,6 +246,15 @@ impl Change {
         change
     }
 
+    /// The change that a client asked for, if the primary made this one of it.
+    #[must_use]
+    pub fn as_requested(&self) -> Self {
+        match *self {
+            Self::CutLost { chunk, length } => Self::Cut { chunk: chunk.at(SnapshotNumber(0)), length },
+            _ => self.in_layer(SnapshotNumber(0)),
+        }
+    }
+
     /// Bytes that it carries.
     pub fn bytes(&self) -> usize {
         match self {
@@ -238,6 +263,7 @@ impl Change {
             Self::RepairBlocks { blocks, .. } => blocks.iter().map(|(_, bytes)| bytes.len()).sum(),
             Self::Zero { .. }
             | Self::Cut { .. }
+            | Self::CutLost { .. }
             | Self::Delete { .. }
             | Self::DeleteChunk { .. }
             | Self::DeleteVolume { .. }
@@ -255,6 +281,7 @@ impl Change {
             Self::Reserve { blocks, .. } => {
                 blocks.ranges().iter().map(|blocks| blocks.len() * BLOCK_BYTES as usize).sum()
             }
+            Self::Copy { lost, .. } | Self::Replace { lost, .. } => self.bytes() + lost.len() * BLOCK_BYTES as usize,
             other => other.bytes(),
         }
     }
@@ -384,6 +411,11 @@ pub enum LocalCommand {
         /// Changes at or below this number are not needed, but may be included.
         number: OpNumber,
     },
+    /// The chunks in which damaged blocks have been found. Outcome: `DamagedChunks`.
+    DamagedChunks {
+        /// Which group.
+        group: GroupId,
+    },
     /// A `Read`, `Contended`, `Cover`, `End`, `Highest` or `Allocated` of the versions that a member of a family reads.
     /// Outcome: that command's, or `Damaged` in place of the error `BadBlock`.
     Through {
@@ -481,6 +513,11 @@ pub enum LocalOutcome {
     Changes {
         /// In any order; may overlap.
         changed: Vec<KeyRange>,
+    },
+    /// The chunks that are known to be damaged.
+    DamagedChunks {
+        /// In any order.
+        chunks: Vec<ChunkKey>,
     },
     /// A read has met a damaged block.
     Damaged {

@@ -383,7 +383,7 @@ impl StorageCore {
     }
 
     fn peer(&mut self, now: Instant, from: NodeId, message: GroupMessage, payload: Bytes, effects: &mut Vec<Effect>) {
-        let (groups, mut ctx) = self.split(now, effects);
+        let mut ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
         if message.from.node != from || message.to.node != ctx.config.node {
             return;
         }
@@ -407,7 +407,8 @@ impl StorageCore {
             };
             ctx.effects.push(Effect::SendPeer { to: from, message: reply, payload: Bytes::new() });
         }
-        if let Some(group) = groups.get_mut(&message.group) {
+        let replicas = self.groups.get_mut(&message.group).into_iter().chain(self.former.of(message.group));
+        if let Some(group) = replicas.min_by_key(|group| group.base.me.disk != message.to.disk) {
             group.peer(&mut ctx, message, payload);
         }
     }
@@ -491,11 +492,6 @@ impl StorageCore {
             GroupScrub { group: *id, last, running: group.scrub().1, due: due.as_secs_f64().ceil() as u64 }
         };
         led.map(one).collect()
-    }
-
-    /// Groups whose only in-sync replica is on this node and has a damaged block that no member can supply.
-    pub fn damaged_for_good(&self) -> impl Iterator<Item = GroupId> + '_ {
-        self.groups.iter().filter(|(_, group)| group.is_damaged_for_good()).map(|(id, _)| *id)
     }
 
     /// Groups this node is primary of, and whether each serves.

@@ -65,6 +65,7 @@ pub(crate) fn erase(readers: &Readers, layer: Layer, keeps_contenders: bool, ver
         length: 0,
         shared: None,
         runs: Vec::new(),
+        lost: Vec::new(),
         contenders: Contenders::default(),
     });
     let gone =

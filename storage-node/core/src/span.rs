@@ -34,7 +34,7 @@ impl Span {
             Change::Zero { chunk, offset, length } | Change::Allocate { chunk, offset, length } => {
                 Self::bytes(chunk, offset, length)
             }
-            Change::Cut { chunk, length } => Self::bytes(chunk, length, u32::MAX),
+            Change::Cut { chunk, length } | Change::CutLost { chunk, length } => Self::bytes(chunk, length, u32::MAX),
             Change::Delete { .. }
             | Change::DeleteChunk { .. }
             | Change::DeleteVolume { .. }

@@ -51,6 +51,10 @@ const CHECKPOINT_SHARE: u32 = 4;
 
 type Punch = PunchJob<<Medium as holdfast_journal::Disk>::File>;
 
+#[expect(
+    clippy::large_enum_variant,
+    reason = "nearly every job is an `Apply`, and a box would cost each an allocation"
+)]
 enum Job {
     Apply(Ticket, LocalOp, TraceContext),
     CheckpointRan(CheckpointJob<Medium>, Result<(), LocalError>),
@@ -117,6 +121,7 @@ pub(crate) fn start(
             vitals.free.store(space.free, Ordering::Relaxed);
             vitals.stored.store(space.stored, Ordering::Relaxed);
         }
+        vitals.damaged.store(store.reader().blocks_damaged() as u64, Ordering::Relaxed);
         let (report, metrics) = (Arc::clone(report), Arc::clone(metrics));
         let context = ReadContext {
             reader: store.reader(),

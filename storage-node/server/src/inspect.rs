@@ -14,9 +14,9 @@ use crate::metrics::Metrics;
 use crate::owner::Owner;
 use holdfast_rpc::Responder;
 use holdfast_storage_core::Input;
-use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOutcome, Version};
+use holdfast_storage_core::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Version};
 use holdfast_types::{DiskId, Incarnation, MemberId, NodeId};
-use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, DamagedChunk};
 use holdfast_wire::codec;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::permission::DENIED;
@@ -24,6 +24,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 /// The most chunks listed in one answer.
 const CHUNKS_MAX: u32 = 1000;
+/// The most damaged blocks of one disk in an answer: those of sixteen whole chunks.
+const DAMAGED_BLOCKS_MAX: usize = 16_384;
 /// The refusal of every request that is not for a storage node.
 const ELSEWHERE: &str = "send this request to a metadata server";
 
@@ -138,6 +140,9 @@ impl Inspector {
             }),
             AdminRequest::HeldFamilies => AdminAnswer::Families(self.families.newest()),
             AdminRequest::Traffic => AdminAnswer::Traffic(Box::new(self.metrics.traffic())),
+            AdminRequest::ListDamage => {
+                AdminAnswer::Damage(self.disks.iter().flat_map(|(disk, _, reader)| damage(*disk, reader)).collect())
+            }
             AdminRequest::ScrubNow => self.scrubs(true),
             AdminRequest::ScrubStatus => self.scrubs(false),
             AdminRequest::HeldMap => match self.owner.get().and_then(Weak::upgrade) {
@@ -168,7 +173,21 @@ fn is_for_storage(request: &AdminRequest) -> bool {
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
             | AdminRequest::ListVersions { .. }
+            | AdminRequest::ListDamage
     )
+}
+
+/// The chunks in which a disk has found damaged blocks. A failed disk has none.
+fn damage(disk: DiskId, reader: &Reader<Medium>) -> Vec<DamagedChunk> {
+    let damaged = reader.damaged(DAMAGED_BLOCKS_MAX);
+    let chunks = damaged.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)).filter_map(|blocks| {
+        let (group, chunk, _) = blocks[0];
+        let command = LocalCommand::Versions { group, range: KeyRange::versions(chunk), limit: 1, measures: false };
+        let Ok(LocalOutcome::Versions { versions, .. }) = reader.serve(&command) else { return None };
+        let layers = versions.iter().map(|version| version.chunk.born).collect();
+        Some(DamagedChunk { disk, group, chunk, layers, blocks: blocks.iter().map(|(.., block)| *block).collect() })
+    });
+    chunks.take(CHUNKS_MAX as usize).collect()
 }
 
 fn list(reader: &Reader<Medium>, command: &LocalCommand, verify: bool) -> Result<Vec<ChunkFacts>, LocalError> {

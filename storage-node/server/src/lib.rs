@@ -12,6 +12,7 @@ mod audit;
 mod blank;
 mod clock;
 mod control;
+mod damage_file;
 mod disk;
 mod error;
 mod failure;

@@ -12,12 +12,14 @@ use crate::blank;
 use crate::clock::now;
 use crate::config::Config;
 use crate::control::Control;
+use crate::damage_file::DamageFile;
 use crate::disk::{self, Report, Store, Threads};
 use crate::error::Error;
 use crate::families_file::FamiliesFile;
 use crate::heartbeat::{Beat, Contact};
 use crate::inspect::Inspector;
 use crate::map_file::MapFile;
+use crate::medium::Medium;
 use crate::metrics::{CoreTotals, Metrics};
 use crate::open::open_disks;
 use crate::operators_file::OperatorsFile;
@@ -56,7 +58,7 @@ use tokio::task::JoinSet;
 const TICK: Duration = Duration::from_millis(50);
 /// The time between scans for cancelled requests, and between the ticks of an idle core.
 const SLOW_TICK: Duration = Duration::from_millis(500);
-/// How often new scrub records are written to disk.
+/// How often new scrub records and damaged blocks are written to disk.
 const SCRUBS_KEPT: Duration = Duration::from_secs(2);
 /// How long an in-process restart keeps trying to open its disks, and the pause between attempts.
 const OPEN_AGAIN: Duration = Duration::from_secs(90);
@@ -249,6 +251,7 @@ struct Node {
     map_file: Arc<MapFile>,
     watermark_file: Arc<WatermarkFile>,
     scrubs: Arc<ScrubFile>,
+    damage: Arc<[DamageFile<Medium>]>,
     threads: Threads,
 }
 
@@ -278,6 +281,7 @@ impl Node {
         };
         let open = config.disks.iter().filter(|disk| stores.iter().any(|(id, _)| *id == disk.disk_id()));
         let scrubs = Arc::new(ScrubFile::open(open.clone().map(|disk| (disk.disk_id(), disk.path.clone())).collect()));
+        let damage = damage_files(config, &stores);
         let directories: Vec<PathBuf> = open.map(|disk| disk.path.clone()).collect();
         let map_file = Arc::new(MapFile::new(directories.clone()));
         let watermark_file = Arc::new(WatermarkFile::open(directories.clone()));
@@ -356,6 +360,7 @@ impl Node {
             map_file,
             watermark_file,
             scrubs,
+            damage,
             threads,
         })
     }
@@ -397,7 +402,7 @@ impl Node {
         tasks.spawn(crate::paths::run(identity, Arc::clone(&self.owner), Arc::clone(&self.control), probed));
         let control = Arc::clone(&self.control);
         tasks.spawn(renewal.run(move || Some(control.peers())));
-        tasks.spawn(keep_scrubs(Arc::clone(&self.scrubs)));
+        tasks.spawn(keep_records(Arc::clone(&self.scrubs), Arc::clone(&self.damage)));
         let mut dead = self.owner.dead();
         let mut ready = Some(ready);
         let mut verdict = std::pin::pin!(verdict::verdict(&self.shared_status, config, backoff));
@@ -448,12 +453,14 @@ impl Node {
 
     /// Ends threads and connections, with a last checkpoint of each disk.
     async fn end(self) {
-        let Self { owner, control, map_file, scrubs, threads, .. } = self;
+        let Self { owner, control, map_file, scrubs, damage, threads, .. } = self;
         owner.close();
         control.close().await;
         let joined = tokio::task::spawn_blocking(move || {
             map_file.write_pending();
             scrubs.flush();
+            damage.iter().for_each(DamageFile::flush);
+            drop(damage);
             threads.join();
         });
         let joined = joined.await;
@@ -474,18 +481,30 @@ fn limits(config: &Config) -> Limits {
     }
 }
 
-/// Periodically flushes the scrub records.
-async fn keep_scrubs(scrubs: Arc<ScrubFile>) {
+fn damage_files(config: &Config, stores: &[(DiskId, Store)]) -> Arc<[DamageFile<Medium>]> {
+    let open = |(id, store): &(DiskId, Store)| {
+        let disk = config.disks.iter().find(|disk| disk.disk_id() == *id)?;
+        Some(DamageFile::open(disk.path.clone(), store.reader()))
+    };
+    stores.iter().filter_map(open).collect()
+}
+
+/// Periodically flushes the scrub records and the lists of damaged blocks.
+async fn keep_records(scrubs: Arc<ScrubFile>, damage: Arc<[DamageFile<Medium>]>) {
     let mut ticks = tokio::time::interval(SCRUBS_KEPT);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        if !scrubs.has_changed() {
+        if !scrubs.has_changed() && !damage.iter().any(DamageFile::has_changed) {
             continue;
         }
-        let scrubs = Arc::clone(&scrubs);
+        let (scrubs, damage) = (Arc::clone(&scrubs), Arc::clone(&damage));
+        let flush = move || {
+            scrubs.flush();
+            damage.iter().for_each(DamageFile::flush);
+        };
         // A hung disk must not block the runtime. A panic is already logged.
-        let _ = tokio::task::spawn_blocking(move || scrubs.flush()).await;
+        let _ = tokio::task::spawn_blocking(flush).await;
     }
 }
 

@@ -170,6 +170,8 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         ("-", "a", AdminRequest::HeldMap),
         ("-", "a", AdminRequest::HeldFamilies),
         ("-", "a", AdminRequest::ListVersions { member: MEMBER, group: GroupId(0), range }),
+        ("-", "ao", AdminRequest::ListDamage),
+        ("a", "-", AdminRequest::FindPaths { volume: record.id, inodes: Vec::new(), after: None }),
     ]
 }
 

@@ -32,6 +32,19 @@ impl Script {
         self.audit.push_front(Call::Read { handle, offset: 0, length });
     }
 
+    /// Queues a read of each slot of a region that has a lost block.
+    pub(super) fn read_slots(&mut self, handle: HandleId, offset: u64, length: u32) {
+        if u64::from(length) == REGION * SLOT_BYTES {
+            for slot in 0..REGION {
+                self.audit.push_front(Call::Read {
+                    handle,
+                    offset: offset + slot * SLOT_BYTES,
+                    length: SLOT_BYTES as u32,
+                });
+            }
+        }
+    }
+
     /// Queues the calls that read a log of known size and close it.
     pub(super) fn read_log(&mut self, handle: HandleId, size: u64) {
         self.audit.push_front(Call::Release { handle });

@@ -56,7 +56,8 @@ impl Sim {
             }
         }
         let (none, snapshots) = (BTreeMap::new(), self.snapshots_read());
-        for log in &self.logs.ready {
+        // The final content of a log with a lost block is unknown.
+        for log in self.logs.ready.iter().filter(|log| !self.losses.has_hit(**log)) {
             let reads = reads.get(log).map_or(&[][..], Vec::as_slice);
             let appends = appends.get(log).unwrap_or(&none);
             let content = content(reads).ok_or_else(|| format!("log {log} was made durable and is gone"))?;

@@ -204,9 +204,14 @@ impl Sim {
     }
 
     /// Makes the unflushed writes of an uncleanly ended mount optional, or late if it has replayed them. That mount's reads of them prove nothing.
-    fn weaken(&self, (inode, _): Key, all: &mut Vec<Touch>, flushes: &Flushes) {
+    /// Writes that a lost block has refused are optional too.
+    fn weaken(&self, key @ (inode, _): Key, all: &mut Vec<Touch>, flushes: &Flushes) {
         let mut weak: BTreeSet<(usize, u64)> = BTreeSet::new();
         for touch in all.iter_mut().filter(|touch| touch.write) {
+            if self.losses.may_drop(self.record.mounts[touch.mount].session, key, touch.invoked_at) {
+                touch.returned = None;
+                weak.insert((touch.mount, touch.value));
+            }
             let Some(returned) = touch.returned else { continue };
             touch.returned = self.kept_from((touch.mount, inode), returned, flushes);
             if touch.returned != Some(returned) {

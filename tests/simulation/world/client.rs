@@ -437,6 +437,7 @@ impl Sim {
                     self.world.after(actor, delay.sample(&mut self.prng), Local::MappingsWrittenBack { number, inode });
                 }
             }
+            Notice::WriteLost { inode, error: ClientError::Damaged } if self.losses.has_hit(inode) => {}
             Notice::WriteLost { inode, error } => self.fail(format!("writes of {inode} were lost: {error}")),
             Notice::ChangeLost { change, error } => {
                 self.fail(format!("{change} was acknowledged, then refused: {error}"))

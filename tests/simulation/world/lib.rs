@@ -29,6 +29,7 @@ mod fences;
 mod home;
 mod kernel;
 mod locks;
+mod losses;
 mod metadata;
 mod names;
 mod net;
@@ -54,6 +55,7 @@ pub use run::crossing::run_crossing;
 pub use run::dead_host::{DEAD_HOSTS, run_dead_host};
 pub use run::exchange::run_exchange;
 pub use run::host_death::run_host_death;
+pub use run::lost_block::{run_lost_block, run_with_losses};
 pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
 pub use run::power_cut::{Survivors, run_power_cut};
@@ -230,6 +232,7 @@ struct Sim {
     phase: Phase,
     /// When a group was last seen degraded, in a run with injected damage.
     degraded_at: WorldTime,
+    losses: losses::Losses,
     calls_left: u32,
     calls_next: u64,
     truth: [Truth; 2],
@@ -304,6 +307,7 @@ impl Sim {
             director,
             phase: Phase::Hostile,
             degraded_at: WorldTime(0),
+            losses: losses::Losses::default(),
             calls_next: 0,
             truth: [Truth::new(ShardId::CLUSTER), Truth::new(ShardId::VOLUMES)],
             record: Record::default(),

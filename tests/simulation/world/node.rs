@@ -3,6 +3,7 @@
 
 use super::control::Control;
 use super::faults::Restores;
+use super::losses::Extent;
 use super::net::Body;
 use super::replicas::rot_key;
 use super::slices::Cores;
@@ -17,7 +18,7 @@ use holdfast_storage_server::chunk_store::{CheckpointJob, ChunkStore, DiskIdenti
 use holdfast_store::MemoryTable;
 use holdfast_types::prng::{Prng, mix};
 use holdfast_types::{ChunkKey, ClusterId, DiskId, GroupId, Incarnation, InjectedBugs, MapVersion, NodeId, SessionId};
-use holdfast_wire::chunk::ChunkAnswer;
+use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::credential::Caller;
 use holdfast_wire::group::GroupBody;
 use holdfast_wire::history::Watermark;
@@ -85,6 +86,7 @@ struct Unanswered {
     group: GroupId,
     /// Arrival time; `None` for a retry.
     came: Option<WorldTime>,
+    extent: Option<Extent>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -274,7 +276,8 @@ impl Sim {
         let Some(process) = &mut self.nodes[at].process else { return };
         match effect {
             Effect::Local { ticket, command: LocalCommand::Apply(op), .. } => {
-                process.queue.push_back((ticket, op));
+                process.queue.push_back((ticket, op.clone()));
+                self.check_lost_copy(at, &op);
                 self.start_disk(at);
             }
             Effect::Local { ticket, command, .. } => self.read_later(at, ticket, command),
@@ -298,6 +301,9 @@ impl Sim {
                 if let Some(request) = process.requests.remove(&id) {
                     let Unanswered { asker, call, group, .. } = request;
                     self.check_answer(&request, &answer);
+                    if let (ChunkAnswer::Refused(Refusal::BadBlock), Some(extent)) = (&answer, request.extent) {
+                        self.note_refusal(at, (group, request.session), extent);
+                    }
                     if matches!(answer, ChunkAnswer::Done { .. }) && self.client_of(asker).is_some() {
                         self.acknowledging(actor, group);
                     }
@@ -471,7 +477,8 @@ impl Sim {
                 process.request_next += 1;
                 let came = (!request.repeated).then_some(self.world.now());
                 let (session, group) = (request.session, request.group);
-                process.requests.insert(id, Unanswered { asker: from, call, session, group, came });
+                let extent = Extent::of(&request.op, payload.len());
+                process.requests.insert(id, Unanswered { asker: from, call, session, group, came, extent });
                 let from =
                     self.server_of(from).map_or(Caller::Client, |server| Caller::Server(self.servers[server].id));
                 self.node_input(at, Input::Request { id, from, request: *request, payload, deadline: now + patience });

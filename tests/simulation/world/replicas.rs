@@ -66,7 +66,7 @@ impl Sim {
         Some(format!("{}: {:?}", lacking.0, lacking.1))
     }
 
-    /// Checks that in-sync members hold the same chunks with the same checksums, and that no block is damaged.
+    /// Checks that in-sync members hold the same chunks with the same checksums, and that only lost blocks are damaged.
     pub(super) fn check_replicas(&self) -> Result<(), String> {
         let map = self.leaders_map().ok_or("shard 0 has no leader")?;
         for (group, view) in map.groups() {
@@ -90,13 +90,14 @@ impl Sim {
                 }
             }
         }
-        for node in &self.nodes {
+        for (at, node) in self.nodes.iter().enumerate() {
             if let Some(process) = &node.process {
                 // A node's leftover chunks of groups that it has left are never scrubbed.
                 let member = |group: GroupId| {
                     map.view(group).is_some_and(|view| view.in_sync.iter().any(|member| member.node == node.id))
                 };
-                let left = node.rotten.iter().filter(|(group, _)| !member(*group)).copied().collect();
+                let left = node.rotten.iter().filter(|(group, _)| !member(*group)).copied();
+                let left = left.chain(self.lost_chunks(at)).collect();
                 scrub(&process.store, &left).map_err(|reason| format!("{} at the end: {reason}", node.id))?;
             }
         }

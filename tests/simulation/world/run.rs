@@ -9,6 +9,7 @@ pub(super) mod exchange;
 pub(super) mod forks;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod host_death;
+pub(super) mod lost_block;
 #[allow(dead_code, reason = "the simulator's program runs seeds; tests/simulation/orders.rs runs these")]
 pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
@@ -144,18 +145,12 @@ impl Sim {
     /// Runs all phases and the final checks.
     fn run_to_the_end(&mut self) -> Result<(), String> {
         while !self.phase_done()? {
-            if self.stats.lost_to_damage > 0 {
-                self.count();
-                return Ok(());
-            }
             self.advance(SLICE)?;
         }
         self.read_members()?;
-        if self.stats.lost_to_damage == 0 {
-            self.quiesce()?;
-            self.check_end()?;
-            self.delete_members()?;
-        }
+        self.quiesce()?;
+        self.check_end()?;
+        self.delete_members()?;
         self.count();
         Ok(())
     }
@@ -266,14 +261,14 @@ impl Sim {
     }
 
     /// Checks that nothing waits for long once the faults have ended.
-    fn check_progress(&mut self) -> Result<(), String> {
+    fn check_progress(&self) -> Result<(), String> {
         let (now, healed) = (self.world.now(), WorldTime::after_start(self.setup.hostile));
         for client in &self.clients {
             for (record, _) in client.mount.iter().flat_map(|mount| mount.calls.values()) {
                 let record = &self.record.calls[*record];
                 if now.since(record.invoked_at.max(healed)) > PROGRESS_WITHIN {
                     let (degraded, record) = (self.degraded(), record.clone());
-                    return self.stands_still(format!(
+                    return Err(format!(
                         "client {} has waited since {} for {:?}; degraded: {degraded:?}",
                         record.client, record.invoked_at, record.call
                     ));
@@ -283,23 +278,11 @@ impl Sim {
         if now.since(healed) > PROGRESS_WITHIN
             && let Some(degraded) = self.degraded()
         {
-            return self.stands_still(format!("{} s after healing: {degraded}", now.since(healed).as_secs()));
+            return Err(format!("{} s after healing: {degraded}", now.since(healed).as_secs()));
         }
         if now.since(healed) > PROGRESS_WITHIN * 20 {
             return Err(format!("{} calls are left, but the clients are idle", self.calls_left));
         }
-        Ok(())
-    }
-
-    /// Handles a stall. It is a failure except in one known case (docs/limits.md): a damaged block was partly
-    /// overwritten, and both other members were lost before a read or scrub found it. The block's content is then lost
-    /// and the run ends. [`super::Totals::missing`] checks that such runs are rare.
-    pub(super) fn stands_still(&mut self, reason: String) -> Result<(), String> {
-        let mut cores = self.nodes.iter().flat_map(|node| &node.process).flat_map(|process| &process.cores.all);
-        if !cores.any(|core| core.damaged_for_good().next().is_some()) {
-            return Err(reason);
-        }
-        self.stats.lost_to_damage += 1;
         Ok(())
     }
 

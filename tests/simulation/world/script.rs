@@ -478,12 +478,14 @@ impl Sim {
             }
             (Call::Unmount, Ok(_)) => return,
             (_, Err(ClientError::SessionOver { .. } | ClientError::Refused { .. })) => return,
-            (_, Err(ClientError::Damaged)) => {
-                if let Err(reason) = self.stands_still(format!("client {at}: {call:?} met a damaged block")) {
-                    self.fail(reason);
-                }
-                return;
+            (_, Err(ClientError::Damaged)) if !self.may_meet_loss(&self.record.calls[record]) => {
+                return self.fail(format!("client {at}: {:.200} met a block that is not lost", format!("{call:?}")));
             }
+            (&Call::Read { handle, offset, length }, Err(ClientError::Damaged)) if at == AUDITOR => {
+                self.clients[at].script.read_slots(handle, offset, length);
+            }
+            // A new worker knows of refused writes, but not why they were refused.
+            (_, Err(ClientError::Protocol { .. })) if self.may_meet_loss(&self.record.calls[record]) => {}
             (_, Err(ClientError::Protocol { .. } | ClientError::NoSpace)) => {
                 return self.fail(format!("client {at}: {call:?} failed: {result:?}"));
             }

@@ -128,11 +128,11 @@ impl Sim {
     }
 
     fn call_returned(&mut self, task: u64, result: Result<Reply, ClientError>) {
-        if self.setup.directed || result != Err(ClientError::Damaged) {
-            self.wake(task, Duration::ZERO, Got::Reply(result));
-        } else if let Err(reason) = self.stands_still("snapshots: a read met a damaged block".into()) {
-            self.fail(reason);
+        let has_met_loss = || self.operator.as_ref().is_some_and(|it| self.losses.has_refused(&it.sessions));
+        if result == Err(ClientError::Damaged) && !self.setup.directed && !has_met_loss() {
+            return self.fail("snapshots: a call met a block that is not lost".into());
         }
+        self.wake(task, Duration::ZERO, Got::Reply(result));
     }
 
     fn admin_answered(&mut self, call: u64, got: Got) {

@@ -98,7 +98,7 @@ pub struct Stats {
     pub repairs: u64,
     /// Completed group scrubs, as reported to members.
     pub scrubs: u64,
-    /// Runs that ended because every copy of a block was lost.
+    /// Runs in which every in-sync copy of a block was lost.
     pub lost_to_damage: u64,
     /// Runs in which an administrator had to restart a group.
     pub consents: u64,
@@ -392,6 +392,6 @@ impl fmt::Display for Totals {
             .chain(self.snapshot_coverage())
             .try_for_each(|(name, count)| writeln!(f, "{count:>12}  {name}"))?;
         writeln!(f, "{:>12}  runs in which an administrator restarted a group", self.stats.consents)?;
-        writeln!(f, "{:>12}  runs ended by an unrecoverable block", self.stats.lost_to_damage)
+        writeln!(f, "{:>12}  runs with a lost block", self.stats.lost_to_damage)
     }
 }

@@ -17,6 +17,7 @@ mod observation;
 mod report;
 
 use super::common::{SERVER_TIMEOUT, ask_map};
+use super::lost;
 use super::progress::Progress;
 use anyhow::Result;
 use chunks::{Chunks, Suspect};
@@ -47,6 +48,9 @@ const RECHECKS_MAX: u32 = 20;
 /// Maximum number of suspects to recheck. The rest are reported as not checked.
 const SUSPECTS_MAX: usize = 1000;
 
+/// How long to search for the paths of files with lost blocks.
+const PATHS_TIMEOUT: Duration = Duration::from_secs(600);
+
 /// The command's flags.
 pub(super) struct Options {
     /// Print the report as JSON.
@@ -76,7 +80,22 @@ pub(super) async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options
     cluster.learn(&map.servers);
     tables(servers.clone(), cluster, &mut report).await;
     data(cluster, &map, servers, options, &mut report).await;
+    lost_files(cluster, &map, &mut report).await;
     report.end(options.json)
+}
+
+/// Names the files whose damaged blocks no replica has. Reading the data has made the nodes find those.
+async fn lost_files(cluster: &Cluster, map: &ClusterMap, report: &mut Report) {
+    match lost::find(cluster, map, PATHS_TIMEOUT).await {
+        Ok(files) => {
+            for file in files {
+                let what =
+                    format!("no replica has {}; reads there give EIO; restore or remove the file", file.extent());
+                report.found("lost", format!("{}:{}", file.volume, file.name()), what);
+            }
+        }
+        Err(error) => report.not_checked(format!("the files with lost blocks: {error}")),
+    }
 }
 
 /// Checks the tables of all metadata servers concurrently.

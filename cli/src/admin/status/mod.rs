@@ -7,6 +7,7 @@ pub use report::{FindingReport, Report};
 pub use text::finding_lines;
 
 use super::common::{PROBE_TIMEOUT, ask_status_v2};
+use super::lost;
 use super::output::Output;
 use super::upgrade::Survey;
 use anyhow::Result;
@@ -77,6 +78,10 @@ async fn with_leader(cluster: &Cluster, status: ClusterStatusV2, listed: Vec<Ser
     let own = own.into_iter().filter(|finding| !Code::NoQuorum.matches(finding));
     let seen_here = own.chain(health::of_probes(&probes, None)).chain(survey.notices()).collect();
     health.findings = health::merge(health.findings, seen_here);
+    if health.findings.iter().any(|finding| Code::BlocksDamaged.matches(finding)) {
+        // Only an administrator may see the names of files. The leader's findings tell the others what to do.
+        health.findings = health::merge(health.findings, lost::findings(cluster).await.unwrap_or_default());
+    }
     Ok(Report::new(&probes, &status.status, health, survey))
 }
 

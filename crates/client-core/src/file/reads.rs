@@ -2,6 +2,7 @@
 //!
 //! * A read returns the bytes of the moment it was made, or later ones. It takes what is in memory at once.
 //! * A waiting read shows a local write as a whole. Half of it was never the file's content.
+//! * A read fails for a damaged block only if it wants bytes of that block.
 //! * Fetched bytes are never cached over those of a later write.
 
 use super::assembly::{Assembly, Content, complement, slices};
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use holdfast_types::size::KIB;
 use holdfast_types::{Generation, InodeId};
 use holdfast_wire::namespace::Attributes;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Files up to this size are fetched whole.
 const WHOLE_BYTES: u64 = 256 * KIB;
@@ -23,6 +24,8 @@ const WHOLE_BYTES: u64 = 256 * KIB;
 const WINDOW_BYTES_MIN: u64 = 256 * KIB;
 /// The kernel's parallel reads of one stream arrive this far out of order.
 const DISORDER_BYTES: u64 = 1024 * KIB;
+/// The most fetches that are remembered as damaged. A forgotten one costs a read some retries.
+const DAMAGED_MAX: usize = 64;
 
 /// The read-ahead state of a handle.
 #[derive(Clone, Copy, Debug, Default)]
@@ -134,6 +137,8 @@ pub(crate) struct Reads {
     ahead_bytes_max: u64,
     window_max: u64,
     locality: Locality,
+    /// The ranges of the last fetches that met a damaged block. Only the bytes that a read wants are fetched there.
+    damaged: VecDeque<(InodeId, u64, u64)>,
     request_bytes: u64,
 }
 
@@ -278,7 +283,23 @@ impl Reads {
                 (start - start % width, end.next_multiple_of(width).min(stored))
             }
         };
-        (from.max(request), to.min(request + self.request_bytes).max(end))
+        let (from, to) = (from.max(request), to.min(request + self.request_bytes).max(end));
+        if self.may_be_damaged(file.inode(), from, to) { (start, end) } else { (from, to) }
+    }
+
+    fn may_be_damaged(&self, inode: InodeId, start: u64, end: u64) -> bool {
+        self.damaged.iter().any(|(of, from, to)| *of == inode && *from < end && start < *to)
+    }
+
+    /// A fetch has met a damaged block. Takes the reads that want only a part of its range, which must start again.
+    pub fn on_damaged(&mut self, number: u64) -> Vec<Read> {
+        let Some(Fetch { inode, range, waiting, .. }) = self.fetches.get(&number) else { return Vec::new() };
+        if self.damaged.len() == DAMAGED_MAX {
+            self.damaged.pop_front();
+        }
+        self.damaged.push_back((*inode, range.start, range.end));
+        let narrower = waiting.iter().filter(|(_, from, to)| (*from, *to) != (range.start, range.end));
+        narrower.filter_map(|(read, ..)| self.reads.remove(read)).collect()
     }
 
     fn fetch(&mut self, file: &mut File, view: View, start: u64, end: u64, is_read_ahead: bool) -> u64 {
@@ -344,7 +365,8 @@ impl Reads {
         while at < upto && self.ahead_bytes < self.ahead_bytes_max {
             let until = (at - at % request + request).min(if stream.window < request { upto } else { stored });
             let joined = self.joinable(file, view, at).map(|(_, until)| until);
-            if joined.is_none() && !pages.covers(file.inode(), at, until) {
+            let is_missing = joined.is_none() && !pages.covers(file.inode(), at, until);
+            if is_missing && !self.may_be_damaged(file.inode(), at, until) {
                 self.fetch(file, view, at, until, true);
                 self.ahead_bytes += until - at;
             }

@@ -117,6 +117,9 @@ fn finish(cx: &mut Mount, read: Read) {
 
 /// `view`: in which the answer was given.
 pub(super) fn on_fetched(cx: &mut Mount, number: u64, view: (GroupId, Epoch), result: Result<Bytes, ClientError>) {
+    if matches!(result, Err(ClientError::Damaged)) {
+        cx.reads.on_damaged(number).into_iter().for_each(|read| cx.sink.calls.restart(read.id, read.call()));
+    }
     let Some((fetch, reads)) = cx.reads.on_fetched(number, result.as_ref().ok().cloned()) else { return };
     let (inode, lease) = (fetch.inode, fetch.view.lease);
     if let Err(error) = result {

@@ -114,6 +114,8 @@ pub struct Service {
     pub recounts: u64,
     /// Reads answered with a wrong byte.
     pub damaged: u32,
+    /// Reads of the byte at this offset of any chunk are refused.
+    pub lost_at: Option<u32>,
     pub now: Timestamp,
     /// Requests executed, by kind.
     pub queries: u64,
@@ -200,6 +202,7 @@ impl Service {
             bytes_max: u64::MAX,
             pool: u64::MAX,
             damaged: 0,
+            lost_at: None,
             now: Timestamp { seconds: 1000, nanos: 0 },
             queries: 0,
             mutations: 0,
@@ -1014,6 +1017,11 @@ impl Service {
                     bytes[(*offset as usize).min(end)..end].fill(0);
                 }
                 (done, Bytes::new())
+            }
+            ChunkOp::Read { offset, length, .. }
+                if self.lost_at.is_some_and(|at| (*offset..offset + length).contains(&at)) =>
+            {
+                (ChunkAnswer::Refused(Refusal::BadBlock), Bytes::new())
             }
             ChunkOp::Read { chunk, offset, length } => {
                 let empty = Vec::new();

@@ -332,6 +332,28 @@ fn damaged_bytes_are_never_returned() {
     assert_eq!(world.read(handle, 0, 5000), Err(ClientError::Damaged));
 }
 
+/// A small file is fetched whole, and a large one is read ahead.
+#[test]
+fn a_lost_block_fails_only_the_reads_that_want_it() {
+    for (blocks, lost) in [(5, 2), (200, 70)] {
+        let mut world = World::new(6);
+        world.mount();
+        let (inode, handle) = world.create("a");
+        world.write(handle, 0, vec![7; blocks as usize * 4096]).expect("write");
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
+        world.core.mount().pages.clear();
+        world.service.lost_at = Some(lost as u32 * 4096);
+        for block in 0..blocks {
+            let expected = if block == lost { Err(ClientError::Damaged) } else { Ok(true) };
+            assert_eq!(
+                world.read(handle, block * 4096, 4096).map(|bytes| bytes == [7; 4096]),
+                expected,
+                "block {block}"
+            );
+        }
+    }
+}
+
 /// A file whose buffered bytes found no room, and nobody has heard of it yet.
 fn with_lost_bytes() -> (World, InodeId, HandleId) {
     let mut world = World::new(7);

@@ -19,6 +19,7 @@ mod files;
 mod lost;
 mod merge;
 mod names;
+mod paths;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
@@ -33,6 +34,7 @@ use check::Check;
 pub use check::Watch;
 pub use files::{files, inode_versions, inodes};
 use holdfast_store::{KeyRange, View};
+pub use paths::paths;
 
 /// The number of inodes according to the volumes' totals, for progress reports.
 ///

@@ -1,6 +1,6 @@
 //! Compares fsck with the invariant checker: fsck must find all damage that the checker finds.
 
-use super::{Watch, check_volumes, files, inodes};
+use super::{Watch, check_volumes, files, inodes, paths};
 use crate::tables::{entry, inode, mark, purge, session, volume};
 use crate::testing::{World, name};
 use holdfast_store::{Batch, KeyRange, MemoryTable, Pair, Table, View};
@@ -72,6 +72,27 @@ fn world() -> (World, SessionId) {
     };
     world.mutate(s, rename).unwrap();
     (world, s)
+}
+
+#[test]
+fn paths_are_found_page_by_page() {
+    let mut world = World::new(1, 3, |_| {});
+    let (s, _) = world.attach();
+    let outer = world.create(s, InodeId::ROOT, "outer", NewNode::Directory).inode;
+    let inner = world.create(s, outer, "inner", NewNode::Directory).inode;
+    let [top, _, deep] = [(InodeId::ROOT, "top"), (inner, "a"), (inner, "deep")]
+        .map(|(parent, name)| world.create(s, parent, name, NewNode::File).inode);
+    let (table, unnamed) = (world.table(1, ShardId::VOLUMES), InodeId(999_999));
+    for limit in [1, 2, 100] {
+        let (mut found, mut after, mut pages) = (Vec::new(), None, 0);
+        while pages == 0 || after.is_some() {
+            let page = paths(&table, VolumeId(1), &[deep, unnamed, top], after, limit).unwrap();
+            found.extend(page.texts());
+            (after, pages) = (page.next, pages + 1);
+        }
+        assert_eq!(found, [(top, "/top".into()), (deep, "/outer/inner/deep".into())]);
+        assert_eq!(pages, 5 / limit + 1);
+    }
 }
 
 fn rows(table: &dyn View) -> Vec<Pair> {

@@ -3,7 +3,7 @@
 use super::{World, name, storage};
 use crate::api::{ChunkFailure, Input, ticks};
 use holdfast_types::{Generation, InodeId, SessionId};
-use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::envelope::REQUESTS_MAX;
 use holdfast_wire::namespace::{Mutation, NewNode, SetAttributes};
 use std::collections::BTreeSet;
@@ -88,6 +88,23 @@ fn a_trim_overtakes_a_backlog_of_purges() {
     succeed(&mut world, &batch);
     let next = sent(&mut world);
     assert!(matches!(next[..], [ChunkRequest { op: ChunkOp::Cut { length: 4, .. }, .. }]), "{next:?}");
+}
+
+#[test]
+fn a_trim_that_meets_a_damaged_block_does_not_hold_up_its_group() {
+    let (mut world, session, inodes, first) = busy_group(3);
+    for (inode, size) in [(inodes[1], 4), (inodes[2], 5)] {
+        let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
+        world.mutate(session, Mutation::SetAttributes { inode, set }).unwrap();
+    }
+    succeed(&mut world, &first);
+    let damaged = sent(&mut world).remove(0);
+    let result = Ok(ChunkAnswer::Refused(Refusal::BadBlock));
+    world.step(1, Input::ChunkDone { job: damaged.sequence.0, result });
+    let other = sent(&mut world);
+    assert!(matches!(other[..], [ChunkRequest { op: ChunkOp::Cut { length: 5, .. }, .. }]), "{other:?}");
+    succeed(&mut world, &other);
+    assert_eq!(sent(&mut world)[0].op, damaged.op, "it is tried again");
 }
 
 #[test]

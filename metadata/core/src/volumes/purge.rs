@@ -38,7 +38,7 @@ use crate::tables::volume::DroppedRow;
 use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
 use holdfast_types::{GroupRange, InjectedBug, InodeId, Instant, Sequence, SessionId, SnapshotNumber, VolumeId};
-use holdfast_wire::chunk::ChunkAnswer;
+use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
 use holdfast_wire::metadata::MetadataError;
@@ -297,8 +297,12 @@ impl Cleaner {
             Ok(ChunkAnswer::End { end }) => Some(end),
             _ => None,
         };
-        let Some(answered) = self.dispatcher.on_answer(cx.ticks, job, end.is_none()) else { return };
+        let meets_damage = matches!(result, Ok(ChunkAnswer::Refused(Refusal::BadBlock)));
+        let Some(answered) = self.dispatcher.on_answer(cx.ticks, job, end.is_none() && !meets_damage) else { return };
         let Answered { target, group, ends_batch, is_back } = answered;
+        if meets_damage {
+            self.dispatcher.defer(cx.ticks, target, group);
+        }
         self.look |= ends_batch;
         if is_back {
             self.rescan();

@@ -7,6 +7,7 @@
 use crate::change;
 use crate::families::Requester;
 use crate::group::base::{Base, Tag};
+use crate::group::edges::{Edges, LostBlocks};
 use crate::group::pipeline::{Pipeline, refusal};
 use crate::group::repair::Repairs;
 use crate::group::room::Room;
@@ -16,7 +17,7 @@ use crate::local::{Change, LocalCommand, LocalError, LocalOutcome, Made, Origin}
 use crate::node_state::Ctx;
 use crate::span::Span;
 use bytes::Bytes;
-use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId, SnapshotNumber};
+use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, VecDeque};
@@ -32,6 +33,7 @@ pub(crate) struct Waiting {
     lookup: Lookup,
     planning: Planning,
     room: Room,
+    edges: Edges,
     /// When the request times out.
     pub(crate) expires: Instant,
 }
@@ -97,6 +99,7 @@ pub(crate) struct Admission {
     /// The floor and recent changes of each session.
     sessions: BTreeMap<SessionId, Known>,
     versions: Versions,
+    pub(crate) lost: LostBlocks,
 }
 
 impl Admission {
@@ -114,14 +117,24 @@ impl Admission {
         let ChunkRequest { session, sequence, contended, ends, .. } = request;
         let origin = Origin { session, sequence, contended, ends };
         let (requester, planning) = (Requester { session, layer: request.snapshot }, Planning::default());
-        let room = Room::Unknown;
+        let (room, edges) = (Room::Unknown, Edges::Unknown);
         let known = self.sessions.entry(request.session).or_default();
         known.raise_floor(request.floor);
         let expires = deadline.min(ctx.now + ctx.config.limits.request_wait);
         if !request.op.is_change() {
             let alone = skips_round(ctx, &request);
             let wanted = Wanted::Read { op: request.op, alone };
-            return Ok(Some(Waiting { id, origin, wanted, requester, lookup: Lookup::Done, planning, room, expires }));
+            return Ok(Some(Waiting {
+                id,
+                origin,
+                wanted,
+                requester,
+                lookup: Lookup::Done,
+                planning,
+                room,
+                edges,
+                expires,
+            }));
         }
         if request.session != SessionId::SERVICE && request.sequence == Sequence(0) {
             return Err(Refusal::Malformed);
@@ -162,6 +175,7 @@ impl Admission {
             lookup,
             planning,
             room,
+            edges,
             expires,
         }))
     }
@@ -226,7 +240,9 @@ impl Admission {
     /// Schedules the lookups in flight again, after their disk commands were abandoned.
     pub(crate) fn look_up_again(&mut self) {
         self.versions.forget();
-        self.waiting.iter_mut().for_each(|waiting| (waiting.planning, waiting.room) = Default::default());
+        self.waiting
+            .iter_mut()
+            .for_each(|waiting| (waiting.planning, waiting.room, waiting.edges) = Default::default());
         for waiting in self.waiting.iter_mut().filter(|waiting| waiting.lookup == Lookup::Asked) {
             waiting.lookup = Lookup::Due;
         }
@@ -236,7 +252,7 @@ impl Admission {
     fn joins(&mut self, pipeline: &mut Pipeline, ctx: &mut Ctx<'_>, id: u64, origin: Origin, change: &Change) -> bool {
         let superseded = || Refusal::NotServing { reason: "superseded by a retry of the same request".into() };
         // A mark stands in for a change that was already applied.
-        let same = |other: &Change| other.in_layer(SnapshotNumber(0)) == *change || *other == Change::Mark;
+        let same = |other: &Change| other.as_requested() == *change || *other == Change::Mark;
         if let Some(op) = pipeline.index.get(&origin.key()).and_then(|count| pipeline.ops.get_mut(count))
             && same(&op.change)
         {
@@ -316,6 +332,21 @@ impl Admission {
         }
     }
 
+    /// Handles the read of a block that a change would keep a part of.
+    pub(crate) fn edge_read(
+        &mut self,
+        ctx: &Ctx<'_>,
+        origin: (SessionId, Sequence),
+        block: u32,
+        result: &Result<LocalOutcome, LocalError>,
+    ) {
+        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.origin.key() == origin) {
+            if let Wanted::Change(change, _) = &waiting.wanted {
+                waiting.edges.on_read(&self.lost, ctx.map.level(), change, block, result);
+            }
+        }
+    }
+
     /// Numbers the queued changes that can proceed.
     pub(crate) fn number_changes(
         &mut self,
@@ -339,6 +370,9 @@ impl Admission {
                 Ok(None) => at += 1,
                 Err(refusal) => {
                     let Some(waiting) = self.waiting.remove(at) else { break };
+                    if let Edges::Damaged(version) = waiting.edges {
+                        repairs.hold_damaged(version);
+                    }
                     ctx.node_state.shared.release_bytes(waiting.bytes());
                     ctx.refuse(waiting.id, refusal);
                 }
@@ -354,11 +388,14 @@ impl Admission {
         ctx: &mut Ctx<'_>,
         at: usize,
     ) -> Result<Option<Step>, Refusal> {
-        let Waiting { wanted: Wanted::Change(change, span), origin, requester, planning, room, .. } =
+        let Waiting { wanted: Wanted::Change(change, span), origin, requester, planning, room, edges, .. } =
             &mut self.waiting[at]
         else {
             return Ok(None);
         };
+        if !edges.admit(&self.lost, base, ctx, (*origin, *requester), change)? {
+            return Ok(None);
+        }
         if change.needs().is_some() && pipeline.is_low(base, ctx) {
             pipeline.streams.values_mut().for_each(|stream| stream.ask_whether_low(base, ctx));
             if !room.admits(base, ctx, (*origin, *requester), change)? {
@@ -394,8 +431,10 @@ impl Admission {
         at: usize,
         Step { leading, last, reshapes }: Step,
     ) {
-        let last =
-            last.and_then(|change| self.waiting.remove(at).map(|waiting| (change, waiting.origin, Some(waiting.id))));
+        let last = last.and_then(|change| {
+            let waiting = self.waiting.remove(at)?;
+            Some((waiting.edges.adapt(change), waiting.origin, Some(waiting.id)))
+        });
         for (change, origin, id) in leading.into_iter().map(|change| (change, Origin::MEMBERS, None)).chain(last) {
             if let Change::Fork { chunk, from, .. } = change
                 && !ctx.config.bugs.has(InjectedBug::ForkNotCompared)

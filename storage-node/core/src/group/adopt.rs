@@ -5,6 +5,8 @@
 //! During reconciliation any member's copy is as good as the primary's, because every in-sync member holds all settled
 //! operations and nothing is being numbered. The chunk must be taken whole, or it could contain half of an operation.
 //!
+//! If every member fails to supply its whole copy, one is asked again, and the blocks that it lacks are taken as lost.
+//!
 //! Reconciliation then restarts, because copies of the chunk may have been in flight, and a member that reported no
 //! difference must also get the new bytes. It is unknown which pending operations the adopted chunk contains, so their
 //! clients must retry.
@@ -14,7 +16,8 @@ use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::pipeline::{Phase, Pipeline};
 use crate::group::repair::Repairs;
-use crate::local::{Change, Contenders, LocalOp, Origin, Run};
+use crate::group::verification::Verified;
+use crate::local::{BadBlock, Change, Contenders, LocalOp, Origin, Run};
 use crate::node_state::Ctx;
 use bytes::{Bytes, BytesMut};
 use holdfast_types::checksum::{crc32, piece_sums};
@@ -22,13 +25,13 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, Instant, MemberId, OpCount};
 use holdfast_wire::chunk::Refusal;
 use holdfast_wire::group::{Difference, FETCH_BLOCKS_MAX, GroupBody};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Adoption state. One chunk is adopted at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Adoptions {
     open: Option<Adoption>,
-    /// Members that failed to supply a chunk. Once none is left, all are asked again: their silence may be temporary.
+    /// Members that failed to supply a chunk. Once none is left, they are asked again.
     refused: BTreeSet<(ChunkKey, MemberId)>,
 }
 
@@ -37,8 +40,12 @@ pub(crate) struct Adoptions {
 struct Adoption {
     from: MemberId,
     theirs: Difference,
-    /// Blocks received so far, in order.
-    blocks: Vec<Bytes>,
+    /// The blocks so far, in order. `None` for one that the member lacks.
+    blocks: Vec<Option<Bytes>>,
+    /// No member could supply a whole copy.
+    accepts_loss: bool,
+    /// The blocks that are damaged on this disk.
+    damaged: Vec<BadBlock>,
     id: u64,
     asked_at: Instant,
     since: Instant,
@@ -53,35 +60,42 @@ impl Adoptions {
         base: &mut Base,
         checks: &mut Checks,
         ctx: &mut Ctx<'_>,
-        chunk: ChunkKey,
+        verified: &Verified,
     ) -> bool {
+        let chunk = verified.chunk;
         if !matches!(pipeline.phase, Phase::Repairing) {
             return false;
         }
         if self.open.is_some() {
             return true; // One at a time. This chunk will be found again.
         }
-        let refused = &self.refused;
-        let may_offer = |member: &MemberId| base.view.in_sync.contains(member) && !refused.contains(&(chunk, *member));
-        let offers = repairs.of.iter().filter(|(member, _)| may_offer(member));
-        let mut offers = offers.filter_map(|(member, repair)| Some((*member, repair.wanted(chunk)?.clone())));
+        let offers = repairs.of.iter().filter(|(member, _)| base.view.in_sync.contains(member));
+        let offers = offers.filter_map(|(member, repair)| Some((*member, repair.wanted(chunk)?.clone())));
         let sound = |theirs: &Difference| {
             let blocks = u64::from(theirs.length).div_ceil(BLOCK_BYTES);
             within_chunk(0, u64::from(theirs.length)) && (theirs.sums.len() as u64 == blocks || blocks == 0)
         };
-        let Some((from, theirs)) = offers.find(|(_, theirs)| sound(theirs)) else {
-            self.refused.retain(|(refused, _)| *refused != chunk);
+        let helps = |theirs: &Difference| !verified.is_lost || verified.left.iter().any(|lost| replaces(theirs, *lost));
+        let offers = offers.filter(|(_, theirs)| sound(theirs) && helps(theirs));
+        let Some((from, theirs)) = offers.min_by_key(|(member, _)| self.refused.contains(&(chunk, *member))) else {
             return false;
         };
+        let accepts_loss = self.refused.contains(&(chunk, from));
+        if accepts_loss {
+            self.refused.retain(|(refused, _)| *refused != chunk);
+            // Their silence may last, and another primary may do better.
+            pipeline.steps_down |= !verified.is_lost;
+        }
         let (id, blocks, asked_at, since) = (checks.verifications.next_id(), Vec::new(), ctx.now, ctx.now);
-        self.open = Some(Adoption { from, theirs, blocks, id, asked_at, since });
+        self.open =
+            Some(Adoption { from, theirs, blocks, accepts_loss, damaged: verified.left.clone(), id, asked_at, since });
         self.ask(pipeline, base, ctx);
         true
     }
 
     /// Requests the next blocks, or applies the chunk once all have arrived.
     fn ask(&mut self, pipeline: &mut Pipeline, base: &mut Base, ctx: &mut Ctx<'_>) {
-        let Some(Adoption { from, theirs, blocks, id, .. }) = &self.open else { return };
+        let Some(Adoption { from, theirs, blocks, damaged, id, .. }) = &self.open else { return };
         let (chunk, length) = (theirs.chunk, theirs.length as usize);
         if length > 0 && blocks.len() < theirs.sums.len() {
             let first = blocks.len();
@@ -89,16 +103,12 @@ impl Adoptions {
             let blocks = wanted.map(|block| block as u32).collect();
             return base.send(ctx, *from, GroupBody::Fetch { id: *id, chunk, blocks }, Bytes::new());
         }
-        let mut bytes = BytesMut::with_capacity(blocks.len() * BLOCK_BYTES as usize);
-        blocks.iter().for_each(|block| bytes.extend_from_slice(block));
-        bytes.truncate(length);
-        let bytes = bytes.freeze();
-        let run = (length > 0).then(|| Run { offset: 0, sums: piece_sums(0, &bytes), bytes });
+        let (runs, lost) = assemble(theirs, blocks, damaged);
         let Some(contenders) = Contenders::from_list(theirs.contenders.clone()) else { return self.cannot_adopt() };
         let change = if length == 0 && contenders.is_empty() && theirs.sums.is_empty() {
             Change::DeleteChunk { chunk }
         } else {
-            Change::Copy { chunk, length: theirs.length, runs: run.into_iter().collect(), contenders }
+            Change::Copy { chunk, length: theirs.length, runs, lost, contenders }
         };
         for op in pipeline.ops.values_mut().filter(|op| op.span.touches(chunk)) {
             op.failed =
@@ -126,15 +136,15 @@ impl Adoptions {
             return;
         }
         let before = adoption.blocks.len();
-        for block in blocks {
-            let bytes = payload.split_to(BLOCK_BYTES as usize);
-            let next = adoption.blocks.len();
-            if *block as usize == next && adoption.theirs.sums.get(next) == Some(&crc32(&bytes)) {
-                adoption.blocks.push(bytes);
+        let mut fetched: BTreeMap<usize, Bytes> =
+            blocks.iter().map(|block| (*block as usize, payload.split_to(BLOCK_BYTES as usize))).collect();
+        for (block, sum) in adoption.theirs.sums.iter().enumerate().skip(before).take(FETCH_BLOCKS_MAX) {
+            // The member may have repaired a block since it reported the complement of its checksum.
+            let bytes = fetched.remove(&block).filter(|bytes| [*sum, !*sum].contains(&crc32(bytes)));
+            if bytes.is_none() && !adoption.accepts_loss {
+                return self.cannot_adopt(); // Damaged there, too.
             }
-        }
-        if adoption.blocks.len() == before {
-            return self.cannot_adopt(); // Damaged there, too.
+            adoption.blocks.push(bytes);
         }
         (adoption.id, adoption.asked_at, adoption.since) = (checks.verifications.next_id(), ctx.now, ctx.now);
         self.ask(pipeline, base, ctx);
@@ -170,4 +180,29 @@ impl Adoptions {
     pub(crate) fn end(&mut self) {
         self.open = None;
     }
+}
+
+/// Whether a member has other content in place of a lost block.
+fn replaces(theirs: &Difference, (block, sum): BadBlock) -> bool {
+    theirs.sums.get(block as usize).is_none_or(|reported| ![sum, !sum].contains(reported))
+}
+
+/// The runs and the lost blocks of a member's copy. A member reports the complement of a damaged block's checksum, unless
+/// it has yet to find the damage. The checksums of this disk's `damaged` blocks are certain.
+fn assemble(theirs: &Difference, blocks: &[Option<Bytes>], damaged: &[BadBlock]) -> (Vec<Run>, Vec<BadBlock>) {
+    let (mut runs, mut lost, mut first) = (Vec::new(), Vec::new(), 0);
+    for part in blocks.chunk_by(|one, next| one.is_some() && next.is_some()) {
+        let offset = first * BLOCK_BYTES as u32;
+        let mut bytes = BytesMut::with_capacity(part.len() * BLOCK_BYTES as usize);
+        part.iter().flatten().for_each(|block| bytes.extend_from_slice(block));
+        bytes.truncate((theirs.length - offset) as usize);
+        if bytes.is_empty() {
+            let reported = theirs.sums[first as usize];
+            lost.push((first, if damaged.contains(&(first, reported)) { reported } else { !reported }));
+        } else {
+            runs.push(Run { offset, sums: piece_sums(offset, &bytes), bytes: bytes.freeze() });
+        }
+        first += part.len() as u32;
+    }
+    (runs, lost)
 }

@@ -25,6 +25,8 @@ pub(crate) enum Tag {
     Contended(SessionId, Sequence),
     /// A lookup: whether the blocks of a session's change have space.
     Cover(SessionId, Sequence),
+    /// A read of a block that a session's change would keep a part of.
+    Edge(SessionId, Sequence, u32),
     /// A listing of versions, for a queued change.
     Versions(u64),
     /// The locally changed keys, for this primary's reconciliation.
@@ -33,7 +35,7 @@ pub(crate) enum Tag {
     ReportChanges,
     /// Chunks to be compared with a member's.
     RepairList(MemberId),
-    /// Block sums of a chunk to be copied to a member.
+    /// The lost blocks or the block sums of a chunk to be copied to a member.
     CopySums(MemberId, ChunkKey),
     /// Bytes of a chunk to be copied to a member: the run at this offset.
     CopyRead(MemberId, ChunkKey, u32),
@@ -47,6 +49,8 @@ pub(crate) enum Tag {
     Adopt(ChunkKey),
     /// Blocks for another member.
     Fetch(MemberId, u64, ChunkKey),
+    /// The damaged chunks, whose blocks a former member may have.
+    Salvage(MemberId),
     /// Chunks to be read for a scrub.
     ScrubBatchList,
     /// This member's chunks, for a comparison.
@@ -62,6 +66,7 @@ impl Tag {
             Self::Read(_)
             | Self::Contended(..)
             | Self::Cover(..)
+            | Self::Edge(..)
             | Self::Versions(_)
             | Self::OwnChanges
             | Self::ReportChanges
@@ -71,6 +76,7 @@ impl Tag {
             | Self::DiscardList
             | Self::Check(_)
             | Self::Fetch(..)
+            | Self::Salvage(_)
             | Self::ScrubBatchList
             | Self::CompareList
             | Self::CompareSums(_) => false,

@@ -1,10 +1,10 @@
 //! Works out what to read, and which changes to send, to make a member's replica of a chunk equal to the local one.
 //!
 //! Holes stay holes, written zeros stay written, and the reservation travels too. So the member uses as much space as the
-//! primary.
+//! primary. A lost block is not read: only its checksum travels.
 
 use crate::blocks::ZERO_SUM;
-use crate::local::{BlockSet, Change, ChunkSums, Composition, Run};
+use crate::local::{BadBlock, BlockSet, Change, ChunkSums, Composition, Run};
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::group::Difference;
@@ -29,33 +29,52 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    /// The offset and length of each run to read.
-    pub(crate) fn runs(&self, theirs: &Difference) -> Vec<(u32, u32)> {
+    /// The blocks that the member needs, and the chunk's length.
+    fn needed(&self, theirs: &Difference) -> (BlockSet, u32) {
         match self {
-            Self::Chunk(ours) => split(differing(ours, theirs).ranges(), ours.length),
-            Self::Version(Some(ours)) => split(&ours.own, ours.length),
-            Self::Version(None) => Vec::new(),
+            Self::Chunk(ours) => (differing(ours, theirs), ours.length),
+            Self::Version(Some(ours)) => (ours.own.iter().flat_map(Range::clone).collect(), ours.length),
+            Self::Version(None) => (BlockSet::default(), 0),
         }
     }
 
+    /// The offset and length of each run to read.
+    pub(crate) fn runs(&self, theirs: &Difference, lost: &[BadBlock]) -> Vec<(u32, u32)> {
+        let (mut blocks, length) = self.needed(theirs);
+        lost.iter().for_each(|(block, _)| blocks.remove(*block..block + 1));
+        split(blocks.ranges(), length)
+    }
+
     /// The changes for the member, once all runs are read.
-    pub(crate) fn changes(&self, runs: &BTreeMap<u32, Read>, theirs: &Difference, level: Level) -> Vec<Change> {
+    pub(crate) fn changes(
+        &self,
+        runs: &BTreeMap<u32, Read>,
+        theirs: &Difference,
+        lost: &[BadBlock],
+        level: Level,
+    ) -> Vec<Change> {
         let chunk = theirs.chunk;
         let run =
             |(offset, (_, read)): (&u32, &Read)| read.clone().map(|(bytes, sums)| Run { offset: *offset, sums, bytes });
         let runs: Vec<Run> = runs.iter().filter_map(run).collect();
+        let lost: Vec<BadBlock> = if lost.is_empty() {
+            Vec::new()
+        } else {
+            let (needed, _) = self.needed(theirs);
+            lost.iter().copied().filter(|(block, _)| needed.contains(*block)).collect()
+        };
         let (mut changes, reserved, keeps_theirs) = match self {
             Self::Version(None) => return vec![Change::DeleteChunk { chunk }],
             Self::Version(Some(Composition { length, shared, contenders, reserved, .. })) => {
                 let (length, shared, contenders) = (*length, shared.clone(), contenders.clone());
-                (vec![Change::Replace { chunk, length, shared, runs, contenders }], reserved, false)
+                (vec![Change::Replace { chunk, length, shared, runs, lost, contenders }], reserved, false)
             }
             Self::Chunk(ours) if ours.length == 0 && ours.contenders.is_empty() => (
                 is_present(theirs).then_some(Change::DeleteChunk { chunk }).into_iter().collect(),
                 &ours.reserved,
                 false,
             ),
-            Self::Chunk(ours) => (patch(ours, runs, theirs), &ours.reserved, is_present(theirs)),
+            Self::Chunk(ours) => (patch(ours, runs, lost, theirs), &ours.reserved, is_present(theirs)),
         };
         // A difference does not show the member's reservation. Below level 2 there is none.
         if !reserved.is_empty() || (keeps_theirs && level >= Level::V2) {
@@ -97,14 +116,15 @@ fn split(blocks: &[Range<u32>], length: u32) -> Vec<(u32, u32)> {
 /// The changes that make a member's content equal to the local one. A chunk with contenders is copied atomically: a
 /// member interrupted midway may become primary, and must not record a contended change without its bytes. Holes
 /// therefore travel as zeros, and are punched afterwards.
-fn patch(ours: &ChunkSums, runs: Vec<Run>, theirs: &Difference) -> Vec<Change> {
+fn patch(ours: &ChunkSums, runs: Vec<Run>, lost: Vec<BadBlock>, theirs: &Difference) -> Vec<Change> {
     let (chunk, length) = (theirs.chunk, ours.length);
     let reaches_end = runs.last().is_some_and(|run| run.offset + run.bytes.len() as u32 == length);
     // The block that a cut splits may be the damaged one. Replace it whole, so the cut need not read it.
     let splits_run = theirs.length > length && reaches_end;
     let grows_by_hole = theirs.length < length && !reaches_end;
-    let mut changes = if !ours.contenders.is_empty() || !theirs.contenders.is_empty() || splits_run || grows_by_hole {
-        vec![Change::Copy { chunk, length, runs, contenders: ours.contenders.clone() }]
+    let is_contended = !ours.contenders.is_empty() || !theirs.contenders.is_empty();
+    let mut changes = if is_contended || splits_run || grows_by_hole || !lost.is_empty() {
+        vec![Change::Copy { chunk, length, runs, lost, contenders: ours.contenders.clone() }]
     } else {
         let cut = (theirs.length > length).then_some(Change::Cut { chunk, length });
         let write = |Run { offset, sums, bytes }| Change::Write { chunk, offset, sums, bytes };
@@ -146,7 +166,7 @@ mod tests {
         let source = Source::Chunk(ours);
         let read =
             |(offset, length): (u32, u32)| (offset, (length, Some((vec![7; length as usize].into(), Vec::new()))));
-        let runs = source.runs(theirs).into_iter().map(read).collect();
+        let runs = source.runs(theirs, &[]).into_iter().map(read).collect();
         let describe = |change: Change| match &change {
             Change::Write { offset, bytes, .. } => format!("write {offset}+{}", bytes.len()),
             Change::Zero { offset, length, .. } => format!("zero {offset}+{length}"),
@@ -156,7 +176,7 @@ mod tests {
             Change::DeleteChunk { .. } => "delete".into(),
             other => panic!("{other:?}"),
         };
-        source.changes(&runs, theirs, level).into_iter().map(describe).collect()
+        source.changes(&runs, theirs, &[], level).into_iter().map(describe).collect()
     }
 
     fn sent(ours: ChunkSums, theirs: &Difference) -> Vec<String> {

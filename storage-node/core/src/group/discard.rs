@@ -3,6 +3,7 @@
 //! * This happens only while the map lists this disk neither as a member (in any incarnation) nor as a home, and the
 //!   group has its full number of in-sync replicas. A disk that takes part in a newer view has that view's map, so an
 //!   old map never removes data that counts.
+//! * The primary first takes the blocks that the group has lost (`salvage.rs`).
 //! * Deletions are tagged [`Tag::Old`]. If the disk becomes a member again, it compares and reports nothing until they
 //!   have finished.
 
@@ -44,7 +45,7 @@ impl Group {
             ctx.node_state.discarding.remove(&self.replica());
             return !self.discarded;
         }
-        if self.base.applying > 0 || self.base.has(Tag::DiscardList) {
+        if !self.release.is_granted(&self.base, ctx) || self.base.applying > 0 || self.base.has(Tag::DiscardList) {
             return true;
         }
         let slices = ctx.node_state.slice.among.count();

@@ -253,7 +253,7 @@ impl Member {
         let chunk = verified.chunk;
         self.hopeless.retain(|(of, _)| *of != chunk);
         if self.stuck && base.view.syncing.contains(&base.me) && self.hopeless.len() < HOPELESS_MAX {
-            self.hopeless.extend(verified.left.iter().map(|block| (chunk, *block)));
+            self.hopeless.extend(verified.left.iter().map(|(block, _)| (chunk, *block)));
         }
     }
 

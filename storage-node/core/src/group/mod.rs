@@ -16,6 +16,7 @@ mod checks;
 pub(crate) mod compare;
 mod copies;
 pub(crate) mod discard;
+mod edges;
 pub(crate) mod member;
 mod member_read;
 pub(crate) mod pipeline;
@@ -27,6 +28,7 @@ pub(crate) mod reconcile;
 pub(crate) mod repair;
 mod room;
 mod rounds;
+mod salvage;
 pub(crate) mod scrub;
 pub(crate) mod stream;
 pub(crate) mod verification;
@@ -47,6 +49,7 @@ use member::Member;
 use pipeline::Phase;
 use primary::Primary;
 use query::Report;
+use salvage::Release;
 use std::collections::BTreeMap;
 use stream::Ack;
 use verification::Verified;
@@ -74,6 +77,8 @@ pub(crate) struct Group {
     known: Vec<MemberId>,
     /// In `Role::Outside`: the local replica is fully discarded.
     discarded: bool,
+    /// In `Role::Outside`: whether the primary still needs the local replica.
+    release: Release,
 }
 
 impl Group {
@@ -85,6 +90,7 @@ impl Group {
             checks: Checks::default(),
             known: Vec::new(),
             discarded: false,
+            release: Release::default(),
         }
     }
 
@@ -101,6 +107,7 @@ impl Group {
         self.base.end_era();
         self.checks.clear();
         self.discarded = false;
+        self.release = Release::default();
         ctx.node_state.discarding.remove(&self.replica());
         self.known.extend(&before.in_sync);
         ctx.node_state.active.insert(self.base.group);
@@ -213,13 +220,17 @@ impl Group {
             return;
         }
         let meant = to == self.base.me || any_incarnation;
-        if epoch != current || !meant || !self.base.view.has(from) {
+        let is_from_former = matches!(body, GroupBody::Leaving | GroupBody::Fetched { .. });
+        if epoch != current || !meant || !(self.base.view.has(from) || is_from_former) {
             ctx.node_state.counters.strange_messages += 1;
             return;
         }
         ctx.node_state.active.insert(self.base.group);
         let body = match (&self.role, body) {
-            (Role::Member(_) | Role::Primary(_), GroupBody::Fetch { id, chunk, blocks }) => {
+            (Role::Outside, GroupBody::Released) if from == self.base.view.primary => {
+                return self.release = Release::Granted;
+            }
+            (Role::Outside | Role::Member(_) | Role::Primary(_), GroupBody::Fetch { id, chunk, blocks }) => {
                 return verification::fetch(&mut self.base, ctx, from, id, chunk, blocks);
             }
             (Role::Member(_) | Role::Primary(_), GroupBody::Fetched { id, chunk, blocks }) => {
@@ -263,6 +274,9 @@ impl Group {
         }
         let (base, checks) = (&mut self.base, &mut self.checks);
         match (tag, &self.role) {
+            (Tag::Fetch(to, id, chunk), Role::Outside | Role::Member(_) | Role::Primary(_)) => {
+                return verification::answer_fetch(base, ctx, (to, id, chunk), result);
+            }
             (_, Role::Outside | Role::Failed) => {}
             (Tag::Check(chunk), _) => {
                 let verified = checks.verifications.checked(base, ctx, chunk, result);
@@ -272,7 +286,6 @@ impl Group {
                 checks.verifications.placed(base, ctx, chunk);
                 return self.drained(ctx);
             }
-            (Tag::Fetch(to, id, chunk), _) => return verification::answer_fetch(base, ctx, (to, id, chunk), result),
             (Tag::ScrubBatchList, _) => {
                 checks.on_batch_listed(result);
                 return self.step_scrub_batch(ctx);
@@ -319,12 +332,6 @@ impl Group {
             }
             Role::Primary(primary) => primary.member_checked(base, checks, ctx, base.me, (id, through), chunks),
         }
-    }
-
-    /// See [`crate::StorageCore::damaged_for_good`].
-    pub(crate) fn is_damaged_for_good(&self) -> bool {
-        let leads = matches!(&self.role, Role::Primary(primary) if primary.pipeline.steps_down);
-        leads && self.base.view.in_sync.len() == 1 && self.checks.verifications.some_failed()
     }
 
     /// Begins a scrub, if this is a primary that serves.
@@ -431,6 +438,8 @@ fn to_member(
         GroupBody::Check { id, range } => checks.verify(base, ctx, id, range),
         GroupBody::Scrubbed(result) => scrub::scrubbed(base, ctx, result),
         GroupBody::Here
+        | GroupBody::Leaving
+        | GroupBody::Released
         | GroupBody::Stale
         | GroupBody::Fetch { .. }
         | GroupBody::Fetched { .. }
@@ -481,7 +490,9 @@ fn to_primary(
         GroupBody::Checked { id, through, chunks } => {
             primary.member_checked(base, checks, ctx, from, (id, through), chunks)
         }
+        GroupBody::Leaving => primary.salvage.on_leaving(base, ctx, from),
         GroupBody::Stale
+        | GroupBody::Released
         | GroupBody::Operation { .. }
         | GroupBody::Idle { .. }
         | GroupBody::Query { .. }

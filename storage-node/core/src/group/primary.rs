@@ -16,6 +16,7 @@ use crate::group::pipeline::{PendingOp, Pipeline, refusal};
 use crate::group::probes::Probes;
 use crate::group::read::Reads;
 use crate::group::repair::{CopyProgress, Repairs};
+use crate::group::salvage::Salvage;
 use crate::group::scrub::Scrub;
 use crate::group::stream::Ack;
 use crate::group::verification::Verified;
@@ -26,6 +27,7 @@ use bytes::Bytes;
 use holdfast_types::{ChunkKey, Instant, MemberId, OpCount, SessionId, VolumeId};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::group::CheckedChunk;
+use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// State of a group's primary.
@@ -38,6 +40,7 @@ pub(crate) struct Primary {
     /// Chunks adopted from other members during reconciliation.
     pub(crate) adoptions: Adoptions,
     pub(crate) scrub: Scrub,
+    pub(crate) salvage: Salvage,
     pub(crate) probes: Probes,
     /// Members whose eviction was requested, and the time of the last request.
     pub(crate) evictions: BTreeMap<MemberId, Instant>,
@@ -59,6 +62,7 @@ impl Primary {
             repairs: Repairs::default(),
             adoptions: Adoptions::default(),
             scrub: Scrub::default(),
+            salvage: Salvage::default(),
             probes: Probes::default(),
             evictions: BTreeMap::new(),
             here: BTreeSet::new(),
@@ -156,6 +160,7 @@ impl Primary {
         self.nudged.clear();
         self.adoptions.end();
         self.scrub = Scrub::default();
+        self.salvage = Salvage::default();
         ctx.node_state.shared.release_resync_slot(base.group);
     }
 
@@ -355,6 +360,10 @@ impl Primary {
                 self.admission.covered(ctx, (session, sequence), &result);
                 self.pump(base, ctx);
             }
+            Tag::Edge(session, sequence, block) => {
+                self.admission.edge_read(ctx, (session, sequence), block, &result);
+                self.pump(base, ctx);
+            }
             Tag::Versions(number) => {
                 self.admission.versions_listed(number, result);
                 self.pump(base, ctx);
@@ -375,6 +384,7 @@ impl Primary {
                 let progress = self.repairs.copied(pipeline, base, ctx, (member, chunk, from), result);
                 self.copy_progressed(base, checks, ctx, (member, chunk), progress);
             }
+            Tag::Salvage(former) => self.salvage.on_listed(base, &mut checks.verifications, ctx, former, result),
             Tag::Old => {}
             other => unreachable!("a primary gave no {other:?}"),
         }
@@ -395,7 +405,6 @@ impl Primary {
                 self.pump(base, ctx);
                 self.step_repair(base, ctx, member);
             }
-            // If no member can supply the blocks, this primary must step down, and retries until then.
             CopyProgress::Unreadable => {
                 checks.verifications.check(base, ctx, chunk);
                 self.repairs.requeue(ctx, member, chunk);
@@ -404,21 +413,38 @@ impl Primary {
         }
     }
 
-    /// Handles a finished verification. A chunk that is still damaged and must be copied is adopted from a member, or
-    /// this primary steps down.
+    /// Handles a finished verification. A chunk that is still damaged and must be copied is adopted from a member if
+    /// one offers it.
     pub(crate) fn verified(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, verified: &Verified) {
         let (pipeline, chunk) = (&mut self.pipeline, verified.chunk);
         let was_held = self.repairs.release_damaged(chunk);
-        self.reads.verified(pipeline, base, checks, ctx, verified);
+        let is_awaited = self.reads.verified(pipeline, base, ctx, verified);
+        self.admission.lost.note(verified, !is_awaited);
         let copied = self.repairs.of.values().any(|repair| repair.wanted(chunk).is_some());
-        let is_needed = !verified.left.is_empty() && copied;
-        if is_needed && !self.adoptions.adopt(pipeline, &self.repairs, base, checks, ctx, chunk) {
-            pipeline.steps_down = true;
+        let blocks_copy = !verified.left.is_empty() && copied;
+        if blocks_copy && !self.adoptions.adopt(pipeline, &self.repairs, base, checks, ctx, verified) {
+            self.cannot_copy(base, ctx, verified);
         }
+        // In a scrub, each member repairs and counts its own blocks.
+        if verified.bad as usize > verified.left.len() && self.scrub.result().is_none() {
+            self.repairs.pass_on(&self.pipeline, verified);
+        }
+        self.salvage.on_verified(base, &mut checks.verifications, ctx, verified);
         self.tick_repairs(base, ctx);
         if was_held {
             self.pump(base, ctx);
         }
+    }
+
+    /// Steps down if another primary may be able to read a chunk. If none can, or the view cannot spare this one, the
+    /// chunk is copied without its damaged blocks.
+    fn cannot_copy(&mut self, base: &Base, ctx: &Ctx<'_>, verified: &Verified) {
+        let knows_lost_blocks = ctx.map.level() >= Level::V3;
+        let cannot_be_spared = base.view.in_sync.len() <= ctx.map.min_in_sync_of(base.group);
+        if knows_lost_blocks && (verified.is_lost || (cannot_be_spared && verified.silent.is_empty())) {
+            self.repairs.copy_as_lost(verified);
+        }
+        self.pipeline.steps_down |= !(knows_lost_blocks && verified.is_lost);
     }
 
     /// Handles a member's results of a scrub check, and starts the repairs that the complete check calls for.

@@ -15,7 +15,7 @@ use crate::group::checks::Checks;
 use crate::group::pipeline::{Pipeline, refusal};
 use crate::group::rounds::Rounds;
 use crate::group::verification::Verified;
-use crate::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Made, Version};
+use crate::local::{BadBlock, KeyRange, LocalCommand, LocalError, LocalOutcome, Made, Version};
 use crate::node_state::Ctx;
 use crate::plan;
 use crate::span::Span;
@@ -216,19 +216,18 @@ impl Reads {
     }
 
     /// Handles a finished verification: retries the reads that waited for it, and refuses those whose blocks are still
-    /// bad.
+    /// bad. Returns whether an absent member that may have them is still worth waiting for.
     pub(crate) fn verified(
         &mut self,
         pipeline: &mut Pipeline,
         base: &mut Base,
-        checks: &mut Checks,
         ctx: &mut Ctx<'_>,
         verified: &Verified,
-    ) {
+    ) -> bool {
         let chunk = verified.chunk;
         let worth_waiting = self.worth_waiting(base, ctx, verified);
         let lost = |span: &Span| {
-            let block = |block: &u32| {
+            let block = |(block, _): &BadBlock| {
                 let (from, length) = (block * BLOCK_BYTES as u32, BLOCK_BYTES as u32);
                 span.overlaps(&Span::bytes(chunk, from, length))
             };
@@ -240,23 +239,22 @@ impl Reads {
             read.damaged = None;
             if !lost(&read.span) {
                 base.local(ctx, read.command.clone(), Tag::Read(key));
-            } else if worth_waiting {
-                let reason = "a block is damaged, and a member that may have a good copy is unreachable".into();
-                let answer = ChunkAnswer::Refused(Refusal::NotServing { reason });
-                read.outcome = Some((answer, Bytes::new(), OpCount(0)));
-                pipeline.steps_down = true;
-            } else {
-                read.tries = REPAIRS_MAX;
-                self.done(pipeline, base, checks, ctx, key, Err(LocalError::BadBlock));
+                continue;
             }
+            let reason = "a block is damaged, and a member that may have a good copy is unreachable".into();
+            let refusal = if worth_waiting { Refusal::NotServing { reason } } else { Refusal::BadBlock };
+            read.outcome = Some((ChunkAnswer::Refused(refusal), Bytes::new(), OpCount(0)));
+            // No other primary could read a lost block either.
+            pipeline.steps_down |= !verified.is_lost;
         }
         self.poll(pipeline, base, ctx);
+        worth_waiting
     }
 
     /// Whether clients should retry a read of unrepaired blocks, because an absent or silent member may have them. The
     /// wait is bounded, since that member may never return.
     fn worth_waiting(&mut self, base: &Base, ctx: &Ctx<'_>, verified: &Verified) -> bool {
-        let some_away = verified.unsure || base.view.members().count() < ctx.map.replicas_of(base.group);
+        let some_away = !verified.silent.is_empty() || base.view.members().count() < ctx.map.replicas_of(base.group);
         let away = &mut self.away;
         if verified.left.is_empty() || !some_away {
             away.remove(&verified.chunk);

@@ -140,8 +140,8 @@ impl Primary {
         base.settled = base.settled.max(base.number(self.pipeline.committed));
         let too_few = self.pipeline.too_few(base, ctx);
         for (_, mut op) in std::mem::take(&mut self.pipeline.ops) {
-            if matches!(op.failed, Some(Refusal::BadBlock)) {
-                self.repairs.hold_damaged(&op.change);
+            if let (Some(Refusal::BadBlock), Some(keys)) = (&op.failed, op.change.keys()) {
+                self.repairs.hold_damaged(keys.first);
             }
             let failed = op.failed.take().or_else(|| too_few.clone());
             self.finish_op(ctx, op, failed);

@@ -13,6 +13,8 @@
 //!   to be equal, the new one is compared after this disk has created it.
 //! * A version above layer 0 is replaced atomically, because a part of it would hide the older one. It shares blocks with
 //!   the older one, which is therefore copied first.
+//! * Blocks that no member can supply are copied as lost. The chunk is checked again while it is held, because they may
+//!   have been overwritten or repaired since.
 //! * A copy starts on this group's turn ([`crate::pace`]), which bounds the bytes in flight to a node across all
 //!   groups.
 //! * Under continuous writes, a slower member would never hold all committed operations. A [`Brake`] therefore slows
@@ -23,7 +25,8 @@ use crate::group::brake::Brake;
 use crate::group::checks::Checks;
 use crate::group::copies::{Read, Source};
 use crate::group::pipeline::{PendingOp, Phase, Pipeline};
-use crate::local::{Change, ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome, Origin};
+use crate::group::verification::Verified;
+use crate::local::{BadBlock, Change, ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome, Origin};
 use crate::node_state::Ctx;
 use crate::pace::{Permit, Turn};
 use bytes::Bytes;
@@ -47,6 +50,8 @@ pub(crate) struct Repair {
     /// Chunks that differ and are not being copied yet.
     todo: VecDeque<Difference>,
     copying: BTreeMap<ChunkKey, Copying>,
+    /// The blocks of those chunks that may be copied as lost.
+    lost: BTreeMap<ChunkKey, Vec<BadBlock>>,
     next_id: u64,
     brake: Brake,
     /// In a resync: the mark that follows the last copy.
@@ -66,6 +71,8 @@ enum Step {
 #[derive(Debug)]
 struct Copying {
     theirs: Difference,
+    /// The local blocks that cannot be read.
+    lost: Vec<BadBlock>,
     stage: Stage,
     permit: Permit,
     began: Instant,
@@ -75,10 +82,29 @@ struct Copying {
 enum Stage {
     /// Waiting for local changes to the chunk that are in flight.
     Held,
+    /// Checking which blocks are still lost.
+    Checking,
     /// Looking up the local checksums.
     Summing,
     /// Reading the differing runs, keyed by offset.
     Reading { source: Box<Source>, runs: BTreeMap<u32, Read> },
+}
+
+impl Copying {
+    fn look_up_sums(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
+        let (group, chunk) = (base.group, self.theirs.chunk);
+        self.stage = Stage::Summing;
+        let command = if chunk.born.0 == 0 {
+            LocalCommand::BlockSums { group, chunk }
+        } else {
+            // If the member's checksums are of no use, neither are its shared blocks.
+            let is_whole = self.theirs.length > 0 && self.theirs.sums.is_empty();
+            let readers = ctx.node_state.families.get(chunk.volume).filter(|_| !is_whole);
+            let path = readers.map(|readers| readers.family().ancestry(chunk.born));
+            LocalCommand::Composition { group, chunk, path }
+        };
+        base.local(ctx, command, Tag::CopySums(member, chunk));
+    }
 }
 
 impl Repair {
@@ -91,6 +117,7 @@ impl Repair {
             lengths,
             todo,
             copying,
+            lost: BTreeMap::new(),
             next_id: 1,
             brake: Brake::default(),
             end_mark: None,
@@ -311,7 +338,7 @@ impl Repairs {
             !gives_way
                 && !open.any(|other| older.contains(other))
                 && !checks.verifications.is_open(theirs.chunk)
-                && !checks.verifications.failed_lately(theirs.chunk, ctx)
+                && (repair.lost.contains_key(&theirs.chunk) || !checks.verifications.failed_lately(theirs.chunk, ctx))
         };
         let Some(at) = repair.todo.iter().position(can_be_copied) else { return };
         let Some(theirs) = repair.todo.remove(at) else { return };
@@ -319,7 +346,7 @@ impl Repairs {
         let length = repair.lengths.get(&chunk).map_or(0, |length| *length as usize);
         let permit = ctx.node_state.shared.pace(|pace| pace.permit(turn, length, &ctx.config.limits));
         *self.held.entry(chunk).or_default() += 1;
-        repair.copying.insert(chunk, Copying { theirs, stage: Stage::Held, permit, began: ctx.now });
+        repair.copying.insert(chunk, Copying { theirs, lost: Vec::new(), stage: Stage::Held, permit, began: ctx.now });
         self.poll_copies(pipeline, base, ctx);
         self.want_copy(pipeline, base, ctx, turn.member);
     }
@@ -331,18 +358,14 @@ impl Repairs {
             for (chunk, copying) in &mut repair.copying {
                 let under_way = |op: &PendingOp| !op.local_done && op.failed.is_none() && op.span.touches(*chunk);
                 let busy = || !ctx.config.bugs.has(InjectedBug::CopyTooEarly) && pipeline.ops.values().any(under_way);
-                if matches!(copying.stage, Stage::Held) && !busy() {
-                    copying.stage = Stage::Summing;
-                    let command = if chunk.born.0 == 0 {
-                        LocalCommand::BlockSums { group, chunk: *chunk }
-                    } else {
-                        // If the member's checksums are of no use, neither are its shared blocks.
-                        let is_whole = copying.theirs.length > 0 && copying.theirs.sums.is_empty();
-                        let readers = ctx.node_state.families.get(chunk.volume).filter(|_| !is_whole);
-                        let path = readers.map(|readers| readers.family().ancestry(chunk.born));
-                        LocalCommand::Composition { group, chunk: *chunk, path }
-                    };
-                    base.local(ctx, command, Tag::CopySums(*member, *chunk));
+                if !matches!(copying.stage, Stage::Held) || busy() {
+                    continue;
+                }
+                if repair.lost.contains_key(chunk) {
+                    copying.stage = Stage::Checking;
+                    base.local(ctx, LocalCommand::Check { group, chunk: *chunk }, Tag::CopySums(*member, *chunk));
+                } else {
+                    copying.look_up_sums(base, ctx, *member);
                 }
             }
         }
@@ -357,16 +380,24 @@ impl Repairs {
         (member, chunk): (MemberId, ChunkKey),
         result: Result<LocalOutcome, LocalError>,
     ) -> CopyProgress {
-        let Some(copying) = self.of.get_mut(&member).and_then(|repair| repair.copying.get_mut(&chunk)) else {
-            return CopyProgress::Waiting;
-        };
+        let Some(repair) = self.of.get_mut(&member) else { return CopyProgress::Waiting };
+        let Some(copying) = repair.copying.get_mut(&chunk) else { return CopyProgress::Waiting };
         let source = match result {
+            Ok(LocalOutcome::Checked { found }) => {
+                let allowed = repair.lost.remove(&chunk).unwrap_or_default();
+                copying.lost = found.map(|found| found.bad).unwrap_or_default();
+                if !copying.lost.iter().all(|block| allowed.contains(block)) {
+                    return CopyProgress::Unreadable;
+                }
+                copying.look_up_sums(base, ctx, member);
+                return CopyProgress::Waiting;
+            }
             Ok(LocalOutcome::Sums { found }) => Source::Chunk(found.unwrap_or_default()),
             Ok(LocalOutcome::Composition { found }) => Source::Version(found),
             Ok(_) | Err(_) => return CopyProgress::Unreadable,
         };
         let mut runs = BTreeMap::new();
-        for (from, run) in source.runs(&copying.theirs) {
+        for (from, run) in source.runs(&copying.theirs, &copying.lost) {
             let command = LocalCommand::Read { group: base.group, chunk, offset: from, length: run };
             base.local(ctx, command, Tag::CopyRead(member, chunk, from));
             runs.insert(from, (run, None));
@@ -420,8 +451,11 @@ impl Repairs {
         let dropped = ctx.config.bugs.has(InjectedBug::RepairDropped) && base.view.in_sync.contains(&member);
         let is_older = ctx.config.bugs.has(InjectedBug::OlderVersionsSkipped)
             && repair.lengths.range(chunk..=KeyRange::versions(chunk).last).count() > 1;
-        let mut copies =
-            if dropped || is_older { Vec::new() } else { source.changes(runs, &copying.theirs, ctx.map.level()) };
+        let mut copies = if dropped || is_older {
+            Vec::new()
+        } else {
+            source.changes(runs, &copying.theirs, &copying.lost, ctx.map.level())
+        };
         let deletes = |change: &Change| matches!(change, Change::DeleteChunk { .. });
         if ctx.config.bugs.has(InjectedBug::DeletedKept) {
             copies.retain(|change| !deletes(change));
@@ -460,6 +494,25 @@ impl Repairs {
         }
     }
 
+    /// Lets the queued copies of a chunk go on without the blocks that its verification has left. A member that did not
+    /// answer may have them, so its copy waits for another verification.
+    pub(crate) fn copy_as_lost(&mut self, verified: &Verified) {
+        for (member, repair) in &mut self.of {
+            if repair.wanted(verified.chunk).is_some() && !verified.silent.contains(member) {
+                repair.lost.insert(verified.chunk, verified.left.clone());
+            }
+        }
+    }
+
+    /// Has a chunk that this disk has repaired compared with the members that lacked its blocks too. All versions are
+    /// compared, because they may share the blocks.
+    pub(crate) fn pass_on(&mut self, pipeline: &Pipeline, verified: &Verified) {
+        for member in verified.lacking.iter().filter(|member| pipeline.streams.contains_key(member)) {
+            let repair = self.of.entry(*member).or_insert_with(|| Repair::new(Vec::new()));
+            repair.ranges.push_back(KeyRange::versions(verified.chunk));
+        }
+    }
+
     /// Abandons a member's repair, and releases the chunks held for it. Returns whether it had one.
     pub(crate) fn abandon(&mut self, member: MemberId) -> bool {
         let Some(repair) = self.of.remove(&member) else { return false };
@@ -481,8 +534,8 @@ impl Repairs {
 
     /// Holds the chunk of a change that met a damaged block. Reconciliation has undone the change on the members, but
     /// may not have read the block: a copy skips those that a version shares with an older one.
-    pub(crate) fn hold_damaged(&mut self, change: &Change) {
-        self.damaged.extend(change.keys().map(|keys| keys.first));
+    pub(crate) fn hold_damaged(&mut self, chunk: ChunkKey) {
+        self.damaged.insert(chunk);
     }
 
     /// Starts the verifications of the damaged chunks, unless they are in progress.

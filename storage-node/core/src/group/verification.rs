@@ -11,9 +11,10 @@
 //!   matches the stored checksum ([`Change::RepairBlocks`]), so only the bytes last written there can land. The source,
 //!   the age of its reply and concurrent operations therefore do not matter.
 //! * In-sync members are asked first. Syncing members follow, because one of them may have the only good copy.
+//! * A block that no in-sync member has is *lost*. Every verification asks for it again.
 
 use crate::group::base::{Base, Tag};
-use crate::local::{Change, Checked, LocalCommand, LocalError, LocalOp, LocalOutcome, Origin};
+use crate::local::{BadBlock, Change, Checked, LocalCommand, LocalError, LocalOp, LocalOutcome, Origin};
 use crate::node_state::Ctx;
 use bytes::{Bytes, BytesMut};
 use holdfast_types::checksum::crc32;
@@ -34,28 +35,38 @@ pub(crate) struct Verifications {
     failed: BTreeMap<ChunkKey, Instant>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Verification {
     stage: Stage,
     looks: u32,
     /// Bad blocks found by the first read.
     bad: u32,
-    /// Blocks that are still wanted, and their sums.
-    wanted: Vec<(u32, u32)>,
+    /// Blocks that are still wanted.
+    wanted: Vec<BadBlock>,
     /// Members not asked yet, with the next one last.
     sources: Vec<MemberId>,
-    /// A member that was asked did not reply.
-    silent: bool,
+    /// Members that were asked and did not reply.
+    silent: Vec<MemberId>,
+    /// Members that replied without any of the wanted blocks.
+    lacking: Vec<MemberId>,
     /// Result of the latest read.
     found: Option<Checked>,
     bytes: u64,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 enum Stage {
+    #[default]
     Reading,
-    Asking { source: MemberId, id: u64, asked_at: Instant, since: Instant },
-    Placing { source: MemberId },
+    Asking {
+        source: MemberId,
+        id: u64,
+        asked_at: Instant,
+        since: Instant,
+    },
+    Placing {
+        source: MemberId,
+    },
 }
 
 /// The result of a verification.
@@ -64,9 +75,13 @@ pub(crate) struct Verified {
     pub(crate) chunk: ChunkKey,
     /// Number of bad blocks found. `left` lists those that are still bad.
     pub(crate) bad: u32,
-    pub(crate) left: Vec<u32>,
-    /// A member that may have them did not answer.
-    pub(crate) unsure: bool,
+    pub(crate) left: Vec<BadBlock>,
+    /// Blocks are left, and every in-sync member has answered that it lacks them.
+    pub(crate) is_lost: bool,
+    /// Members that may have them, and did not answer.
+    pub(crate) silent: Vec<MemberId>,
+    /// Members that lacked some of the bad blocks too.
+    pub(crate) lacking: Vec<MemberId>,
     /// Bytes read.
     pub(crate) bytes: u64,
     /// The chunk, if it is there.
@@ -93,11 +108,6 @@ impl Verifications {
         self.failed.get(&chunk).is_some_and(|at| ctx.now.since(*at) < ctx.config.limits.ask_again)
     }
 
-    /// Whether a repair of any chunk failed recently.
-    pub(crate) fn some_failed(&self) -> bool {
-        !self.failed.is_empty()
-    }
-
     /// Abandons all verifications at the end of an era.
     pub(crate) fn clear(&mut self) {
         self.open.clear();
@@ -113,10 +123,14 @@ impl Verifications {
         let (mut sources, in_sync): (Vec<MemberId>, Vec<MemberId>) =
             (others(&base.view.syncing), others(&base.view.in_sync));
         sources.extend(in_sync);
-        let (stage, wanted, found) = (Stage::Reading, Vec::new(), None);
-        let verification = Verification { stage, looks: 0, bad: 0, wanted, sources, silent: false, found, bytes: 0 };
-        self.open.insert(chunk, verification);
+        self.open.insert(chunk, Verification { sources, ..Verification::default() });
         self.look(base, ctx, chunk);
+    }
+
+    /// Like [`Self::check`], and asks a disk outside the view last.
+    pub(crate) fn check_with(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, chunk: ChunkKey, outsider: MemberId) {
+        self.check(base, ctx, chunk);
+        self.open.entry(chunk).and_modify(|verification| verification.sources.insert(0, outsider));
     }
 
     fn look(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, chunk: ChunkKey) {
@@ -151,7 +165,7 @@ impl Verifications {
         }
         verification.found = found;
         if verification.wanted.is_empty() || verification.looks >= LOOKS_MAX {
-            return self.verified(ctx, chunk);
+            return self.verified(base, ctx, chunk);
         }
         self.ask_next(base, ctx, chunk)
     }
@@ -164,7 +178,7 @@ impl Verifications {
                 self.ask(base, ctx, chunk, source);
                 None
             }
-            None => self.verified(ctx, chunk),
+            None => self.verified(base, ctx, chunk),
         }
     }
 
@@ -201,12 +215,13 @@ impl Verifications {
             }
         }
         if good.is_empty() {
+            verification.lacking.push(from);
             return self.ask_next(base, ctx, chunk);
         }
         verification.stage = Stage::Placing { source };
         if ctx.config.bugs.has(InjectedBug::RepairDropped) {
             verification.wanted.clear();
-            return self.verified(ctx, chunk);
+            return self.verified(base, ctx, chunk);
         }
         let (group, number, settled) = (base.group, base.last, base.settled);
         let change = Change::RepairBlocks { chunk, blocks: good };
@@ -227,15 +242,16 @@ impl Verifications {
         }
     }
 
-    fn verified(&mut self, ctx: &mut Ctx<'_>, chunk: ChunkKey) -> Option<Verified> {
-        let Verification { bad, wanted, silent: unsure, found, bytes, .. } = self.open.remove(&chunk)?;
-        let left: Vec<u32> = wanted.iter().map(|(block, _)| *block).collect();
+    fn verified(&mut self, base: &Base, ctx: &mut Ctx<'_>, chunk: ChunkKey) -> Option<Verified> {
+        let Verification { looks, bad, wanted: left, silent, lacking, found, bytes, .. } = self.open.remove(&chunk)?;
+        // A second look follows a repair. What it finds is a fault of this disk.
+        let is_lost = !left.is_empty() && looks == 1 && !silent.iter().any(|member| base.view.in_sync.contains(member));
         if !left.is_empty() {
             self.failed.insert(chunk, ctx.now);
         } else {
             self.failed.remove(&chunk);
         }
-        Some(Verified { chunk, bad: bad.max(left.len() as u32), left, unsure, bytes, found })
+        Some(Verified { chunk, bad: bad.max(left.len() as u32), left, is_lost, silent, lacking, bytes, found })
     }
 
     /// Resends fetches, and moves on to the next member after a timeout.
@@ -248,7 +264,7 @@ impl Verifications {
         for (chunk, verification) in &mut self.open {
             let Stage::Asking { source, id, asked_at, since } = &mut verification.stage else { continue };
             if ctx.now.since(*since) >= patience {
-                verification.silent = true;
+                verification.silent.push(*source);
                 given_up.push(*chunk);
             } else if ctx.now.since(*asked_at) >= resend {
                 *asked_at = ctx.now;

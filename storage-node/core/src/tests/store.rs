@@ -34,6 +34,8 @@ pub(crate) struct FakeStore {
     pub(crate) no_space: usize,
     /// Blocks that fail their checksums. The model still holds their correct content.
     pub(crate) damaged: BTreeSet<(GroupId, ChunkKey, u32)>,
+    /// The checksums of the damaged blocks that came as lost. The model lacks their content.
+    lost: BTreeMap<(GroupId, ChunkKey, u32), u32>,
     /// The number of blocks repaired.
     pub(crate) repaired: usize,
 }
@@ -88,7 +90,7 @@ pub(crate) fn apply(chunks: &mut BTreeMap<ChunkKey, Vec<u8>>, change: &Change) {
                 }
             }
         }
-        Change::Cut { chunk, length } => {
+        Change::Cut { chunk, length } | Change::CutLost { chunk, length } => {
             if let Some(content) = chunks.get_mut(chunk) {
                 content.truncate(*length as usize);
             }
@@ -122,7 +124,7 @@ fn note(all: &mut BTreeMap<ChunkKey, Contenders>, op: &LocalOp) {
             all.entry(*chunk).or_default().note(op.origin, offset + bytes.len() as u32);
         }
         Change::Zero { chunk, .. } => all.entry(*chunk).or_default().note(op.origin, 0),
-        Change::Cut { chunk, length } => {
+        Change::Cut { chunk, length } | Change::CutLost { chunk, length } => {
             if let Some(contenders) = all.get_mut(chunk) {
                 contenders.cut(*length);
             }
@@ -236,9 +238,12 @@ impl FakeStore {
     fn heal(&mut self, op: &LocalOp) {
         if let Change::RepairBlocks { chunk, blocks } = &op.change {
             for (block, bytes) in blocks {
-                let sums = sums(self.content(op.group, *chunk));
-                let fits = sums.get(*block as usize) == Some(&crc32(bytes));
-                self.repaired += usize::from(fits && self.damaged.remove(&(op.group, *chunk, *block)));
+                let fits = self.stored_sums(op.group, *chunk).get(*block as usize) == Some(&crc32(bytes));
+                if fits && self.damaged.remove(&(op.group, *chunk, *block)) {
+                    self.repaired += 1;
+                    let content = self.groups.entry(op.group).or_default().chunks.entry(*chunk).or_default();
+                    content[*block as usize * BLOCK..].iter_mut().zip(bytes).for_each(|(old, new)| *old = *new);
+                }
             }
         }
         let Some(keys) = op.change.keys() else { return };
@@ -264,6 +269,21 @@ impl FakeStore {
         apply(&mut stored.chunks, &op.change);
         note(&mut stored.contenders, &op);
         self.heal(&op);
+        self.lost.retain(|block, _| self.damaged.contains(block));
+        if let Change::Copy { chunk, lost, .. } = op.change {
+            for (block, sum) in lost {
+                if self.stored_sums(op.group, chunk)[block as usize] != sum {
+                    self.damaged.insert((op.group, chunk, block));
+                    self.lost.insert((op.group, chunk, block), sum);
+                }
+            }
+        }
+    }
+
+    /// The checksums that the blocks should have.
+    fn stored_sums(&self, group: GroupId, chunk: ChunkKey) -> Vec<u32> {
+        let stored = |(block, sum)| self.lost.get(&(group, chunk, block)).copied().unwrap_or(sum);
+        (0..).zip(sums(self.content(group, chunk))).map(stored).collect()
     }
 
     /// The blocks that are not holes. The model takes every intact block of zeros for one.
@@ -273,7 +293,7 @@ impl FakeStore {
 
     /// The checksums reported to other members.
     fn reported(&self, group: GroupId, chunk: ChunkKey) -> Vec<u32> {
-        let mut sums = sums(self.content(group, chunk));
+        let mut sums = self.stored_sums(group, chunk);
         for block in self.damaged_in(group, chunk) {
             sums[block as usize] = !sums[block as usize];
         }
@@ -365,6 +385,10 @@ impl FakeStore {
                 };
                 LocalOutcome::Allocated { ranges: held.map(range).collect(), through: ChunkIndex(u64::MAX) }
             }
+            LocalCommand::DamagedChunks { group } => {
+                let of_group = self.damaged.iter().filter(|damaged| damaged.0 == *group);
+                LocalOutcome::DamagedChunks { chunks: of_group.map(|damaged| damaged.1).collect() }
+            }
             LocalCommand::ChangesAbove { group, number } => {
                 let above = stored(group).unsettled.iter().filter(|(n, _)| n > number);
                 LocalOutcome::Changes { changed: above.map(|(_, keys)| *keys).collect() }
@@ -377,7 +401,7 @@ impl FakeStore {
         if content.is_empty() && contenders.is_empty() {
             return None;
         }
-        let should = sums(content);
+        let should = self.stored_sums(group, chunk);
         let bad: Vec<(u32, u32)> = self.damaged_in(group, chunk).map(|at| (at, should[at as usize])).collect();
         let digest = digest(&self.reported(group, chunk), &contenders);
         // Any function of the content will do.

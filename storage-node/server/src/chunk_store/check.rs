@@ -4,14 +4,17 @@
 //!   and only a second mismatch counts as damage.
 //! * Reads bypass the page cache where possible, so they neither trust nor evict cached data.
 
+use super::damage::BlockKey;
 use super::extents;
 use super::layout::BLOCK;
 use super::lookup::{Miss, chunk_row, stored_sums};
 use super::read::Reader;
 use super::rows::ChunkRow;
+use super::versions;
 use bytes::Bytes;
 use holdfast_journal::disk::{Disk, DiskFile};
-use holdfast_storage_core::local::{Checked, LocalCommand, LocalError, LocalOutcome};
+use holdfast_storage_core::local::{Checked, KeyRange, LocalCommand, LocalError, LocalOutcome};
+use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId};
@@ -72,6 +75,7 @@ impl<D: Disk> Reader<D> {
         }
         found.hash = *hash.finalize().as_bytes();
         self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).only(group, chunk, &found.bad);
+        self.find_shared_damage(group, chunk, found.bad.iter().map(|(block, _)| *block))?;
         let sums = self.reported_sums(self.shared.table.as_ref(), group, chunk, &row)?;
         found.digest = row.digest(&sums);
         Ok(LocalOutcome::Checked { found: Some(found) })
@@ -89,9 +93,10 @@ impl<D: Disk> Reader<D> {
     fn check_again(&self, group: GroupId, chunk: ChunkKey, block: u32) -> Result<Result<Vec<u8>, u32>, Miss> {
         let _held_off = self.shared.placing.read().unwrap_or_else(PoisonError::into_inner);
         let zeros = || vec![0; BLOCK];
-        let Some(row) = chunk_row(self.shared.table.as_ref(), group, &chunk)? else { return Ok(Ok(zeros())) };
+        let row = chunk_row(self.shared.table.as_ref(), group, &chunk)?;
+        let Some(row) = row.filter(|row| block < row.blocks()) else { return Ok(Ok(zeros())) };
         let stored = stored_sums(self.shared.table.as_ref(), group, &chunk, block..block + 1)?;
-        let Some(sum) = stored[0].filter(|_| block < row.blocks()) else { return Ok(Ok(zeros())) };
+        let Some(sum) = stored[0] else { return Ok(Ok(zeros())) };
         let mut buffer = Buffer::new(1);
         let bytes = buffer.blocks(1);
         let there = row.extent_of(block).is_some() && self.read_run(&row, block, 1, bytes);
@@ -102,9 +107,49 @@ impl<D: Disk> Reader<D> {
         Ok(Err(sum))
     }
 
+    /// Reads blocks that may be damaged, and updates the list of damaged blocks.
+    pub fn recheck(&self, blocks: impl IntoIterator<Item = BlockKey>) {
+        for (group, chunk, block) in blocks {
+            if self.check_again(group, chunk, block).is_ok_and(|read| read.is_ok()) {
+                self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).remove((group, chunk, block));
+            }
+        }
+    }
+
+    /// Reads damaged blocks in the chunk's other versions too, which may share them.
+    fn find_shared_damage(
+        &self,
+        group: GroupId,
+        chunk: ChunkKey,
+        blocks: impl ExactSizeIterator<Item = u32> + Clone,
+    ) -> Result<(), Miss> {
+        if blocks.len() == 0 {
+            return Ok(());
+        }
+        let range = versions::index_range(group, KeyRange::versions(chunk));
+        for found in versions::rows(self.shared.table.snapshot().as_ref(), range, None) {
+            let (version, _) = found?;
+            let is_new =
+                |key: &BlockKey| !self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).contains(*key);
+            self.recheck(blocks.clone().map(|block| (group, version, block)).filter(is_new));
+        }
+        Ok(())
+    }
+
+    /// See [`LocalCommand::DamagedChunks`].
+    pub(super) fn damaged_chunks(&self, group: GroupId) -> LocalOutcome {
+        let chunks = self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).chunks(group);
+        LocalOutcome::DamagedChunks { chunks }
+    }
+
+    /// The first blocks that are known to be damaged.
+    pub fn damaged(&self, limit: usize) -> Vec<BlockKey> {
+        self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).iter().take(limit).collect()
+    }
+
     /// See [`LocalCommand::Blocks`].
     pub(super) fn blocks(&self, group: GroupId, chunk: ChunkKey, blocks: &[u32]) -> Result<LocalOutcome, LocalError> {
-        let mut found = Vec::with_capacity(blocks.len());
+        let (mut found, mut bad) = (Vec::with_capacity(blocks.len()), Vec::new());
         for block in blocks {
             let Some(offset) = block.checked_mul(BLOCK as u32) else { continue };
             match self.serve(&LocalCommand::Read { group, chunk, offset, length: BLOCK as u32 }) {
@@ -113,10 +158,12 @@ impl<D: Disk> Reader<D> {
                     whole.resize(BLOCK, 0);
                     found.push((*block, Bytes::from(whole)));
                 }
-                Ok(_) | Err(LocalError::BadBlock | LocalError::NoSpace) => {}
+                Err(LocalError::BadBlock) => bad.push(*block),
+                Ok(_) | Err(LocalError::NoSpace) => {}
                 Err(error @ LocalError::Failed) => return Err(error),
             }
         }
+        self.or_fail(self.find_shared_damage(group, chunk, bad.into_iter()))?;
         Ok(LocalOutcome::Blocks { blocks: found })
     }
 

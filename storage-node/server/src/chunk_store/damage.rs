@@ -1,8 +1,8 @@
 //! Tracks damaged blocks until they are fully overwritten, and falsifies their reported checksums meanwhile.
 //!
-//! The list is not durable. After a restart, the next read or scrub finds them again.
+//! The list is only a hint, and is not durable: a block is damaged if its bytes do not match its checksum.
 
-use holdfast_storage_core::local::{Change, LocalOp, Origin};
+use holdfast_storage_core::local::{Change, KeyRange, LocalOp, Origin};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +12,9 @@ pub(crate) struct Damage {
     blocks: BTreeMap<(GroupId, ChunkKey), BTreeSet<u32>>,
     totals: DamageTotals,
 }
+
+/// A block of one version of a chunk.
+pub type BlockKey = (GroupId, ChunkKey, u32);
 
 /// Counts of damaged blocks since the store was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,6 +38,54 @@ impl Damage {
                 self.blocks.remove(&(group, chunk));
             }
         }
+    }
+
+    pub fn remove(&mut self, (group, chunk, block): BlockKey) {
+        if let Some(blocks) = self.blocks.get_mut(&(group, chunk)) {
+            blocks.remove(&block);
+            if blocks.is_empty() {
+                self.blocks.remove(&(group, chunk));
+            }
+        }
+    }
+
+    pub fn contains(&self, (group, chunk, block): BlockKey) -> bool {
+        self.blocks.get(&(group, chunk)).is_some_and(|blocks| blocks.contains(&block))
+    }
+
+    /// The damaged chunks of a group.
+    pub fn chunks(&self, group: GroupId) -> Vec<ChunkKey> {
+        let of_group = self.blocks.range((group, KeyRange::ALL.first)..=(group, KeyRange::ALL.last));
+        of_group.map(|((_, chunk), _)| *chunk).collect()
+    }
+
+    /// The damaged blocks, in order.
+    pub fn iter(&self) -> impl Iterator<Item = BlockKey> + '_ {
+        self.blocks.iter().flat_map(|((group, chunk), blocks)| blocks.iter().map(|block| (*group, *chunk, *block)))
+    }
+
+    /// The blocks that must be read to know whether they are damaged after a change: those that it may have stored as
+    /// lost, and those that its version may share with another. Call it before [`Self::heal`].
+    pub fn doubts(&self, op: &LocalOp) -> BTreeSet<BlockKey> {
+        let group = op.group;
+        let in_any_version = |chunk: ChunkKey| {
+            let keys = KeyRange::versions(chunk);
+            let versions = self.blocks.range((group, keys.first)..=(group, keys.last));
+            versions.flat_map(|((_, version), blocks)| blocks.iter().map(|block| (*version, *block)))
+        };
+        let (chunk, lost, shares) = match &op.change {
+            Change::CutLost { chunk, length } => return [(group, *chunk, length / BLOCK_BYTES as u32)].into(),
+            Change::RepairBlocks { chunk, blocks } => {
+                let repaired = in_any_version(*chunk).filter(|(_, at)| blocks.iter().any(|(block, _)| block == at));
+                return repaired.map(|(version, block)| (group, version, block)).collect();
+            }
+            Change::Copy { chunk, lost, .. } => (*chunk, lost.as_slice(), false),
+            Change::Replace { chunk, lost, .. } => (*chunk, lost.as_slice(), true),
+            Change::Fork { chunk, .. } => (*chunk, [].as_slice(), true),
+            _ => return BTreeSet::new(),
+        };
+        let shared = in_any_version(chunk).filter(|_| shares).map(|(_, block)| block);
+        lost.iter().map(|(block, _)| *block).chain(shared).map(|block| (group, chunk, block)).collect()
     }
 
     /// Inverts the checksums of damaged blocks, so that they differ from every other member's.
@@ -87,13 +138,16 @@ fn replaces(change: &Change, at: u32) -> bool {
             (offset / block..offset.saturating_add(*length).div_ceil(block)).contains(&at)
         }
         Change::Cut { length, .. } => at >= length / block,
+        Change::CutLost { length, .. } => at > length / block,
         Change::Copy { length, runs, .. } => {
             at >= length.div_ceil(block) || runs.iter().any(|run| touches(run.offset, run.bytes.len()))
         }
         Change::RepairBlocks { blocks, .. } => blocks.iter().any(|(block, _)| *block == at),
-        Change::Replace { .. } | Change::Delete { .. } | Change::DeleteChunk { .. } | Change::DeleteVolume { .. } => {
-            true
+        Change::Replace { shared, lost, .. } => {
+            let is_shared = shared.iter().flat_map(|shared| &shared.blocks).any(|blocks| blocks.contains(&at));
+            !is_shared && lost.iter().all(|(block, _)| *block != at)
         }
+        Change::Delete { .. } | Change::DeleteChunk { .. } | Change::DeleteVolume { .. } => true,
         Change::Fork { .. } | Change::Allocate { .. } | Change::Reserve { .. } | Change::Mark => false,
     }
 }

@@ -64,7 +64,7 @@ mod warmth;
 
 pub(crate) use ballast::Ballast;
 pub use checkpoint::CheckpointJob;
-pub use damage::DamageTotals;
+pub use damage::{BlockKey, DamageTotals};
 pub use error::OpenError;
 pub use holes::PunchJob;
 pub use identity::DiskIdentity;
@@ -310,14 +310,24 @@ impl<D: Disk> ChunkStore<D> {
         early: Option<Early<'_>>,
     ) {
         let committed = self.commit(early);
-        let mut damage = self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner);
         for (op, result) in ops.iter().zip(results.iter_mut()).skip(*durable).filter(|(_, result)| result.is_ok()) {
             match committed {
-                Ok(()) => damage.heal(op),
+                Ok(()) => self.track_damage(op),
                 Err(error) => *result = Err(error),
             }
         }
         *durable = results.len();
+    }
+
+    /// Updates the list of damaged blocks after a change.
+    fn track_damage(&self, op: &LocalOp) {
+        let mut damage = self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner);
+        let doubts = damage.doubts(op);
+        damage.heal(op);
+        drop(damage);
+        if !doubts.is_empty() {
+            self.reader().recheck(doubts);
+        }
     }
 
     /// Fresh extents, then records, then blocks in place, then the index.

@@ -204,6 +204,7 @@ impl<D: Disk> Reader<D> {
             }
             LocalCommand::Check { group, chunk } => self.or_fail(self.check(group, chunk)),
             LocalCommand::Blocks { group, chunk, ref blocks } => self.blocks(group, chunk, blocks),
+            LocalCommand::DamagedChunks { group } => Ok(self.damaged_chunks(group)),
             LocalCommand::ChangesAbove { group, number } => self.or_fail(self.changes_above(group, number)),
         }
     }
@@ -228,7 +229,7 @@ impl<D: Disk> Reader<D> {
         self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).count()
     }
 
-    fn or_fail<T>(&self, result: Result<T, Miss>) -> Result<T, LocalError> {
+    pub(super) fn or_fail<T>(&self, result: Result<T, Miss>) -> Result<T, LocalError> {
         result.map_err(|miss| match miss {
             Miss::Index(reason) => self.shared.fail(reason),
             Miss::Block(_) => LocalError::BadBlock,

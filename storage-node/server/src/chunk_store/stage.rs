@@ -12,11 +12,11 @@ use super::rows::{self, CHUNK_ROWS, ChunkRow, Extent, GroupRow, ROW_BLOCKS};
 use super::shares::Counts;
 use super::space::{FreeSpace, Run};
 use super::staged::{StageError, Staged};
-use super::sums::Sums;
+use super::sums::{Sums, UNKNOWN_SUM};
 use bytes::Bytes;
 use holdfast_journal::Disk;
 use holdfast_storage_core::blocks::touched;
-use holdfast_storage_core::local::{BlockSet, Change, Contenders, KeyRange, LocalOp, Origin, Run as CopyRun};
+use holdfast_storage_core::local::{BadBlock, BlockSet, Change, Contenders, KeyRange, LocalOp, Origin, Run as CopyRun};
 use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::CHUNK_BYTES;
@@ -86,7 +86,7 @@ impl<D: Disk> Writer<D> {
     /// much: an overwrite, or a change to the ends of a hole.
     pub fn borrow_for(&mut self, op: &LocalOp) -> Result<(), StageError> {
         let blocks = match (&op.change, op.change.needs()) {
-            (Change::Zero { .. } | Change::Cut { .. }, _) => 2,
+            (Change::Zero { .. } | Change::Cut { .. } | Change::CutLost { .. }, _) => 2,
             (_, Some((chunk, blocks))) => {
                 let row = self.chunk_row(op.group, &chunk)?.unwrap_or_default();
                 let is_own = layout::uncovered(&row.extents, blocks.clone()).is_empty();
@@ -117,9 +117,11 @@ impl<D: Disk> Writer<D> {
             Change::Write { chunk, offset, sums, bytes } => self.draft_write(op, *chunk, *offset, sums, bytes, draft),
             Change::Zero { chunk, offset, length } => {
                 let end = u64::from(*offset) + u64::from(*length);
-                self.draft_clear(op, *chunk, *offset, end.min(CHUNK_BYTES) as u32, false, draft)
+                self.draft_clear(op, *chunk, *offset, end.min(CHUNK_BYTES) as u32, draft)
             }
-            Change::Cut { chunk, length } => self.draft_clear(op, *chunk, *length, CHUNK_BYTES as u32, true, draft),
+            Change::Cut { chunk, length } | Change::CutLost { chunk, length } => {
+                self.draft_clear(op, *chunk, *length, CHUNK_BYTES as u32, draft)
+            }
             Change::Delete { volume, inode, generation, from } => {
                 let run = |kind| keys::of_content(kind, group, (*volume, *inode, *generation), *from);
                 let contended = (from.0 > 0).then_some(op.number);
@@ -133,8 +135,8 @@ impl<D: Disk> Writer<D> {
                 let run = |kind| keys::of_volume(kind, group, *volume);
                 self.draft_delete(run(b'c'), run(b's'), None, draft)
             }
-            Change::Copy { chunk, length, runs, contenders } => {
-                self.draft_copy(op, *chunk, *length, (runs, contenders), draft)
+            Change::Copy { chunk, length, runs, lost, contenders } => {
+                self.draft_copy(op, *chunk, *length, (runs, lost, contenders), draft)
             }
             Change::RepairBlocks { chunk, blocks } => self.draft_repair(op.group, *chunk, blocks, draft),
             Change::Fork { chunk, from, moves_reservation } => {
@@ -151,8 +153,8 @@ impl<D: Disk> Writer<D> {
                 None if blocks.is_empty() => Ok(()),
                 row => self.draft_reserve(op, (*chunk, row.unwrap_or_default()), blocks.clone(), draft),
             },
-            Change::Replace { chunk, length, shared, runs, contenders } => {
-                self.draft_replace(op, (*chunk, *length), shared.as_ref(), (runs, contenders), draft)
+            Change::Replace { chunk, length, shared, runs, lost, contenders } => {
+                self.draft_replace(op, (*chunk, *length), shared.as_ref(), (runs, lost, contenders), draft)
             }
             Change::Mark => Ok(()),
         }
@@ -251,7 +253,7 @@ impl<D: Disk> Writer<D> {
         parts.collect()
     }
 
-    /// Places single blocks that were changed in part.
+    /// Places single blocks that were changed in part, or are lost.
     fn place_each(&mut self, row: &mut ChunkRow, pieces: &[Piece], draft: &mut Draft) -> Result<(), StageError> {
         draft.preallocates = false;
         pieces.chunks(1).try_for_each(|piece| self.place(row, piece[0].at..piece[0].at + 1, 0, piece, draft))
@@ -319,14 +321,23 @@ impl<D: Disk> Writer<D> {
         op: &LocalOp,
         (chunk, length): (ChunkKey, u32),
         shared: Option<&SharedBlocks>,
-        (runs, contenders): (&[CopyRun], &Contenders),
+        (runs, lost, contenders): (&[CopyRun], &[BadBlock], &Contenders),
         draft: &mut Draft,
     ) -> Result<(), StageError> {
         let (block, old) = (BLOCK as u32, self.chunk_row(op.group, &chunk)?.unwrap_or_default());
         draft.freed.extend(old.runs(0..BLOCKS).map(|(_, run)| run));
         let mut row = ChunkRow { length, number: op.number, contenders: contenders.clone(), ..ChunkRow::default() };
         let mut sums = self.sums(op.group, chunk);
+        let kept = sums.matching(&old, lost)?;
         sums.clear(0..old.blocks())?;
+        for (block, sum) in &kept {
+            sums.set(*block, *sum)?;
+            for (at, run) in old.runs(*block..block + 1) {
+                layout::insert(&mut row.extents, at, &[run]);
+                draft.shared.push(run);
+            }
+        }
+        let fillers = sums.lose(lost, &kept)?;
         if let Some(SharedBlocks { from, blocks, digest }) = shared {
             let base = self.chunk_row(op.group, &chunk.at(*from))?.unwrap_or_default();
             let (mut base_sums, mut found) = (self.sums(op.group, chunk.at(*from)), Vec::new());
@@ -350,6 +361,7 @@ impl<D: Disk> Writer<D> {
             // Always to fresh extents, which preallocate nothing and keep the record small.
             self.place(&mut row, blocks, usize::MAX, &pieces, draft)?;
         }
+        self.place_each(&mut row, &fillers, draft)?;
         draft.rows.push((keys::chunk(op.group, &chunk), Some(row.encode())));
         Ok(())
     }
@@ -360,7 +372,7 @@ impl<D: Disk> Writer<D> {
         op: &LocalOp,
         chunk: ChunkKey,
         length: u32,
-        (runs, contenders): (&[CopyRun], &Contenders),
+        (runs, lost, contenders): (&[CopyRun], &[BadBlock], &Contenders),
         draft: &mut Draft,
     ) -> Result<(), StageError> {
         assert!(u64::from(length) <= CHUNK_BYTES, "the core checks lengths");
@@ -371,7 +383,8 @@ impl<D: Disk> Writer<D> {
         let mut ends = Vec::new();
         if length < row.length {
             // If the new length splits a block, the copy either replaces that block whole or keeps its beginning.
-            let replaced = runs.last().is_some_and(|run| blocks_of(run).end * block >= length);
+            let replaced = runs.last().is_some_and(|run| blocks_of(run).end * block >= length)
+                || lost.iter().any(|(at, _)| *at == length / block);
             let from = if replaced { length.next_multiple_of(block) } else { length };
             ends = sums.zero(&row, from, row.blocks() * block)?;
             draft.freed.extend(layout::carve(&mut row.extents, length.div_ceil(block)..BLOCKS));
@@ -382,6 +395,8 @@ impl<D: Disk> Writer<D> {
         for run in runs {
             pieces.push(sums.whole_blocks(&row, run.offset, (&run.bytes, &run.sums))?);
         }
+        let kept = sums.matching(&row, lost)?;
+        ends.extend(sums.lose(lost, &kept)?);
         let sums = sums.into_rows();
         self.place_each(&mut row, &ends, draft)?;
         // The copy is one record, so its total size decides whether the data goes through the journal.
@@ -405,16 +420,16 @@ impl<D: Disk> Writer<D> {
         Ok(runs)
     }
 
-    /// Makes `[from, to)` of a chunk read as zeros; with `cut` the chunk ends at `from` at the latest.
+    /// Makes `[from, to)` of a chunk read as zeros; after a cut, the chunk ends at `from` at the latest.
     fn draft_clear(
         &mut self,
         op: &LocalOp,
         chunk: ChunkKey,
         from: u32,
         to: u32,
-        cut: bool,
         draft: &mut Draft,
     ) -> Result<(), StageError> {
+        let cut = !matches!(op.change, Change::Zero { .. });
         let mut row = match self.chunk_row(op.group, &chunk)? {
             Some(row) => row,
             // There is nothing to clear, but the contender must be recorded.
@@ -433,7 +448,14 @@ impl<D: Disk> Writer<D> {
         let to = if reaches_end { row.blocks() * block } else { to.min(row.blocks() * block) };
         whole.end = whole.end.max(to / block);
         let mut sums = self.sums(op.group, chunk);
-        let pieces = if from < to.min(row.length) { sums.zero(&row, from, to)? } else { Vec::new() };
+        let zeroed = if from < to.min(row.length) { sums.zero(&row, from, to) } else { Ok(Vec::new()) };
+        let pieces = match (zeroed, &op.change) {
+            (Err(StageError::BadBlock((_, at))), Change::CutLost { .. }) => {
+                sums.clear(at + 1..row.blocks())?;
+                sums.lose(&[(at, UNKNOWN_SUM)], &[])?
+            }
+            (zeroed, _) => zeroed?,
+        };
         let sums = sums.into_rows();
         if !whole.is_empty() {
             draft.freed.extend(layout::carve(&mut row.extents, whole));

@@ -9,12 +9,15 @@ use super::rows::{ChunkRow, ROW_BLOCKS, SumsRow};
 use super::staged::{StageError, Staged};
 use bytes::Bytes;
 use holdfast_journal::DiskFile;
-use holdfast_storage_core::local::BlockSet;
+use holdfast_storage_core::local::{BadBlock, BlockSet};
 use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
 use holdfast_types::{ChunkKey, GroupId};
 use std::collections::BTreeMap;
 use std::ops::Range;
+
+/// The checksum of a lost block whose right one is unknown. Any constant would do.
+pub(crate) const UNKNOWN_SUM: u32 = u32::from_be_bytes(*b"lost");
 
 /// The checksums of one chunk, read when needed.
 pub(crate) struct Sums<'a, F> {
@@ -63,6 +66,31 @@ impl<'a, F: DiskFile> Sums<'a, F> {
     /// The blocks that are not holes.
     pub fn written(&mut self, row: &ChunkRow) -> Result<BlockSet, StageError> {
         (0..row.blocks()).filter_map(|block| self.get(block).map(|sum| sum.map(|_| block)).transpose()).collect()
+    }
+
+    /// The blocks among `lost` that keep their bytes, with their stored checksums: those that have the same checksum,
+    /// and intact ones that have its complement.
+    pub fn matching(&mut self, row: &ChunkRow, lost: &[BadBlock]) -> Result<Vec<BadBlock>, StageError> {
+        let mut found = Vec::new();
+        for (block, sum) in lost.iter().filter(|(block, _)| row.extent_of(*block).is_some()) {
+            let Some(stored) = self.get(*block)? else { continue };
+            if stored == *sum || (stored == !*sum && self.old_block(row, *block).is_ok()) {
+                found.push((*block, stored));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Sets the checksums of the lost blocks that are not `kept`, and returns bytes for them that do not match.
+    pub fn lose(&mut self, lost: &[BadBlock], kept: &[BadBlock]) -> Result<Vec<Piece>, StageError> {
+        let mut pieces = Vec::new();
+        for (at, sum) in lost.iter().filter(|(block, _)| kept.iter().all(|(other, _)| other != block)) {
+            let mut bytes = b"lost".repeat(BLOCK / 4);
+            bytes[0] ^= u8::from(crc32(&bytes) == *sum);
+            self.set(*at, *sum)?;
+            pieces.push(Piece { at: *at, bytes: bytes.into() });
+        }
+        Ok(pieces)
     }
 
     pub fn into_rows(self) -> Vec<(Bytes, Option<Bytes>)> {

@@ -4,6 +4,7 @@ mod crash;
 mod faults;
 mod golden;
 pub(crate) mod hooked;
+mod lost;
 mod model;
 pub(crate) mod real;
 mod space;

@@ -151,6 +151,9 @@ impl Sim {
         if self.prng.chance(1, 2) && self.setup.rots {
             self.rot();
         }
+        if self.losses.is_provoked {
+            self.rot_everywhere();
+        }
         let gap = Latency::between(Duration::from_millis(300), Duration::from_millis(2_500)).sample(&mut self.prng);
         self.world.after(self.director, gap, Local::Act);
     }

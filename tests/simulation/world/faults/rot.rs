@@ -2,6 +2,7 @@
 
 use crate::{Sim, replicas};
 use holdfast_storage_core::local::ChunkSummary;
+use holdfast_storage_server::chunk_store::BlockKey;
 use holdfast_types::GroupId;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::map::View;
@@ -26,14 +27,38 @@ impl Sim {
             if places.is_empty() {
                 continue;
             }
-            let (block, file, offset) = self.prng.pick(&places);
-            let offset = offset + self.prng.below(BLOCK_BYTES);
-            if self.nodes[at].disk.flip_bit(file, offset).is_ok() {
-                self.stats.damaged += 1;
-                self.nodes[at].rotten.insert(replicas::rot_key(group, chunk));
-                let text = || format!("block {block} of {chunk} in {group} is damaged on node {}", at + 1);
-                self.world.trace().note(&[u64::from(*block)], text);
+            let (block, within) = (self.prng.pick(&places).0, self.prng.below(BLOCK_BYTES));
+            self.damage(at, (group, chunk, block), within);
+        }
+    }
+
+    /// Flips a bit on all running nodes, in a block of each group's last changed chunk.
+    pub(super) fn rot_everywhere(&mut self) {
+        let Some(map) = self.leaders_map() else { return };
+        for (group, view) in map.groups() {
+            let Some(process) = &self.nodes[view.primary.node.0 as usize - 1].process else { continue };
+            let chunks = replicas::list(&process.store, group).unwrap_or_default();
+            let Some(ChunkSummary { chunk, .. }) = chunks.into_iter().max_by_key(|chunk| chunk.number) else {
+                continue;
+            };
+            let places = process.store.places(group, &chunk);
+            if !places.is_empty() {
+                let (block, within) = (self.prng.pick(&places).0, self.prng.below(BLOCK_BYTES));
+                (0..self.nodes.len()).for_each(|at| self.damage(at, (group, chunk, block), within));
             }
+        }
+    }
+
+    /// Flips a bit in a block, if the node runs and has it.
+    pub(crate) fn damage(&mut self, at: usize, (group, chunk, block): BlockKey, within: u64) {
+        let places = self.nodes[at].process.iter().flat_map(|process| process.store.places(group, &chunk));
+        let Some((_, file, offset)) = places.into_iter().find(|place| place.0 == block) else { return };
+        if self.nodes[at].disk.flip_bit(&file, offset + within).is_ok() {
+            self.stats.damaged += 1;
+            self.nodes[at].rotten.insert(replicas::rot_key(group, chunk));
+            self.losses.injected.insert((replicas::rot_key(group, chunk), block));
+            let text = || format!("block {block} of {chunk} in {group} is damaged on node {}", at + 1);
+            self.world.trace().note(&[u64::from(block)], text);
         }
     }
 }

@@ -16,24 +16,29 @@ const NAMESPACE: std::ops::RangeInclusive<u8> = 0x01..=0x05;
 /// [`Failure`]: a check has failed.
 pub fn run_with_snapshots(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
     judged(Sim::new(seed, Setup::random(seed, bug), keep), |sim| {
-        sim.hire_operator();
-        sim.spawn(plan::take_snapshots);
-        if seed.is_multiple_of(4) {
-            sim.spawn(plan::take_snapshots);
-        }
-        sim.spawn(plan::use_members);
+        sim.begin_snapshots();
         sim.begin_all();
         sim.run_to_the_end()
     })
 }
 
 impl Sim {
-    /// Runs until nothing is `left`, unless a lost block ends the run.
+    /// Starts the operator's work on snapshots.
+    pub(super) fn begin_snapshots(&mut self) {
+        self.hire_operator();
+        self.spawn(plan::take_snapshots);
+        if self.seed.is_multiple_of(4) {
+            self.spawn(plan::take_snapshots);
+        }
+        self.spawn(plan::use_members);
+    }
+
+    /// Runs until nothing is `left`.
     fn until_gone(&mut self, left: impl Fn(&Self) -> Option<String>) -> Result<(), String> {
         let end = self.world.now() + 2 * PROGRESS_WITHIN;
-        while let Some(what) = left(self).filter(|_| self.stats.lost_to_damage == 0) {
+        while let Some(what) = left(self) {
             if self.world.now() > end {
-                return self.stands_still(format!("snapshots: {what}"));
+                return Err(format!("snapshots: {what}"));
             }
             self.advance(4 * SLICE)?;
         }
@@ -71,7 +76,7 @@ impl Sim {
         self.check_tables()
     }
 
-    fn leftover(&self) -> Option<String> {
+    pub(super) fn leftover(&self) -> Option<String> {
         let table = &self.servers[0].tables[1];
         if let Some(row) = NAMESPACE.into_iter().find_map(|prefix| table.range(KeyRange::prefix(vec![prefix])).next()) {
             return Some(format!("a row is left: {row:?}"));

@@ -19,7 +19,7 @@ pub fn run_upgrade(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<O
     judged(Sim::new(seed, setup, keep), |sim| {
         sim.plan_upgrade(release);
         sim.begin_all();
-        while !sim.is_finalized() && sim.stats.lost_to_damage == 0 {
+        while !sim.is_finalized() {
             if sim.world.now() > WorldTime::after_start(sim.setup.hostile + PROGRESS_WITHIN) {
                 return Err("the upgrade cannot be finalized although every server is up".into());
             }

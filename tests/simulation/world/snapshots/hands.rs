@@ -22,6 +22,8 @@ use std::time::Duration;
 enum Stop {
     /// The faults have cost the mount its session, and perhaps its unflushed changes.
     SessionLost,
+    /// A call has met a lost block.
+    BlockLost,
     Wrong(String),
 }
 
@@ -170,6 +172,7 @@ impl Hands {
             Got::Reply(Err(ClientError::SessionOver { .. } | ClientError::Dropped | ClientError::OutcomeUnknown)) => {
                 Err(Stop::SessionLost)
             }
+            Got::Reply(Err(ClientError::Damaged)) => Err(Stop::BlockLost),
             Got::Reply(Err(error)) => Err(Stop::Wrong(unexpected(error))),
             Got::Nothing | Got::Order(_) | Got::Answer(_) => unreachable!("a reply"),
         }
@@ -178,7 +181,7 @@ impl Hands {
     async fn call(&self, call: Call) -> Result<Reply, Stop> {
         self.on_mount(Want::Call(call.clone())).await.map_err(|stop| match stop {
             Stop::Wrong(reason) => Stop::Wrong(format!("{:.200}: {reason}", format!("{call:?}"))),
-            Stop::SessionLost => Stop::SessionLost,
+            Stop::SessionLost | Stop::BlockLost => stop,
         })
     }
 

@@ -3,7 +3,7 @@
 use crate::net::Body;
 use crate::{Local, Sim};
 use holdfast_client_core::{
-    Call, CallId, ChunkReply, ClientCore, Config, Data, Effect, Failure, Input, Notice, Ticket,
+    Call, CallId, ChunkReply, ClientCore, ClientError, Config, Data, Effect, Failure, Input, Notice, Ticket,
 };
 use holdfast_sim::Actor;
 use holdfast_types::size::KIB;
@@ -97,6 +97,7 @@ impl Sim {
             Effect::Notify(Notice::StopCaching { event }) => {
                 self.world.at_local(actor, now, Local::Invalidated { event });
             }
+            Effect::Notify(Notice::WriteLost { inode, error: ClientError::Damaged }) if self.losses.has_hit(inode) => {}
             Effect::Notify(notice @ (Notice::WriteLost { .. } | Notice::ChangeLost { .. })) => {
                 self.fail(format!("snapshots: {notice:?}"));
             }

@@ -4,6 +4,7 @@
 //! * A batch's sequences are above all earlier ones, and its floor is the lowest of them. So it refuses every earlier
 //!   batch, and its own requests may arrive and be answered in any order.
 //! * If any request of a batch fails, the group rests. It then gets single requests until one succeeds.
+//! * A trim that meets a damaged block rests alone. It may wait minutes for an absent replica, and its group goes on.
 //! * A sequence is the term and a 32-bit count. A leader that has used up the count sends nothing more.
 
 use super::jobs::{JOB_WEIGHT_MAX, Job, Target, nothing_of};
@@ -48,6 +49,8 @@ pub(super) struct Dispatcher {
     /// By sequence.
     requests: BTreeMap<u64, (Target, GroupId)>,
     rest_until: BTreeMap<GroupId, u64>,
+    /// The jobs that have met a damaged block, and the tick of their next attempt.
+    deferred: BTreeMap<(Target, GroupId), u64>,
     /// The requests of this term.
     count: u32,
 }
@@ -74,6 +77,7 @@ impl Dispatcher {
 
     /// Sends a batch to each group that can take one. Except in a burst, only for jobs that a client may wait for.
     pub(super) fn send(&mut self, cx: &mut VolumesContext<'_>, jobs: &BTreeMap<Target, Job>, is_burst: bool) {
+        self.deferred.retain(|_, until| cx.ticks < *until);
         let mut chosen = self.choose(cx, jobs, is_burst);
         if is_burst && !chosen.is_empty() && cx.level() >= Level::V2 {
             self.add_purges(jobs, &mut chosen);
@@ -95,7 +99,7 @@ impl Dispatcher {
             *used.entry(class(group)).or_default() += 1;
         }
         for (target, job) in jobs.iter().take_while(|(target, _)| is_burst || target.is_waited_for()) {
-            for group in job.left.keys() {
+            for group in job.left.keys().filter(|group| !self.deferred.contains_key(&(*target, **group))) {
                 // A job's groups are all in one set.
                 if used.get(&(group.set(), false)).is_some_and(|count| *count >= limit) {
                     break;
@@ -186,6 +190,11 @@ impl Dispatcher {
             self.batches.remove(&group);
         }
         Some(Answered { target, group, ends_batch, is_back })
+    }
+
+    /// Lets a group's other jobs go before one that has met a damaged block at tick `now`.
+    pub(super) fn defer(&mut self, now: u64, target: Target, group: GroupId) {
+        self.deferred.insert((target, group), now + RETRY_TICKS);
     }
 
     /// Expires batches in case the shell fails to answer them, which it should never do.

@@ -87,7 +87,7 @@ impl Model {
                 it.clear(*offset..offset + length);
                 it.contenders.note(op.origin, 0);
             }
-            Change::Cut { length, .. } => {
+            Change::Cut { length, .. } | Change::CutLost { length, .. } => {
                 it.cut(*length);
                 it.contenders.note(op.origin, 0);
                 it.contenders.cut(*length);
@@ -105,7 +105,7 @@ impl Model {
                     it = Chunk { reserved, ..self.get(group, chunk.at(*from)) };
                 }
             }
-            Change::Replace { chunk, length, shared, runs, contenders } => {
+            Change::Replace { chunk, length, shared, runs, contenders, .. } => {
                 it = Chunk::default();
                 if let Some(SharedBlocks { from, blocks, .. }) = shared {
                     let base = self.get(group, chunk.at(*from));
@@ -233,7 +233,13 @@ fn copy(prng: &mut Prng, chunk: ChunkKey) -> Change {
     let last = Sequence(prng.between(1, 90));
     let contender = Contender { session: SessionId(prng.between(1, 4)), last, cut: Sequence(0), end: 5 };
     let list = if prng.chance(1, 3) { Vec::new() } else { vec![contender] };
-    Change::Copy { chunk, length, runs, contenders: Contenders::from_list(list).expect("one at the most") }
+    Change::Copy {
+        chunk,
+        length,
+        runs,
+        lost: Vec::new(),
+        contenders: Contenders::from_list(list).expect("one at the most"),
+    }
 }
 
 /// A random `Change::Replace`, which shares most of the blocks that it does not bring.
@@ -243,7 +249,7 @@ fn replace(prng: &mut Prng, chunk: ChunkKey, from: SnapshotNumber, base: &Chunk)
     runs.iter().for_each(|run| blocks.remove(touched(run.offset, run.bytes.len() as u32)));
     let sums: Vec<u8> = blocks.ranges().iter().flat_map(|blocks| base.sums(blocks.clone())).collect();
     let shared = Some(SharedBlocks { from, blocks: blocks.ranges().to_vec(), digest: crc32(&sums) });
-    Change::Replace { chunk, length, shared, runs, contenders }
+    Change::Replace { chunk, length, shared, runs, lost: Vec::new(), contenders }
 }
 
 /// Options whose steps are so small that the workload's freed blocks are punched, and their holes filled again.
@@ -263,7 +269,7 @@ fn a_copy_of_many_short_runs_is_one_operation_of_any_length() {
     };
     let runs = (0..512).map(|at| run(2 * at)).collect();
     let contenders = Contenders::default();
-    let copy = op(0, 2, Change::Copy { chunk: chunk(1, 0), length: 4 << 20, runs, contenders });
+    let copy = op(0, 2, Change::Copy { chunk: chunk(1, 0), length: 4 << 20, runs, lost: Vec::new(), contenders });
     for op in [whole, copy] {
         assert!(store.apply(std::slice::from_ref(&op)).iter().all(Result::is_ok));
         model.apply(&op);

@@ -1,0 +1,96 @@
+//! Lost blocks: they never read as data, and only the right bytes or a whole overwrite end that.
+
+use super::*;
+use holdfast_storage_core::local::{BadBlock, Contenders, Run};
+use holdfast_types::checksum::crc32;
+
+const BLOCK: u32 = 4096;
+const RIGHT: [u8; 4096] = [2; 4096];
+
+fn apply(store: &mut Store, change: Change) -> Result<(), LocalError> {
+    let count = store.groups().first().map_or(0, |group| group.last.count.0) + 1;
+    store.apply(&[op(0, count, change)])[0]
+}
+
+fn block(store: &Store, chunk: ChunkKey, number: u32) -> Result<Bytes, LocalError> {
+    read(store, 0, chunk, number * BLOCK, BLOCK)
+}
+
+/// A copy of three blocks, of which the second is lost. It is a `Replace` above layer 0.
+fn copy(chunk: ChunkKey, lost: BadBlock) -> Change {
+    let run = |offset| Run { offset, sums: piece_sums(offset, &[1; 4096]), bytes: vec![1; 4096].into() };
+    let (length, runs, lost, contenders) = (3 * BLOCK, vec![run(0), run(2 * BLOCK)], vec![lost], Contenders::default());
+    match chunk.born.0 {
+        0 => Change::Copy { chunk, length, runs, lost, contenders },
+        _ => Change::Replace { chunk, length, shared: None, runs, lost, contenders },
+    }
+}
+
+fn versions() -> [ChunkKey; 2] {
+    [chunk(2, 0), chunk(2, 0).at(SnapshotNumber(1))]
+}
+
+#[test]
+fn a_lost_block_survives_a_restart_and_is_repaired_only_by_its_bytes() {
+    // Written zeros can be lost too.
+    for (chunk, right) in versions().into_iter().zip([[0; 4096], RIGHT]) {
+        let (disk, table, mut store) = fresh(1);
+        apply(&mut store, copy(chunk, (1, crc32(&right)))).unwrap();
+        assert_eq!(store.reader().damaged(9), [(GroupId(0), chunk, 1)]);
+        drop(store);
+        let mut store = open(&disk, &table).unwrap();
+        for (bytes, expected) in [([9; 4096], Err(LocalError::BadBlock)), (right, Ok(right.to_vec().into()))] {
+            assert_eq!(block(&store, chunk, 1), Err(LocalError::BadBlock));
+            apply(&mut store, Change::RepairBlocks { chunk, blocks: vec![(1, bytes.to_vec().into())] }).unwrap();
+            assert_eq!(block(&store, chunk, 1), expected);
+            assert_eq!(block(&store, chunk, 2).unwrap(), vec![1; 4096]);
+        }
+        assert_eq!(store.reader().blocks_damaged(), 0);
+    }
+}
+
+#[test]
+fn a_copy_of_a_lost_block_keeps_the_last_good_bytes_but_no_others() {
+    for chunk in versions() {
+        for (held, expected) in [(RIGHT, Ok(RIGHT.to_vec().into())), ([9; 4096], Err(LocalError::BadBlock))] {
+            let (_disk, _table, mut store) = fresh(1);
+            apply(&mut store, write(chunk, BLOCK, held.to_vec())).unwrap();
+            apply(&mut store, copy(chunk, (1, crc32(&RIGHT)))).unwrap();
+            assert_eq!(store.reader().blocks_damaged(), usize::from(expected.is_err()));
+            assert_eq!(block(&store, chunk, 1), expected);
+        }
+    }
+}
+
+#[test]
+fn a_fork_shares_a_lost_block_until_it_overwrites_it() {
+    let ([old, new], (disk, table, mut store)) = (versions(), fresh(1));
+    apply(&mut store, copy(old, (1, crc32(&RIGHT)))).unwrap();
+    apply(&mut store, Change::Fork { chunk: new, from: old.born, moves_reservation: false }).unwrap();
+    assert_eq!(store.reader().blocks_damaged(), 2);
+    drop(store);
+    let mut store = open(&disk, &table).unwrap();
+    store.reader().serve(&LocalCommand::Check { group: GroupId(0), chunk: old }).unwrap();
+    assert_eq!(store.reader().blocks_damaged(), 2, "the check of one version finds it in both");
+    assert_eq!(apply(&mut store, write(new, BLOCK + 1, vec![5; 10])), Err(LocalError::BadBlock));
+    apply(&mut store, write(new, BLOCK, vec![5; 4096])).unwrap();
+    assert_eq!(block(&store, new, 1).unwrap(), vec![5; 4096]);
+    assert_eq!(block(&store, old, 1), Err(LocalError::BadBlock));
+    apply(&mut store, Change::DeleteChunk { chunk: old }).unwrap();
+    assert_eq!(store.reader().blocks_damaged(), 0);
+}
+
+#[test]
+fn a_cut_within_a_lost_block_removes_the_rest_and_shows_no_zeros_in_it() {
+    let (chunk, (_disk, _table, mut store)) = (chunk(2, 0), fresh(1));
+    apply(&mut store, copy(chunk, (1, crc32(&RIGHT)))).unwrap();
+    assert_eq!(apply(&mut store, Change::Cut { chunk, length: BLOCK + 10 }), Err(LocalError::BadBlock));
+    apply(&mut store, Change::CutLost { chunk, length: BLOCK + 10 }).unwrap();
+    // The old bytes would bring back what was cut.
+    apply(&mut store, Change::RepairBlocks { chunk, blocks: vec![(1, RIGHT.to_vec().into())] }).unwrap();
+    apply(&mut store, write(chunk, 3 * BLOCK, vec![5; 10])).unwrap();
+    assert_eq!(block(&store, chunk, 1), Err(LocalError::BadBlock));
+    assert_eq!(block(&store, chunk, 2).unwrap(), vec![0; 4096]);
+    apply(&mut store, Change::Cut { chunk, length: BLOCK }).unwrap();
+    assert_eq!(store.reader().blocks_damaged(), 0);
+}

@@ -1,0 +1,51 @@
+//! Stores each disk's list of damaged blocks beside its data, so that a restart does not make the cluster look healthy.
+//!
+//! It is best effort: the listed blocks are read again at the start, and a read or a scrub finds the others again.
+
+use crate::chunk_store::{BlockKey, Reader};
+use crate::kept;
+use holdfast_journal::Disk;
+use holdfast_wire::codec;
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The dot keeps it out of the disk's own list of files.
+const NAME: &str = ".damaged";
+/// The most blocks in the file. Reading them delays the start by a few seconds on a rotating disk.
+const BLOCKS_MAX: usize = 512;
+
+/// The file of one disk.
+pub(crate) struct DamageFile<D: Disk> {
+    directory: PathBuf,
+    reader: Reader<D>,
+    saved: Mutex<Vec<BlockKey>>,
+}
+
+impl<D: Disk> DamageFile<D> {
+    /// Has the store check the blocks that the file lists.
+    pub fn open(directory: PathBuf, reader: Reader<D>) -> Self {
+        let bytes = std::fs::read(directory.join(NAME)).unwrap_or_default();
+        let saved: Vec<BlockKey> = codec::decode(&bytes).unwrap_or_default();
+        reader.recheck(saved.iter().copied().take(BLOCKS_MAX));
+        Self { directory, reader, saved: Mutex::new(saved) }
+    }
+
+    fn saved(&self) -> MutexGuard<'_, Vec<BlockKey>> {
+        self.saved.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a flush would write anything.
+    pub fn has_changed(&self) -> bool {
+        *self.saved() != self.reader.damaged(BLOCKS_MAX)
+    }
+
+    /// Atomically rewrites the file if the list has changed.
+    pub fn flush(&self) {
+        let damaged = self.reader.damaged(BLOCKS_MAX);
+        if std::mem::replace(&mut *self.saved(), damaged.clone()) != damaged
+            && let Err(error) = kept::replace(&self.directory, NAME, &codec::encode(&damaged))
+        {
+            tracing::warn!(directory = %self.directory.display(), %error, "cannot save the list of damaged blocks");
+        }
+    }
+}

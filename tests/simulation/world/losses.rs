@@ -1,0 +1,174 @@
+//! Judges the errors for lost blocks, by what is on the disks.
+//!
+//! * A block is lost if damage was injected into it, and no in-sync member has it intact.
+//! * A read may fail only if it wants bytes of a block that was lost.
+//! * Any other call may fail only for a file in which a lost block has refused a change. Only the writes that the refused
+//!   change may have carried become optional.
+
+use super::Sim;
+use super::blocks::{SLOT_BYTES, offset_of};
+use super::node::Node;
+use super::record::CallRecord;
+use super::replicas::{list, rot_key};
+use holdfast_client_core::Call;
+use holdfast_journal::{Disk, DiskFile};
+use holdfast_sim::WorldTime;
+use holdfast_storage_core::local::{Change, LocalCommand, LocalOp, LocalOutcome};
+use holdfast_types::checksum::crc32;
+use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
+use holdfast_types::{ChunkKey, GroupId, InodeId, SessionId};
+use holdfast_wire::chunk::ChunkOp;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// A block in any version of a chunk, by [`rot_key`].
+type Block = ((GroupId, ChunkKey), u32);
+
+/// The damage of a run.
+#[derive(Debug, Default)]
+pub(super) struct Losses {
+    /// Rot sometimes hits all replicas of a block.
+    pub(super) is_provoked: bool,
+    pub(super) injected: BTreeSet<Block>,
+    /// The file and the offset of each block that was lost when a request was refused for it.
+    lost: BTreeSet<(InodeId, u64)>,
+    refused: Vec<Refused>,
+}
+
+/// The bytes that a client's request reads or changes.
+#[derive(Clone, Debug)]
+pub(super) struct Extent {
+    chunk: ChunkKey,
+    /// Offsets in the file.
+    bytes: Range<u64>,
+    is_change: bool,
+}
+
+/// A request that was refused for a lost block.
+#[derive(Debug)]
+struct Refused {
+    session: SessionId,
+    extent: Extent,
+    at: WorldTime,
+}
+
+impl Extent {
+    pub(super) fn of(op: &ChunkOp, payload_bytes: usize) -> Option<Self> {
+        let (chunk, offset, length) = match *op {
+            ChunkOp::Read { chunk, offset, length } | ChunkOp::Zero { chunk, offset, length } => {
+                (chunk, offset, length)
+            }
+            ChunkOp::Write { chunk, offset, .. } => (chunk, offset, payload_bytes as u32),
+            _ => return None,
+        };
+        let start = chunk.index.0 * CHUNK_BYTES + u64::from(offset);
+        Some(Self { chunk, bytes: start..start + u64::from(length), is_change: op.is_change() })
+    }
+}
+
+fn overlaps(bytes: &Range<u64>, start: u64, length: u64) -> bool {
+    start < bytes.end && bytes.start < start + length
+}
+
+/// Whether a node's block fails its checksum. Unlike a read, this does not make the store notice.
+fn is_damaged(node: &Node, group: GroupId, chunk: ChunkKey, block: u32) -> Option<bool> {
+    let store = &node.process.as_ref()?.store;
+    let place = store.places(group, &chunk).into_iter().find(|place| place.0 == block);
+    let (Some((_, file, offset)), Ok(LocalOutcome::Sums { found: Some(found) })) =
+        (place, store.reader().serve(&LocalCommand::BlockSums { group, chunk }))
+    else {
+        return Some(false);
+    };
+    let mut bytes = [0; BLOCK_BYTES as usize];
+    node.disk.open(&file).and_then(|file| file.read_at(&mut bytes, offset)).ok()?;
+    let reported = found.sums[block as usize];
+    Some(![reported, !reported].contains(&crc32(&bytes)))
+}
+
+impl Losses {
+    /// Whether a lost block has refused a request of one of these sessions.
+    pub(super) fn has_refused(&self, sessions: &BTreeSet<SessionId>) -> bool {
+        self.refused.iter().any(|refused| sessions.contains(&refused.session))
+    }
+
+    pub(super) fn has_hit(&self, inode: InodeId) -> bool {
+        self.lost.range((inode, 0)..=(inode, u64::MAX)).next().is_some()
+    }
+
+    /// Whether a refused change may have carried a session's write to a slot.
+    pub(super) fn may_drop(&self, session: Option<SessionId>, (inode, slot): (InodeId, u64), at: WorldTime) -> bool {
+        let mut changes = self.refused.iter().filter(|refused| refused.extent.is_change && at <= refused.at);
+        changes.any(|Refused { session: of, extent, .. }| {
+            (Some(*of), extent.chunk.inode) == (session, inode) && overlaps(&extent.bytes, offset_of(slot), SLOT_BYTES)
+        })
+    }
+}
+
+impl Sim {
+    /// Whether a block is damaged in some version, on a node and on all running members that it takes for in sync.
+    fn is_lost(&self, at: usize, ((group, chunk), block): Block) -> bool {
+        let Some(process) = &self.nodes[at].process else { return false };
+        let views = process.cores.all.iter().filter_map(|core| core.map().view(group));
+        let Some(view) = views.max_by_key(|view| view.epoch) else { return false };
+        let versions = list(&process.store, group).unwrap_or_default().into_iter().map(|found| found.chunk);
+        versions.filter(|version| rot_key(group, *version) == (group, chunk)).any(|version| {
+            let mut members = view.in_sync.iter().map(|member| &self.nodes[member.node.0 as usize - 1]);
+            is_damaged(&self.nodes[at], group, version, block) == Some(true)
+                && members.all(|node| is_damaged(node, group, version, block) != Some(false))
+        })
+    }
+
+    /// The chunks that have a lost block on a node.
+    pub(super) fn lost_chunks(&self, at: usize) -> impl Iterator<Item = (GroupId, ChunkKey)> {
+        self.losses.injected.iter().filter(move |block| self.is_lost(at, **block)).map(|(chunk, _)| *chunk)
+    }
+
+    /// Records the lost blocks of a request that a node has refused for a damaged block.
+    pub(super) fn note_refusal(&mut self, at: usize, (group, session): (GroupId, SessionId), extent: Extent) {
+        let (key, first) = (rot_key(group, extent.chunk), extent.chunk.index.0 * CHUNK_BYTES);
+        let offset = |(_, block): &Block| first + u64::from(*block) * BLOCK_BYTES;
+        let injected = self.losses.injected.range((key, 0)..=(key, u32::MAX));
+        let lost =
+            injected.filter(|block| overlaps(&extent.bytes, offset(block), BLOCK_BYTES) && self.is_lost(at, **block));
+        let lost: Vec<_> = lost.map(|block| (extent.chunk.inode, offset(block))).collect();
+        if !lost.is_empty() {
+            self.stats.lost_to_damage = 1;
+            self.losses.lost.extend(lost);
+            if extent.is_change {
+                // A refused append is over, and its writer is told.
+                self.logs.store(extent.chunk.inode, extent.bytes.start, extent.bytes.end);
+            }
+            self.losses.refused.push(Refused { session, extent, at: self.world.now() });
+        }
+    }
+
+    /// Checks that a node stores as lost only blocks with injected damage, and lets it have them.
+    pub(super) fn check_lost_copy(&mut self, at: usize, op: &LocalOp) {
+        let (Change::Copy { chunk, lost, .. } | Change::Replace { chunk, lost, .. }) = &op.change else { return };
+        let key = rot_key(op.group, *chunk);
+        for (block, _) in lost {
+            if !self.losses.injected.contains(&(key, *block)) {
+                return self.fail(format!("block {block} of {chunk} is copied as lost without injected damage"));
+            }
+            self.stats.lost_to_damage = 1;
+            self.nodes[at].rotten.insert(key);
+        }
+    }
+
+    /// Whether a client's call may fail for a lost block.
+    pub(super) fn may_meet_loss(&self, record: &CallRecord) -> bool {
+        let inode_of = |handle| self.record.handles.get(&(record.mount, handle)).copied();
+        let inode = match record.call {
+            Call::Read { handle, offset, length } => {
+                let wanted = offset..offset + u64::from(length);
+                let mut lost = self.losses.lost.iter();
+                return lost.any(|(of, start)| Some(*of) == inode_of(handle) && overlaps(&wanted, *start, BLOCK_BYTES));
+            }
+            Call::Write { handle, .. } | Call::Zero { handle, .. } | Call::Release { handle } => inode_of(handle),
+            Call::Fsync { inode, .. } | Call::SetAttributes { inode, .. } => Some(inode),
+            _ => None,
+        };
+        let mut changes = self.losses.refused.iter().filter(|refused| refused.extent.is_change);
+        changes.any(|refused| inode.is_none_or(|inode| inode == refused.extent.chunk.inode))
+    }
+}
