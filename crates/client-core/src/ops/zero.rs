@@ -53,6 +53,11 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
 
 /// The call has its turn. A large range is surveyed first.
 pub(super) fn begin(cx: &mut Mount, inode: InodeId, zeroing: Zeroing) {
+    if !cx.sink.calls.is_pending(zeroing.id) {
+        // An interrupted call must not zero what is written next.
+        cx.files.touch(inode);
+        return;
+    }
     let Some(file) = cx.files.get_mut(inode) else { return };
     let wanted = zeroing.offset + zeroing.length;
     if zeroing.needs_end && wanted > file.limit() {
