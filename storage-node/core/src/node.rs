@@ -187,7 +187,7 @@ impl StorageCore {
 
     /// Takes one input and appends the effects it calls for, in the order they must start.
     pub fn step(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
-        let is_tick = matches!(input, Input::Tick);
+        let (is_tick, first_effect) = (matches!(input, Input::Tick), effects.len());
         match input {
             Input::Tick => self.tick(now, effects),
             Input::Map(update) => self.update(now, update, None, effects),
@@ -235,8 +235,20 @@ impl StorageCore {
                 }
             }
         }
+        self.deliver_between_disks(now, effects, first_effect);
         self.begin_copies(now, is_tick, effects);
         self.acknowledge(effects);
+    }
+
+    /// Delivers the messages between a group's primary and the replica that it has left on another disk of this node.
+    fn deliver_between_disks(&mut self, now: Instant, effects: &mut Vec<Effect>, first: usize) {
+        let node = self.config.node;
+        let is_local = |effect: &Effect| matches!(effect, Effect::SendPeer { to, message, .. } if *to == node && message.from.disk != message.to.disk);
+        while let Some(at) = effects[first..].iter().position(is_local) {
+            if let Effect::SendPeer { message, payload, .. } = effects.remove(first + at) {
+                self.peer(now, node, message, payload, effects);
+            }
+        }
     }
 
     fn split<'a>(

@@ -11,7 +11,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The dot keeps it out of the disk's own list of files.
 const NAME: &str = ".damaged";
-/// The most blocks in the file. Reading them delays the start by a few seconds on a rotating disk.
+/// Beyond this many blocks the file has one for each chunk, because reading them delays the start. No chunk is left out:
+/// a disk that has left its group is asked only for the chunks that are known to be damaged.
 const BLOCKS_MAX: usize = 512;
 
 /// The file of one disk.
@@ -26,7 +27,7 @@ impl<D: Disk> DamageFile<D> {
     pub fn open(directory: PathBuf, reader: Reader<D>) -> Self {
         let bytes = std::fs::read(directory.join(NAME)).unwrap_or_default();
         let saved: Vec<BlockKey> = codec::decode(&bytes).unwrap_or_default();
-        reader.recheck(saved.iter().copied().take(BLOCKS_MAX));
+        reader.recheck(saved.iter().copied());
         Self { directory, reader, saved: Mutex::new(saved) }
     }
 
@@ -36,12 +37,12 @@ impl<D: Disk> DamageFile<D> {
 
     /// Whether a flush would write anything.
     pub fn has_changed(&self) -> bool {
-        *self.saved() != self.reader.damaged(BLOCKS_MAX)
+        *self.saved() != self.reader.damaged_in_every_chunk(BLOCKS_MAX)
     }
 
     /// Atomically rewrites the file if the list has changed.
     pub fn flush(&self) {
-        let damaged = self.reader.damaged(BLOCKS_MAX);
+        let damaged = self.reader.damaged_in_every_chunk(BLOCKS_MAX);
         if std::mem::replace(&mut *self.saved(), damaged.clone()) != damaged
             && let Err(error) = kept::replace(&self.directory, NAME, &codec::encode(&damaged))
         {

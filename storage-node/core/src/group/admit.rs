@@ -240,6 +240,7 @@ impl Admission {
     /// Schedules the lookups in flight again, after their disk commands were abandoned.
     pub(crate) fn look_up_again(&mut self) {
         self.versions.forget();
+        self.lost.doubt_all();
         self.waiting
             .iter_mut()
             .for_each(|waiting| (waiting.planning, waiting.room, waiting.edges) = Default::default());
@@ -433,6 +434,7 @@ impl Admission {
     ) {
         let last = last.and_then(|change| {
             let waiting = self.waiting.remove(at)?;
+            self.lost.doubt_replaced(&change);
             Some((waiting.edges.adapt(change), waiting.origin, Some(waiting.id)))
         });
         for (change, origin, id) in leading.into_iter().map(|change| (change, Origin::MEMBERS, None)).chain(last) {

@@ -14,6 +14,7 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::chunk::Refusal;
 use holdfast_wire::level::Level;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// The most versions that a group remembers. Others are found again when a disk refuses a change.
 const VERSIONS_MAX: usize = 4096;
@@ -42,6 +43,21 @@ impl LostBlocks {
         }
         let blocks = verified.left.iter().map(|(block, _)| *block).collect();
         self.0.insert(verified.chunk, Loss { blocks, length: found.length, is_final });
+    }
+
+    /// Requires a new verification before any block is given up, because a member may have brought good bytes.
+    pub(crate) fn doubt_all(&mut self) {
+        self.0.values_mut().for_each(|loss| loss.is_final = false);
+    }
+
+    /// The same for the blocks that a change replaces. Damage that is found there later is new.
+    pub(crate) fn doubt_replaced(&mut self, change: &Change) {
+        let Some((chunk, from, to)) = changed_bytes(change) else { return };
+        let keys = KeyRange::versions(chunk);
+        let is_replaced = |blocks: &Range<u32>| blocks.start < to.div_ceil(BLOCK) && from / BLOCK < blocks.end;
+        for (_, loss) in self.0.range_mut(keys.first..=keys.last) {
+            loss.is_final &= !loss.blocks.ranges().iter().any(is_replaced);
+        }
     }
 
     /// The first block from `first` on that a change keeps a part of, and that is lost in some version of its chunk.

@@ -121,6 +121,7 @@ impl Primary {
         self.refuse_unnumbered(base, ctx);
         self.forget_members(base, ctx);
         self.adoptions = Adoptions::default();
+        self.admission.lost.doubt_all();
         let open = std::mem::take(&mut self.pipeline.ops);
         self.pipeline.index.clear();
         self.pipeline.window_bytes = 0;

@@ -28,8 +28,7 @@ pub(crate) enum Release {
 impl Release {
     /// Whether the replica may be discarded. Asks the primary if not.
     pub(crate) fn is_granted(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
-        // A node sends no messages to itself.
-        if ctx.map.level() < Level::V3 || base.view.primary.node == base.me.node {
+        if ctx.map.level() < Level::V3 {
             return true;
         }
         match *self {

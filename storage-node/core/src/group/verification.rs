@@ -41,8 +41,10 @@ struct Verification {
     looks: u32,
     /// Bad blocks found by the first read.
     bad: u32,
-    /// Blocks that are still wanted.
+    /// Blocks that are still wanted, in order.
     wanted: Vec<BadBlock>,
+    /// The present source has been asked for those below this block.
+    asked_below: u32,
     /// Members not asked yet, with the next one last.
     sources: Vec<MemberId>,
     /// Members that were asked and did not reply.
@@ -160,6 +162,7 @@ impl Verifications {
         ctx.node_state.shared.scrub_budgets(|budgets| budgets.spend(disk, read));
         verification.bytes += read;
         verification.wanted = found.as_ref().map(|found| found.bad.clone()).unwrap_or_default();
+        verification.wanted.sort_unstable();
         if verification.looks == 1 {
             verification.bad = verification.wanted.len() as u32;
         }
@@ -173,6 +176,7 @@ impl Verifications {
     /// Asks the next member for blocks, or ends the verification if none is left.
     fn ask_next(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, chunk: ChunkKey) -> Option<Verified> {
         let verification = self.open.get_mut(&chunk)?;
+        verification.asked_below = 0;
         match verification.sources.pop() {
             Some(source) => {
                 self.ask(base, ctx, chunk, source);
@@ -205,6 +209,7 @@ impl Verifications {
         if (source, asked) != (from, id) || payload.len() != blocks.len() * BLOCK_BYTES as usize {
             return None;
         }
+        verification.asked_below = verification.next_blocks().last().map_or(u32::MAX, |last| last + 1);
         let mut good = Vec::with_capacity(blocks.len());
         for block in blocks {
             let bytes = payload.split_to(BLOCK_BYTES as usize);
@@ -213,6 +218,14 @@ impl Verifications {
                 verification.wanted.remove(at);
                 good.push((*block, bytes));
             }
+        }
+        let is_asked_for_all = verification.next_blocks().next().is_none();
+        if is_asked_for_all {
+            verification.asked_below = 0;
+        }
+        if good.is_empty() && !is_asked_for_all {
+            self.ask(base, ctx, chunk, source);
+            return None;
         }
         if good.is_empty() {
             verification.lacking.push(from);
@@ -303,8 +316,12 @@ pub(crate) fn answer_fetch(
 }
 
 impl Verification {
+    /// The blocks of the next fetch.
+    fn next_blocks(&self) -> impl Iterator<Item = u32> + '_ {
+        self.wanted.iter().map(|(block, _)| *block).filter(|block| *block >= self.asked_below).take(FETCH_BLOCKS_MAX)
+    }
+
     fn question(&self, chunk: ChunkKey, id: u64) -> GroupBody {
-        let blocks = self.wanted.iter().take(FETCH_BLOCKS_MAX).map(|(block, _)| *block).collect();
-        GroupBody::Fetch { id, chunk, blocks }
+        GroupBody::Fetch { id, chunk, blocks: self.next_blocks().collect() }
     }
 }

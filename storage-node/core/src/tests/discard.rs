@@ -8,6 +8,7 @@ use crate::local::{Change, GroupState, LocalCommand};
 use crate::node::StorageCore;
 use holdfast_types::{DiskId, GroupId, InjectedBugs, MemberId, NodeId};
 use holdfast_wire::group::GroupBody;
+use holdfast_wire::level::Level;
 use holdfast_wire::map::View;
 
 const G: GroupId = GroupId(0);
@@ -191,4 +192,22 @@ fn a_group_that_returns_to_its_first_disk_waits_for_the_deletions_there() {
     assert!(!has_reported(&rig));
     rig.sync();
     assert!(has_reported(&rig));
+}
+
+#[test]
+fn a_primary_lists_its_damage_before_another_disk_of_its_node_discards_the_group() {
+    let mut rig = Rig::new(view(2, &[2, 3, 1], &[]));
+    rig.map.feature_level = Level::V3.0;
+    rig.fill();
+    let mut moved = view(3, &[2, 3], &[]);
+    moved.primary = MemberId { disk: SECOND_DISK, ..member(1) };
+    moved.in_sync.push(moved.primary);
+    rig.map.homes = vec![moved.members().map(|member| (member.node, member.disk)).collect()];
+    rig.enter(moved);
+    for _ in 0..3 {
+        rig.tick(50);
+        rig.finish(|command| !matches!(command, LocalCommand::Apply(_) | LocalCommand::DamagedChunks { .. }));
+    }
+    assert!(rig.given.iter().all(|(_, op)| !matches!(op.change, Change::DeleteChunk { .. })));
+    assert_eq!(deleting_disks(&mut rig), [DISK]);
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::{InjectedBugs, Sequence};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::group::FETCH_BLOCKS_MAX;
 use holdfast_wire::level::Level;
 
 const LOST: u32 = BLOCK as u32;
@@ -85,7 +86,10 @@ fn a_lost_block_refuses_a_partial_write_without_a_reconciliation_and_takes_a_who
 fn a_cut_within_a_lost_block_succeeds_and_leaves_it_lost() {
     let (mut world, _) = lost(3);
     let chunk = world.clients[0].chunk(0);
-    let answer = ask(&mut world, ChunkOp::Cut { chunk, length: LOST + 10 }, Bytes::new());
+    let cut = ChunkOp::Cut { chunk, length: LOST + 10 };
+    assert_eq!(ask(&mut world, cut.clone(), Bytes::new()), REFUSED, "the members of the new view are asked first");
+    world.run(1_000);
+    let answer = ask(&mut world, cut, Bytes::new());
     assert!(matches!(answer, ChunkAnswer::Done { .. }), "{answer:?}");
     assert_eq!(read_block(&mut world, LOST), REFUSED);
 }
@@ -108,4 +112,37 @@ fn no_lost_block_is_sent_below_level_3() {
     world.run(60_000);
     assert_eq!((in_sync(&world), damaged(&world)), (1, 1));
     assert!(!world.authority.map.views[0].syncing.is_empty(), "a resync has begun");
+}
+
+#[test]
+fn a_returning_disk_is_asked_for_more_blocks_than_one_fetch_holds() {
+    const BLOCKS: u32 = FETCH_BLOCKS_MAX as u32 + 2;
+    let mut world = quiet(5, 3, 2, InjectedBugs::default());
+    world.authority.map.feature_level = Level::V3.0;
+    written(&mut world, 0, 0, BLOCKS * LOST);
+    world.run(1_000);
+    let (node, absent, chunk) = (primary(&world), backups(&world)[0], world.clients[0].chunk(0));
+    world.crash(absent);
+    world.nodes[node].store.damaged.extend((0..BLOCKS).map(|block| (G, chunk, block)));
+    world.nodes[absent].store.damaged.extend((0..BLOCKS - 1).map(|block| (G, chunk, block)));
+    world.until("it is taken out", 10_000, |w| in_sync(w) == 1);
+    world.until("the group is whole", 60_000, |w| in_sync(w) == 2);
+    world.start(absent);
+    world.until("its replica is gone", 20_000, |w| w.nodes[absent].store.chunks(G).is_empty());
+    assert!(matches!(read_block(&mut world, (BLOCKS - 1) * LOST), ChunkAnswer::Data { .. }));
+}
+
+#[test]
+fn a_cut_does_not_give_up_a_block_that_was_lost_once_and_has_a_good_copy_now() {
+    let (mut world, _) = lost(6);
+    assert_eq!(write(&mut world, LOST + 10, 10), REFUSED);
+    world.run(1_000);
+    assert!(matches!(write(&mut world, LOST, BLOCK), ChunkAnswer::Done { .. }));
+    let (node, chunk) = (primary(&world), world.clients[0].chunk(0));
+    world.nodes[node].store.damaged.insert((G, chunk, 1));
+    let cut = ChunkOp::Cut { chunk, length: LOST + 10 };
+    assert_eq!(ask(&mut world, cut.clone(), Bytes::new()), REFUSED, "the block is repaired first");
+    world.run(1_000);
+    assert!(matches!(ask(&mut world, cut, Bytes::new()), ChunkAnswer::Done { .. }));
+    assert!(matches!(read_block(&mut world, LOST), ChunkAnswer::Data { .. }));
 }

@@ -142,6 +142,17 @@ impl<D: Disk> Reader<D> {
         LocalOutcome::DamagedChunks { chunks }
     }
 
+    /// The first blocks that are known to be damaged, and one block of each further chunk that has any.
+    pub fn damaged_in_every_chunk(&self, limit: usize) -> Vec<BlockKey> {
+        let mut kept: Vec<BlockKey> = Vec::new();
+        for key @ (group, chunk, _) in self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            if kept.len() < limit || kept.last().is_none_or(|last| (last.0, last.1) != (group, chunk)) {
+                kept.push(key);
+            }
+        }
+        kept
+    }
+
     /// The first blocks that are known to be damaged.
     pub fn damaged(&self, limit: usize) -> Vec<BlockKey> {
         self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).iter().take(limit).collect()

@@ -94,3 +94,13 @@ fn a_cut_within_a_lost_block_removes_the_rest_and_shows_no_zeros_in_it() {
     apply(&mut store, Change::Cut { chunk, length: BLOCK }).unwrap();
     assert_eq!(store.reader().blocks_damaged(), 0);
 }
+
+#[test]
+fn the_saved_list_of_damage_leaves_out_no_chunk() {
+    let (_disk, _table, mut store) = fresh(1);
+    let chunks = [chunk(2, 0), chunk(3, 0)];
+    for chunk in chunks {
+        apply(&mut store, copy(chunk, (1, crc32(&RIGHT)))).unwrap();
+    }
+    assert_eq!(store.reader().damaged_in_every_chunk(1), chunks.map(|chunk| (GroupId(0), chunk, 1)));
+}
