@@ -132,7 +132,9 @@ fn changes_that_an_operator_gave_up_do_not_block_the_next_restart() {
     let [a, b, c] = world.roles();
     world.crash(c, 1);
     let snapshot = world.snapshot(b);
-    (0..20).for_each(|n| drop(world.create(s, ROOT, &format!("lost{n}"), NewNode::File)));
+    for n in 0..20 {
+        world.create(s, ROOT, &format!("lost{n}"), NewNode::File);
+    }
     world.run(30);
     world.roll_back(b, snapshot);
     world.cut_power(&[a]);
