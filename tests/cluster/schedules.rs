@@ -169,3 +169,34 @@ fn backups_that_hang_or_need_too_much_memory_harm_only_themselves() {
     lab.server("metadata-1").and_then(|server| server.start()).expect("started");
     wait_for_error(&lab, "c", "backup-memory");
 }
+
+#[test]
+fn a_target_whose_repository_is_gone_or_replaced_fails_until_it_is_told_to_forget_it() {
+    let lab = Lab::start(1, 1);
+    let (disk, away) = (lab.folder().join("disk"), lab.folder().join("away"));
+    let url = disk.join("backups").display().to_string();
+    let wait_for_state = |state: &str, text: &str| {
+        wait(state, || {
+            let task = &lab.json("schedule list")[0];
+            ensure!(task["state"] == state && task["error"].as_str().unwrap_or_default().contains(text), "{task}");
+            ensure!(task["next_in_seconds"].as_u64() > Some(0), "{task}");
+            Ok(())
+        })
+    };
+    lab.refuses(&format!("backup create main {url} --existing"), "its disk is mounted");
+    lab.run(&format!("schedule target set default {url}"));
+    lab.run("schedule set main --backups daily=1");
+    wait_for_state("waiting", "");
+    std::fs::rename(&disk, away).expect("renamed");
+    lab.run(&format!("schedule target set default {url}"));
+    lab.run("schedule set main --backups daily=2");
+    wait_for_state("failed", "and now holds none");
+    assert!(!disk.exists());
+    assert_eq!(lab.json(&format!("backup create main {url}"))["new_repository"], true);
+    lab.run("schedule set main --backups daily=3");
+    wait_for_state("failed", "--new-repository");
+    lab.run(&format!("schedule target set default {url} --new-repository"));
+    lab.run("schedule set main --backups daily=4");
+    wait_for_state("waiting", "");
+    assert_eq!(lab.column(&format!("backup list {url}"), "id").len(), 2);
+}

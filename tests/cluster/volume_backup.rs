@@ -295,9 +295,14 @@ fn a_directory_holds_backups_across_a_rollback_and_a_reused_name() {
         admin(&cluster, &format!("backup restore {url} {} --as {id}", &id[..8]));
         assert_eq!(within(&mut cluster, &id, "cat file"), text);
     }
-    assert_eq!(
-        admin(&cluster, &format!("backup prune {url} --keep-last 2"))["removed"].as_array().map(Vec::len),
-        Some(3)
-    );
+    let removed =
+        |rules: &str| admin(&cluster, &format!("backup prune {url} {rules}"))["removed"].as_array().map(Vec::len);
+    assert_eq!(removed("--keep-last 1 --volume main"), Some(0), "the name means the live volume");
+    assert_eq!(removed("--keep-last 2"), Some(2), "the deleted volume keeps its own two");
+    admin(&cluster, "volume delete main");
+    let refusal = format!("{:#}", cluster.admin(&["backup", "restore", &url, "main"]).expect_err("in doubt"));
+    let key = admin(&cluster, &format!("backup list {url}"))[0]["volume_id"].as_str().expect("a key").to_owned();
+    assert!(refusal.contains("several volumes") && refusal.contains(&key), "{refusal}");
+    assert_eq!(admin(&cluster, &format!("backup restore {url} {key}"))["backup"]["volume_id"], key);
     assert_eq!(admin(&cluster, &format!("backup verify {url}"))["damaged"], json!([]));
 }

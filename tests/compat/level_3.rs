@@ -28,12 +28,21 @@ fn messages_of_level_3_keep_their_encoding() {
     staging(&mut fixtures);
     replay(&mut fixtures);
     inventory(&mut fixtures);
+    repositories(&mut fixtures);
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
     fixtures.check("set-attributes.relative-mode", &set);
     fixtures.check("mtime-unchanged", &MTIME_UNCHANGED);
     let watermark = Watermark([(Term(2), LogIndex(300)), (Term(4), LogIndex(500))]);
     fixtures.check("extensions.watermark", &Extensions::default().with(&watermark));
     fixtures.finish();
+}
+
+fn repositories(fixtures: &mut Fixtures) {
+    use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, Target};
+    let target = Target { url: "/backups".into(), ..Target::default() };
+    let set = ScheduleRequest::SetRepository { name: "name".into(), target, repository: Some("id".into()) };
+    fixtures.check("schedule.repository-requests", &[ScheduleRequest::Repositories, set]);
+    fixtures.check("schedule.repositories", &ScheduleAnswer::Repositories([("name".into(), "id".into())].into()));
 }
 
 fn guards(fixtures: &mut Fixtures) {

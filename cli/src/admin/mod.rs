@@ -40,6 +40,7 @@ use confirm::Prompt;
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_wire::permission::DENIED;
 use output::Output;
+use std::path::Path;
 use std::process::ExitCode;
 
 /// Runs an admin command. `status` and `fence` give exit status 1 a meaning of their own, so their errors exit with 2.
@@ -56,6 +57,12 @@ pub async fn run(admin: Admin) -> Result<ExitCode> {
     }
 }
 
+fn load(path: &Path) -> Result<ClusterFile> {
+    let mut file = ClusterFile::load(path)?;
+    layout::prefer_admin_certificate(&mut file);
+    Ok(file)
+}
+
 async fn dispatch(admin: Admin) -> Result<ExitCode> {
     let (json, output) = (admin.json, Output { json: admin.json });
     if let AdminCommand::Metadata(MetadataCommand::Verify { file }) = &admin.command {
@@ -65,13 +72,15 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
     let prompt = Prompt::new(admin.yes);
     match admin.command {
         AdminCommand::Backup(command) if !volume_backup::needs_cluster(&command) => {
-            return volume_backup::run(None, command, prompt, output).await;
+            let file =
+                admin.cluster.filter(|_| volume_backup::names_volume(&command)).and_then(|path| load(&path).ok());
+            let cluster = file.as_ref().and_then(|file| Cluster::connect(file).ok());
+            return volume_backup::run(file.as_ref().zip(cluster.as_ref()), command, prompt, output).await;
         }
         _ => {}
     }
     let path = admin.cluster.context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER")?;
-    let mut file = ClusterFile::load(&path)?;
-    layout::prefer_admin_certificate(&mut file);
+    let file = load(&path)?;
     let cluster = Cluster::connect(&file)?;
     authorize::check(&file, &cluster, &admin.command).await?;
     prompt.before(&cluster, &admin.command).await?;

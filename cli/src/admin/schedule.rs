@@ -181,9 +181,12 @@ async fn target(cluster: &Cluster, command: TargetCommand, output: Output) -> Re
         value
     };
     match command {
-        TargetCommand::Set { name, url, key_file, endpoint, region, instance_credentials } => {
+        TargetCommand::Set { name, url, key_file, endpoint, region, instance_credentials, new_repository } => {
             let target =
                 define(schedules, &name, Target { url, key_file, endpoint, region, instance_credentials }).await?;
+            if new_repository && schedules.repositories().await?.is_some() {
+                schedules.set_repository(&name, target.clone(), None).await?;
+            }
             output.print(
                 &report(&name, &target),
                 format!("target {} is {}", escape::name(&name), escape::name(&target.url)),

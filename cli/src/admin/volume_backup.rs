@@ -9,7 +9,8 @@ use crate::args::{BackupCommand, KeepArguments, RepositoryArguments};
 use crate::signals;
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_backup::{
-    Affected, Backup, BackupId, Control, Keep, Listing, NewBackup, Options, Phase, Prune, Repository, Restore,
+    Affected, Backup, BackupId, Control, Keep, Listing, Live, NewBackup, Options, Phase, Prune, Repository, Restore,
+    UNREAD_CAUSE, VolumeKey,
 };
 use holdfast_client::{Cluster, ClusterFile, Snapshots};
 use holdfast_types::{escape, readable};
@@ -19,8 +20,8 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The shortest beginning of an id that selects a backup.
-const PREFIX_MIN: usize = 4;
+/// How long a command that needs no cluster waits for the names of its volumes.
+const NAMES_TIMEOUT: Duration = Duration::from_secs(5);
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a command talks to a cluster.
@@ -28,35 +29,53 @@ pub fn needs_cluster(command: &BackupCommand) -> bool {
     matches!(command, BackupCommand::Create { .. } | BackupCommand::Restore { .. })
 }
 
-/// Runs a backup subcommand. `cluster` is given if it [`needs_cluster`].
+/// Whether a command that needs no cluster has a volume's name, which a cluster can resolve.
+pub fn names_volume(command: &BackupCommand) -> bool {
+    matches!(command, BackupCommand::List { volume: Some(_), .. } | BackupCommand::Prune { volume: Some(_), .. })
+}
+
+/// Runs a backup subcommand. `cluster` is given if it [`needs_cluster`], and may be if it [`names_volume`].
 pub async fn run(
     cluster: Option<(&ClusterFile, &Cluster)>,
     command: BackupCommand,
     prompt: Prompt,
     output: Output,
 ) -> Result<ExitCode> {
-    let cluster = cluster.context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER");
+    let needed = || cluster.context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER");
     match command {
-        BackupCommand::Create { volume, repository, pack_size } => {
-            let (file, cluster) = cluster?;
+        BackupCommand::Create { volume, repository, pack_size, existing } => {
+            let (file, cluster) = needed()?;
             let new = find_source(cluster, volume).await?;
-            let options = Options { create: true, pack_bytes: pack_size.map(|size| size.0), ..options(&repository)? };
+            let pack_bytes = pack_size.map(|size| size.0);
+            let options = Options { create: true, must_exist: existing, pack_bytes, ..options(&repository)? };
             create(file, &Repository::open(&repository.url, &options).await?, &new, output).await
         }
-        BackupCommand::List { repository, volume } => list(&open(&repository).await?, volume.as_deref(), output).await,
+        BackupCommand::List { repository, volume } => {
+            let mut listing = open(&repository).await?.list().await?;
+            if let Some(name) = volume {
+                let key = listing.volume(&name, &live_if_known(cluster).await)?;
+                listing.backups.retain(|backup| Some(backup.origin.key()) == key);
+            }
+            list(listing, output)
+        }
         BackupCommand::Verify { repository, ids, quick } => {
             verify(&open(&repository).await?, &ids, quick, output).await
         }
         BackupCommand::Restore { repository, backup, new_name, replicas, salvage } => {
-            let repository = open(&repository).await?;
-            let chosen = choose(&repository.list().await?, backup.as_deref())?;
-            let wanted =
-                Restore { backup: chosen.id, volume: new_name.unwrap_or(chosen.origin.volume), replicas, salvage };
-            restore(cluster?.0, &repository, &wanted, output).await
+            let (repository, cluster) = (open(&repository).await?, needed()?);
+            let backup = repository.list().await?.to_restore(backup.as_deref(), &live(cluster).await?)?;
+            restore(cluster.0, &repository, &Restore { backup, volume: new_name, replicas, salvage }, output).await
         }
         BackupCommand::Prune { repository, ids, keep, volume, dry_run, abandon_after } => {
             let repository = open(&repository).await?;
-            let remove = removable(repository.list().await?, &ids, keep, volume.as_deref())?;
+            let mut listing = repository.list().await?;
+            if let Some(name) = volume {
+                let key = volume_to_prune(&listing, &name, &live_if_known(cluster).await)?;
+                listing.backups.retain(|backup| backup.origin.key() == key);
+            }
+            let expired = rules(keep)?.map(|keep| keep.expired(&listing.backups)).unwrap_or_default();
+            let wanted = Prune { remove: by_ids(&listing, &ids)?, expired, abandon_after: abandon_after.0 };
+            let remove = [&wanted.remove[..], &wanted.expired[..]].concat();
             if dry_run {
                 let lines: Vec<String> = remove.iter().map(|id| format!("would remove backup {id}")).collect();
                 let text = if lines.is_empty() { "would remove no backup".into() } else { lines.join("\n") };
@@ -65,7 +84,7 @@ pub async fn run(
             if !remove.is_empty() {
                 prompt.ask(&format!("This removes {} permanently.", counted(remove.len(), "backup")))?;
             }
-            prune(&repository, &Prune { remove, abandon_after: abandon_after.0 }, output).await
+            prune(&repository, &wanted, output).await
         }
     }
 }
@@ -137,6 +156,8 @@ fn report(backup: &Backup) -> Value {
     json!({
         "id": backup.id.to_string(),
         "volume": backup.origin.volume,
+        "volume_id": backup.origin.key().to_string(),
+        "partial": backup.is_partial(),
         "snapshot": backup.origin.name,
         "cluster": backup.origin.cluster.to_string(),
         "taken_at": date(backup.origin.taken),
@@ -146,57 +167,44 @@ fn report(backup: &Backup) -> Value {
     })
 }
 
-/// The backup whose id begins with `text`, if there is one.
-fn by_id(listing: &Listing, text: &str) -> Result<Option<BackupId>> {
-    let all = listing.backups.iter().map(|backup| backup.id).chain(listing.unreadable.iter().copied());
-    let found: Vec<BackupId> = all.filter(|id| text.len() >= PREFIX_MIN && id.to_string().starts_with(text)).collect();
-    ensure!(found.len() <= 1, "several ids begin with {text:?}; give more digits");
-    Ok(found.first().copied())
-}
-
 fn by_ids(listing: &Listing, texts: &[String]) -> Result<Vec<BackupId>> {
-    let find = |text: &String| by_id(listing, text)?.with_context(|| no_backup(text));
-    let mut ids = texts.iter().map(find).collect::<Result<Vec<_>>>()?;
+    let mut ids = texts.iter().map(|text| listing.by_id(text)).collect::<Result<Vec<_>, _>>()?;
     ids.sort_unstable();
     ids.dedup();
     Ok(ids)
 }
 
-fn no_backup(text: &str) -> String {
-    format!("there is no backup {text:?}; see `holdfast admin backup list URL`")
+async fn live((file, cluster): (&ClusterFile, &Cluster)) -> Result<Live> {
+    let key = |id| VolumeKey { cluster: file.cluster, id };
+    Ok(volumes(cluster).await?.into_iter().map(|volume| (volume.name, key(volume.id))).collect())
 }
 
-/// The backup to restore. A volume's name wins over an id that begins with it.
-fn choose(listing: &Listing, text: Option<&str>) -> Result<Backup> {
-    let is_named = |backup: &&Backup| text.is_none_or(|text| backup.origin.volume == text || source(backup) == text);
-    let named: Vec<&Backup> = listing.backups.iter().filter(is_named).collect();
-    if let (Some(text), []) = (text, &named[..]) {
-        let id = by_id(listing, text)?.with_context(|| no_backup(text))?;
-        let found = listing.backups.iter().find(|backup| backup.id == id).cloned();
-        return found.with_context(|| format!("manifests/{id} is damaged or missing; restore another backup"));
-    }
-    if let Some(id) = listing.unreadable.first() {
-        bail!("backup {id} is damaged, and may be the newest; choose an id from `holdfast admin backup list URL`");
-    }
-    let newest = *named.last().context("the repository has no complete backup")?;
-    let is_one_volume = named.iter().all(|backup| backup.origin.volume == newest.origin.volume);
-    ensure!(is_one_volume, "the backups are of several volumes; name one after the URL, or give a backup's id");
-    Ok(newest.clone())
+/// The volumes of a cluster that the command can do without, such as one that is lost.
+async fn live_if_known(cluster: Option<(&ClusterFile, &Cluster)>) -> Live {
+    let Some(cluster) = cluster else { return Live::new() };
+    tokio::time::timeout(NAMES_TIMEOUT, live(cluster)).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-fn removable(mut listing: Listing, ids: &[String], keep: KeepArguments, volume: Option<&str>) -> Result<Vec<BackupId>> {
+/// The rules, if any is given.
+fn rules(keep: KeepArguments) -> Result<Option<Keep>> {
     let counts = [keep.keep_last, keep.keep_hourly, keep.keep_daily, keep.keep_weekly, keep.keep_monthly];
     if counts.iter().all(Option::is_none) {
-        return by_ids(&listing, ids);
+        return Ok(None);
     }
     let [last, hourly, daily, weekly, monthly] = counts.map(Option::unwrap_or_default);
     let keep = Keep { last, hourly, daily, weekly, monthly };
     ensure!(keep != Keep::default(), "these rules keep nothing; to remove all backups, give their ids");
-    if let Some(volume) = volume {
-        listing.backups.retain(|backup| backup.origin.volume == volume);
-        ensure!(!listing.backups.is_empty(), "there is no backup of a volume {volume:?}");
-    }
-    Ok(keep.expired(&listing.backups))
+    Ok(Some(keep))
+}
+
+/// The volume whose backups to prune. Unlike a restore, a prune never takes a live volume's name for another's.
+fn volume_to_prune(listing: &Listing, name: &str, live: &Live) -> Result<VolumeKey> {
+    let key = listing.volume(name, live)?.with_context(|| format!("there is no backup of a volume {name:?}"))?;
+    ensure!(
+        live.get(name).is_none_or(|live| *live == key),
+        "this cluster's volume {name:?} has no backup there; to prune the other volume of that name, pass --volume {key}"
+    );
+    Ok(key)
 }
 
 async fn create(file: &ClusterFile, repository: &Repository, new: &NewBackup, output: Output) -> Result<ExitCode> {
@@ -204,36 +212,53 @@ async fn create(file: &ClusterFile, repository: &Repository, new: &NewBackup, ou
     let (backup, traffic, mut value) = (&created.backup, repository.traffic(), report(&created.backup));
     (value["bytes_sent"], value["bytes_received"]) = (json!(traffic.sent), json!(traffic.received));
     (value["bytes_read"], value["encrypted"]) = (json!(created.bytes_read), json!(repository.is_encrypted()));
+    (value["unread_files"], value["unread_paths"]) = (json!(created.unread.count), json!(created.unread.paths));
+    value["new_repository"] = json!(repository.is_new());
     let text = format!(
-        "created backup {} of {}: {} in {} inodes; read {}, sent {}, {}",
+        "created backup {} of {}: {} in {} inodes; read {}, sent {}, {}{}",
         backup.id,
         escape::name(&source(backup)),
         readable::bytes(backup.bytes),
         backup.inodes,
         readable::bytes(created.bytes_read),
         readable::bytes(traffic.sent),
-        if repository.is_encrypted() { "encrypted" } else { "not encrypted" }
+        if repository.is_encrypted() { "encrypted" } else { "not encrypted" },
+        if repository.is_new() { ", in a new repository" } else { "" }
     );
-    output.print(&value, text).map(|()| ExitCode::SUCCESS)
+    output.print(&value, [vec![text], affected_lines(&created.unread)].concat().join("\n"))?;
+    if let Some(warning) = created.warning() {
+        bail!(warning);
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
-async fn list(repository: &Repository, volume: Option<&str>, output: Output) -> Result<ExitCode> {
-    let Listing { mut backups, unreadable } = repository.list().await?;
-    backups.retain(|backup| volume.is_none_or(|volume| backup.origin.volume == volume));
+fn list(Listing { backups, unreadable, unmarked }: Listing, output: Output) -> Result<ExitCode> {
     if output.json {
         output.print(&backups.iter().map(report).collect::<Vec<_>>(), "")?;
     } else {
         let row = |backup: &Backup| {
             let (taken, bytes) = (date(backup.origin.taken), readable::bytes(backup.bytes));
-            [backup.id.to_string(), source(backup), taken, bytes, backup.inodes.to_string()]
+            let (key, state) = (backup.origin.key(), if backup.is_partial() { "partial" } else { "complete" });
+            [
+                backup.id.to_string(),
+                source(backup),
+                taken,
+                bytes,
+                backup.inodes.to_string(),
+                key.to_string(),
+                state.into(),
+            ]
         };
-        let head = ["ID", "VOLUME", "TAKEN", "SIZE", "INODES"].map(str::to_owned);
+        let head = ["ID", "VOLUME", "TAKEN", "SIZE", "INODES", "VOLUME ID", "STATE"].map(str::to_owned);
         print_table(&std::iter::once(head).chain(backups.iter().map(row)).collect::<Vec<_>>())?;
     }
     for id in &unreadable {
         eprintln!("holdfast: backup {id} cannot be listed: manifests/{id} is damaged or missing");
     }
-    Ok(ExitCode::from(u8::from(!unreadable.is_empty())))
+    for id in &unmarked {
+        eprintln!("holdfast: backup {id} has lost its markers; the next backup or prune replaces them if it is whole");
+    }
+    Ok(ExitCode::from(u8::from(!unreadable.is_empty() || !unmarked.is_empty())))
 }
 
 fn affected_lines(affected: &Affected) -> Vec<String> {
@@ -245,13 +270,16 @@ fn affected_lines(affected: &Affected) -> Vec<String> {
 
 async fn verify(repository: &Repository, ids: &[String], quick: bool, output: Output) -> Result<ExitCode> {
     let listing = repository.list().await?;
-    let all = listing.backups.iter().map(|backup| backup.id).chain(listing.unreadable.iter().copied());
-    let ids = if ids.is_empty() { all.collect() } else { by_ids(&listing, ids)? };
-    ensure!(!ids.is_empty(), "the repository has no complete backup");
+    let ids = if ids.is_empty() { listing.ids().collect() } else { by_ids(&listing, ids)? };
+    ensure!(!ids.is_empty() || !listing.unmarked.is_empty(), "the repository has no complete backup");
     let verified = repository.verify(&ids, quick, &control(repository)?).await?;
-    let mut lines: Vec<String> = verified.objects.iter().map(|object| format!("damaged object: {object}")).collect();
+    let objects = [&verified.to_replace[..], &verified.packs[..]].concat();
+    let mut lines: Vec<String> = objects.iter().map(|object| format!("damaged object: {object}")).collect();
     let mut damaged = Vec::new();
-    for (id, cause, affected) in &verified.damaged {
+    let partial = verified.partial.iter().map(|(id, affected)| (id, UNREAD_CAUSE, affected));
+    for (id, cause, affected) in
+        verified.damaged.iter().map(|(id, cause, files)| (id, &cause[..], files)).chain(partial)
+    {
         let files = if affected.count == 0 { "all files".into() } else { counted(affected.count as usize, "file") };
         lines.push(format!("backup {id}: {}. That affects {files}.", escape::line(cause)));
         lines.extend(affected_lines(affected));
@@ -262,7 +290,7 @@ async fn verify(repository: &Repository, ids: &[String], quick: bool, output: Ou
     let value = json!({
         "sound": texts(&verified.sound),
         "damaged": damaged,
-        "damaged_objects": verified.objects,
+        "damaged_objects": objects,
         "bytes_checked": verified.bytes,
     });
     output.print(&value, lines.join("\n"))?;
@@ -271,24 +299,30 @@ async fn verify(repository: &Repository, ids: &[String], quick: bool, output: Ou
         "found damage in {}. Make a new backup: it sends damaged data again if the volume still has it",
         counted(damaged.len(), "backup")
     );
+    ensure!(
+        verified.to_replace.is_empty(),
+        "{} damaged or missing, but no data. Make a new backup: it replaces them",
+        counted(verified.to_replace.len(), "object")
+    );
     Ok(ExitCode::SUCCESS)
 }
 
 async fn restore(file: &ClusterFile, repository: &Repository, wanted: &Restore, output: Output) -> Result<ExitCode> {
     let restored = repository.restore(file, wanted, &control(repository)?).await?;
     let (backup, affected) = (&restored.backup, &restored.affected);
+    let volume = wanted.volume.as_ref().unwrap_or(&backup.origin.volume);
     let mut lines = vec![format!(
         "restored backup {} from {} as volume {}: {} in {} inodes",
         backup.id,
         date(backup.origin.taken),
-        escape::name(&wanted.volume),
+        escape::name(volume),
         readable::bytes(backup.bytes),
         backup.inodes
     )];
     lines.extend((affected.count > 0).then(|| "these files have holes in place of lost data:".to_owned()));
     lines.extend(affected_lines(affected));
     let value = json!({
-        "volume": wanted.volume,
+        "volume": volume,
         "backup": report(backup),
         "damaged_files": affected.count,
         "damaged_paths": affected.paths,
@@ -300,6 +334,7 @@ async fn prune(repository: &Repository, wanted: &Prune, output: Output) -> Resul
     let pruned = repository.prune(wanted, &control(repository)?).await?;
     let freed = pruned.bytes_deleted.saturating_sub(pruned.bytes_copied);
     let mut lines: Vec<String> = pruned.removed.iter().map(|id| format!("removed backup {id}")).collect();
+    lines.extend(pruned.replaced.iter().map(|marker| format!("replaced the lost marker {marker}")));
     lines.push(format!("freed {}; compaction copied {}", readable::bytes(freed), readable::bytes(pruned.bytes_copied)));
     if pruned.running > 0 {
         let commands = counted(pruned.running, "running or recently interrupted command");
@@ -308,6 +343,8 @@ async fn prune(repository: &Repository, wanted: &Prune, output: Output) -> Resul
     let value = json!({
         "removed": texts(&pruned.removed),
         "in_use": texts(&pruned.in_use),
+        "damaged": texts(&pruned.damaged),
+        "replaced_markers": pruned.replaced,
         "bytes_freed": freed,
         "bytes_copied": pruned.bytes_copied,
         "running": pruned.running,
@@ -315,27 +352,8 @@ async fn prune(repository: &Repository, wanted: &Prune, output: Output) -> Resul
     output.print(&value, lines.join("\n"))?;
     let in_use = texts(&pruned.in_use).join(", ");
     ensure!(in_use.is_empty(), "kept {in_use}, which a restore is reading; try again after it");
-    Ok(ExitCode::SUCCESS)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use holdfast_backup::Origin;
-
-    #[test]
-    fn a_restore_never_guesses_its_backup() {
-        let backup = |id: u64, volume: &str| {
-            let origin = Origin { volume: volume.into(), ..Origin::default() };
-            Backup { id: BackupId(id << 44), sequence: 0, origin, labels: Default::default(), bytes: 0, inodes: 0 }
-        };
-        let backups = vec![backup(0xcafe1, "db"), backup(0xcafe2, "db"), backup(0xbeef0, "cafe1")];
-        let mut listing = Listing { backups, unreadable: Vec::new() };
-        let chosen = |listing: &Listing, text: Option<&str>| choose(listing, text).ok().map(|found| found.id.0 >> 44);
-        let texts = [Some("db"), Some("cafe1"), Some("cafe10"), Some("cafe"), Some("b"), None];
-        let expected = [Some(0xcafe2), Some(0xbeef0), Some(0xcafe1), None, None, None];
-        assert_eq!(texts.map(|text| chosen(&listing, text)), expected);
-        listing.unreadable.push(BackupId(7));
-        assert_eq!([Some("db"), Some("beef")].map(|text| chosen(&listing, text)), [None, Some(0xbeef0)]);
+    if let Some(warning) = pruned.warning() {
+        bail!(warning);
     }
+    Ok(ExitCode::SUCCESS)
 }

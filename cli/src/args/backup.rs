@@ -51,7 +51,8 @@ pub struct KeepArguments {
 pub enum BackupCommand {
     /// Back up a volume while it is in use, or one of its snapshots. Only new data is sent.
     ///
-    /// If it is interrupted, run it again: what has arrived is not sent twice.
+    /// If it is interrupted, run it again: what has arrived is not sent twice. If data is damaged in the volume, it
+    /// stores the rest as a partial backup, names those files, and exits with 1.
     Create {
         /// The volume, or one of its snapshots.
         #[arg(value_name = "VOLUME[@NAME]")]
@@ -61,18 +62,22 @@ pub enum BackupCommand {
         /// The size of the objects to write, up to 64 MiB. By default 4 to 32 MiB, by the volume's size.
         #[arg(long, value_name = "SIZE")]
         pack_size: Option<Size>,
+        /// Fail if there is no repository, instead of starting one. Use it for a disk that may not be mounted.
+        #[arg(long)]
+        existing: bool,
     },
     /// List the complete backups, oldest first. Needs no cluster.
     List {
         #[command(flatten)]
         repository: RepositoryArguments,
-        /// Only the backups of this volume.
+        /// Only the backups of this volume: its name, or its VOLUME ID in the list.
         #[arg(long, value_name = "NAME")]
         volume: Option<String>,
     },
     /// Read and check backups, and name the files that damage affects. Needs no cluster.
     ///
-    /// Exits with 1 if a backup cannot be restored in full. The next backup sends damaged data again.
+    /// Exits with 1 if a backup cannot be restored in full, or a marker or a copy of the configuration is lost. The next
+    /// backup replaces those, and sends damaged data again.
     Verify {
         #[command(flatten)]
         repository: RepositoryArguments,
@@ -89,7 +94,7 @@ pub enum BackupCommand {
     Restore {
         #[command(flatten)]
         repository: RepositoryArguments,
-        /// A backup's id, or a volume's name for its newest backup. Optional if all backups are of one volume.
+        /// A backup's id, or a volume's name or VOLUME ID for its newest backup. Optional if all backups are of one volume.
         #[arg(value_name = "ID|VOLUME[@NAME]")]
         backup: Option<String>,
         /// The new volume's name. By default the name of the volume that was backed up.
@@ -98,7 +103,7 @@ pub enum BackupCommand {
         /// Copies of each chunk. By default the backed-up volume's own number, or else the cluster's.
         #[arg(long, value_name = "N", value_parser = holdfast_types::sets::parse_replicas)]
         replicas: Option<u32>,
-        /// Restore a damaged backup with holes in place of the lost data, name those files, and exit with 1.
+        /// Restore a damaged or partial backup with holes in place of the lost data, name those files, and exit with 1.
         #[arg(long)]
         salvage: bool,
     },
@@ -113,7 +118,7 @@ pub enum BackupCommand {
         ids: Vec<String>,
         #[command(flatten)]
         keep: KeepArguments,
-        /// Apply the rules only to this volume.
+        /// Apply the rules only to this volume: its name, or its VOLUME ID in `list`.
         #[arg(long, value_name = "NAME", requires = "keep")]
         volume: Option<String>,
         /// Only show which backups would be removed.

@@ -122,6 +122,9 @@ pub enum TargetCommand {
         /// Let a metadata server without S3 keys use its cloud instance's role.
         #[arg(long)]
         instance_credentials: bool,
+        /// Forget the repository that the target has used so far. The next backup uses the one that is there, or starts one.
+        #[arg(long)]
+        new_repository: bool,
     },
     /// List the targets.
     List,

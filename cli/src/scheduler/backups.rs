@@ -1,16 +1,17 @@
 //! Makes scheduled backups, and removes those that their rules no longer keep.
 //!
-//! Invariant: only a successful run prunes, and only the backups that this cluster has scheduled for its volume.
+//! Invariant: a run removes only backups that this cluster has scheduled for its volume, and that newer ones displace.
 
 use super::snapshots::{name_of, take};
 use crate::error::format_chain;
-use anyhow::{Context, Result, ensure};
-use holdfast_backup::{Backup, BackupId, Control, NewBackup, Options, Prune, Repository};
-use holdfast_client::{ClusterFile, RequestError, Snapshots};
+use anyhow::{Context, Result, bail, ensure};
+use holdfast_backup::{Backup, Control, Error, NewBackup, Options, Prune, Repository, VolumeKey, unkept};
+use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules, Snapshots};
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::schedule::Rules;
 use holdfast_wire::scheduler::{Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target};
 use std::path::Path;
+use std::time::Duration;
 
 /// Checks what can be checked away from the metadata servers.
 pub fn check_target(target: &Target) -> Result<()> {
@@ -30,70 +31,93 @@ pub fn check_target(target: &Target) -> Result<()> {
 /// Makes a run's backup unless an earlier attempt has, and then prunes. Fails if the outcome is unknown.
 pub async fn make(
     file: &ClusterFile,
-    snapshots: Snapshots<'_>,
+    cluster: &Cluster,
+    timeout: Duration,
     job: &Job,
     control: &Control,
 ) -> Result<Outcome, RequestError> {
     // First, so that a target that stays unusable does not pause the volume's writers at each retry.
-    let repository = match open(job).await {
+    let repository = match open(Schedules::of(cluster, timeout), job).await.map_err(anyhow::Error::downcast) {
         Ok(repository) => repository,
-        Err(error) => return Ok(Outcome::Failed(format_chain(&error))),
+        Err(Ok(unanswered)) => return Err(unanswered),
+        Err(Err(error)) => return Ok(Outcome::Failed(format_chain(&error))),
     };
-    let taken = take(snapshots, job).await?;
+    let taken = take(Snapshots::of(cluster, timeout), job).await?;
     if taken != Outcome::Done {
         return Ok(taken);
     }
-    if let Err(error) = back_up(&repository, file, job, control).await {
-        return Ok(Outcome::Failed(format_chain(&error)));
-    }
-    let pruned = prune(&repository, file, job, control).await;
-    Ok(pruned.map_or_else(|error| Outcome::Unpruned(format_chain(&error)), |()| Outcome::Done))
+    let (failure, is_full) = match back_up(&repository, file, job, control).await {
+        Ok(partial) => (partial, false),
+        Err(error @ Error::Full { .. }) => (Some(error.to_string()), true),
+        Err(error) => return Ok(Outcome::Failed(format_chain(&error.into()))),
+    };
+    let unpruned = prune(&repository, file, job, is_full, control).await.err().map(|error| format_chain(&error));
+    Ok(failure.map(Outcome::Failed).or(unpruned.map(Outcome::Unpruned)).unwrap_or(Outcome::Done))
 }
 
-async fn open(job: &Job) -> Result<Repository> {
+/// Opens the repository that the job's target remembers. If it remembers none, it will remember this one.
+async fn open(schedules: Schedules<'_>, job: &Job) -> Result<Repository> {
     let (name, target) = job.target.clone().context("the run has no target")?;
     let target = target
         .with_context(|| format!("there is no target {name:?}; define it with `holdfast admin schedule target set`"))?;
-    let Target { url, key_file, endpoint, region, instance_credentials } = target;
+    let Target { url, key_file, endpoint, region, instance_credentials } = target.clone();
     let mut options = Options { create: true, endpoint, region, instance_credentials, ..Options::from_environment()? };
     if let Some(path) = key_file {
         options.read_key(Path::new(&path))?;
     }
-    Ok(Repository::open(&url, &options).await?)
+    let remembered = schedules.repositories().await?;
+    options.expected = remembered.as_ref().and_then(|all| all.get(&name).cloned());
+    let repository = match Repository::open(&url, &options).await {
+        Err(error @ Error::OtherRepository { .. }) => bail!(
+            "{error}. Mount its disk on every metadata server, or give that repository up: repeat `holdfast admin \
+             schedule target set` for {name:?} with --new-repository"
+        ),
+        repository => repository?,
+    };
+    if remembered.is_some() && options.expected.is_none() {
+        schedules.set_repository(&name, target, Some(repository.id())).await?;
+    }
+    Ok(repository)
 }
 
-async fn back_up(repository: &Repository, file: &ClusterFile, job: &Job, control: &Control) -> Result<()> {
+/// Returns a warning if the backup is partial.
+async fn back_up(
+    repository: &Repository,
+    file: &ClusterFile,
+    job: &Job,
+    control: &Control,
+) -> Result<Option<String>, Error> {
     let labels = [(SCHEDULED_LABEL, job.run.offset_ms), (RUN_LABEL, job.run.number)];
     let labels: Labels = labels.into_iter().map(|(name, number)| (name.to_owned(), number.to_string())).collect();
-    if scheduled(repository, file, job).await?.iter().all(|(backup, _)| backup.labels != labels) {
-        let new = NewBackup { volume: job.name.clone(), snapshot: Some(name_of(job.task, &job.run)), labels };
-        repository.create(file, &new, control).await?;
+    // A partial backup has a further label, and is made again.
+    if scheduled(repository, file, job).await?.iter().any(|backup| backup.labels == labels) {
+        return Ok(None);
     }
-    Ok(())
+    let new = NewBackup { volume: job.name.clone(), snapshot: Some(name_of(job.task, &job.run)), labels };
+    Ok(repository.create(file, &new, control).await?.warning())
 }
 
-/// The backups that this cluster has scheduled for the job's volume, oldest first, each with its offset.
-async fn scheduled(repository: &Repository, file: &ClusterFile, job: &Job) -> Result<Vec<(Backup, u64)>> {
-    let own = |backup: Backup| {
-        let offset_ms = backup.labels.get(SCHEDULED_LABEL)?.parse().ok()?;
-        (backup.origin.cluster == file.cluster && backup.origin.source == job.volume).then_some((backup, offset_ms))
-    };
-    Ok(repository.list().await?.backups.into_iter().filter_map(own).collect())
+fn offset_ms(backup: &Backup) -> Option<u64> {
+    backup.labels.get(SCHEDULED_LABEL)?.parse().ok()
 }
 
-async fn prune(repository: &Repository, file: &ClusterFile, job: &Job, control: &Control) -> Result<()> {
+/// The backups that this cluster has scheduled for the job's volume, oldest first.
+async fn scheduled(repository: &Repository, file: &ClusterFile, job: &Job) -> Result<Vec<Backup>, Error> {
+    let volume = VolumeKey { cluster: file.cluster, id: job.volume };
+    let is_own = |backup: &Backup| backup.origin.key() == volume && offset_ms(backup).is_some();
+    Ok(repository.list().await?.backups.into_iter().filter(is_own).collect())
+}
+
+/// Prunes if a backup has expired, or the target `is_full`.
+async fn prune(repository: &Repository, file: &ClusterFile, job: &Job, is_full: bool, control: &Control) -> Result<()> {
     let rules: Rules = job.rules.parse().map_err(anyhow::Error::msg)?;
-    let (backups, offsets_ms): (Vec<Backup>, Vec<u64>) = scheduled(repository, file, job).await?.into_iter().unzip();
-    let unkept = backups.iter().zip(rules.keeps(&offsets_ms)).filter(|(_, is_kept)| !is_kept);
-    let remove: Vec<BackupId> = unkept.map(|(backup, _)| backup.id).collect();
-    if !remove.is_empty() {
-        let pruned = repository.prune(&Prune { remove, ..Prune::default() }, control).await?;
-        tracing::info!(
-            volume = job.name,
-            backups = pruned.removed.len(),
-            bytes = pruned.bytes_deleted,
-            "pruned scheduled backups"
-        );
+    let keeps = |some: &[&Backup]| rules.keeps(&Vec::from_iter(some.iter().filter_map(|backup| offset_ms(backup))));
+    let expired = unkept(&Vec::from_iter(&scheduled(repository, file, job).await?), keeps);
+    if expired.is_empty() && !is_full {
+        return Ok(());
     }
-    Ok(())
+    let pruned = repository.prune(&Prune { expired, ..Prune::default() }, control).await?;
+    let (backups, bytes) = (pruned.removed.len(), pruned.bytes_deleted);
+    tracing::info!(volume = job.name, backups, bytes, "pruned scheduled backups");
+    pruned.warning().map_or(Ok(()), |warning| bail!(warning))
 }

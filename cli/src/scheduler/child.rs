@@ -137,7 +137,7 @@ pub async fn run() -> Result<ExitCode> {
     let control = Control { cancel: Some(cancelled), progress: Some(progress) };
     let file = ClusterFile { cluster, tls, metadata };
     let cluster = Cluster::connect(&file)?;
-    let outcome = backups::make(&file, holdfast_client::Snapshots::of(&cluster, TIMEOUT), &job, &control).await;
+    let outcome = backups::make(&file, &cluster, TIMEOUT, &job, &control).await;
     report(&outcome.map_or_else(|error| Report::Undecided(error.to_string()), Report::Ended));
     Ok(ExitCode::SUCCESS)
 }

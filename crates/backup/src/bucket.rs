@@ -1,9 +1,10 @@
 //! An open repository's objects: its configuration, its markers and its manifests.
 //!
-//! Invariant: a backup is complete exactly if its manifest and its marker in [`Folder::Backups`] both exist.
+//! Invariant: a backup is complete if it has two of these: its manifest, its marker in [`Folder::Backups`], and its marker
+//! in [`Folder::Confirmed`].
 
 use crate::control::compute;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, unless_full};
 use crate::format::{Backup, BackupId, CONFIGS, Config, Folder, Keys, Manifest, PACK_BYTES_MAX};
 use crate::keep;
 use crate::location::Options;
@@ -38,12 +39,15 @@ pub struct Listing {
     pub backups: Vec<Backup>,
     /// Those whose manifest is damaged or missing.
     pub unreadable: Vec<BackupId>,
+    /// Those that have lost both markers. The next backup or prune lists them again if they are whole.
+    pub unmarked: Vec<BackupId>,
 }
 
 pub struct Bucket {
     store: Arc<dyn Store>,
     config: Config,
     keys: Keys,
+    is_new: bool,
     /// The copies of the configuration that are damaged or missing.
     bad_configs: Vec<&'static str>,
     pack_bytes: Option<u64>,
@@ -57,24 +61,39 @@ impl Bucket {
             return Err(Error::Invalid("the pack size must be between 1 KiB and 64 MiB".into()));
         }
         let (mut config, mut bad_configs) = read_config(&*store).await?;
-        if config.is_none() {
+        let is_new = config.is_none();
+        if is_new {
             start(&*store, options).await?;
             (config, bad_configs) = read_config(&*store).await?;
         }
         let config = config.ok_or_else(|| lost_config(&*store))?;
+        if options.expected.as_ref().is_some_and(|expected| *expected != config.id()) {
+            return Err(options.not_found(store.url(), Some(config.id())));
+        }
         let (locked, key) = (config.clone(), options.key.clone());
         let keys = compute(usize::MAX, move || locked.unlock(key.as_deref())).await??;
         if options.create {
+            store.make_folders().await;
             for path in std::mem::take(&mut bad_configs) {
-                store.put(path, config.encode()).await?;
+                if unless_full(store.put(path, config.encode()).await)?.is_none() {
+                    bad_configs.push(path);
+                }
             }
         }
         let (sent, received) = Default::default();
-        Ok(Self { store, config, keys, bad_configs, pack_bytes: options.pack_bytes, sent, received })
+        Ok(Self { store, config, keys, is_new, bad_configs, pack_bytes: options.pack_bytes, sent, received })
     }
 
     pub fn keys(&self) -> &Keys {
         &self.keys
+    }
+
+    pub fn id(&self) -> String {
+        self.config.id()
+    }
+
+    pub fn is_new(&self) -> bool {
+        self.is_new
     }
 
     pub fn bad_configs(&self) -> &[&'static str] {
@@ -140,6 +159,10 @@ impl Bucket {
         self.store.sync(folder).await
     }
 
+    pub async fn make_folders(&self) {
+        self.store.make_folders().await;
+    }
+
     pub async fn sweep(&self, folder: Folder, before_ms: i64) -> Result<()> {
         self.store.sweep(folder, before_ms).await
     }
@@ -155,7 +178,8 @@ impl Bucket {
         let path = Folder::Manifests.path(id);
         let Some(sealed) = self.store.get(&path, SMALL_BYTES_MAX).await? else {
             // Removal deletes the markers first.
-            let is_lost = self.exists(Folder::Confirmed.path(id)).await? && self.is_complete(id).await?;
+            let is_lost =
+                self.exists(Folder::Confirmed.path(id)).await? && self.exists(Folder::Backups.path(id)).await?;
             return Err(if is_lost {
                 Error::Damaged(format!("{path} is missing"))
             } else {
@@ -167,8 +191,38 @@ impl Bucket {
         manifest.filter(|manifest| manifest.backup.id == id).ok_or_else(|| Error::Damaged(format!("{path} is damaged")))
     }
 
+    /// Whether a backup has a marker.
     pub async fn is_complete(&self, id: BackupId) -> Result<bool> {
-        self.exists(Folder::Backups.path(id)).await
+        Ok(self.exists(Folder::Backups.path(id)).await? || self.exists(Folder::Confirmed.path(id)).await?)
+    }
+
+    /// The backups that have a marker.
+    pub async fn complete_ids(&self) -> Result<BTreeSet<BackupId>> {
+        let mut ids = self.names::<BackupId>(Folder::Backups).await?;
+        ids.extend(self.names::<BackupId>(Folder::Confirmed).await?);
+        Ok(ids)
+    }
+
+    /// Writes the second marker of a backup that has its first. Returns false if a prune has given the backup up.
+    pub async fn confirm(&self, id: BackupId) -> Result<bool> {
+        // In this order, because a prune deletes the manifest before its marker.
+        if self.exists(Folder::Aborted.path(id)).await? || !self.exists(Folder::Manifests.path(id)).await? {
+            return Ok(false);
+        }
+        self.mark(Folder::Confirmed, &[id]).await.map(|()| true)
+    }
+
+    /// Removes a backup unless it is complete. Returns whether it did.
+    pub async fn abort(&self, id: BackupId) -> Result<bool> {
+        if self.is_complete(id).await? {
+            return Ok(false);
+        }
+        self.mark(Folder::Aborted, &[id]).await?;
+        if self.is_complete(id).await? {
+            return Ok(false);
+        }
+        self.delete(Folder::Manifests, &[id]).await?;
+        Ok(true)
     }
 
     /// Like [`Self::manifest`], for a complete backup.
@@ -178,18 +232,24 @@ impl Bucket {
 
     /// Removes backups durably, and leaves their data.
     pub async fn remove(&self, ids: &[BackupId]) -> Result<()> {
+        // Without room for these markers, an interruption makes the removal look like a loss, and the backup returns.
+        unless_full(self.mark(Folder::Removed, ids).await)?;
         self.delete(Folder::Backups, ids).await?;
         self.delete(Folder::Confirmed, ids).await?;
-        self.delete(Folder::Manifests, ids).await
+        self.delete(Folder::Manifests, ids).await?;
+        self.delete(Folder::Removed, ids).await
     }
 
     pub async fn listing(&self) -> Result<Listing> {
-        let ids = self.names::<BackupId>(Folder::Backups).await?;
+        let confirmed = self.names::<BackupId>(Folder::Confirmed).await?;
+        let ids = &self.names::<BackupId>(Folder::Backups).await? | &confirmed;
         let reads: Vec<_> = ids.into_iter().map(|id| async move { (id, self.manifest(id).await) }.boxed()).collect();
         let (mut reads, mut listing) = (stream::iter(reads).buffered(REQUESTS).boxed(), Listing::default());
         while let Some((id, read)) = reads.next().await {
             match read {
-                Ok(manifest) => listing.backups.push(manifest.backup),
+                Ok(manifest) => {
+                    listing.backups.push(Backup { is_unconfirmed: !confirmed.contains(&id), ..manifest.backup })
+                }
                 Err(Error::Damaged(_)) => listing.unreadable.push(id),
                 Err(Error::NoBackup(_)) => {}
                 Err(error) => return Err(error),
@@ -223,11 +283,13 @@ async fn start(store: &dyn Store, options: &Options) -> Result<()> {
     /// One process, such as the scheduler, must not race with itself.
     static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _turn = TURN.lock().await;
-    if !store.list(Folder::Manifests).await?.is_empty() {
-        return Ok(());
+    for folder in [Folder::Manifests, Folder::Backups, Folder::Packs] {
+        if !store.list(folder).await?.is_empty() {
+            return Ok(());
+        }
     }
-    if !options.create {
-        return Err(Error::NoRepository(store.url().into()));
+    if !options.may_start() {
+        return Err(options.not_found(store.url(), None));
     }
     let key = options.key.clone();
     let config = compute(usize::MAX, move || Config::new(key.as_deref())).await?.encode();

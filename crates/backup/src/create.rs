@@ -7,21 +7,25 @@
 
 use crate::bucket::Bucket;
 use crate::control::{Control, Phase, Progress, compute};
+use crate::cursor::malformed;
 use crate::error::{Error, Result};
 use crate::format::{
-    Backup, BackupId, Blocks, Entry, Folder, Id, Manifest, Origin, Record, Root, RunId, Segment, Trail, TreeBuilder,
-    random,
+    Backup, BackupId, Blocks, Entry, Folder, Id, Manifest, Origin, Outline, Record, Root, RunId, Segment, Trail,
+    TreeBuilder, random,
 };
 use crate::index::Index;
+use crate::markers;
 use crate::presence::Presence;
 use crate::previous::Previous;
 use crate::reader::{Form, Reader};
+use crate::verify::Affected;
 use crate::volume::{Source, SourceFile, Stat};
 use crate::walk::{Found, Walk, unreadable};
 use crate::writer::{Kind, Writer};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_client::ClientError;
 use holdfast_types::prng::mix;
 use holdfast_types::{FileName, Timestamp};
 use holdfast_wire::namespace::{FileKind, Labels, NewNode};
@@ -45,6 +49,18 @@ pub struct Created {
     pub backup: Backup,
     /// The bytes that were read from the snapshot. The other files were known to be unchanged.
     pub bytes_read: u64,
+    /// The files with data that is damaged in the volume. If there are any, the backup is partial.
+    pub unread: Affected,
+}
+
+impl Created {
+    /// What a partial backup lacks, and the remedy.
+    pub fn warning(&self) -> Option<String> {
+        let Self { backup: Backup { id, .. }, unread, .. } = self;
+        (unread.count > 0).then(|| {
+            format!("backup {id} is partial; replace or remove these files, which are damaged in the volume: {unread}")
+        })
+    }
 }
 
 /// A record with its key in the tree, and the sealed blobs that it adds.
@@ -98,7 +114,8 @@ pub async fn create(
     labels: &Labels,
     control: &Control,
 ) -> Result<Created> {
-    let presence = Presence::begin(bucket, Some(bucket.keys().id(origin.volume.as_bytes()).prefix())).await?;
+    let subject = bucket.keys().id(origin.key().to_string().as_bytes()).prefix();
+    let presence = Presence::begin(bucket, Some(subject)).await?;
     let (interrupted, reader, mut bytes_read) = (presence.of_subject().await?, Reader::open(bucket).await?, 0);
     for _ in 0..ATTEMPTS {
         let backups = bucket.listing().await?.backups;
@@ -113,15 +130,21 @@ pub async fn create(
             labels: labels.clone(),
             bytes: 0,
             inodes: 0,
+            is_unconfirmed: false,
         };
-        let manifest = write(bucket, &pass, presence.run(), backup, control).await?;
+        let (manifest, unread) = write(bucket, &pass, presence.run(), backup, control).await?;
         bytes_read += pass.bytes_read.load(Relaxed);
         if commit(bucket, &pass, &manifest).await? {
             presence.end(interrupted).await;
-            return Ok(Created { backup: manifest.backup, bytes_read });
+            match markers::mend(bucket).await {
+                Ok(mended) => mended.iter().for_each(|marker| tracing::warn!(marker, "replaced a lost marker")),
+                Err(error) => tracing::warn!(%error, "cannot check the markers of the other backups"),
+            }
+            return Ok(Created { backup: manifest.backup, bytes_read, unread });
         }
         tracing::info!("some of the backup's data was pruned or found damaged meanwhile; sending it again");
-        bucket.remove(&[manifest.backup.id]).await?;
+        // Once it is listed, rules may have removed older backups in its favour.
+        bucket.abort(manifest.backup.id).await?;
     }
     Err(Error::Contended(ATTEMPTS))
 }
@@ -138,19 +161,21 @@ async fn load_previous(bucket: &Bucket, reader: &Arc<Reader>, backups: &[Backup]
     }
 }
 
-/// Stores every blob of a backup durably.
+/// Stores every blob of a backup durably. Also returns the files that could not be read in full.
 async fn write(
     bucket: &Arc<Bucket>,
     pass: &Arc<Pass>,
     run: RunId,
     mut backup: Backup,
     control: &Control,
-) -> Result<Manifest> {
+) -> Result<(Manifest, Affected)> {
     let mut writer = Writer::new(bucket, run, backup.origin.bytes);
     let mut records = TreeBuilder::new(bucket.keys().clone(), RECORDS_PER_LEAF);
     let mut atimes = TreeBuilder::new(bucket.keys().clone(), ATIMES_PER_LEAF);
-    let mut items = pass.items();
+    let (mut items, mut outline, mut unread) = (pass.items(), Outline::default(), Affected::default());
     while let Some(Item { key, record, atime, mut blobs }) = items.try_next().await? {
+        outline.step(&record).map_err(malformed)?;
+        unread.follow(&outline, &record, matches!(&record, Record::Segment(segment) if segment.is_unread()));
         let leaves = [records.push(key, &record), atime.and_then(|atime| atimes.push(key, &atime))];
         blobs.extend(leaves.into_iter().filter_map(|leaf| pass.seal_if_new(Kind::Metadata, leaf?)));
         for (kind, id, sealed) in blobs {
@@ -166,7 +191,8 @@ async fn write(
     let (records, atimes) =
         (finish_tree(pass, &mut writer, records).await?, finish_tree(pass, &mut writer, atimes).await?);
     writer.finish().await?;
-    Ok(Manifest { backup, run, records, atimes })
+    backup.set_unread(unread.count);
+    Ok((Manifest { backup, run, records, atimes }, unread))
 }
 
 async fn finish_tree(pass: &Pass, writer: &mut Writer, tree: TreeBuilder) -> Result<Root> {
@@ -179,7 +205,7 @@ async fn finish_tree(pass: &Pass, writer: &mut Writer, tree: TreeBuilder) -> Res
     Ok(root)
 }
 
-/// Returns whether the backup is now complete and durable. If not, the caller must remove it.
+/// Returns whether the backup is now complete and durable. If not, the caller must abort it.
 async fn commit(bucket: &Bucket, pass: &Pass, manifest: &Manifest) -> Result<bool> {
     let id = manifest.backup.id;
     bucket.check_config().await?;
@@ -191,11 +217,7 @@ async fn commit(bucket: &Bucket, pass: &Pass, manifest: &Manifest) -> Result<boo
     }
     bucket.sync(Folder::Packs).await?;
     bucket.mark(Folder::Backups, &[id]).await?;
-    // In this order, because a prune deletes the manifest before its marker.
-    if bucket.exists(Folder::Aborted.path(id)).await? || !bucket.exists(Folder::Manifests.path(id)).await? {
-        return Ok(false);
-    }
-    bucket.mark(Folder::Confirmed, &[id]).await.map(|()| true)
+    bucket.confirm(id).await
 }
 
 /// The key of an inode's record. Those of its segments and attributes have further numbers.
@@ -228,7 +250,7 @@ impl Pass {
     }
 
     fn is_stored(&self, segment: &Segment) -> bool {
-        segment.blobs().all(|id| self.index.is_stored(id))
+        !segment.is_unread() && segment.blobs().all(|id| self.index.is_stored(id))
     }
 
     /// The item of a segment whose blobs are all stored or claimed.
@@ -295,7 +317,12 @@ impl Pass {
         }
         let file = self.source.open(stat.inode).await.map_err(unreadable(trail))?;
         let segments = match stat.sparse {
-            true => Blocks::of_extents(&file.extents().await.map_err(unreadable(trail))?),
+            true => match file.extents().await {
+                Err(ClientError::Damaged) => {
+                    return Ok(vec![self.refer(stat, Segment::unread(0, Blocks::from_iter([0]))).into()]);
+                }
+                extents => Blocks::of_extents(&extents.map_err(unreadable(trail))?),
+            },
             false => Blocks::of_extents(std::slice::from_ref(&(0..stat.size))),
         };
         let file = Arc::new(OpenFile { file, stat: stat.clone(), trail: trail.clone() });
@@ -307,7 +334,11 @@ impl Pass {
             Step::Ready(item) => return Ok(*item),
             Step::Read(file, index, blocks) => (file, index, blocks),
         };
-        let data = file.read(index, blocks).await?;
+        // Any other failure may pass, and would affect most files.
+        let data = match file.read(index, blocks).await {
+            Err(ClientError::Damaged) => return Ok(self.refer(&file.stat, Segment::unread(index, blocks))),
+            data => data.map_err(unreadable(&file.trail))?,
+        };
         self.bytes_read.fetch_add(data.len() as u64, Relaxed);
         let (keys, hashed) = (self.reader.keys().clone(), data.clone());
         let content = compute(data.len(), move || keys.id(&hashed)).await?;
@@ -336,10 +367,10 @@ impl Pass {
 
 impl OpenFile {
     /// The bytes of a segment's blocks.
-    async fn read(&self, index: u64, blocks: Blocks) -> Result<Bytes> {
+    async fn read(&self, index: u64, blocks: Blocks) -> Result<Bytes, ClientError> {
         let extents = blocks.extents(index, self.stat.size);
         let (start, end) = (extents[0].start, extents[extents.len() - 1].end);
-        let span = self.file.read(start..end).await.map_err(unreadable(&self.trail))?;
+        let span = self.file.read(start..end).await?;
         if extents.len() == 1 {
             return Ok(span);
         }

@@ -21,8 +21,26 @@ pub enum Error {
         /// The cause, and its remedy if one is known.
         reason: String,
     },
+    /// The disk or the bucket has no room for an object.
+    #[error("cannot write {object}: {reason}; make room there, for example with `holdfast admin backup prune`")]
+    Full {
+        /// The object's URL.
+        object: String,
+        /// The cause.
+        reason: String,
+    },
+    /// The URL does not lead to [`crate::Options::expected`].
+    #[error("{url} held the repository {expected}, and now holds {}", found.as_deref().unwrap_or("none"))]
+    OtherRepository {
+        /// The URL.
+        url: String,
+        /// The id of the repository that should be there.
+        expected: String,
+        /// The id of the one that is.
+        found: Option<String>,
+    },
     /// Nothing was ever backed up to this URL.
-    #[error("there are no backups at {0}; check the URL")]
+    #[error("there are no backups at {0}; check the URL, and that its disk is mounted")]
     NoRepository(String),
     /// The encryption key is wrong, missing or superfluous.
     #[error("{0}")]
@@ -64,4 +82,12 @@ pub enum Error {
     /// [`crate::Control::cancel`] became true.
     #[error("interrupted; run the command again to continue")]
     Cancelled,
+}
+
+/// `None` if the work failed for lack of room in the repository.
+pub fn unless_full<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(Error::Full { .. }) => Ok(None),
+        result => result.map(Some),
+    }
 }

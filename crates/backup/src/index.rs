@@ -89,6 +89,21 @@ impl Index {
         self.places(*id).next().is_some_and(|place| self.is_sound(place.pack))
     }
 
+    /// The victims, each with the needed bytes that must be copied before it can go. Least first.
+    pub fn by_cost(&self, victims: &BTreeSet<PackName>, needed: &HashSet<Id>) -> Vec<(u64, PackName)> {
+        let has_refuge = |id| self.places(id).any(|copy| self.is_sound(copy.pack) && !victims.contains(&copy.pack));
+        let cost = |pack: PackName| {
+            let slots = self.contents(pack).map(|place| place.slot);
+            slots
+                .filter(|slot| needed.contains(&slot.id) && !has_refuge(slot.id))
+                .map(|slot| u64::from(slot.length))
+                .sum()
+        };
+        let mut all: Vec<(u64, PackName)> = victims.iter().map(|pack| (cost(*pack), *pack)).collect();
+        all.sort_unstable();
+        all
+    }
+
     /// The packs that a prune should replace: those that are unsound, or hold too little that is needed and is not in a
     /// fuller pack too. The packs of `spared` runs stay, unless they are condemned.
     pub fn victims(&self, needed: &HashSet<Id>, spared: &BTreeSet<RunId>) -> BTreeSet<PackName> {

@@ -1,9 +1,10 @@
 //! The order of backups, and the rules that choose which of them to keep.
 //!
-//! Invariant: neither reads a clock. Only a newer backup can displace an older one, and the newest always stays.
+//! Invariant: neither reads a clock. Only a newer backup of the same volume can displace an older one, a partial or
+//! unconfirmed one never displaces a complete one, and the newest always stays.
 
 use crate::format::{Backup, BackupId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const DAY: i64 = 86_400;
 
@@ -12,13 +13,25 @@ pub fn sort(backups: &mut [Backup]) {
     backups.sort_by_key(|backup| (backup.sequence, backup.origin.taken, backup.id));
     let mut volumes: BTreeMap<_, Vec<usize>> = BTreeMap::new();
     for (at, backup) in backups.iter().enumerate() {
-        volumes.entry((backup.origin.cluster, backup.origin.source)).or_default().push(at);
+        volumes.entry(backup.origin.key()).or_default().push(at);
     }
     for places in volumes.into_values() {
         let mut own: Vec<Backup> = places.iter().map(|at| backups[*at].clone()).collect();
         own.sort_by_key(|backup| backup.origin.snapshot);
         places.into_iter().zip(own).for_each(|(at, backup)| backups[at] = backup);
     }
+}
+
+/// The backups of one volume that rules do not keep. `keeps` says for each of some backups whether the rules keep it.
+/// They are asked about all backups, and about the complete ones alone. Both lists are oldest first.
+pub fn unkept(backups: &[&Backup], keeps: impl Fn(&[&Backup]) -> Vec<bool>) -> Vec<BackupId> {
+    let complete: Vec<&Backup> =
+        backups.iter().copied().filter(|backup| !backup.is_partial() && !backup.is_unconfirmed).collect();
+    let mut kept = BTreeSet::new();
+    for some in [backups, &complete] {
+        kept.extend(some.iter().zip(keeps(some)).filter(|(_, is_kept)| *is_kept).map(|(backup, _)| backup.id));
+    }
+    backups.iter().map(|backup| backup.id).filter(|id| !kept.contains(id)).collect()
 }
 
 /// How many backups of each volume to keep. A rule for a period keeps the newest backup of each of the last periods that
@@ -38,30 +51,30 @@ pub struct Keep {
 }
 
 impl Keep {
-    /// The backups that no rule keeps, among backups in the order of [`crate::Listing`]. Each volume name of each
-    /// cluster counts separately.
+    /// The backups that no rule keeps, among backups in the order of [`crate::Listing`]. Each volume counts separately,
+    /// whatever its name is.
     pub fn expired(&self, backups: &[Backup]) -> Vec<BackupId> {
         let mut volumes: BTreeMap<_, Vec<&Backup>> = BTreeMap::new();
-        for backup in backups.iter().rev() {
-            volumes.entry((backup.origin.cluster, &backup.origin.volume)).or_default().push(backup);
+        for backup in backups {
+            volumes.entry(backup.origin.key()).or_default().push(backup);
         }
-        let mut expired = Vec::new();
-        for newest_first in volumes.into_values() {
-            let mut rules = [self.last.max(1), self.hourly, self.daily, self.weekly, self.monthly].map(|n| (n, None));
-            for (at, backup) in (0..).zip(newest_first) {
-                let seconds = backup.origin.taken.seconds;
-                let day = seconds.div_euclid(DAY);
-                let periods = [at, seconds.div_euclid(3600), day, (day + 3).div_euclid(7), month(day)];
-                let mut is_kept = false;
-                for ((left, last), period) in rules.iter_mut().zip(periods) {
-                    if *left > 0 && *last != Some(period) {
-                        (*left, *last, is_kept) = (*left - 1, Some(period), true);
-                    }
+        volumes.values().flat_map(|backups| unkept(backups, |some| self.keeps(some)).into_iter().rev()).collect()
+    }
+
+    fn keeps(&self, backups: &[&Backup]) -> Vec<bool> {
+        let mut rules = [self.last.max(1), self.hourly, self.daily, self.weekly, self.monthly].map(|n| (n, None));
+        let mut kept = vec![false; backups.len()];
+        for (at, backup) in backups.iter().enumerate().rev() {
+            let seconds = backup.origin.taken.seconds;
+            let day = seconds.div_euclid(DAY);
+            let periods = [at as i64, seconds.div_euclid(3600), day, (day + 3).div_euclid(7), month(day)];
+            for ((left, last), period) in rules.iter_mut().zip(periods) {
+                if *left > 0 && *last != Some(period) {
+                    (*left, *last, kept[at]) = (*left - 1, Some(period), true);
                 }
-                expired.extend((!is_kept).then_some(backup.id));
             }
         }
-        expired
+        kept
     }
 }
 
@@ -86,7 +99,15 @@ mod tests {
     fn backup(id: u64, day: i64) -> Backup {
         let taken = Timestamp { seconds: (NEW_YEAR + day) * DAY, nanos: 0 };
         let origin = Origin { taken, snapshot: VolumeId(id), ..Origin::default() };
-        Backup { id: BackupId(id), sequence: id, origin, labels: BTreeMap::new(), bytes: 0, inodes: 0 }
+        Backup {
+            id: BackupId(id),
+            sequence: id,
+            origin,
+            labels: BTreeMap::new(),
+            bytes: 0,
+            inodes: 0,
+            is_unconfirmed: false,
+        }
     }
 
     fn kept(keep: Keep, backups: &[Backup]) -> Vec<u64> {
@@ -108,7 +129,16 @@ mod tests {
         backups[3].sequence = 4;
         sort(&mut backups);
         assert_eq!(backups.each_ref().map(|backup| backup.id.0), [0, 1, 2, 3]);
-        backups[0].origin.volume = "other".into();
-        assert_eq!(kept(Keep { last: 2, ..Keep::default() }, &backups), [0, 2, 3]);
+    }
+
+    #[test]
+    fn only_a_complete_backup_of_the_same_volume_displaces_a_complete_one() {
+        let mut backups: Vec<Backup> = (0..7).map(|id| backup(id, 0)).collect();
+        backups[0].origin.source = VolumeId(9);
+        backups[1].origin.cluster.0 = 9;
+        backups[2].origin.volume = "its former name".into();
+        backups[4].is_unconfirmed = true;
+        backups[5..].iter_mut().for_each(|backup| backup.set_unread(1));
+        assert_eq!(kept(Keep { last: 1, daily: 7, ..Keep::default() }, &backups), [0, 1, 3, 6]);
     }
 }

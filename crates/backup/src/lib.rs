@@ -5,15 +5,17 @@
 //! | commands | `create`, `restore`, `verify`, `prune` |
 //! | volumes | `volume` (two traits), `cluster` (their implementation) |
 //! | blobs | `reader`, `writer`, `cursor` |
-//! | objects | `bucket`, `presence`, `store`, `location`, `http` |
-//! | no I/O | `format`, `index`, `keep` |
+//! | objects | `bucket`, `markers`, `presence`, `store`, `location`, `http` |
+//! | no I/O | `choose`, `format`, `index`, `keep` |
 //!
 //! Invariants:
 //! * A backup is listed only once all its blobs are durable in packs that no prune may delete (see `prune`).
+//! * The loss of an object is never taken for a decision to delete another (see `markers`).
 //! * There are no locks. Any process may be killed or paused at any point, and clocks affect only efficiency.
 //! * The bucket's contents are untrusted: everything is bounded before it is decoded, and checked against its hash.
 
 mod bucket;
+mod choose;
 mod cluster;
 mod control;
 mod create;
@@ -24,6 +26,7 @@ mod http;
 mod index;
 mod keep;
 mod location;
+mod markers;
 mod presence;
 mod previous;
 mod prune;
@@ -37,17 +40,18 @@ mod walk;
 mod writer;
 
 pub use bucket::{Listing, Traffic};
+pub use choose::Live;
 pub use cluster::remove_abandoned_snapshots;
 pub use control::{Control, Phase, Progress};
 pub use create::Created;
 pub use error::{Error, Result};
-pub use format::{Backup, BackupId, Origin};
-pub use keep::Keep;
+pub use format::{Backup, BackupId, Origin, VolumeKey};
+pub use keep::{Keep, unkept};
 pub use location::{Options, directory_of};
 pub use prune::{ABANDON_AFTER, Prune, Pruned};
 pub use repository::{NewBackup, Repository, Restore};
 pub use restore::Restored;
-pub use verify::{Affected, Verified};
+pub use verify::{Affected, UNREAD_CAUSE, Verified};
 
 #[cfg(test)]
 mod tests;

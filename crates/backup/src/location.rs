@@ -33,8 +33,12 @@ const CREDENTIALS: [&[&str]; 4] = [
 /// How to open a repository. Nothing else is taken from the environment but the usual proxy variables.
 #[derive(Clone, Default)]
 pub struct Options {
-    /// Start a repository if there is none. It is encrypted if there is a key.
+    /// Repair the configuration, and start a repository if none is there or expected. It is encrypted if there is a key.
     pub create: bool,
+    /// The id of the repository that must be there.
+    pub expected: Option<String>,
+    /// Some repository must be there.
+    pub must_exist: bool,
     /// The encryption key: any bytes, such as a passphrase.
     pub key: Option<Vec<u8>>,
     /// The S3 server's URL. It overrides `AWS_ENDPOINT_URL`.
@@ -77,6 +81,18 @@ impl Options {
         read.map_err(|error| Error::Invalid(format!("cannot read {what}: {error}")))?;
         self.key = Some(trimmed_key(key, &what)?);
         Ok(())
+    }
+
+    pub(crate) fn may_start(&self) -> bool {
+        self.create && !self.must_exist && self.expected.is_none()
+    }
+
+    /// The error for a URL that holds no repository, or not the expected one.
+    pub(crate) fn not_found(&self, url: &str, found: Option<String>) -> Error {
+        match self.expected.clone() {
+            Some(expected) => Error::OtherRepository { url: url.into(), expected, found },
+            None => Error::NoRepository(url.into()),
+        }
     }
 }
 
@@ -144,7 +160,11 @@ impl Location {
     /// Prepares the store, and makes sure that it answers.
     pub async fn connect(self, options: &Options) -> Result<Arc<dyn Store>> {
         match self {
-            Self::Directory(path) => Ok(Arc::new(Remote::directory(path, options.create).await?)),
+            Self::Directory(path) => match Remote::directory(path, options.may_start()).await {
+                Ok(directory) => Ok(Arc::new(directory)),
+                Err(Error::NoRepository(url)) => Err(options.not_found(&url, None)),
+                Err(error) => Err(error),
+            },
             Self::S3 { bucket, prefix } => {
                 let builder = builder(&bucket, options)?;
                 let remote = |max_retries| {

@@ -1,13 +1,14 @@
 //! Markers that show which commands are running, so that a prune does not undo their work.
 //!
-//! They only save work: no guarantee depends on them. Their age is measured by the store's clock alone.
+//! They only save work: no guarantee depends on them. Their age is measured by the store's clock, unless the store
+//! is too full for a marker.
 
 use crate::bucket::Bucket;
-use crate::error::Result;
+use crate::error::{Result, unless_full};
 use crate::format::{Folder, RunId, RunName, random};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::task::AbortHandle;
 
 /// How often a marker is rewritten.
@@ -34,11 +35,16 @@ pub struct Activity {
 }
 
 impl Presence {
-    /// Without a subject, the run is its own.
+    /// Without a subject, the run is its own, and goes on even if the store has no room for its marker.
     pub async fn begin(bucket: &Arc<Bucket>, subject: Option<u64>) -> Result<Self> {
         let run = u64::from_le_bytes(random());
         let name = RunName { run: RunId(run), subject: subject.unwrap_or(run) };
-        bucket.mark(Folder::Running, &[name]).await?;
+        let marked = bucket.mark(Folder::Running, &[name]).await;
+        if subject.is_some() {
+            marked?;
+        } else {
+            unless_full(marked)?;
+        }
         let beating = Arc::clone(bucket);
         let heartbeat = tokio::spawn(async move {
             loop {
@@ -63,7 +69,9 @@ impl Presence {
 
     pub async fn others(&self, abandon_after: Duration) -> Result<Activity> {
         let mut markers = self.bucket.list::<RunName>(Folder::Running).await?;
-        let now_ms = markers.iter().find(|(name, _)| *name == self.name).map_or(0, |(_, own)| own.modified_ms);
+        let host_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64;
+        let own = markers.iter().find(|(name, _)| *name == self.name);
+        let now_ms = own.map_or_else(host_ms, |(_, own)| own.modified_ms);
         markers.retain(|(name, _)| *name != self.name);
         let patience_ms = i64::try_from(abandon_after.as_millis()).unwrap_or(i64::MAX);
         // A marker from the future is as doubtful as an old one.

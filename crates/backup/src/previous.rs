@@ -60,7 +60,7 @@ impl Previous {
             }
             Record::Segment(segment) => {
                 let segments = &mut self.inodes[count - 1].segments;
-                if segment.data_blobs().ne([&segment.content]) {
+                if !segment.is_unread() && segment.data_blobs().ne([&segment.content]) {
                     self.patched.insert(segment.content, (count - 1, segments.len()));
                 }
                 // Most files have one segment, and a vector would grow to four.

@@ -7,9 +7,10 @@ use crate::create::{Created, create};
 use crate::error::{Error, Result};
 use crate::format::BackupId;
 use crate::location::{Location, Options};
+use crate::markers;
 use crate::prune::{Prune, Pruned, prune};
 use crate::restore::{Restored, restore};
-use crate::verify::{Verified, verify};
+use crate::verify::{UNREAD_CAUSE, Verified, verify};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use holdfast_client::ClusterFile;
@@ -32,8 +33,8 @@ pub struct NewBackup {
 pub struct Restore {
     /// The backup.
     pub backup: BackupId,
-    /// The new volume's name.
-    pub volume: String,
+    /// The new volume's name. By default that of the volume that was backed up.
+    pub volume: Option<String>,
     /// Its number of replicas. By default the backed-up volume's own number, or else the cluster's.
     pub replicas: Option<u32>,
     /// Leaves holes where file data is damaged, instead of failing.
@@ -58,6 +59,16 @@ impl Repository {
         .boxed()
     }
 
+    /// The repository's id. See [`Options::expected`].
+    pub fn id(&self) -> String {
+        self.bucket.id()
+    }
+
+    /// Whether [`Self::open`] found no repository, and started this one.
+    pub fn is_new(&self) -> bool {
+        self.bucket.is_new()
+    }
+
     /// Whether names, data and hashes are encrypted.
     pub fn is_encrypted(&self) -> bool {
         self.bucket.keys().is_encrypted()
@@ -70,7 +81,11 @@ impl Repository {
 
     /// The complete backups.
     pub fn list(&self) -> BoxFuture<'_, Result<Listing>> {
-        self.bucket.listing().boxed()
+        async move {
+            let unmarked = markers::gaps(&self.bucket).await?.iter().filter_map(markers::Gap::unlisted).collect();
+            Ok(Listing { unmarked, ..self.bucket.listing().await? })
+        }
+        .boxed()
     }
 
     /// Backs up a snapshot. On success the backup is durable and listed. After a failure, the next call sends only what
@@ -103,8 +118,16 @@ impl Repository {
         control: &'a Control,
     ) -> BoxFuture<'a, Result<Restored>> {
         async move {
-            let manifest = self.bucket.complete_manifest(wanted.backup).await?;
-            let mut staging = Staging::begin(cluster, &wanted.volume).await?;
+            let manifest = self.bucket.manifest(wanted.backup).await?;
+            if manifest.backup.is_partial() && !wanted.salvage {
+                return Err(Error::Damaged(format!(
+                    "cannot restore backup {}: {UNREAD_CAUSE}. `holdfast admin backup verify` lists the files. Give \
+                     the id of another backup, or pass --salvage to restore the rest",
+                    wanted.backup
+                )));
+            }
+            let name = wanted.volume.as_ref().unwrap_or(&manifest.backup.origin.volume);
+            let mut staging = Staging::begin(cluster, name).await?;
             let replicas = wanted.replicas.or(holdfast_types::SetId::of(manifest.backup.origin.family).replicas());
             let work = async {
                 let sink = staging.open(replicas).await?;

@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::format::{Backup, Entry, Id, Manifest, Outline, Record, Segment, Trail};
 use crate::presence::Presence;
 use crate::reader::{Form, Reader};
-use crate::verify::Affected;
+use crate::verify::{Affected, UNREAD_CAUSE};
 use crate::volume::Sink;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
@@ -49,7 +49,7 @@ pub async fn restore(
     control: &Control,
 ) -> Result<Restored> {
     let id = manifest.backup.id;
-    // The credentials may be read-only.
+    // The credentials may be read-only, and the store full.
     let presence = Presence::begin(bucket, Some(id.0)).await.ok();
     let written = write(bucket, manifest, sink, salvage, control).await;
     if let Some(presence) = presence {
@@ -141,6 +141,9 @@ async fn fill(reader: Arc<Reader>, records: Vec<Record>) -> Result<(Window, Opti
     };
     let window: Window = compute(bytes, move || records.into_iter().map(assemble).collect()).await?;
     let is_lossy = window.iter().any(|(record, data)| segment(record).is_some() && data.is_none());
+    if window.iter().filter_map(|(record, _)| segment(record)).any(Segment::is_unread) {
+        cause.get_or_insert_with(|| UNREAD_CAUSE.into());
+    }
     cause.get_or_insert_with(|| "some blobs do not add up to their segment".into());
     Ok((window, cause.filter(|_| is_lossy)))
 }

@@ -49,6 +49,9 @@ pub trait Store: Send + Sync {
     fn delete<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<()>>;
     /// Makes the folder's current listing durable, whichever process changed it.
     fn sync(&self, folder: Folder) -> BoxFuture<'_, Result<()>>;
+    /// Creates the folders that are missing, if it can. A full disk has no room for them later, and an NFS client would
+    /// remember that they were absent.
+    fn make_folders(&self) -> BoxFuture<'_, ()>;
     /// Deletes what interrupted writes left in a folder before a time, and no listing shows.
     fn sweep(&self, folder: Folder, before_ms: i64) -> BoxFuture<'_, Result<()>>;
 }
@@ -99,7 +102,12 @@ impl Remote {
     }
 
     fn failed(&self, action: &'static str, path: &str, error: &(dyn std::error::Error + 'static)) -> Error {
-        Error::Store { action, object: format!("{}/{path}", self.url), reason: explain(error) }
+        let (object, reason) = (format!("{}/{path}", self.url), explain(error));
+        if action == "write" && is_full(error) {
+            Error::Full { object, reason }
+        } else {
+            Error::Store { action, object, reason }
+        }
     }
 
     /// Reads at most `limit` bytes.
@@ -207,6 +215,21 @@ impl Store for Remote {
         self.in_folder(folder, sync).boxed()
     }
 
+    fn make_folders(&self) -> BoxFuture<'_, ()> {
+        async move {
+            for folder in Folder::ALL {
+                // Not recursively: the file system may have been unmounted.
+                let make = |path: &Path| {
+                    std::fs::create_dir(path)?;
+                    File::open(path.join(".."))?.sync_all()
+                };
+                // If it is needed and absent, the write to it reports the cause.
+                _ = self.in_folder(folder, make).await;
+            }
+        }
+        .boxed()
+    }
+
     fn sweep(&self, folder: Folder, before_ms: i64) -> BoxFuture<'_, Result<()>> {
         let before = std::time::UNIX_EPOCH + Duration::from_millis(before_ms.try_into().unwrap_or(0));
         let sweep = move |path: &Path| -> io::Result<()> {
@@ -237,6 +260,15 @@ fn make_directory(path: &Path) -> io::Result<()> {
         File::open(directory.join(".."))?.sync_all()?;
     }
     Ok(())
+}
+
+/// Whether a write failed for lack of room.
+fn is_full(error: &(dyn std::error::Error + 'static)) -> bool {
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    let lacks_room = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    let text = error.to_string();
+    causes.any(|cause| cause.downcast_ref().is_some_and(lacks_room))
+        || ["status code: 507", "QuotaExceeded</Code>", "StorageFull</Code>"].iter().any(|sign| text.contains(sign))
 }
 
 /// The cause of a failure, with its remedy. It omits the server's answer, which may repeat a session token.

@@ -6,6 +6,7 @@ use crate::cursor::{Cursor, Needs, scan};
 use crate::error::{Error, Result};
 use crate::format::{BackupId, Folder, Id, Manifest, Outline, Record};
 use crate::index::Place;
+use crate::markers;
 use crate::reader::{Form, Reader};
 use holdfast_types::{InodeId, Timestamp};
 use std::collections::HashSet;
@@ -17,6 +18,9 @@ const BATCH_BYTES: u64 = 64 << 20;
 /// The most paths in a result, and in a one-line message.
 const PATHS_MAX: usize = 10_000;
 const PATHS_SHOWN: usize = 5;
+
+/// Why a partial backup lacks data.
+pub const UNREAD_CAUSE: &str = "it is partial, because some data was damaged in the volume";
 
 /// The files whose data is damaged or missing.
 #[derive(Clone, Debug, Default)]
@@ -64,10 +68,14 @@ impl fmt::Display for Affected {
 pub struct Verified {
     /// The backups that can be restored.
     pub sound: Vec<BackupId>,
+    /// The partial backups that are otherwise sound, each with the files that it lacks data of.
+    pub partial: Vec<(BackupId, Affected)>,
     /// The others, each with the cause. No files are named if the list of files is itself damaged.
     pub damaged: Vec<(BackupId, String, Affected)>,
-    /// The objects that are damaged, whether or not a backup needs them.
-    pub objects: Vec<String>,
+    /// The packs that are damaged, whether or not a backup needs them.
+    pub packs: Vec<String>,
+    /// The markers and copies of the configuration that are missing or damaged. The next backup replaces them.
+    pub to_replace: Vec<String>,
     /// The bytes of blobs that were checked.
     pub bytes: u64,
 }
@@ -93,19 +101,39 @@ pub async fn verify(bucket: &Arc<Bucket>, ids: &[BackupId], quick: bool, control
     for manifest in readable {
         let id = manifest.backup.id;
         match assess(&reader, &manifest, &lost).await {
-            Ok(None) => verified.sound.push(id),
-            Ok(Some((cause, affected))) => verified.damaged.push((id, cause, affected)),
+            Ok((None, affected)) if affected.count == 0 => verified.sound.push(id),
+            Ok((None, affected)) => verified.partial.push((id, affected)),
+            Ok((Some(cause), affected)) => verified.damaged.push((id, cause, affected)),
             Err(Error::Damaged(cause)) => verified.damaged.push((id, cause, Affected::default())),
             Err(error) => return Err(error),
         }
     }
-    let listed = bucket.names::<BackupId>(Folder::Backups).await?;
+    let listed = bucket.complete_ids().await?;
     verified.damaged.retain(|(id, ..)| listed.contains(id));
     let mut packs = reader.damaged();
     packs.extend(reader.index().broken());
-    verified.objects.extend(bucket.bad_configs().iter().map(|path| (*path).to_owned()));
-    verified.objects.extend(packs.into_iter().map(|pack| Folder::Packs.path(pack)));
+    verified.to_replace.extend(bucket.bad_configs().iter().map(|path| (*path).to_owned()));
+    verified.to_replace.extend(markers::gaps(bucket).await?.iter().flat_map(markers::Gap::lost));
+    verified.packs.extend(packs.into_iter().map(|pack| Folder::Packs.path(pack)));
     Ok(verified)
+}
+
+/// Those of these backups that lack an object, or need one that is known to be damaged. It reads little if none does.
+pub async fn damaged_among(bucket: &Arc<Bucket>, reader: &Arc<Reader>, ids: &[BackupId]) -> Result<Vec<BackupId>> {
+    let is_whole = async {
+        let mut needs = Needs::default();
+        for id in ids {
+            needs.add(reader, &bucket.manifest(*id).await?).await?;
+        }
+        let index = reader.index();
+        Ok(needs.all.iter().all(|id| index.is_stored(id)))
+    };
+    match is_whole.await {
+        Ok(true) => return Ok(Vec::new()),
+        Ok(false) | Err(Error::Damaged(_) | Error::NoBackup(_)) => {}
+        Err(error) => return Err(error),
+    }
+    Ok(verify(bucket, ids, true, &Control::default()).await?.damaged.into_iter().map(|(id, ..)| id).collect())
 }
 
 /// The blobs without a sound copy, and the bytes that were read.
@@ -131,8 +159,8 @@ async fn find_lost(reader: &Reader, ids: &HashSet<Id>, quick: bool, control: &Co
     Ok((lost, total))
 }
 
-/// Why a backup cannot be restored in full, if it cannot.
-async fn assess(reader: &Arc<Reader>, manifest: &Manifest, lost: &HashSet<Id>) -> Result<Option<(String, Affected)>> {
+/// The files that a backup cannot restore in full, and the cause if it lies in the repository.
+async fn assess(reader: &Arc<Reader>, manifest: &Manifest, lost: &HashSet<Id>) -> Result<(Option<String>, Affected)> {
     let (mut affected, mut first) = (Affected::default(), None);
     let mut visit = |outline: &Outline, record: Record| {
         let missing = match &record {
@@ -140,10 +168,11 @@ async fn assess(reader: &Arc<Reader>, manifest: &Manifest, lost: &HashSet<Id>) -
             _ => None,
         };
         first = first.or(missing);
-        affected.follow(outline, &record, missing.is_some());
+        let is_unread = matches!(&record, Record::Segment(segment) if segment.is_unread());
+        affected.follow(outline, &record, missing.is_some() || is_unread);
     };
     scan(reader, manifest, &mut visit).await?;
     let mut atimes = Cursor::open(reader, manifest.atimes).await?;
     while atimes.next::<Timestamp>().await?.is_some() {}
-    Ok(first.map(|id| (reader.cause(&id), affected)))
+    Ok((first.map(|id| reader.cause(&id)), affected))
 }

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, RequestError};
 use crate::credentials::unexpected;
 use holdfast_types::{ShardId, VolumeId};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::scheduler::{Job, Outcome, ScheduleAnswer, ScheduleRequest, Target, TaskStatus};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,6 +50,26 @@ impl<'a> Schedules<'a> {
     /// Defines, replaces or removes a backup target.
     pub async fn set_target(self, name: &str, target: Option<Target>) -> Result<(), RequestError> {
         self.ask(ScheduleRequest::SetTarget { name: name.into(), target }).await.map(drop)
+    }
+
+    /// The id of the repository that each target remembers. `None` below feature level 3.
+    pub async fn repositories(self) -> Result<Option<BTreeMap<String, String>>, RequestError> {
+        match self.ask(ScheduleRequest::Repositories).await {
+            Ok(Response::Schedules(ScheduleAnswer::Repositories(all))) => Ok(Some(all)),
+            Ok(other) => Err(unexpected(&other)),
+            Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Makes a target forget its repository. The scheduler may also make it remember one.
+    pub async fn set_repository(
+        self,
+        name: &str,
+        target: Target,
+        repository: Option<String>,
+    ) -> Result<(), RequestError> {
+        self.ask(ScheduleRequest::SetRepository { name: name.into(), target, repository }).await.map(drop)
     }
 
     /// For the scheduler: the open runs that have waited longest.

@@ -34,8 +34,9 @@ impl Request {
             },
             Self::Schedule(request) => match **request {
                 ScheduleRequest::List { .. } => Roles::INSPECT,
-                ScheduleRequest::Targets => Roles::OBSERVE.and(&[Role::Provisioner]),
+                ScheduleRequest::Targets | ScheduleRequest::Repositories => Roles::OBSERVE.and(&[Role::Provisioner]),
                 ScheduleRequest::SetTarget { .. }
+                | ScheduleRequest::SetRepository { .. }
                 | ScheduleRequest::Jobs
                 | ScheduleRequest::Finish { .. }
                 | ScheduleRequest::Purged

@@ -57,6 +57,13 @@ pub struct Target {
     pub instance_credentials: bool,
 }
 
+impl Target {
+    /// Whether both name the same directory, or the same prefix on the same server.
+    pub fn is_same_place(&self, other: &Self) -> bool {
+        (&self.url, &self.endpoint) == (&other.url, &other.endpoint)
+    }
+}
+
 /// One attempt at a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
@@ -160,6 +167,19 @@ pub enum ScheduleRequest {
         /// The volume.
         volume: VolumeId,
     },
+
+    // ---- level 3 ----
+    /// Answer: `Repositories`.
+    Repositories,
+    /// Makes a target remember its repository unless it remembers one, or forget it. Answer: `Response::Done`.
+    SetRepository {
+        /// The target's name.
+        name: String,
+        /// The target as the sender knows it. If it is somewhere else by now, nothing changes.
+        target: Target,
+        /// The repository's id. `None` forgets it.
+        repository: Option<String>,
+    },
 }
 
 impl ScheduleRequest {
@@ -167,8 +187,14 @@ impl ScheduleRequest {
     pub fn is_schedulers(&self) -> bool {
         match self {
             Self::Jobs | Self::Finish { .. } | Self::Purged | Self::Forget { .. } => true,
-            Self::List { .. } | Self::Targets | Self::SetTarget { .. } => false,
+            Self::SetRepository { repository, .. } => repository.is_some(),
+            Self::List { .. } | Self::Targets | Self::SetTarget { .. } | Self::Repositories => false,
         }
+    }
+
+    /// What it does, if that needs feature level 3.
+    pub fn level_3_feature(&self) -> Option<&'static str> {
+        matches!(self, Self::Repositories | Self::SetRepository { .. }).then_some("remembering a target's repository")
     }
 
     /// Checks the sizes of its texts.
@@ -176,10 +202,12 @@ impl ScheduleRequest {
     /// # Errors
     /// A message that states the rule.
     pub fn check(&self) -> Result<(), String> {
-        let Self::SetTarget { name, target: Some(Target { url, key_file, endpoint, region, .. }) } = self else {
-            return Ok(());
+        let (name, Target { url, key_file, endpoint, region, .. }, repository) = match self {
+            Self::SetTarget { name, target: Some(target) } => (name, target, &None),
+            Self::SetRepository { name, target, repository } => (name, target, repository),
+            _ => return Ok(()),
         };
-        if [key_file, endpoint, region]
+        if [key_file, endpoint, region, repository]
             .into_iter()
             .flatten()
             .chain([url])
@@ -202,4 +230,6 @@ pub enum ScheduleAnswer {
     Jobs(Vec<Job>),
     /// Purged volumes.
     Purged(Vec<VolumeId>),
+    /// The id of the repository that each target remembers, by the target's name. Level 3.
+    Repositories(BTreeMap<String, String>),
 }

@@ -282,6 +282,8 @@ pub(crate) enum ScheduleCommand {
     Forget { volume: VolumeId },
     /// Defines, replaces or removes a backup target.
     SetTarget { name: String, target: Option<Target> },
+    /// Makes a target remember or forget its repository. Feature level 3.
+    SetRepository { name: String, target: Target, repository: Option<String> },
 }
 
 /// A purge with its event: both take effect or neither.

@@ -1,6 +1,6 @@
 //! What each release can read. The simulator checks that nothing else is written before an upgrade is finalized.
 
-use crate::command::{ClusterCommand, Command, FamilyCommand, Proposal, VolumesCommand};
+use crate::command::{ClusterCommand, Command, FamilyCommand, Proposal, ScheduleCommand, VolumesCommand};
 use holdfast_wire::codec;
 use holdfast_wire::level::Level;
 use serde::Serialize;
@@ -36,6 +36,7 @@ pub fn release_reads_entry(release: Level, data: &[u8]) -> bool {
                 && views.iter().flat_map(|view| &view.steps).all(|step| variant(step) < known.view_steps)
         }
         Command::Cluster(ClusterCommand::Form { feature_level, .. }) => Level(feature_level) <= release,
+        Command::Cluster(ClusterCommand::Schedule(ScheduleCommand::SetRepository { .. })) => false,
         Command::Cluster(command) => variant(&command) < known.cluster_commands,
     }
 }

@@ -106,6 +106,7 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("aop", schedules(ScheduleRequest::Targets)),
         ("a", schedules(ScheduleRequest::SetTarget { name: name(), target: None })),
         ("a", schedules(ScheduleRequest::Jobs)),
+        ("aop", schedules(ScheduleRequest::Repositories)),
         ("ap", Request::CreateCredential(new)),
         ("aop", Request::ListCredentials { after: CredentialId(0) }),
         ("ap", Request::RevokeCredential { name: "b".into() }),

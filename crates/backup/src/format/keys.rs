@@ -78,6 +78,11 @@ impl Config {
         Ok(serde_json::from_value(value).ok().filter(is_sound))
     }
 
+    /// The repository's id, which no other repository has unless it is a copy.
+    pub fn id(&self) -> String {
+        self.salt.chars().take(16).collect()
+    }
+
     pub fn encode(&self) -> Bytes {
         serde_json::to_vec(self).expect("it has only strings and numbers").into()
     }

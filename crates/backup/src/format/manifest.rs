@@ -6,6 +6,26 @@ use holdfast_types::{ClusterId, Timestamp, VolumeId};
 use holdfast_wire::namespace::{Labels, Limits};
 use holdfast_wire::open::OpenPolicy;
 use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The label of a partial backup. Its value is the number of files that could not be read in full.
+const PARTIAL_LABEL: &str = "holdfast.io/partial";
+
+/// What tells a volume from all others. Its name does not: that may be reused, changed, or taken in another cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct VolumeKey {
+    /// Its cluster.
+    pub cluster: ClusterId,
+    /// Its id there.
+    pub id: VolumeId,
+}
+
+/// The first eight digits of the cluster's id, and the volume's id: `3fa9c2d1/17`. No volume's name contains a slash.
+impl fmt::Display for VolumeKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}/{}", self.cluster.0 >> 96, self.id.0)
+    }
+}
 
 /// The snapshot that a backup holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +52,13 @@ pub struct Origin {
     pub open: OpenPolicy,
 }
 
+impl Origin {
+    /// Its volume.
+    pub fn key(&self) -> VolumeKey {
+        VolumeKey { cluster: self.cluster, id: self.source }
+    }
+}
+
 /// A backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
@@ -47,6 +74,24 @@ pub struct Backup {
     pub bytes: u64,
     /// Its files, directories and other inodes.
     pub inodes: u64,
+    /// In a listing: a prune that has taken it for abandoned may yet delete it. This is not stored.
+    #[serde(skip)]
+    pub is_unconfirmed: bool,
+}
+
+impl Backup {
+    /// Whether it lacks data that was damaged in the volume.
+    pub fn is_partial(&self) -> bool {
+        self.labels.contains_key(PARTIAL_LABEL)
+    }
+
+    /// Records how many files could not be read in full.
+    pub(crate) fn set_unread(&mut self, files: u64) {
+        match files {
+            0 => self.labels.remove(PARTIAL_LABEL),
+            _ => self.labels.insert(PARTIAL_LABEL.into(), files.to_string()),
+        };
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ mod segment;
 mod tree;
 
 pub use keys::{Config, Id, Keys, random};
-pub use manifest::{Backup, Manifest, Origin};
+pub use manifest::{Backup, Manifest, Origin, VolumeKey};
 pub use names::{BackupId, CONFIGS, Folder, PACK_BYTES_MAX, PackName, RunId, RunName};
 pub use pack::{PackBuilder, Slot, read_table};
 pub use record::{Entry, Outline, Record, Trail, Version};

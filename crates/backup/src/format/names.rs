@@ -22,6 +22,8 @@ pub enum Folder {
     Confirmed,
     /// A prune may delete the manifest at any time, unless the backup was complete before.
     Aborted,
+    /// The backup is being removed. Any prune finishes that. Release 0.2.0 ignores it.
+    Removed,
     /// A prune may delete the pack at any time.
     Condemned,
     /// A blob in the pack has failed its check.
@@ -31,6 +33,18 @@ pub enum Folder {
 }
 
 impl Folder {
+    pub const ALL: [Self; 9] = [
+        Self::Packs,
+        Self::Manifests,
+        Self::Backups,
+        Self::Confirmed,
+        Self::Aborted,
+        Self::Removed,
+        Self::Condemned,
+        Self::Damaged,
+        Self::Running,
+    ];
+
     pub fn name(self) -> &'static str {
         match self {
             Self::Packs => "packs",
@@ -38,6 +52,7 @@ impl Folder {
             Self::Backups => "backups",
             Self::Confirmed => "confirmed",
             Self::Aborted => "aborted",
+            Self::Removed => "removed",
             Self::Condemned => "condemned",
             Self::Damaged => "damaged",
             Self::Running => "running",
@@ -83,10 +98,10 @@ impl FromStr for BackupId {
 pub struct RunId(pub u64);
 
 /// The name of a run's marker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunName {
     pub run: RunId,
-    /// For a backup, a hash of the volume's name. For a restore, the backup's id.
+    /// For a backup, a hash of the volume's key. For a restore, the backup's id.
     pub subject: u64,
 }
 

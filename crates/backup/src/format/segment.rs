@@ -24,6 +24,9 @@ const SUMMED_BLOCKS_MIN: usize = 3;
 /// A part stays in use while one in this many of its blocks is current. That bounds the dead bytes of a backup.
 const DEAD_RATIO_MAX: usize = 4;
 
+/// The content of a segment that could not be read. No blob has this id, so release 0.2.0 reports the segment as lost.
+const UNREAD: Id = Id([0; 32]);
+
 /// A set of a segment's blocks. Bytes that go with one are those blocks in order; only a file's last block is short.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocks([u64; 4]);
@@ -131,6 +134,15 @@ impl Segment {
         Self { index, blocks, content, sums: None, parts: vec![Part { blob: content, blocks }] }
     }
 
+    /// Stands for data that is damaged in the volume.
+    pub fn unread(index: u64, blocks: Blocks) -> Self {
+        Self::whole(index, blocks, UNREAD)
+    }
+
+    pub fn is_unread(&self) -> bool {
+        self.content == UNREAD
+    }
+
     /// Gives a whole segment its sums, and makes it share what it can with an earlier segment, given with its sums.
     /// Returns the plain sums and the plain last part, unless that is an earlier one.
     pub fn encode(
@@ -203,7 +215,7 @@ impl Segment {
 
     /// The blobs that a restore needs.
     pub fn data_blobs(&self) -> impl Iterator<Item = &Id> {
-        self.parts.iter().map(|part| &part.blob)
+        self.parts.iter().map(|part| &part.blob).filter(|blob| **blob != UNREAD)
     }
 
     /// All blobs that it refers to.

@@ -2,8 +2,9 @@
 
 use super::model::{ROOT, Volume, name, noise};
 use super::world::World;
-use crate::{Error, Options};
+use crate::{Error, Keep, Options};
 use bytes::Bytes;
+use std::time::Duration;
 
 fn sample() -> Volume {
     let mut volume = Volume::new();
@@ -42,7 +43,10 @@ async fn any_damaged_object_is_reported_and_the_next_backup_is_whole() {
             world.options.create = false;
             let process = world.open().await;
             let verified = process.verify().await;
-            assert!(!verified.damaged.is_empty() || verified.objects == [path.clone()], "{context}");
+            assert!(
+                !verified.damaged.is_empty() || [verified.to_replace, verified.packs].concat() == [path.clone()],
+                "{context}"
+            );
             match process.restore(id, false).await {
                 Ok((restored, _)) => {
                     assert!(restored.contents() == volume.contents() && verified.sound == [id], "{context}")
@@ -56,9 +60,73 @@ async fn any_damaged_object_is_reported_and_the_next_backup_is_whole() {
             let next = process.back_up(&volume).await.unwrap().backup.id;
             process.prune(&[id]).await.expect(&context);
             let verified = process.verify().await;
-            assert!(process.holds(next, &volume).await && verified.objects.is_empty(), "{context}");
+            assert!(
+                process.holds(next, &volume).await && verified.packs.is_empty() && verified.to_replace.is_empty(),
+                "{context}"
+            );
         }
     }
+}
+
+#[tokio::test]
+async fn lost_markers_are_reported_and_replaced_and_cost_no_backup() {
+    let (start, volume) = (World::new(10_000), sample());
+    let id = start.open().await.back_up(&volume).await.unwrap().backup.id;
+    for folders in [&["backups"][..], &["confirmed"], &["backups", "confirmed"]] {
+        for by_prune in [true, false] {
+            let (world, lost) = (start.fork(), Vec::from_iter(folders.iter().map(|folder| format!("{folder}/{id}"))));
+            world.objects().retain(|path, _| !lost.contains(path));
+            let process = world.open().await;
+            assert_eq!(process.verify().await.to_replace, lost);
+            assert_eq!(process.ids().await.contains(&id), lost.len() == 1);
+            if by_prune {
+                assert_eq!(process.prune(&[]).await.unwrap().replaced, lost);
+            } else {
+                process.back_up(&Volume::new()).await.unwrap();
+            }
+            let verified = process.verify().await;
+            assert!(verified.to_replace.is_empty() && verified.sound.contains(&id), "{lost:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn rules_remove_no_backup_in_favour_of_a_damaged_one() {
+    let (start, old, mut new) = (World::new(10_000), sample(), sample());
+    let first = start.open().await.back_up(&old).await.unwrap().backup.id;
+    let before = start.objects().clone();
+    new.file("new", &noise(2, 3000));
+    let second = start.open().await.back_up(&new).await.unwrap().backup.id;
+    let added = Vec::from_iter(start.objects().clone().into_iter().filter(|(path, _)| !before.contains_key(path)));
+    for (path, _) in added.into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
+        let world = start.fork();
+        world.objects().remove(&path);
+        let process = world.open().await;
+        match process.prune_by(Keep::default(), Duration::ZERO).await {
+            Ok(pruned) => assert_eq!(pruned.damaged, [second], "{path}"),
+            Err(error) => assert!(error.to_string().contains(&second.to_string()), "{path}: {error}"),
+        }
+        assert!(process.ids().await.contains(&first) && process.holds(first, &old).await, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_repository_is_started_only_where_none_is_expected_and_nothing_is_left_of_one() {
+    let mut world = World::new(10_000);
+    let process = world.open().await;
+    process.back_up(&sample()).await.unwrap();
+    world.options.expected = Some(process.bucket.id());
+    assert!(!world.open().await.bucket.is_new());
+    let (mut empty, mut other) = (World::new(10_000), World::new(10_000));
+    other.open().await;
+    for (place, objects) in [(&mut empty, 0), (&mut other, 2)] {
+        place.options = world.options.clone();
+        assert!(matches!(place.try_open().await, Err(Error::OtherRepository { .. })));
+        assert_eq!(place.objects().len(), objects);
+    }
+    world.options.expected = None;
+    world.objects().retain(|path, _| path.starts_with("packs/"));
+    assert!(matches!(world.try_open().await, Err(Error::Damaged(_))));
 }
 
 #[tokio::test]

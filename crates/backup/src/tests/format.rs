@@ -32,7 +32,7 @@ fn history() -> [Volume; 2] {
 
 /// Each line is `KEY PATH=HEX`, where the key `-` means none. Never change the file.
 #[tokio::test]
-async fn repositories_of_format_1_restore() {
+async fn repositories_of_format_1_verify_restore_and_accept_backups() {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-1.txt");
     let text = std::fs::read_to_string(fixture).unwrap();
     for key in ["-", "passphrase"] {
@@ -45,9 +45,17 @@ async fn repositories_of_format_1_restore() {
         let process = world.open().await;
         let ids = process.ids().await;
         assert_eq!(ids.len(), 2);
-        for (id, volume) in ids.into_iter().zip(history()) {
-            assert!(process.holds(id, &volume).await, "{key}");
+        for (id, volume) in ids.iter().zip(history()) {
+            assert!(process.holds(*id, &volume).await, "{key}");
         }
+        let verified = process.verify().await;
+        assert!(verified.sound == ids && verified.to_replace.is_empty() && verified.packs.is_empty(), "{verified:?}");
+        let [_, mut volume] = history();
+        volume.file("new", b"data");
+        let created = process.back_up(&volume).await.unwrap();
+        assert_eq!(created.bytes_read, 4, "it builds on the old backups");
+        assert_eq!(process.prune(&ids).await.unwrap().removed.len(), 2);
+        assert!(process.holds(created.backup.id, &volume).await, "{key}");
     }
 }
 

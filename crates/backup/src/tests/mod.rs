@@ -3,6 +3,9 @@
 mod damage;
 mod format;
 mod increments;
+mod life;
 mod model;
+mod partial;
 mod races;
+mod room;
 mod world;

@@ -4,6 +4,7 @@ use crate::format::Entry;
 use crate::volume::{Answer, Sink, Source, SourceFile, Stat};
 use bytes::Bytes;
 use futures_util::FutureExt;
+use holdfast_client::ClientError;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId, Timestamp};
@@ -29,12 +30,14 @@ pub struct Node {
     pub mtime: Timestamp,
     pub xattrs: BTreeMap<Bytes, Bytes>,
     pub open: Option<OpenPolicy>,
+    /// Its first segment cannot be read.
+    pub is_damaged: bool,
 }
 
 impl Node {
     fn new(node: NewNode) -> Self {
         let (size, blocks, atime, mtime, xattrs, open) = Default::default();
-        Self { node, owner: (0o644, 0, 0), size, blocks, atime, mtime, xattrs, open }
+        Self { node, owner: (0o644, 0, 0), size, blocks, atime, mtime, xattrs, open, is_damaged: false }
     }
 
     pub fn write(&mut self, mut offset: u64, mut data: &[u8]) {
@@ -217,6 +220,9 @@ impl SourceFile for Node {
     }
 
     fn read(&self, range: Range<u64>) -> Answer<'_, Bytes> {
+        if self.is_damaged && range.start < 1 << 20 {
+            return std::future::ready(Err(ClientError::Damaged)).boxed();
+        }
         let indexes = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
         let blocks: Vec<&[u8]> = indexes.map(|index| self.blocks.get(&index).map_or(&[0; BLOCK][..], |b| b)).collect();
         ready(Bytes::from(blocks.concat()).slice(..(range.end - range.start) as usize))

@@ -3,10 +3,9 @@
 //! A seed fixes the schedule, but not the objects' names. Those decide the order of a listing.
 
 use super::model::{Volume, noise};
-use super::world::{Process, World};
+use super::world::{Process, Running, World};
 use crate::{ABANDON_AFTER, BackupId, Error};
 use holdfast_types::prng::Prng;
-use tokio::task::JoinHandle;
 
 /// Files of 3 KB, of which a pack holds four.
 fn volume(files: impl IntoIterator<Item = u64>) -> Volume {
@@ -27,33 +26,7 @@ async fn two_backups() -> (World, BackupId, (BackupId, Volume)) {
     (world, old, (process.back_up(&half).await.unwrap().backup.id, half))
 }
 
-/// A command that runs only when it is allowed to, and is killed when this is dropped.
-struct Running<T>(Process, JoinHandle<T>);
-
-impl<T: Send + 'static> Running<T> {
-    async fn start<F: Future<Output = T> + Send + 'static>(world: &World, command: impl FnOnce(Process) -> F) -> Self {
-        let process = world.open().await;
-        drop(process.allow(0));
-        Self(process.clone(), tokio::spawn(command(process)))
-    }
-
-    /// Returns the result if the command ends within these steps.
-    async fn run(&mut self, steps: u64) -> Option<T> {
-        let paused = self.0.allow(steps);
-        tokio::select! {
-            result = &mut self.1 => Some(result.unwrap()),
-            () = paused => None,
-        }
-    }
-}
-
-impl<T> Drop for Running<T> {
-    fn drop(&mut self) {
-        self.1.abort();
-    }
-}
-
-/// Checks that every listed backup is whole, also after a last prune, which must leave no marker.
+/// Checks that every listed backup is whole, also after a last prune, which must leave no needless marker.
 async fn check(world: &World, kept: &(BackupId, Volume), context: &str) {
     let process = world.open().await;
     for _ in 0..2 {
@@ -62,8 +35,12 @@ async fn check(world: &World, kept: &(BackupId, Volume), context: &str) {
         assert!(damaged.is_empty(), "{context}: {damaged:?}");
         process.prune(&[]).await.unwrap();
     }
-    let is_marker = |path: &&String| ["condemned/", "aborted/", "running/"].iter().any(|start| path.starts_with(start));
-    assert_eq!(world.objects().keys().find(is_marker), None, "{context}");
+    let is_marker =
+        |path: &&String| ["condemned/", "aborted/", "removed/", "running/"].iter().any(|start| path.starts_with(start));
+    // A prune that has aborted such a backup may only be paused, so its marker must stay.
+    let unconfirmed = process.bucket.listing().await.unwrap().backups.into_iter().filter(|one| one.is_unconfirmed);
+    let needed: Vec<String> = unconfirmed.map(|backup| format!("aborted/{}", backup.id)).collect();
+    assert_eq!(world.objects().keys().filter(is_marker).find(|path| !needed.contains(path)), None, "{context}");
 }
 
 #[tokio::test]
@@ -86,6 +63,27 @@ async fn a_killed_backup_is_whole_or_not_listed_and_is_resumed() {
         assert!(process.holds(id, &new).await, "killed after {steps}");
     }
     assert!(least_sent < 1000, "what had arrived was sent again: {least_sent}");
+}
+
+#[tokio::test]
+async fn a_killed_command_is_not_taken_for_a_loss() {
+    let (start, old, kept) = two_backups().await;
+    for steps in 0.. {
+        let (world, copy) = (start.fork(), kept.1.clone());
+        let mut backup = Running::start(&world, |process| async move { process.back_up(&copy).await }).await;
+        let mut prune = Running::start(&world, |process| async move { process.prune(&[old]).await }).await;
+        let has_ended = prune.run(steps).await.is_some();
+        backup.run(steps).await;
+        drop((backup, prune));
+        let process = world.open().await;
+        assert_eq!(process.verify().await.to_replace, [""; 0], "{steps}");
+        let was_listed = process.ids().await.contains(&old);
+        process.prune(&[]).await.unwrap();
+        assert!(was_listed || !process.ids().await.contains(&old), "a removed backup has returned: {steps}");
+        if has_ended {
+            break;
+        }
+    }
 }
 
 #[tokio::test]

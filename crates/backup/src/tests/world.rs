@@ -2,10 +2,10 @@
 
 use super::model::Volume;
 use crate::bucket::Bucket;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::format::{BackupId, Folder, Origin};
 use crate::store::{Listed, Store};
-use crate::{Control, Created, Options, Prune, Pruned, Restored, Verified};
+use crate::{Control, Created, Keep, Options, Prune, Pruned, Restored, Verified};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -15,12 +15,26 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 /// A repository's objects, and the options to open it with.
 #[derive(Clone)]
 pub struct World {
     objects: Arc<Mutex<BTreeMap<String, Bytes>>>,
+    trouble: Arc<Mutex<Trouble>>,
     pub options: Options,
+}
+
+/// What goes wrong with requests.
+#[derive(Default)]
+pub struct Trouble {
+    /// The most bytes that the store holds.
+    pub capacity: Option<usize>,
+    /// Of each so many requests, one fails: before it takes effect, or after.
+    pub failing: Option<u64>,
+    pub requests: u64,
+    /// The writes that have failed, and may still arrive.
+    pub delayed: Vec<(String, Bytes)>,
 }
 
 /// One process's connection. Its writes and listings are not atomic, and its clock stands still.
@@ -43,12 +57,26 @@ impl World {
     pub fn new(pack_bytes: u64) -> Self {
         Self {
             objects: Arc::default(),
+            trouble: Arc::default(),
             options: Options { create: true, pack_bytes: Some(pack_bytes), ..Options::default() },
         }
     }
 
     pub fn fork(&self) -> Self {
-        Self { objects: Arc::new(Mutex::new(self.objects().clone())), options: self.options.clone() }
+        Self {
+            objects: Arc::new(Mutex::new(self.objects().clone())),
+            trouble: Arc::default(),
+            options: self.options.clone(),
+        }
+    }
+
+    pub fn trouble(&self) -> MutexGuard<'_, Trouble> {
+        self.trouble.lock().unwrap()
+    }
+
+    /// Lets the delayed writes arrive.
+    pub fn deliver(&self) {
+        self.objects().extend(self.trouble().delayed.drain(..));
     }
 
     pub fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Bytes>> {
@@ -62,7 +90,9 @@ impl World {
     pub async fn try_open(&self) -> Result<Process> {
         let (allowed, waiting) = (watch::Sender::new(u64::MAX), watch::Sender::new(0));
         let connection = Arc::new(Connection { world: self.clone(), steps: AtomicU64::new(0), allowed, waiting });
+        let trouble = std::mem::take(&mut *self.trouble());
         let bucket = Bucket::open(Arc::clone(&connection) as Arc<dyn Store>, &self.options).await?;
+        *self.trouble() = trouble;
         Ok(Process { bucket: Arc::new(bucket), connection })
     }
 
@@ -82,12 +112,16 @@ impl Process {
     }
 
     pub async fn back_up(&self, volume: &Volume) -> Result<Created> {
-        let (origin, labels) = (Origin::default(), BTreeMap::new());
-        crate::create::create(&self.bucket, Arc::new(volume.clone()), &origin, &labels, &Control::default()).await
+        self.back_up_as(volume, &Origin::default()).await
+    }
+
+    pub async fn back_up_as(&self, volume: &Volume, origin: &Origin) -> Result<Created> {
+        crate::create::create(&self.bucket, Arc::new(volume.clone()), origin, &BTreeMap::new(), &Control::default())
+            .await
     }
 
     pub async fn restore(&self, id: BackupId, salvage: bool) -> Result<(Volume, Restored)> {
-        let (manifest, sink) = (self.bucket.complete_manifest(id).await?, Arc::new(Mutex::new(Volume::new())));
+        let (manifest, sink) = (self.bucket.manifest(id).await?, Arc::new(Mutex::new(Volume::new())));
         let restored =
             crate::restore::restore(&self.bucket, &manifest, sink.clone(), salvage, &Control::default()).await?;
         let volume = sink.lock().unwrap().clone();
@@ -101,12 +135,16 @@ impl Process {
     }
 
     pub async fn ids(&self) -> Vec<BackupId> {
-        let listing = self.bucket.listing().await.unwrap();
-        listing.backups.iter().map(|backup| backup.id).chain(listing.unreadable).collect()
+        self.bucket.listing().await.unwrap().ids().collect()
     }
 
     pub async fn verify(&self) -> Verified {
-        crate::verify::verify(&self.bucket, &self.ids().await, false, &Control::default()).await.unwrap()
+        self.try_verify().await.unwrap()
+    }
+
+    pub async fn try_verify(&self) -> Result<Verified> {
+        let ids: Vec<BackupId> = self.bucket.listing().await?.ids().collect();
+        crate::verify::verify(&self.bucket, &ids, false, &Control::default()).await
     }
 
     /// A prune that takes every other command for dead, as one with a wrong clock would.
@@ -115,8 +153,48 @@ impl Process {
     }
 
     pub async fn prune_after(&self, remove: &[BackupId], abandon_after: Duration) -> Result<Pruned> {
-        crate::prune::prune(&self.bucket, &Prune { remove: remove.to_vec(), abandon_after }, &Control::default()).await
+        let wanted = Prune { remove: remove.to_vec(), abandon_after, ..Prune::default() };
+        crate::prune::prune(&self.bucket, &wanted, &Control::default()).await
     }
+
+    pub async fn prune_by(&self, keep: Keep, abandon_after: Duration) -> Result<Pruned> {
+        let expired = keep.expired(&self.bucket.listing().await?.backups);
+        crate::prune::prune(&self.bucket, &Prune { expired, abandon_after, ..Prune::default() }, &Control::default())
+            .await
+    }
+}
+
+/// A command that runs only when it is allowed to, and is killed when this is dropped.
+pub struct Running<T>(Process, JoinHandle<T>);
+
+impl<T: Send + 'static> Running<T> {
+    pub async fn start<F: Future<Output = T> + Send + 'static>(
+        world: &World,
+        command: impl FnOnce(Process) -> F,
+    ) -> Self {
+        let process = world.open().await;
+        drop(process.allow(0));
+        Self(process.clone(), tokio::spawn(command(process)))
+    }
+
+    /// Returns the result if the command ends within these steps.
+    pub async fn run(&mut self, steps: u64) -> Option<T> {
+        let paused = self.0.allow(steps);
+        tokio::select! {
+            result = &mut self.1 => Some(result.unwrap()),
+            () = paused => None,
+        }
+    }
+}
+
+impl<T> Drop for Running<T> {
+    fn drop(&mut self) {
+        self.1.abort();
+    }
+}
+
+fn refused() -> Error {
+    Error::Store { action: "reach", object: "memory".into(), reason: "it is troubled".into() }
 }
 
 impl Connection {
@@ -132,7 +210,21 @@ impl Connection {
         &'a self,
         work: impl FnOnce(&mut BTreeMap<String, Bytes>) -> T + Send + 'a,
     ) -> BoxFuture<'a, Result<T>> {
-        self.step().map(move |()| Ok(work(&mut self.world.objects()))).boxed()
+        async move {
+            self.step().await;
+            let (failure, takes_effect) = self.next_failure();
+            let result = takes_effect.then(|| work(&mut self.world.objects()));
+            result.filter(|_| !failure).ok_or_else(refused)
+        }
+        .boxed()
+    }
+
+    /// Whether the next request fails, and whether it takes effect.
+    fn next_failure(&self) -> (bool, bool) {
+        let mut trouble = self.world.trouble();
+        trouble.requests += 1;
+        let is_one_of = |times: u64| trouble.failing.is_some_and(|each| trouble.requests.is_multiple_of(each * times));
+        (is_one_of(1), !is_one_of(2))
     }
 
     fn list_half(&self, folder: Folder, half: bool) -> BoxFuture<'_, Result<Vec<Listed>>> {
@@ -152,7 +244,14 @@ impl Store for Connection {
     fn put<'a>(&'a self, path: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
         async move {
             let torn = bytes.slice(..bytes.len() / 2);
-            self.with(|objects| _ = objects.insert(path.into(), torn)).await?;
+            let capacity = self.world.trouble().capacity;
+            if capacity.is_some_and(|capacity| self.world.bytes() + bytes.len() > capacity) {
+                return Err(Error::Full { object: path.into(), reason: "it is full".into() });
+            }
+            if let Err(error) = self.with(|objects| _ = objects.insert(path.into(), torn)).await {
+                self.world.trouble().delayed.push((path.into(), bytes));
+                return Err(error);
+            }
             self.with(|objects| _ = objects.get_mut(path).map(|object| *object = bytes)).await
         }
         .boxed()
@@ -184,6 +283,10 @@ impl Store for Connection {
 
     fn sync(&self, _: Folder) -> BoxFuture<'_, Result<()>> {
         std::future::ready(Ok(())).boxed()
+    }
+
+    fn make_folders(&self) -> BoxFuture<'_, ()> {
+        std::future::ready(()).boxed()
     }
 
     fn sweep(&self, folder: Folder, _: i64) -> BoxFuture<'_, Result<()>> {

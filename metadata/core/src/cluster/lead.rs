@@ -359,6 +359,13 @@ impl ClusterLead {
     }
 
     fn schedule_request(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, request: Box<ScheduleRequest>) {
+        match request.level_3_feature().map(|feature| cx.replica.machine.level().require(Level::V3, feature)) {
+            Some(Err(error)) if cx.replica.is_ready_to_lead() => return cx.refuse(asker, error.into()),
+            Some(Err(_)) => {
+                return cx.refuse(asker, MetadataError::Unavailable { reason: "the leader is new; try again".into() });
+            }
+            Some(Ok(())) | None => {}
+        }
         let uptime_ms = self.uptime.read(&cx.replica.machine.credentials, cx.clock.now());
         match scheduling::command(&cx.replica.machine, &request, uptime_ms) {
             Some(command) => self.propose_for(cx, asker, ClusterCommand::Schedule(command)),

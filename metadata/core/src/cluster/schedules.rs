@@ -3,7 +3,7 @@
 //! Invariant: a progress is replaced only by the one that the leader derived from it.
 
 use crate::error::{Applied, Fail};
-use crate::tables::schedule::{self as rows, ProgressRow};
+use crate::tables::schedule::{self as rows, ProgressRow, RepositoryRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::VolumeId;
@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 pub(crate) struct Schedules {
     progress: BTreeMap<(VolumeId, Task), ProgressRow>,
     targets: BTreeMap<String, Target>,
+    /// By the name of their target.
+    repositories: BTreeMap<String, String>,
 }
 
 impl Schedules {
@@ -29,6 +31,11 @@ impl Schedules {
             let (key, value) = pair?;
             all.targets.insert(String::from_utf8_lossy(&key[1..]).into_owned(), decode(&key, &value)?);
         }
+        for pair in view.range(KeyRange::prefix(vec![rows::REPOSITORY])) {
+            let (key, value) = pair?;
+            let RepositoryRow(id) = decode(&key, &value)?;
+            all.repositories.insert(String::from_utf8_lossy(&key[1..]).into_owned(), id);
+        }
         Ok(all)
     }
 
@@ -38,6 +45,10 @@ impl Schedules {
 
     pub(crate) fn targets(&self) -> &BTreeMap<String, Target> {
         &self.targets
+    }
+
+    pub(super) fn repositories(&self) -> &BTreeMap<String, String> {
+        &self.repositories
     }
 
     /// Replaces a progress, unless it has changed since the leader read it.
@@ -57,8 +68,34 @@ impl Schedules {
         }
     }
 
-    /// Defines, replaces or removes a target.
+    /// Remembers a target's repository unless it has one, or forgets it. `seen` is the target as the caller knows it.
+    pub(super) fn set_repository(&mut self, txn: &mut Txn<'_>, name: &str, seen: &Target, id: Option<&str>) {
+        match id {
+            _ if !self.is_at(name, seen) => {}
+            Some(_) if self.repositories.contains_key(name) => {}
+            Some(id) => {
+                txn.put(rows::repository(name), &RepositoryRow(id.into()));
+                self.repositories.insert(name.into(), id.into());
+            }
+            None => self.forget_repository(txn, name),
+        }
+    }
+
+    fn is_at(&self, name: &str, place: &Target) -> bool {
+        self.targets.get(name).is_some_and(|target| target.is_same_place(place))
+    }
+
+    fn forget_repository(&mut self, txn: &mut Txn<'_>, name: &str) {
+        if self.repositories.remove(name).is_some() {
+            txn.remove(rows::repository(name));
+        }
+    }
+
+    /// Defines, replaces or removes a target. It remembers its repository while it stays in its place.
     pub(super) fn set_target(&mut self, txn: &mut Txn<'_>, name: &str, target: Option<&Target>) -> Applied<()> {
+        if target.is_none_or(|target| !self.is_at(name, target)) {
+            self.forget_repository(txn, name);
+        }
         match target {
             Some(_) if self.targets.len() >= TARGETS_MAX && !self.targets.contains_key(name) => {
                 let reason = format!("a cluster has at most {TARGETS_MAX} backup targets; volumes can share one");

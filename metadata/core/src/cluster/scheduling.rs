@@ -133,9 +133,16 @@ pub(super) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u
             Some(ScheduleCommand::Advance { uptime_ms, rows: next.map(|row| (key, row)).into_iter().collect() })
         }
         ScheduleRequest::Forget { volume } => Some(ScheduleCommand::Forget { volume: *volume }),
-        ScheduleRequest::List { .. } | ScheduleRequest::Targets | ScheduleRequest::Jobs | ScheduleRequest::Purged => {
-            None
-        }
+        ScheduleRequest::SetRepository { name, target, repository } => Some(ScheduleCommand::SetRepository {
+            name: name.clone(),
+            target: target.clone(),
+            repository: repository.clone(),
+        }),
+        ScheduleRequest::List { .. }
+        | ScheduleRequest::Targets
+        | ScheduleRequest::Jobs
+        | ScheduleRequest::Purged
+        | ScheduleRequest::Repositories => None,
     }
 }
 
@@ -156,7 +163,11 @@ pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> 
             purged.dedup();
             ScheduleAnswer::Purged(purged)
         }
-        ScheduleRequest::SetTarget { .. } | ScheduleRequest::Finish { .. } | ScheduleRequest::Forget { .. } => {
+        ScheduleRequest::Repositories => ScheduleAnswer::Repositories(machine.schedules.repositories().clone()),
+        ScheduleRequest::SetTarget { .. }
+        | ScheduleRequest::SetRepository { .. }
+        | ScheduleRequest::Finish { .. }
+        | ScheduleRequest::Forget { .. } => {
             unreachable!("these are commands")
         }
     })
@@ -237,6 +248,9 @@ impl Cluster {
             }
             ScheduleCommand::Forget { volume } if is_purged(self, *volume) => self.schedules.forget(txn, *volume),
             ScheduleCommand::Forget { .. } => {}
+            ScheduleCommand::SetRepository { name, target, repository } => {
+                self.schedules.set_repository(txn, name, target, repository.as_deref());
+            }
             ScheduleCommand::SetTarget { name, target } => {
                 let names_it = |row: &&VolumeEntryRow| !row.deleting && row.labels.get(TARGET_LABEL) == Some(name);
                 if let Some(user) = self.volumes.values().find(names_it).filter(|_| target.is_none()) {

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) const PROGRESS: u8 = 0x44;
 /// The backup targets.
 pub(crate) const TARGET: u8 = 0x45;
+/// The repository that each target remembers. Feature level 3.
+pub(crate) const REPOSITORY: u8 = 0x4f;
 
 /// The progress of one task of a volume. It stays until the volume is purged. Times are readings of the uptime.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +40,12 @@ impl Row for ProgressRow {}
 
 impl Row for Target {}
 
+/// The id of the repository that a target's first run found or started.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RepositoryRow(pub(crate) String);
+
+impl Row for RepositoryRow {}
+
 /// Key of a task's progress.
 pub(crate) fn progress(volume: VolumeId, task: Task) -> Vec<u8> {
     Key::of(PROGRESS).number(volume.0).number(u64::from(task == Task::Backup)).done()
@@ -51,4 +59,9 @@ pub(crate) fn progress_in(key: &[u8]) -> (VolumeId, Task) {
 /// Key of a target.
 pub(crate) fn target(name: &str) -> Vec<u8> {
     Key::of(TARGET).name(name.as_bytes()).done()
+}
+
+/// Key of a target's repository.
+pub(crate) fn repository(name: &str) -> Vec<u8> {
+    Key::of(REPOSITORY).name(name.as_bytes()).done()
 }

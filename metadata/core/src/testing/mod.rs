@@ -48,6 +48,7 @@ mod snapshots;
 mod sources;
 mod staging;
 mod storage;
+mod targets;
 mod views;
 
 use self::disk::ShardDisk;
