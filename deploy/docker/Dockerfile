@@ -11,6 +11,8 @@ ARG HOLDFAST_COMMIT
 RUN cargo build --locked --release --package holdfast
 
 FROM debian:bookworm-slim
+# For backups over HTTPS.
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 COPY --from=build /source/target/release/holdfast /usr/bin/holdfast
 # Root mounts with mount(2), so fuse3 is not needed. Mounts leave a plugin's container with nsenter and unshare, which this image has.
 ENTRYPOINT ["/usr/bin/holdfast"]

@@ -63,7 +63,7 @@ Architecture: $architecture
 Maintainer: The Holdfast maintainers
 Installed-Size: $(du -sk "$usr" | cut -f1)
 Depends: ${libraries#shlibs:Depends=}, passwd
-Recommends: fuse3
+Recommends: ca-certificates, fuse3
 Section: admin
 Priority: optional
 Description: fault-tolerant distributed POSIX file system

@@ -132,6 +132,22 @@ fn extra_variables_reach_the_servers_and_the_mounts() {
 }
 
 #[test]
+fn the_secrets_for_backups_reach_only_the_metadata_servers() {
+    if !can_render("kubernetes::the_secrets_for_backups_reach_only_the_metadata_servers") {
+        return;
+    }
+    let objects = objects(&[
+        r#"-set=metadata.extraEnv=[{"name":"AWS_ACCESS_KEY_ID","value":"for-backups"}]"#,
+        r#"-set=metadata.extraVolumes=[{"name":"for-backups","secret":{"secretName":"key"}}]"#,
+        r#"-set=metadata.extraVolumeMounts=[{"name":"for-backups","mountPath":"/key"}]"#,
+    ]);
+    let uses = |object: &serde_json::Value| object.to_string().matches("for-backups").count();
+    let users: Vec<_> = objects.iter().filter(|object| uses(object) > 0).collect();
+    let is_metadata = |name: &str| name.ends_with("-metadata");
+    assert!(matches!(users[..], [one] if uses(one) == 3 && one["metadata"]["name"].as_str().is_some_and(is_metadata)));
+}
+
+#[test]
 fn values_that_the_release_lacks_have_defaults_in_the_templates() {
     if !can_render("kubernetes::values_that_the_release_lacks_have_defaults_in_the_templates") {
         return;

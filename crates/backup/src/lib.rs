@@ -5,7 +5,7 @@
 //! | commands | `create`, `restore`, `verify`, `prune` |
 //! | volumes | `volume` (two traits), `cluster` (their implementation) |
 //! | blobs | `reader`, `writer`, `cursor` |
-//! | objects | `bucket`, `markers`, `presence`, `store`, `location`, `http` |
+//! | objects | `bucket`, `markers`, `presence`, `store`, `location`, `http`, `retry`, `failure` |
 //! | no I/O | `choose`, `format`, `index`, `keep` |
 //!
 //! Invariants:
@@ -21,6 +21,7 @@ mod control;
 mod create;
 mod cursor;
 mod error;
+mod failure;
 mod format;
 mod http;
 mod index;
@@ -33,6 +34,7 @@ mod prune;
 mod reader;
 mod repository;
 mod restore;
+mod retry;
 mod store;
 mod verify;
 mod volume;

@@ -5,22 +5,15 @@
 //! * The instance metadata service is asked for credentials only if [`Options::instance_credentials`] says so.
 
 use crate::error::{Error, Result};
+use crate::failure::explain;
 use crate::http::Connector;
 use crate::store::{Remote, Store};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use object_store::path::Path as ObjectPath;
-use object_store::{BackoffConfig, Certificate, ClientOptions, RetryConfig};
+use object_store::{Certificate, ClientOptions, RetryConfig};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
-
-/// The time for one request: a pack of 32 MiB, four at once, needs 0.2 MiB/s.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-/// The retries of a request, which ride out a restart of the server. The first request has few, so a typo fails quickly.
-const RETRIES: usize = 30;
-const RETRIES_FIRST: usize = 2;
-const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Sets of variables, each of which is a source of credentials if it is complete.
 const CREDENTIALS: [&[&str]; 4] = [
@@ -167,16 +160,13 @@ impl Location {
             },
             Self::S3 { bucket, prefix } => {
                 let builder = builder(&bucket, options)?;
-                let remote = |max_retries| {
-                    let backoff = BackoffConfig::default();
-                    let retry = RetryConfig { backoff, max_retries, retry_timeout: RETRY_TIMEOUT };
-                    match builder.clone().with_retry(retry).build() {
-                        Ok(s3) => Ok(Remote::s3(s3, &bucket, &prefix)),
-                        Err(error) => Err(Error::Invalid(format!("cannot use the S3 settings: {error}"))),
-                    }
+                let build = |builder: AmazonS3Builder| {
+                    builder.build().map_err(|e| Error::Invalid(format!("cannot use the S3 settings: {}", explain(&e))))
                 };
-                remote(RETRIES_FIRST)?.probe().await?;
-                Ok(Arc::new(remote(RETRIES)?))
+                let with_checksums = build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?;
+                let remote = Remote::s3(build(builder)?, with_checksums, &bucket, &prefix);
+                remote.probe().await?;
+                Ok(Arc::new(remote))
             }
         }
     }
@@ -240,7 +230,9 @@ fn builder(bucket: &str, options: &Options) -> Result<AmazonS3Builder> {
         return Err(Error::Invalid(format!("{region:?} is not a region, such as us-east-1")));
     }
     let is_plain = endpoint.as_deref().map(check_endpoint).transpose()?.unwrap_or(false);
-    let mut client = ClientOptions::new().with_timeout(REQUEST_TIMEOUT).with_allow_http(is_plain);
+    // `crate::retry` limits and repeats the requests.
+    let no_retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+    let mut client = ClientOptions::new().with_timeout_disabled().with_allow_http(is_plain);
     if let Some(file) = settings.get("AWS_CA_BUNDLE") {
         let unusable = |reason: String| Error::Invalid(format!("cannot use AWS_CA_BUNDLE ({file}): {reason}"));
         let pem = std::fs::read(file).map_err(|error| unusable(error.to_string()))?;
@@ -260,7 +252,7 @@ fn builder(bucket: &str, options: &Options) -> Result<AmazonS3Builder> {
     if let Some(endpoint) = endpoint {
         builder = builder.with_config(Key::S3Endpoint, endpoint);
     }
-    Ok(builder.with_region(region).with_bucket_name(bucket).with_http_connector(Connector))
+    Ok(builder.with_retry(no_retry).with_region(region).with_bucket_name(bucket).with_http_connector(Connector))
 }
 
 /// Returns whether it is plain HTTP.

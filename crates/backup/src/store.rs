@@ -5,7 +5,9 @@
 
 use crate::control::joined;
 use crate::error::{Error, Result};
+use crate::failure::{explain, is_full, may_pass, status};
 use crate::format::{CONFIGS, Folder};
+use crate::retry::{Limit, Retry};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
@@ -18,10 +20,8 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
-
-/// How long the first request may take.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An object in a listing.
 #[derive(Clone, Debug)]
@@ -59,15 +59,27 @@ pub trait Store: Send + Sync {
 /// A bucket or a directory.
 pub struct Remote {
     objects: Box<dyn ObjectStore>,
+    /// The same bucket, with a checksum on each write. Object Lock demands that, and some servers refuse it.
+    with_checksums: Option<Box<dyn ObjectStore>>,
+    demands_checksums: AtomicBool,
+    retry: Retry,
     prefix: String,
     url: String,
     directory: Option<PathBuf>,
 }
 
 impl Remote {
-    pub fn s3(s3: AmazonS3, bucket: &str, prefix: &str) -> Self {
+    pub fn s3(s3: AmazonS3, with_checksums: AmazonS3, bucket: &str, prefix: &str) -> Self {
         let url = format!("s3://{bucket}/{prefix}").trim_end_matches('/').to_owned();
-        Self { objects: Box::new(s3), prefix: prefix.into(), url, directory: None }
+        Self {
+            objects: Box::new(s3),
+            with_checksums: Some(Box::new(with_checksums)),
+            demands_checksums: false.into(),
+            retry: Retry::Patiently,
+            prefix: prefix.into(),
+            url,
+            directory: None,
+        }
     }
 
     pub async fn directory(path: PathBuf, create: bool) -> Result<Self> {
@@ -87,14 +99,20 @@ impl Remote {
             Ok(_) => {}
         }
         let local = LocalFileSystem::new_with_prefix(&path).map_err(|error| unusable(error.to_string()))?;
-        Ok(Self { objects: Box::new(local.with_fsync(true)), prefix: String::new(), url, directory: Some(path) })
+        Ok(Self {
+            objects: Box::new(local.with_fsync(true)),
+            with_checksums: None,
+            demands_checksums: false.into(),
+            retry: Retry::Never,
+            prefix: String::new(),
+            url,
+            directory: Some(path),
+        })
     }
 
     /// Checks that the server answers, has the bucket and accepts the credentials.
     pub async fn probe(&self) -> Result<()> {
-        let reason = format!("the server did not answer within {PROBE_TIMEOUT:?}; check the endpoint");
-        let silent = Error::Store { action: "list", object: self.url.clone(), reason };
-        tokio::time::timeout(PROBE_TIMEOUT, self.list(Folder::Running)).await.map_err(|_| silent)?.map(drop)
+        self.list_with(Retry::Briefly, Folder::Running).await.map(drop)
     }
 
     fn locate(&self, path: &str) -> ObjectPath {
@@ -112,19 +130,67 @@ impl Remote {
 
     /// Reads at most `limit` bytes.
     async fn read(&self, path: &str, range: Option<Range<u64>>, limit: u64) -> Result<Option<Bytes>> {
-        let read = async {
-            let found = self.objects.get_opts(&self.locate(path), GetOptions::new().with_range(range)).await?;
+        let read = || async {
+            let found = self.objects.get_opts(&self.locate(path), GetOptions::new().with_range(range.clone())).await?;
             if found.range.end.saturating_sub(found.range.start) > limit {
                 Ok(Bytes::new())
             } else {
                 found.bytes().await
             }
         };
-        match read.await {
+        let mut found = self.retry.run(limit, |time| time.on(read())).await;
+        if matches!(found, Err(object_store::Error::NotFound { .. })) && self.revalidate(path).await? {
+            found = read().await;
+        }
+        match found {
             Ok(bytes) => Ok(Some(bytes)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.failed("read", path, &error)),
         }
+    }
+
+    /// Opens the directories above a path. That makes an NFS client drop the names that it wrongly remembers as absent.
+    /// Returns whether the store is a directory.
+    async fn revalidate(&self, path: &str) -> Result<bool> {
+        let Some(root) = self.directory.clone() else { return Ok(false) };
+        let folder = path.split_once('/').map(|(folder, _)| root.join(folder));
+        let open = move || std::iter::once(root).chain(folder).for_each(|directory| _ = File::open(directory));
+        joined(tokio::task::spawn_blocking(open).await).map(|()| true)
+    }
+
+    async fn write(&self, path: &str, bytes: &Bytes, mode: PutMode) -> object_store::Result<()> {
+        let (location, size) = (&self.locate(path), bytes.len() as u64);
+        let put = |with_checksum: bool| {
+            let objects = self.with_checksums.as_ref().filter(|_| with_checksum).unwrap_or(&self.objects);
+            let mode = &mode;
+            self.retry
+                .run(size, move |time| time.on(objects.put_opts(location, bytes.clone().into(), mode.clone().into())))
+        };
+        let with_checksum = self.demands_checksums.load(Relaxed);
+        match put(with_checksum).await {
+            Err(error) if !with_checksum && status(&error) == Some(400) => {
+                put(true).await?;
+                self.demands_checksums.store(true, Relaxed);
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+
+    async fn list_with(&self, retry: Retry, folder: Folder) -> Result<Vec<Listed>> {
+        self.revalidate(folder.name()).await?;
+        let prefix = &self.locate(folder.name());
+        let list = |time: Limit| async move {
+            let (mut listing, start, mut all) = (self.objects.list(Some(prefix)), format!("{prefix}/"), Vec::new());
+            while let Some(object) = time.on(listing.try_next()).await? {
+                if let Some(name) = object.location.as_ref().strip_prefix(&start) {
+                    let modified_ms = object.last_modified.timestamp_millis();
+                    all.push(Listed { name: name.into(), bytes: object.size, modified_ms });
+                }
+            }
+            Ok(all)
+        };
+        retry.run(0, list).await.map_err(|error| self.failed("list", folder.name(), &error))
     }
 
     /// Runs `work` on a folder, if the store is a directory and has that folder.
@@ -154,17 +220,16 @@ impl Store for Remote {
             {
                 return Err(Error::NoRepository(self.url.clone()));
             }
-            let put = self.objects.put(&self.locate(path), bytes.into()).await;
-            put.map(drop).map_err(|error| self.failed("write", path, &error))
+            self.write(path, &bytes, PutMode::Overwrite).await.map_err(|error| self.failed("write", path, &error))
         }
         .boxed()
     }
 
     fn put_new<'a>(&'a self, path: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
         async move {
-            let put = self.objects.put_opts(&self.locate(path), bytes.clone().into(), PutMode::Create.into()).await;
-            match put {
-                Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
+            match self.write(path, &bytes, PutMode::Create).await {
+                Ok(()) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
+                Err(error) if may_pass(&error) => Err(self.failed("write", path, &error)),
                 // Some servers lack conditional writes, and some file systems hard links.
                 Err(_) => match self.get(path, 0).await? {
                     Some(_) => Ok(()),
@@ -185,23 +250,13 @@ impl Store for Remote {
     }
 
     fn list(&self, folder: Folder) -> BoxFuture<'_, Result<Vec<Listed>>> {
-        async move {
-            let (prefix, mut all) = (self.locate(folder.name()), Vec::new());
-            let (mut listing, start) = (self.objects.list(Some(&prefix)), format!("{prefix}/"));
-            while let Some(object) = listing.try_next().await.map_err(|e| self.failed("list", folder.name(), &e))? {
-                if let Some(name) = object.location.as_ref().strip_prefix(&start) {
-                    let modified_ms = object.last_modified.timestamp_millis();
-                    all.push(Listed { name: name.into(), bytes: object.size, modified_ms });
-                }
-            }
-            Ok(all)
-        }
-        .boxed()
+        self.list_with(self.retry, folder).boxed()
     }
 
     fn delete<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<()>> {
         async move {
-            match self.objects.delete(&self.locate(path)).await {
+            let location = self.locate(path);
+            match self.retry.run(0, |time| time.on(self.objects.delete(&location))).await {
                 Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
                 Err(error) => Err(self.failed("delete", path, &error)),
             }
@@ -260,40 +315,4 @@ fn make_directory(path: &Path) -> io::Result<()> {
         File::open(directory.join(".."))?.sync_all()?;
     }
     Ok(())
-}
-
-/// Whether a write failed for lack of room.
-fn is_full(error: &(dyn std::error::Error + 'static)) -> bool {
-    let mut causes = std::iter::successors(Some(error), |error| error.source());
-    let lacks_room = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-    let text = error.to_string();
-    causes.any(|cause| cause.downcast_ref().is_some_and(lacks_room))
-        || ["status code: 507", "QuotaExceeded</Code>", "StorageFull</Code>"].iter().any(|sign| text.contains(sign))
-}
-
-/// The cause of a failure, with its remedy. It omits the server's answer, which may repeat a session token.
-fn explain(error: &(dyn std::error::Error + 'static)) -> String {
-    let text = error.to_string();
-    let between = |open: &str, close: &str| Some(text.split_once(open)?.1.split_once(close)?.0);
-    let root = std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string();
-    let code = between("<Code>", "</Code>").unwrap_or_default();
-    let remedy = match code {
-        "NoSuchBucket" => "create the bucket, or correct the URL",
-        "AuthorizationHeaderMalformed" | "PermanentRedirect" => "set the bucket's region with --region or AWS_REGION",
-        "RequestTimeTooSkewed" => "correct this host's clock",
-        "ExpiredToken" => "renew the S3 credentials",
-        _ if root.contains("incorrectly configured region") => "set the bucket's region with --region or AWS_REGION",
-        _ if code.contains("AccessKey") || code.contains("Signature") || root.contains("status code: 403") => {
-            "the server refuses the S3 credentials; check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights"
-        }
-        _ if text.contains("error sending request") => "check the endpoint, and that the server is running",
-        _ => "",
-    };
-    let cause = match between("<Message>", "</Message>") {
-        _ if code.is_empty() => root,
-        Some(message) => format!("{code} ({message})"),
-        None => code.to_owned(),
-    };
-    let cause: String = cause.chars().take(400).collect();
-    if remedy.is_empty() { cause } else { format!("{cause}: {remedy}") }
 }

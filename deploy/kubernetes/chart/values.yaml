@@ -29,6 +29,11 @@ metadata:
   resources:
     requests: { cpu: 500m, memory: 512Mi }
     limits: { memory: 2Gi }
+  # For the metadata servers alone, which make the scheduled backups: S3 keys, a key file, a CA bundle or a directory. As
+  # in a pod's `env`, `volumes` and `volumeMounts`. See docs/backup.md.
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 storage:
   # Raising it adds nodes. Lowering it first drains the last ones, which must finish within Helm's --timeout.

@@ -8,4 +8,5 @@ mod model;
 mod partial;
 mod races;
 mod room;
+mod s3;
 mod world;

@@ -136,6 +136,9 @@ spec:
             {{- with $.Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+            {{- with $kind.of.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
             - { name: {{ $kind.name }}, containerPort: {{ $kind.port }}, protocol: {{ $kind.protocol }} }
             - { name: telemetry, containerPort: 9100 }
@@ -164,7 +167,13 @@ spec:
             {{- if $zones }}
             - { name: zone, mountPath: /zone, readOnly: true }
             {{- end }}
+            {{- with $kind.of.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
+        {{- with $kind.of.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
         {{- if $zones }}
         - { name: zone, emptyDir: {} }
         {{- end }}

@@ -1,0 +1,72 @@
+//! The habits of real S3 servers, on a mock on loopback that holds only the configuration.
+
+use crate::{Error, Options, Repository, Result};
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+
+/// Takes a request's number and its head in lower case. Returns a status and a code to refuse it with. The status 0
+/// closes the connection instead.
+type Habit = fn(usize, &str) -> Option<(u16, &'static str)>;
+
+fn serve(mut stream: TcpStream, objects: &mut BTreeMap<String, Vec<u8>>, heads: &mut Vec<String>, habit: Habit) {
+    let (mut reader, mut head) = (BufReader::new(&stream), String::new());
+    while reader.read_line(&mut head).unwrap() > 2 {}
+    let head = head.to_lowercase();
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let (mut body, path) = (vec![0; length.unwrap_or(0)], head.split(' ').nth(1).unwrap_or_default().to_owned());
+    reader.read_exact(&mut body).unwrap();
+    let refusal = |(status, code)| (status, format!("<Error><Code>{code}</Code></Error>").into_bytes());
+    let (status, answer) = match habit(heads.len(), &head) {
+        Some(refused) => refusal(refused),
+        None if head.starts_with("put") => (200, objects.insert(path, body).unwrap_or_default()),
+        None if path.contains("list-type") => (200, b"<ListBucketResult></ListBucketResult>".to_vec()),
+        None => objects.get(&path).map_or_else(|| refusal((404, "NoSuchKey")), |found| (200, found.clone())),
+    };
+    heads.push(head);
+    if status != 0 {
+        let fixed = "Connection: close\r\nETag: \"1\"\r\nLast-Modified: Thu, 01 Jan 2026 00:00:00 GMT";
+        let head = format!("HTTP/1.1 {status} -\r\n{fixed}\r\nContent-Length: {}\r\n\r\n", answer.len());
+        stream.write_all(&[head.as_bytes(), &answer].concat()).unwrap();
+    }
+}
+
+/// Starts a repository. Also returns the heads of the requests.
+async fn start(habit: Habit) -> (Result<()>, Vec<String>) {
+    let (listener, heads) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(Mutex::new(Vec::new())));
+    let (endpoint, seen) = (Some(format!("http://{}", listener.local_addr().unwrap())), Arc::clone(&heads));
+    std::thread::spawn(move || {
+        let mut objects = BTreeMap::new();
+        listener.incoming().for_each(|stream| serve(stream.unwrap(), &mut objects, &mut seen.lock().unwrap(), habit));
+    });
+    let variables = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name.into(), "dummy".into())).into();
+    let options = Options { create: true, endpoint, variables, ..Options::default() };
+    let opened = Repository::open("s3://bucket", &options).await.map(drop);
+    (opened, heads.lock().unwrap().clone())
+}
+
+#[tokio::test]
+async fn failed_and_dropped_requests_are_repeated() {
+    start(|number, _| [Some((503, "SlowDown")), None, Some((0, "")), None][number % 4]).await.0.unwrap();
+}
+
+#[tokio::test]
+async fn a_checksum_is_sent_only_to_a_bucket_that_demands_one() {
+    fn lacks_checksum(head: &str) -> bool {
+        head.starts_with("put") && !head.contains("x-amz-checksum-sha256:")
+    }
+    let (locked, heads) = start(|_, head| lacks_checksum(head).then_some((400, "InvalidRequest"))).await;
+    locked.unwrap();
+    assert_eq!(heads.iter().filter(|head| lacks_checksum(head)).count(), 1);
+    start(|_, head| head.contains("x-amz-checksum").then_some((400, "InvalidArgument"))).await.0.unwrap();
+}
+
+#[tokio::test]
+async fn what_cannot_pass_is_not_repeated() {
+    let (swift, heads) = start(|_, head| head.contains("if-none-match:").then_some((501, "NotImplemented"))).await;
+    swift.unwrap();
+    assert_eq!(heads.iter().filter(|head| head.contains("if-none-match:")).count(), 1);
+    let (full, _) = start(|_, head| head.starts_with("put").then_some((403, "QuotaExceeded"))).await;
+    assert!(matches!(full, Err(Error::Full { .. })), "{full:?}");
+}
