@@ -16,8 +16,9 @@ use crate::format::{
 use crate::index::Index;
 use crate::markers;
 use crate::presence::Presence;
-use crate::previous::Previous;
+use crate::previous::{Inode, Previous};
 use crate::reader::{Form, Reader};
+use crate::scratch::Set;
 use crate::verify::Affected;
 use crate::volume::{Source, SourceFile, Stat};
 use crate::walk::{Found, Walk, unreadable};
@@ -29,9 +30,8 @@ use holdfast_client::ClientError;
 use holdfast_types::prng::mix;
 use holdfast_types::{FileName, Timestamp};
 use holdfast_wire::namespace::{FileKind, Labels, NewNode};
-use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// Another attempt is needed only if a prune or damage takes data away meanwhile.
 const ATTEMPTS: u32 = 5;
@@ -89,6 +89,9 @@ enum Step {
     Read(Arc<OpenFile>, u64, Blocks),
 }
 
+/// They are made on demand, because a file may have millions.
+type Steps = Box<dyn Iterator<Item = Step> + Send>;
+
 impl From<Item> for Step {
     fn from(item: Item) -> Self {
         Self::Ready(Box::new(item))
@@ -101,9 +104,9 @@ struct Pass {
     reader: Arc<Reader>,
     /// As of the start of the pass.
     index: Arc<Index>,
-    previous: Previous,
+    previous: Arc<Previous>,
     /// The blobs that the backup refers to.
-    used: Mutex<HashSet<Id>>,
+    used: Set,
     bytes_read: AtomicU64,
 }
 
@@ -119,7 +122,7 @@ pub async fn create(
     let (interrupted, reader, mut bytes_read) = (presence.of_subject().await?, Reader::open(bucket).await?, 0);
     for _ in 0..ATTEMPTS {
         let backups = bucket.listing().await?.backups;
-        let previous = load_previous(bucket, &reader, &backups, origin).await?;
+        let previous = Arc::new(load_previous(bucket, &reader, &backups, origin).await?);
         let (source, index) = (Arc::clone(&source), reader.refresh().await?);
         let (used, read) = Default::default();
         let pass = Arc::new(Pass { source, reader: Arc::clone(&reader), index, previous, used, bytes_read: read });
@@ -211,7 +214,7 @@ async fn commit(bucket: &Bucket, pass: &Pass, manifest: &Manifest) -> Result<boo
     bucket.check_config().await?;
     bucket.put_manifest(manifest).await?;
     let index = pass.reader.refresh().await?;
-    let is_whole = pass.used.lock().unwrap_or_else(PoisonError::into_inner).iter().all(|id| index.is_stored(id));
+    let is_whole = pass.used.iter().all(|id| index.is_stored(&id));
     if !is_whole {
         return Ok(false);
     }
@@ -233,7 +236,7 @@ impl Pass {
         stream::try_unfold(Walk::new(Arc::clone(&self.source)), step)
             .map_ok(move |found| Arc::clone(&describing).describe(found).boxed())
             .try_buffered(INODES)
-            .map_ok(|steps: Vec<Step>| stream::iter(steps).map(Ok::<Step, Error>))
+            .map_ok(|steps: Steps| stream::iter(steps).map(Ok::<Step, Error>))
             .try_flatten()
             .map_ok(move |step| Arc::clone(&reading).perform(step).boxed())
             .try_buffered(RECORDS)
@@ -242,7 +245,7 @@ impl Pass {
 
     /// Notes that the backup refers to a blob. Returns whether the caller must store it.
     fn claim(&self, id: &Id) -> bool {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner).insert(*id) && !self.index.is_stored(id)
+        self.used.insert(id) && !self.index.is_stored(id)
     }
 
     fn seal_if_new(&self, kind: Kind, (id, plain): (Id, Bytes)) -> Option<(Kind, Id, Bytes)> {
@@ -255,38 +258,45 @@ impl Pass {
 
     /// The item of a segment whose blobs are all stored or claimed.
     fn refer(&self, stat: &Stat, segment: Segment) -> Item {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner).extend(segment.blobs());
+        self.used.extend(segment.blobs().copied());
         Item::new(key(stat, segment.index + 1), Record::Segment(segment))
     }
 
-    async fn describe(self: Arc<Self>, found: Found) -> Result<Vec<Step>> {
-        let (mut steps, stat, trail) = match found {
-            Found::Link(name, inode, trail) => {
-                return Ok(vec![Item::new(trail.hash(), Record::Link { name, inode }).into()]);
-            }
-            Found::Leave(stat, trail) => (vec![Item::new(key(&stat, u64::MAX), Record::Leave).into()], stat, trail),
+    async fn describe(self: Arc<Self>, found: Found) -> Result<Steps> {
+        let one = |item: Item| -> Steps { Box::new(std::iter::once(item.into())) };
+        let (steps, stat, trail) = match found {
+            Found::Link(name, inode, trail) => return Ok(one(Item::new(trail.hash(), Record::Link { name, inode }))),
+            Found::Leave(stat, trail) => (one(Item::new(key(&stat, u64::MAX), Record::Leave)), stat, trail),
             Found::Entry(name, stat, trail) => {
-                let entry = Item::new(key(&stat, 0), Record::Entry(self.entry(name, &stat, &trail).await?));
-                let mut steps: Vec<Step> = vec![Item { atime: Some(stat.atime), ..entry }.into()];
-                match stat.kind {
-                    FileKind::Directory => return Ok(steps),
-                    FileKind::File if stat.size > 0 => steps.extend(self.segments(&stat, &trail).await?),
-                    _ => {}
-                }
+                let unchanged = self.previous.unchanged(&stat);
+                let entry = Item::new(key(&stat, 0), Record::Entry(self.entry(name, &stat, unchanged, &trail).await?));
+                let entry = one(Item { atime: Some(stat.atime), ..entry });
+                let steps: Steps = match stat.kind {
+                    FileKind::Directory => return Ok(entry),
+                    FileKind::File if stat.size > 0 => {
+                        Box::new(entry.chain(self.segments(&stat, unchanged, &trail).await?))
+                    }
+                    _ => entry,
+                };
                 (steps, stat, trail)
             }
         };
-        if stat.xattrs {
-            let mut xattrs = self.source.xattrs(stat.inode).await.map_err(unreadable(&trail))?;
-            xattrs.sort_unstable();
-            for (number, (name, value)) in (1u64 << 62..).zip(xattrs) {
-                steps.push(Item::new(key(&stat, number), Record::Xattr { name, value }).into());
-            }
+        if !stat.xattrs {
+            return Ok(steps);
         }
-        Ok(steps)
+        let mut xattrs = self.source.xattrs(stat.inode).await.map_err(unreadable(&trail))?;
+        xattrs.sort_unstable();
+        let step = move |(number, (name, value))| Item::new(key(&stat, number), Record::Xattr { name, value }).into();
+        Ok(Box::new(steps.chain((1u64 << 62..).zip(xattrs).map(step))))
     }
 
-    async fn entry(&self, name: Option<FileName>, stat: &Stat, trail: &Trail) -> Result<Entry> {
+    async fn entry(
+        &self,
+        name: Option<FileName>,
+        stat: &Stat,
+        unchanged: Option<Inode>,
+        trail: &Trail,
+    ) -> Result<Entry> {
         let Stat { inode, kind, mode, uid, gid, mtime, version, .. } = *stat;
         let node = match kind {
             FileKind::File => NewNode::File,
@@ -297,7 +307,7 @@ impl Pass {
             FileKind::CharDevice => NewNode::CharDevice(stat.rdev),
             FileKind::BlockDevice => NewNode::BlockDevice(stat.rdev),
         };
-        let open = match (self.previous.unchanged(stat), kind) {
+        let open = match (unchanged, kind) {
             (Some(unchanged), _) => unchanged.open,
             (None, FileKind::File | FileKind::Directory) => {
                 self.source.policy(inode).await.map_err(unreadable(trail))?
@@ -309,24 +319,30 @@ impl Pass {
         Ok(Entry { name, inode, node, mode, uid, gid, size, mtime, linked, open, version })
     }
 
-    async fn segments(&self, stat: &Stat, trail: &Trail) -> Result<Vec<Step>> {
-        if let Some(unchanged) = self.previous.unchanged(stat)
-            && unchanged.segments.iter().all(|segment| self.is_stored(segment))
+    async fn segments(self: &Arc<Self>, stat: &Stat, unchanged: Option<Inode>, trail: &Trail) -> Result<Steps> {
+        if let Some(unchanged) = unchanged
+            && self.previous.segments(unchanged).all(|segment| self.is_stored(&segment))
         {
-            return Ok(unchanged.segments.iter().map(|segment| self.refer(stat, segment.clone()).into()).collect());
+            let (pass, stat) = (Arc::clone(self), stat.clone());
+            return Ok(Box::new(
+                self.previous.segments(unchanged).map(move |segment| pass.refer(&stat, segment).into()),
+            ));
         }
         let file = self.source.open(stat.inode).await.map_err(unreadable(trail))?;
-        let segments = match stat.sparse {
+        let extents = match stat.sparse {
             true => match file.extents().await {
                 Err(ClientError::Damaged) => {
-                    return Ok(vec![self.refer(stat, Segment::unread(0, Blocks::from_iter([0]))).into()]);
+                    let unread = self.refer(stat, Segment::unread(0, Blocks::from_iter([0])));
+                    return Ok(Box::new(std::iter::once(unread.into())));
                 }
-                extents => Blocks::of_extents(&extents.map_err(unreadable(trail))?),
+                extents => extents.map_err(unreadable(trail))?,
             },
-            false => Blocks::of_extents(std::slice::from_ref(&(0..stat.size))),
+            false => Vec::from_iter(std::iter::once(0..stat.size)),
         };
         let file = Arc::new(OpenFile { file, stat: stat.clone(), trail: trail.clone() });
-        Ok(segments.into_iter().map(|(index, blocks)| Step::Read(Arc::clone(&file), index, blocks)).collect())
+        Ok(Box::new(
+            Blocks::of_extents(extents).map(move |(index, blocks)| Step::Read(Arc::clone(&file), index, blocks)),
+        ))
     }
 
     async fn perform(self: Arc<Self>, step: Step) -> Result<Item> {
@@ -343,13 +359,13 @@ impl Pass {
         let (keys, hashed) = (self.reader.keys().clone(), data.clone());
         let content = compute(data.len(), move || keys.id(&hashed)).await?;
         let base = self.previous.base(file.stat.inode, &file.trail, index);
-        let is_same = |old: &&Segment| (old.content, old.blocks) == (content, blocks) && self.is_stored(old);
-        if let Some(same) = base.filter(is_same).or_else(|| self.previous.patched(&content).filter(is_same)) {
-            return Ok(self.refer(&file.stat, Segment { index, ..same.clone() }));
+        let is_same = |old: &Segment| (old.content, old.blocks) == (content, blocks) && self.is_stored(old);
+        if let Some(same) = base.clone().filter(is_same).or_else(|| self.previous.patched(&content).filter(is_same)) {
+            return Ok(self.refer(&file.stat, Segment { index, ..same }));
         }
         let base = match base.and_then(|base| base.sums.map(|sums| (base, sums))) {
             Some((base, sums)) if !self.index.is_stored(&content) && self.index.is_stored(&sums) => {
-                self.reader.fetch(&[sums], Form::Plain).await?.remove(&sums).map(|sums| (base.clone(), sums))
+                self.reader.fetch(&[sums], Form::Plain).await?.remove(&sums).map(|sums| (base, sums))
             }
             _ => None,
         };

@@ -3,9 +3,10 @@
 use crate::error::{Error, Result};
 use crate::format::{Id, LEAF_HEADER_BYTES, Manifest, Outline, Record, Root, children};
 use crate::reader::Reader;
+use crate::scratch::Set;
 use bytes::{Buf, Bytes};
 use serde::de::DeserializeOwned;
-use std::collections::{HashSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// The blobs of one read: some thousand records.
@@ -48,8 +49,8 @@ impl Cursor {
     }
 
     /// The tree's blobs. Call it before [`Self::next`].
-    fn blobs(&self) -> Vec<Id> {
-        self.nodes.iter().chain(&self.unread).copied().collect()
+    fn blobs(&self) -> impl Iterator<Item = Id> + '_ {
+        self.nodes.iter().chain(&self.unread).copied()
     }
 
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>> {
@@ -87,31 +88,33 @@ pub async fn scan(
 /// The blobs that some backups refer to.
 #[derive(Default)]
 pub struct Needs {
-    pub all: HashSet<Id>,
+    pub all: Set,
     /// Those that hold no file data.
-    pub metadata: HashSet<Id>,
+    pub metadata: Set,
     /// The blobs of record trees whose references are in `all`.
-    followed: HashSet<Id>,
+    followed: Set,
 }
 
 impl Needs {
     /// Adds a backup. It reads only the leaves that no earlier backup had.
     pub async fn add(&mut self, reader: &Arc<Reader>, manifest: &Manifest) -> Result<()> {
         let mut records = Cursor::open(reader, manifest.records).await?;
-        let blobs = records.blobs();
+        self.add_tree(&records);
         records.unread.retain(|leaf| !self.followed.contains(leaf));
         let leaves: Vec<Id> = records.unread.iter().copied().collect();
         while let Some(record) = records.next::<Record>().await? {
             if let Record::Segment(segment) = record {
-                self.all.extend(segment.blobs());
+                self.all.extend(segment.blobs().copied());
                 self.metadata.extend(segment.sums);
             }
         }
         self.followed.extend(leaves);
-        for id in blobs.into_iter().chain(Cursor::open(reader, manifest.atimes).await?.blobs()) {
-            self.all.insert(id);
-            self.metadata.insert(id);
-        }
+        self.add_tree(&Cursor::open(reader, manifest.atimes).await?);
         Ok(())
+    }
+
+    fn add_tree(&self, tree: &Cursor) {
+        self.all.extend(tree.blobs());
+        self.metadata.extend(tree.blobs());
     }
 }

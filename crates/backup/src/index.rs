@@ -1,17 +1,19 @@
-//! Which packs hold which blobs, as of one listing, and which packs a prune should replace. No I/O.
+//! Which packs hold which blobs, as of one listing, and which packs a prune should replace.
 
+use crate::catalog::{Catalog, Table};
 use crate::format::{Id, PackName, RunId, Slot};
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use crate::scratch::Set;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A pack is replaced once less than this share of it is needed, in percent.
 const NEEDED_PERCENT_MIN: u64 = 80;
 
 /// The tables of packs. `None`: the pack is truncated, or its table is damaged.
-pub type Tables = BTreeMap<PackName, Option<Arc<[Slot]>>>;
+pub type Tables = BTreeMap<PackName, Option<Table>>;
 
 /// One copy of a blob.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
     pub pack: PackName,
     pub slot: Slot,
@@ -22,22 +24,23 @@ pub struct Index {
     tables: Tables,
     condemned: BTreeSet<PackName>,
     damaged: BTreeSet<PackName>,
-    /// The readable packs, sound ones first.
-    packs: Vec<(PackName, Arc<[Slot]>)>,
-    /// Each blob's prefix, with positions in `packs` and in that pack's table. Sorted.
-    blobs: Vec<(u64, u32, u32)>,
+    catalog: Arc<Catalog>,
+    /// The readable packs, by the start of their table.
+    packs: BTreeMap<u64, PackName>,
+    blob_count: usize,
 }
 
 impl Index {
-    pub fn new(tables: Tables, condemned: BTreeSet<PackName>, damaged: BTreeSet<PackName>) -> Self {
-        let mut packs: Vec<_> = tables.iter().filter_map(|(name, table)| Some((*name, table.clone()?))).collect();
-        packs.sort_by_key(|(name, _)| (damaged.contains(name), condemned.contains(name)));
-        let mut blobs = Vec::with_capacity(packs.iter().map(|(_, table)| table.len()).sum());
-        for (pack, (_, table)) in (0u32..).zip(&packs) {
-            blobs.extend((0u32..).zip(table.iter()).map(|(at, slot)| (slot.id.prefix(), pack, at)));
-        }
-        blobs.sort_unstable();
-        Self { tables, condemned, damaged, packs, blobs }
+    /// A later index. Its tables are in [`Self::catalog`].
+    pub fn next(&self, tables: Tables, condemned: BTreeSet<PackName>, damaged: BTreeSet<PackName>) -> Self {
+        let filled = || tables.iter().filter_map(|(name, table)| Some((*name, table.filter(|table| table.rows > 0)?)));
+        let packs = filled().map(|(name, table)| (table.start, name)).collect();
+        let blob_count = filled().map(|(_, table)| table.rows).sum();
+        Self { tables, condemned, damaged, catalog: Arc::clone(&self.catalog), packs, blob_count }
+    }
+
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
     }
 
     pub fn tables(&self) -> &Tables {
@@ -59,24 +62,21 @@ impl Index {
 
     /// The number of blobs, with each copy counted.
     pub fn blob_count(&self) -> usize {
-        self.blobs.len()
+        self.blob_count
     }
 
     /// A blob's copies, those in sound packs first.
     pub fn places(&self, id: Id) -> impl Iterator<Item = Place> + '_ {
-        let prefix = id.prefix();
-        let first = self.blobs.partition_point(|blob| blob.0 < prefix);
-        let place = |(_, pack, at): &(u64, u32, u32)| {
-            let (pack, table) = &self.packs[*pack as usize];
-            Place { pack: *pack, slot: table[*at as usize] }
-        };
-        self.blobs[first..].iter().take_while(move |blob| blob.0 == prefix).map(place).filter(move |p| p.slot.id == id)
+        let place = |(table, slot)| Some(Place { pack: *self.packs.get(&table)?, slot });
+        let mut places: Vec<Place> = self.catalog.copies(id).filter_map(place).collect();
+        places.sort_by_key(|Place { pack, .. }| (self.damaged.contains(pack), self.condemned.contains(pack), *pack));
+        places.into_iter()
     }
 
     /// The blobs of one pack.
     pub fn contents(&self, pack: PackName) -> impl Iterator<Item = Place> + '_ {
-        let table = self.tables.get(&pack).and_then(Option::as_deref).unwrap_or_default();
-        table.iter().map(move |slot| Place { pack, slot: *slot })
+        let table = self.tables.get(&pack).copied().flatten();
+        table.into_iter().flat_map(|table| self.catalog.slots(table)).map(move |slot| Place { pack, slot })
     }
 
     /// Whether a pack is neither condemned nor known to be damaged.
@@ -90,7 +90,7 @@ impl Index {
     }
 
     /// The victims, each with the needed bytes that must be copied before it can go. Least first.
-    pub fn by_cost(&self, victims: &BTreeSet<PackName>, needed: &HashSet<Id>) -> Vec<(u64, PackName)> {
+    pub fn by_cost(&self, victims: &BTreeSet<PackName>, needed: &Set) -> Vec<(u64, PackName)> {
         let has_refuge = |id| self.places(id).any(|copy| self.is_sound(copy.pack) && !victims.contains(&copy.pack));
         let cost = |pack: PackName| {
             let slots = self.contents(pack).map(|place| place.slot);
@@ -106,14 +106,14 @@ impl Index {
 
     /// The packs that a prune should replace: those that are unsound, or hold too little that is needed and is not in a
     /// fuller pack too. The packs of `spared` runs stay, unless they are condemned.
-    pub fn victims(&self, needed: &HashSet<Id>, spared: &BTreeSet<RunId>) -> BTreeSet<PackName> {
+    pub fn victims(&self, needed: &Set, spared: &BTreeSet<RunId>) -> BTreeSet<PackName> {
         let percent = |pack: PackName, counts: &dyn Fn(&Id) -> bool| {
             let slots = self.contents(pack).map(|place| place.slot).filter(|slot| counts(&slot.id));
             slots.map(|slot| u64::from(slot.length)).sum::<u64>() * 100 / u64::from(pack.body.max(1))
         };
         let mut fullest_first: Vec<PackName> = self.tables.keys().copied().collect();
         fullest_first.sort_by_cached_key(|pack| std::cmp::Reverse(percent(*pack, &|id| needed.contains(id))));
-        let (mut kept, mut victims) = (HashSet::<Id>::new(), BTreeSet::new());
+        let (kept, mut victims) = (Set::default(), BTreeSet::new());
         for pack in fullest_first {
             let own = percent(pack, &|id| needed.contains(id) && !kept.contains(id));
             let is_poor = self.damaged.contains(&pack) || own < NEEDED_PERCENT_MIN;

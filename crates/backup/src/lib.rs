@@ -6,7 +6,8 @@
 //! | volumes | `volume` (two traits), `cluster` (their implementation) |
 //! | blobs | `reader`, `writer`, `cursor` |
 //! | objects | `bucket`, `markers`, `presence`, `store`, `location`, `http`, `retry`, `failure` |
-//! | no I/O | `choose`, `format`, `index`, `keep` |
+//! | temporary files | `scratch`, and in them `catalog`, `index`, `previous` |
+//! | no I/O | `choose`, `format`, `keep` |
 //!
 //! Invariants:
 //! * A backup is listed only once all its blobs are durable in packs that no prune may delete (see `prune`).
@@ -15,6 +16,7 @@
 //! * The bucket's contents are untrusted: everything is bounded before it is decoded, and checked against its hash.
 
 mod bucket;
+mod catalog;
 mod choose;
 mod cluster;
 mod control;
@@ -35,6 +37,7 @@ mod reader;
 mod repository;
 mod restore;
 mod retry;
+mod scratch;
 mod store;
 mod verify;
 mod volume;
@@ -53,6 +56,7 @@ pub use location::{Options, directory_of};
 pub use prune::{ABANDON_AFTER, Prune, Pruned};
 pub use repository::{NewBackup, Repository, Restore};
 pub use restore::Restored;
+pub use scratch::temporary_directory;
 pub use verify::{Affected, UNREAD_CAUSE, Verified};
 
 #[cfg(test)]

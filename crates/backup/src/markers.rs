@@ -99,5 +99,5 @@ async fn is_whole(bucket: &Arc<Bucket>, manifest: &Manifest) -> Result<bool> {
     }
     let index = reader.refresh().await?;
     bucket.sync(Folder::Packs).await?;
-    Ok(needs.all.iter().all(|id| index.is_stored(id)))
+    Ok(needs.all.iter().all(|id| index.is_stored(&id)))
 }

@@ -6,32 +6,47 @@ use crate::cursor::scan;
 use crate::error::Result;
 use crate::format::{Backup, Id, Manifest, Origin, Outline, Record, Segment, Trail, Version};
 use crate::reader::Reader;
+use crate::scratch::{Log, Map};
 use crate::volume::Stat;
 use holdfast_types::InodeId;
 use holdfast_wire::open::OpenPolicy;
-use std::collections::HashMap;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// An inode of the previous backup.
+#[derive(Clone, Copy)]
 pub struct Inode {
-    version: Option<Version>,
     pub open: Option<OpenPolicy>,
-    /// Ascending.
-    pub segments: Vec<Segment>,
+    /// The position of its first segment's row.
+    segments: u64,
 }
 
+/// An inode's row is followed by those of its segments.
+#[derive(Serialize, Deserialize)]
+enum Row {
+    Inode(Option<Version>, Option<OpenPolicy>),
+    Segment(Segment),
+}
+
+/// The maps hold positions in `rows`.
 #[derive(Default)]
 pub struct Previous {
-    inodes: Vec<Inode>,
+    rows: Log<Row>,
     /// Empty if the backup is of another family, whose numbers mean nothing here.
-    by_number: HashMap<InodeId, usize>,
-    by_path: HashMap<u64, usize>,
+    by_number: Map<8>,
+    by_path: Map<8>,
+    /// The segments other than an inode's first, by the position of the inode and their index.
+    by_index: Map<16>,
     /// The segments that are not stored as one blob, so that the index cannot find their content.
-    patched: HashMap<Id, (usize, usize)>,
+    patched: Map<32>,
 }
 
 fn is_related(a: &Origin, b: &Origin) -> bool {
     (a.cluster, a.family) == (b.cluster, b.family)
+}
+
+fn pair(high: u64, low: u64) -> [u8; 16] {
+    (u128::from(high) << 64 | u128::from(low)).to_le_bytes()
 }
 
 impl Previous {
@@ -45,47 +60,67 @@ impl Previous {
     }
 
     pub async fn load(reader: &Arc<Reader>, manifest: &Manifest, origin: &Origin) -> Result<Self> {
-        let (mut all, by_number) = (Self::default(), is_related(&manifest.backup.origin, origin));
-        scan(reader, manifest, &mut |outline: &Outline, record: Record| all.add(outline, record, by_number)).await?;
+        let (all, by_number) = (Self::default(), is_related(&manifest.backup.origin, origin));
+        let (mut inode, mut is_first) = (0, true);
+        let mut add = |outline: &Outline, record: Record| match record {
+            Record::Entry(entry) => {
+                (inode, is_first) = (all.rows.push(&Row::Inode(entry.version, entry.open)), true);
+                if by_number {
+                    all.by_number.insert(&entry.inode.0.to_le_bytes(), inode);
+                }
+                all.by_path.insert(&outline.trail().hash().to_le_bytes(), inode);
+            }
+            Record::Segment(segment) => {
+                if !segment.is_unread() && segment.data_blobs().ne([&segment.content]) {
+                    all.patched.insert(&segment.content.0, all.rows.end());
+                }
+                if !std::mem::take(&mut is_first) {
+                    all.by_index.insert(&pair(inode, segment.index), all.rows.end());
+                }
+                all.rows.push(&Row::Segment(segment));
+            }
+            Record::Xattr { .. } | Record::Link { .. } | Record::Leave => {}
+        };
+        scan(reader, manifest, &mut add).await?;
         Ok(all)
     }
 
-    fn add(&mut self, outline: &Outline, record: Record, by_number: bool) {
-        let count = self.inodes.len();
-        match record {
-            Record::Entry(entry) => {
-                self.by_number.extend(by_number.then_some((entry.inode, count)));
-                self.by_path.insert(outline.trail().hash(), count);
-                self.inodes.push(Inode { version: entry.version, open: entry.open, segments: Vec::new() });
-            }
-            Record::Segment(segment) => {
-                let segments = &mut self.inodes[count - 1].segments;
-                if !segment.is_unread() && segment.data_blobs().ne([&segment.content]) {
-                    self.patched.insert(segment.content, (count - 1, segments.len()));
-                }
-                // Most files have one segment, and a vector would grow to four.
-                segments.reserve_exact(usize::from(segments.is_empty()));
-                segments.push(segment);
-            }
-            Record::Xattr { .. } | Record::Link { .. } | Record::Leave => {}
+    fn segment(&self, at: &mut u64) -> Option<Segment> {
+        match self.rows.next(at)? {
+            Row::Segment(segment) => Some(segment),
+            Row::Inode(..) => None,
         }
     }
 
     /// The same inode, if its version proves that it has not changed.
-    pub fn unchanged(&self, stat: &Stat) -> Option<&Inode> {
-        let found = &self.inodes[*self.by_number.get(&stat.inode)?];
-        (stat.version.is_some() && found.version == stat.version).then_some(found)
+    pub fn unchanged(&self, stat: &Stat) -> Option<Inode> {
+        let mut at = self.by_number.get(&stat.inode.0.to_le_bytes())?;
+        let Row::Inode(version, open) = self.rows.next(&mut at)? else { return None };
+        (version.is_some() && version == stat.version).then_some(Inode { open, segments: at })
+    }
+
+    /// An inode's segments, ascending.
+    pub fn segments(self: &Arc<Self>, inode: Inode) -> impl Iterator<Item = Segment> + use<> {
+        let (previous, mut at) = (Arc::clone(self), inode.segments);
+        std::iter::from_fn(move || previous.segment(&mut at)).fuse()
     }
 
     /// What a segment probably held before: in the same inode, or in a file that this one has replaced.
-    pub fn base(&self, inode: InodeId, trail: &Trail, index: u64) -> Option<&Segment> {
-        let found = self.by_number.get(&inode).or_else(|| self.by_path.get(&trail.hash()))?;
-        let segments = &self.inodes[*found].segments;
-        segments.binary_search_by_key(&index, |segment| segment.index).ok().map(|at| &segments[at])
+    pub fn base(&self, inode: InodeId, trail: &Trail, index: u64) -> Option<Segment> {
+        let by_path = || self.by_path.get(&trail.hash().to_le_bytes());
+        self.segment_of(self.by_number.get(&inode.0.to_le_bytes()).or_else(by_path)?, index)
+    }
+
+    fn segment_of(&self, mut inode: u64, index: u64) -> Option<Segment> {
+        if let Some(mut at) = self.by_index.get(&pair(inode, index)) {
+            return self.segment(&mut at);
+        }
+        self.rows.next(&mut inode)?;
+        self.segment(&mut inode).filter(|first| first.index == index)
     }
 
     /// A segment of several parts with this content, in any file.
-    pub fn patched(&self, content: &Id) -> Option<&Segment> {
-        self.patched.get(content).map(|(inode, at)| &self.inodes[*inode].segments[*at])
+    pub fn patched(&self, content: &Id) -> Option<Segment> {
+        self.segment(&mut self.patched.get(&content.0)?)
     }
 }

@@ -21,14 +21,16 @@ use crate::bucket::Bucket;
 use crate::control::{Control, Phase, Progress};
 use crate::cursor::Needs;
 use crate::error::{Error, Result, unless_full};
-use crate::format::{BackupId, Folder, Id, PackName, RunId};
+use crate::format::{BackupId, Folder, PackName, RunId};
 use crate::index::Place;
 use crate::markers;
 use crate::presence::{Activity, Presence};
 use crate::reader::{Form, Reader};
+use crate::scratch::Set;
 use crate::verify::damaged_among;
 use crate::writer::{Kind, Writer};
-use std::collections::{BTreeSet, HashSet, VecDeque};
+use std::cell::LazyCell;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -302,12 +304,12 @@ impl Collector<'_> {
         let needed = |pack: PackName| -> Vec<Place> {
             index.contents(pack).filter(|place| self.needs.all.contains(&place.slot.id)).collect()
         };
-        let plan: Vec<(PackName, Vec<Place>)> = victims.iter().map(|pack| (*pack, needed(*pack))).collect();
         let bytes = |places: &[Place]| places.iter().map(|place| u64::from(place.slot.length)).sum::<u64>();
-        let total = plan.iter().map(|(_, places)| bytes(places)).sum();
+        let total = victims.iter().map(|pack| bytes(&needed(*pack))).sum();
         let mut writer = Writer::new(self.bucket, self.run, index.tables().keys().map(|pack| pack.bytes()).sum());
-        let (mut safe, mut done) = (HashSet::<Id>::new(), 0);
-        for (_, places) in &plan {
+        let (safe, mut done) = (Set::default(), 0);
+        for pack in &victims {
+            let places = needed(*pack);
             let is_refuge = |copy: &Place| index.is_sound(copy.pack) && !victims.contains(&copy.pack);
             let pending = places.iter().map(|place| place.slot.id).filter(|id| !safe.contains(id));
             let copies = pending.filter_map(|id| index.places(id).find(is_refuge));
@@ -320,20 +322,20 @@ impl Collector<'_> {
                 let Some(sealed) = blobs.get(&slot.id) else { continue };
                 let kind = if self.needs.metadata.contains(&slot.id) { Kind::Metadata } else { Kind::Data };
                 writer.add(kind, slot.id, sealed).await?;
-                safe.insert(slot.id);
+                safe.insert(&slot.id);
                 self.bytes_copied += u64::from(slot.length);
             }
-            done += bytes(places);
+            done += bytes(&places);
             self.control.report(Progress { phase: Phase::Compact, done, total, inodes: 0 });
         }
         writer.finish().await?;
         // A pack without a table may hold what is missing, and an operator may be able to repair it.
-        let is_whole = self.needs.all.iter().all(|id| index.places(*id).next().is_some());
-        let is_empty = |(pack, places): &(PackName, Vec<Place>)| match index.tables().get(pack) {
-            Some(Some(_)) => places.iter().all(|place| safe.contains(&place.slot.id)),
-            Some(None) => is_whole,
+        let is_whole = LazyCell::new(|| self.needs.all.iter().all(|id| index.places(id).next().is_some()));
+        let is_empty = |pack: &PackName| match index.tables().get(pack) {
+            Some(Some(_)) => needed(*pack).iter().all(|place| safe.contains(&place.slot.id)),
+            Some(None) => *is_whole,
             None => false,
         };
-        Ok(plan.into_iter().filter(is_empty).map(|(pack, _)| pack).collect())
+        Ok(victims.into_iter().filter(is_empty).collect())
     }
 }

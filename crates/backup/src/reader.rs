@@ -6,6 +6,7 @@
 //!   began.
 
 use crate::bucket::{Bucket, REQUESTS};
+use crate::catalog::Table;
 use crate::control::compute;
 use crate::error::{Error, Result};
 use crate::format::{Folder, Id, Keys, PackName, Slot, read_table};
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Semaphore;
 
 /// Reading over a gap of this size costs less than another request.
 const GAP_BYTES_MAX: u32 = 32 << 10;
@@ -22,6 +24,8 @@ const REQUEST_BYTES_MAX: u32 = 4 << 20;
 const READS: usize = 16;
 /// How often to list the packs again for a blob. One listing can miss a blob that moves while it runs.
 const LISTINGS_MAX: u32 = 3;
+/// The most bytes of tables in flight, unless one alone has more.
+const TABLE_BYTES_MAX: u32 = 2 << 20;
 
 /// The form in which to return a blob.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -74,12 +78,13 @@ impl Reader {
         let condemned = self.bucket.names::<PackName>(Folder::Condemned).await?;
         let mut damaged = self.bucket.names::<PackName>(Folder::Damaged).await?;
         damaged.extend(self.damaged());
+        let room = Semaphore::new(TABLE_BYTES_MAX as usize);
         let (mut tables, mut reads) = (Tables::new(), Vec::new());
         for (pack, listed) in self.bucket.list::<PackName>(Folder::Packs).await? {
             match old.tables().get(&pack) {
                 _ if listed.bytes != pack.bytes() => _ = tables.insert(pack, None),
-                Some(Some(table)) => _ = tables.insert(pack, Some(Arc::clone(table))),
-                Some(None) | None => reads.push(self.table(pack).boxed()),
+                Some(Some(table)) => _ = tables.insert(pack, Some(*table)),
+                Some(None) | None => reads.push(self.table(pack, &room).boxed()),
             }
         }
         let read: Vec<_> = stream::iter(reads).buffer_unordered(REQUESTS).boxed().try_collect().await?;
@@ -89,16 +94,19 @@ impl Reader {
         if is_same && condemned == *old.condemned() && damaged == *old.damaged() {
             return Ok(old);
         }
-        let bytes = tables.keys().map(|pack| pack.table as usize).sum();
-        let index = Arc::new(compute(bytes, move || Index::new(tables, condemned, damaged)).await?);
+        let index = Arc::new(old.next(tables, condemned, damaged));
         *lock(&self.index) = Arc::clone(&index);
         Ok(index)
     }
 
     /// A pack's row of [`Tables`], unless the pack is gone.
-    async fn table(&self, pack: PackName) -> Result<Option<(PackName, Option<Arc<[Slot]>>)>> {
+    async fn table(&self, pack: PackName, room: &Semaphore) -> Result<Option<(PackName, Option<Table>)>> {
+        let _room = room.acquire_many(pack.table.min(TABLE_BYTES_MAX)).await;
         let sealed = self.bucket.get_range(Folder::Packs.path(pack), pack.body.into()..pack.bytes()).await?;
-        Ok(sealed.map(|sealed| (pack, read_table(self.keys(), pack, &sealed).map(Arc::from))))
+        let Some(sealed) = sealed else { return Ok(None) };
+        let (keys, index) = (self.keys().clone(), self.index());
+        let add = move || read_table(&keys, pack, &sealed).map(|slots| index.catalog().add(&slots));
+        Ok(Some((pack, compute(pack.table as usize, add).await?)))
     }
 
     /// Reads blobs from any of their copies. The result lacks those that are missing or damaged.

@@ -5,16 +5,17 @@ use crate::control::{Control, Phase, Progress};
 use crate::cursor::{Cursor, Needs, scan};
 use crate::error::{Error, Result};
 use crate::format::{BackupId, Folder, Id, Manifest, Outline, Record};
-use crate::index::Place;
 use crate::markers;
 use crate::reader::{Form, Reader};
+use crate::scratch::Set;
 use holdfast_types::{InodeId, Timestamp};
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 
-/// The bytes of one step of reading.
+/// The most bytes and blobs of one step of reading.
 const BATCH_BYTES: u64 = 64 << 20;
+const BATCH_BLOBS: usize = 8192;
 /// The most paths in a result, and in a one-line message.
 const PATHS_MAX: usize = 10_000;
 const PATHS_SHOWN: usize = 5;
@@ -126,7 +127,7 @@ pub async fn damaged_among(bucket: &Arc<Bucket>, reader: &Arc<Reader>, ids: &[Ba
             needs.add(reader, &bucket.manifest(*id).await?).await?;
         }
         let index = reader.index();
-        Ok(needs.all.iter().all(|id| index.is_stored(id)))
+        Ok(needs.all.iter().all(|id| index.is_stored(&id)))
     };
     match is_whole.await {
         Ok(true) => return Ok(Vec::new()),
@@ -137,34 +138,41 @@ pub async fn damaged_among(bucket: &Arc<Bucket>, reader: &Arc<Reader>, ids: &[Ba
 }
 
 /// The blobs without a sound copy, and the bytes that were read.
-async fn find_lost(reader: &Reader, ids: &HashSet<Id>, quick: bool, control: &Control) -> Result<(HashSet<Id>, u64)> {
+async fn find_lost(reader: &Reader, ids: &Set, quick: bool, control: &Control) -> Result<(Set, u64)> {
     let index = reader.index();
     // Even a quick check reads the blobs that are missing or suspect.
-    let mut wanted: Vec<(Option<Place>, Id)> =
-        ids.iter().filter(|id| !quick || !index.is_stored(id)).map(|id| (index.places(*id).next(), *id)).collect();
-    wanted.sort_unstable_by_key(|(place, _)| place.map(|place| (place.pack, place.slot.offset)));
-    let length = |place: &Option<Place>| place.map_or(0, |place| u64::from(place.slot.length));
-    let total = wanted.iter().map(|(place, _)| length(place)).sum();
-    let (mut lost, mut batch, mut done, mut planned) = (HashSet::new(), Vec::new(), 0, 0);
-    for (at, (place, id)) in wanted.iter().enumerate() {
-        batch.push(*id);
-        planned += length(place);
-        if planned - done >= BATCH_BYTES || at + 1 == wanted.len() {
-            let found = reader.fetch(&batch, Form::Sealed).await?;
-            lost.extend(batch.drain(..).filter(|id| !found.contains_key(id)));
-            done = planned;
-            control.report(Progress { phase: Phase::Verify, done, total, inodes: 0 });
+    let stored = || {
+        let packs = index.tables().keys().filter(|pack| !quick || !index.is_sound(**pack));
+        let needed = packs.flat_map(|pack| index.contents(*pack)).filter(|place| ids.contains(&place.slot.id));
+        let firsts = needed.filter(|place| index.places(place.slot.id).next().is_some_and(|first| first == *place));
+        firsts.map(|place| (place.slot.id, u64::from(place.slot.length)))
+    };
+    let missing = ids.iter().filter(|id| index.places(*id).next().is_none()).map(|id| (id, 0));
+    let total = stored().map(|(_, length)| length).sum();
+    let mut wanted: Box<dyn Iterator<Item = (Id, u64)> + Send + '_> = Box::new(missing.chain(stored()).fuse());
+    let (lost, mut done) = (Set::default(), 0);
+    loop {
+        let (mut batch, end) = (Vec::new(), done + BATCH_BYTES);
+        while done < end && batch.len() < BATCH_BLOBS {
+            let Some((id, length)) = wanted.next() else { break };
+            batch.push(id);
+            done += length;
         }
+        if batch.is_empty() {
+            return Ok((lost, total));
+        }
+        let found = reader.fetch(&batch, Form::Sealed).await?;
+        lost.extend(batch.into_iter().filter(|id| !found.contains_key(id)));
+        control.report(Progress { phase: Phase::Verify, done, total, inodes: 0 });
     }
-    Ok((lost, total))
 }
 
 /// The files that a backup cannot restore in full, and the cause if it lies in the repository.
-async fn assess(reader: &Arc<Reader>, manifest: &Manifest, lost: &HashSet<Id>) -> Result<(Option<String>, Affected)> {
+async fn assess(reader: &Arc<Reader>, manifest: &Manifest, lost: &Set) -> Result<(Option<String>, Affected)> {
     let (mut affected, mut first) = (Affected::default(), None);
     let mut visit = |outline: &Outline, record: Record| {
         let missing = match &record {
-            Record::Segment(segment) => segment.data_blobs().find(|id| lost.contains(*id)).copied(),
+            Record::Segment(segment) => segment.data_blobs().find(|id| lost.contains(id)).copied(),
             _ => None,
         };
         first = first.or(missing);

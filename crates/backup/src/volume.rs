@@ -7,14 +7,18 @@ use holdfast_client::ClientError;
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::namespace::FileKind;
 use holdfast_wire::open::OpenPolicy;
+use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::sync::Arc;
 
 /// The result of a call on a volume.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, ClientError>>;
 
+/// Takes the entries of a directory.
+pub type Visitor<'a> = &'a mut (dyn FnMut(FileName, Stat) + Send);
+
 /// An inode of a snapshot.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Stat {
     pub inode: InodeId,
     pub kind: FileKind,
@@ -37,8 +41,8 @@ pub struct Stat {
 /// A tree of files that does not change.
 pub trait Source: Send + Sync {
     fn root(&self) -> Stat;
-    /// A directory's entries, in any order.
-    fn list(&self, directory: InodeId) -> Answer<'_, Vec<(FileName, Stat)>>;
+    /// Passes on a directory's entries, in any order.
+    fn list<'a>(&'a self, directory: InodeId, found: Visitor<'a>) -> Answer<'a, ()>;
     fn read_link(&self, inode: InodeId) -> Answer<'_, Bytes>;
     /// Names and values, including ACLs.
     fn xattrs(&self, inode: InodeId) -> Answer<'_, Vec<(Bytes, Bytes)>>;

@@ -2,6 +2,7 @@
 
 use crate::error::{Error, Result};
 use crate::format::Trail;
+use crate::scratch::{Sorted, Sorter};
 use crate::volume::{Source, Stat};
 use futures_util::future::join_all;
 use holdfast_client::ClientError;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 const LISTINGS: usize = 16;
 const LOOKAHEAD: usize = 256;
 
-type Entries = Vec<(FileName, Stat)>;
+type Entries = Sorted<FileName, Stat>;
 
 /// One step of a walk.
 pub enum Found {
@@ -29,7 +30,9 @@ pub enum Found {
 struct Directory {
     stat: Stat,
     trail: Trail,
+    /// The next entries, and the rest.
     entries: VecDeque<(FileName, Stat)>,
+    later: Entries,
     /// The entries of subdirectories that the walk has not reached.
     listed: HashMap<InodeId, Result<Entries, ClientError>>,
 }
@@ -46,6 +49,12 @@ pub fn unreadable(trail: &Trail) -> impl Fn(ClientError) -> Error + '_ {
     |source| Error::File { action: "read", path: trail.show(), source }
 }
 
+async fn list(source: &dyn Source, directory: InodeId) -> Result<Entries, ClientError> {
+    let mut entries = Sorter::new();
+    source.list(directory, &mut |name, stat| entries.push(name, stat)).await?;
+    Ok(entries.finish())
+}
+
 impl Walk {
     pub fn new(source: Arc<dyn Source>) -> Self {
         Self { source, open: None, linked: HashSet::new() }
@@ -54,11 +63,12 @@ impl Walk {
     pub async fn next(&mut self) -> Result<Option<Found>> {
         let Some(open) = &mut self.open else {
             let (root, trail) = (self.source.root(), Trail::default());
-            let entries = self.source.list(root.inode).await;
+            let entries = list(&*self.source, root.inode).await;
             self.open = Some(vec![Directory::new(&root, &trail, entries)?]);
             return Ok(Some(Found::Entry(None, root, trail)));
         };
         let Some(parent) = open.last_mut() else { return Ok(None) };
+        parent.entries.extend(parent.later.by_ref().take(LOOKAHEAD - parent.entries.len()));
         let Some((name, stat)) = parent.entries.pop_front() else {
             return Ok(open.pop().map(|left| Found::Leave(left.stat, left.trail)));
         };
@@ -75,18 +85,17 @@ impl Walk {
 
 impl Directory {
     fn new(stat: &Stat, trail: &Trail, entries: Result<Entries, ClientError>) -> Result<Self> {
-        let mut entries = entries.map_err(unreadable(trail))?;
-        entries.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        Ok(Self { stat: stat.clone(), trail: trail.clone(), entries: entries.into(), listed: HashMap::new() })
+        let later = entries.map_err(unreadable(trail))?;
+        Ok(Self { stat: stat.clone(), trail: trail.clone(), entries: VecDeque::new(), later, listed: HashMap::new() })
     }
 
     /// Lists a subdirectory, and the next few with it.
     async fn list(&mut self, source: &dyn Source, inode: InodeId) -> Result<Entries, ClientError> {
         if !self.listed.contains_key(&inode) {
             let mut inodes = vec![inode];
-            let next = self.entries.iter().take(LOOKAHEAD).filter(|(_, stat)| stat.kind == FileKind::Directory);
+            let next = self.entries.iter().filter(|(_, stat)| stat.kind == FileKind::Directory);
             inodes.extend(next.map(|(_, stat)| stat.inode).take(LISTINGS - 1));
-            let listings: Vec<_> = inodes.iter().map(|inode| source.list(*inode)).collect();
+            let listings: Vec<_> = inodes.iter().map(|inode| list(source, *inode)).collect();
             let listings = join_all(listings).await;
             self.listed.extend(inodes.into_iter().zip(listings));
         }

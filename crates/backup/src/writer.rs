@@ -9,6 +9,8 @@ use tokio::task::JoinSet;
 
 /// The most packs in flight.
 const UPLOADS: usize = 4;
+/// The most blobs of a pack, because its table is read as a whole.
+const BLOBS_MAX: usize = 8192;
 
 /// Blobs of one kind are read together, so each kind has packs of its own.
 #[derive(Clone, Copy)]
@@ -35,8 +37,9 @@ impl Writer {
     }
 
     pub async fn add(&mut self, kind: Kind, id: Id, sealed: &[u8]) -> Result<()> {
-        self.open[kind as usize].add(id, sealed);
-        if self.open[kind as usize].bytes() >= self.pack_bytes { self.close(kind).await } else { Ok(()) }
+        let pack = &mut self.open[kind as usize];
+        pack.add(id, sealed);
+        if pack.bytes() >= self.pack_bytes || pack.blobs() >= BLOBS_MAX { self.close(kind).await } else { Ok(()) }
     }
 
     async fn close(&mut self, kind: Kind) -> Result<()> {

@@ -26,6 +26,8 @@ pub struct MountOptions {
     pub write_buffer_bytes: Option<u64>,
     /// Maximum bytes of cached file data. `None`: 64 MiB.
     pub read_cache_bytes: Option<u64>,
+    /// Maximum cached names and attributes. `None`: 400,000.
+    pub metadata_cache_entries: Option<usize>,
     /// How long a write may stay buffered. `None`: 1 s.
     pub writeback_delay: Option<Duration>,
     /// After the session has ended, calls block until they are cancelled instead of failing.
@@ -74,6 +76,7 @@ impl MountOptions {
             soft: None,
             write_buffer_bytes: None,
             read_cache_bytes: None,
+            metadata_cache_entries: None,
             writeback_delay: None,
             block_when_over: false,
             relatime: true,

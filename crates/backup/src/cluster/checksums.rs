@@ -4,7 +4,8 @@
 //! committed the time. The checksums cover that case, and cost no read of the data.
 
 use super::session::{LEADER_TIMEOUT, ask_map};
-use futures_util::{FutureExt, StreamExt, stream};
+use crate::scratch::Map;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use holdfast_client::Cluster;
 use holdfast_types::prng::mix;
 use holdfast_types::{ChunkKey, Generation, GroupId, GroupRange, InodeId, SnapshotNumber as Layer, VolumeId};
@@ -12,31 +13,54 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts};
 use holdfast_wire::family::branch;
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::map::ClusterMap;
-use std::collections::HashMap;
 
 /// The most groups that are listed at once, and the most chunks of one answer.
 const GROUPS: usize = 16;
 const PAGE: u32 = 1000;
 
 /// For each file, a sum over its chunks.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Checksums(HashMap<(InodeId, Generation), u64>);
+#[derive(Default)]
+pub struct Checksums(Map<16>);
+
+fn key(inode: InodeId, generation: Generation) -> [u8; 16] {
+    (u128::from(inode.0) << 64 | u128::from(generation.0)).to_le_bytes()
+}
 
 impl Checksums {
     /// Asks every group about the snapshot that ends at `layer`. The error says why one did not answer.
     pub async fn collect(cluster: &Cluster, family: VolumeId, layer: Layer) -> Result<Self, String> {
         let map = ask_map(cluster).await.map_err(|error| error.to_string())?;
         let groups = GroupRange::of(family, map.formed()).ids();
-        let lists: Vec<_> = groups.map(|group| list(cluster, &map, group, family).boxed()).collect();
-        let (mut lists, mut all) = (stream::iter(lists).buffer_unordered(GROUPS).boxed(), Self::default());
-        while let Some(chunks) = lists.next().await {
-            all.add(&chunks?, layer);
-        }
+        let all = Self::default();
+        let lists: Vec<_> = groups.map(|group| all.add_group(cluster, &map, group, family, layer).boxed()).collect();
+        stream::iter(lists).buffer_unordered(GROUPS).boxed().try_collect::<()>().await?;
         Ok(all)
     }
 
-    /// Adds a group's chunks, which are in key order.
-    fn add(&mut self, chunks: &[ChunkFacts], layer: Layer) {
+    async fn add_group(
+        &self,
+        cluster: &Cluster,
+        map: &ClusterMap,
+        group: GroupId,
+        family: VolumeId,
+        layer: Layer,
+    ) -> Result<(), String> {
+        let (mut pending, mut rest) = (Vec::new(), Some(KeyRange::volume(family)));
+        while let Some(range) = rest {
+            let page = list(cluster, map, group, range).await?;
+            rest = page.last().filter(|_| page.len() >= PAGE as usize).and_then(|last| range.after(last.chunk));
+            // The next page may have more versions of the last chunk.
+            let unfinished = rest.and(page.last()).map(|last| last.chunk.at(layer));
+            pending.extend(page);
+            let finished = pending.iter().take_while(|version| Some(version.chunk.at(layer)) != unfinished).count();
+            self.add(&pending[..finished], layer);
+            pending.drain(..finished);
+        }
+        Ok(())
+    }
+
+    /// Adds all versions of some chunks, in key order.
+    fn add(&self, chunks: &[ChunkFacts], layer: Layer) {
         for versions in chunks.chunk_by(|a, b| a.chunk.at(layer) == b.chunk.at(layer)) {
             // The snapshot reads the last version on its own branch. Failing that, it reads one of the earlier ones.
             let earlier = &versions[..versions.partition_point(|version| version.chunk.born <= layer)];
@@ -44,38 +68,27 @@ impl Checksums {
             for version in if is_own { &earlier[earlier.len() - 1..] } else { earlier } {
                 let ChunkKey { inode, generation, index, .. } = version.chunk;
                 let content = u64::from(version.length) << 32 | u64::from(version.digest);
-                let sum = self.0.entry((inode, generation)).or_default();
-                *sum = sum.wrapping_add(mix(mix(index.0) ^ content));
+                self.0
+                    .update(&key(inode, generation), |sum| sum.unwrap_or(0).wrapping_add(mix(mix(index.0) ^ content)));
             }
         }
     }
 
     pub fn of(&self, inode: InodeId, generation: Generation) -> u64 {
-        self.0.get(&(inode, generation)).copied().unwrap_or(0)
+        self.0.get(&key(inode, generation)).unwrap_or(0)
     }
 }
 
-/// A family's chunks in one group, from its primary.
-async fn list(
-    cluster: &Cluster,
-    map: &ClusterMap,
-    group: GroupId,
-    family: VolumeId,
-) -> Result<Vec<ChunkFacts>, String> {
+/// A page of a group's chunks, from its primary.
+async fn list(cluster: &Cluster, map: &ClusterMap, group: GroupId, range: KeyRange) -> Result<Vec<ChunkFacts>, String> {
     let member = map.view(group).ok_or("a group has no view")?.primary;
     let address = &map.nodes.get(&member.node).ok_or("a group has no primary")?.address;
-    let (mut all, mut rest) = (Vec::new(), Some(KeyRange::volume(family)));
-    while let Some(range) = rest {
-        let request = AdminRequest::ListChunks { member, group, range, limit: PAGE, verify: false };
-        let page = match cluster.ask_storage(member.node, address, request, LEADER_TIMEOUT).await {
-            Some(AdminAnswer::Chunks(page)) => page,
-            Some(AdminAnswer::Refused(reason)) => return Err(reason),
-            Some(_) | None => return Err(format!("storage node {} does not answer", member.node.0)),
-        };
-        rest = page.last().filter(|_| page.len() >= PAGE as usize).and_then(|last| range.after(last.chunk));
-        all.extend(page);
+    let request = AdminRequest::ListChunks { member, group, range, limit: PAGE, verify: false };
+    match cluster.ask_storage(member.node, address, request, LEADER_TIMEOUT).await {
+        Some(AdminAnswer::Chunks(page)) => Ok(page),
+        Some(AdminAnswer::Refused(reason)) => Err(reason),
+        Some(_) | None => Err(format!("storage node {} does not answer", member.node.0)),
     }
-    Ok(all)
 }
 
 #[cfg(test)]
@@ -83,7 +96,7 @@ mod tests {
     use super::*;
     use holdfast_wire::family::Family;
 
-    fn sums(versions: &[(Layer, u32)], layer: Layer) -> Checksums {
+    fn sums(versions: &[(Layer, u32)], layer: Layer) -> u64 {
         let chunk = KeyRange::volume(VolumeId(1)).first;
         let facts = |(born, digest): &(Layer, u32)| ChunkFacts {
             chunk: chunk.at(*born),
@@ -91,9 +104,9 @@ mod tests {
             digest: *digest,
             damaged: false,
         };
-        let mut sums = Checksums::default();
+        let sums = Checksums::default();
         sums.add(&versions.iter().map(facts).collect::<Vec<_>>(), layer);
-        sums
+        sums.of(chunk.inode, chunk.generation)
     }
 
     #[test]

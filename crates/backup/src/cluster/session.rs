@@ -18,6 +18,8 @@ pub const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a session that has nothing worth keeping may take to end. After that it is fenced.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A backup needs each name once, soon after it has listed it.
+const CACHED_NAMES: usize = 16_384;
 
 /// What `admin sessions` shows as the mount point.
 pub const BACKUP_MOUNT_POINT: &str = "(backup)";
@@ -41,8 +43,14 @@ impl Session {
             exclusive: !read_only,
             ..ClientRecord::default()
         };
-        let options =
-            MountOptions { read_only, relatime: false, soft: Some(CALL_TIMEOUT), ..MountOptions::new(name, record) };
+        let (soft, metadata_cache_entries) = (Some(CALL_TIMEOUT), read_only.then_some(CACHED_NAMES));
+        let options = MountOptions {
+            read_only,
+            relatime: false,
+            soft,
+            metadata_cache_entries,
+            ..MountOptions::new(name, record)
+        };
         let connected = tokio::time::timeout(CALL_TIMEOUT, Client::connect(file, options)).await;
         let (client, notices) = connected.map_err(|_| MountError::Client(ClientError::TimedOut))??;
         let watcher = tokio::spawn(watch(client.clone(), notices));

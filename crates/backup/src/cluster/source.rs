@@ -5,11 +5,11 @@
 use super::checksums::Checksums;
 use super::session::Session;
 use crate::format::Origin;
-use crate::volume::{Answer, Source, SourceFile, Stat};
+use crate::volume::{Answer, Source, SourceFile, Stat, Visitor};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use holdfast_client::{Call, Client, ClientError, HandleId, OpenMode, Reply, Seek};
-use holdfast_types::{FileName, InodeId};
+use holdfast_types::InodeId;
 use holdfast_wire::family::branch;
 use holdfast_wire::namespace::{Attributes, NamespaceError};
 use holdfast_wire::open::{OWN_OPEN_XATTR, OpenPolicy};
@@ -58,9 +58,9 @@ impl Source for SnapshotSource {
         self.stat(&self.root)
     }
 
-    fn list(&self, directory: InodeId) -> Answer<'_, Vec<(FileName, Stat)>> {
+    fn list<'a>(&'a self, directory: InodeId, found: Visitor<'a>) -> Answer<'a, ()> {
         async move {
-            let (mut all, mut after) = (Vec::new(), 0);
+            let mut after = 0;
             loop {
                 let (entries, is_end) = self.client.read_directory(directory, after, PAGE).await?;
                 for entry in entries {
@@ -68,11 +68,11 @@ impl Source for SnapshotSource {
                         Some(attributes) => attributes,
                         None => self.client.attributes(entry.inode).await?,
                     };
-                    all.push((entry.name, self.stat(&attributes)));
+                    found(entry.name, self.stat(&attributes));
                     after = entry.cookie;
                 }
                 if is_end {
-                    return Ok(all);
+                    return Ok(());
                 }
             }
         }

@@ -3,6 +3,7 @@
 use super::keys::{BLOB_BYTES_MAX, Id, Keys, random};
 use super::names::{PACK_BYTES_MAX, PackName, RunId};
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 /// The most that a blob adds to the table.
 const ROW_BYTES: usize = 32 + 3;
@@ -10,7 +11,7 @@ const ROW_BYTES: usize = 32 + 3;
 const SEALED_BYTES_MAX: u32 = BLOB_BYTES_MAX as u32 + 64;
 
 /// Where a blob lies in its pack.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slot {
     pub id: Id,
     pub offset: u32,
@@ -33,6 +34,10 @@ impl PackBuilder {
     /// Its approximate size. 0 if it is empty.
     pub fn bytes(&self) -> u64 {
         (self.body.len() + self.table.len() * ROW_BYTES) as u64
+    }
+
+    pub fn blobs(&self) -> usize {
+        self.table.len()
     }
 
     pub fn finish(mut self, keys: &Keys, run: RunId) -> (PackName, Bytes) {

@@ -33,16 +33,15 @@ pub struct Blocks([u64; 4]);
 
 impl Blocks {
     /// The segments that ascending byte ranges touch, each with the blocks that they touch.
-    pub fn of_extents(extents: &[Range<u64>]) -> Vec<(u64, Self)> {
-        let mut segments: Vec<(u64, Self)> = Vec::new();
-        for block in extents.iter().flat_map(|extent| extent.start / BLOCK_BYTES..extent.end.div_ceil(BLOCK_BYTES)) {
-            let (index, within) = (block / BLOCKS as u64, block as usize % BLOCKS);
-            match segments.last_mut() {
-                Some((last, blocks)) if *last == index => blocks.insert(within),
-                _ => segments.push((index, std::iter::once(within).collect())),
-            }
-        }
-        segments
+    pub fn of_extents(extents: Vec<Range<u64>>) -> impl Iterator<Item = (u64, Self)> + Send {
+        let blocks =
+            extents.into_iter().flat_map(|extent| extent.start / BLOCK_BYTES..extent.end.div_ceil(BLOCK_BYTES));
+        let mut blocks = blocks.peekable();
+        std::iter::from_fn(move || {
+            let index = blocks.peek()? / BLOCKS as u64;
+            let own = std::iter::from_fn(|| blocks.next_if(|block| block / BLOCKS as u64 == index));
+            Some((index, own.map(|block| block as usize % BLOCKS).collect()))
+        })
     }
 
     fn insert(&mut self, block: usize) {

@@ -4,6 +4,7 @@ mod damage;
 mod format;
 mod increments;
 mod life;
+mod memory;
 mod model;
 mod partial;
 mod races;

@@ -1,7 +1,7 @@
 //! A volume in memory, which is both a source and a sink.
 
 use crate::format::Entry;
-use crate::volume::{Answer, Sink, Source, SourceFile, Stat};
+use crate::volume::{Answer, Sink, Source, SourceFile, Stat, Visitor};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use holdfast_client::ClientError;
@@ -191,9 +191,10 @@ impl Source for Volume {
         self.stat(ROOT)
     }
 
-    fn list(&self, directory: InodeId) -> Answer<'_, Vec<(FileName, Stat)>> {
+    fn list<'a>(&'a self, directory: InodeId, found: Visitor<'a>) -> Answer<'a, ()> {
         let entries = self.names.get(&directory).into_iter().flatten().rev();
-        ready(entries.map(|(name, inode)| (name.clone(), self.stat(*inode))).collect())
+        entries.for_each(|(name, inode)| found(name.clone(), self.stat(*inode)));
+        ready(())
     }
 
     fn read_link(&self, inode: InodeId) -> Answer<'_, Bytes> {

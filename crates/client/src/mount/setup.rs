@@ -16,6 +16,7 @@ pub(super) fn prepare(
     config.read_only = options.read_only;
     config.soft = options.soft;
     config.write_buffer_bytes = options.write_buffer_bytes.unwrap_or(config.write_buffer_bytes);
+    config.metadata_cache_entries = options.metadata_cache_entries.unwrap_or(config.metadata_cache_entries);
     config.read_cache_bytes = options.read_cache_bytes.unwrap_or(config.read_cache_bytes);
     config.writeback_delay = options.writeback_delay.unwrap_or(config.writeback_delay);
     if options.dirsync {

@@ -167,6 +167,10 @@ spec:
             {{- if $zones }}
             - { name: zone, mountPath: /zone, readOnly: true }
             {{- end }}
+            {{- if eq $kind.name "metadata" }}
+            # Scheduled backups keep their lists of files here.
+            - { name: temporary, mountPath: /var/tmp }
+            {{- end }}
             {{- with $kind.of.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -176,6 +180,9 @@ spec:
         {{- end }}
         {{- if $zones }}
         - { name: zone, emptyDir: {} }
+        {{- end }}
+        {{- if eq $kind.name "metadata" }}
+        - { name: temporary, emptyDir: {} }
         {{- end }}
         - name: config
           secret:

@@ -1,0 +1,17 @@
+//! Collections that grow with the number of files. Each keeps 2 MiB in memory, and the rest in a temporary file.
+//!
+//! Like those of the standard library, they return no errors: what cannot be written stays in memory, and a temporary
+//! file that cannot be read back causes a panic.
+
+mod log;
+mod map;
+mod sorted;
+mod space;
+
+pub use log::Log;
+pub use map::{Map, Set};
+pub use sorted::{Sorted, Sorter};
+pub use space::temporary_directory;
+
+#[cfg(test)]
+mod tests;
