@@ -243,6 +243,12 @@ fn refuses_wrong_keys(site: &Site, cluster: &Cluster) {
     ] {
         site.refused(Some(cluster), &format!("{variable} create main {URL}"), cause);
     }
+    for (name, key) in [("first", "\u{feff}right\r\n"), ("second", "another")] {
+        std::fs::write(site.folder.join(name), key).expect("written");
+    }
+    site.json(None, &format!("change-key {URL} --new-key-file second"));
+    site.refused(None, &format!("list {URL}"), "key was changed");
+    site.json(None, &format!("change-key {URL} --key-file second --new-key-file first"));
     site.refused(None, "list s3://other", "create the bucket");
     site.refused(None, "list s3://bucket/typo", "there are no backups at s3://bucket/typo");
 }

@@ -16,6 +16,7 @@ use holdfast_client::{Cluster, ClusterFile, Snapshots};
 use holdfast_types::{escape, readable};
 use holdfast_wire::snapshot::split_name;
 use serde_json::{Value, json};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -86,6 +87,7 @@ pub async fn run(
             }
             prune(&repository, &wanted, output).await
         }
+        BackupCommand::ChangeKey { repository, new_key_file } => change_key(&repository, &new_key_file, output).await,
     }
 }
 
@@ -96,6 +98,16 @@ fn options(arguments: &RepositoryArguments) -> Result<Options> {
         options.read_key(&file)?;
     }
     Ok(options)
+}
+
+async fn change_key(arguments: &RepositoryArguments, new_key_file: &Path, output: Output) -> Result<ExitCode> {
+    let (old, mut new) = (options(arguments)?, Options::default());
+    new.read_key(new_key_file)?;
+    ensure!(new.key != old.key, "the new key is the same as the old one; give the old one with --key-file");
+    Repository::change_key(&arguments.url, &old, &new.key.unwrap_or_default()).await?;
+    let text = "changed the key. Give the new one to every job and metadata server that uses this repository. The old \
+                key still decrypts all its backups together with an old copy of holdfast-backup.json";
+    output.print(&json!({ "changed": true }), text).map(|()| ExitCode::SUCCESS)
 }
 
 async fn open(arguments: &RepositoryArguments) -> Result<Repository> {

@@ -128,4 +128,15 @@ pub enum BackupCommand {
         #[arg(long, value_name = "DURATION", default_value = "10m")]
         abandon_after: Span,
     },
+    /// Give an encrypted repository a new key or passphrase, without rewriting its data. Needs no cluster.
+    ///
+    /// Whoever has the old key and an old copy of the file holdfast-backup.json can still decrypt all backups there,
+    /// including later ones. If it is interrupted, run it again.
+    ChangeKey {
+        #[command(flatten)]
+        repository: RepositoryArguments,
+        /// A file with the new key.
+        #[arg(long, value_name = "FILE")]
+        new_key_file: PathBuf,
+    },
 }

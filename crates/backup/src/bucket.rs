@@ -102,7 +102,7 @@ impl Bucket {
 
     /// Fails if the configuration was replaced, as two first backups can do on a server without conditional writes.
     pub async fn check_config(&self) -> Result<()> {
-        if read_config(&*self.store).await?.0.as_ref() == Some(&self.config) {
+        if read_config(&*self.store).await?.0.is_some_and(|config| config.is_same_repository(&self.config)) {
             return Ok(());
         }
         Err(Error::Invalid(format!("the repository at {} was replaced meanwhile; try again", self.store.url())))
@@ -260,7 +260,7 @@ impl Bucket {
     }
 }
 
-/// The first sound copy of the configuration, and the copies that differ from it.
+/// The first sound copy of the configuration, unless the other has a newer key. Also the copies that differ from it.
 async fn read_config(store: &dyn Store) -> Result<(Option<Config>, Vec<&'static str>)> {
     let (mut copies, mut newer) = (Vec::new(), None);
     for path in CONFIGS {
@@ -270,12 +270,32 @@ async fn read_config(store: &dyn Store) -> Result<(Option<Config>, Vec<&'static 
             None
         }));
     }
-    let config = copies.iter().flatten().next().cloned();
+    let first = copies.iter().flatten().next();
+    let related = copies.iter().flatten().filter(|copy| first.is_some_and(|first| first.is_same_repository(copy)));
+    let config = related.min_by_key(|copy| std::cmp::Reverse(copy.key_changes())).cloned();
     let bad = CONFIGS.into_iter().zip(copies).filter(|(_, copy)| *copy != config).map(|(path, _)| path).collect();
     match newer {
         Some(error) if config.is_none() => Err(error),
         _ => Ok((config, bad)),
     }
+}
+
+/// Makes a repository need the key `new` instead of that in `options`. A call that was interrupted can be repeated.
+pub async fn change_key(store: &dyn Store, options: &Options, new: &[u8]) -> Result<()> {
+    let config = read_config(store).await?.0.ok_or_else(|| options.not_found(store.url(), None))?;
+    let (old, new) = (options.key.clone(), new.to_vec());
+    let change = move || match config.with_key(old.as_deref(), &new) {
+        Err(_) if config.key_changes() > 0 && config.unlock(Some(&new)).is_ok() => Ok(config),
+        changed => changed,
+    };
+    let changed = compute(usize::MAX, change).await??;
+    for path in CONFIGS {
+        store.put(path, changed.encode()).await?;
+    }
+    if read_config(store).await? == (Some(changed), Vec::new()) {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!("another command wrote the configuration at {} meanwhile; try again", store.url())))
 }
 
 /// Writes the configuration of a new repository, unless another process is quicker.
@@ -292,7 +312,7 @@ async fn start(store: &dyn Store, options: &Options) -> Result<()> {
         return Err(options.not_found(store.url(), None));
     }
     let key = options.key.clone();
-    let config = compute(usize::MAX, move || Config::new(key.as_deref())).await?.encode();
+    let config = compute(usize::MAX, move || Config::new(key.as_deref())).await??.encode();
     match store.get(CONFIGS[0], SMALL_BYTES_MAX).await? {
         None => store.put_new(CONFIGS[0], config).await,
         // An interrupted write left it, and no backup depends on it.

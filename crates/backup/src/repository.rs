@@ -1,6 +1,6 @@
 //! A repository: all backups at one URL. Joins the commands to a cluster.
 
-use crate::bucket::{Bucket, Listing, Traffic};
+use crate::bucket::{Bucket, Listing, Traffic, change_key};
 use crate::cluster::{Reading, Staging};
 use crate::control::Control;
 use crate::create::{Created, create};
@@ -57,6 +57,11 @@ impl Repository {
             Ok(Self { bucket: Arc::new(Bucket::open(store, options).await?) })
         }
         .boxed()
+    }
+
+    /// Makes a repository need another key, and rewrites only its configuration. Running commands are not affected.
+    pub fn change_key<'a>(url: &'a str, options: &'a Options, new: &'a [u8]) -> BoxFuture<'a, Result<()>> {
+        async move { change_key(&*Location::parse(url)?.connect(options).await?, options, new).await }.boxed()
     }
 
     /// The repository's id. See [`Options::expected`].

@@ -1,4 +1,4 @@
-//! A repository's configuration and keys: hashing, compression and encryption.
+//! A repository's keys: hashing, compression and encryption.
 //!
 //! ```text
 //! payload:    0 | bytes                  or  1 | length u32 | zstd frame
@@ -9,19 +9,11 @@
 //!
 //! Invariant: every hash is keyed. With encryption, no hash reveals whether the repository holds a known file.
 
-use crate::error::{Error, Result};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use aws_lc_rs::pbkdf2;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::num::NonZeroU32;
 
-const FORMAT: u64 = 1;
-/// OWASP's figure for PBKDF2-HMAC-SHA256.
-const ITERATIONS: u32 = 600_000;
-/// Keeps a forged configuration from costing more than some seconds.
-const ITERATIONS_MAX: u32 = 20_000_000;
 /// The largest blob, before compression.
 pub const BLOB_BYTES_MAX: usize = 1 << 20;
 /// zstd's default level.
@@ -46,92 +38,6 @@ impl Id {
     }
 }
 
-/// The only object that is never encrypted.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Config {
-    format: u64,
-    salt: String,
-    /// Of PBKDF2. 0: the repository is not encrypted.
-    iterations: u32,
-    /// Tells a wrong key from damage.
-    key_check: String,
-    checksum: String,
-}
-
-impl Config {
-    /// The configuration of a new repository.
-    pub fn new(secret: Option<&[u8]>) -> Self {
-        let (salt, iterations) = (hex(random()), secret.map_or(0, |_| ITERATIONS));
-        let mut config = Self { format: FORMAT, salt, iterations, key_check: String::new(), checksum: String::new() };
-        config.key_check = key_check(&config.master(secret));
-        config.checksum = config.checksum();
-        config
-    }
-
-    /// `None` if it is damaged.
-    pub fn decode(bytes: &[u8]) -> Result<Option<Self>> {
-        let Ok(value) = serde_json::from_slice::<serde_json::Value>(bytes) else { return Ok(None) };
-        if let Some(format) = value["format"].as_u64().filter(|format| *format > FORMAT) {
-            return Err(Error::Format(format));
-        }
-        let is_sound = |config: &Self| config.checksum == config.checksum() && config.iterations <= ITERATIONS_MAX;
-        Ok(serde_json::from_value(value).ok().filter(is_sound))
-    }
-
-    /// The repository's id, which no other repository has unless it is a copy.
-    pub fn id(&self) -> String {
-        self.salt.chars().take(16).collect()
-    }
-
-    pub fn encode(&self) -> Bytes {
-        serde_json::to_vec(self).expect("it has only strings and numbers").into()
-    }
-
-    /// Derives the keys, which takes a tenth of a second with encryption.
-    pub fn unlock(&self, secret: Option<&[u8]>) -> Result<Keys> {
-        match (self.iterations > 0, secret) {
-            (true, None) => Err(Error::Key("the backups are encrypted; pass --key-file or set HOLDFAST_BACKUP_KEY")),
-            // Going on would let any writer of the bucket turn encryption off.
-            (false, Some(_)) => Err(Error::Key(
-                "a key is given, but this repository is not encrypted; omit the key, or use a new URL for encrypted \
-                 backups",
-            )),
-            (is_encrypted, _) => {
-                let master = self.master(secret);
-                if key_check(&master) != self.key_check {
-                    return Err(Error::Key("wrong encryption key; use the key of this repository's first backup"));
-                }
-                Ok(Keys {
-                    blob: blake3::derive_key("holdfast backup 1 blob", &master),
-                    object: blake3::derive_key("holdfast backup 1 object", &master),
-                    cipher: is_encrypted.then(|| blake3::derive_key("holdfast backup 1 cipher", &master)),
-                })
-            }
-        }
-    }
-
-    fn master(&self, secret: Option<&[u8]>) -> [u8; 32] {
-        let mut master = *blake3::hash(self.salt.as_bytes()).as_bytes();
-        if let Some((iterations, secret)) = NonZeroU32::new(self.iterations).zip(secret) {
-            pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, self.salt.as_bytes(), secret, &mut master);
-        }
-        master
-    }
-
-    fn checksum(&self) -> String {
-        let Self { format, salt, iterations, key_check, .. } = self;
-        hex(*blake3::hash(format!("{format} {salt} {iterations} {key_check}").as_bytes()).as_bytes())
-    }
-}
-
-fn key_check(master: &[u8; 32]) -> String {
-    hex(blake3::derive_key("holdfast backup 1 check", master))
-}
-
-fn hex(bytes: [u8; 32]) -> String {
-    blake3::Hash::from_bytes(bytes).to_hex().to_string()
-}
-
 /// The keys of an open repository.
 #[derive(Clone)]
 pub struct Keys {
@@ -141,6 +47,14 @@ pub struct Keys {
 }
 
 impl Keys {
+    pub(super) fn derive(master: &[u8; 32], is_encrypted: bool) -> Self {
+        Self {
+            blob: blake3::derive_key("holdfast backup 1 blob", master),
+            object: blake3::derive_key("holdfast backup 1 object", master),
+            cipher: is_encrypted.then(|| blake3::derive_key("holdfast backup 1 cipher", master)),
+        }
+    }
+
     pub fn is_encrypted(&self) -> bool {
         self.cipher.is_some()
     }

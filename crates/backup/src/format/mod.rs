@@ -1,7 +1,8 @@
-//! Format 1 of a repository, which `docs/formats.md` describes. Nothing here does I/O.
+//! The format of a repository, which `docs/formats.md` describes. Nothing here does I/O.
 //!
-//! The serialized types are frozen, and `fixtures/format-1.txt` holds a sample. A change needs a new format number.
+//! The serialized types are frozen, and `fixtures/` holds samples. A change needs a new format number.
 
+mod config;
 mod keys;
 mod manifest;
 mod names;
@@ -10,7 +11,8 @@ mod record;
 mod segment;
 mod tree;
 
-pub use keys::{Config, Id, Keys, random};
+pub use config::Config;
+pub use keys::{Id, Keys, random};
 pub use manifest::{Backup, Manifest, Origin, VolumeKey};
 pub use names::{BackupId, CONFIGS, Folder, PACK_BYTES_MAX, PackName, RunId, RunName};
 pub use pack::{PackBuilder, Slot, read_table};

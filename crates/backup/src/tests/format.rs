@@ -30,19 +30,62 @@ fn history() -> [Volume; 2] {
     [first, volume]
 }
 
-/// Each line is `KEY PATH=HEX`, where the key `-` means none. Never change the file.
+/// The objects of a fixture. Each line is `KEY PATH=HEX`, where the key `-` means none. Never change these files.
+fn load(file: &str, key: &str) -> World {
+    let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(file)).unwrap();
+    let mut world = World::new(1 << 20);
+    world.options = Options { key: (key != "-").then(|| key.into()), ..Options::default() };
+    for (path, hex) in text.lines().filter_map(|line| line.strip_prefix(key)?.trim_start().split_once('=')) {
+        let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+        world.objects().insert(path.into(), (0..hex.len()).step_by(2).map(byte).collect());
+    }
+    world
+}
+
+/// What the mount held when release 0.2.0 made its two backups.
+fn released_history() -> [Volume; 2] {
+    let mut volume = Volume::new();
+    let file = volume.file("file", &b"compresses well\n".repeat(1000));
+    volume.change(file).write(5 << 20, b"end");
+    let tree = volume.add(ROOT, name("tree"), NewNode::Directory);
+    volume.change(tree).xattrs.insert("user.a".into(), "b".into());
+    volume.add_name(tree, name("link"), file);
+    let symlink = volume.add(tree, name("symlink"), NewNode::Symlink("../file".into()));
+    let fifo = volume.add(tree, name("fifo"), NewNode::Fifo);
+    let time = Timestamp { seconds: 1_000_000_000, nanos: 0 };
+    for (inode, mode) in [(ROOT, 0o755), (file, 0o4755), (tree, 0o750), (symlink, 0o777), (fifo, 0o600)] {
+        let node = volume.change(inode);
+        (node.owner, node.atime, node.mtime) = (if inode == file { (mode, 1, 2) } else { (mode, 0, 0) }, time, time);
+    }
+    let first = volume.clone();
+    volume.change(file).write(5000, b"patched");
+    [first, volume]
+}
+
+/// The release's binary wrote it. Its key file began with a byte-order mark.
+#[tokio::test]
+async fn repositories_of_release_0_2_verify_restore_and_accept_backups() {
+    for (stored, key) in [("-", None), ("passphrase", Some("passphrase")), ("passphrase", Some("\u{feff}passphrase"))] {
+        let mut world = load("release-0.2.0.txt", stored);
+        world.options.key = key.map(Into::into);
+        let process = world.open().await;
+        let (ids, verified) = (process.ids().await, process.verify().await);
+        assert!(ids.len() == 2 && verified.sound == ids && verified.to_replace.is_empty(), "{verified:?}");
+        for (id, volume) in ids.iter().zip(released_history()) {
+            assert_eq!(process.restore(*id, false).await.unwrap().0.contents(), volume.contents());
+        }
+        let [mut volume, _] = released_history();
+        volume.file("new", b"data");
+        let new = process.back_up(&volume).await.unwrap().backup.id;
+        assert_eq!(process.prune(&ids).await.unwrap().removed.len(), 2);
+        assert!(process.holds(new, &volume).await);
+    }
+}
+
 #[tokio::test]
 async fn repositories_of_format_1_verify_restore_and_accept_backups() {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-1.txt");
-    let text = std::fs::read_to_string(fixture).unwrap();
     for key in ["-", "passphrase"] {
-        let mut world = World::new(1 << 20);
-        world.options = Options { key: (key != "-").then(|| key.into()), ..Options::default() };
-        for (path, hex) in text.lines().filter_map(|line| line.strip_prefix(key)?.trim_start().split_once('=')) {
-            let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-            world.objects().insert(path.into(), (0..hex.len()).step_by(2).map(byte).collect());
-        }
-        let process = world.open().await;
+        let process = load("format-1.txt", key).open().await;
         let ids = process.ids().await;
         assert_eq!(ids.len(), 2);
         for (id, volume) in ids.iter().zip(history()) {
@@ -62,8 +105,8 @@ async fn repositories_of_format_1_verify_restore_and_accept_backups() {
 #[tokio::test]
 async fn a_later_format_is_refused() {
     let world = World::new(1 << 20);
-    world.objects().extend(CONFIGS.map(|path| (path.to_owned(), Bytes::from(r#"{"format":2}"#))));
-    assert!(matches!(world.try_open().await, Err(Error::Format(2))));
+    world.objects().extend(CONFIGS.map(|path| (path.to_owned(), Bytes::from(r#"{"format":3}"#))));
+    assert!(matches!(world.try_open().await, Err(Error::Format(3))));
 }
 
 /// Replaces the records of a sound backup with a tree of these blobs.

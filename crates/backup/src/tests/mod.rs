@@ -3,6 +3,7 @@
 mod damage;
 mod format;
 mod increments;
+mod keys;
 mod life;
 mod memory;
 mod model;

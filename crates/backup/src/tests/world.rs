@@ -87,9 +87,17 @@ impl World {
         self.objects().values().map(Bytes::len).sum()
     }
 
-    pub async fn try_open(&self) -> Result<Process> {
+    fn connect(&self) -> Arc<Connection> {
         let (allowed, waiting) = (watch::Sender::new(u64::MAX), watch::Sender::new(0));
-        let connection = Arc::new(Connection { world: self.clone(), steps: AtomicU64::new(0), allowed, waiting });
+        Arc::new(Connection { world: self.clone(), steps: AtomicU64::new(0), allowed, waiting })
+    }
+
+    pub async fn change_key(&self, new: &str) -> Result<()> {
+        crate::bucket::change_key(&*self.connect(), &self.options, new.as_bytes()).await
+    }
+
+    pub async fn try_open(&self) -> Result<Process> {
+        let connection = self.connect();
         let trouble = std::mem::take(&mut *self.trouble());
         let bucket = Bucket::open(Arc::clone(&connection) as Arc<dyn Store>, &self.options).await?;
         *self.trouble() = trouble;
