@@ -312,3 +312,43 @@ fn a_directory_holds_backups_across_a_rollback_and_a_reused_name() {
     assert_eq!(admin(&cluster, &format!("backup restore {url} {key}"))["backup"]["volume_id"], key);
     assert_eq!(admin(&cluster, &format!("backup verify {url}"))["damaged"], json!([]));
 }
+
+#[test]
+fn a_tree_stays_the_same_through_an_extraction_and_an_import() {
+    let name = "volume_backup::a_tree_stays_the_same_through_an_extraction_and_an_import";
+    if !can_mount(name, &["setfacl", "setfattr", "python3"]) {
+        return;
+    }
+    let mut cluster = small_cluster();
+    let folder = cluster.folder().display().to_string();
+    // Fewer bytes, and only what a local directory can hold.
+    let local = |script: &str| {
+        let lines = script.lines().filter(|line| !line.contains("holdfast.open"));
+        lines.collect::<Vec<_>>().join("\n").replace("20M", "2M").replace("3300000", "30000")
+    };
+    within(&mut cluster, "main", &local(FILL));
+    admin(&cluster, "snapshot create main@first");
+    admin(&cluster, &format!("backup create main@first {folder}/backups"));
+    let expected = within(&mut cluster, "main", &local(DESCRIBE));
+    for (copy, from) in
+        [("a", format!("backup extract {folder}/backups main")), ("b", "snapshot extract main@first".into())]
+    {
+        assert_eq!(admin(&cluster, &format!("{from} / --to {folder}/{copy}"))["attributes_omitted"], 0);
+        admin(&cluster, &format!("volume import {copy} {folder}/{copy}"));
+        assert_equal(&expected, &within(&mut cluster, copy, &local(DESCRIBE)));
+
+        let one = format!("{} admin --cluster {} {from}", quote(holdfast().expect("built")), quote(cluster.file()));
+        let script = format!(
+            "{one} tree/first --to {copy} >&2; cat {copy}; stat -c '%a %u %h' {copy}
+            {one} table --to {copy} 2>&1 | grep -c 'never overwritten' || true
+            {one} absent --to new 2>&1 | grep -c 'has no' || true
+            ls -A | grep -c -e incomplete -e new || true"
+        );
+        assert_eq!(within(&mut cluster, "main", &script), "linked\n6754 12 1\n1\n1\n0\n");
+    }
+    for (name, directory, cause) in [("main", "a", "exists"), ("c", "absent", "cannot read the directory")] {
+        let refusal = cluster.admin(&["volume", "import", name, &format!("{folder}/{directory}")]).expect_err(cause);
+        assert!(format!("{refusal:#}").contains(cause), "{refusal:#}");
+    }
+    assert_eq!(volumes(&cluster), words("main a b"));
+}

@@ -52,6 +52,7 @@ fn needs(command: &AdminCommand) -> (&'static str, Roles) {
         AdminCommand::Snapshot(SnapshotCommand::List { .. }) => ("snapshot list", Roles::INSPECT),
         AdminCommand::Snapshot(SnapshotCommand::Create { .. }) => ("snapshot create", Roles::PROVISION),
         AdminCommand::Snapshot(SnapshotCommand::Delete(_)) => ("snapshot delete", Roles::PROVISION),
+        AdminCommand::Snapshot(SnapshotCommand::Extract { .. }) => ("snapshot extract", Roles::ADMINISTER),
         AdminCommand::Schedule(ScheduleCommand::List { .. }) => ("schedule list", Roles::INSPECT),
         AdminCommand::Schedule(ScheduleCommand::Set { .. }) => ("schedule set", Roles::PROVISION),
         AdminCommand::Schedule(ScheduleCommand::Clear { .. }) => ("schedule clear", Roles::PROVISION),

@@ -9,6 +9,7 @@ mod common;
 mod compat;
 mod confirm;
 pub mod console;
+mod copy;
 mod credential;
 mod deleted;
 mod events;
@@ -94,9 +95,9 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Leases { path } => holders::of_path(&cluster, &path, json).await,
         AdminCommand::Locks { volume } => holders::locks(&cluster, volume.as_deref(), json).await,
         AdminCommand::Fence { ids, which } => sessions::fence(&cluster, &ids, &which, prompt, output).await,
-        AdminCommand::Volume(command) => volume::run(&cluster, command, prompt, output).await,
+        AdminCommand::Volume(command) => volume::run(&file, &cluster, command, prompt, output).await,
         AdminCommand::Snapshot(command) => {
-            snapshot::run(&cluster, command, prompt, output).await.map(|()| ExitCode::SUCCESS)
+            snapshot::run(&file, &cluster, command, prompt, output).await.map(|()| ExitCode::SUCCESS)
         }
         AdminCommand::Schedule(command) => schedule::run(&cluster, command, output).await.map(|()| ExitCode::SUCCESS),
         AdminCommand::Credential(command) => credential::run(&path, &file, &cluster, command, output).await,

@@ -4,10 +4,10 @@ use super::clock::date;
 use super::common::{LEADER_TIMEOUT, ask_status, print_table, volumes};
 use super::confirm::Prompt;
 use super::output::Output;
-use super::{deleted, names};
+use super::{copy, deleted, names};
 use crate::args::{SnapshotCommand, SnapshotName};
 use anyhow::{Result, anyhow, bail, ensure};
-use holdfast_client::{Cluster, RequestError, Snapshots};
+use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
 use holdfast_types::{VolumeId, escape, readable};
 use holdfast_wire::family::Held;
 use holdfast_wire::metadata::MetadataError;
@@ -79,10 +79,21 @@ fn lacking(mounts: &str) -> String {
 }
 
 /// Runs a snapshot subcommand.
-pub async fn run(cluster: &Cluster, command: SnapshotCommand, prompt: Prompt, output: Output) -> Result<()> {
+pub async fn run(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    command: SnapshotCommand,
+    prompt: Prompt,
+    output: Output,
+) -> Result<()> {
     match command {
         SnapshotCommand::Create { which, fence_silent } => create(cluster, &which, fence_silent, output).await,
         SnapshotCommand::List { volume, quick } => list(cluster, volume.as_deref(), quick, output).await,
+        SnapshotCommand::Extract { snapshot, what } => {
+            let names =
+                split_name(&snapshot).ok_or_else(|| anyhow!("{snapshot:?} names no snapshot; write VOLUME@NAME"))?;
+            copy::extract(file, &get(cluster, names).await?, what, output).await
+        }
         SnapshotCommand::Delete(which) => {
             let snapshot = get(cluster, which.split()?).await?;
             let full = snapshot.full_name();

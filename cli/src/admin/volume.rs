@@ -46,7 +46,13 @@ pub struct VolumeReport {
 }
 
 /// Runs a volume subcommand.
-pub async fn run(cluster: &Cluster, command: VolumeCommand, prompt: Prompt, output: Output) -> Result<ExitCode> {
+pub async fn run(
+    file: &holdfast_client::ClusterFile,
+    cluster: &Cluster,
+    command: VolumeCommand,
+    prompt: Prompt,
+    output: Output,
+) -> Result<ExitCode> {
     let ask = async |request| cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await;
     let change = async |request| match ask(request).await? {
         Response::Volume(volume) if output.json => Ok(described(cluster, &volume).await),
@@ -59,6 +65,9 @@ pub async fn run(cluster: &Cluster, command: VolumeCommand, prompt: Prompt, outp
             let volume = if output.json { described(cluster, &record).await } else { VolumeReport::new(&record, None) };
             let from = new.from.map(|from| format!(" from snapshot {}", escape::name(&from))).unwrap_or_default();
             output.print(&volume, format!("created volume {}{from}", escape::name(&volume.name)))?;
+        }
+        VolumeCommand::Import { name, directory, replicas } => {
+            return super::copy::import(file, &directory, &name, replicas, output).await;
         }
         VolumeCommand::Rollback(which) => snapshot::roll_back(cluster, &which, prompt, output).await?,
         VolumeCommand::Limit { name, limits } => {

@@ -3,13 +3,12 @@
 use super::clock::date;
 use super::common::{LEADER_TIMEOUT, print_table, volumes};
 use super::confirm::Prompt;
+use super::copy::{control, print_extracted};
 use super::output::Output;
-use super::progress::Progress;
 use crate::args::{BackupCommand, KeepArguments, RepositoryArguments};
-use crate::signals;
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_backup::{
-    Affected, Backup, BackupId, Control, Keep, Listing, Live, NewBackup, Options, Phase, Prune, Repository, Restore,
+    Affected, Backup, BackupId, Copied, Extract, Keep, Listing, Live, NewBackup, Options, Prune, Repository, Restore,
     UNREAD_CAUSE, VolumeKey,
 };
 use holdfast_client::{Cluster, ClusterFile, Snapshots};
@@ -18,12 +17,10 @@ use holdfast_wire::snapshot::split_name;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long a command that needs no cluster waits for the names of its volumes.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(5);
-const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a command talks to a cluster.
 pub fn needs_cluster(command: &BackupCommand) -> bool {
@@ -32,7 +29,12 @@ pub fn needs_cluster(command: &BackupCommand) -> bool {
 
 /// Whether a command that needs no cluster has a volume's name, which a cluster can resolve.
 pub fn names_volume(command: &BackupCommand) -> bool {
-    matches!(command, BackupCommand::List { volume: Some(_), .. } | BackupCommand::Prune { volume: Some(_), .. })
+    matches!(
+        command,
+        BackupCommand::Extract { .. }
+            | BackupCommand::List { volume: Some(_), .. }
+            | BackupCommand::Prune { volume: Some(_), .. }
+    )
 }
 
 /// Runs a backup subcommand. `cluster` is given if it [`needs_cluster`], and may be if it [`names_volume`].
@@ -66,6 +68,11 @@ pub async fn run(
             let (repository, cluster) = (open(&repository).await?, needed()?);
             let backup = repository.list().await?.to_restore(backup.as_deref(), &live(cluster).await?)?;
             restore(cluster.0, &repository, &Restore { backup, volume: new_name, replicas, salvage }, output).await
+        }
+        BackupCommand::Extract { repository, backup, what, salvage } => {
+            let repository = open(&repository).await?;
+            let backup = repository.list().await?.to_restore(Some(&backup), &live_if_known(cluster).await)?;
+            extract(&repository, backup, &Extract { path: what.path, to: what.to }, salvage, output).await
         }
         BackupCommand::Prune { repository, ids, keep, volume, dry_run, abandon_after } => {
             let repository = open(&repository).await?;
@@ -124,29 +131,6 @@ async fn find_source(cluster: &Cluster, name: String) -> Result<NewBackup> {
     };
     Snapshots::of(cluster, LEADER_TIMEOUT).get(volume, snapshot).await?;
     Ok(NewBackup { volume: volume.into(), snapshot: Some(snapshot.into()), ..NewBackup::default() })
-}
-
-/// Shows a command's progress in MiB until it is dropped, and cancels the command at SIGINT or SIGTERM.
-fn control(repository: &Repository) -> Result<Control> {
-    let (repository, shown) = (repository.clone(), Mutex::new(None::<(Progress, Instant)>));
-    let report = move |at: holdfast_backup::Progress| {
-        let traffic = repository.traffic();
-        let (phase, detail) = match at.phase {
-            Phase::Backup => ("backup (MiB)", (traffic.sent, "sent")),
-            Phase::Restore => ("restore (MiB)", (traffic.received, "received")),
-            Phase::Verify => ("verify (MiB)", (traffic.received, "received")),
-            Phase::Compact => ("compact (MiB)", (traffic.sent, "sent")),
-        };
-        let mut shown = shown.lock().unwrap_or_else(PoisonError::into_inner);
-        let (progress, drawn) = shown.get_or_insert_with(|| (Progress::new(phase), Instant::now()));
-        if drawn.elapsed() >= REDRAW_INTERVAL {
-            *drawn = Instant::now();
-            let inodes = if at.inodes > 0 { format!("{} inodes, ", at.inodes) } else { String::new() };
-            progress.describe(format!("{inodes}{} {}", readable::bytes(detail.0), detail.1), None);
-            progress.at(0, at.done >> 20, at.total.div_ceil(1 << 20));
-        }
-    };
-    Ok(Control { progress: Some(Arc::new(report)), cancel: Some(signals::shutdown()?.1) })
 }
 
 fn counted(count: usize, noun: &str) -> String {
@@ -220,7 +204,7 @@ fn volume_to_prune(listing: &Listing, name: &str, live: &Live) -> Result<VolumeK
 }
 
 async fn create(file: &ClusterFile, repository: &Repository, new: &NewBackup, output: Output) -> Result<ExitCode> {
-    let created = repository.create(file, new, &control(repository)?).await?;
+    let created = repository.create(file, new, &control(Some(repository))?).await?;
     let (backup, traffic, mut value) = (&created.backup, repository.traffic(), report(&created.backup));
     (value["bytes_sent"], value["bytes_received"]) = (json!(traffic.sent), json!(traffic.received));
     (value["bytes_read"], value["encrypted"]) = (json!(created.bytes_read), json!(repository.is_encrypted()));
@@ -284,7 +268,7 @@ async fn verify(repository: &Repository, ids: &[String], quick: bool, output: Ou
     let listing = repository.list().await?;
     let ids = if ids.is_empty() { listing.ids().collect() } else { by_ids(&listing, ids)? };
     ensure!(!ids.is_empty() || !listing.unmarked.is_empty(), "the repository has no complete backup");
-    let verified = repository.verify(&ids, quick, &control(repository)?).await?;
+    let verified = repository.verify(&ids, quick, &control(Some(repository))?).await?;
     let objects = [&verified.to_replace[..], &verified.packs[..]].concat();
     let mut lines: Vec<String> = objects.iter().map(|object| format!("damaged object: {object}")).collect();
     let mut damaged = Vec::new();
@@ -320,7 +304,7 @@ async fn verify(repository: &Repository, ids: &[String], quick: bool, output: Ou
 }
 
 async fn restore(file: &ClusterFile, repository: &Repository, wanted: &Restore, output: Output) -> Result<ExitCode> {
-    let restored = repository.restore(file, wanted, &control(repository)?).await?;
+    let restored = repository.restore(file, wanted, &control(Some(repository))?).await?;
     let (backup, affected) = (&restored.backup, &restored.affected);
     let volume = wanted.volume.as_ref().unwrap_or(&backup.origin.volume);
     let mut lines = vec![format!(
@@ -342,8 +326,24 @@ async fn restore(file: &ClusterFile, repository: &Repository, wanted: &Restore, 
     output.print(&value, lines.join("\n")).map(|()| ExitCode::from(u8::from(affected.count > 0)))
 }
 
+async fn extract(
+    repository: &Repository,
+    id: BackupId,
+    wanted: &Extract,
+    salvage: bool,
+    output: Output,
+) -> Result<ExitCode> {
+    let (restored, omitted) = repository.extract(id, wanted, salvage, &control(Some(repository))?).await?;
+    let (backup, affected) = (&restored.backup, &restored.affected);
+    let from = format!("backup {id} from {}", date(backup.origin.taken));
+    let value = json!({ "backup": report(backup), "damaged_files": affected.count, "damaged_paths": affected.paths });
+    print_extracted(wanted, &from, Copied { bytes: restored.bytes, inodes: restored.inodes, omitted }, value, output)?;
+    ensure!(affected.count == 0, "these files have holes in place of lost data: {affected}");
+    Ok(ExitCode::SUCCESS)
+}
+
 async fn prune(repository: &Repository, wanted: &Prune, output: Output) -> Result<ExitCode> {
-    let pruned = repository.prune(wanted, &control(repository)?).await?;
+    let pruned = repository.prune(wanted, &control(Some(repository))?).await?;
     let freed = pruned.bytes_deleted.saturating_sub(pruned.bytes_copied);
     let mut lines: Vec<String> = pruned.removed.iter().map(|id| format!("removed backup {id}")).collect();
     lines.extend(pruned.replaced.iter().map(|marker| format!("replaced the lost marker {marker}")));

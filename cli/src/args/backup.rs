@@ -25,6 +25,16 @@ pub struct RepositoryArguments {
     pub key_file: Option<PathBuf>,
 }
 
+/// One path to copy out of a backup or a snapshot.
+#[derive(Clone, Debug, Args)]
+pub struct ExtractArguments {
+    /// The file or directory, from the volume's root. `/` is everything.
+    pub path: PathBuf,
+    /// The copy's local path, which must not exist. It appears once it is complete and durable.
+    #[arg(long, value_name = "NEW-PATH")]
+    pub to: PathBuf,
+}
+
 /// How many backups of each volume `prune` keeps.
 #[derive(Clone, Copy, Debug, Args)]
 #[group(id = "keep", multiple = true)]
@@ -104,6 +114,19 @@ pub enum BackupCommand {
         #[arg(long, value_name = "N", value_parser = holdfast_types::sets::parse_replicas)]
         replicas: Option<u32>,
         /// Restore a damaged or partial backup with holes in place of the lost data, name those files, and exit with 1.
+        #[arg(long)]
+        salvage: bool,
+    },
+    /// Restore one file or directory of a backup to a local path, which may be in a mounted volume. Needs no cluster.
+    Extract {
+        #[command(flatten)]
+        repository: RepositoryArguments,
+        /// A backup's id, or a volume's name or VOLUME ID for its newest backup.
+        #[arg(value_name = "ID|VOLUME[@NAME]")]
+        backup: String,
+        #[command(flatten)]
+        what: ExtractArguments,
+        /// Restore damaged files with holes in place of the lost data, name them, and exit with 1.
         #[arg(long)]
         salvage: bool,
     },

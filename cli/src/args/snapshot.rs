@@ -1,5 +1,6 @@
 //! The arguments of `holdfast admin snapshot` and `holdfast admin schedule`.
 
+use super::backup::ExtractArguments;
 use clap::{Args, Subcommand};
 use holdfast_wire::schedule::Rules;
 use holdfast_wire::snapshot::split_name;
@@ -44,6 +45,14 @@ pub enum SnapshotCommand {
     },
     /// Delete a snapshot that is not mounted. Its clones keep their data.
     Delete(SnapshotName),
+    /// Restore one file or directory of a snapshot to a local path, which may be in the mounted volume.
+    Extract {
+        /// The snapshot.
+        #[arg(value_name = "VOLUME@NAME")]
+        snapshot: String,
+        #[command(flatten)]
+        what: ExtractArguments,
+    },
 }
 
 /// Rules, or `none`.

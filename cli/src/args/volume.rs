@@ -81,6 +81,18 @@ pub struct NewVolume {
 pub enum VolumeCommand {
     /// Create a volume: an empty one, or a clone of a snapshot.
     Create(NewVolume),
+    /// Create a volume with the contents of a local directory. Needs no mount.
+    ///
+    /// The volume appears once it is complete and durable. Fails if a file changes while it is read.
+    Import {
+        /// Name of the new volume.
+        name: String,
+        /// The directory, which becomes the volume's root.
+        directory: std::path::PathBuf,
+        /// Copies of each chunk. By default the cluster's number.
+        #[arg(long, value_name = "N", value_parser = holdfast_types::sets::parse_replicas)]
+        replicas: Option<u32>,
+    },
     /// Give an unmounted volume the contents of one of its snapshots. Later snapshots stay.
     Rollback(SnapshotName),
     /// Change a volume's open policy: which hosts may have a file open at once.

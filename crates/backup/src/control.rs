@@ -20,6 +20,8 @@ pub enum Phase {
     Verify,
     /// Copying the data that is still needed out of packs.
     Compact,
+    /// Copying files without a repository. The total is unknown.
+    Copy,
 }
 
 /// How far a phase is. It starts again from 0 if it must be repeated.

@@ -8,28 +8,29 @@
 use crate::bucket::Bucket;
 use crate::control::{Control, Phase, Progress, compute};
 use crate::cursor::malformed;
-use crate::error::{Error, Result};
+use crate::error::{Error, FileError, Result};
 use crate::format::{
-    Backup, BackupId, Blocks, Entry, Folder, Id, Manifest, Origin, Outline, Record, Root, RunId, Segment, Trail,
-    TreeBuilder, random,
+    Backup, BackupId, Blocks, Folder, Id, Manifest, Origin, Outline, Record, Root, RunId, Segment, Trail, TreeBuilder,
+    random,
 };
 use crate::index::Index;
+use crate::inode::{self, Unread};
 use crate::markers;
 use crate::presence::Presence;
 use crate::previous::{Inode, Previous};
 use crate::reader::{Form, Reader};
 use crate::scratch::Set;
 use crate::verify::Affected;
-use crate::volume::{Source, SourceFile, Stat};
+use crate::volume::{Source, Stat};
 use crate::walk::{Found, Walk, unreadable};
 use crate::writer::{Kind, Writer};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_client::ClientError;
+use holdfast_types::Timestamp;
 use holdfast_types::prng::mix;
-use holdfast_types::{FileName, Timestamp};
-use holdfast_wire::namespace::{FileKind, Labels, NewNode};
+use holdfast_wire::namespace::{FileKind, Labels};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -77,16 +78,9 @@ impl Item {
     }
 }
 
-/// A file that is being read.
-struct OpenFile {
-    file: Arc<dyn SourceFile>,
-    stat: Stat,
-    trail: Trail,
-}
-
 enum Step {
     Ready(Box<Item>),
-    Read(Arc<OpenFile>, u64, Blocks),
+    Read(Unread),
 }
 
 /// They are made on demand, because a file may have millions.
@@ -178,7 +172,7 @@ async fn write(
     let (mut items, mut outline, mut unread) = (pass.items(), Outline::default(), Affected::default());
     while let Some(Item { key, record, atime, mut blobs }) = items.try_next().await? {
         outline.step(&record).map_err(malformed)?;
-        unread.follow(&outline, &record, matches!(&record, Record::Segment(segment) if segment.is_unread()));
+        unread.follow(outline.trail(), &record, matches!(&record, Record::Segment(segment) if segment.is_unread()));
         let leaves = [records.push(key, &record), atime.and_then(|atime| atimes.push(key, &atime))];
         blobs.extend(leaves.into_iter().filter_map(|leaf| pass.seal_if_new(Kind::Metadata, leaf?)));
         for (kind, id, sealed) in blobs {
@@ -231,9 +225,8 @@ fn key(stat: &Stat, number: u64) -> u64 {
 impl Pass {
     fn items(self: &Arc<Self>) -> BoxStream<'static, Result<Item>> {
         let (describing, reading) = (Arc::clone(self), Arc::clone(self));
-        let step =
-            |mut walk: Walk| async move { Ok::<_, Error>(walk.next().await?.map(|found| (found, walk))) }.boxed();
-        stream::try_unfold(Walk::new(Arc::clone(&self.source)), step)
+        Walk::new(Arc::clone(&self.source))
+            .into_stream()
             .map_ok(move |found| Arc::clone(&describing).describe(found).boxed())
             .try_buffered(INODES)
             .map_ok(|steps: Steps| stream::iter(steps).map(Ok::<Step, Error>))
@@ -269,7 +262,8 @@ impl Pass {
             Found::Leave(stat, trail) => (one(Item::new(key(&stat, u64::MAX), Record::Leave)), stat, trail),
             Found::Entry(name, stat, trail) => {
                 let unchanged = self.previous.unchanged(&stat);
-                let entry = Item::new(key(&stat, 0), Record::Entry(self.entry(name, &stat, unchanged, &trail).await?));
+                let entry = inode::entry(&*self.source, name, &stat, unchanged.map(|unchanged| unchanged.open)).await;
+                let entry = Item::new(key(&stat, 0), Record::Entry(entry.map_err(unreadable(&trail))?));
                 let entry = one(Item { atime: Some(stat.atime), ..entry });
                 let steps: Steps = match stat.kind {
                     FileKind::Directory => return Ok(entry),
@@ -281,42 +275,9 @@ impl Pass {
                 (steps, stat, trail)
             }
         };
-        if !stat.xattrs {
-            return Ok(steps);
-        }
-        let mut xattrs = self.source.xattrs(stat.inode).await.map_err(unreadable(&trail))?;
-        xattrs.sort_unstable();
+        let xattrs = inode::xattrs(&*self.source, &stat).await.map_err(unreadable(&trail))?;
         let step = move |(number, (name, value))| Item::new(key(&stat, number), Record::Xattr { name, value }).into();
         Ok(Box::new(steps.chain((1u64 << 62..).zip(xattrs).map(step))))
-    }
-
-    async fn entry(
-        &self,
-        name: Option<FileName>,
-        stat: &Stat,
-        unchanged: Option<Inode>,
-        trail: &Trail,
-    ) -> Result<Entry> {
-        let Stat { inode, kind, mode, uid, gid, mtime, version, .. } = *stat;
-        let node = match kind {
-            FileKind::File => NewNode::File,
-            FileKind::Directory => NewNode::Directory,
-            FileKind::Symlink => NewNode::Symlink(self.source.read_link(inode).await.map_err(unreadable(trail))?),
-            FileKind::Fifo => NewNode::Fifo,
-            FileKind::Socket => NewNode::Socket,
-            FileKind::CharDevice => NewNode::CharDevice(stat.rdev),
-            FileKind::BlockDevice => NewNode::BlockDevice(stat.rdev),
-        };
-        let open = match (unchanged, kind) {
-            (Some(unchanged), _) => unchanged.open,
-            (None, FileKind::File | FileKind::Directory) => {
-                self.source.policy(inode).await.map_err(unreadable(trail))?
-            }
-            (None, _) => None,
-        };
-        let size = if kind == FileKind::File { stat.size } else { 0 };
-        let linked = stat.links > 1 && kind != FileKind::Directory;
-        Ok(Entry { name, inode, node, mode, uid, gid, size, mtime, linked, open, version })
     }
 
     async fn segments(self: &Arc<Self>, stat: &Stat, unchanged: Option<Inode>, trail: &Trail) -> Result<Steps> {
@@ -328,31 +289,25 @@ impl Pass {
                 self.previous.segments(unchanged).map(move |segment| pass.refer(&stat, segment).into()),
             ));
         }
-        let file = self.source.open(stat.inode).await.map_err(unreadable(trail))?;
-        let extents = match stat.sparse {
-            true => match file.extents().await {
-                Err(ClientError::Damaged) => {
-                    let unread = self.refer(stat, Segment::unread(0, Blocks::from_iter([0])));
-                    return Ok(Box::new(std::iter::once(unread.into())));
-                }
-                extents => extents.map_err(unreadable(trail))?,
-            },
-            false => Vec::from_iter(std::iter::once(0..stat.size)),
-        };
-        let file = Arc::new(OpenFile { file, stat: stat.clone(), trail: trail.clone() });
-        Ok(Box::new(
-            Blocks::of_extents(extents).map(move |(index, blocks)| Step::Read(Arc::clone(&file), index, blocks)),
-        ))
+        match inode::segments(&*self.source, stat, trail).await {
+            Ok(segments) => Ok(Box::new(segments.map(Step::Read))),
+            Err(FileError::Cluster(ClientError::Damaged)) => {
+                Ok(Box::new(std::iter::once(self.refer(stat, Segment::unread(0, Blocks::from_iter([0]))).into())))
+            }
+            Err(error) => Err(unreadable(trail)(error)),
+        }
     }
 
     async fn perform(self: Arc<Self>, step: Step) -> Result<Item> {
         let (file, index, blocks) = match step {
             Step::Ready(item) => return Ok(*item),
-            Step::Read(file, index, blocks) => (file, index, blocks),
+            Step::Read(unread) => unread,
         };
         // Any other failure may pass, and would affect most files.
         let data = match file.read(index, blocks).await {
-            Err(ClientError::Damaged) => return Ok(self.refer(&file.stat, Segment::unread(index, blocks))),
+            Err(FileError::Cluster(ClientError::Damaged)) => {
+                return Ok(self.refer(&file.stat, Segment::unread(index, blocks)));
+            }
             data => data.map_err(unreadable(&file.trail))?,
         };
         self.bytes_read.fetch_add(data.len() as u64, Relaxed);
@@ -378,19 +333,5 @@ impl Pass {
             Item { blobs, ..pass.refer(&file.stat, segment) }
         };
         compute(bytes, encode).await
-    }
-}
-
-impl OpenFile {
-    /// The bytes of a segment's blocks.
-    async fn read(&self, index: u64, blocks: Blocks) -> Result<Bytes, ClientError> {
-        let extents = blocks.extents(index, self.stat.size);
-        let (start, end) = (extents[0].start, extents[extents.len() - 1].end);
-        let span = self.file.read(start..end).await?;
-        if extents.len() == 1 {
-            return Ok(span);
-        }
-        let slices = extents.iter().map(|extent| &span[(extent.start - start) as usize..(extent.end - start) as usize]);
-        Ok(slices.collect::<Vec<_>>().concat().into())
     }
 }

@@ -69,19 +69,30 @@ pub enum Error {
     /// The session could not be opened.
     #[error(transparent)]
     Mount(#[from] MountError),
-    /// A file could not be read from the snapshot, or written to the new volume.
+    /// A file could not be read from a snapshot or a directory, or written to its new place.
     #[error("cannot {action} {path:?}: {source}")]
     File {
-        /// `read` or `restore`.
+        /// `read` or `write`.
         action: &'static str,
         /// Its path in the volume.
         path: String,
         /// The cause.
-        source: ClientError,
+        source: FileError,
     },
     /// [`crate::Control::cancel`] became true.
     #[error("interrupted; run the command again to continue")]
     Cancelled,
+}
+
+/// Why a call on a file fails.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    /// It is in a volume.
+    #[error(transparent)]
+    Cluster(#[from] ClientError),
+    /// It is in a local directory.
+    #[error(transparent)]
+    Local(#[from] std::io::Error),
 }
 
 /// `None` if the work failed for lack of room in the repository.

@@ -2,9 +2,9 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | commands | `create`, `restore`, `verify`, `prune` |
-//! | volumes | `volume` (two traits), `cluster` (their implementation) |
-//! | blobs | `reader`, `writer`, `cursor` |
+//! | commands | `create`, `restore`, `verify`, `prune`, `copy` |
+//! | volumes | `volume` (two traits), `cluster` and `local` (their implementations), `walk`, `inode`, `builder` |
+//! | blobs | `reader`, `writer`, `cursor`, `select` |
 //! | objects | `bucket`, `markers`, `presence`, `store`, `location`, `http`, `retry`, `failure` |
 //! | temporary files | `scratch`, and in them `catalog`, `index`, `previous` |
 //! | no I/O | `choose`, `format`, `keep` |
@@ -16,10 +16,12 @@
 //! * The bucket's contents are untrusted: everything is bounded before it is decoded, and checked against its hash.
 
 mod bucket;
+mod builder;
 mod catalog;
 mod choose;
 mod cluster;
 mod control;
+mod copy;
 mod create;
 mod cursor;
 mod error;
@@ -27,7 +29,9 @@ mod failure;
 mod format;
 mod http;
 mod index;
+mod inode;
 mod keep;
+mod local;
 mod location;
 mod markers;
 mod presence;
@@ -38,6 +42,7 @@ mod repository;
 mod restore;
 mod retry;
 mod scratch;
+mod select;
 mod store;
 mod verify;
 mod volume;
@@ -48,8 +53,9 @@ pub use bucket::{Listing, Traffic};
 pub use choose::Live;
 pub use cluster::remove_abandoned_snapshots;
 pub use control::{Control, Phase, Progress};
+pub use copy::{Copied, Extract, extract, import};
 pub use create::Created;
-pub use error::{Error, Result};
+pub use error::{Error, FileError, Result};
 pub use format::{Backup, BackupId, Origin, VolumeKey};
 pub use keep::{Keep, unkept};
 pub use location::{Options, directory_of};

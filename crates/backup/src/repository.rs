@@ -3,13 +3,16 @@
 use crate::bucket::{Bucket, Listing, Traffic, change_key};
 use crate::cluster::{Reading, Staging};
 use crate::control::Control;
+use crate::copy::Extract;
 use crate::create::{Created, create};
 use crate::error::{Error, Result};
 use crate::format::BackupId;
+use crate::local::Destination;
 use crate::location::{Location, Options};
 use crate::markers;
 use crate::prune::{Prune, Pruned, prune};
 use crate::restore::{Restored, restore};
+use crate::select::Selection;
 use crate::verify::{UNREAD_CAUSE, Verified, verify};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -105,7 +108,7 @@ impl Repository {
             check_labels(&new.labels).map_err(Error::Invalid)?;
             let mut reading = Reading::begin(cluster, &new.volume, new.snapshot.as_deref()).await?;
             let work = async {
-                let (source, origin) = reading.open().await?;
+                let (source, origin) = reading.open(true).await?;
                 create(&self.bucket, source, &origin, &new.labels, control).await
             };
             let created = control.guard(work).await;
@@ -132,19 +135,27 @@ impl Repository {
                 )));
             }
             let name = wanted.volume.as_ref().unwrap_or(&manifest.backup.origin.volume);
-            let mut staging = Staging::begin(cluster, name).await?;
-            let replicas = wanted.replicas.or(holdfast_types::SetId::of(manifest.backup.origin.family).replicas());
-            let work = async {
-                let sink = staging.open(replicas).await?;
-                let restored = restore(&self.bucket, &manifest, sink, wanted.salvage, control).await?;
-                staging.sync().await.map(|()| restored)
-            };
-            let restored = match control.guard(work).await {
-                Ok(restored) => staging.publish(&manifest.backup.origin).await.map(|()| restored),
-                Err(error) => Err(error),
-            };
-            staging.end().await;
-            restored
+            let origin = &manifest.backup.origin;
+            let replicas = wanted.replicas.or(holdfast_types::SetId::of(origin.family).replicas());
+            let work = |sink| restore(&self.bucket, &manifest, None, sink, wanted.salvage, control).boxed();
+            Staging::begin(cluster, name).await?.fill(replicas, (origin.limits, origin.open), control, work).await
+        }
+        .boxed()
+    }
+
+    /// Copies one path out of a backup. Also returns how many owners and extended attributes could not be set.
+    pub fn extract<'a>(
+        &'a self,
+        backup: BackupId,
+        wanted: &'a Extract,
+        salvage: bool,
+        control: &'a Control,
+    ) -> BoxFuture<'a, Result<(Restored, u64)>> {
+        async move {
+            let selection = Selection::new(&wanted.path, Destination::name())?;
+            let (manifest, destination) = (self.bucket.manifest(backup).await?, Destination::prepare(&wanted.to)?);
+            let work = restore(&self.bucket, &manifest, Some(&selection), destination.sink(), salvage, control);
+            Ok((control.guard(work).await?, destination.publish()?))
         }
         .boxed()
     }

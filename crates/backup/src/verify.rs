@@ -4,7 +4,7 @@ use crate::bucket::Bucket;
 use crate::control::{Control, Phase, Progress};
 use crate::cursor::{Cursor, Needs, scan};
 use crate::error::{Error, Result};
-use crate::format::{BackupId, Folder, Id, Manifest, Outline, Record};
+use crate::format::{BackupId, Folder, Id, Manifest, Outline, Record, Trail};
 use crate::markers;
 use crate::reader::{Form, Reader};
 use crate::scratch::Set;
@@ -36,7 +36,7 @@ pub struct Affected {
 
 impl Affected {
     /// Takes the next record. `is_lost` counts only for a segment.
-    pub(crate) fn follow(&mut self, outline: &Outline, record: &Record, is_lost: bool) {
+    pub(crate) fn follow(&mut self, trail: &Trail, record: &Record, is_lost: bool) {
         let is_new = match record {
             Record::Entry(entry) => {
                 self.current = entry.inode;
@@ -48,7 +48,7 @@ impl Affected {
         };
         self.count += u64::from(is_new);
         if is_new && self.paths.len() < PATHS_MAX {
-            self.paths.push(outline.trail().show());
+            self.paths.push(trail.show());
         }
     }
 }
@@ -177,7 +177,7 @@ async fn assess(reader: &Arc<Reader>, manifest: &Manifest, lost: &Set) -> Result
         };
         first = first.or(missing);
         let is_unread = matches!(&record, Record::Segment(segment) if segment.is_unread());
-        affected.follow(outline, &record, missing.is_some() || is_unread);
+        affected.follow(outline.trail(), &record, missing.is_some() || is_unread);
     };
     scan(reader, manifest, &mut visit).await?;
     let mut atimes = Cursor::open(reader, manifest.atimes).await?;

@@ -1,9 +1,9 @@
-//! What a backup needs from a snapshot, and a restore from a new volume.
+//! What is needed from a tree of files to read it, and to write one. `cluster` and `local` implement both.
 
+use crate::error::FileError;
 use crate::format::{Entry, Version};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_client::ClientError;
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::namespace::FileKind;
 use holdfast_wire::open::OpenPolicy;
@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// The result of a call on a volume.
-pub type Answer<'a, T> = BoxFuture<'a, Result<T, ClientError>>;
+pub type Answer<'a, T> = BoxFuture<'a, Result<T, FileError>>;
 
 /// Takes the entries of a directory.
 pub type Visitor<'a> = &'a mut (dyn FnMut(FileName, Stat) + Send);

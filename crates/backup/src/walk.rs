@@ -1,11 +1,12 @@
-//! Walks a snapshot depth first and by name, without recursion.
+//! Walks a tree of files depth first and by name, without recursion.
 
-use crate::error::{Error, Result};
+use crate::error::{Error, FileError, Result};
 use crate::format::Trail;
 use crate::scratch::{Sorted, Sorter};
 use crate::volume::{Source, Stat};
 use futures_util::future::join_all;
-use holdfast_client::ClientError;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::FileKind;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -34,22 +35,23 @@ struct Directory {
     entries: VecDeque<(FileName, Stat)>,
     later: Entries,
     /// The entries of subdirectories that the walk has not reached.
-    listed: HashMap<InodeId, Result<Entries, ClientError>>,
+    listed: HashMap<InodeId, Result<Entries, FileError>>,
 }
 
 pub struct Walk {
     source: Arc<dyn Source>,
-    /// `None` before the first step.
-    open: Option<Vec<Directory>>,
+    /// Until the first step.
+    start: Option<(Option<FileName>, Stat, Trail)>,
+    open: Vec<Directory>,
     linked: HashSet<InodeId>,
 }
 
 /// Makes the error for a path that cannot be read.
-pub fn unreadable(trail: &Trail) -> impl Fn(ClientError) -> Error + '_ {
+pub fn unreadable(trail: &Trail) -> impl Fn(FileError) -> Error + '_ {
     |source| Error::File { action: "read", path: trail.show(), source }
 }
 
-async fn list(source: &dyn Source, directory: InodeId) -> Result<Entries, ClientError> {
+async fn list(source: &dyn Source, directory: InodeId) -> Result<Entries, FileError> {
     let mut entries = Sorter::new();
     source.list(directory, &mut |name, stat| entries.push(name, stat)).await?;
     Ok(entries.finish())
@@ -57,16 +59,37 @@ async fn list(source: &dyn Source, directory: InodeId) -> Result<Entries, Client
 
 impl Walk {
     pub fn new(source: Arc<dyn Source>) -> Self {
-        Self { source, open: None, linked: HashSet::new() }
+        Self { start: Some((None, source.root(), Trail::default())), source, open: Vec::new(), linked: HashSet::new() }
     }
 
-    pub async fn next(&mut self) -> Result<Option<Found>> {
-        let Some(open) = &mut self.open else {
-            let (root, trail) = (self.source.root(), Trail::default());
-            let entries = list(&*self.source, root.inode).await;
-            self.open = Some(vec![Directory::new(&root, &trail, entries)?]);
-            return Ok(Some(Found::Entry(None, root, trail)));
-        };
+    /// Walks only what a path names, and calls that `name`. `None` if there is no such path.
+    pub async fn of_path(source: Arc<dyn Source>, path: &[FileName], name: FileName) -> Result<Option<Self>> {
+        let (mut stat, mut trail) = (source.root(), Trail::default());
+        for wanted in path {
+            let mut child = None;
+            if stat.kind == FileKind::Directory {
+                let mut look = |name: FileName, stat| child = child.take().or((name == *wanted).then_some(stat));
+                source.list(stat.inode, &mut look).await.map_err(unreadable(&trail))?;
+            }
+            let Some(child) = child else { return Ok(None) };
+            (stat, trail) = (child, trail.join(wanted));
+        }
+        Ok(Some(Self { start: Some((Some(name), stat, trail)), ..Self::new(source) }))
+    }
+
+    pub fn into_stream(self) -> BoxStream<'static, Result<Found>> {
+        let step = |mut walk: Self| async move { Ok(walk.next().await?.map(|found| (found, walk))) }.boxed();
+        stream::try_unfold(self, step).boxed()
+    }
+
+    async fn next(&mut self) -> Result<Option<Found>> {
+        let open = &mut self.open;
+        if let Some((name, stat, trail)) = self.start.take() {
+            if stat.kind == FileKind::Directory {
+                open.push(Directory::new(&stat, &trail, list(&*self.source, stat.inode).await)?);
+            }
+            return Ok(Some(Found::Entry(name, stat, trail)));
+        }
         let Some(parent) = open.last_mut() else { return Ok(None) };
         parent.entries.extend(parent.later.by_ref().take(LOOKAHEAD - parent.entries.len()));
         let Some((name, stat)) = parent.entries.pop_front() else {
@@ -84,13 +107,13 @@ impl Walk {
 }
 
 impl Directory {
-    fn new(stat: &Stat, trail: &Trail, entries: Result<Entries, ClientError>) -> Result<Self> {
+    fn new(stat: &Stat, trail: &Trail, entries: Result<Entries, FileError>) -> Result<Self> {
         let later = entries.map_err(unreadable(trail))?;
         Ok(Self { stat: stat.clone(), trail: trail.clone(), entries: VecDeque::new(), later, listed: HashMap::new() })
     }
 
     /// Lists a subdirectory, and the next few with it.
-    async fn list(&mut self, source: &dyn Source, inode: InodeId) -> Result<Entries, ClientError> {
+    async fn list(&mut self, source: &dyn Source, inode: InodeId) -> Result<Entries, FileError> {
         if !self.listed.contains_key(&inode) {
             let mut inodes = vec![inode];
             let next = self.entries.iter().filter(|(_, stat)| stat.kind == FileKind::Directory);

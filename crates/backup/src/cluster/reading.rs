@@ -50,7 +50,8 @@ impl<'a> Reading<'a> {
         Ok(Self { file, cluster, snapshot, is_temporary: name.is_none(), session: None })
     }
 
-    pub async fn open(&mut self) -> Result<(Arc<dyn Source>, Origin)> {
+    /// Only `with_versions` can the source tell which files are unchanged. That costs a listing of all chunks.
+    pub async fn open(&mut self, with_versions: bool) -> Result<(Arc<dyn Source>, Origin)> {
         let snapshot = &self.snapshot;
         let session = self.session.insert(Session::open(self.file, &snapshot.full_name(), snapshot.id, true).await?);
         let origin = Origin {
@@ -65,6 +66,9 @@ impl<'a> Reading<'a> {
             limits: snapshot.limits,
             open: snapshot.open,
         };
+        if !with_versions {
+            return Ok((Arc::new(SnapshotSource::new(session, &origin, None)), origin));
+        }
         let checksums = match session.volume.origin {
             Some((family, layer)) => Checksums::collect(&self.cluster, family, layer).await,
             None => Err("the snapshot has no layer".into()),

@@ -66,7 +66,7 @@ impl Session {
 
     /// Ends the session. On success, every change that it has made is durable.
     pub async fn commit(mut self) -> Result<()> {
-        let failed = |source| Error::File { action: "restore", path: "/".into(), source };
+        let failed = |source: ClientError| Error::File { action: "write", path: "/".into(), source: source.into() };
         self.client.sync_all().await.map_err(failed)?;
         self.client.unmount().await.map_err(failed)?;
         joined((&mut self.watcher).await)?.map_err(failed)

@@ -4,7 +4,7 @@ use super::session::Session;
 use crate::format::Entry;
 use crate::volume::{Answer, Sink};
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::{FutureExt, TryFutureExt};
 use holdfast_client::{Call, Client, ClientError, HandleId, OpenMode, Reply};
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::acl;
@@ -42,7 +42,7 @@ impl Sink for VolumeSink {
                 (name.clone(), entry.node.clone(), entry.mode & 0o777, entry.uid, entry.gid);
             let call = Call::Create { parent, name, node, mode, umask: 0, uid, gid, exclusive: true, open };
             let Reply::Created { attributes, handle, .. } = self.client.ask(call).await? else {
-                return Err(ClientError::Protocol { detail: "the reply does not match the call" });
+                return Err(ClientError::Protocol { detail: "the reply does not match the call" }.into());
             };
             self.handles().extend(handle.map(|handle| (attributes.inode, handle)));
             Ok(attributes.inode)
@@ -54,7 +54,7 @@ impl Sink for VolumeSink {
         let (handle, length) = (self.handles().get(&inode).copied(), data.len());
         async move {
             let written = self.client.write(handle.ok_or(ClientError::BadHandle)?, offset, data).await?;
-            if written as usize == length { Ok(()) } else { Err(ClientError::NoSpace) }
+            if written as usize == length { Ok(()) } else { Err(ClientError::NoSpace.into()) }
         }
         .boxed()
     }
@@ -69,7 +69,7 @@ impl Sink for VolumeSink {
                     .await?;
             }
             self.client.flush(handle).await?;
-            self.client.release(handle).await
+            Ok(self.client.release(handle).await?)
         }
         .boxed()
     }
@@ -84,7 +84,7 @@ impl Sink for VolumeSink {
             },
             _ => Call::SetXattr { inode, name, value, mode: XattrMode::Set },
         };
-        async move { self.client.ask(call).await.map(drop) }.boxed()
+        async move { self.client.ask(call).await.map(drop) }.err_into().boxed()
     }
 
     fn finish<'a>(&'a self, inode: InodeId, entry: &'a Entry, atime: Timestamp) -> Answer<'a, ()> {
@@ -103,12 +103,13 @@ impl Sink for VolumeSink {
                 mtime: Some(SetTime::At(entry.mtime)),
                 ..SetAttributes::default()
             };
-            self.client.set_attributes(inode, set).await.map(drop)
+            self.client.set_attributes(inode, set).await?;
+            Ok(())
         }
         .boxed()
     }
 
     fn link(&self, inode: InodeId, parent: InodeId, name: FileName) -> Answer<'_, ()> {
-        async move { self.client.link(inode, parent, name).await.map(drop) }.boxed()
+        async move { self.client.link(inode, parent, name).await.map(drop) }.err_into().boxed()
     }
 }

@@ -7,7 +7,7 @@ use super::session::Session;
 use crate::format::Origin;
 use crate::volume::{Answer, Source, SourceFile, Stat, Visitor};
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::{FutureExt, TryFutureExt};
 use holdfast_client::{Call, Client, ClientError, HandleId, OpenMode, Reply, Seek};
 use holdfast_types::InodeId;
 use holdfast_wire::family::branch;
@@ -80,7 +80,7 @@ impl Source for SnapshotSource {
     }
 
     fn read_link(&self, inode: InodeId) -> Answer<'_, Bytes> {
-        self.client.read_link(inode).boxed()
+        self.client.read_link(inode).err_into().boxed()
     }
 
     fn xattrs(&self, inode: InodeId) -> Answer<'_, Vec<(Bytes, Bytes)>> {
@@ -103,6 +103,7 @@ impl Source for SnapshotSource {
                 Err(error) => Err(error),
             }
         }
+        .err_into()
         .boxed()
     }
 
@@ -147,7 +148,7 @@ impl SourceFile for File {
         async move {
             let length = (range.end - range.start) as u32;
             let data = self.client.read(self.handle, range.start, length).await?;
-            if data.len() == length as usize { Ok(data) } else { Err(ClientError::Stale) }
+            if data.len() == length as usize { Ok(data) } else { Err(ClientError::Stale.into()) }
         }
         .boxed()
     }

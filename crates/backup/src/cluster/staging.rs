@@ -1,17 +1,20 @@
-//! The volume that a restore fills, under a temporary name.
+//! The volume that a restore or an import fills, under a temporary name.
 //!
 //! Invariant: the wanted name appears in one step, as a clone of the finished volume. That step fails if the name is
 //! taken. So no failure leaves a partial volume under that name, and nothing but a staging volume is ever deleted.
 
 use super::session::{LEADER_TIMEOUT, Session, ask, ask_map, delete, unexpected};
 use super::sink::VolumeSink;
+use crate::control::Control;
 use crate::error::{Error, Result};
-use crate::format::{Origin, random};
+use crate::format::random;
 use crate::volume::Sink;
+use futures_util::future::BoxFuture;
 use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
-use holdfast_wire::namespace::{Labels, VolumeFacts, check_new_volume_name};
+use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, check_new_volume_name};
+use holdfast_wire::open::OpenPolicy;
 use std::sync::Arc;
 
 /// The label of a staging volume. Its value is the wanted name.
@@ -28,7 +31,7 @@ pub struct Staging<'a> {
 }
 
 impl<'a> Staging<'a> {
-    /// Checks the name, and deletes what earlier restores to it have left. [`Self::end`] must follow.
+    /// Checks the name, and deletes what earlier restores to it have left.
     pub async fn begin(file: &'a ClusterFile, wanted: &'a str) -> Result<Self> {
         check_new_volume_name(wanted).map_err(Error::Invalid)?;
         let cluster = Cluster::connect(file)?;
@@ -48,8 +51,28 @@ impl<'a> Staging<'a> {
         Ok(Self { file, cluster, wanted, temporary, session: None })
     }
 
+    /// Lets `work` fill a new volume, which then gets its name and these settings. Ends the staging.
+    pub async fn fill<T>(
+        mut self,
+        replicas: Option<u32>,
+        settings: (Limits, OpenPolicy),
+        control: &Control,
+        work: impl FnOnce(Arc<dyn Sink>) -> BoxFuture<'a, Result<T>>,
+    ) -> Result<T> {
+        let filled = async {
+            let result = work(self.open(replicas).await?).await?;
+            self.sync().await.map(|()| result)
+        };
+        let published = match control.guard(filled).await {
+            Ok(result) => self.publish(settings).await.map(|()| result),
+            Err(error) => Err(error),
+        };
+        self.end().await;
+        published
+    }
+
     /// Creates the volume. It has no limits, because a volume may hold more than its limits allow.
-    pub async fn open(&mut self, replicas: Option<u32>) -> Result<Arc<dyn Sink>> {
+    async fn open(&mut self, replicas: Option<u32>) -> Result<Arc<dyn Sink>> {
         let (name, labels) = (self.temporary.clone(), Labels::from([(STAGING_LABEL.into(), self.wanted.into())]));
         let id = match ask(&self.cluster, create_volume(name, Default::default(), labels, replicas)).await {
             Ok(Response::Volume(record)) => record.id,
@@ -70,15 +93,15 @@ impl<'a> Staging<'a> {
     }
 
     /// Makes all that was written durable, and ends the session.
-    pub async fn sync(&mut self) -> Result<()> {
+    async fn sync(&mut self) -> Result<()> {
         self.session.take().expect("the volume is open").commit().await
     }
 
     /// Creates the wanted volume.
-    pub async fn publish(&self, origin: &Origin) -> Result<()> {
+    async fn publish(&self, settings: (Limits, OpenPolicy)) -> Result<()> {
         let snapshots = Snapshots::of(&self.cluster, LEADER_TIMEOUT);
         let snapshot = snapshots.create(&self.temporary, "restored", Labels::new()).await?;
-        match snapshots.clone_volume(snapshot.id, self.wanted, (origin.limits, origin.open), Labels::new()).await {
+        match snapshots.clone_volume(snapshot.id, self.wanted, settings, Labels::new()).await {
             Ok(_) => Ok(()),
             Err(RequestError::Refused(MetadataError::VolumeExists { name })) => Err(Error::VolumeExists(name)),
             Err(error) => Err(error.into()),
@@ -86,7 +109,7 @@ impl<'a> Staging<'a> {
     }
 
     /// Deletes the staging volume.
-    pub async fn end(mut self) {
+    async fn end(mut self) {
         if let Some(session) = self.session.take() {
             session.close().await;
         }

@@ -8,6 +8,7 @@ mod life;
 mod memory;
 mod model;
 mod partial;
+mod paths;
 mod races;
 mod room;
 mod s3;

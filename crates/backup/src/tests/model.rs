@@ -151,12 +151,27 @@ impl Volume {
 
     /// Each name in a fixed order, with its depth, the position of its inode's first name, and its inode.
     pub fn contents(&self) -> Vec<(usize, Option<FileName>, usize, Arc<Node>)> {
-        let (mut all, mut first, mut open) = (Vec::new(), BTreeMap::new(), vec![(0, None, ROOT)]);
+        self.contents_of(ROOT)
+    }
+
+    pub fn contents_of(&self, top: InodeId) -> Vec<(usize, Option<FileName>, usize, Arc<Node>)> {
+        let (mut all, mut first, mut open) = (Vec::new(), BTreeMap::new(), vec![(0, None, top)]);
         while let Some((depth, name, inode)) = open.pop() {
             let position = *first.entry(inode).or_insert(all.len());
             all.push((depth, name, position, Arc::clone(&self.nodes[&inode].0)));
             let children = self.names.get(&inode).into_iter().flatten();
             open.extend(children.map(|(name, child)| (depth + 1, Some(name.clone()), *child)));
+        }
+        all
+    }
+
+    /// The path of each name, and of the root.
+    pub fn paths(&self) -> Vec<(Vec<FileName>, InodeId)> {
+        let (mut all, mut open) = (Vec::new(), vec![(Vec::new(), ROOT)]);
+        while let Some((path, inode)) = open.pop() {
+            let children = self.names.get(&inode).into_iter().flatten();
+            open.extend(children.map(|(name, child)| ([&path[..], std::slice::from_ref(name)].concat(), *child)));
+            all.push((path, inode));
         }
         all
     }
@@ -222,7 +237,7 @@ impl SourceFile for Node {
 
     fn read(&self, range: Range<u64>) -> Answer<'_, Bytes> {
         if self.is_damaged && range.start < 1 << 20 {
-            return std::future::ready(Err(ClientError::Damaged)).boxed();
+            return std::future::ready(Err(ClientError::Damaged.into())).boxed();
         }
         let indexes = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
         let blocks: Vec<&[u8]> = indexes.map(|index| self.blocks.get(&index).map_or(&[0; BLOCK][..], |b| b)).collect();

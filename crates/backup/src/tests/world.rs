@@ -4,6 +4,7 @@ use super::model::Volume;
 use crate::bucket::Bucket;
 use crate::error::{Error, Result};
 use crate::format::{BackupId, Folder, Origin};
+use crate::select::Selection;
 use crate::store::{Listed, Store};
 use crate::{Control, Created, Keep, Options, Prune, Pruned, Restored, Verified};
 use bytes::Bytes;
@@ -129,9 +130,18 @@ impl Process {
     }
 
     pub async fn restore(&self, id: BackupId, salvage: bool) -> Result<(Volume, Restored)> {
+        self.restore_only(id, None, salvage).await
+    }
+
+    pub async fn restore_only(
+        &self,
+        id: BackupId,
+        only: Option<&Selection>,
+        salvage: bool,
+    ) -> Result<(Volume, Restored)> {
         let (manifest, sink) = (self.bucket.manifest(id).await?, Arc::new(Mutex::new(Volume::new())));
         let restored =
-            crate::restore::restore(&self.bucket, &manifest, sink.clone(), salvage, &Control::default()).await?;
+            crate::restore::restore(&self.bucket, &manifest, only, sink.clone(), salvage, &Control::default()).await?;
         let volume = sink.lock().unwrap().clone();
         Ok((volume, restored))
     }
