@@ -67,7 +67,7 @@ fn rules(text: &str) -> Result<MaybeRules, String> {
 #[derive(Clone, Debug, Args)]
 pub struct ScheduleArguments {
     /// How often the cluster takes snapshots and how many it keeps, such as `hourly=24,daily=7,weekly=4` or `15min=8`;
-    /// or `none`.
+    /// a time of day as for cron, such as `30 2 * * * Europe/Berlin=7`; or `none`.
     #[arg(long, value_name = "RULES", value_parser = rules)]
     pub snapshots: Option<MaybeRules>,
     /// The same for backups.

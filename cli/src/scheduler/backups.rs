@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail, ensure};
 use holdfast_backup::{Backup, Control, Error, NewBackup, Options, Prune, Repository, VolumeKey, unkept};
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules, Snapshots};
 use holdfast_wire::namespace::Labels;
-use holdfast_wire::schedule::Rules;
-use holdfast_wire::scheduler::{Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target};
+use holdfast_wire::schedule::{Began, Rules};
+use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, began};
 use std::path::Path;
 use std::time::Duration;
 
@@ -88,7 +88,8 @@ async fn back_up(
     control: &Control,
 ) -> Result<Option<String>, Error> {
     let labels = [(SCHEDULED_LABEL, job.run.offset_ms), (RUN_LABEL, job.run.number)];
-    let labels: Labels = labels.into_iter().map(|(name, number)| (name.to_owned(), number.to_string())).collect();
+    let mut labels: Labels = labels.into_iter().map(|(name, number)| (name.to_owned(), number.to_string())).collect();
+    labels.insert(BEGAN_LABEL.into(), job.run.began.seconds.to_string());
     // A partial backup has a further label, and is made again.
     if scheduled(repository, file, job).await?.iter().any(|backup| backup.labels == labels) {
         return Ok(None);
@@ -97,21 +98,21 @@ async fn back_up(
     Ok(repository.create(file, &new, control).await?.warning())
 }
 
-fn offset_ms(backup: &Backup) -> Option<u64> {
-    backup.labels.get(SCHEDULED_LABEL)?.parse().ok()
+fn began_of(backup: &Backup) -> Option<Began> {
+    began(&backup.labels, backup.origin.taken)
 }
 
 /// The backups that this cluster has scheduled for the job's volume, oldest first.
 async fn scheduled(repository: &Repository, file: &ClusterFile, job: &Job) -> Result<Vec<Backup>, Error> {
     let volume = VolumeKey { cluster: file.cluster, id: job.volume };
-    let is_own = |backup: &Backup| backup.origin.key() == volume && offset_ms(backup).is_some();
+    let is_own = |backup: &Backup| backup.origin.key() == volume && began_of(backup).is_some();
     Ok(repository.list().await?.backups.into_iter().filter(is_own).collect())
 }
 
 /// Prunes if a backup has expired, or the target `is_full`.
 async fn prune(repository: &Repository, file: &ClusterFile, job: &Job, is_full: bool, control: &Control) -> Result<()> {
     let rules: Rules = job.rules.parse().map_err(anyhow::Error::msg)?;
-    let keeps = |some: &[&Backup]| rules.keeps(&Vec::from_iter(some.iter().filter_map(|backup| offset_ms(backup))));
+    let keeps = |some: &[&Backup]| rules.keeps(&Vec::from_iter(some.iter().filter_map(|backup| began_of(backup))));
     let expired = unkept(&Vec::from_iter(&scheduled(repository, file, job).await?), keeps);
     if expired.is_empty() && !is_full {
         return Ok(());

@@ -7,8 +7,8 @@ use holdfast_client::{Cluster, RequestError, Schedules, Snapshots};
 use holdfast_types::VolumeId;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Labels;
-use holdfast_wire::schedule::Rules;
-use holdfast_wire::scheduler::{Job, Outcome, RUN_LABEL, Run, SCHEDULED_LABEL, Task};
+use holdfast_wire::schedule::{Began, Rules};
+use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, Run, SCHEDULED_LABEL, Task, began};
 use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -24,10 +24,6 @@ pub fn name_of(task: Task, run: &Run) -> String {
     format!("{prefix}-{year:04}{month:02}{day:02}T{hour:02}{minute:02}{second:02}Z-{}", run.number)
 }
 
-fn offset_ms(snapshot: &Snapshot) -> Option<u64> {
-    snapshot.labels.get(SCHEDULED_LABEL)?.parse().ok()
-}
-
 /// Takes a run's snapshot, unless an earlier attempt has. Fails if the outcome is unknown.
 pub async fn take(snapshots: Snapshots<'_>, job: &Job) -> Result<Outcome, RequestError> {
     let name = name_of(job.task, &job.run);
@@ -35,7 +31,8 @@ pub async fn take(snapshots: Snapshots<'_>, job: &Job) -> Result<Outcome, Reques
         Task::Snapshot => (SCHEDULED_LABEL.into(), job.run.offset_ms.to_string()),
         Task::Backup => (RUN_LABEL.into(), job.run.number.to_string()),
     };
-    let labels = Labels::from([(label.clone(), value.clone()), (FENCE_SILENT_LABEL.into(), String::new())]);
+    let mut labels = Labels::from([(label.clone(), value.clone()), (FENCE_SILENT_LABEL.into(), String::new())]);
+    labels.insert(BEGAN_LABEL.into(), job.run.began.seconds.to_string());
     match snapshots.create(&job.name, &name, labels).await {
         Ok(_) => Ok(Outcome::Done),
         Err(error @ RequestError::Refused(MetadataError::SnapshotExists { .. })) => {
@@ -96,15 +93,17 @@ fn expired<'a>(
     rules: &BTreeMap<VolumeId, Rules>,
     purged: &BTreeSet<VolumeId>,
 ) -> Vec<&'a Snapshot> {
-    let mut scheduled: BTreeMap<VolumeId, (Vec<&Snapshot>, Vec<u64>)> = BTreeMap::new();
-    for (snapshot, offset_ms) in all.iter().filter_map(|snapshot| Some((snapshot, offset_ms(snapshot)?))) {
-        let (snapshots, offsets_ms) = scheduled.entry(snapshot.source).or_default();
+    let mut scheduled: BTreeMap<VolumeId, (Vec<&Snapshot>, Vec<Began>)> = BTreeMap::new();
+    for (snapshot, time) in
+        all.iter().filter_map(|snapshot| Some((snapshot, began(&snapshot.labels, snapshot.created)?)))
+    {
+        let (snapshots, times) = scheduled.entry(snapshot.source).or_default();
         snapshots.push(snapshot);
-        offsets_ms.push(offset_ms);
+        times.push(time);
     }
-    let of_volume = |(volume, (snapshots, offsets_ms)): (VolumeId, (Vec<&'a Snapshot>, Vec<u64>))| {
-        let unruled = || vec![!purged.contains(&volume); offsets_ms.len()];
-        let kept = rules.get(&volume).map_or_else(unruled, |rules| rules.keeps(&offsets_ms));
+    let of_volume = |(volume, (snapshots, times)): (VolumeId, (Vec<&'a Snapshot>, Vec<Began>))| {
+        let unruled = || vec![!purged.contains(&volume); times.len()];
+        let kept = rules.get(&volume).map_or_else(unruled, |rules| rules.keeps(&times));
         snapshots.into_iter().zip(kept).filter_map(|(snapshot, is_kept)| (!is_kept).then_some(snapshot))
     };
     scheduled.into_iter().flat_map(of_volume).collect()

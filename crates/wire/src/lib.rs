@@ -18,6 +18,7 @@ mod client;
 pub mod codec;
 pub mod compat;
 pub mod credential;
+mod cron;
 pub mod deletion;
 pub mod early;
 pub mod envelope;

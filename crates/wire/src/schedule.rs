@@ -10,10 +10,12 @@
 //! ```
 //! It names its backups' target, and only an administrator can define one ([`crate::scheduler::Target`]).
 //!
-//! Invariant: nothing here reads a wall clock. An *offset* is the cluster's running time since the first run.
+//! Invariant: intervals depend on no wall clock. An *offset* is the cluster's running time since the first run. Only
+//! times of day do.
 
+use crate::cron::Cron;
 use crate::namespace::Labels;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -37,34 +39,71 @@ const NAMED: [(&str, u64); 5] =
     [("hourly", 3600), ("daily", DAY), ("weekly", 7 * DAY), ("monthly", 30 * DAY), ("yearly", 365 * DAY)];
 /// The units that are printed, largest first.
 const UNITS: [(&str, u64); 5] = [("w", 7 * DAY), ("d", DAY), ("h", 3600), ("min", 60), ("s", 1)];
-const GRAMMAR: &str = "write INTERVAL=COUNT, separated by commas, such as hourly=24,daily=7,weekly=4 or 15min=8";
+const GRAMMAR: &str = "write INTERVAL=COUNT, separated by commas, such as hourly=24,daily=7,weekly=4 or 15min=8. A time of day is 30 2 * * * Europe/Berlin=7";
 
-/// Intervals in seconds, each with the number of results to keep: `hourly=24,daily=7,weekly=4`. Never empty.
+/// When a rule calls for a run.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum When {
+    /// An interval in seconds.
+    Every(u64),
+    At(Cron),
+}
+
+/// When a run began: its offset in milliseconds, and the wall clock in seconds since 1970.
+pub type Began = (u64, i64);
+
+/// Intervals and times of day, each with the number of results to keep: `hourly=24,daily=7,weekly=4`. Never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rules(BTreeMap<u64, u32>);
+pub struct Rules(BTreeMap<When, u32>);
 
 impl Rules {
-    /// The shortest interval, in milliseconds.
+    /// The intervals in milliseconds, ascending.
+    pub fn intervals_ms(&self) -> impl Iterator<Item = u64> + '_ {
+        self.0.keys().filter_map(|when| if let When::Every(seconds) = when { Some(seconds * 1000) } else { None })
+    }
+
+    fn times(&self) -> impl Iterator<Item = &Cron> {
+        self.0.keys().filter_map(|when| if let When::At(cron) = when { Some(cron) } else { None })
+    }
+
+    /// Whether a rule names times of day, which needs feature level 3.
+    pub fn has_times(&self) -> bool {
+        self.times().next().is_some()
+    }
+
+    /// The shortest interval, or the least time between the runs of a rule with times of day, in milliseconds.
     pub fn shortest_ms(&self) -> u64 {
-        self.0.keys().next().map_or(0, |seconds| seconds * 1000)
+        self.intervals_ms().chain(self.times().map(|cron| cron.gap_seconds() * 1000)).min().unwrap_or(0)
     }
 
     /// The first offset after `offset_ms` at which one of the intervals starts again.
     pub fn next_ms(&self, offset_ms: u64) -> u64 {
-        let next = |seconds: &u64| (offset_ms / (seconds * 1000) + 1).saturating_mul(seconds * 1000);
-        self.0.keys().map(next).min().unwrap_or(u64::MAX)
+        self.intervals_ms().map(|ms| (offset_ms / ms + 1).saturating_mul(ms)).min().unwrap_or(u64::MAX)
     }
 
-    /// Whether to keep each result, given their offsets from the oldest result to the newest.
+    /// The first time of day that a rule names after this one, both in seconds since 1970.
+    pub fn next_time(&self, after: i64) -> Option<i64> {
+        self.times().filter_map(|cron| cron.next(after)).min()
+    }
+
+    /// Whether to keep each result, from the oldest to the newest.
     ///
     /// A rule keeps the first result of each of its last `COUNT` intervals that have one. So only a new result can
     /// displace an old one: time alone does not. The newest is always kept.
-    pub fn keeps(&self, offsets_ms: &[u64]) -> Vec<bool> {
-        let mut kept = vec![false; offsets_ms.len()];
-        for (seconds, count) in &self.0 {
-            let interval = |at: usize| offsets_ms[at] / (seconds * 1000);
-            let firsts = (0..offsets_ms.len()).rev().filter(|at| *at == 0 || interval(*at - 1) != interval(*at));
-            firsts.take(*count as usize).for_each(|at| kept[at] = true);
+    pub fn keeps(&self, results: &[Began]) -> Vec<bool> {
+        let mut kept = vec![false; results.len()];
+        for (when, count) in &self.0 {
+            // A wall clock may return to an interval again and again.
+            let mut seen = BTreeSet::new();
+            let is_first = |at: &usize| match when {
+                When::Every(seconds) => {
+                    let interval = |at: usize| results[at].0 / (seconds * 1000);
+                    *at == 0 || interval(*at - 1) != interval(*at)
+                }
+                When::At(cron) => seen.insert(cron.next(results[*at].1)),
+            };
+            let firsts: Vec<usize> = (0..results.len()).filter(is_first).collect();
+            firsts.into_iter().rev().take(*count as usize).for_each(|at| kept[at] = true);
         }
         if let Some(newest) = kept.last_mut() {
             *newest = true;
@@ -103,24 +142,59 @@ fn interval_seconds(text: &str) -> Option<u64> {
     (1..=INTERVAL_MAX).contains(&seconds).then_some(seconds)
 }
 
+impl FromStr for When {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match interval_seconds(text) {
+            Some(seconds) => Ok(Self::Every(seconds)),
+            None if text.contains('*') || text.split_whitespace().count() >= 5 => {
+                Cron::parse(text).map(Self::At).map_err(|reason| format!("{text:?} is not a time of day: {reason}"))
+            }
+            None => Err(format!(
+                "{text:?} is not an interval: use hourly, daily, weekly, monthly, yearly, a whole number with s, min, h, \
+                 d, w or months from 1s to 366d, or a time of day such as 30 2 * * * Europe/Berlin"
+            )),
+        }
+    }
+}
+
+impl fmt::Display for When {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let seconds = match self {
+            Self::Every(seconds) => seconds,
+            Self::At(cron) => return cron.fmt(f),
+        };
+        let (unit, factor) = UNITS.iter().find(|(_, factor)| seconds.is_multiple_of(*factor)).unwrap_or(&("s", 1));
+        match NAMED.iter().find(|(_, named)| named == seconds) {
+            Some((name, _)) => write!(f, "{name}"),
+            None => write!(f, "{}{unit}", seconds / factor),
+        }
+    }
+}
+
+/// Splits at the first comma after each `=`. Those before it belong to a time of day.
+fn split_rules(text: &str) -> impl Iterator<Item = &str> {
+    let mut has_count = false;
+    text.split(move |c| {
+        has_count |= c == '=';
+        c == ',' && std::mem::take(&mut has_count)
+    })
+}
+
 impl FromStr for Rules {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut rules = BTreeMap::new();
-        for rule in text.split(',') {
+        for rule in split_rules(text) {
             let (interval, count) = rule.split_once('=').ok_or_else(|| format!("{rule:?} is not a rule: {GRAMMAR}"))?;
             let (interval, count) = (interval.trim(), count.trim());
-            let seconds = interval_seconds(interval).ok_or_else(|| {
-                format!(
-                    "{interval:?} is not an interval: use hourly, daily, weekly, monthly, yearly, or a whole number with \
-                     s, min, h, d, w or months, from 1s to 366d"
-                )
-            })?;
+            let when: When = interval.parse()?;
             let count = count.parse().ok().filter(|count| (1..=KEPT_MAX).contains(count)).ok_or_else(|| {
                 format!("{rule:?} does not say how many to keep: use a count from 1 to {KEPT_MAX}, or omit the rule")
             })?;
-            if rules.insert(seconds, count).is_some() {
+            if rules.insert(when, count).is_some() {
                 return Err(format!("the interval {interval:?} has two rules; keep one"));
             }
             if rules.values().sum::<u32>() > KEPT_MAX {
@@ -133,13 +207,8 @@ impl FromStr for Rules {
 
 impl fmt::Display for Rules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, (seconds, count)) in self.0.iter().enumerate() {
-            let comma = if at == 0 { "" } else { "," };
-            let (unit, factor) = UNITS.iter().find(|(_, factor)| seconds.is_multiple_of(*factor)).unwrap_or(&("s", 1));
-            match NAMED.iter().find(|(_, named)| named == seconds) {
-                Some((name, _)) => write!(f, "{comma}{name}={count}")?,
-                None => write!(f, "{comma}{}{unit}={count}", seconds / factor)?,
-            }
+        for (at, (when, count)) in self.0.iter().enumerate() {
+            write!(f, "{}{when}={count}", if at == 0 { "" } else { "," })?;
         }
         Ok(())
     }
@@ -197,6 +266,11 @@ impl Schedule {
         }
     }
 
+    /// Whether it names times of day, which needs feature level 3.
+    pub fn has_times(&self) -> bool {
+        self.snapshots.iter().chain(self.backups.iter().map(|(rules, _)| rules)).any(Rules::has_times)
+    }
+
     /// Whether it does nothing.
     pub fn is_empty(&self) -> bool {
         self.snapshots.is_none() && self.backups.is_none()
@@ -230,7 +304,7 @@ mod tests {
     fn survivors(rules: &Rules, offsets_ms: impl IntoIterator<Item = u64>) -> Vec<u64> {
         offsets_ms.into_iter().fold(Vec::new(), |mut kept, offset_ms| {
             kept.push(offset_ms);
-            let mut keeps = rules.keeps(&kept).into_iter();
+            let mut keeps = rules.keeps(&Vec::from_iter(kept.iter().map(|offset_ms| (*offset_ms, 0)))).into_iter();
             kept.retain(|_| keeps.next().unwrap());
             kept
         })
@@ -248,6 +322,21 @@ mod tests {
             assert_eq!(rules(&format!("{text}=2")).to_string(), "hourly=2", "{text}");
         }
         assert_eq!(rules("1h30m=1, 2 days=2, 1 month=3").to_string(), "90min=1,2d=2,monthly=3");
+    }
+
+    #[test]
+    fn times_of_day_stand_beside_intervals() {
+        let text = rules("0  2,14 * * Mon,Fri europe/berlin = 7, hourly=2,0 0 1 * *=3").to_string();
+        assert_eq!(text, "hourly=2,0 0 1 * * UTC=3,0 2,14 * * mon,fri Europe/Berlin=7");
+        assert_eq!(rules(&text).to_string(), text);
+    }
+
+    #[test]
+    fn a_time_of_day_keeps_the_first_result_after_it_even_if_the_clock_swings() {
+        let keeps =
+            |hours: &[i64]| rules("0 2 * * *=3").keeps(&Vec::from_iter(hours.iter().map(|hour| (0, hour * 3600))));
+        assert_eq!(keeps(&[1, 2, 9, 26, 27, 50, 51]), [false, true, false, true, false, true, true]);
+        assert_eq!(keeps(&[2, 26, 9000, 27, 9001, 28]), [true, true, true, false, false, true]);
     }
 
     #[test]
@@ -288,7 +377,7 @@ mod tests {
     fn the_newest_results_stay_if_a_restore_has_set_the_offsets_back() {
         let offsets = [50, 51, 52, 7, 8].map(|hour| hour * HOUR_MS);
         assert_eq!(survivors(&rules("hourly=3"), offsets), offsets[2..]);
-        assert_eq!(rules("daily=1").keeps(&[0, 1, 2]), [true, false, true]);
+        assert_eq!(rules("daily=1").keeps(&[(0, 0), (1, 0), (2, 0)]), [true, false, true]);
     }
 
     #[test]

@@ -7,7 +7,8 @@
 //! ```
 //! A run stays open across elections, and its number identifies its result. So none is skipped and none is repeated.
 
-use crate::schedule::check_target_name;
+use crate::namespace::Labels;
+use crate::schedule::{Began, check_target_name};
 use crate::snapshot::Snapshot;
 use holdfast_types::{Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,8 @@ pub const CREDENTIAL: &str = ".scheduler";
 pub const SCHEDULED_LABEL: &str = "holdfast.io/scheduled";
 /// The label of a scheduled backup, and of the snapshot that it reads while its run is open. Its value is [`Run::number`].
 pub const RUN_LABEL: &str = "holdfast.io/run";
+/// A further label of a scheduled snapshot or backup. Its value is [`Run::began`], in seconds.
+pub const BEGAN_LABEL: &str = "holdfast.io/began";
 /// The most backup targets. All fit in one answer.
 pub const TARGETS_MAX: usize = 256;
 /// The most backups to one target that are made at once.
@@ -29,6 +32,12 @@ const TEXT_BYTES_MAX: usize = 1024;
 /// Whether the scheduler took a snapshot, and will delete it.
 pub fn is_scheduled(snapshot: &Snapshot) -> bool {
     [SCHEDULED_LABEL, RUN_LABEL].iter().any(|label| snapshot.labels.contains_key(*label))
+}
+
+/// When the run began whose result has these labels, if it was scheduled. Release 0.2.0 noted only when it was `taken`.
+pub fn began(labels: &Labels, taken: Timestamp) -> Option<Began> {
+    let seconds = labels.get(BEGAN_LABEL).and_then(|text| text.parse().ok()).unwrap_or(taken.seconds);
+    Some((labels.get(SCHEDULED_LABEL)?.parse().ok()?, seconds))
 }
 
 /// What a schedule does.

@@ -381,11 +381,16 @@ impl Door<'_> {
 
     /// Checks the schedule in a volume's labels. It makes the cluster take snapshots, so it needs the role for those.
     fn schedules(&self, labels: &Labels) -> Result<(), MetadataError> {
-        if Schedule::of(labels).map_err(|reason| MetadataError::Invalid { reason })?.is_empty() {
+        let schedule = Schedule::of(labels).map_err(|reason| MetadataError::Invalid { reason })?;
+        if schedule.is_empty() {
             return Ok(());
         }
         check_role(self.cluster, self.from, ("a schedule", Roles::PROVISION))?;
-        self.has_schedules()
+        self.has_schedules()?;
+        if schedule.has_times() {
+            self.cluster.machine.level().require(Level::V3, "a schedule with a time of day")?;
+        }
+        Ok(())
     }
 
     fn has_schedules(&self) -> Result<(), MetadataError> {

@@ -9,6 +9,7 @@
 //!   run in each interval unless its setting changes.
 //! * The uptime stands still in an outage, so the wall clock adds a run if the last result is older than an interval.
 //!   That run is not the first of its interval, so a wrong clock displaces no result that a rule keeps.
+//! * A time of day is due once the wall clock has passed it since the last successful run began.
 
 use crate::tables::schedule::ProgressRow;
 use holdfast_types::Timestamp;
@@ -23,6 +24,8 @@ const GRACE_MS_MIN: u64 = 30_000;
 const SNAPSHOT_GRACE_MS_MAX: u64 = 600_000;
 /// How much the wall clock must be ahead to add a run. It covers what the uptime loses in an ordinary restart.
 const WALL_SLACK_MS: u64 = 10_000;
+/// A success may lie this far ahead, as the clocks of two leaders differ, without a repeated run.
+const FUTURE_MS_MAX: u64 = 3_600_000;
 /// The most characters of an error that are stored.
 const ERROR_CHARS_MAX: usize = 600;
 
@@ -34,10 +37,29 @@ fn wall_ms_since(then: Timestamp, wall: Timestamp) -> u64 {
     u64::try_from((wall.as_nanos() - then.as_nanos()).max(0) / 1_000_000).unwrap_or(u64::MAX)
 }
 
-/// By how much the last result is older than an interval, if the wall clock calls for a run. Retries keep their pause.
+/// How long ago a run was due, if the wall clock calls for one: at a time of day, or because the last result is older
+/// than an interval. Retries keep their pause.
 fn missed_ms(row: &ProgressRow, rules: &Rules, wall: Timestamp) -> Option<u64> {
     let (_, began) = row.success.filter(|_| row.failures == 0)?;
-    wall_ms_since(began, wall).checked_sub(rules.shortest_ms()).filter(|late_ms| *late_ms > WALL_SLACK_MS)
+    let late_ms =
+        rules.intervals_ms().next().and_then(|shortest_ms| wall_ms_since(began, wall).checked_sub(shortest_ms));
+    let passed = next_time(row, rules, wall).filter(|time| *time <= wall);
+    late_ms.filter(|late_ms| *late_ms > WALL_SLACK_MS).max(passed.map(|time| wall_ms_since(time, wall)))
+}
+
+/// The first time of day after the last success. It is now if a wrong clock has dated that in the future.
+fn next_time(row: &ProgressRow, rules: &Rules, wall: Timestamp) -> Option<Timestamp> {
+    let (_, began) = row.success.filter(|_| row.failures == 0 && rules.has_times())?;
+    if wall_ms_since(wall, began) > FUTURE_MS_MAX {
+        return Some(wall);
+    }
+    rules.next_time(began.seconds).map(|seconds| Timestamp { seconds, nanos: 0 })
+}
+
+/// The time until the next run, unless one is open.
+pub(super) fn next_ms(row: &ProgressRow, rules: &Rules, (now_ms, wall): Now) -> Option<u64> {
+    let by_time_ms = next_time(row, rules, wall).map_or(u64::MAX, |time| wall_ms_since(wall, time));
+    row.open.is_none().then(|| row.begin_ms.saturating_sub(now_ms).min(by_time_ms))
 }
 
 /// The progress that follows, if something is due. `wanted` has the task's rules, and all its settings as text.
@@ -154,7 +176,25 @@ mod tests {
             }
         }
         assert_eq!(offsets_ms, [0, 60_000, HOUR, HOUR + 60_000]);
-        assert_eq!(hourly().keeps(&offsets_ms), [true, false, true, true]);
+        assert_eq!(
+            hourly().keeps(&Vec::from_iter(offsets_ms.into_iter().map(|offset_ms| (offset_ms, 0)))),
+            [true, false, true, true]
+        );
+    }
+
+    #[test]
+    fn a_time_of_day_has_one_run_also_after_an_outage_and_a_wrong_clock() {
+        let (rules, mut row) = ("0 2 * * *=7".parse::<Rules>().unwrap(), ProgressRow::default());
+        // The wall clock in minutes, and whether a run begins.
+        let looks = [(0, true), (119, false), (120, true), (119, false), (121, false), (5000, true), (5001, false)];
+        let wrong = [(9_000_000, true), (5002, true), (5879, false), (5880, true)];
+        for (now_ms, (minutes, is_due)) in (0..).zip(looks.into_iter().chain(wrong)) {
+            let now = (now_ms, Timestamp { seconds: minutes * 60, nanos: 0 });
+            let open = step(&row, Some((&rules, "a")), now);
+            assert_eq!((open.is_some(), next_ms(&row, &rules, now) == Some(0)), (is_due, is_due), "{minutes}");
+            row = open.and_then(|open| finish(&open, &rules, (open.runs, &Outcome::Done), now_ms)).unwrap_or(row);
+            assert_eq!(overdue_ms(&row, Task::Backup, &rules, now), None);
+        }
     }
 
     #[test]

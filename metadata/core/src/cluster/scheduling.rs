@@ -192,7 +192,7 @@ pub(super) fn statuses<'a>(
             rules: wanted.rules.to_string(),
             last_success: row.success.map(|(_, at)| at),
             age_ms: runs::age_ms(row, now),
-            next_ms: current.open.is_none().then(|| current.begin_ms.saturating_sub(uptime_ms)),
+            next_ms: runs::next_ms(current, &wanted.rules, now),
             overdue_ms: runs::overdue_ms(current, wanted.task, &wanted.rules, now),
             failures: current.failures,
             error: current.error.clone(),

@@ -64,3 +64,14 @@ fn no_repository_is_recorded_below_level_3() {
     let refusal = set(&mut world, Caller::Admin, "/a", None);
     assert!(matches!(&refusal, Err(MetadataError::Invalid { reason }) if reason.contains("level 3")), "{refusal:?}");
 }
+
+#[test]
+fn a_time_of_day_needs_level_3() {
+    for (mut world, is_allowed) in [(formed_with(Build::RELEASE_0_2), false), (World::formed(3, 3), true)] {
+        let mut labels = Default::default();
+        Schedule::parse(Some("0 2 * * *=1"), None, None).unwrap().write(&mut labels);
+        let create = Request::CreateVolume { name: "scheduled".into(), limits: Default::default(), labels };
+        let result = world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, create)).result;
+        assert_eq!(result.is_ok(), is_allowed, "{result:?}");
+    }
+}
