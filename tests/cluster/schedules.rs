@@ -200,3 +200,50 @@ fn a_target_whose_repository_is_gone_or_replaced_fails_until_it_is_told_to_forge
     wait_for_state("waiting", "");
     assert_eq!(lab.column(&format!("backup list {url}"), "id").len(), 2);
 }
+
+#[test]
+fn a_target_gets_metadata_backups_and_its_damage_is_a_finding() {
+    let lab = Lab::start(1, 1);
+    let (repository, file) = (lab.folder().join("backups"), lab.folder().join("extracted"));
+    let (url, list) = (repository.display(), format!("backup list {}", repository.display()));
+    let wait_for_success = || {
+        wait("a success", || {
+            let task = &lab.json("schedule list")[0];
+            ensure!(task["state"] == "waiting" && task["next_in_seconds"].as_u64() > Some(0), "{task}");
+            Ok(())
+        })
+    };
+    lab.refuses("schedule metadata daily=1", "no backup target");
+    lab.run(&format!("schedule target set default {url}"));
+    lab.run("schedule metadata daily=1");
+    wait_for_success();
+    let first = lab.column(&list, "id");
+    lab.run("volume create later");
+    lab.run("schedule metadata 1s=1");
+    wait("a newer backup alone", || {
+        let ids = lab.column(&list, "id");
+        ensure!(ids.len() == 1 && ids != first, "{ids:?}");
+        Ok(())
+    });
+    lab.admin(&["schedule", "metadata", "0 0 29 2 * Asia/Tokyo=1"]).expect("set");
+    wait_for_success();
+    lab.refuses("schedule target remove default", "schedule metadata none");
+    lab.run("schedule metadata none");
+    lab.run(&format!("backup extract {url} .metadata metadata.bak --to {}", file.display()));
+    assert_eq!(lab.json(&format!("metadata verify {}", file.display()))["volumes"], 2);
+
+    lab.run("schedule verify weekly");
+    wait_for_success();
+    for pack in std::fs::read_dir(repository.join("packs")).expect("listed") {
+        let pack = std::fs::File::options().write(true).open(pack.expect("listed").path()).expect("opened");
+        std::os::unix::fs::FileExt::write_all_at(&pack, b"rot", 0).expect("written");
+    }
+    lab.run("schedule verify 1s");
+    wait("the finding", || {
+        let findings = lab.status()?["findings"].to_string();
+        ensure!(findings.contains("backup target default") && findings.contains("backups are damaged"), "{findings}");
+        Ok(())
+    });
+    lab.run(&format!("backup prune {url} {}", lab.column(&list, "id").join(" ")));
+    wait_for_success();
+}

@@ -38,10 +38,15 @@ fn messages_of_level_3_keep_their_encoding() {
 }
 
 fn repositories(fixtures: &mut Fixtures) {
-    use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, Target};
+    use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, Target, Task};
     let target = Target { url: "/backups".into(), ..Target::default() };
     let set = ScheduleRequest::SetRepository { name: "name".into(), target, repository: Some("id".into()) };
     fixtures.check("schedule.repository-requests", &[ScheduleRequest::Repositories, set]);
+    let set = |task| ScheduleRequest::SetTargetTask { name: "name".into(), task, rules: Some("daily=1".into()) };
+    fixtures.check(
+        "schedule.target-tasks",
+        &[ScheduleRequest::TargetTasks, set(Task::Verification), set(Task::MetadataBackup)],
+    );
     fixtures.check("schedule.repositories", &ScheduleAnswer::Repositories([("name".into(), "id".into())].into()));
 }
 

@@ -59,6 +59,8 @@ fn needs(command: &AdminCommand) -> (&'static str, Roles) {
         AdminCommand::Schedule(ScheduleCommand::Target(TargetCommand::List)) => {
             ("schedule target list", Roles::OBSERVE.and(&[Role::Provisioner]))
         }
+        AdminCommand::Schedule(ScheduleCommand::Metadata { .. }) => ("schedule metadata", Roles::ADMINISTER),
+        AdminCommand::Schedule(ScheduleCommand::Verify { .. }) => ("schedule verify", Roles::ADMINISTER),
         AdminCommand::Schedule(ScheduleCommand::Target(_)) => ("schedule target", Roles::ADMINISTER),
         AdminCommand::Storage(StorageCommand::List | StorageCommand::Wait) => ("storage", Roles::INSPECT),
         AdminCommand::Storage(_) => ("storage", Roles::ADMINISTER),

@@ -68,7 +68,6 @@ pub async fn run(
     })
 }
 
-/// Takes a backup from the first server that can provide one. Followers are tried first, as they have less load.
 async fn backup(
     file: &ClusterFile,
     cluster: &Cluster,
@@ -82,6 +81,29 @@ async fn backup(
         "cannot write the backup: {} exists; choose a new file name",
         to.display()
     );
+    let (head, totals) =
+        take(file, cluster, unconfirmed, async |head, held| copy(cluster, head, held, to).await).await?;
+    eprintln!("{}", summary(&head, totals, to));
+    output.print(&facts(&head, totals, to), "")?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Writes a backup into an open file.
+pub async fn write_metadata(file: &ClusterFile, cluster: &Cluster, to: &File) -> Result<Totals> {
+    let write = async |head: &Head, held| {
+        let (mut out, totals) = rows(cluster, head, held, BufWriter::with_capacity(1 << 20, to)).await?;
+        Ok(out.flush().map(|()| totals)?)
+    };
+    Ok(take(file, cluster, None, write).await?.1)
+}
+
+/// Takes a backup from the first server that can provide one. Followers are tried first, as they have less load.
+async fn take(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    unconfirmed: Option<ServerId>,
+    write: impl AsyncFnOnce(&Head, [HeldTable; 2]) -> Result<Totals>,
+) -> Result<(Head, Totals)> {
     let created = now();
     let servers = match unconfirmed {
         Some(server) => vec![server],
@@ -100,12 +122,9 @@ async fn backup(
                     confirmed: unconfirmed.is_none(),
                     at: held.map(|table| (table.index, table.term)),
                 };
-                let copied = copy(cluster, &head, held, to).await;
+                let copied = write(&head, held).await;
                 release_snapshots(cluster, server, held[1].backup).await;
-                let totals = copied?;
-                eprintln!("{}", summary(&head, totals, to));
-                output.print(&facts(&head, totals, to), "")?;
-                return Ok(ExitCode::SUCCESS);
+                return Ok((head, copied?));
             }
             Err(error) => refusals.push(format!("metadata server {}: {}", server.0, format_chain(&error))),
         }

@@ -33,6 +33,8 @@ mod upgrade;
 mod volume;
 mod volume_backup;
 
+pub use backup::write_metadata;
+
 use crate::args::{Admin, AdminCommand, MetadataCommand};
 use crate::error::format_chain;
 use crate::setup::layout;

@@ -5,7 +5,6 @@ use super::common::{LEADER_TIMEOUT, print_table, unexpected_response};
 use super::names;
 use super::output::Output;
 use crate::args::{MaybeRules, ScheduleArguments, ScheduleCommand, TargetCommand};
-use crate::scheduler;
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, RequestError, Schedules};
 use holdfast_types::{ShardId, VolumeId, escape, readable};
@@ -15,10 +14,12 @@ use holdfast_wire::schedule::{Schedule, TARGET_DEFAULT};
 use holdfast_wire::scheduler::{Target, Task, TaskStatus};
 use serde::Serialize;
 use serde_json::json;
+use std::path::Path;
 
 /// A task of a volume in JSON, documented in docs/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
 pub struct TaskReport {
+    /// Empty for a task of a target.
     volume: String,
     task: Task,
     rules: String,
@@ -43,7 +44,10 @@ impl TaskReport {
         Self {
             volume: status.name,
             task: status.task,
-            rules: status.rules,
+            rules: match status.task {
+                Task::Verification => status.rules.trim_end_matches("=1").into(),
+                Task::Snapshot | Task::Backup | Task::MetadataBackup => status.rules,
+            },
             target: status.target,
             state,
             last_success_at: status.last_success.map(date),
@@ -64,7 +68,8 @@ impl TaskReport {
         let next = self.next_in_seconds.map_or_else(|| "-".into(), readable::seconds);
         let (target, last) =
             (self.target.unwrap_or_else(|| "-".into()), self.last_success_at.unwrap_or_else(|| "never".into()));
-        [self.volume, self.task.to_string(), self.rules, target, last, next, state]
+        let volume = if self.task.is_targets() { "-".into() } else { self.volume };
+        [volume, self.task.to_string(), self.rules, target, last, next, state]
     }
 }
 
@@ -85,13 +90,26 @@ pub async fn run(cluster: &Cluster, command: ScheduleCommand, output: Output) ->
         ScheduleCommand::List { volume } => {
             let reports = match volume {
                 Some(name) => of_volume(cluster, describe(cluster, &name).await?.record.id).await?,
-                None => Schedules::of(cluster, LEADER_TIMEOUT).list().await?.into_iter().map(TaskReport::new).collect(),
+                None => {
+                    let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
+                    schedules
+                        .list()
+                        .await?
+                        .into_iter()
+                        .chain(schedules.of_targets().await?)
+                        .map(TaskReport::new)
+                        .collect()
+                }
             };
             if output.json {
                 return output.print(&reports, "");
             }
             let head = ["VOLUME", "TASK", "RULES", "TARGET", "LAST SUCCESS", "NEXT IN", "STATE"].map(str::to_owned);
             print_table(&std::iter::once(head).chain(reports.into_iter().map(TaskReport::row)).collect::<Vec<_>>())
+        }
+        ScheduleCommand::Metadata { rules, to } => set_task(cluster, &to, Task::MetadataBackup, rules, output).await,
+        ScheduleCommand::Verify { rules, target } => {
+            set_task(cluster, &target, Task::Verification, rules, output).await
         }
         ScheduleCommand::Target(command) => target(cluster, command, output).await,
     }
@@ -110,16 +128,42 @@ pub async fn after(cluster: &Cluster, before: Schedule, given: &ScheduleArgument
     let (snapshots, backups) = (replaced(&given.snapshots, before.snapshots), replaced(&given.backups, old_rules));
     ensure!(backups.is_some() || given.to.is_none(), "--to needs a schedule of backups, such as --backups daily=7");
     let name = given.to.clone().or(old_target).unwrap_or_else(|| TARGET_DEFAULT.into());
-    let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
-    let is_changed = backups.is_some() && (given.backups.is_some() || given.to.is_some());
-    if is_changed && !schedules.targets().await?.contains_key(&name) {
+    if backups.is_some() && (given.backups.is_some() || given.to.is_some()) {
+        require_target(Schedules::of(cluster, LEADER_TIMEOUT), &name).await?;
+    }
+    Ok(Schedule { snapshots, backups: backups.map(|rules| (rules, name)) })
+}
+
+/// Defines a target that is given as a URL. Any other must exist.
+async fn require_target(schedules: Schedules<'_>, name: &str) -> Result<()> {
+    if !schedules.targets().await?.contains_key(name) {
         ensure!(
             name.contains('/'),
             "there is no backup target {name:?}; give --to a URL, or define it: holdfast admin schedule target set NAME URL"
         );
-        define(schedules, &name, Target { url: name.clone(), ..Target::default() }).await?;
+        define(schedules, name, Target { url: name.into(), ..Target::default() }).await?;
     }
-    Ok(Schedule { snapshots, backups: backups.map(|rules| (rules, name)) })
+    Ok(())
+}
+
+/// Sets or clears a task of a target.
+async fn set_task(
+    cluster: &Cluster,
+    name: &str,
+    task: Task,
+    MaybeRules(rules): MaybeRules,
+    output: Output,
+) -> Result<()> {
+    let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
+    if rules.is_some() {
+        require_target(schedules, name).await?;
+    }
+    schedules.set_target_task(name, task, rules.map(|rules| rules.to_string())).await?;
+    let is_set = |status: &TaskStatus| status.task == task && status.target.as_deref() == Some(name);
+    let tasks: Vec<TaskReport> =
+        schedules.of_targets().await?.into_iter().filter(is_set).map(TaskReport::new).collect();
+    let (what, rules) = (task.to_string().replace('_', " "), tasks.first().map_or("none", |task| &task.rules));
+    output.print(&tasks, format!("target {} has {what}s {rules}", escape::name(name)))
 }
 
 /// Defines a target. The S3 server is the one that `admin backup` would use in this environment.
@@ -131,12 +175,27 @@ async fn define(schedules: Schedules<'_>, name: &str, mut target: Target) -> Res
             target.endpoint.or_else(|| variable(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]));
         target.region = target.region.or_else(|| variable(&["AWS_REGION", "AWS_DEFAULT_REGION"]));
     }
-    scheduler::check_target(&target)?;
+    check_target(&target)?;
     schedules.set_target(name, Some(target.clone())).await?;
     if target.key_file.is_none() && variable(&["HOLDFAST_BACKUP_KEY"]).is_some() {
         eprintln!("holdfast: these backups are encrypted only if every metadata server has HOLDFAST_BACKUP_KEY too");
     }
     Ok(target)
+}
+
+/// Checks what can be checked away from the metadata servers.
+fn check_target(target: &Target) -> Result<()> {
+    let is_relative = holdfast_backup::directory_of(&target.url)?.is_some_and(|directory| directory.is_relative());
+    ensure!(!is_relative, "the directory {:?} is opened by the metadata servers; give an absolute path", target.url);
+    if let Some(file) = &target.key_file {
+        ensure!(
+            Path::new(file).is_absolute(),
+            "the key file {file:?} is read by the metadata servers; give an absolute path"
+        );
+    }
+    let has_secret = target.endpoint.as_ref().is_some_and(|endpoint| endpoint.contains(['@', '?']));
+    ensure!(!has_secret, "the cluster stores no secret; put the keys into the metadata servers' AWS_* variables");
+    Ok(())
 }
 
 async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts> {

@@ -2,7 +2,7 @@
 
 use super::backup::ExtractArguments;
 use clap::{Args, Subcommand};
-use holdfast_wire::schedule::Rules;
+use holdfast_wire::schedule::{Rules, TARGET_DEFAULT};
 use holdfast_wire::snapshot::split_name;
 
 /// A snapshot's two names, as two arguments or as one.
@@ -63,6 +63,14 @@ fn rules(text: &str) -> Result<MaybeRules, String> {
     if text == "none" { Ok(MaybeRules(None)) } else { text.parse().map(|rules| MaybeRules(Some(rules))) }
 }
 
+/// One rule, of a task that has no results to keep.
+fn when(text: &str) -> Result<MaybeRules, String> {
+    if text.contains('=') {
+        return Err("give only an interval or a time of day, without a count".into());
+    }
+    if text == "none" { rules(text) } else { rules(&format!("{text}=1")) }
+}
+
 /// A volume's schedule. Omitted settings are unchanged.
 #[derive(Clone, Debug, Args)]
 pub struct ScheduleArguments {
@@ -104,6 +112,24 @@ pub enum ScheduleCommand {
     Clear {
         /// Name of the volume.
         volume: String,
+    },
+    /// Back up the cluster's metadata to a target on a schedule. The backups are listed as the volume `.metadata`.
+    Metadata {
+        /// How often, and how many to keep, such as `hourly=24,daily=7`; or `none`.
+        #[arg(value_parser = rules)]
+        rules: MaybeRules,
+        /// A name from `schedule target list`, or a URL.
+        #[arg(long, value_name = "TARGET", default_value = TARGET_DEFAULT)]
+        to: String,
+    },
+    /// Read and check all backups of a target on a schedule. Damage is a finding.
+    Verify {
+        /// An interval such as `weekly`, a time of day such as `0 3 * * sun Europe/Berlin`, or `none`.
+        #[arg(value_name = "WHEN", value_parser = when)]
+        rules: MaybeRules,
+        /// A name from `schedule target list`, or a URL.
+        #[arg(long, visible_alias = "to", value_name = "TARGET", default_value = TARGET_DEFAULT)]
+        target: String,
     },
     /// Define where scheduled backups may go.
     #[command(subcommand)]

@@ -3,32 +3,18 @@
 //! Invariant: a run removes only backups that this cluster has scheduled for its volume, and that newer ones displace.
 
 use super::snapshots::{name_of, take};
+use super::{metadata, verification};
 use crate::error::format_chain;
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use holdfast_backup::{Backup, Control, Error, NewBackup, Options, Prune, Repository, VolumeKey, unkept};
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules, Snapshots};
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::schedule::{Began, Rules};
-use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, began};
+use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began};
 use std::path::Path;
 use std::time::Duration;
 
-/// Checks what can be checked away from the metadata servers.
-pub fn check_target(target: &Target) -> Result<()> {
-    let is_relative = holdfast_backup::directory_of(&target.url)?.is_some_and(|directory| directory.is_relative());
-    ensure!(!is_relative, "the directory {:?} is opened by the metadata servers; give an absolute path", target.url);
-    if let Some(file) = &target.key_file {
-        ensure!(
-            Path::new(file).is_absolute(),
-            "the key file {file:?} is read by the metadata servers; give an absolute path"
-        );
-    }
-    let has_secret = target.endpoint.as_ref().is_some_and(|endpoint| endpoint.contains(['@', '?']));
-    ensure!(!has_secret, "the cluster stores no secret; put the keys into the metadata servers' AWS_* variables");
-    Ok(())
-}
-
-/// Makes a run's backup unless an earlier attempt has, and then prunes. Fails if the outcome is unknown.
+/// Makes a run's backup unless an earlier attempt has, and then prunes; or verifies. Fails if the outcome is unknown.
 pub async fn make(
     file: &ClusterFile,
     cluster: &Cluster,
@@ -42,14 +28,19 @@ pub async fn make(
         Err(Ok(unanswered)) => return Err(unanswered),
         Err(Err(error)) => return Ok(Outcome::Failed(format_chain(&error))),
     };
-    let taken = take(Snapshots::of(cluster, timeout), job).await?;
-    if taken != Outcome::Done {
-        return Ok(taken);
+    if job.task == Task::Verification {
+        return Ok(verification::run(&repository, control).await);
     }
-    let (failure, is_full) = match back_up(&repository, file, job, control).await {
+    if job.task == Task::Backup {
+        let taken = take(Snapshots::of(cluster, timeout), job).await?;
+        if taken != Outcome::Done {
+            return Ok(taken);
+        }
+    }
+    let (failure, is_full) = match back_up(&repository, (file, cluster), job, control).await {
         Ok(partial) => (partial, false),
-        Err(error @ Error::Full { .. }) => (Some(error.to_string()), true),
-        Err(error) => return Ok(Outcome::Failed(format_chain(&error.into()))),
+        Err(error) if matches!(error.downcast_ref(), Some(Error::Full { .. })) => (Some(error.to_string()), true),
+        Err(error) => return Ok(Outcome::Failed(format_chain(&error))),
     };
     let unpruned = prune(&repository, file, job, is_full, control).await.err().map(|error| format_chain(&error));
     Ok(failure.map(Outcome::Failed).or(unpruned.map(Outcome::Unpruned)).unwrap_or(Outcome::Done))
@@ -83,16 +74,19 @@ async fn open(schedules: Schedules<'_>, job: &Job) -> Result<Repository> {
 /// Returns a warning if the backup is partial.
 async fn back_up(
     repository: &Repository,
-    file: &ClusterFile,
+    (file, cluster): (&ClusterFile, &Cluster),
     job: &Job,
     control: &Control,
-) -> Result<Option<String>, Error> {
+) -> Result<Option<String>> {
     let labels = [(SCHEDULED_LABEL, job.run.offset_ms), (RUN_LABEL, job.run.number)];
     let mut labels: Labels = labels.into_iter().map(|(name, number)| (name.to_owned(), number.to_string())).collect();
     labels.insert(BEGAN_LABEL.into(), job.run.began.seconds.to_string());
     // A partial backup has a further label, and is made again.
     if scheduled(repository, file, job).await?.iter().any(|backup| backup.labels == labels) {
         return Ok(None);
+    }
+    if job.task == Task::MetadataBackup {
+        return metadata::back_up(repository, (file, cluster), job.run.began, &labels, control).await.map(|()| None);
     }
     let new = NewBackup { volume: job.name.clone(), snapshot: Some(name_of(job.task, &job.run)), labels };
     Ok(repository.create(file, &new, control).await?.warning())
@@ -104,7 +98,8 @@ fn began_of(backup: &Backup) -> Option<Began> {
 
 /// The backups that this cluster has scheduled for the job's volume, oldest first.
 async fn scheduled(repository: &Repository, file: &ClusterFile, job: &Job) -> Result<Vec<Backup>, Error> {
-    let volume = VolumeKey { cluster: file.cluster, id: job.volume };
+    let volume =
+        VolumeKey { cluster: file.cluster, id: if job.task == Task::Backup { job.volume } else { metadata::VOLUME } };
     let is_own = |backup: &Backup| backup.origin.key() == volume && began_of(backup).is_some();
     Ok(repository.list().await?.backups.into_iter().filter(is_own).collect())
 }

@@ -10,10 +10,11 @@
 mod backups;
 mod child;
 mod memory;
+mod metadata;
 mod slots;
 mod snapshots;
+mod verification;
 
-pub use backups::check_target;
 pub use child::run as run_backup;
 
 use anyhow::{Context, Result};
@@ -161,7 +162,7 @@ async fn carry_out(file: ClusterFile, cluster: Cluster, job: Job, supervision: S
     let attempt = tokio::spawn(async move {
         match wanted.task {
             Task::Snapshot => Ok(snapshots::take(Snapshots::of(&asked, TIMEOUT), &wanted).await?),
-            Task::Backup => child::make(file, &wanted, &supervision).await,
+            Task::Backup | Task::Verification | Task::MetadataBackup => child::make(file, &wanted, &supervision).await,
         }
     });
     let outcome = attempt.await.unwrap_or_else(|panic| Ok(Outcome::Failed(format!("{panic}; please report this bug"))));

@@ -29,7 +29,7 @@ pub async fn take(snapshots: Snapshots<'_>, job: &Job) -> Result<Outcome, Reques
     let name = name_of(job.task, &job.run);
     let (label, value): (String, String) = match job.task {
         Task::Snapshot => (SCHEDULED_LABEL.into(), job.run.offset_ms.to_string()),
-        Task::Backup => (RUN_LABEL.into(), job.run.number.to_string()),
+        Task::Backup | Task::Verification | Task::MetadataBackup => (RUN_LABEL.into(), job.run.number.to_string()),
     };
     let mut labels = Labels::from([(label.clone(), value.clone()), (FENCE_SILENT_LABEL.into(), String::new())]);
     labels.insert(BEGAN_LABEL.into(), job.run.began.seconds.to_string());

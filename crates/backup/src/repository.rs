@@ -6,8 +6,8 @@ use crate::control::Control;
 use crate::copy::Extract;
 use crate::create::{Created, create};
 use crate::error::{Error, Result};
-use crate::format::BackupId;
-use crate::local::Destination;
+use crate::format::{BackupId, Origin};
+use crate::local::{Destination, FileSource};
 use crate::location::{Location, Options};
 use crate::markers;
 use crate::prune::{Prune, Pruned, prune};
@@ -17,7 +17,9 @@ use crate::verify::{UNREAD_CAUSE, Verified, verify};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use holdfast_client::ClusterFile;
+use holdfast_types::FileName;
 use holdfast_wire::namespace::{Labels, check_labels};
+use std::fs::File;
 use std::sync::Arc;
 
 /// A backup to make.
@@ -114,6 +116,23 @@ impl Repository {
             let created = control.guard(work).await;
             reading.end().await;
             created
+        }
+        .boxed()
+    }
+
+    /// Backs up an open file, like a volume that has only that file under this name.
+    pub fn create_of_file<'a>(
+        &'a self,
+        (name, file): (FileName, File),
+        origin: &'a Origin,
+        labels: &'a Labels,
+        control: &'a Control,
+    ) -> BoxFuture<'a, Result<Created>> {
+        async move {
+            let unreadable =
+                |error: std::io::Error| Error::File { action: "read", path: "/".into(), source: error.into() };
+            let source = Arc::new(FileSource::new(name, file).map_err(unreadable)?);
+            control.guard(create(&self.bucket, source, origin, labels, control)).await
         }
         .boxed()
     }

@@ -14,6 +14,11 @@ use std::sync::Arc;
 /// The result of a call on a volume.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, FileError>>;
 
+/// An answer that needs no waiting.
+pub fn ready<'a, T: Send + 'a>(value: T) -> Answer<'a, T> {
+    Box::pin(std::future::ready(Ok(value)))
+}
+
 /// Takes the entries of a directory.
 pub type Visitor<'a> = &'a mut (dyn FnMut(FileName, Stat) + Send);
 

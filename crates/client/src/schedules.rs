@@ -4,7 +4,7 @@ use crate::cluster::{Cluster, RequestError};
 use crate::credentials::unexpected;
 use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::scheduler::{Job, Outcome, ScheduleAnswer, ScheduleRequest, Target, TaskStatus};
+use holdfast_wire::scheduler::{Job, Outcome, ScheduleAnswer, ScheduleRequest, Target, Task, TaskStatus};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -54,11 +54,10 @@ impl<'a> Schedules<'a> {
 
     /// The id of the repository that each target remembers. `None` below feature level 3.
     pub async fn repositories(self) -> Result<Option<BTreeMap<String, String>>, RequestError> {
-        match self.ask(ScheduleRequest::Repositories).await {
-            Ok(Response::Schedules(ScheduleAnswer::Repositories(all))) => Ok(Some(all)),
-            Ok(other) => Err(unexpected(&other)),
-            Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => Ok(None),
-            Err(error) => Err(error),
+        match self.ask_level_3(ScheduleRequest::Repositories).await? {
+            Some(Response::Schedules(ScheduleAnswer::Repositories(all))) => Ok(Some(all)),
+            Some(other) => Err(unexpected(&other)),
+            None => Ok(None),
         }
     }
 
@@ -70,6 +69,20 @@ impl<'a> Schedules<'a> {
         repository: Option<String>,
     ) -> Result<(), RequestError> {
         self.ask(ScheduleRequest::SetRepository { name: name.into(), target, repository }).await.map(drop)
+    }
+
+    /// The tasks that belong to targets. There are none below feature level 3.
+    pub async fn of_targets(self) -> Result<Vec<TaskStatus>, RequestError> {
+        match self.ask_level_3(ScheduleRequest::TargetTasks).await? {
+            Some(Response::Schedules(ScheduleAnswer::Tasks(all))) => Ok(all),
+            Some(other) => Err(unexpected(&other)),
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Sets or clears a task of a target.
+    pub async fn set_target_task(self, name: &str, task: Task, rules: Option<String>) -> Result<(), RequestError> {
+        self.ask(ScheduleRequest::SetTargetTask { name: name.into(), task, rules }).await.map(drop)
     }
 
     /// For the scheduler: the open runs that have waited longest.
@@ -103,6 +116,14 @@ impl<'a> Schedules<'a> {
         match self.ask(ScheduleRequest::List { after }).await? {
             Response::Schedules(ScheduleAnswer::Tasks(page)) => Ok(page),
             other => Err(unexpected(&other)),
+        }
+    }
+
+    /// `None` below that feature level.
+    async fn ask_level_3(self, request: ScheduleRequest) -> Result<Option<Response>, RequestError> {
+        match self.ask(request).await {
+            Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => Ok(None),
+            answer => answer.map(Some),
         }
     }
 

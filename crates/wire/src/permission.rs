@@ -33,10 +33,11 @@ impl Request {
                 SnapshotRequest::Seal(_) => Roles::METADATA,
             },
             Self::Schedule(request) => match **request {
-                ScheduleRequest::List { .. } => Roles::INSPECT,
+                ScheduleRequest::List { .. } | ScheduleRequest::TargetTasks => Roles::INSPECT,
                 ScheduleRequest::Targets | ScheduleRequest::Repositories => Roles::OBSERVE.and(&[Role::Provisioner]),
                 ScheduleRequest::SetTarget { .. }
                 | ScheduleRequest::SetRepository { .. }
+                | ScheduleRequest::SetTargetTask { .. }
                 | ScheduleRequest::Jobs
                 | ScheduleRequest::Finish { .. }
                 | ScheduleRequest::Purged

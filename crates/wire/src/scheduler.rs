@@ -8,7 +8,7 @@
 //! A run stays open across elections, and its number identifies its result. So none is skipped and none is repeated.
 
 use crate::namespace::Labels;
-use crate::schedule::{Began, check_target_name};
+use crate::schedule::{Began, Rules, check_target_name};
 use crate::snapshot::Snapshot;
 use holdfast_types::{Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
@@ -49,6 +49,22 @@ pub enum Task {
     Snapshot,
     /// Makes backups.
     Backup,
+
+    // ---- level 3 ----
+    /// Verifies a target's repository.
+    Verification,
+    /// Makes backups of the cluster's metadata to a target.
+    MetadataBackup,
+}
+
+impl Task {
+    /// All, in the order of their numbers.
+    pub const ALL: [Self; 4] = [Self::Snapshot, Self::Backup, Self::Verification, Self::MetadataBackup];
+
+    /// Whether it belongs to a target. It then has an id of its own in place of a volume's, and no volume's name.
+    pub fn is_targets(self) -> bool {
+        matches!(self, Self::Verification | Self::MetadataBackup)
+    }
 }
 
 /// Where scheduled backups may go. It holds no secret.
@@ -189,6 +205,17 @@ pub enum ScheduleRequest {
         /// The repository's id. `None` forgets it.
         repository: Option<String>,
     },
+    /// Lists the tasks that belong to targets. Answer: `Tasks`.
+    TargetTasks,
+    /// Sets or clears a task of a target. Idempotent. Answer: `Response::Done`.
+    SetTargetTask {
+        /// The target's name.
+        name: String,
+        /// A task that belongs to a target.
+        task: Task,
+        /// Its [`crate::schedule::Rules`]. `None` clears it.
+        rules: Option<String>,
+    },
 }
 
 impl ScheduleRequest {
@@ -197,13 +224,22 @@ impl ScheduleRequest {
         match self {
             Self::Jobs | Self::Finish { .. } | Self::Purged | Self::Forget { .. } => true,
             Self::SetRepository { repository, .. } => repository.is_some(),
-            Self::List { .. } | Self::Targets | Self::SetTarget { .. } | Self::Repositories => false,
+            Self::List { .. }
+            | Self::Targets
+            | Self::SetTarget { .. }
+            | Self::Repositories
+            | Self::TargetTasks
+            | Self::SetTargetTask { .. } => false,
         }
     }
 
     /// What it does, if that needs feature level 3.
     pub fn level_3_feature(&self) -> Option<&'static str> {
-        matches!(self, Self::Repositories | Self::SetRepository { .. }).then_some("remembering a target's repository")
+        match self {
+            Self::Repositories | Self::SetRepository { .. } => Some("remembering a target's repository"),
+            Self::TargetTasks | Self::SetTargetTask { .. } => Some("a schedule of verifications or metadata backups"),
+            _ => None,
+        }
     }
 
     /// Checks the sizes of its texts.
@@ -214,6 +250,11 @@ impl ScheduleRequest {
         let (name, Target { url, key_file, endpoint, region, .. }, repository) = match self {
             Self::SetTarget { name, target: Some(target) } => (name, target, &None),
             Self::SetRepository { name, target, repository } => (name, target, repository),
+            Self::SetTargetTask { task, .. } if !task.is_targets() => return Err(format!("a target takes no {task}s")),
+            Self::SetTargetTask { rules: Some(rules), .. } if rules.len() > TEXT_BYTES_MAX => {
+                return Err(format!("the rules may have at most {TEXT_BYTES_MAX} bytes"));
+            }
+            Self::SetTargetTask { rules: Some(rules), .. } => return rules.parse::<Rules>().map(drop),
             _ => return Ok(()),
         };
         if [key_file, endpoint, region, repository]

@@ -284,6 +284,8 @@ pub(crate) enum ScheduleCommand {
     SetTarget { name: String, target: Option<Target> },
     /// Makes a target remember or forget its repository. Feature level 3.
     SetRepository { name: String, target: Target, repository: Option<String> },
+    /// Sets or clears a task of a target. Feature level 3.
+    SetTargetTask { name: String, task: Task, rules: Option<String> },
 }
 
 /// A purge with its event: both take effect or neither.

@@ -36,7 +36,9 @@ pub fn release_reads_entry(release: Level, data: &[u8]) -> bool {
                 && views.iter().flat_map(|view| &view.steps).all(|step| variant(step) < known.view_steps)
         }
         Command::Cluster(ClusterCommand::Form { feature_level, .. }) => Level(feature_level) <= release,
-        Command::Cluster(ClusterCommand::Schedule(ScheduleCommand::SetRepository { .. })) => false,
+        Command::Cluster(ClusterCommand::Schedule(
+            ScheduleCommand::SetRepository { .. } | ScheduleCommand::SetTargetTask { .. },
+        )) => false,
         Command::Cluster(command) => variant(&command) < known.cluster_commands,
     }
 }

@@ -182,7 +182,11 @@ fn space(seen: &Observation) -> Vec<Gauges> {
 
 fn schedules(seen: &Observation) -> Vec<Gauges> {
     let tasks = |value: fn(&TaskStatus) -> Option<u64>| {
-        let labels = |status: &TaskStatus| vec![("volume", label(&status.name)), ("task", status.task.to_string())];
+        let owner = |status: &TaskStatus| match &status.target {
+            Some(target) if status.task.is_targets() => ("backup_target", label(target)),
+            Some(_) | None => ("volume", label(&status.name)),
+        };
+        let labels = |status: &TaskStatus| vec![owner(status), ("task", status.task.to_string())];
         seen.tasks.iter().take(VOLUMES_MAX).filter_map(|status| Some((labels(status), value(status)?))).collect()
     };
     vec![

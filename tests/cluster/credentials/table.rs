@@ -107,6 +107,14 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("a", schedules(ScheduleRequest::SetTarget { name: name(), target: None })),
         ("a", schedules(ScheduleRequest::Jobs)),
         ("aop", schedules(ScheduleRequest::Repositories)),
+        (
+            "a",
+            schedules(ScheduleRequest::SetTargetTask {
+                name: name(),
+                task: holdfast_wire::scheduler::Task::Verification,
+                rules: None,
+            }),
+        ),
         ("ap", Request::CreateCredential(new)),
         ("aop", Request::ListCredentials { after: CredentialId(0) }),
         ("ap", Request::RevokeCredential { name: "b".into() }),

@@ -4,7 +4,7 @@ mod sink;
 mod source;
 
 pub use sink::Destination;
-pub use source::DirectorySource;
+pub use source::{DirectorySource, FileSource};
 
 use crate::volume::Answer;
 use futures_util::FutureExt;

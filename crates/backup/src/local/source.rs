@@ -5,7 +5,7 @@
 use super::blocking;
 use crate::error::{Error, Result};
 use crate::scratch::{Log, Map};
-use crate::volume::{Answer, Source, SourceFile, Stat, Visitor};
+use crate::volume::{Answer, Source, SourceFile, Stat, Visitor, ready};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use holdfast_types::{FileName, InodeId, Timestamp};
@@ -174,7 +174,7 @@ impl Source for DirectorySource {
     }
 
     fn policy(&self, _: InodeId) -> Answer<'_, Option<OpenPolicy>> {
-        std::future::ready(Ok(None)).boxed()
+        ready(None)
     }
 
     fn open(&self, inode: InodeId) -> Answer<'_, Arc<dyn SourceFile>> {
@@ -185,6 +185,48 @@ impl Source for DirectorySource {
             let file = LocalFile { file: Arc::new(rustix::fs::open(path, flags, Mode::empty())?.into()), listed };
             file.check().map(|()| Arc::new(file) as Arc<dyn SourceFile>)
         })
+    }
+}
+
+/// A directory with one open file, which needs no name of its own.
+pub struct FileSource {
+    name: FileName,
+    stat: Stat,
+    file: LocalFile,
+}
+
+impl FileSource {
+    pub fn new(name: FileName, file: File) -> io::Result<Self> {
+        let found = file.metadata()?;
+        let stat = Stat { mode: 0o600, links: 1, xattrs: false, ..Inodes::default().add(PathBuf::new(), &found)? };
+        Ok(Self { name, stat, file: LocalFile { file: Arc::new(file), listed: state(&found) } })
+    }
+}
+
+impl Source for FileSource {
+    fn root(&self) -> Stat {
+        Stat { inode: InodeId(self.stat.inode.0 + 1), kind: FileKind::Directory, mode: 0o700, ..self.stat.clone() }
+    }
+
+    fn list<'a>(&'a self, _: InodeId, found: Visitor<'a>) -> Answer<'a, ()> {
+        found(self.name.clone(), self.stat.clone());
+        ready(())
+    }
+
+    fn read_link(&self, _: InodeId) -> Answer<'_, Bytes> {
+        unreachable!("it has no symbolic link")
+    }
+
+    fn xattrs(&self, _: InodeId) -> Answer<'_, Vec<(Bytes, Bytes)>> {
+        ready(Vec::new())
+    }
+
+    fn policy(&self, _: InodeId) -> Answer<'_, Option<OpenPolicy>> {
+        ready(None)
+    }
+
+    fn open(&self, _: InodeId) -> Answer<'_, Arc<dyn SourceFile>> {
+        ready(Arc::new(self.file.clone()) as Arc<dyn SourceFile>)
     }
 }
 

@@ -3,10 +3,9 @@
 use super::model::{ROOT, name};
 use crate::bucket::Bucket;
 use crate::location::Location;
-use crate::volume::{Answer, Source, SourceFile, Stat, Visitor};
+use crate::volume::{Answer, Source, SourceFile, Stat, Visitor, ready};
 use crate::{Control, Options, Origin, Prune};
 use bytes::Bytes;
-use futures_util::FutureExt;
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::FileKind;
 use holdfast_wire::open::OpenPolicy;
@@ -19,10 +18,6 @@ const TEST: &str = "tests::memory::memory_hardly_grows_with_the_number_of_files"
 
 /// One directory with so many files, each of which holds its number.
 struct Generated(u64);
-
-fn ready<'a, T: Send + 'a>(value: T) -> Answer<'a, T> {
-    std::future::ready(Ok(value)).boxed()
-}
 
 fn stat(inode: InodeId, kind: FileKind) -> Stat {
     let (mode, uid, gid, rdev, atime, mtime, sparse, xattrs) = Default::default();

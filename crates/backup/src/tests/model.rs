@@ -1,7 +1,7 @@
 //! A volume in memory, which is both a source and a sink.
 
 use crate::format::Entry;
-use crate::volume::{Answer, Sink, Source, SourceFile, Stat, Visitor};
+use crate::volume::{Answer, Sink, Source, SourceFile, Stat, Visitor, ready};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use holdfast_client::ClientError;
@@ -195,10 +195,6 @@ impl Volume {
             version: noise(inode.0 << 32 | changes, 12).try_into().ok(),
         }
     }
-}
-
-fn ready<'a, T: Send + 'a>(value: T) -> Answer<'a, T> {
-    std::future::ready(Ok(value)).boxed()
 }
 
 impl Source for Volume {

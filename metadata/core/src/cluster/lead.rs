@@ -647,9 +647,8 @@ impl ClusterLead {
     /// What the health model needs to know from this leader.
     pub(crate) fn observe(&self, cx: &ClusterContext<'_>) -> Observation {
         let machine = &cx.replica.machine;
-        let tasks = scheduling::statuses(
+        let tasks = scheduling::all_statuses(
             machine,
-            machine.volumes.values(),
             (self.uptime.peek(&machine.credentials, cx.clock.now()), cx.clock.stamp()),
         );
         Observation { tasks, scheduler: scheduling::busy_scheduler(cx.replica), ..self.nodes.observe(cx) }

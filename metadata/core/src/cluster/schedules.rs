@@ -3,13 +3,16 @@
 //! Invariant: a progress is replaced only by the one that the leader derived from it.
 
 use crate::error::{Applied, Fail};
-use crate::tables::schedule::{self as rows, ProgressRow, RepositoryRow};
+use crate::tables::schedule::{self as rows, ProgressRow, RepositoryRow, TargetTaskRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::{KeyRange, View};
-use holdfast_types::VolumeId;
+use holdfast_types::{LogIndex, VolumeId};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::scheduler::{TARGETS_MAX, Target, Task};
 use std::collections::BTreeMap;
+
+/// The id of a target's task is the index of the command that set it, with this bit. No volume's id has it.
+const TARGET_TASK_BIT: u64 = 1 << 63;
 
 /// The schedules' rows.
 #[derive(Debug, Default)]
@@ -18,6 +21,7 @@ pub(crate) struct Schedules {
     targets: BTreeMap<String, Target>,
     /// By the name of their target.
     repositories: BTreeMap<String, String>,
+    target_tasks: BTreeMap<VolumeId, TargetTaskRow>,
 }
 
 impl Schedules {
@@ -36,6 +40,11 @@ impl Schedules {
             let RepositoryRow(id) = decode(&key, &value)?;
             all.repositories.insert(String::from_utf8_lossy(&key[1..]).into_owned(), id);
         }
+        for pair in view.range(KeyRange::prefix(vec![rows::TARGET_TASK])) {
+            let (key, value) = pair?;
+            let row: TargetTaskRow = decode(&key, &value)?;
+            all.target_tasks.insert(row.id, row);
+        }
         Ok(all)
     }
 
@@ -51,6 +60,34 @@ impl Schedules {
         &self.repositories
     }
 
+    pub(crate) fn target_tasks(&self) -> &BTreeMap<VolumeId, TargetTaskRow> {
+        &self.target_tasks
+    }
+
+    /// Sets or clears a task of a target. The scheduler forgets the progress of a cleared one, as of a purged volume.
+    pub(super) fn set_target_task(
+        &mut self,
+        txn: &mut Txn<'_>,
+        index: LogIndex,
+        (name, task): (&str, Task),
+        rules: Option<&str>,
+    ) -> Applied<()> {
+        if !self.targets.contains_key(name) {
+            let reason = format!("there is no backup target {name:?}; see `holdfast admin schedule target list`");
+            return Err(Fail::Refused(MetadataError::Invalid { reason }));
+        }
+        let old = self.target_tasks.values().find(|row| row.target == name && row.task == task).map(|row| row.id);
+        let id = old.unwrap_or(VolumeId(TARGET_TASK_BIT | index.0));
+        if let Some(rules) = rules {
+            let row = TargetTaskRow { id, target: name.into(), task, rules: rules.into() };
+            txn.put(rows::target_task(id), &row);
+            self.target_tasks.insert(id, row);
+        } else if self.target_tasks.remove(&id).is_some() {
+            txn.remove(rows::target_task(id));
+        }
+        Ok(())
+    }
+
     /// Replaces a progress, unless it has changed since the leader read it.
     pub(super) fn advance(&mut self, txn: &mut Txn<'_>, (volume, task): (VolumeId, Task), row: &ProgressRow) {
         if self.progress.get(&(volume, task)).map_or(0, |old| old.revision) + 1 == row.revision {
@@ -61,7 +98,7 @@ impl Schedules {
 
     /// Drops the rows of a purged volume.
     pub(super) fn forget(&mut self, txn: &mut Txn<'_>, volume: VolumeId) {
-        for task in [Task::Snapshot, Task::Backup] {
+        for task in Task::ALL {
             if self.progress.remove(&(volume, task)).is_some() {
                 txn.remove(rows::progress(volume, task));
             }
@@ -93,6 +130,12 @@ impl Schedules {
 
     /// Defines, replaces or removes a target. It remembers its repository while it stays in its place.
     pub(super) fn set_target(&mut self, txn: &mut Txn<'_>, name: &str, target: Option<&Target>) -> Applied<()> {
+        if let Some(row) = self.target_tasks.values().find(|row| row.target == name && target.is_none()) {
+            let command = if row.task == Task::Verification { "verify" } else { "metadata" };
+            let reason =
+                format!("this target has a schedule; clear it first with `holdfast admin schedule {command} none`");
+            return Err(Fail::Refused(MetadataError::Invalid { reason }));
+        }
         if target.is_none_or(|target| !self.is_at(name, target)) {
             self.forget_repository(txn, name);
         }

@@ -13,7 +13,7 @@ use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::replica::Replica;
 use crate::tables::cluster::VolumeEntryRow;
-use crate::tables::schedule::ProgressRow;
+use crate::tables::schedule::{ProgressRow, TargetTaskRow};
 use crate::txn::Txn;
 use holdfast_types::VolumeId;
 use holdfast_types::checksum::crc32;
@@ -34,9 +34,11 @@ const VOLUMES_PER_LOOK: usize = 500;
 /// The most rows in one command, and the most volumes in one answer. Each has up to 3 KiB.
 const BATCH_MAX: usize = 256;
 
-/// A task that a volume's labels ask for.
+/// A task that a volume's labels ask for, or one of a target.
 struct Wanted<'a> {
-    entry: &'a VolumeEntryRow,
+    id: VolumeId,
+    /// The volume's, or empty.
+    name: &'a str,
     task: Task,
     rules: Rules,
     target: Option<String>,
@@ -44,7 +46,7 @@ struct Wanted<'a> {
 
 impl Wanted<'_> {
     fn key(&self) -> (VolumeId, Task) {
-        (self.entry.record.id, self.task)
+        (self.id, self.task)
     }
 
     /// Everything whose change calls for a run at once.
@@ -60,21 +62,46 @@ impl Wanted<'_> {
 fn tasks(entry: &VolumeEntryRow) -> impl Iterator<Item = Wanted<'_>> {
     let Schedule { snapshots, backups } =
         Schedule::of(&entry.labels).ok().filter(|_| !entry.deleting).unwrap_or_default();
-    let snapshots = snapshots.map(|rules| Wanted { entry, task: Task::Snapshot, rules, target: None });
-    snapshots.into_iter().chain(backups.map(|(rules, name)| Wanted {
-        entry,
+    let (id, name) = (entry.record.id, entry.record.name.as_str());
+    let snapshots = snapshots.map(|rules| Wanted { id, name, task: Task::Snapshot, rules, target: None });
+    snapshots.into_iter().chain(backups.map(|(rules, target)| Wanted {
+        id,
+        name,
         task: Task::Backup,
         rules,
-        target: Some(name),
+        target: Some(target),
     }))
 }
 
+fn of_target(row: &TargetTaskRow) -> Option<Wanted<'_>> {
+    Some(Wanted {
+        id: row.id,
+        name: "",
+        task: row.task,
+        rules: row.rules.parse().ok()?,
+        target: Some(row.target.clone()),
+    })
+}
+
+fn target_tasks(machine: &Cluster) -> impl Iterator<Item = Wanted<'_>> {
+    machine.schedules.target_tasks().values().filter_map(of_target)
+}
+
+fn all_tasks(machine: &Cluster) -> impl Iterator<Item = Wanted<'_>> {
+    target_tasks(machine).chain(machine.volumes.values().flat_map(tasks))
+}
+
 fn task_of(machine: &Cluster, key: (VolumeId, Task)) -> Option<Wanted<'_>> {
+    if key.1.is_targets() {
+        return of_target(machine.schedules.target_tasks().get(&key.0)?);
+    }
     tasks(machine.volumes.get(&key.0)?).find(|wanted| wanted.key() == key)
 }
 
 fn is_purged(machine: &Cluster, volume: VolumeId) -> bool {
-    machine.volumes.get(&volume).is_none_or(|row| row.deleting) && !machine.deleted.rows().contains_key(&volume)
+    machine.volumes.get(&volume).is_none_or(|row| row.deleting)
+        && !machine.deleted.rows().contains_key(&volume)
+        && !machine.schedules.target_tasks().contains_key(&volume)
 }
 
 /// The credential of this term's scheduler.
@@ -109,7 +136,7 @@ pub(super) fn look(cx: &ClusterContext<'_>, uptime: &mut Uptime) -> Option<Sched
     if !progress.is_empty() && scheduler(cx.replica).is_none() {
         return Some(ScheduleCommand::Appoint);
     }
-    let begun = machine.volumes.values().flat_map(tasks).filter_map(|wanted| {
+    let begun = all_tasks(machine).filter_map(|wanted| {
         let (row, setting) = (progress.get(&wanted.key()).unwrap_or(&none), wanted.setting(machine));
         Some((wanted.key(), runs::step(row, Some((&wanted.rules, &setting)), now)?))
     });
@@ -138,7 +165,11 @@ pub(super) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u
             target: target.clone(),
             repository: repository.clone(),
         }),
+        ScheduleRequest::SetTargetTask { name, task, rules } => {
+            Some(ScheduleCommand::SetTargetTask { name: name.clone(), task: *task, rules: rules.clone() })
+        }
         ScheduleRequest::List { .. }
+        | ScheduleRequest::TargetTasks
         | ScheduleRequest::Targets
         | ScheduleRequest::Jobs
         | ScheduleRequest::Purged
@@ -151,12 +182,13 @@ pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> 
     Response::Schedules(match request {
         ScheduleRequest::List { after } => {
             let later = machine.volumes.range(*after..).filter(|(id, row)| *id > after && tasks(row).next().is_some());
-            ScheduleAnswer::Tasks(statuses(machine, later.take(BATCH_MAX).map(|(_, row)| row), now))
+            ScheduleAnswer::Tasks(statuses(machine, later.take(BATCH_MAX).flat_map(|(_, row)| tasks(row)), now))
         }
+        ScheduleRequest::TargetTasks => ScheduleAnswer::Tasks(statuses(machine, target_tasks(machine), now)),
         ScheduleRequest::Targets => ScheduleAnswer::Targets(machine.schedules.targets().clone()),
-        ScheduleRequest::Jobs => ScheduleAnswer::Jobs(
-            [Task::Snapshot, Task::Backup].into_iter().flat_map(|task| jobs(machine, task)).collect(),
-        ),
+        ScheduleRequest::Jobs => {
+            ScheduleAnswer::Jobs(Task::ALL.into_iter().flat_map(|task| jobs(machine, task)).collect())
+        }
         ScheduleRequest::Purged => {
             let volumes = machine.schedules.progress().keys().map(|(volume, _)| *volume);
             let mut purged: Vec<VolumeId> = volumes.filter(|volume| is_purged(machine, *volume)).collect();
@@ -166,6 +198,7 @@ pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> 
         ScheduleRequest::Repositories => ScheduleAnswer::Repositories(machine.schedules.repositories().clone()),
         ScheduleRequest::SetTarget { .. }
         | ScheduleRequest::SetRepository { .. }
+        | ScheduleRequest::SetTargetTask { .. }
         | ScheduleRequest::Finish { .. }
         | ScheduleRequest::Forget { .. } => {
             unreachable!("these are commands")
@@ -173,12 +206,12 @@ pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> 
     })
 }
 
-/// The state of these volumes' tasks.
-pub(super) fn statuses<'a>(
-    machine: &'a Cluster,
-    volumes: impl Iterator<Item = &'a VolumeEntryRow>,
-    now: Now,
-) -> Vec<TaskStatus> {
+/// The state of all tasks.
+pub(super) fn all_statuses(machine: &Cluster, now: Now) -> Vec<TaskStatus> {
+    statuses(machine, all_tasks(machine), now)
+}
+
+fn statuses<'a>(machine: &Cluster, tasks: impl Iterator<Item = Wanted<'a>>, now: Now) -> Vec<TaskStatus> {
     let (uptime_ms, _) = now;
     let none = ProgressRow { origin_ms: uptime_ms, ..ProgressRow::default() };
     let status = |wanted: Wanted<'_>| {
@@ -186,8 +219,8 @@ pub(super) fn statuses<'a>(
         // The next look starts afresh with a changed setting.
         let current = if row.setting == Some(wanted.setting(machine)) { row } else { &none };
         TaskStatus {
-            volume: wanted.entry.record.id,
-            name: wanted.entry.record.name.clone(),
+            volume: wanted.id,
+            name: wanted.name.into(),
             task: wanted.task,
             rules: wanted.rules.to_string(),
             last_success: row.success.map(|(_, at)| at),
@@ -199,7 +232,7 @@ pub(super) fn statuses<'a>(
             target: wanted.target,
         }
     };
-    volumes.flat_map(tasks).map(status).collect()
+    tasks.map(status).collect()
 }
 
 /// The oldest open runs of a task. Those that must wait for older ones to the same target come last.
@@ -210,14 +243,7 @@ fn jobs(machine: &Cluster, task: Task) -> Vec<Job> {
     let jobs = open.into_iter().filter_map(|(key, row, run)| {
         let wanted = task_of(machine, key).filter(|wanted| row.setting == Some(wanted.setting(machine)))?;
         let target = wanted.target.map(|name| (name.clone(), machine.schedules.targets().get(&name).cloned()));
-        Some(Job {
-            volume: key.0,
-            name: wanted.entry.record.name.clone(),
-            task,
-            run,
-            rules: wanted.rules.to_string(),
-            target,
-        })
+        Some(Job { volume: key.0, name: wanted.name.into(), task, run, rules: wanted.rules.to_string(), target })
     });
     let mut queued: BTreeMap<String, usize> = BTreeMap::new();
     let (first, last): (Vec<Job>, Vec<Job>) = jobs.partition(|job| {
@@ -250,6 +276,9 @@ impl Cluster {
             ScheduleCommand::Forget { .. } => {}
             ScheduleCommand::SetRepository { name, target, repository } => {
                 self.schedules.set_repository(txn, name, target, repository.as_deref());
+            }
+            ScheduleCommand::SetTargetTask { name, task, rules } => {
+                self.schedules.set_target_task(txn, context.index, (name, *task), rules.as_deref())?;
             }
             ScheduleCommand::SetTarget { name, target } => {
                 let names_it = |row: &&VolumeEntryRow| !row.deleting && row.labels.get(TARGET_LABEL) == Some(name);

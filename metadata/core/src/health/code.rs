@@ -61,8 +61,8 @@ codes! {
     VolumeFull "volume_full" Warning "Calls that would grow this volume fail with EDQUOT. Other volumes are not affected.";
     SnapshotFailed "snapshot_failed" Warning "The volume's latest changes are in no snapshot.";
     SnapshotOverdue "snapshot_overdue" Warning "The volume's latest changes are in no snapshot.";
-    BackupFailed "backup_failed" Warning "The volume's latest changes may be in no backup.";
-    BackupOverdue "backup_overdue" Warning "The volume's latest changes are in no backup.";
+    BackupFailed "backup_failed" Warning "The latest changes may be in no sound backup.";
+    BackupOverdue "backup_overdue" Warning "The latest changes may be in no sound backup.";
     CertificateExpiring "certificate_expiring" Warning "Once it has expired, the other servers refuse its new connections.";
     CaRotationUnfinished "ca_rotation_unfinished" Notice "Certificates of the old authority are still accepted.";
     MixedBuilds "mixed_builds" Notice "None.";

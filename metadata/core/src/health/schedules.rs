@@ -11,10 +11,15 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
 }
 
 fn of_task(status: &TaskStatus, can_sign: bool) -> Option<Finding> {
-    let (subject, task) = (volume_subject(&status.name), status.task);
-    let (failed, overdue) = match task {
+    let target = status.target.as_deref().unwrap_or_default();
+    let (subject, task) = match status.task {
+        Task::Snapshot | Task::Backup => (volume_subject(&status.name), status.task.to_string()),
+        Task::Verification => (format!("backup target {target}"), status.task.to_string()),
+        Task::MetadataBackup => (format!("the metadata to target {target}"), Task::Backup.to_string()),
+    };
+    let (failed, overdue) = match status.task {
         Task::Snapshot => (Code::SnapshotFailed, Code::SnapshotOverdue),
-        Task::Backup => (Code::BackupFailed, Code::BackupOverdue),
+        Task::Backup | Task::Verification | Task::MetadataBackup => (Code::BackupFailed, Code::BackupOverdue),
     };
     let last = match status.last_success {
         Some(_) => format!("the last one is {} old", readable::seconds(status.age_ms / 1000)),

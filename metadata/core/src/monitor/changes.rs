@@ -112,6 +112,11 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
         }
         Request::Schedule(request) => match &**request {
             ScheduleRequest::SetTarget { name, target } => cluster.schedules.targets().get(name) == target.as_ref(),
+            ScheduleRequest::SetTargetTask { name, task, rules } => {
+                let set =
+                    cluster.schedules.target_tasks().values().find(|row| row.target == *name && row.task == *task);
+                set.map(|row| &row.rules) == rules.as_ref()
+            }
             _ => true,
         },
         Request::Snapshot(request) => is_snapshot_in_effect(request, cluster),
@@ -148,6 +153,10 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
         }
         Request::Snapshot(request) => of_snapshot(request, cluster)?,
         Request::Schedule(request) => {
+            if let ScheduleRequest::SetTargetTask { name, task, rules } = &**request {
+                let what = format!("now has {task}s {}", rules.as_deref().unwrap_or("none"));
+                return Some(("schedule_set", format!("backup target {name}"), what));
+            }
             let ScheduleRequest::SetTarget { name, target } = &**request else { return None };
             let what = target.as_ref().map_or_else(|| "was removed".into(), |target| format!("is now {}", target.url));
             ("backup_target_set", format!("backup target {name}"), what)

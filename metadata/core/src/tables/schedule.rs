@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) const PROGRESS: u8 = 0x44;
 /// The backup targets.
 pub(crate) const TARGET: u8 = 0x45;
+/// The tasks of targets. Feature level 3.
+pub(crate) const TARGET_TASK: u8 = 0x4e;
 /// The repository that each target remembers. Feature level 3.
 pub(crate) const REPOSITORY: u8 = 0x4f;
 
@@ -46,14 +48,31 @@ pub(crate) struct RepositoryRow(pub(crate) String);
 
 impl Row for RepositoryRow {}
 
+/// A task of a target.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TargetTaskRow {
+    /// Stands for a volume in its progress and its jobs. No volume has it, and it is never used again.
+    pub(crate) id: VolumeId,
+    pub(crate) target: String,
+    pub(crate) task: Task,
+    pub(crate) rules: String,
+}
+
+impl Row for TargetTaskRow {}
+
+/// Key of a target's task.
+pub(crate) fn target_task(id: VolumeId) -> Vec<u8> {
+    Key::of(TARGET_TASK).number(id.0).done()
+}
+
 /// Key of a task's progress.
 pub(crate) fn progress(volume: VolumeId, task: Task) -> Vec<u8> {
-    Key::of(PROGRESS).number(volume.0).number(u64::from(task == Task::Backup)).done()
+    Key::of(PROGRESS).number(volume.0).number(task as u64).done()
 }
 
 /// The volume and task in the key of a progress.
 pub(crate) fn progress_in(key: &[u8]) -> (VolumeId, Task) {
-    (VolumeId(super::number_at(key, 0)), if super::number_at(key, 1) == 0 { Task::Snapshot } else { Task::Backup })
+    (VolumeId(super::number_at(key, 0)), Task::ALL[super::number_at(key, 1) as usize])
 }
 
 /// Key of a target.

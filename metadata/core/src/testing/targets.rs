@@ -1,4 +1,4 @@
-//! The repository that a backup target remembers.
+//! The repository that a backup target remembers, its tasks, and what else schedules need feature level 3 for.
 
 use super::levels::formed_with;
 use super::{World, envelope};
@@ -8,7 +8,7 @@ use holdfast_types::{SessionId, ShardId};
 use holdfast_wire::build::Build;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::schedule::Schedule;
-use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, Target};
+use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, Target, Task};
 
 fn ask(world: &mut World, from: Caller, request: ScheduleRequest) -> Result<Response, MetadataError> {
     world.call_as(from, envelope(ShardId::CLUSTER, SessionId::NONE, Request::Schedule(Box::new(request)))).result
@@ -74,4 +74,36 @@ fn a_time_of_day_needs_level_3() {
         let result = world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, create)).result;
         assert_eq!(result.is_ok(), is_allowed, "{result:?}");
     }
+}
+
+#[test]
+fn a_task_of_a_target_runs_like_one_of_a_volume_and_leaves_nothing_behind() {
+    let mut world = World::formed(3, 3);
+    let set = |rules: Option<&str>| ScheduleRequest::SetTargetTask {
+        name: "disk".into(),
+        task: Task::MetadataBackup,
+        rules: rules.map(Into::into),
+    };
+    assert!(ask(&mut world, Caller::Admin, set(Some("daily=1"))).is_err(), "there is no target");
+    define(&mut world, at("/a"));
+    assert!(ask(&mut world, Caller::Admin, set(Some("daily"))).is_err());
+    ask(&mut world, Caller::Admin, set(Some("daily=1"))).unwrap();
+    world.run(100);
+    let scheduler = Caller::Issued((1..=3).find_map(|id| scheduler(&world.core(id).cluster)).unwrap());
+    let read = |world: &mut World, request| match ask(world, scheduler, request) {
+        Ok(Response::Schedules(answer)) => answer,
+        other => panic!("{other:?}"),
+    };
+    let ScheduleAnswer::Jobs(jobs) = read(&mut world, ScheduleRequest::Jobs) else { panic!("jobs") };
+    assert_eq!((jobs.len(), &jobs[0].target), (1, &Some(("disk".into(), Some(at("/a"))))));
+    let released = read(&mut world, ScheduleRequest::List { after: Default::default() });
+    assert_eq!(released, ScheduleAnswer::Tasks(Vec::new()), "release 0.2.0 could not decode it");
+    assert_eq!(read(&mut world, ScheduleRequest::Purged), ScheduleAnswer::Purged(Vec::new()));
+    let remove = ScheduleRequest::SetTarget { name: "disk".into(), target: None };
+    assert!(ask(&mut world, Caller::Admin, remove.clone()).is_err());
+    ask(&mut world, Caller::Admin, set(None)).unwrap();
+    assert_eq!(read(&mut world, ScheduleRequest::Jobs), ScheduleAnswer::Jobs(Vec::new()));
+    assert_eq!(read(&mut world, ScheduleRequest::Purged), ScheduleAnswer::Purged(vec![jobs[0].volume]));
+    ask(&mut world, Caller::Admin, remove).unwrap();
+    world.check();
 }
