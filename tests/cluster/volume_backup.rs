@@ -352,3 +352,30 @@ fn a_tree_stays_the_same_through_an_extraction_and_an_import() {
     }
     assert_eq!(volumes(&cluster), words("main a b"));
 }
+
+#[test]
+fn a_backup_reads_only_the_changed_chunks_and_misses_no_change() {
+    if !can_mount("volume_backup::a_backup_reads_only_the_changed_chunks_and_misses_no_change", &["python3"]) {
+        return;
+    }
+    let mut cluster = small_cluster();
+    let folder = cluster.folder().display().to_string();
+    // Such blocks all have the same CRC.
+    let self_checked = "python3 -c 'import os, zlib; data = os.urandom(4092)
+os.pwrite(os.open(\"table\", os.O_WRONLY), data + zlib.crc32(data).to_bytes(4, \"little\"), 5 << 20)'";
+    let steps = [
+        ("yes | head -c 9M > table", 9 << 20),
+        (self_checked, 4 << 20),
+        (self_checked, 4 << 20),
+        ("chmod 600 table", 0),
+        ("printf more >> table", (1 << 20) + 4),
+        ("truncate -s 3M table; truncate -s 5M table", 3 << 20),
+    ];
+    for (number, (script, read)) in steps.into_iter().enumerate() {
+        let expected = within(&mut cluster, "main", &format!("{script}\nmd5sum < table"));
+        let created = admin(&cluster, &format!("backup create main {folder}/backups"));
+        admin(&cluster, &format!("backup extract {folder}/backups main table --to {folder}/{number}"));
+        assert_eq!(shell(&format!("md5sum < {folder}/{number}"), LIMIT).expect("read"), expected, "{script}");
+        assert_eq!(created["bytes_read"], read, "{script}");
+    }
+}

@@ -85,6 +85,11 @@ fn inventory(fixtures: &mut Fixtures) {
     fixtures.check("chunk-answer.listed", &ChunkAnswer::Listed(listing.clone()));
     fixtures.check("admin.request-held-families", &AdminRequest::HeldFamilies);
     fixtures.check("admin.request-list-versions", &AdminRequest::ListVersions { member, group: GroupId(5), range });
+    let numbered = AdminRequest::ListNumberedChunks { member, group: GroupId(5), range, limit: 6 };
+    fixtures.check("admin.request-list-numbered-chunks", &numbered);
+    let facts = holdfast_wire::admin::ChunkFacts { chunk: range.first, length: 7, digest: 8, damaged: false };
+    let number = holdfast_types::OpNumber { epoch: holdfast_types::Epoch(9), count: holdfast_types::OpCount(10) };
+    fixtures.check("admin.numbered-chunks", &AdminAnswer::NumberedChunks(vec![(facts, number)]));
     fixtures.check("admin.versions", &AdminAnswer::Versions(listing));
     let known = KnownFamilies { version: MapVersion(9), families: [(volume, Family::of(volume))].into() };
     fixtures.check("admin.families", &AdminAnswer::Families(known));

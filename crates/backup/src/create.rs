@@ -10,8 +10,8 @@ use crate::control::{Control, Phase, Progress, compute};
 use crate::cursor::malformed;
 use crate::error::{Error, FileError, Result};
 use crate::format::{
-    Backup, BackupId, Blocks, Folder, Id, Manifest, Origin, Outline, Record, Root, RunId, Segment, Trail, TreeBuilder,
-    random,
+    Backup, BackupId, Blocks, Folder, Id, Manifest, Origin, Outline, Record, Root, RunId, SEGMENT_BYTES, Segment,
+    Stamp, Trail, TreeBuilder, random,
 };
 use crate::index::Index;
 use crate::inode::{self, Unread};
@@ -19,7 +19,7 @@ use crate::markers;
 use crate::presence::Presence;
 use crate::previous::{Inode, Previous};
 use crate::reader::{Form, Reader};
-use crate::scratch::Set;
+use crate::scratch::{Log, Set};
 use crate::verify::Affected;
 use crate::volume::{Source, Stat};
 use crate::walk::{Found, Walk, unreadable};
@@ -48,7 +48,7 @@ const ATIMES_PER_LEAF: u64 = 64;
 pub struct Created {
     /// The backup.
     pub backup: Backup,
-    /// The bytes that were read from the snapshot. The other files were known to be unchanged.
+    /// The bytes that were read from the snapshot. The others were known to be unchanged.
     pub bytes_read: u64,
     /// The files with data that is damaged in the volume. If there are any, the backup is partial.
     pub unread: Affected,
@@ -69,12 +69,13 @@ struct Item {
     key: u64,
     record: Record,
     atime: Option<Timestamp>,
+    stamp: Option<Stamp>,
     blobs: Vec<(Kind, Id, Bytes)>,
 }
 
 impl Item {
     fn new(key: u64, record: Record) -> Self {
-        Self { key, record, atime: None, blobs: Vec::new() }
+        Self { key, record, atime: None, stamp: None, blobs: Vec::new() }
     }
 }
 
@@ -170,7 +171,8 @@ async fn write(
     let mut records = TreeBuilder::new(bucket.keys().clone(), RECORDS_PER_LEAF);
     let mut atimes = TreeBuilder::new(bucket.keys().clone(), ATIMES_PER_LEAF);
     let (mut items, mut outline, mut unread) = (pass.items(), Outline::default(), Affected::default());
-    while let Some(Item { key, record, atime, mut blobs }) = items.try_next().await? {
+    let stamps = Log::default();
+    while let Some(Item { key, record, atime, stamp, mut blobs }) = items.try_next().await? {
         outline.step(&record).map_err(malformed)?;
         unread.follow(outline.trail(), &record, matches!(&record, Record::Segment(segment) if segment.is_unread()));
         let leaves = [records.push(key, &record), atime.and_then(|atime| atimes.push(key, &atime))];
@@ -178,12 +180,23 @@ async fn write(
         for (kind, id, sealed) in blobs {
             writer.add(kind, id, &sealed).await?;
         }
+        if let Some(stamp) = stamp {
+            stamps.push(&(key, stamp));
+        }
         backup.inodes += u64::from(atime.is_some());
         if let Record::Segment(segment) = &record {
             backup.bytes += segment.blocks.bytes();
         }
         let total = backup.origin.bytes.max(backup.bytes);
         control.report(Progress { phase: Phase::Backup, done: backup.bytes, total, inodes: backup.inodes });
+    }
+    let mut at = 0;
+    while let Some((key, stamp)) = stamps.next(&mut at) {
+        if let Some((kind, id, sealed)) =
+            atimes.push(key, &stamp).and_then(|leaf| pass.seal_if_new(Kind::Metadata, leaf))
+        {
+            writer.add(kind, id, &sealed).await?;
+        }
     }
     let (records, atimes) =
         (finish_tree(pass, &mut writer, records).await?, finish_tree(pass, &mut writer, atimes).await?);
@@ -252,7 +265,13 @@ impl Pass {
     /// The item of a segment whose blobs are all stored or claimed.
     fn refer(&self, stat: &Stat, segment: Segment) -> Item {
         self.used.extend(segment.blobs().copied());
-        Item::new(key(stat, segment.index + 1), Record::Segment(segment))
+        let stamp = self.stamp(stat, segment.index).filter(|_| !segment.is_unread());
+        Item { stamp, ..Item::new(key(stat, segment.index + 1), Record::Segment(segment)) }
+    }
+
+    /// For a file of one segment, its version says as much.
+    fn stamp(&self, stat: &Stat, index: u64) -> Option<Stamp> {
+        if stat.size > SEGMENT_BYTES { self.source.stamp(stat, index) } else { None }
     }
 
     async fn describe(self: Arc<Self>, found: Found) -> Result<Steps> {
@@ -303,6 +322,11 @@ impl Pass {
             Step::Ready(item) => return Ok(*item),
             Step::Read(unread) => unread,
         };
+        let stamp = self.stamp(&file.stat, index);
+        let unchanged = stamp.and_then(|stamp| self.previous.unchanged_segment(file.stat.inode, index, stamp));
+        if let Some(same) = unchanged.filter(|old| old.blocks == blocks && self.is_stored(old)) {
+            return Ok(self.refer(&file.stat, same));
+        }
         // Any other failure may pass, and would affect most files.
         let data = match file.read(index, blocks).await {
             Err(FileError::Cluster(ClientError::Damaged)) => {

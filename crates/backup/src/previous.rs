@@ -1,10 +1,10 @@
 //! The backup that a new one builds on.
 //!
-//! Invariant: a poor choice costs only time and space. Data is skipped by its version or its hash, never by its name.
+//! Invariant: a poor choice costs only time and space. Data is skipped by its version, its stamp or its hash, never by its name.
 
-use crate::cursor::scan;
+use crate::cursor::{Cursor, scan};
 use crate::error::Result;
-use crate::format::{Backup, Id, Manifest, Origin, Outline, Record, Segment, Trail, Version};
+use crate::format::{Backup, Id, Manifest, Origin, Outline, Record, SEGMENT_BYTES, Segment, Stamp, Trail, Version};
 use crate::reader::Reader;
 use crate::scratch::{Log, Map};
 use crate::volume::Stat;
@@ -39,6 +39,8 @@ pub struct Previous {
     by_index: Map<16>,
     /// The segments that are not stored as one blob, so that the index cannot find their content.
     patched: Map<32>,
+    /// A set.
+    stamps: Map<16>,
 }
 
 fn is_related(a: &Origin, b: &Origin) -> bool {
@@ -61,10 +63,11 @@ impl Previous {
 
     pub async fn load(reader: &Arc<Reader>, manifest: &Manifest, origin: &Origin) -> Result<Self> {
         let (all, by_number) = (Self::default(), is_related(&manifest.backup.origin, origin));
-        let (mut inode, mut is_first) = (0, true);
+        let (mut inode, mut is_first, mut has_large_file) = (0, true, false);
         let mut add = |outline: &Outline, record: Record| match record {
             Record::Entry(entry) => {
                 (inode, is_first) = (all.rows.push(&Row::Inode(entry.version, entry.open)), true);
+                has_large_file |= entry.size > SEGMENT_BYTES;
                 if by_number {
                     all.by_number.insert(&entry.inode.0.to_le_bytes(), inode);
                 }
@@ -82,7 +85,21 @@ impl Previous {
             Record::Xattr { .. } | Record::Link { .. } | Record::Leave => {}
         };
         scan(reader, manifest, &mut add).await?;
+        if by_number && has_large_file {
+            all.load_stamps(reader, manifest).await?;
+        }
         Ok(all)
+    }
+
+    async fn load_stamps(&self, reader: &Arc<Reader>, manifest: &Manifest) -> Result<()> {
+        let (mut values, mut count) = (Cursor::open(reader, manifest.atimes).await?, 0);
+        while let Some(value) = values.next::<Stamp>().await? {
+            count += 1;
+            if count > manifest.backup.inodes {
+                self.stamps.insert(&value.to_bytes(), 0);
+            }
+        }
+        Ok(())
     }
 
     fn segment(&self, at: &mut u64) -> Option<Segment> {
@@ -97,6 +114,12 @@ impl Previous {
         let mut at = self.by_number.get(&stat.inode.0.to_le_bytes())?;
         let Row::Inode(version, open) = self.rows.next(&mut at)? else { return None };
         (version.is_some() && version == stat.version).then_some(Inode { open, segments: at })
+    }
+
+    /// The same segment, if its stamp proves that it has not changed.
+    pub fn unchanged_segment(&self, inode: InodeId, index: u64, stamp: Stamp) -> Option<Segment> {
+        self.stamps.get(&stamp.to_bytes())?;
+        self.segment_of(self.by_number.get(&inode.0.to_le_bytes())?, index)
     }
 
     /// An inode's segments, ascending.

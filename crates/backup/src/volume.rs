@@ -1,7 +1,7 @@
 //! What is needed from a tree of files to read it, and to write one. `cluster` and `local` implement both.
 
 use crate::error::FileError;
-use crate::format::{Entry, Version};
+use crate::format::{Entry, Stamp, Version};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use holdfast_types::{FileName, InodeId, Timestamp};
@@ -41,6 +41,8 @@ pub struct Stat {
     pub xattrs: bool,
     /// `None` if the source cannot prove that the inode is unchanged.
     pub version: Option<Version>,
+    /// The generation of its data, and the number of its truncations. Only [`Source::stamp`] needs them.
+    pub content: (u64, u64),
 }
 
 /// A tree of files that does not change.
@@ -54,6 +56,10 @@ pub trait Source: Send + Sync {
     /// The open policy of a file or directory, if it has its own.
     fn policy(&self, inode: InodeId) -> Answer<'_, Option<OpenPolicy>>;
     fn open(&self, inode: InodeId) -> Answer<'_, Arc<dyn SourceFile>>;
+    /// The stamp of a file's segment, if the source can prove that it is unchanged.
+    fn stamp(&self, _file: &Stat, _index: u64) -> Option<Stamp> {
+        None
+    }
 }
 
 /// An open file, which is closed when it is dropped.

@@ -144,6 +144,17 @@ pub enum AdminRequest {
         /// The directory and name of the previous page's last entry.
         after: Option<(InodeId, FileName)>,
     },
+    /// Like `ListChunks`, with the last operation that changed each chunk on that member. Answer: `NumberedChunks`.
+    ListNumberedChunks {
+        /// The member, including its incarnation.
+        member: MemberId,
+        /// The group.
+        group: GroupId,
+        /// The keys to list.
+        range: KeyRange,
+        /// Maximum number of chunks (1 to 1,000).
+        limit: u32,
+    },
 }
 
 /// Answers to [`AdminRequest`].
@@ -218,6 +229,8 @@ pub enum AdminAnswer {
     Damage(Vec<DamagedChunk>),
     /// The paths that a page of entries has led to.
     Paths(FoundPaths),
+    /// Like `Chunks`, each with the number of its last change.
+    NumberedChunks(Vec<(ChunkFacts, holdfast_types::OpNumber)>),
 }
 
 /// A version of a chunk in which one disk has damaged blocks.

@@ -111,6 +111,7 @@ impl AdminRequest {
             | Self::HeldMap
             | Self::HeldFamilies
             | Self::ListVersions { .. }
+            | Self::ListNumberedChunks { .. }
             | Self::Proceed { .. } => Roles::ADMINISTER,
             Self::ReportMount(_) => Roles::MOUNT,
             Self::ReportPaths(_) => Roles::MOUNT.and(&[Role::Storage]),

@@ -131,6 +131,7 @@ impl Desk for Parts {
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
             | AdminRequest::ListVersions { .. }
+            | AdminRequest::ListNumberedChunks { .. }
             | AdminRequest::ScrubStatus
             | AdminRequest::ScrubNow => {
                 AdminAnswer::Refused("this request is for a storage node, but was sent to a metadata server".into())

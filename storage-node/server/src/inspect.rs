@@ -15,7 +15,7 @@ use crate::owner::Owner;
 use holdfast_rpc::Responder;
 use holdfast_storage_core::Input;
 use holdfast_storage_core::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Version};
-use holdfast_types::{DiskId, Incarnation, MemberId, NodeId};
+use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, OpNumber};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, DamagedChunk};
 use holdfast_wire::codec;
 use holdfast_wire::credential::Caller;
@@ -129,7 +129,15 @@ impl Inspector {
         match *request {
             AdminRequest::ListChunks { member, group, range, limit, verify } => {
                 let command = LocalCommand::List { group, range, limit: limit.clamp(1, CHUNKS_MAX) };
-                self.on_disk(member, |reader| list(reader, &command, verify).map(AdminAnswer::Chunks))
+                self.on_disk(member, |reader| {
+                    Ok(AdminAnswer::Chunks(
+                        list(reader, &command, verify)?.into_iter().map(|(facts, _)| facts).collect(),
+                    ))
+                })
+            }
+            AdminRequest::ListNumberedChunks { member, group, range, limit } => {
+                let command = LocalCommand::List { group, range, limit: limit.clamp(1, CHUNKS_MAX) };
+                self.on_disk(member, |reader| list(reader, &command, false).map(AdminAnswer::NumberedChunks))
             }
             AdminRequest::ListVersions { member, group, range } => self.on_disk(member, |reader| {
                 let command = LocalCommand::Versions { group, range, limit: CHUNKS_MAX, measures: false };
@@ -174,6 +182,7 @@ fn is_for_storage(request: &AdminRequest) -> bool {
             | AdminRequest::HeldFamilies
             | AdminRequest::ListVersions { .. }
             | AdminRequest::ListDamage
+            | AdminRequest::ListNumberedChunks { .. }
     )
 }
 
@@ -190,7 +199,11 @@ fn damage(disk: DiskId, reader: &Reader<Medium>) -> Vec<DamagedChunk> {
     chunks.take(CHUNKS_MAX as usize).collect()
 }
 
-fn list(reader: &Reader<Medium>, command: &LocalCommand, verify: bool) -> Result<Vec<ChunkFacts>, LocalError> {
+fn list(
+    reader: &Reader<Medium>,
+    command: &LocalCommand,
+    verify: bool,
+) -> Result<Vec<(ChunkFacts, OpNumber)>, LocalError> {
     let LocalOutcome::Chunks { chunks } = reader.serve(command)? else { unreachable!("a listing lists") };
     let LocalCommand::List { group, .. } = *command else { unreachable!("called with a listing") };
     let mut facts = Vec::with_capacity(chunks.len());
@@ -201,7 +214,7 @@ fn list(reader: &Reader<Medium>, command: &LocalCommand, verify: bool) -> Result
             Some(Err(LocalError::BadBlock)) => true,
             Some(Err(error)) => return Err(error),
         };
-        facts.push(ChunkFacts { chunk, length, digest: summary.digest, damaged });
+        facts.push((ChunkFacts { chunk, length, digest: summary.digest, damaged }, summary.number));
     }
     Ok(facts)
 }

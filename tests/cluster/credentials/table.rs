@@ -178,6 +178,7 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         ("-", "a", AdminRequest::ScrubNow),
         ("-", "a", AdminRequest::HeldMap),
         ("-", "a", AdminRequest::HeldFamilies),
+        ("-", "a", AdminRequest::ListNumberedChunks { member: MEMBER, group: GroupId(0), range, limit: 1 }),
         ("-", "a", AdminRequest::ListVersions { member: MEMBER, group: GroupId(0), range }),
         ("-", "ao", AdminRequest::ListDamage),
         ("a", "-", AdminRequest::FindPaths { volume: record.id, inodes: Vec::new(), after: None }),

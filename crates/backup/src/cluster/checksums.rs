@@ -2,25 +2,43 @@
 //!
 //! Times alone cannot prove that a file is unchanged: a mount may crash after it has overwritten data and before it has
 //! committed the time. The checksums cover that case, and cost no read of the data.
+//!
+//! In a file that has changed, a CRC of 32 bits cannot prove that a chunk has not: data that includes its own CRC always
+//! has the same one. So that rests on the number of the last operation on the chunk, which needs feature level 3.
 
 use super::session::{LEADER_TIMEOUT, ask_map};
+use crate::format::SEGMENT_BYTES;
 use crate::scratch::Map;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use holdfast_client::Cluster;
 use holdfast_types::prng::mix;
-use holdfast_types::{ChunkKey, Generation, GroupId, GroupRange, InodeId, SnapshotNumber as Layer, VolumeId};
+use holdfast_types::{
+    ChunkIndex, ChunkKey, Generation, GroupId, GroupRange, InodeId, OpNumber, SnapshotNumber as Layer, VolumeId,
+};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts};
 use holdfast_wire::family::branch;
 use holdfast_wire::group::KeyRange;
+use holdfast_wire::level::Level;
 use holdfast_wire::map::ClusterMap;
 
 /// The most groups that are listed at once, and the most chunks of one answer.
 const GROUPS: usize = 16;
 const PAGE: u32 = 1000;
 
-/// For each file, a sum over its chunks.
+/// A version of a chunk, with the number of its last change if that is known.
+type Listed = (ChunkFacts, Option<OpNumber>);
+
 #[derive(Default)]
-pub struct Checksums(Map<16>);
+pub struct Checksums {
+    /// For each file, a sum over its chunks.
+    files: Map<16>,
+    /// For each chunk of a large file, a hash of the last changes of its versions.
+    chunks: Map<24>,
+}
+
+fn chunk_key(inode: InodeId, generation: Generation, index: ChunkIndex) -> [u8; 24] {
+    [inode.0, generation.0, index.0].map(u64::to_le_bytes).as_flattened().try_into().expect("three times eight")
+}
 
 fn key(inode: InodeId, generation: Generation) -> [u8; 16] {
     (u128::from(inode.0) << 64 | u128::from(generation.0)).to_le_bytes()
@@ -48,11 +66,12 @@ impl Checksums {
         let (mut pending, mut rest) = (Vec::new(), Some(KeyRange::volume(family)));
         while let Some(range) = rest {
             let page = list(cluster, map, group, range).await?;
-            rest = page.last().filter(|_| page.len() >= PAGE as usize).and_then(|last| range.after(last.chunk));
+            rest = page.last().filter(|_| page.len() >= PAGE as usize).and_then(|(last, _)| range.after(last.chunk));
             // The next page may have more versions of the last chunk.
-            let unfinished = rest.and(page.last()).map(|last| last.chunk.at(layer));
+            let unfinished = rest.and(page.last()).map(|(last, _)| last.chunk.at(layer));
             pending.extend(page);
-            let finished = pending.iter().take_while(|version| Some(version.chunk.at(layer)) != unfinished).count();
+            let finished =
+                pending.iter().take_while(|(version, _)| Some(version.chunk.at(layer)) != unfinished).count();
             self.add(&pending[..finished], layer);
             pending.drain(..finished);
         }
@@ -60,32 +79,48 @@ impl Checksums {
     }
 
     /// Adds all versions of some chunks, in key order.
-    fn add(&self, chunks: &[ChunkFacts], layer: Layer) {
-        for versions in chunks.chunk_by(|a, b| a.chunk.at(layer) == b.chunk.at(layer)) {
+    fn add(&self, chunks: &[Listed], layer: Layer) {
+        for versions in chunks.chunk_by(|(a, _), (b, _)| a.chunk.at(layer) == b.chunk.at(layer)) {
             // The snapshot reads the last version on its own branch. Failing that, it reads one of the earlier ones.
-            let earlier = &versions[..versions.partition_point(|version| version.chunk.born <= layer)];
-            let is_own = earlier.last().is_some_and(|last| branch(last.chunk.born) == branch(layer));
-            for version in if is_own { &earlier[earlier.len() - 1..] } else { earlier } {
-                let ChunkKey { inode, generation, index, .. } = version.chunk;
+            let earlier = &versions[..versions.partition_point(|(version, _)| version.chunk.born <= layer)];
+            let is_own = earlier.last().is_some_and(|(last, _)| branch(last.chunk.born) == branch(layer));
+            for (version, number) in if is_own { &earlier[earlier.len() - 1..] } else { earlier } {
+                let ChunkKey { inode, generation, index, born, .. } = version.chunk;
                 let content = u64::from(version.length) << 32 | u64::from(version.digest);
-                self.0
+                self.files
                     .update(&key(inode, generation), |sum| sum.unwrap_or(0).wrapping_add(mix(mix(index.0) ^ content)));
+                if let Some(number) = number.filter(|_| index.0 > 0 || u64::from(version.length) > SEGMENT_BYTES) {
+                    let facts = [born.0, content, number.epoch.0, number.count.0];
+                    let fold = |hash: Option<u64>| facts.iter().fold(hash.unwrap_or(0), |hash, fact| mix(hash ^ fact));
+                    self.chunks.update(&chunk_key(inode, generation, index), fold);
+                }
             }
         }
     }
 
     pub fn of(&self, inode: InodeId, generation: Generation) -> u64 {
-        self.0.get(&key(inode, generation)).unwrap_or(0)
+        self.files.get(&key(inode, generation)).unwrap_or(0)
+    }
+
+    /// A number that differs after any change of a chunk. `None` if it is unknown.
+    pub fn changes_of(&self, inode: InodeId, generation: Generation, index: ChunkIndex) -> Option<u64> {
+        self.chunks.get(&chunk_key(inode, generation, index))
     }
 }
 
 /// A page of a group's chunks, from its primary.
-async fn list(cluster: &Cluster, map: &ClusterMap, group: GroupId, range: KeyRange) -> Result<Vec<ChunkFacts>, String> {
+async fn list(cluster: &Cluster, map: &ClusterMap, group: GroupId, range: KeyRange) -> Result<Vec<Listed>, String> {
     let member = map.view(group).ok_or("a group has no view")?.primary;
     let address = &map.nodes.get(&member.node).ok_or("a group has no primary")?.address;
-    let request = AdminRequest::ListChunks { member, group, range, limit: PAGE, verify: false };
+    let request = match map.level() >= Level::V3 {
+        true => AdminRequest::ListNumberedChunks { member, group, range, limit: PAGE },
+        false => AdminRequest::ListChunks { member, group, range, limit: PAGE, verify: false },
+    };
     match cluster.ask_storage(member.node, address, request, LEADER_TIMEOUT).await {
-        Some(AdminAnswer::Chunks(page)) => Ok(page),
+        Some(AdminAnswer::Chunks(page)) => Ok(page.into_iter().map(|facts| (facts, None)).collect()),
+        Some(AdminAnswer::NumberedChunks(page)) => {
+            Ok(page.into_iter().map(|(facts, number)| (facts, Some(number))).collect())
+        }
         Some(AdminAnswer::Refused(reason)) => Err(reason),
         Some(_) | None => Err(format!("storage node {} does not answer", member.node.0)),
     }
@@ -105,7 +140,7 @@ mod tests {
             damaged: false,
         };
         let sums = Checksums::default();
-        sums.add(&versions.iter().map(facts).collect::<Vec<_>>(), layer);
+        sums.add(&versions.iter().map(|version| (facts(version), None)).collect::<Vec<_>>(), layer);
         sums.of(chunk.inode, chunk.generation)
     }
 

@@ -1,15 +1,16 @@
 //! A snapshot as the source of a backup.
 //!
-//! Invariant: an inode's version is new after a rollback, in a clone, and in a volume or cluster that reuses a name.
+//! Invariant: an inode's version and its stamps are new after a rollback, in a clone, and in a volume or cluster that reuses a name.
 
 use super::checksums::Checksums;
 use super::session::Session;
-use crate::format::Origin;
+use crate::format::{Origin, SEGMENT_BYTES, Stamp};
 use crate::volume::{Answer, Source, SourceFile, Stat, Visitor};
 use bytes::Bytes;
 use futures_util::{FutureExt, TryFutureExt};
 use holdfast_client::{Call, Client, ClientError, HandleId, OpenMode, Reply, Seek};
-use holdfast_types::InodeId;
+use holdfast_types::limits::CHUNK_BYTES;
+use holdfast_types::{ChunkIndex, Generation, InodeId};
 use holdfast_wire::family::branch;
 use holdfast_wire::namespace::{Attributes, NamespaceError};
 use holdfast_wire::open::{OWN_OPEN_XATTR, OpenPolicy};
@@ -45,7 +46,8 @@ impl SnapshotSource {
             hash(&mut hasher, &(inode, generation, cuts, size, mtime, ctime, btime, data));
             hasher.finalize().as_bytes().first_chunk().copied()
         });
-        Stat { inode, kind, mode, uid, gid, rdev, links, size, atime, mtime, sparse, xattrs, version }
+        let content = (generation.0, cuts);
+        Stat { inode, kind, mode, uid, gid, rdev, links, size, atime, mtime, sparse, xattrs, version, content }
     }
 }
 
@@ -113,6 +115,14 @@ impl Source for SnapshotSource {
             Ok(Arc::new(File { client: self.client.clone(), handle: opened.handle }) as Arc<dyn SourceFile>)
         }
         .boxed()
+    }
+
+    fn stamp(&self, file: &Stat, index: u64) -> Option<Stamp> {
+        let (generation, chunk) = (Generation(file.content.0), ChunkIndex(index * SEGMENT_BYTES / CHUNK_BYTES));
+        let changes = self.checksums.as_ref()?.changes_of(file.inode, generation, chunk)?;
+        let mut hasher = self.lineage.clone();
+        hash(&mut hasher, &(file.inode, file.content, index, file.size.min((index + 1) * SEGMENT_BYTES), changes));
+        Some(Stamp::new(hasher.finalize()))
     }
 }
 

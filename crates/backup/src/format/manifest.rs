@@ -102,5 +102,6 @@ pub struct Manifest {
     /// The tree of [`super::Record`]s.
     pub records: Root,
     /// The tree of access times, one for each entry. They are apart because reading a volume changes all of them.
+    /// The [`super::Stamp`]s of large files follow.
     pub atimes: Root,
 }

@@ -8,6 +8,7 @@
 
 use super::keys::{Id, Keys};
 use bytes::Bytes;
+use holdfast_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -15,7 +16,7 @@ use std::ops::Range;
 pub(crate) type NewBlob = (Id, Bytes);
 
 const BLOCK_BYTES: u64 = 4096;
-const SEGMENT_BYTES: u64 = BLOCKS as u64 * BLOCK_BYTES;
+pub const SEGMENT_BYTES: u64 = BLOCKS as u64 * BLOCK_BYTES;
 const BLOCKS: usize = 256;
 const BLOCK: usize = BLOCK_BYTES as usize;
 const SUM_BYTES: usize = 16;
@@ -26,6 +27,23 @@ const DEAD_RATIO_MAX: usize = 4;
 
 /// The content of a segment that could not be read. No blob has this id, so release 0.2.0 reports the segment as lost.
 const UNREAD: Id = Id([0; 32]);
+
+/// Changes whenever a segment's data may have. It is a hash that covers the segment's place too.
+///
+/// Stamps follow the access times in their tree, and have their encoding. So release 0.2.0 keeps and ignores them.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Stamp(Timestamp);
+
+impl Stamp {
+    pub fn new(hash: blake3::Hash) -> Self {
+        let bits = u128::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
+        Self(Timestamp { seconds: bits as i64, nanos: (bits >> 64) as u32 % 1_000_000_000 })
+    }
+
+    pub fn to_bytes(self) -> [u8; 16] {
+        self.0.as_nanos().to_le_bytes()
+    }
+}
 
 /// A set of a segment's blocks. Bytes that go with one are those blocks in order; only a file's last block is short.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -91,6 +91,7 @@ impl Inodes {
             sparse: found.blocks() * 512 < found.len(),
             xattrs: true,
             version: None,
+            content: (0, 0),
         })
     }
 

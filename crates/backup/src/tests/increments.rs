@@ -65,6 +65,20 @@ async fn scattered_pages_cost_little_more_than_their_size_in_each_backup() {
 }
 
 #[tokio::test]
+async fn only_the_changed_segments_of_a_file_are_read() {
+    let (process, mut volume) = (World::new(4 << 20).open().await, Volume::new());
+    let file = volume.file("table", &noise(0, 4 << 20));
+    assert_eq!(cost(&process, &volume).await.1, 4 << 20);
+    assert_eq!(cost(&process, &volume).await.1, 0, "and it passes the stamps on");
+    for (offset, read) in [(5, 1 << 20), ((3 << 20) - 1, 2 << 20), (4 << 20, 3), ((4 << 20) + 3, 6)] {
+        volume.change(file).write(offset, b"new");
+        assert_eq!(cost(&process, &volume).await.1, read, "{offset}");
+        assert!(newest_holds(&process, &volume).await);
+        process.prune_by(crate::Keep::default(), std::time::Duration::ZERO).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn a_change_of_few_small_files_costs_little_although_all_were_read() {
     const FILES: u64 = 5000;
     const SIZE: u64 = 2048;

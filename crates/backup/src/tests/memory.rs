@@ -21,7 +21,22 @@ struct Generated(u64);
 
 fn stat(inode: InodeId, kind: FileKind) -> Stat {
     let (mode, uid, gid, rdev, atime, mtime, sparse, xattrs) = Default::default();
-    Stat { inode, kind, mode, uid, gid, rdev, links: 1, size: 8, atime, mtime, sparse, xattrs, version: Some([0; 12]) }
+    Stat {
+        inode,
+        kind,
+        mode,
+        uid,
+        gid,
+        rdev,
+        links: 1,
+        size: 8,
+        atime,
+        mtime,
+        sparse,
+        xattrs,
+        version: Some([0; 12]),
+        content: (0, 0),
+    }
 }
 
 impl Source for Generated {

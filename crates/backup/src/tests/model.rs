@@ -1,6 +1,6 @@
 //! A volume in memory, which is both a source and a sink.
 
-use crate::format::Entry;
+use crate::format::{Entry, SEGMENT_BYTES, Stamp};
 use crate::volume::{Answer, Sink, Source, SourceFile, Stat, Visitor, ready};
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -193,6 +193,7 @@ impl Volume {
             sparse: (node.blocks.len() as u64) < node.size.div_ceil(BLOCK_BYTES),
             xattrs: !node.xattrs.is_empty(),
             version: noise(inode.0 << 32 | changes, 12).try_into().ok(),
+            content: (0, 0),
         }
     }
 }
@@ -223,6 +224,17 @@ impl Source for Volume {
 
     fn open(&self, inode: InodeId) -> Answer<'_, Arc<dyn SourceFile>> {
         ready(Arc::clone(&self.nodes[&inode].0) as Arc<dyn SourceFile>)
+    }
+
+    fn stamp(&self, file: &Stat, index: u64) -> Option<Stamp> {
+        let (mut hasher, blocks) = (blake3::Hasher::new(), SEGMENT_BYTES / BLOCK_BYTES);
+        hasher.update(
+            [file.inode.0, index, file.size.min((index + 1) * SEGMENT_BYTES)].map(u64::to_le_bytes).as_flattened(),
+        );
+        for (block, data) in self.nodes[&file.inode].0.blocks.range(index * blocks..(index + 1) * blocks) {
+            hasher.update(&block.to_le_bytes()).update(data);
+        }
+        Some(Stamp::new(hasher.finalize()))
     }
 }
 

@@ -152,15 +152,7 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
             ("schedule_set", volume_of(volume)?, format!("now has snapshots {snapshots} and backups {backups}"))
         }
         Request::Snapshot(request) => of_snapshot(request, cluster)?,
-        Request::Schedule(request) => {
-            if let ScheduleRequest::SetTargetTask { name, task, rules } = &**request {
-                let what = format!("now has {task}s {}", rules.as_deref().unwrap_or("none"));
-                return Some(("schedule_set", format!("backup target {name}"), what));
-            }
-            let ScheduleRequest::SetTarget { name, target } = &**request else { return None };
-            let what = target.as_ref().map_or_else(|| "was removed".into(), |target| format!("is now {}", target.url));
-            ("backup_target_set", format!("backup target {name}"), what)
-        }
+        Request::Schedule(request) => of_target(request)?,
         Request::LabelVolume { volume, .. } => ("volume_labelled", volume_of(volume)?, "has new labels".into()),
         Request::CreateReplicated { name, limits, replicas, .. } => (
             "volume_created",
@@ -234,6 +226,20 @@ fn is_snapshot_in_effect(request: &SnapshotRequest, cluster: &Cluster) -> bool {
             families.listed(*snapshot).is_some_and(|found| families.has_nonce(found.family, *nonce))
         }
         SnapshotRequest::Seal(_) | SnapshotRequest::List { .. } | SnapshotRequest::Measure { .. } => true,
+    }
+}
+
+fn of_target(request: &ScheduleRequest) -> Option<(&'static str, String, String)> {
+    match request {
+        ScheduleRequest::SetTarget { name, target } => {
+            let what = target.as_ref().map_or_else(|| "was removed".into(), |target| format!("is now {}", target.url));
+            Some(("backup_target_set", format!("backup target {name}"), what))
+        }
+        ScheduleRequest::SetTargetTask { name, task, rules } => {
+            let what = format!("now has {task}s {}", rules.as_deref().unwrap_or("none"));
+            Some(("schedule_set", format!("backup target {name}"), what))
+        }
+        _ => None,
     }
 }
 

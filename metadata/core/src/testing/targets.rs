@@ -39,7 +39,12 @@ fn a_target_remembers_its_first_repository_until_it_moves_or_is_told_to_forget()
     let (mut world, mut labels) = (World::formed(3, 3), Default::default());
     Schedule::parse(None, Some("daily=1"), Some("disk")).unwrap().write(&mut labels);
     define(&mut world, at("/a"));
-    let create = Request::CreateVolume { name: "scheduled".into(), limits: Default::default(), labels };
+    let create = Request::CreateVolume {
+        name: "scheduled".into(),
+        limits: Default::default(),
+        labels,
+        open: Default::default(),
+    };
     world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, create)).result.unwrap();
     world.run(100);
     let scheduler = Caller::Issued((1..=3).find_map(|id| scheduler(&world.core(id).cluster)).unwrap());
@@ -70,7 +75,12 @@ fn a_time_of_day_needs_level_3() {
     for (mut world, is_allowed) in [(formed_with(Build::RELEASE_0_2), false), (World::formed(3, 3), true)] {
         let mut labels = Default::default();
         Schedule::parse(Some("0 2 * * *=1"), None, None).unwrap().write(&mut labels);
-        let create = Request::CreateVolume { name: "scheduled".into(), limits: Default::default(), labels };
+        let create = Request::CreateVolume {
+            name: "scheduled".into(),
+            limits: Default::default(),
+            labels,
+            open: Default::default(),
+        };
         let result = world.call_as(Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, create)).result;
         assert_eq!(result.is_ok(), is_allowed, "{result:?}");
     }
