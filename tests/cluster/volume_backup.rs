@@ -76,6 +76,30 @@ impl Site {
         Self { folder, endpoint: format!("http://{address}"), server, janitor }
     }
 
+    fn start_seaweedfs(weed: &Path) -> Self {
+        let janitor = Janitor::start().expect("a janitor");
+        let folder = temporary_folder("s3", None, &janitor).expect("made");
+        let port = || free_address().expect("free").rsplit(':').next().expect("a port").to_owned();
+        let ports = ["master", "volume", "filer", "s3"].map(|part| (part, port(), port()));
+        let (weed, data) = (weed.display(), folder.display());
+        let mut command = words(&format!(
+            "env -i AWS_ACCESS_KEY_ID=user AWS_SECRET_ACCESS_KEY=secret {weed} server -dir={data} -ip=127.0.0.1 -s3 \
+             -master.telemetry=false -master.volumeSizeLimitMB=64 -volume.max=32 -s3.port.iceberg=0"
+        ));
+        for (part, http, grpc) in &ports {
+            command.extend([format!("-{part}.port={http}"), format!("-{part}.port.grpc={grpc}")]);
+        }
+        let mut server = Process::new("s3", command, &folder.join("s3.log"), &janitor);
+        server.start().expect("started");
+        let [(_, master, grpc), .., (_, s3, _)] = &ports;
+        let address = format!("127.0.0.1:{s3}");
+        until("the S3 server", LIMIT, || Ok(std::net::TcpStream::connect(&address)?)).expect("listens");
+        let create =
+            format!("echo s3.bucket.create -name bucket | env -i {weed} shell -master=127.0.0.1:{master}.{grpc}");
+        shell(&create, LIMIT).expect("a bucket");
+        Self { folder, endpoint: format!("http://{address}"), server, janitor }
+    }
+
     /// `holdfast admin backup` in an environment of its own, so that it can reach only this server. `line` may begin
     /// with variables.
     fn command(&self, cluster: Option<&Cluster>, line: &str) -> Vec<String> {
@@ -220,6 +244,26 @@ fn a_volume_comes_back_from_s3_after_the_loss_of_its_cluster() {
     assert_eq!((&info["inodes_limit"], &info["open"]), (&json!(5000), &json!("single-writer")));
     site.server.kill().expect("killed");
     site.refused(None, &format!("list {URL}"), "check the endpoint");
+}
+
+/// Only in the long run, which installs that server.
+#[test]
+fn a_volume_comes_back_from_seaweedfs() {
+    let Some(weed) = std::env::var_os("HOLDFAST_TEST_SEAWEEDFS") else { return };
+    let (site, cluster) = (Site::start_seaweedfs(weed.as_ref()), small_cluster());
+    let local = |script: &str| shell(&format!("cd {}\n{script}", quote(&site.folder)), LIMIT).expect(script);
+    local("mkdir tree; head -c 3300000 /dev/urandom | split -b 3000 -a 3 - tree/");
+    for volume in ["first", "second"] {
+        admin(&cluster, &format!("volume import {volume} {}/tree", site.folder.display()));
+        site.json(Some(&cluster), &format!("create {volume} {URL} --pack-size 3KiB"));
+        local("[ -e tree/new ] || { rm tree/aa?; echo new > tree/new; }");
+    }
+    let first = site.json(None, &format!("list {URL}"))[0]["id"].as_str().expect("an id").to_owned();
+    assert!(number(&site.json(None, &format!("prune {URL} {first}")), "bytes_freed") > 60_000);
+    assert_eq!(site.json(None, &format!("verify {URL}"))["damaged_objects"], json!([]));
+    site.json(None, &format!("extract {URL} second / --to copy"));
+    local("diff -r tree copy");
+    site.refused(None, &format!("AWS_SECRET_ACCESS_KEY=wrong list {URL}"), "refuses the S3 credentials");
 }
 
 /// Kills a backup of more than 1,000 objects half-way, and runs it again. Returns the backup's id.

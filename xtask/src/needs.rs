@@ -169,18 +169,19 @@ pub fn kubernetes(target: &Path) -> Result<PathBuf> {
     Ok(root.join("bin"))
 }
 
-/// conda-forge's rclone. That of Debian 12 cannot serve S3.
+/// A program from a package of conda-forge, given as `NAME=VERSION`. Debian 12 has no S3 server.
 ///
 /// # Errors
 /// When micromamba is missing, or the installation fails.
-pub fn s3_server(target: &Path) -> Result<PathBuf> {
-    let root = tools(target).join("rclone-1.73");
-    if !root.join("bin/rclone").exists() {
-        ensure!(present("micromamba"), "the S3 server comes from conda-forge: install micromamba, or rclone 1.65");
+pub fn s3_server(target: &Path, package: &str, program: &str) -> Result<PathBuf> {
+    let root = tools(target).join(package.replace('=', "-"));
+    let program = root.join("bin").join(program);
+    if !program.exists() {
+        ensure!(present("micromamba"), "the S3 server comes from conda-forge: install micromamba, or {package}");
         let create = ["create", "--yes", "--channel", "conda-forge", "--prefix"];
-        must(Command::new("micromamba").args(create).arg(&root).arg("rclone=1.73"))?;
+        must(Command::new("micromamba").args(create).arg(&root).arg(package))?;
     }
-    Ok(root.join("bin/rclone"))
+    Ok(program)
 }
 
 /// Debian 12's Linux 6.1, unpacked but not installed, and qemu to run it. Returns the kernel's folder.

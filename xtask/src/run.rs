@@ -125,9 +125,13 @@ impl Run<'_> {
             }
         }
         if self.chosen.iter().any(|suite| suite.name == "cluster") {
-            match needs::s3_server(target) {
-                Ok(program) => environment.push(("HOLDFAST_TEST_RCLONE", program.to_string_lossy().into_owned())),
-                Err(error) => println!("    {error:#}"),
+            let mut servers = vec![("HOLDFAST_TEST_RCLONE", "rclone=1.73", "rclone")];
+            servers.extend((extent == Extent::Long).then_some(("HOLDFAST_TEST_SEAWEEDFS", "seaweedfs=4.18", "weed")));
+            for (variable, package, program) in servers {
+                match needs::s3_server(target, package, program) {
+                    Ok(program) => environment.push((variable, program.to_string_lossy().into_owned())),
+                    Err(error) => println!("    {error:#}"),
+                }
             }
         }
         if extent == Extent::Long && self.chosen.iter().any(|suite| suite.name == "posix") {
