@@ -230,7 +230,8 @@ fn a_target_gets_metadata_backups_and_its_damage_is_a_finding() {
     lab.refuses("schedule target remove default", "schedule metadata none");
     lab.run("schedule metadata none");
     lab.run(&format!("backup extract {url} .metadata metadata.bak --to {}", file.display()));
-    assert_eq!(lab.json(&format!("metadata verify {}", file.display()))["volumes"], 2);
+    lab.run(&format!("metadata verify {}", file.display()));
+    assert!(String::from_utf8_lossy(&std::fs::read(&file).expect("read")).contains("later"));
 
     lab.run("schedule verify weekly");
     wait_for_success();

@@ -26,7 +26,7 @@ echo linked > tree/first; ln tree/first second; ln -s 'no where' dangling
 mkfifo fifo; ln fifo tree/fifo; mknod char c 1 3; mknod block b 7 300
 echo odd > "$(printf 'not\377utf8\nline')"
 chown 12:34 tree/first; chown -h 56:78 dangling; chown 9:10 . tree; chmod 6754 tree/first; chmod 3775 tree; chmod 750 .
-setfattr -n user.binary -v 0x00ff00 tree/first; setfattr -n user.empty . ; setfattr -h -n trusted.link -v 1 dangling
+setfattr -n user.binary -v 0x00ff00 tree/first; setfattr -n user.empty . ; setfattr -n user.long -v "$(seq 400)" empty; setfattr -h -n trusted.link -v 1 dangling
 setfattr -n security.capability -v 0x0100000200200000000000000000000000000000 zeros
 setfacl -m u:77:rw,m::r empty; setfacl -d -m g:88:rwx tree
 setfattr -n holdfast.open -v exclusive tree; setfattr -n holdfast.open_wait -v 7 zeros; setfattr -n holdfast.open -v shared empty
@@ -408,7 +408,7 @@ fn a_backup_reads_only_the_changed_chunks_and_misses_no_change() {
     let self_checked = "python3 -c 'import os, zlib; data = os.urandom(4092)
 os.pwrite(os.open(\"table\", os.O_WRONLY), data + zlib.crc32(data).to_bytes(4, \"little\"), 5 << 20)'";
     let steps = [
-        ("yes | head -c 9M > table", 9 << 20),
+        ("head -c 9M /dev/zero > table", 9 << 20),
         (self_checked, 4 << 20),
         (self_checked, 4 << 20),
         ("chmod 600 table", 0),

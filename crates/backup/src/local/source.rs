@@ -116,14 +116,16 @@ fn next_page(entries: &mut ReadDir) -> io::Result<Vec<(PathBuf, Metadata)>> {
     entries.take(PAGE).map(|entry| entry.and_then(|entry| Ok((entry.path(), entry.metadata()?)))).collect()
 }
 
-/// The bytes that a call returns, which first tells their number.
+/// The bytes that a call puts into a buffer. Most need a small one, and Linux returns at most 64 KiB.
 fn sized(call: impl Fn(&mut [u8]) -> rustix::io::Result<usize>) -> rustix::io::Result<Vec<u8>> {
-    let mut bytes = vec![0; call(&mut [])?];
-    if !bytes.is_empty() {
-        let length = call(&mut bytes)?;
-        bytes.truncate(length);
+    let with = |size: usize| {
+        let mut bytes = vec![0; size];
+        call(&mut bytes).map(|length| bytes[..length].to_vec())
+    };
+    match with(1 << 10) {
+        Err(Errno::RANGE) => with(64 << 10),
+        bytes => bytes,
     }
-    Ok(bytes)
 }
 
 fn read_xattrs(path: &Path) -> io::Result<Vec<(Bytes, Bytes)>> {
