@@ -8,7 +8,8 @@
 //! A volume's source is `holdfast:VOLUME`, as in the mount table, so that `mount -a` recognizes what is already
 //! mounted. A plain `mount` also accepts `VOLUME`.
 
-use crate::{args, mount};
+use crate::args::{self, SOURCE_PREFIX};
+use crate::mount;
 use anyhow::{Context, Result, bail};
 use clap::Parser;
 use holdfast_fuse_client::Options;
@@ -20,8 +21,6 @@ use std::process::ExitCode;
 const CLUSTER_DEFAULT: &str = "/etc/holdfast/cluster.toml";
 /// Names under which mount(8) calls this program.
 const NAMES: [&str; 3] = ["mount.holdfast", "mount.fuse.holdfast", "mount.fuseblk.holdfast"];
-/// The prefix of a mount's source.
-pub const PREFIX: &str = "holdfast:";
 
 /// The command line that mount(8) uses for helpers.
 #[derive(Debug, Parser)]
@@ -67,7 +66,7 @@ struct SplitOptions {
 pub fn is_called(arguments: &[OsString]) -> bool {
     let name = arguments.first().and_then(|program| Path::new(program).file_name());
     let as_helper = name.and_then(OsStr::to_str).is_some_and(|name| NAMES.contains(&name));
-    as_helper || arguments.get(1).is_some_and(|source| source.as_encoded_bytes().starts_with(PREFIX.as_bytes()))
+    as_helper || arguments.get(1).is_some_and(|source| source.as_encoded_bytes().starts_with(SOURCE_PREFIX.as_bytes()))
 }
 
 /// Mounts or remounts, as mount(8) requests.
@@ -79,7 +78,7 @@ pub fn run(arguments: Vec<OsString>) -> Result<ExitCode> {
     let split = split_options(&helper.options, helper.sloppy);
     // Report a bad option before doing anything.
     Options::parse(&split.options)?;
-    let volume = helper.source.strip_prefix(PREFIX).unwrap_or(&helper.source);
+    let volume = helper.source.strip_prefix(SOURCE_PREFIX).unwrap_or(&helper.source);
     if helper.fake {
         return Ok(ExitCode::SUCCESS);
     }

@@ -3,7 +3,7 @@
 use super::common::{LEADER_TIMEOUT, ask_status, print_table, unexpected_response};
 use super::names;
 use super::sessions::{SessionReport, age, seconds_since};
-use crate::helper::PREFIX;
+use crate::args::SOURCE_PREFIX;
 use anyhow::{Context, Result, bail};
 use holdfast_client::Cluster;
 use holdfast_types::{FileName, InodeId, SessionId, ShardId, VolumeId};
@@ -222,7 +222,7 @@ fn locate(path: &Path) -> Result<(String, Vec<FileName>)> {
             if found.as_ref().is_some_and(|(mounted, _)| holdfast_mounts::shows_subdirectory(&table, mounted)) {
                 bail!("{} is on a mount with subdir=; use VOLUME:PATH instead", path.display());
             }
-            let found = found.and_then(|(mounted, inside)| Some((mounted.source.strip_prefix(PREFIX)?, inside)));
+            let found = found.and_then(|(mounted, inside)| Some((mounted.source.strip_prefix(SOURCE_PREFIX)?, inside)));
             let Some((volume, inside)) = found else {
                 bail!(
                     "{} is not on a Holdfast volume that is mounted on this host; use VOLUME:PATH instead",

@@ -31,6 +31,8 @@ use std::path::PathBuf;
 
 /// The hidden subcommand that makes a scheduled backup.
 pub const BACKUP_SUBCOMMAND: &str = "scheduled-backup";
+/// The prefix of a mount's source.
+pub const SOURCE_PREFIX: &str = "holdfast:";
 
 /// A fault-tolerant distributed POSIX file system for containers.
 #[derive(Debug, Parser)]
