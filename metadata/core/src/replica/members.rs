@@ -143,9 +143,9 @@ impl<M: Machine> Replica<M> {
             Wanted::In(server, other) if state.learners.contains(&server.0) => {
                 let last = self.node.raft.raft_log.committed;
                 let progress = self.node.raft.prs().get(server.0)?;
-                let ready = progress.state == ProgressState::Replicate
-                    && progress.recent_active
-                    && progress.matched + CAUGHT_UP >= last;
+                let follows = progress.state == ProgressState::Replicate && progress.matched + CAUGHT_UP >= last;
+                // After a snapshot, Raft probes a learner until the next entry, which an idle shard never has.
+                let ready = progress.recent_active && (follows || progress.matched >= last);
                 // A sole voter stays until its successor votes, so that it has a voter to transfer leadership to.
                 let goes = other.filter(|other| is_member(state, *other) && state.voters != [other.0]);
                 ready.then(|| std::iter::once((ConfChangeType::AddNode, server)).chain(goes.map(leaves)).collect())

@@ -1,11 +1,12 @@
 //! Tests of membership changes, and of detecting a server that has lost its log.
 
 use super::{World, address_of, create, envelope};
-use crate::api::{Caller, Limits};
+use crate::api::{Caller, Input, Limits};
 use holdfast_types::{InodeId, ServerId, SessionId, ShardId};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::NewNode;
+use holdfast_wire::peer::PeerMessage;
 
 const ROOT: InodeId = InodeId::ROOT;
 const CLUSTER: ShardId = ShardId::CLUSTER;
@@ -82,6 +83,25 @@ fn replacement_for_a_lost_server_joins_the_quorum() {
         world.run(20);
         world.check();
     }
+}
+
+/// Raft's own acknowledgement of the snapshot arrives first, and no later entry ends the probing that follows it.
+#[test]
+fn a_server_joins_an_idle_shard_although_the_end_of_its_snapshot_transfer_is_lost() {
+    let mut world = World::formed(3, 3);
+    world.attach();
+    world.join(4, None).unwrap();
+    world.run(40);
+    world.make_server(4, true);
+    for _ in 0..200 {
+        world.tick_servers();
+        while let Some((from, to, message)) = world.messages.pop_front() {
+            if !matches!(message, PeerMessage::SnapshotSeen { done: true, .. }) {
+                world.step(to, Input::Peer { from: ServerId(from), message });
+            }
+        }
+    }
+    assert_eq!(world.voters(), [vec![1, 2, 3, 4], vec![1, 2, 3, 4]]);
 }
 
 #[test]
