@@ -68,15 +68,23 @@ pub(crate) fn erase(readers: &Readers, layer: Layer, keeps_contenders: bool, ver
         lost: Vec::new(),
         contenders: Contenders::default(),
     });
-    let gone =
-        layers.into_iter().filter(|version| kept.binary_search(version).is_err() && !(shows && *version == layer));
+    // The tombstone of a member that has removed the file earlier hides nothing once the last other member has.
+    let idle = if keeps_contenders { Vec::new() } else { garbage(readers, versions) };
+    let is_needless = |version: &Layer| kept.binary_search(version).is_err() || idle.contains(version);
+    let gone = layers.into_iter().filter(|version| is_needless(version) && !(shows && *version == layer));
     tombstone.into_iter().chain(gone.map(|version| Change::DeleteChunk { chunk: chunk.at(version) })).collect()
+}
+
+fn garbage(readers: &Readers, versions: &[Version]) -> Vec<Layer> {
+    readers.garbage(&layers(versions), |layer| find(versions, layer).is_some_and(Version::is_tombstone))
 }
 
 /// Deletes the versions that no member needs.
 pub(crate) fn collect(readers: &Readers, versions: &[Version]) -> Vec<Change> {
-    let garbage = readers.garbage(&layers(versions), |layer| find(versions, layer).is_some_and(Version::is_tombstone));
-    garbage.into_iter().map(|layer| Change::DeleteChunk { chunk: versions[0].chunk.at(layer) }).collect()
+    garbage(readers, versions)
+        .into_iter()
+        .map(|layer| Change::DeleteChunk { chunk: versions[0].chunk.at(layer) })
+        .collect()
 }
 
 /// What each member alone holds of the listed chunks, and whether they include garbage.
@@ -179,6 +187,18 @@ mod tests {
         let readers = family(&[10]);
         assert_eq!(collect(&readers, &stored(&[(0, 1), (1, 0)])), [Change::DeleteChunk { chunk: key(0) }]);
         assert_eq!(collect(&readers, &stored(&[(1, 0)])), [Change::DeleteChunk { chunk: key(1) }]);
+    }
+
+    #[test]
+    fn the_last_purge_of_a_file_also_removes_the_tombstone_of_a_clone() {
+        let mut cloned = family(&[]).family().clone();
+        cloned.branch_from(VolumeId(10), VolumeId(12)).unwrap();
+        [10, 11].into_iter().for_each(|id| cloned.remove(VolumeId(id)));
+        let (clone, readers) = (cloned.layer(VolumeId(12)).unwrap().0, Readers::new(cloned));
+        let purge = |layers| erase(&readers, Layer(2), false, &stored(layers));
+        assert_eq!(purge(&[(0, 1), (clone, 0)]), [Change::DeleteChunk { chunk: key(0) }], "it still hides a version");
+        assert_eq!(purge(&[(clone, 0)]), [Change::DeleteChunk { chunk: key(clone) }]);
+        assert_eq!(purge(&[(clone, 1)]), [], "the clone has written its own version");
     }
 
     #[test]

@@ -182,7 +182,8 @@ fn page(
             },
         );
         let is_disturbed = disturbed.iter().any(|keys| keys.contains(key));
-        let uncovers = intent == Intent::Collect && versions.len() > 1 && versions.iter().any(Version::is_tombstone);
+        let collects = matches!(intent, Intent::Collect | Intent::Erase { keeps_contenders: false, .. });
+        let uncovers = collects && versions.len() > 1 && versions.iter().any(Version::is_tombstone);
         if !changes.is_empty() && (is_disturbed || uncovers) {
             again = Some(again.map_or(key, |again| again.min(key)));
         }
