@@ -1,15 +1,20 @@
-//! Runs seeds: `cargo xtask sim --seeds N --from S [--bugs] [--bug NAME] [--threads 2] [--upgrade] [--snapshots]
-//! [--losses]`.
+//! Runs seeds: `cargo xtask sim --seeds N --from S [--bugs] [--bug NAME] [--threads 2] [KIND]`.
 //!
 //! `--bugs` checks that each injected bug is caught, or only the one that `--bug` names.
 //!
-//! `--upgrade` starts each cluster with the previous release and upgrades it during the faults. `--snapshots` takes
-//! snapshots in every seed. `--losses` lets all replicas of some blocks rot.
 //! `--notes` marks the result lines for the test runner, which prints only those.
+//!
+//! | kind | each seed |
+//! | --- | --- |
+//! | `--upgrade` | starts with the previous release, and upgrades it during the faults |
+//! | `--snapshots` | takes snapshots |
+//! | `--losses` | lets all replicas of some blocks rot |
+//! | `--swarm` | aims a few kinds of call and fault at a few blocks |
+//! | `--life` | has an operator that gives every administrative command |
 
 use holdfast_simulation::{
-    BUGS, DISKS_RESTORED, Failure, Outcome, RESUMES, Totals, run, run_upgrade, run_with_losses, run_with_snapshots,
-    scenario_for,
+    BUGS, DISKS_RESTORED, Failure, Outcome, RESUMES, Totals, run, run_life, run_swarm, run_upgrade, run_with_losses,
+    run_with_snapshots, scenario_for,
 };
 use holdfast_types::InjectedBug;
 use std::collections::VecDeque;
@@ -38,19 +43,26 @@ struct Options {
     trace: usize,
     keep_going: bool,
     notes: bool,
-    upgrade: bool,
-    snapshots: bool,
-    losses: bool,
+    kind: Kind,
 }
+
+/// A kind of run: its flag, and the function that runs a seed.
+type Kind = (&'static str, fn(u64, Option<InjectedBug>, usize) -> Result<Outcome, Failure>);
+
+const PLAIN: Kind = ("", run);
+const UPGRADE: Kind = ("--upgrade", run_upgrade);
+const SNAPSHOTS: Kind = ("--snapshots", run_with_snapshots);
+const LOSSES: Kind = ("--losses", run_with_losses);
+const SWARM: Kind = ("--swarm", run_swarm);
+const LIFE: Kind = ("--life", run_life);
 
 impl Options {
     fn run(&self, seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-        match (self.upgrade, self.snapshots) {
-            _ if self.losses => run_with_losses(seed, bug, keep),
-            (true, _) => run_upgrade(seed, bug, keep),
-            (false, true) => run_with_snapshots(seed, bug, keep),
-            (false, false) => run(seed, bug, keep),
-        }
+        self.kind.1(seed, bug, keep)
+    }
+
+    fn is(&self, kind: Kind) -> bool {
+        self.kind.0 == kind.0
     }
 
     /// Prints result lines, marked if `--notes` is set.
@@ -71,9 +83,7 @@ fn options() -> Result<Options, String> {
         trace: 0,
         keep_going: false,
         notes: false,
-        upgrade: false,
-        snapshots: false,
-        losses: false,
+        kind: PLAIN,
     };
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
@@ -90,11 +100,11 @@ fn options() -> Result<Options, String> {
             }
             "--trace" => options.trace = number(value()?)? as usize,
             "--keep-going" => options.keep_going = true,
-            "--upgrade" => options.upgrade = true,
-            "--snapshots" => options.snapshots = true,
-            "--losses" => options.losses = true,
             "--notes" => options.notes = true,
-            other => return Err(format!("unknown option {other:?}")),
+            other => {
+                let kind = [UPGRADE, SNAPSHOTS, LOSSES, SWARM, LIFE].into_iter().find(|(flag, _)| *flag == other);
+                options.kind = kind.ok_or_else(|| format!("unknown option {other:?}"))?;
+            }
         }
     }
     Ok(options)
@@ -118,11 +128,9 @@ fn main() -> ExitCode {
 }
 
 fn replay_command(seed: u64, options: &Options) -> String {
-    let upgrade = if options.upgrade { " --upgrade" } else { "" };
-    let snapshots = if options.snapshots { " --snapshots" } else { "" };
-    let losses = if options.losses { " --losses" } else { "" };
     let injected = options.bug.map(|bug| format!(" --bug {bug:?}")).unwrap_or_default();
-    format!("cargo xtask sim --seeds 1 --from {seed} --threads 1 --trace 2000{injected}{upgrade}{snapshots}{losses}")
+    let kind = options.kind.0;
+    format!("cargo xtask sim --seeds 1 --from {seed} --threads 1 --trace 2000{injected} {kind}").trim_end().into()
 }
 
 /// Runs seeds on several threads until one fails or all are done. Calls `done` for each, one at a time.
@@ -197,16 +205,28 @@ fn seeds(options: &Options) -> bool {
         println!("seed {seed} FAILED: {}\nreplay: {}", failure.reason, replay_command(*seed, options));
         return false;
     }
-    let mut missing = totals.missing();
-    let never = totals.snapshot_coverage().into_iter().filter(|(_, count)| *count == 0 && !options.upgrade);
-    missing.extend(never.map(|(name, _)| name));
-    // Upgrades restore no disk. About one seed in 200 resumes a mount, which directed scenarios cover in short runs.
-    missing.retain(|event| !(options.upgrade && *event == DISKS_RESTORED || options.seeds < 2000 && *event == RESUMES));
+    let missing = missing(options, &totals);
     if options.seeds >= 50 && !missing.is_empty() {
         println!("never happened: {}", missing.join(", "));
         return false;
     }
     true
+}
+
+/// The events that this kind of run must produce, and has not.
+fn missing(options: &Options, totals: &Totals) -> Vec<&'static str> {
+    if options.is(SWARM) {
+        return Vec::new();
+    }
+    if options.is(LIFE) {
+        return totals.issued.missing();
+    }
+    let (mut missing, upgrades) = (totals.missing(), options.is(UPGRADE));
+    let never = totals.snapshot_coverage().into_iter().filter(|(_, count)| *count == 0 && !upgrades);
+    missing.extend(never.map(|(name, _)| name));
+    // Upgrades restore no disk. About one seed in 200 resumes a mount, which directed scenarios cover in short runs.
+    missing.retain(|event| !(upgrades && *event == DISKS_RESTORED || options.seeds < 2000 && *event == RESUMES));
+    missing
 }
 
 /// Runs a bug's directed scenario, if it has one. Returns the first seed that catches the bug, and the violation.

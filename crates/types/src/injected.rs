@@ -102,6 +102,10 @@ pub enum InjectedBug {
     OldEpochAccepted,
     /// A backup serves reads without asking the other members whether it is still in the view.
     MemberReadUnconfirmed,
+    /// A backup serves bytes of an operation that is not settled.
+    MemberReadUnsettled,
+    /// A backup serves reads under a map that is older than its primary's, and may lack the layer that holds a write.
+    MemberReadUnderOldMap,
     /// A primary that asked for a promotion does not wait for that member until the map lists it.
     PromotionNotCounted,
     /// A new primary continues numbering from the last settled operation, so it reuses counts. Backups compare counts
@@ -141,7 +145,7 @@ pub enum InjectedBug {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InjectedBugs {
     #[cfg(feature = "injected-bugs")]
-    bits: u64,
+    bits: u128,
 }
 
 impl InjectedBugs {
@@ -164,7 +168,7 @@ impl InjectedBugs {
     }
 
     #[inline]
-    fn bits(self) -> u64 {
+    fn bits(self) -> u128 {
         #[cfg(feature = "injected-bugs")]
         return self.bits;
         #[cfg(not(feature = "injected-bugs"))]

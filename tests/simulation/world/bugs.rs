@@ -5,7 +5,7 @@
 use crate::run::evicted::{run_evicted_by_other, run_evicted_by_own_write};
 use crate::run::forks::run_fork_in_resync;
 use crate::run::timing::{run_late_duplicate, run_new_leader, run_recall_in_burst};
-use crate::run::zombie::run_write_through_evicted_primary;
+use crate::run::zombie::{run_write_in_old_epoch, run_write_through_evicted_primary};
 use crate::{Failure, Outcome};
 use holdfast_types::InjectedBug;
 
@@ -22,6 +22,7 @@ pub fn scenario_for(bug: InjectedBug) -> Option<Scenario> {
         InjectedBug::MemberReadUnconfirmed => Some(run_evicted_by_other),
         InjectedBug::AcknowledgedEpochIgnored => Some(run_evicted_by_own_write),
         InjectedBug::PeersNotAwaited => Some(run_write_through_evicted_primary),
+        InjectedBug::OldEpochAccepted => Some(run_write_in_old_epoch),
         _ => None,
     }
 }
@@ -35,8 +36,10 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::ReplyNotCached, 1),
     (InjectedBug::RepliesPurgedEarly, 4),
     (InjectedBug::AcknowledgeBeforeDurable, 2),
-    (InjectedBug::OldEpochAccepted, 417),
+    (InjectedBug::OldEpochAccepted, 1),
     (InjectedBug::MemberReadUnconfirmed, 1),
+    (InjectedBug::MemberReadUnsettled, 1),
+    (InjectedBug::MemberReadUnderOldMap, 1),
     (InjectedBug::AcknowledgedEpochIgnored, 1),
     (InjectedBug::OverwriteBeforeDurable, 75),
     (InjectedBug::OtherIncarnationAccepted, 2),

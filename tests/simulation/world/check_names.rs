@@ -171,7 +171,7 @@ impl Sim {
                 return Err(format!("entry {} of shard 1 was not applied from any server's log", last + 1));
             }
             last = *index;
-            let entry = self.clients_entry(&committed.entry.data).ok_or("a committed entry cannot be decoded")?;
+            let entry = self.clients_entry(&committed.entry).ok_or("a committed entry cannot be decoded")?;
             timeline.apply(*index, &entry);
             if let VolumesEntry::Mutate { session, sequence, .. } | VolumesEntry::Abort { session, sequence, .. } =
                 entry

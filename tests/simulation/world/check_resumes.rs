@@ -99,7 +99,7 @@ impl Sim {
         let mut ended: BTreeMap<SessionId, u64> = BTreeMap::new();
         let mut written: BTreeMap<InodeId, u64> = BTreeMap::new();
         for (index, committed) in self.truth[1].entries.iter().filter(|_| !admitted.is_empty()) {
-            match self.clients_entry(&committed.entry.data) {
+            match self.clients_entry(&committed.entry) {
                 Some(VolumesEntry::End { sessions }) => {
                     sessions.into_iter().for_each(|session| _ = ended.entry(session).or_insert(*index));
                 }

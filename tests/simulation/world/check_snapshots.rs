@@ -10,12 +10,15 @@ use super::Sim;
 use super::check_names::Timeline;
 use super::record::Moment;
 use super::snapshots::image::Image;
+use holdfast_metadata_core::LogEntry;
 use holdfast_metadata_core::inspect::{VolumesEntry, entry_about};
 use holdfast_types::VolumeId;
 
 impl Sim {
     /// Decodes an entry of shard 1, without what concerns only the operator's mounts.
-    pub(super) fn clients_entry(&self, data: &[u8]) -> Option<VolumesEntry> {
+    pub(super) fn clients_entry(&self, entry: &LogEntry) -> Option<VolumesEntry> {
+        // The other kinds change Raft's members.
+        let data: &[u8] = if entry.kind == 0 { &entry.data } else { &[] };
         let (Some(operator), Some(volume)) = (&self.operator, self.record.volume) else {
             return holdfast_metadata_core::inspect::volumes_entry(data);
         };

@@ -1,6 +1,7 @@
 //! A simulated client: the real core, and a stand-in for the shell in `crates/client`. Its script chooses the calls.
 
 use super::kernel::Kernel;
+use super::metadata::slot_of;
 use super::net::Body;
 use super::script::{Script, State};
 use super::{Local, Phase, Sim, VOLUME};
@@ -144,6 +145,7 @@ impl Sim {
             request_bytes: 64 * KIB,
             remember: self.prng.chance(3, 4),
             told_above: true,
+            read_only: self.clients[at].script.is_read_only(),
             writes_back_mappings: self.setup.runs_programs,
             kernel: Some(format!("{}/1", self.clients[at].host)),
             bugs: InjectedBugs::of(self.setup.bug),
@@ -295,7 +297,7 @@ impl Sim {
         match effect {
             Effect::Remember(changes) => changes.into_iter().for_each(|change| mount.memory.apply(change)),
             Effect::SendMetadata { ticket, server, envelope, deadline } => {
-                let to = self.servers[server.0 as usize - 1].actor;
+                let to = self.servers[slot_of(server)].actor;
                 let what = match self.metadata_asked(&envelope.request, envelope.session, envelope.sequence) {
                     Ok(what) => what,
                     Err(reason) => return self.fail(reason),

@@ -1,6 +1,7 @@
 //! A storage node's requests to the leader of shard 0: heartbeats, cluster maps and views. Mirrors `control`,
 //! `heartbeat` and `shell` in `storage-node/server`.
 
+use super::metadata::slot_of;
 use super::net::Body;
 use super::node::DISK;
 use super::{Local, Sim};
@@ -126,7 +127,7 @@ impl Sim {
         let Some((id, server)) = found.map(|(id, question)| (*id, question.server)) else { return };
         match answer.result {
             Err(MetadataError::NotLeader { hint }) => {
-                self.ask_next(at, id, hint.map(|server| server.0 as usize - 1));
+                self.ask_next(at, id, hint.map(slot_of));
             }
             result => {
                 let LogIndex(_) = answer.applied;
@@ -219,7 +220,7 @@ impl Sim {
             id: DISK,
             incarnation: process.incarnation,
             capacity: 1 << 40,
-            free: 1 << 39,
+            free: if self.hosts.is_full(at) { 1 << 30 } else { 1 << 39 },
             reserve: 1 << 30,
             oldest_operation_ms,
             failed: process.failed,

@@ -3,6 +3,7 @@
 mod acts;
 mod ambush;
 mod elections;
+mod mix;
 mod pauses;
 mod restore;
 mod rot;
@@ -15,6 +16,7 @@ pub(super) use elections::Elections;
 use holdfast_journal::memory::Loss;
 use holdfast_sim::{Actor, Fault, FaultBudget, Latency, LinkConfig, Nemesis, WorldTime};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
+pub(super) use mix::Mix;
 pub(super) use restore::Restores;
 use std::time::Duration;
 pub(super) use stragglers::Stragglers;
@@ -65,6 +67,9 @@ impl Sim {
             ..FaultBudget::none()
         };
         for (label, victims, crashes_max) in [(11, servers, 2), (12, nodes, 3), (13, clients, 0)] {
+            if self.setup.mix.as_ref().is_some_and(|mix| !mix.has_nemesis(label)) {
+                continue;
+            }
             let budget = FaultBudget { crashes_max, ..budget };
             let mut nemesis = Nemesis::new(self.world.prng(label), &victims, &everyone, budget);
             self.stats.faults += nemesis.unleash(&mut self.world, until).len() as u64 / 2;
@@ -116,7 +121,7 @@ impl Sim {
     }
 
     pub(super) fn restart_actor(&mut self, actor: Actor) {
-        if self.world.is_up(actor) {
+        if self.world.is_up(actor) || self.hosts.is_off(actor) {
             return;
         }
         self.world.restart(actor);
@@ -155,6 +160,7 @@ impl Sim {
     pub(super) fn heal(&mut self) {
         self.phase = Phase::Healed;
         self.kept_away.clear();
+        self.maps_late = None;
         self.speed_up();
         self.world.network().unblock_all();
         self.set_links();

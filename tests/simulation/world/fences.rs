@@ -56,16 +56,22 @@ impl Sim {
     /// Picks whether a new mount is exclusive. That is rare in runs where clients should work concurrently.
     pub(super) fn draw_exclusive(&mut self, client: usize) -> bool {
         let one_in = if self.setup.clients == 1 { 4 } else { 30 };
-        client != AUDITOR && !self.setup.directed && self.prng.chance(1, one_in)
+        client != AUDITOR && !self.setup.directed && self.setup.focus.is_none() && self.prng.chance(1, one_in)
     }
 
     /// Moves the instance as an orchestrator does, which ends its current session.
     pub(super) fn raise_generation(&mut self) {
-        let Some(volume) = self.record.volume else { return };
+        if let Some(request) = self.next_generation() {
+            self.ask_as_admin(ShardId::VOLUMES, request);
+        }
+    }
+
+    /// The request that moves the instance, once a client has mounted the volume.
+    pub(super) fn next_generation(&mut self) -> Option<Request> {
+        let volume = self.record.volume?;
         self.generation += 1;
         let generation = InstanceGeneration(self.generation);
-        let request = Request::RaiseGeneration { volume, instance: INSTANCE.into(), generation };
-        self.ask_as_admin(ShardId::VOLUMES, request);
+        Some(Request::RaiseGeneration { volume, instance: INSTANCE.into(), generation })
     }
 
     /// Records a completed mount.

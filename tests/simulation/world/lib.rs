@@ -26,8 +26,10 @@ mod control;
 mod draw;
 mod faults;
 mod fences;
+mod focus;
 mod home;
 mod kernel;
+mod life;
 mod locks;
 mod losses;
 mod metadata;
@@ -51,10 +53,12 @@ mod truth;
 mod upgrade;
 
 pub use bugs::{BUGS, Scenario, scenario_for};
+pub use life::catalogue::Issued;
 pub use run::crossing::run_crossing;
 pub use run::dead_host::{DEAD_HOSTS, run_dead_host};
 pub use run::exchange::run_exchange;
 pub use run::host_death::run_host_death;
+pub use run::life::run_life;
 pub use run::lost_block::{run_lost_block, run_with_losses};
 pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
@@ -66,6 +70,7 @@ pub use run::sets::run_with_replicas;
 pub use run::slow::{SlowIn, run_with_one_slow};
 pub use run::small_files::run_small_files;
 pub use run::snapshots::run_with_snapshots;
+pub use run::swarm::run_swarm;
 pub use run::turns::run_turns;
 pub use run::upgrade::run_upgrade;
 pub use run::{Failure, Outcome, run};
@@ -251,6 +256,8 @@ struct Sim {
     generation: u64,
     /// Until this time, only this actor receives new cluster maps.
     maps_held: Option<(WorldTime, Actor)>,
+    /// Until this time, this actor receives no new cluster maps.
+    maps_late: Option<(WorldTime, Actor)>,
     /// These actors receive no new cluster maps.
     unaware: Vec<Actor>,
     /// Until this time, these nodes' disks are slow.
@@ -263,6 +270,7 @@ struct Sim {
     kept_away: BTreeMap<Actor, WorldTime>,
     settling_since: rebuild::Since,
     upgrade: upgrade::Upgrade,
+    hosts: life::hosts::Hosts,
     /// Only in runs with snapshots. Its actors come after the director.
     operator: Option<snapshots::Operator>,
     room: Room,
@@ -286,7 +294,7 @@ impl Sim {
         let clients = (0..4).map(|at| Client {
             actor: actor(&mut world),
             mount: None,
-            script: Script::new(Prng::new(seed).fork(500 + at), at as usize == AUDITOR, setup.extends),
+            script: Script::new(Prng::new(seed).fork(500 + at), at as usize, &setup),
             mounts: 0,
             host: if setup.directed { 0 } else { Prng::new(seed).fork(600 + at).below(6) },
             tune: std::convert::identity,
@@ -320,6 +328,7 @@ impl Sim {
             logs: appends::Logs::default(),
             generation: 0,
             maps_held: None,
+            maps_late: None,
             unaware: Vec::new(),
             disks_slow: None,
             slow: slow::SlowNodes::default(),
@@ -329,6 +338,7 @@ impl Sim {
             kept_away: BTreeMap::new(),
             settling_since: None,
             upgrade: upgrade::Upgrade::default(),
+            hosts: life::hosts::Hosts::default(),
             operator: None,
             room: Room::default(),
             careful: keep > 0,

@@ -2,6 +2,7 @@
 //! `metadata/server`.
 
 use super::appends::LOG_START;
+use super::life::hosts::with_membership;
 use super::net::Body;
 use super::node::fail_soon;
 use super::record::Moment;
@@ -17,7 +18,7 @@ use holdfast_metadata_core::{
 };
 use holdfast_metadata_server::log_store::LogStore;
 use holdfast_sim::{Actor, Latency};
-use holdfast_store::{MemoryTable, Table};
+use holdfast_store::{MemoryTable, Table, View};
 use holdfast_types::limits::NODE_TTL;
 use holdfast_types::prng::mix;
 use holdfast_types::{ClusterId, Incarnation, InjectedBug, InjectedBugs, Instant, LogIndex, NodeId, ServerId, ShardId};
@@ -31,6 +32,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
+/// The number of metadata servers.
+pub(super) const SLOTS: u64 = 3;
 /// How long the service waits for a storage node.
 const CHUNK_PATIENCE: Duration = Duration::from_secs(10);
 /// Latency of writing the history.
@@ -63,6 +66,8 @@ pub(super) struct Process {
     /// Requests to storage nodes, by call id.
     jobs: BTreeMap<u64, (u64, Actor)>,
     applied: [u64; 2],
+    /// The snapshots of the tables that a backup reads.
+    pub(super) held: [Option<Arc<dyn View>>; 2],
     /// A copy of the log, including pending writes. Committed entries are read from here.
     mirror: [BTreeMap<u64, LogEntry>; 2],
     /// Ticks since the process started. It does not tick while paused.
@@ -112,6 +117,11 @@ struct Log {
 enum Job {
     Append { ticket: u64, records: Vec<LogRecord>, must_sync: bool },
     Cut(LogPosition),
+}
+
+/// The index of a server in the simulator. Its successor takes it over.
+pub(super) fn slot_of(server: ServerId) -> usize {
+    ((server.0 - 1) % SLOTS) as usize
 }
 
 fn index_of(shard: ShardId) -> usize {
@@ -176,6 +186,7 @@ impl Sim {
                 mix(self.seed ^ mix(server.id.0 ^ (server.starts << 8))),
             )
         };
+        let config = if self.setup.records_servers { with_membership(config) } else { config };
         let core = match MetadataCore::new(config, Recovered { cluster, volumes, history: server.history.clone() }, now)
         {
             Ok(core) => core,
@@ -194,6 +205,7 @@ impl Sim {
             request_next: 1,
             jobs: BTreeMap::new(),
             applied,
+            held: Default::default(),
             mirror,
             ticks: 0,
             heard: BTreeMap::new(),
@@ -247,7 +259,7 @@ impl Sim {
         self.observe_server(at);
     }
 
-    fn server_effect(&mut self, at: usize, effect: Effect) {
+    pub(super) fn server_effect(&mut self, at: usize, effect: Effect) {
         let actor = self.servers[at].actor;
         let Some(process) = &mut self.servers[at].process else { return };
         match effect {
@@ -281,8 +293,10 @@ impl Sim {
             }
             Effect::PersistHistory(history) => self.world.after(actor, HISTORY_WRITE, Local::HistoryDone(history)),
             Effect::Send { to, message } => {
-                let to = self.servers[to.0 as usize - 1].actor;
-                self.send(actor, to, Body::Peer(message));
+                let peer = &self.servers[slot_of(to)];
+                if peer.id == to {
+                    self.send(actor, peer.actor, Body::Peer(message));
+                }
             }
             Effect::Answer { request, answer } => {
                 let map = matches!(answer.result, Ok(Response::Map(_) | Response::MapV2(..)));
@@ -307,6 +321,7 @@ impl Sim {
                 self.after_local(actor, CHUNK_PATIENCE, Local::CallTimeout { call });
             }
             Effect::Servers { .. } | Effect::Report(_) => {}
+            Effect::Stop { .. } if self.hosts.retired.contains(&self.servers[at].id) => self.switch_off(actor),
             Effect::Stop { reason } | Effect::Superseded { reason } => {
                 let reason = format!("{} halted: {reason}", self.servers[at].id);
                 self.fail(reason);
@@ -381,7 +396,9 @@ impl Sim {
             Body::Ask { call, envelope, patience } => {
                 let caller = match self.node_of(from) {
                     Some(node) => Caller::Storage(NodeId(node as u64 + 1)),
-                    None if self.operator.as_ref().is_some_and(|operator| operator.admin == from) => Caller::Admin,
+                    None if self.operator.as_ref().is_some_and(|operator| operator.admin == from) => {
+                        self.operators_role(at, &envelope.request)
+                    }
                     None => Caller::Client,
                 };
                 let Some(process) = &mut self.servers[at].process else { return };
@@ -451,11 +468,9 @@ impl Sim {
         let status = process.core.shards();
         for shard in [0, 1] {
             let before = std::mem::replace(&mut process.applied[shard], status[shard].applied.0);
-            for index in before + 1..=status[shard].applied.0 {
-                // `None`: the entry arrived in a snapshot.
-                if let Some(entry) = process.mirror[shard].get(&index)
-                    && let Err(reason) = self.truth[shard].applied(id, entry, now)
-                {
+            // The mirror lacks the entries that arrived in a snapshot, and the indexes that a restore has skipped.
+            for (_, entry) in process.mirror[shard].range(before + 1..before.max(status[shard].applied.0) + 1) {
+                if let Err(reason) = self.truth[shard].applied(id, entry, now) {
                     return self.fail(reason);
                 }
             }

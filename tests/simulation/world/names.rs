@@ -546,7 +546,7 @@ impl Names {
         }
         self.check_leases(index, session, mutation);
         let result = match mutation {
-            _ if read_only => Err(NamespaceError::ReadOnly),
+            _ if read_only && !mutation.is_harmless() => Err(NamespaceError::ReadOnly),
             Mutation::Early { changes, .. } if caching || self.level_2 => {
                 Ok(self.early((session, caching), changes, between))
             }

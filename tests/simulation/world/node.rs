@@ -429,6 +429,7 @@ impl Sim {
     /// Checks whether a checkpoint is due, as the disk thread does.
     pub(super) fn chores(&mut self, at: usize) {
         self.probe(at);
+        self.watch_space(at);
         if let Node { restores: Some(restores), disk, table, .. } = &mut self.nodes[at] {
             restores.maybe_copy(disk, table);
         }

@@ -69,7 +69,7 @@ impl Sim {
     /// Describes what has not converged after the faults: a group that is still moving, or a leftover copy.
     pub(super) fn away_from_home(&self) -> Option<String> {
         let map = self.leaders_map()?;
-        for (group, view) in map.groups() {
+        for (group, view) in self.groups_in_use(&map) {
             let homes = map.homes_of(group);
             if homes.len() != map.replicas_of(group) || !view.syncing.is_empty() {
                 return Some(format!("{group} is still moving: {homes:?} {view:?}"));

@@ -5,14 +5,14 @@ use super::node::DISK;
 use holdfast_journal::MemoryDisk;
 use holdfast_storage_core::local::{ChunkSummary, KeyRange, LocalCommand, LocalOutcome};
 use holdfast_storage_server::chunk_store::ChunkStore;
-use holdfast_types::{ChunkKey, GroupId, MemberId};
-use holdfast_wire::map::ClusterMap;
+use holdfast_types::{ChunkKey, GroupId, MemberId, SetId};
+use holdfast_wire::map::{ClusterMap, View};
 use std::collections::BTreeSet;
 
 /// Chunks per list request.
 const LIST_MAX: u32 = 10_000;
 /// Scripts write only within this many bytes of either end of a chunk.
-const ENDS_BYTES: u32 = 64 << 10;
+pub(super) const ENDS_BYTES: u32 = 64 << 10;
 
 pub(super) fn list(store: &ChunkStore<MemoryDisk>, group: GroupId) -> Result<Vec<ChunkSummary>, String> {
     match store.reader().serve(&LocalCommand::List { group, range: KeyRange::ALL, limit: LIST_MAX }) {
@@ -56,20 +56,28 @@ impl Sim {
         self.servers[leader].process.as_ref().map(|process| process.core.map())
     }
 
+    /// Leaves out the sets whose last volume the operator has deleted. The pool need not keep enough nodes for those.
+    pub(super) fn groups_in_use<'a>(&'a self, map: &'a ClusterMap) -> impl Iterator<Item = (GroupId, &'a View)> {
+        map.groups().filter(|(group, _)| {
+            let Some(operator) = self.operator.as_ref().filter(|_| group.set() != SetId::DEFAULT) else { return true };
+            operator.album.borrow().members.keys().any(|member| SetId::of(*member) == group.set())
+        })
+    }
+
     /// Describes a degraded group; `None` if all are fully replicated.
     pub(super) fn degraded(&self) -> Option<String> {
         let Some(map) = self.leaders_map() else { return Some("shard 0 has no leader".into()) };
         if map.views.len() != self.setup.groups as usize {
             return Some("the pool is not formed".into());
         }
-        let lacking = map.groups().find(|(group, view)| view.in_sync.len() < map.replicas_of(*group))?;
+        let lacking = self.groups_in_use(&map).find(|(group, view)| view.in_sync.len() < map.replicas_of(*group))?;
         Some(format!("{}: {:?}", lacking.0, lacking.1))
     }
 
     /// Checks that in-sync members hold the same chunks with the same checksums, and that only lost blocks are damaged.
     pub(super) fn check_replicas(&self) -> Result<(), String> {
         let map = self.leaders_map().ok_or("shard 0 has no leader")?;
-        for (group, view) in map.groups() {
+        for (group, view) in self.groups_in_use(&map) {
             let mut first: Option<(MemberId, Vec<Held>)> = None;
             for member in &view.in_sync {
                 let node = &self.nodes[member.node.0 as usize - 1];

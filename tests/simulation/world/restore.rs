@@ -3,6 +3,7 @@
 //! A restore leaves the first server as the only one.
 
 use super::Sim;
+use super::life::hosts::address_of;
 use bytes::Bytes;
 use holdfast_journal::MemoryDisk;
 use holdfast_journal::memory::Loss;
@@ -81,8 +82,8 @@ impl Sim {
         let families = running().map(|(node, _)| &node.families).max_by_key(|known| known.version);
         Plan {
             server: self.servers[0].id,
-            address: "m1:1".into(),
-            incarnation: 0,
+            address: address_of(self.servers[0].id),
+            incarnation: if self.setup.records_servers { self.servers[0].id.0 } else { 0 },
             created: backup.created,
             now: self.world.civil_now(self.servers[0].actor),
             held: held.collect(),
@@ -91,7 +92,7 @@ impl Sim {
         }
     }
 
-    fn list_versions(
+    pub(super) fn list_versions(
         &self,
         member: MemberId,
         group: GroupId,

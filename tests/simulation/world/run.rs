@@ -9,6 +9,7 @@ pub(super) mod exchange;
 pub(super) mod forks;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod host_death;
+pub(super) mod life;
 pub(super) mod lost_block;
 #[allow(dead_code, reason = "the simulator's program runs seeds; tests/simulation/orders.rs runs these")]
 pub(super) mod orders;
@@ -26,6 +27,7 @@ pub(super) mod slow;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod small_files;
 pub(super) mod snapshots;
+pub(super) mod swarm;
 pub(super) mod timing;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod turns;
@@ -54,6 +56,8 @@ const SLICE: Duration = Duration::from_millis(50);
 
 /// One in this many seeds takes snapshots. It shares no factor with the periods of the seeds' other parameters.
 const SNAPSHOTS_ONE_IN: u64 = 7;
+/// Likewise for swarms.
+const SWARMS_ONE_IN: u64 = 13;
 
 /// A run that passed.
 #[derive(Clone, Debug)]
@@ -106,6 +110,9 @@ fn catch_panics() {
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    if bug.map_or(seed % SWARMS_ONE_IN == SWARMS_ONE_IN - 1, needs_swarm) {
+        return swarm::run_swarm(seed, bug, keep);
+    }
     if seed % SNAPSHOTS_ONE_IN == SNAPSHOTS_ONE_IN - 1 || bug.is_some_and(needs_snapshots) {
         return snapshots::run_with_snapshots(seed, bug, keep);
     }
@@ -113,6 +120,10 @@ pub fn run(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, 
         sim.begin_all();
         sim.run_to_the_end()
     })
+}
+
+fn needs_swarm(bug: InjectedBug) -> bool {
+    matches!(bug, InjectedBug::MemberReadUnsettled | InjectedBug::MemberReadUnderOldMap)
 }
 
 fn needs_snapshots(bug: InjectedBug) -> bool {
@@ -169,7 +180,7 @@ impl Sim {
 
     fn begin_clients_and_faults(&mut self) {
         for at in 0..self.setup.clients {
-            let latest = if at == 0 { 1_000 } else { 20_000 };
+            let latest = if at == 0 || self.setup.focus.is_some() { 1_000 } else { 20_000 };
             let delay = Duration::from_millis(self.prng.between(10, latest));
             self.world.after(self.clients[at].actor, delay, Local::MountNow);
         }
@@ -233,7 +244,7 @@ impl Sim {
         // A scrub that ended this long after the last damage also began after it.
         let healed = WorldTime::after_start(self.setup.hostile).max(self.degraded_at);
         let healed = healed + self.setup.storage_limits.scrub_every;
-        map.groups().all(|(group, view)| {
+        self.groups_in_use(&map).all(|(group, view)| {
             let node = &self.nodes[view.primary.node.0 as usize - 1];
             let Some(process) = &node.process else { return false };
             let scrubs = process.cores.scrubs(self.world.local_now(node.actor));

@@ -4,8 +4,10 @@ use super::appends::{Appender, is_log_name};
 use super::audit::directory;
 use super::blocks::{fill, offset_of};
 use super::draw;
+use super::focus::{CHOICES, CREATE, Focus, OPEN, READ, WRITE};
 use super::home::Home;
 use super::locks::Holds;
+use super::setup::Setup;
 use super::{AUDITOR, Local, Phase, Sim};
 use bytes::Bytes;
 use holdfast_client_core::{Call, CallId, ClientError, HandleId, Input, OpenMode, Reply, Seek};
@@ -60,6 +62,7 @@ pub(super) struct Script {
     pub(super) audit: VecDeque<Call>,
     auditor: bool,
     extends: bool,
+    focus: Option<Focus>,
 }
 
 /// A client's mount state.
@@ -76,7 +79,7 @@ pub(super) enum State {
 }
 
 impl Script {
-    pub(super) fn new(prng: Prng, auditor: bool, extends: bool) -> Self {
+    pub(super) fn new(prng: Prng, client: usize, setup: &Setup) -> Self {
         Self {
             prng,
             state: State::Away,
@@ -96,9 +99,15 @@ impl Script {
             visit: None,
             appender: Appender::default(),
             audit: VecDeque::new(),
-            auditor,
-            extends,
+            auditor: client == AUDITOR,
+            extends: setup.extends,
+            focus: setup.focus.as_ref().map(|focus| focus.of_client(client)),
         }
+    }
+
+    /// Whether its mounts are read-only.
+    pub(super) fn is_read_only(&self) -> bool {
+        self.focus.as_ref().is_some_and(|focus| focus.is_read_only)
     }
 
     /// The inodes that the script knows, except logs.
@@ -128,7 +137,15 @@ impl Script {
     }
 
     fn name(&mut self) -> FileName {
-        FileName::new(format!("n{}", self.prng.below(NAMES)).as_bytes()).expect("a valid name")
+        let names = self.focus.as_ref().map_or(NAMES, |focus| focus.names);
+        FileName::new(format!("n{}", self.prng.below(names)).as_bytes()).expect("a valid name")
+    }
+
+    fn run(&mut self) -> std::ops::Range<u64> {
+        match &self.focus {
+            Some(focus) => focus.run(&mut self.prng),
+            None => draw::run(&mut self.prng),
+        }
     }
 
     /// Picks from the home workload's inodes, if it has any.
@@ -192,7 +209,9 @@ impl Script {
         if self.holds.any(slot) && self.prng.chance(1, 3) {
             return self.draw_lock(slot);
         }
-        if let Some((parent, name, there)) = self.looked.take().filter(|_| self.prng.chance(1, 2)) {
+        if let Some((parent, name, there)) =
+            self.looked.take().filter(|_| self.focus.is_none() && self.prng.chance(1, 2))
+        {
             return Some(match there {
                 true if self.prng.chance(1, 4) => Call::Unlink { parent, name },
                 true => Call::Lookup { parent, name },
@@ -207,11 +226,17 @@ impl Script {
         if let Some(inode) = self.made.take().filter(|_| self.prng.chance(1, 4)) {
             return Some(Call::Fsync { inode, handle: None, data_only: false });
         }
-        Some(match self.prng.below(110) {
+        let choice = match &self.focus {
+            Some(focus) => *self.prng.pick(&focus.choices),
+            None => self.prng.below(CHOICES),
+        };
+        Some(match choice {
             0..10 => Call::Lookup { parent: self.directory(), name: self.name() },
             10..16 => Call::GetAttributes { inode: self.anything() },
-            16..19 => Call::ReadDirectory { inode: self.directory(), after: 0, limit: 3, plus: self.prng.chance(1, 2) },
-            19..32 => {
+            16..CREATE => {
+                Call::ReadDirectory { inode: self.directory(), after: 0, limit: 3, plus: self.prng.chance(1, 2) }
+            }
+            CREATE..32 => {
                 let place = (self.directory(), self.name());
                 self.draw_create(number, place)
             }
@@ -238,14 +263,14 @@ impl Script {
                 draw::xattr(&mut self.prng, inode, number)
             }
             58..59 => Call::ReadLink { inode: *self.symlinks.last()? },
-            59..60 => Call::StatVolume,
-            60..66 => Call::Open {
+            59..OPEN => Call::StatVolume,
+            OPEN..66 => Call::Open {
                 inode: self.meeting()?,
-                mode: OpenMode { write: self.prng.chance(1, 2), ..OpenMode::default() },
+                mode: OpenMode { write: self.prng.chance(1, 2) && !self.is_read_only(), ..OpenMode::default() },
             },
-            66..70 if self.extends => draw::extension(self.handle()?, &mut self.prng),
-            66..80 => self.draw_write(number)?,
-            80..95 => self.draw_read()?,
+            66..WRITE if self.extends => draw::extension(self.handle()?, &mut self.prng),
+            66..READ => self.draw_write(number)?,
+            READ..95 => self.draw_read()?,
             95..98 => Call::Fsync { inode: self.file()?, handle: None, data_only: self.prng.chance(1, 2) },
             98 => Call::SyncAll,
             99 => draw::hole(self.handle()?, &mut self.prng),
@@ -255,6 +280,7 @@ impl Script {
 
     fn draw_create(&mut self, number: u64, (parent, name): (InodeId, FileName)) -> Call {
         let node = match self.prng.below(10) {
+            _ if self.focus.is_some() => NewNode::File,
             0..7 => NewNode::File,
             7 | 8 => NewNode::Directory,
             _ => NewNode::Symlink(Bytes::from(format!("target-{number}"))),
@@ -291,7 +317,7 @@ impl Script {
     }
 
     fn draw_write(&mut self, number: u64) -> Option<Call> {
-        let (handle, run) = (self.handle()?, draw::run(&mut self.prng));
+        let (handle, run) = (self.handle()?, self.run());
         let data = Bytes::from(fill(number + 1, run.clone()));
         Some(Call::Write { handle, offset: offset_of(run.start), data, clear_set_ids: false })
     }
@@ -306,7 +332,7 @@ impl Script {
             let at = self.prng.below(self.readers.len() as u64) as usize;
             self.readers[at]
         });
-        let (handle, run) = (reader.or_else(|| self.handle())?, draw::run(&mut self.prng));
+        let (handle, run) = (reader.or_else(|| self.handle())?, self.run());
         if self.prng.chance(1, 6) {
             let seek = if self.prng.chance(1, 2) { Seek::Data } else { Seek::Hole };
             return Some(Call::Seek { handle, offset: offset_of(run.start), seek });
@@ -369,7 +395,8 @@ impl Sim {
             script.read = None;
             return self.call(at, slot, Call::Release { handle });
         }
-        let log = self.draw_home(at, record).or_else(|| self.draw_log(at, record));
+        let is_focused = script.focus.is_some();
+        let log = if is_focused { None } else { self.draw_home(at, record).or_else(|| self.draw_log(at, record)) };
         let script = &mut self.clients[at].script;
         let call = log.or_else(|| script.draw(record, slot));
         let call = call.unwrap_or_else(|| Call::Lookup { parent: InodeId::ROOT, name: script.name() });

@@ -1,5 +1,7 @@
 //! The parameters that a seed selects: the kind of faults, the limits and the client workload.
 
+use crate::faults::Mix;
+use crate::focus::Focus;
 use holdfast_metadata_core::api as metadata;
 use holdfast_storage_core::api as storage;
 use holdfast_types::InjectedBug;
@@ -70,6 +72,8 @@ pub(super) struct Setup {
     pub(super) restores: bool,
     /// Storage nodes have up to three slices, and another number after each restart.
     pub(super) sliced: bool,
+    /// Shard 0 records the metadata servers, so that they can be replaced.
+    pub(super) records_servers: bool,
     /// Clients also extend files with `fallocate`.
     pub(super) extends: bool,
     /// Clients also run files as programs, and use them as shared memory.
@@ -92,6 +96,10 @@ pub(super) struct Setup {
     pub(super) away_ms_max: u64,
     /// Mean pause between two calls of a slot, in milliseconds.
     pub(super) think_ms: u64,
+    /// The few kinds of call that the clients make, and their few targets. `None`: all.
+    pub(super) focus: Option<Focus>,
+    /// The few kinds of fault. `None`: those of the flavour, and every nemesis.
+    pub(super) mix: Option<Mix>,
 }
 
 impl Setup {
@@ -154,6 +162,7 @@ impl Setup {
             rots,
             restores: crashes && !rots,
             sliced: false,
+            records_servers: false,
             extends: false,
             runs_programs: false,
             metadata_limits,
@@ -166,6 +175,8 @@ impl Setup {
             leave_one_in: prng.between(60, 300),
             away_ms_max: prng.between(100, 8_000),
             think_ms: hostile * 1000 * 3 * slots / u64::from(calls) / 2,
+            focus: None,
+            mix: None,
         }
     }
 }

@@ -6,7 +6,8 @@
 
 pub(super) mod album;
 mod direct;
-mod hands;
+mod excuses;
+pub(super) mod hands;
 pub(super) mod image;
 pub(super) mod plan;
 mod port;
@@ -47,8 +48,9 @@ pub(super) struct Operator {
 }
 
 impl Operator {
-    pub(super) fn is_idle(&self) -> bool {
-        self.tasks.is_empty()
+    /// The number of unfinished tasks.
+    pub(super) fn tasks(&self) -> usize {
+        self.tasks.len()
     }
 }
 
@@ -100,8 +102,8 @@ impl Sim {
                 let order = self.record.order();
                 self.wake(task, Duration::ZERO, Got::Order(order));
             }
-            Step::Wants(Want::FenceTheDead) => {
-                self.fence_the_dead();
+            Step::Wants(Want::Act(act)) => {
+                act(self);
                 self.wake(task, Duration::ZERO, Got::Nothing);
             }
             Step::Wants(Want::Ask { server, envelope }) => {
@@ -128,8 +130,9 @@ impl Sim {
     }
 
     fn call_returned(&mut self, task: u64, result: Result<Reply, ClientError>) {
+        let is_due = self.setup.directed || self.operator().album.borrow().excuses.has_lost_files();
         let has_met_loss = || self.operator.as_ref().is_some_and(|it| self.losses.has_refused(&it.sessions));
-        if result == Err(ClientError::Damaged) && !self.setup.directed && !has_met_loss() {
+        if result == Err(ClientError::Damaged) && !is_due && !has_met_loss() {
             return self.fail("snapshots: a call met a block that is not lost".into());
         }
         self.wake(task, Duration::ZERO, Got::Reply(result));

@@ -1,5 +1,6 @@
 //! Event counters of a run, which reveal what the seeds leave untested.
 
+use crate::life::catalogue::Issued;
 use holdfast_metadata_core::Counters;
 use std::fmt;
 
@@ -127,6 +128,8 @@ pub struct Stats {
 pub struct Totals {
     /// Counters of the simulator.
     pub stats: Stats,
+    /// The administrative requests of lives.
+    pub issued: Issued,
     /// Seeds run.
     pub seeds: u64,
     /// Elections won.
@@ -197,6 +200,7 @@ impl Totals {
 
     /// Adds another run's counters.
     pub fn add(&mut self, other: &Self) {
+        self.issued.add(&other.issued);
         let (mine, theirs) = (&mut self.stats, &other.stats);
         mine.storage += theirs.storage;
         for (mine, theirs) in [
@@ -390,6 +394,7 @@ impl fmt::Display for Totals {
         self.coverage()
             .into_iter()
             .chain(self.snapshot_coverage())
+            .chain(self.issued.counts().filter(|(_, count)| *count > 0))
             .try_for_each(|(name, count)| writeln!(f, "{count:>12}  {name}"))?;
         writeln!(f, "{:>12}  runs in which an administrator restarted a group", self.stats.consents)?;
         writeln!(f, "{:>12}  runs with a lost block", self.stats.lost_to_damage)

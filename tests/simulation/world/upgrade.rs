@@ -50,6 +50,16 @@ impl Upgrade {
     pub(super) fn server_starts(&mut self, server: Actor) {
         self.announced.retain(|(at, _), _| *at != server);
     }
+
+    /// Another server has taken this one's place, and will announce itself.
+    pub(super) fn server_replaced(&mut self, server: Actor) {
+        self.announced.retain(|(_, from), _| *from != server);
+    }
+
+    /// Whether no rollback will follow.
+    pub(super) fn may_finalize(&self) -> bool {
+        self.release.is_none() || self.decided
+    }
 }
 
 impl Sim {

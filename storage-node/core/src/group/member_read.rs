@@ -68,7 +68,7 @@ impl MemberReads {
         }
         let span = Span::bytes(chunk, offset, length);
         // The primary's confirmation also brings its settled number, which may cover the overlapping operations.
-        let is_alone = skips_round(ctx, request) && self.newest_overlap(base, &span) <= base.settled;
+        let is_alone = skips_round(ctx, request) && self.newest_overlap(base, ctx, &span) <= base.settled;
         let skips = is_alone || ctx.config.bugs.has(InjectedBug::MemberReadUnconfirmed);
         let round = if skips { 0 } else { self.rounds.want() };
         let (session, map, arrived) = (request.session, ctx.map.version, ctx.now);
@@ -89,7 +89,7 @@ impl MemberReads {
             && base.view.in_sync.len() >= ctx.map.min_in_sync_of(base.group)
             && base.settled.epoch == base.view.epoch
             && base.settled > self.reconciled_from
-            && self.map_needed <= ctx.map.version
+            && is_new_enough(ctx, ctx.map.version, self.map_needed)
             && self.open.len() < ctx.config.limits.waiting_requests
     }
 
@@ -100,7 +100,10 @@ impl MemberReads {
     }
 
     /// The number that must be settled before a span's bytes may be shown.
-    fn newest_overlap(&self, base: &Base, span: &Span) -> OpNumber {
+    fn newest_overlap(&self, base: &Base, ctx: &Ctx<'_>, span: &Span) -> OpNumber {
+        if ctx.config.bugs.has(InjectedBug::MemberReadUnsettled) {
+            return base.settled;
+        }
         let mut open = self.unsettled.iter().rev().take_while(|(number, _)| *number > base.settled);
         open.find(|(_, other)| other.overlaps(span)).map_or(base.settled, |(number, _)| *number)
     }
@@ -148,7 +151,7 @@ impl MemberReads {
         let Some(read) = self.open.remove(&key) else { return };
         match result {
             Ok(LocalOutcome::Data { bytes, sums }) => {
-                let found = Some((sums, bytes, self.newest_overlap(base, &read.span)));
+                let found = Some((sums, bytes, self.newest_overlap(base, ctx, &read.span)));
                 self.open.insert(key, ReadOp { found, ..read });
                 return self.poll(base, ctx);
             }
@@ -166,7 +169,7 @@ impl MemberReads {
             let Some((sums, bytes, after)) = read.found.take_if(|_| self.rounds.is_confirmed(read.round)) else {
                 return true;
             };
-            if after <= base.settled && self.map_needed <= read.map {
+            if after <= base.settled && is_new_enough(ctx, read.map, self.map_needed) {
                 ctx.node_state.counters.member_reads += 1;
                 ctx.answer(read.id, ChunkAnswer::Data { sums }, bytes);
             } else {
@@ -223,4 +226,9 @@ impl MemberReads {
     pub(crate) fn in_flight(&self) -> usize {
         self.open.len()
     }
+}
+
+/// Whether a read may take its layers from this version of the map.
+fn is_new_enough(ctx: &Ctx<'_>, map: MapVersion, needed: MapVersion) -> bool {
+    needed <= map || ctx.config.bugs.has(InjectedBug::MemberReadUnderOldMap)
 }

@@ -132,6 +132,45 @@ fn a_read_shows_no_unsettled_write() {
     }
 }
 
+/// The round brings the primary's settled number, so a leased read needs one after all.
+#[test]
+fn a_leased_read_of_an_unsettled_write_waits_for_a_round() {
+    for (settled, served) in [(0, false), (1, true)] {
+        let mut rig = in_sync();
+        rig.deliver(write(&rig, 0), BYTE);
+        let id = read(&mut rig, true);
+        assert_eq!(is_served(&rig, id), None);
+        settle(&mut rig, settled);
+        confirm(&mut rig, PRIMARY);
+        confirm(&mut rig, 3);
+        assert_eq!(is_served(&rig, id), Some(served), "with {settled} settled");
+    }
+}
+
+#[test]
+fn a_member_with_an_older_map_than_its_primary_refuses_at_once_until_it_has_that_map() {
+    let mut rig = in_sync();
+    rig.deliver(GroupMessage { map: rig.map.version.next(), ..write(&rig, 9) }, BYTE);
+    rig.sync();
+    let early = rig.ask(rig.reading());
+    assert_eq!(is_served(&rig, early), Some(false));
+    assert!(rig.pending.is_empty(), "the disk has nothing to read");
+    rig.publish();
+    let late = read(&mut rig, true);
+    assert_eq!(is_served(&rig, late), Some(true));
+}
+
+/// The read has taken its layers from the old map, so it does not help that the new one arrives in time.
+#[test]
+fn a_read_is_refused_if_an_operation_under_a_newer_map_overtakes_it() {
+    let mut rig = in_sync();
+    let id = rig.ask(ChunkRequest { term: Term(1), ..rig.reading() });
+    rig.deliver(GroupMessage { map: rig.map.version.next(), ..write(&rig, 9) }, BYTE);
+    rig.publish();
+    rig.sync();
+    assert_eq!(is_served(&rig, id), Some(false));
+}
+
 #[test]
 fn reads_in_flight_end_with_their_view_their_stream_and_their_session() {
     let ends: [fn(&mut Rig); 3] = [

@@ -1,5 +1,6 @@
 //! The director's targeted faults, and their frequency in each flavour.
 
+use super::mix::Lag;
 use crate::rebuild::Change;
 use crate::setup::Flavour;
 use crate::slow::Slow;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 /// A targeted fault.
 #[derive(Clone, Copy, Debug)]
-enum Act {
+pub(super) enum Act {
     /// All servers and nodes lose power.
     PowerCut,
     /// All storage nodes lose power.
@@ -52,10 +53,12 @@ enum Act {
     Pool(Change),
     /// A disk or a node becomes slow.
     SlowDown(Slow),
+    /// Something falls behind without failing.
+    Lag(Lag),
 }
 
 impl Flavour {
-    fn acts(self) -> &'static [Act] {
+    pub(super) fn acts(self) -> &'static [Act] {
         use Act::*;
         match self {
             Self::Mixed => &[
@@ -142,7 +145,7 @@ impl Sim {
         if self.phase != Phase::Hostile {
             return;
         }
-        let acts = self.setup.flavour.acts();
+        let acts = self.setup.mix.as_ref().map_or(self.setup.flavour.acts(), |mix| &mix.acts);
         let draw = self.prng.below(acts.len() as u64);
         let act = acts[draw as usize];
         self.stats.faults += 1;
@@ -154,11 +157,12 @@ impl Sim {
         if self.losses.is_provoked {
             self.rot_everywhere();
         }
-        let gap = Latency::between(Duration::from_millis(300), Duration::from_millis(2_500)).sample(&mut self.prng);
+        let usual = Latency::between(Duration::from_millis(300), Duration::from_millis(2_500));
+        let gap = self.setup.mix.as_ref().map_or(usual, |mix| mix.gap).sample(&mut self.prng);
         self.world.after(self.director, gap, Local::Act);
     }
 
-    fn any_node(&mut self) -> Actor {
+    pub(super) fn any_node(&mut self) -> Actor {
         let at = self.prng.below(self.nodes.len() as u64) as usize;
         self.nodes[at].actor
     }
@@ -180,6 +184,7 @@ impl Sim {
         match act {
             Act::Pool(change) => self.change_pool(change),
             Act::SlowDown(what) => self.slow_down(what),
+            Act::Lag(what) => self.lag(what),
             Act::PowerCut | Act::StoragePowerCut => {
                 let servers = if matches!(act, Act::PowerCut) { servers } else { Vec::new() };
                 for actor in servers.into_iter().chain(nodes) {

@@ -187,6 +187,7 @@ impl Sim {
     /// Whether new cluster maps are withheld from an actor.
     pub(crate) fn is_map_held(&self, asker: Actor) -> bool {
         self.unaware.contains(&asker)
+            || self.maps_late.is_some_and(|(until, actor)| self.world.now() < until && asker == actor)
             || self.maps_held.is_some_and(|(until, but)| self.world.now() < until && asker != but)
     }
 

@@ -34,7 +34,7 @@ impl Sim {
     }
 
     /// Runs until nothing is `left`.
-    fn until_gone(&mut self, left: impl Fn(&Self) -> Option<String>) -> Result<(), String> {
+    pub(super) fn until_gone(&mut self, left: impl Fn(&Self) -> Option<String>) -> Result<(), String> {
         let end = self.world.now() + 2 * PROGRESS_WITHIN;
         while let Some(what) = left(self) {
             if self.world.now() > end {
@@ -46,7 +46,7 @@ impl Sim {
     }
 
     pub(super) fn await_operator(&mut self) -> Result<(), String> {
-        let is_busy = |sim: &Self| sim.operator.as_ref().is_some_and(|operator| !operator.is_idle());
+        let is_busy = |sim: &Self| sim.operator.as_ref().is_some_and(|operator| operator.tasks() > 0);
         self.until_gone(|sim| is_busy(sim).then(|| "the operator still waits".into()))
     }
 
@@ -81,6 +81,10 @@ impl Sim {
         if let Some(row) = NAMESPACE.into_iter().find_map(|prefix| table.range(KeyRange::prefix(vec![prefix])).next()) {
             return Some(format!("a row is left: {row:?}"));
         }
+        self.stored_leftover()
+    }
+
+    pub(super) fn stored_leftover(&self) -> Option<String> {
         let map = self.leaders_map()?;
         // A removed node keeps what it had.
         self.nodes.iter().filter(|node| map.nodes.contains_key(&node.id)).find_map(|node| {

@@ -1,4 +1,4 @@
-//! A directed scenario in which a fenced mount writes through a primary that has not heard of the fence.
+//! Directed scenarios in which a fenced mount writes through a primary that has not heard of the fence.
 
 use super::crossing::run_told_with;
 use super::evicted::{GROUP, create_in_group};
@@ -18,34 +18,50 @@ const ZOMBIE: usize = 0;
 /// The other members acknowledge the fence, but not the view that evicts their primary. They still accept its writes.
 pub(crate) fn run_write_through_evicted_primary(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, Failure> {
     run_told_with(seed, bug, OVER_BY, |sim| {
-        let primary_of = |sim: &Sim| sim.leaders_map().and_then(|map| map.view(GROUP).map(|view| view.primary.node));
-        mount(sim, ZOMBIE)?;
-        let file = create_in_group(sim, ZOMBIE)?;
-        let first = sim.record.calls.len();
-        sim.write_at_once(ZOMBIE, file, 0..1);
-        sim.answers(first..first + 2, WITHIN)?;
-
-        let primary = primary_of(sim).ok_or("the pool is not formed")?;
-        let session = sim.session_of(ZOMBIE).ok_or("the mount has no session")?;
-        let servers: Vec<Actor> = sim.servers.iter().map(|server| server.actor).collect();
-        sim.part_for(sim.nodes[primary.0 as usize - 1].actor, &servers, WITHIN);
-        sim.part_for(sim.clients[ZOMBIE].actor, &servers, WITHIN);
-        sim.fence_client(ZOMBIE);
-        sim.ask_as_admin(ShardId::VOLUMES, Request::EndSession { session });
-        sim.advance(Duration::from_secs(1))?;
-
-        sim.unaware = sim.nodes.iter().map(|node| node.actor).chain([sim.clients[ZOMBIE].actor]).collect();
-        let end = sim.world.now() + WITHIN;
-        while primary_of(sim) == Some(primary) {
-            if sim.world.now() > end {
-                return Err("the primary is not evicted".into());
-            }
-            sim.advance(Duration::from_millis(100))?;
-        }
-        sim.advance(Duration::from_millis(500))?;
-        sim.write_at_once(ZOMBIE, file, 0..1);
-        sim.advance(Duration::from_secs(1))?;
-        sim.unaware.clear();
-        Ok(())
+        let unaware = sim.nodes.iter().map(|node| node.actor).chain([sim.clients[ZOMBIE].actor]).collect();
+        write_after_eviction(sim, unaware)
     })
+}
+
+/// The other members are in the next view when the write arrives. None of them may apply it.
+pub(crate) fn run_write_in_old_epoch(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, Failure> {
+    run_told_with(seed, bug, OVER_BY, |sim| {
+        write_after_eviction(sim, Vec::new())?;
+        // A later scrub would repair the difference.
+        sim.check_replicas()
+    })
+}
+
+/// Partitions a mount and its primary from the metadata servers, and fences the mount. It writes once the primary is
+/// evicted. The `unaware` get no map after the one with the fence.
+fn write_after_eviction(sim: &mut Sim, unaware: Vec<Actor>) -> Result<(), String> {
+    let primary_of = |sim: &Sim| sim.leaders_map().and_then(|map| map.view(GROUP).map(|view| view.primary.node));
+    mount(sim, ZOMBIE)?;
+    let file = create_in_group(sim, ZOMBIE)?;
+    let first = sim.record.calls.len();
+    sim.write_at_once(ZOMBIE, file, 0..1);
+    sim.answers(first..first + 2, WITHIN)?;
+
+    let primary = primary_of(sim).ok_or("the pool is not formed")?;
+    let session = sim.session_of(ZOMBIE).ok_or("the mount has no session")?;
+    let servers: Vec<Actor> = sim.servers.iter().map(|server| server.actor).collect();
+    sim.part_for(sim.nodes[primary.0 as usize - 1].actor, &servers, WITHIN);
+    sim.part_for(sim.clients[ZOMBIE].actor, &servers, WITHIN);
+    sim.fence_client(ZOMBIE);
+    sim.ask_as_admin(ShardId::VOLUMES, Request::EndSession { session });
+    sim.advance(Duration::from_secs(1))?;
+
+    sim.unaware = unaware;
+    let end = sim.world.now() + WITHIN;
+    while primary_of(sim) == Some(primary) {
+        if sim.world.now() > end {
+            return Err("the primary is not evicted".into());
+        }
+        sim.advance(Duration::from_millis(100))?;
+    }
+    sim.advance(Duration::from_millis(500))?;
+    sim.write_at_once(ZOMBIE, file, 0..1);
+    sim.advance(Duration::from_secs(1))?;
+    sim.unaware.clear();
+    Ok(())
 }

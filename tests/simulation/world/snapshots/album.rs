@@ -1,13 +1,66 @@
 //! What the operator knows of the family: its members, and what each must contain.
 
+use super::excuses::Excuses;
 use super::image::Image;
-use holdfast_types::VolumeId;
-use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use crate::life::catalogue::Issued;
+use holdfast_types::{InodeId, VolumeId};
+use holdfast_wire::health::Finding;
+use std::cell::{OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// What some members contain. The first of them that is read settles it for all.
-pub(crate) type Content = Rc<OnceCell<Image>>;
+#[derive(Clone, Default)]
+pub(crate) struct Content {
+    image: Rc<OnceCell<Image>>,
+    /// The files that are certain even before that, because no interrupted change has touched them.
+    certain: Rc<RefCell<Image>>,
+}
+
+impl Content {
+    /// Unsettled contents that include the files of an image.
+    pub(crate) fn with_files_of(image: &Image) -> Self {
+        let files = image.files().map(|(inode, node)| (inode, node.clone()));
+        Self { certain: Rc::new(Image(files.collect()).into()), ..Self::default() }
+    }
+
+    /// The same certain files, in contents that settle on their own.
+    pub(super) fn unsettled(&self) -> Self {
+        Self::with_files_of(&self.certain.borrow())
+    }
+
+    /// A file may change from now on.
+    pub(crate) fn doubt(&self, inode: InodeId) {
+        self.certain.borrow_mut().0.remove(&inode);
+    }
+
+    pub(crate) fn get(&self) -> Option<&Image> {
+        self.image.get()
+    }
+
+    /// Has no effect on settled contents.
+    pub(super) fn settle(&self, image: Image) {
+        _ = self.image.set(image);
+    }
+
+    /// Compares what a mount has read, except for the data of the `lost` files. It settles nothing if there are any.
+    pub(super) fn check(&self, found: &mut Image, lost: &[InodeId]) -> Result<(), String> {
+        let certain = self.certain.borrow();
+        let expected = self.get().unwrap_or(&certain);
+        for (inode, node) in lost.iter().filter_map(|inode| Some((*inode, expected.0.get(inode)?))) {
+            found.node(inode).data.clone_from(&node.data);
+        }
+        if self.get().is_some() {
+            return found.check(expected);
+        }
+        let part = found.files().filter(|(inode, _)| certain.0.contains_key(inode));
+        Image(part.map(|(inode, node)| (inode, node.clone())).collect()).check(&certain)?;
+        if lost.is_empty() {
+            self.settle(found.clone());
+        }
+        Ok(())
+    }
+}
 
 /// A snapshot, or a volume that only the operator mounts.
 #[derive(Clone)]
@@ -46,7 +99,18 @@ pub(crate) struct Album {
     pub(crate) members: BTreeMap<VolumeId, Member>,
     /// Also those that were deleted since.
     pub(crate) taken: Vec<Taken>,
+    /// The families that a life's operator has created.
+    pub(crate) families: Vec<VolumeId>,
+    /// The files that the operator has changed, by volume. A metadata backup clears it.
+    pub(crate) changed: BTreeSet<(VolumeId, InodeId)>,
     pub(crate) counts: Counts,
+    pub(crate) issued: Issued,
+    pub(crate) excuses: Excuses,
+    /// The life's last checks have passed, and nobody needs to watch the status.
+    pub(crate) is_over: bool,
+    /// The last status, and what a task has last had to wait for. They explain a failure.
+    pub(crate) findings: Vec<Finding>,
+    pub(crate) awaited: String,
 }
 
 impl Album {
@@ -54,7 +118,7 @@ impl Album {
         (self.volume, self.is_closing) = (volume, is_closing);
     }
 
-    pub(super) fn add(&mut self, member: Member) {
+    pub(crate) fn add(&mut self, member: Member) {
         self.members.insert(member.id, member);
     }
 

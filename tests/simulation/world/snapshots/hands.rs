@@ -1,33 +1,42 @@
 //! The operator's single acts: an administrator's requests, and reading or changing a member through a mount.
 
+mod sweep;
+
 use super::album::{Album, Content, Member, Taken};
 use super::image::{Image, Node, windows};
 use super::port::{Got, Port, Want};
 use crate::blocks::{SLOT_BYTES, fill, offset_of};
+use crate::metadata::slot_of;
 use crate::names::Look;
-use crate::{VOLUME, draw};
+use crate::{Sim, VOLUME, draw};
 use bytes::Bytes;
 use holdfast_client_core::{Call, ClientError, HandleId, OpenMode, Reply, ZeroMode};
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId, ShardId, VolumeId};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Attributes, FileKind, NewNode, XattrMode};
+use holdfast_wire::namespace::{Attributes, FileKind, NewNode, VolumeFacts, VolumeRecord, XattrMode};
 use holdfast_wire::snapshot::{NewSnapshot, SnapshotRequest};
-use std::cell::{RefCell, RefMut};
+use std::cell::{Cell, RefCell, RefMut};
 use std::fmt::Debug;
 use std::rc::Rc;
 use std::time::Duration;
 
+/// A request with this many attempts is named if the run fails.
+const LONG_WAIT_ATTEMPTS: u64 = 30;
+
 /// Why work on a mount has stopped.
+#[derive(Debug)]
 enum Stop {
     /// The faults have cost the mount its session, and perhaps its unflushed changes.
     SessionLost,
     /// A call has met a lost block.
     BlockLost,
+    /// A call has failed for a reason that the life has brought about.
+    Excused,
     Wrong(String),
 }
 
-fn unexpected(what: impl Debug) -> String {
+pub(crate) fn unexpected(what: impl Debug) -> String {
     format!("unexpected answer: {what:?}")
 }
 
@@ -54,14 +63,22 @@ impl Hands {
     }
 
     pub(crate) async fn fence_the_dead(&self) {
-        self.port.want(Want::FenceTheDead).await;
+        self.with(Sim::fence_the_dead).await;
+    }
+
+    /// Looks at the simulator, or changes it.
+    pub(crate) async fn with<T: 'static>(&self, act: impl FnOnce(&mut Sim) -> T + 'static) -> T {
+        let result = Rc::new(Cell::new(None));
+        let slot = result.clone();
+        self.port.want(Want::Act(Box::new(move |sim| slot.set(Some(act(sim)))))).await;
+        result.take().expect("the simulator has acted")
     }
 
     async fn order(&self) -> u64 {
         if let Got::Order(order) = self.port.want(Want::Order).await { order } else { unreachable!("an order") }
     }
 
-    fn draw_name(&mut self) -> String {
+    pub(crate) fn draw_name(&mut self) -> String {
         format!("m{:x}", self.prng.next_u64())
     }
 
@@ -69,22 +86,48 @@ impl Hands {
 
     /// Sends a request until its answer is final. The service may take a while to learn of an unmount.
     pub(crate) async fn ask(&mut self, shard: ShardId, request: Request) -> Result<Response, MetadataError> {
+        self.try_ask(shard, request, u64::MAX).await.expect("a run ends before its attempts do")
+    }
+
+    /// As [`Self::ask`], for a request to shard 0 that must succeed.
+    pub(crate) async fn command(&mut self, request: Request) -> Result<Response, String> {
+        self.ask(ShardId::CLUSTER, request.clone()).await.map_err(|error| format!("{request:?}: {error}"))
+    }
+
+    /// As [`Self::ask`]. Returns `None` if no answer is final.
+    pub(crate) async fn try_ask(
+        &mut self,
+        shard: ShardId,
+        request: Request,
+        attempts: u64,
+    ) -> Option<Result<Response, MetadataError>> {
         let slot = usize::from(shard == ShardId::VOLUMES);
-        loop {
+        for attempt in 0..attempts {
+            if attempt == LONG_WAIT_ATTEMPTS {
+                self.album().awaited = format!("{request:?}");
+            }
             let (server, envelope) = (self.leaders[slot], Box::new(Envelope::outside(shard, request.clone())));
             match self.port.want(Want::Ask { server, envelope }).await {
                 Got::Answer(Err(MetadataError::NotLeader { hint: Some(hint) })) => {
-                    self.leaders[slot] = hint.0 as usize - 1;
+                    self.leaders[slot] = slot_of(hint);
                 }
                 Got::Answer(Err(MetadataError::Busy { .. })) => self.sleep(100, 500).await,
                 Got::Answer(Err(
                     MetadataError::NotLeader { .. } | MetadataError::Unavailable { .. } | MetadataError::Backpressure,
                 ))
                 | Got::Nothing => self.leaders[slot] = (server + 1) % 3,
-                Got::Answer(result) => return result,
+                Got::Answer(result) => return Some(result.inspect(|_| self.album().issued.count(&request))),
                 Got::Order(_) | Got::Reply(_) => unreachable!("an answer"),
             }
             self.sleep(1, 30).await;
+        }
+        None
+    }
+
+    pub(crate) async fn describe(&mut self, name: &str) -> Result<VolumeFacts, String> {
+        match self.command(Request::DescribeVolume { name: name.into() }).await? {
+            Response::VolumeFacts(mut one) if one.len() == 1 => Ok(one.remove(0)),
+            other => Err(unexpected(other)),
         }
     }
 
@@ -93,7 +136,7 @@ impl Hands {
     }
 
     /// Takes a snapshot. Returns `None` if the service has given up.
-    async fn take(&mut self, volume: VolumeId, content: Content) -> Result<Option<Member>, String> {
+    pub(crate) async fn take(&mut self, volume: VolumeId, content: Content) -> Result<Option<Member>, String> {
         let (name, nonce) = (self.draw_name(), self.prng.next_u64().into());
         let new = NewSnapshot { volume, name, labels: Default::default(), nonce };
         match self.ask_snapshots(SnapshotRequest::Create(new)).await {
@@ -135,11 +178,9 @@ impl Hands {
 
     /// Rolls a snapshot's volume back. That makes the clients' volume a member.
     pub(crate) async fn roll_back(&mut self, snapshot: &Member) -> Result<Member, String> {
-        let name = holdfast_wire::snapshot::split_name(&snapshot.name).map_or(VOLUME, |(volume, _)| volume).to_owned();
-        let facts = match self.ask(ShardId::CLUSTER, Request::DescribeVolume { name: name.clone() }).await {
-            Ok(Response::VolumeFacts(mut one)) if one.len() == 1 => one.remove(0),
-            other => return Err(unexpected(other)),
-        };
+        let volume = snapshot.source.and_then(|source| self.album().members.get(&source).cloned());
+        let name = volume.map_or(VOLUME.into(), |volume| volume.name);
+        let facts = self.describe(&name).await?;
         let (labels_version, nonce) = (facts.labels_version, self.prng.next_u64().into());
         let request = SnapshotRequest::Rollback { snapshot: snapshot.id, labels_version, nonce };
         self.ask_snapshots(request).await.map_err(unexpected)?;
@@ -173,6 +214,7 @@ impl Hands {
                 Err(Stop::SessionLost)
             }
             Got::Reply(Err(ClientError::Damaged)) => Err(Stop::BlockLost),
+            Got::Reply(Err(error)) if self.album().excuses.covers(&error) => Err(Stop::Excused),
             Got::Reply(Err(error)) => Err(Stop::Wrong(unexpected(error))),
             Got::Nothing | Got::Order(_) | Got::Answer(_) => unreachable!("a reply"),
         }
@@ -181,7 +223,7 @@ impl Hands {
     async fn call(&self, call: Call) -> Result<Reply, Stop> {
         self.on_mount(Want::Call(call.clone())).await.map_err(|stop| match stop {
             Stop::Wrong(reason) => Stop::Wrong(format!("{:.200}: {reason}", format!("{call:?}"))),
-            Stop::SessionLost | Stop::BlockLost => stop,
+            other => other,
         })
     }
 
@@ -201,39 +243,68 @@ impl Hands {
         Ok(())
     }
 
+    async fn mount(&self, member: &Member, read_only: bool) -> Result<(VolumeRecord, Attributes), Stop> {
+        let reply = self.on_mount(Want::Mount { name: member.name.clone(), read_only }).await?;
+        let Reply::Mounted { volume, root, .. } = reply else { unreachable!("the reply to a mount") };
+        self.album().excuses.mounted = Some(volume.clone());
+        Ok((volume, root))
+    }
+
     async fn stay(&mut self, member: &Member, changes: u64) -> Result<(), Stop> {
-        let Reply::Mounted { root, .. } =
-            self.on_mount(Want::Mount { name: member.name.clone(), read_only: changes == 0 }).await?
-        else {
-            unreachable!("the reply to a mount")
-        };
-        let mut image = self.read_tree(root).await?;
+        let (_, root) = self.mount(member, changes == 0).await?;
+        let (mut image, mut lost) = self.read_tree(root).await?;
+        if self.album().excuses.is_given_up() {
+            lost = image.files().map(|(inode, _)| inode).collect();
+        }
         self.album().counts.reread += u64::from(member.content.get().is_some());
-        image.check(member.content.get_or_init(|| image.clone())).map_err(Stop::Wrong)?;
+        member.content.check(&mut image, &lost).map_err(Stop::Wrong)?;
         if changes == 0 {
             return Ok(());
         }
-        // Both are known only if the session survives.
-        let (content, halfway) = (Content::default(), Content::default());
+        // It is settled only if every call succeeds and the session survives.
+        let (content, is_known) = (Content::with_files_of(&image), member.content.get().is_some());
         self.album().add(Member { content: content.clone(), ..member.clone() });
-        let (mut at_snapshot, snapshot_after) = (None, self.prng.below(2 * changes));
+        for inode in lost.into_iter().filter(|_| !is_known) {
+            // Nobody knows what it should contain.
+            self.touch(member, &content, inode);
+            self.call(unlink(&mut image, inode)).await?;
+        }
+        let (mut halfway, snapshot_after) = (None, self.prng.below(2 * changes));
         for change in 0..changes {
-            self.change(&mut image).await?;
+            let files: Vec<InodeId> = image.files().map(|(inode, _)| inode).collect();
+            let mut orphan = None;
+            if files.is_empty() || self.prng.chance(1, 8) {
+                self.create(&mut image).await?;
+            } else {
+                let inode = *self.prng.pick(&files);
+                self.touch(member, &content, inode);
+                orphan = self.change(&mut image, inode).await?;
+            }
             if change == snapshot_after {
-                let snapshot = self.take(member.id, halfway.clone()).await.map_err(Stop::Wrong)?;
+                let (content, _) = halfway.insert((content.unsettled(), image.clone()));
+                let snapshot = self.take(member.id, content.clone()).await.map_err(Stop::Wrong)?;
                 snapshot.into_iter().for_each(|snapshot| self.album().add(snapshot));
-                at_snapshot = Some(image.clone());
+            }
+            if let Some(handle) = orphan {
+                self.call(Call::Release { handle }).await?;
             }
         }
         self.call(Call::SyncAll).await?;
-        at_snapshot.into_iter().for_each(|image| _ = halfway.set(image));
-        _ = content.set(image);
+        halfway.into_iter().for_each(|(content, image)| content.settle(image));
+        content.settle(image);
         self.album().counts.clones_changed += 1;
         Ok(())
     }
 
-    async fn read_tree(&self, root: Attributes) -> Result<Image, Stop> {
-        let (mut image, mut left) = (Image::default(), vec![root]);
+    /// Notes that a file is about to change.
+    fn touch(&self, volume: &Member, content: &Content, inode: InodeId) {
+        content.doubt(inode);
+        self.album().changed.insert((volume.id, inode));
+    }
+
+    /// Reads the mounted tree. Also returns the files that cannot be read because a restore has lost them.
+    async fn read_tree(&self, root: Attributes) -> Result<(Image, Vec<InodeId>), Stop> {
+        let (mut image, mut left, mut lost) = (Image::default(), vec![root], Vec::new());
         while let Some(attributes) = left.pop() {
             let (inode, mut node) = (attributes.inode, Node::new(Look::shown(&attributes)));
             let mut after = (attributes.kind == FileKind::Directory).then_some(0);
@@ -246,7 +317,10 @@ impl Hands {
                 left.extend(entries.into_iter().filter_map(|entry| entry.attributes));
             }
             match attributes.kind {
-                FileKind::File => self.read_file(&attributes, &mut node).await?,
+                FileKind::File => match self.read_file(&attributes, &mut node).await {
+                    Err(Stop::BlockLost) if self.album().excuses.is_lost(inode) => lost.push(inode),
+                    other => other?,
+                },
                 FileKind::Symlink => node.facts.target = self.bytes(Call::ReadLink { inode }).await?,
                 _ => {}
             }
@@ -257,7 +331,7 @@ impl Hands {
             }
             image.0.insert(inode, node);
         }
-        Ok(image)
+        Ok((image, lost))
     }
 
     async fn read_file(&self, attributes: &Attributes, node: &mut Node) -> Result<(), Stop> {
@@ -281,13 +355,9 @@ impl Hands {
         }
     }
 
-    /// Makes one random change to the mounted volume and to its image.
-    async fn change(&mut self, image: &mut Image) -> Result<(), Stop> {
-        let files: Vec<InodeId> = image.files().map(|(inode, _)| inode).collect();
-        if files.is_empty() || self.prng.chance(1, 8) {
-            return self.create(image).await;
-        }
-        let (inode, run, number) = (*self.prng.pick(&files), draw::run(&mut self.prng), self.prng.below(1 << 40));
+    /// Makes one random change to a file and to its image. Returns its handle if it is removed but still open.
+    async fn change(&mut self, image: &mut Image, inode: InodeId) -> Result<Option<HandleId>, Stop> {
+        let (run, number) = (draw::run(&mut self.prng), self.prng.below(1 << 40));
         let (offset, length) = (offset_of(run.start), (run.end - run.start) * SLOT_BYTES);
         let (handle, node) = (self.open(inode, true).await?, image.node(inode));
         let call = match self.prng.below(10) {
@@ -306,12 +376,11 @@ impl Hands {
                 Call::SetXattr { inode, name, value, mode: XattrMode::Set }
             }
             3 => {
-                // Mostly after the close, and otherwise as an orphan.
-                let is_open = self.prng.chance(1, 3);
-                let (unlink, release) = (unlink(image, inode), Call::Release { handle });
-                let [first, second] = if is_open { [unlink, release] } else { [release, unlink] };
-                self.call(first).await?;
-                return self.call(second).await.map(drop);
+                let orphan = self.prng.chance(1, 2).then_some(handle);
+                if orphan.is_none() {
+                    self.call(Call::Release { handle }).await?;
+                }
+                return self.call(unlink(image, inode)).await.map(|_| orphan);
             }
             _ => {
                 let data = fill(number, run);
@@ -320,7 +389,7 @@ impl Hands {
             }
         };
         self.call(call).await?;
-        self.call(Call::Release { handle }).await.map(drop)
+        self.call(Call::Release { handle }).await.map(|_| None)
     }
 
     async fn create(&mut self, image: &mut Image) -> Result<(), Stop> {

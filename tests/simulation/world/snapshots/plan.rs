@@ -27,12 +27,12 @@ pub(crate) async fn take_one(mut hands: Hands) -> Result<(), String> {
     hands.take_main().await?.map(drop).ok_or_else(|| "the snapshot failed".into())
 }
 
-fn pick(hands: &mut Hands, matches: impl Fn(&Member) -> bool) -> Option<Member> {
+pub(crate) fn pick(hands: &mut Hands, matches: impl Fn(&Member) -> bool) -> Option<Member> {
     let members = hands.album().members_where(matches);
     (!members.is_empty()).then(|| hands.prng.pick(&members).clone())
 }
 
-async fn delete(hands: &mut Hands, member: Member) -> Result<(), String> {
+pub(crate) async fn delete(hands: &mut Hands, member: Member) -> Result<(), String> {
     hands.delete(member.id, member.source.is_none().then_some(member.name)).await
 }
 

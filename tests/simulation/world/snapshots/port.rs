@@ -1,5 +1,6 @@
 //! Runs an `async` task without a runtime: it states one want, and the simulator polls it again when that is met.
 
+use crate::Sim;
 use holdfast_client_core::{Call, ClientError, Reply};
 use holdfast_wire::metadata::{Envelope, MetadataError, Response};
 use std::cell::Cell;
@@ -12,7 +13,8 @@ pub(super) enum Want {
     Sleep(Duration),
     /// The present moment, in the order of the clients' history.
     Order,
-    FenceTheDead,
+    /// Something that the task does to the simulator itself.
+    Act(Box<dyn FnOnce(&mut Sim)>),
     /// One attempt of an administrator's request. It gets `Nothing` if it is unanswered.
     Ask {
         server: usize,

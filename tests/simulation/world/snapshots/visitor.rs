@@ -1,5 +1,6 @@
 //! The operator's mount: a client core that makes one call at a time, outside the clients' history.
 
+use crate::metadata::slot_of;
 use crate::net::Body;
 use crate::{Local, Sim};
 use holdfast_client_core::{
@@ -75,7 +76,7 @@ impl Sim {
     fn visitor_effect(&mut self, (actor, now): (Actor, Instant), effect: Effect) {
         match effect {
             Effect::SendMetadata { ticket, server, envelope, deadline } => {
-                let (call, to) = (self.next_call(), self.servers[server.0 as usize - 1].actor);
+                let (call, to) = (self.next_call(), self.servers[slot_of(server)].actor);
                 self.visitor().asked.insert(call, Asked { ticket, to, chunk: None });
                 self.send(actor, to, Body::Ask { call, envelope: Box::new(envelope), patience: deadline.since(now) });
                 self.world.at_local(actor, deadline, Local::CallTimeout { call });
@@ -98,6 +99,8 @@ impl Sim {
                 self.world.at_local(actor, now, Local::Invalidated { event });
             }
             Effect::Notify(Notice::WriteLost { inode, error: ClientError::Damaged }) if self.losses.has_hit(inode) => {}
+            Effect::Notify(Notice::WriteLost { error, .. })
+                if self.operator().album.borrow().excuses.covers(&error) => {}
             Effect::Notify(notice @ (Notice::WriteLost { .. } | Notice::ChangeLost { .. })) => {
                 self.fail(format!("snapshots: {notice:?}"));
             }

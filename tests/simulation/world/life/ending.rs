@@ -1,0 +1,107 @@
+//! The operator's last tasks, after the faults.
+
+use super::{human, volumes};
+use crate::VOLUME;
+use crate::snapshots::album::{Content, Member};
+use crate::snapshots::hands::{Hands, unexpected};
+use crate::snapshots::plan::{delete, pick};
+use holdfast_types::{ShardId, VolumeId};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::health::State;
+use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::snapshot::SnapshotRequest;
+use std::collections::BTreeSet;
+
+/// Writes to every group through a new volume in its set, and reads that back.
+pub(crate) async fn write_everywhere(mut hands: Hands) -> Result<(), String> {
+    // A full disk that holds no group is no finding, but it may get one now.
+    hands.with(|sim| (0..sim.nodes.len()).for_each(|at| sim.free_disk(at))).await;
+    let map = hands.with(|sim| sim.leaders_map()).await.ok_or("shard 0 has no leader")?;
+    for set in map.groups().map(|(group, _)| group.set()).collect::<BTreeSet<_>>() {
+        // A set that no volume uses may have more replicas than the pool has nodes.
+        if let Some(volume) = volumes::create(&mut hands, set.replicas()).await? {
+            hands.write_to_all_groups(&volume, map.formed()).await?;
+            hands.visit(&volume, 0).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Compares every member with its model.
+pub(crate) async fn verify_all(mut hands: Hands) -> Result<(), String> {
+    let members = hands.album().members_where(|_| true);
+    for member in members {
+        hands.verify(&member).await?;
+    }
+    Ok(())
+}
+
+/// Makes the clients' volume a member, as it is or rolled back.
+pub(crate) async fn adopt_main(mut hands: Hands) -> Result<(), String> {
+    hands.fence_the_dead().await;
+    let main = hands.describe(VOLUME).await?.record.id;
+    let member = match pick(&mut hands, |member| member.source == Some(main)) {
+        Some(snapshot) if hands.prng.chance(1, 2) => hands.roll_back(&snapshot).await?,
+        _ => Member { id: main, name: VOLUME.into(), source: None, content: Content::default() },
+    };
+    hands.album().add(member.clone());
+    hands.verify(&member).await
+}
+
+/// Deletes every snapshot and every file, but keeps the volumes. Waits until they count as empty.
+pub(crate) async fn empty_all(mut hands: Hands) -> Result<(), String> {
+    delete_strays(&mut hands).await?;
+    while let Some(snapshot) = pick(&mut hands, |member| member.source.is_some()) {
+        delete(&mut hands, snapshot).await?;
+    }
+    let volumes = hands.album().members_where(|_| true);
+    for volume in volumes {
+        hands.empty(&volume).await?;
+    }
+    loop {
+        hands.sleep(500, 500).await;
+        let Some(AdminAnswer::Usage { volumes, .. }) = hands.ask_server(0, AdminRequest::Usage { name: None }).await
+        else {
+            continue;
+        };
+        // The root is left.
+        let Some(left) = volumes.into_iter().find(|volume| volume.bytes > 0 || volume.inodes > 1) else {
+            return Ok(());
+        };
+        hands.album().awaited = format!("an emptied volume to count as empty: {left:?}");
+    }
+}
+
+/// Deletes what late duplicates of requests have made or brought back, and purges the deleted volumes.
+async fn delete_strays(hands: &mut Hands) -> Result<(), String> {
+    let all = SnapshotRequest::List { volume: None, name: None, after: VolumeId(0) };
+    let lists = (
+        hands.ask_snapshots(all).await.map_err(unexpected)?,
+        hands.command(Request::ListVolumes).await?,
+        hands.command(Request::ListDeleted { after: VolumeId(0) }).await?,
+    );
+    let (Response::Snapshots(snapshots), Response::Volumes(volumes), Response::Deleted(deleted)) = lists else {
+        return Err(unexpected(lists));
+    };
+    let snapshots = snapshots.into_iter().map(|snapshot| (snapshot.id, None));
+    for (id, name) in snapshots.chain(volumes.into_iter().map(|volume| (volume.id, Some(volume.name)))) {
+        if !hands.album().members.contains_key(&id) {
+            hands.delete(id, name).await?;
+        }
+    }
+    for volume in deleted.volumes {
+        let request = Request::PurgeVolume { volume: volume.record.id };
+        hands.ask(ShardId::CLUSTER, request).await.map_err(unexpected)?;
+    }
+    Ok(())
+}
+
+/// Waits until the status is healthy.
+pub(crate) async fn await_health(mut hands: Hands) -> Result<(), String> {
+    let mut servers = human::founders();
+    hands.album().awaited = "a healthy status".into();
+    while State::of(&human::status(&mut hands, &mut servers).await) != State::Healthy {
+        hands.sleep(500, 500).await;
+    }
+    Ok(())
+}

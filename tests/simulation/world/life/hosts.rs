@@ -1,0 +1,141 @@
+//! The hardware of a life: hosts that are off, and disks that are new or full.
+//!
+//! A metadata server's successor runs in its slot, under the id that is [`SLOTS`] higher.
+
+use crate::Sim;
+use crate::metadata::{SLOTS, Server, slot_of};
+use holdfast_journal::MemoryDisk;
+use holdfast_journal::memory::Loss;
+use holdfast_metadata_core::Config;
+use holdfast_sim::{Actor, Fault};
+use holdfast_storage_core::Input;
+use holdfast_store::MemoryTable;
+use holdfast_types::{Incarnation, MemberId, ServerId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// The storage node that the operator may add at any time.
+pub(super) const EXTRA: usize = 4;
+/// The storage node that is kept to replace a lost one.
+pub(super) const SPARE: usize = 5;
+
+#[derive(Debug, Default)]
+pub(crate) struct Hosts {
+    /// Neither the end of a fault nor the healing starts these.
+    off: BTreeSet<Actor>,
+    /// The storage node that never returns.
+    pub(super) lost_node: Option<usize>,
+    /// The metadata servers that are lost or are being removed, until each has a successor.
+    pub(crate) retired: Vec<ServerId>,
+    /// The storage node whose disk is new, and which waits for the operator's consent to use it.
+    pub(super) blank: Option<usize>,
+    /// The storage nodes whose disks are full of other data, each with the last process that was told so.
+    full: BTreeMap<usize, Option<Incarnation>>,
+}
+
+impl Hosts {
+    pub(crate) fn is_off(&self, actor: Actor) -> bool {
+        self.off.contains(&actor)
+    }
+
+    pub(crate) fn is_full(&self, node: usize) -> bool {
+        self.full.contains_key(&node)
+    }
+}
+
+pub(crate) fn address_of(server: ServerId) -> String {
+    format!("m{}:1", slot_of(server))
+}
+
+pub(super) fn successor_of(server: ServerId) -> ServerId {
+    ServerId(server.0 + SLOTS)
+}
+
+/// The configuration of a server whose cluster records its members, and can therefore change them.
+pub(crate) fn with_membership(config: Config) -> Config {
+    let voters = if config.voters.contains(&config.id) { config.voters } else { Vec::new() };
+    let servers = voters.iter().map(|id| (*id, address_of(*id))).collect();
+    Config { voters, servers, incarnation: config.id.0, ..config }
+}
+
+impl Sim {
+    pub(crate) fn keep_spares_off(&mut self) {
+        self.hosts.off.extend([EXTRA, SPARE].map(|at| self.nodes[at].actor));
+    }
+
+    pub(crate) fn switch_off(&mut self, actor: Actor) {
+        self.hosts.off.insert(actor);
+        self.crash_actor(actor, Loss::Power);
+    }
+
+    pub(super) fn switch_on(&mut self, actor: Actor) {
+        if self.hosts.off.remove(&actor) {
+            self.restart_actor(actor);
+        }
+    }
+
+    /// Starts the retired server's successor with an empty directory, unless it has been started.
+    pub(super) fn start_successor(&mut self, old: ServerId) {
+        let at = slot_of(old);
+        if self.servers[at].id == old {
+            let actor = self.servers[at].actor;
+            self.switch_off(actor);
+            self.servers[at] = Server::new(successor_of(old).0, actor, self.seed, self.setup.bug);
+            self.upgrade.server_replaced(actor);
+            self.switch_on(actor);
+        }
+    }
+
+    /// Whether a node's disk can be destroyed without loss, except in groups with one replica.
+    pub(super) fn is_dispensable(&self, at: usize) -> bool {
+        let maps = self.servers.iter().filter_map(|server| Some(server.process.as_ref()?.core.map()));
+        let Some(map) = maps.max_by_key(|map| map.version).filter(|_| self.leader_of(0).is_some()) else {
+            return false;
+        };
+        let is_running = |member: &MemberId| {
+            let process = self.nodes[member.node.0 as usize - 1].process.as_ref();
+            process.is_some_and(|process| process.incarnation == member.incarnation)
+        };
+        let mut own = map.groups().filter(|(_, view)| view.members().any(|member| member.node == self.nodes[at].id));
+        self.nodes[at].process.is_some()
+            && own.all(|(group, view)| {
+                view.in_sync.len() >= map.replicas_of(group) && view.in_sync.iter().all(is_running)
+            })
+    }
+
+    /// Stops a node and gives it an empty disk.
+    pub(super) fn swap_disk(&mut self, at: usize) {
+        self.switch_off(self.nodes[at].actor);
+        (self.nodes[at].disk, self.nodes[at].table) = (MemoryDisk::new(self.prng.next_u64()), MemoryTable::new());
+        self.hosts.blank = Some(at);
+    }
+
+    /// All servers and nodes lose power for a moment.
+    pub(super) fn cut_power(&mut self) {
+        let actors = self.servers.iter().map(|server| server.actor).chain(self.nodes.iter().map(|node| node.actor));
+        for actor in actors.collect::<Vec<_>>() {
+            self.crash_actor(actor, Loss::Power);
+            let back = self.world.now() + Duration::from_millis(self.prng.between(5, 1_500));
+            self.world.schedule_fault(back, Fault::Restart(actor));
+        }
+    }
+
+    pub(super) fn fill_disk(&mut self, at: usize) {
+        self.hosts.full.entry(at).or_default();
+    }
+
+    /// Tells a new process, or one whose disk has just filled, that it has no space.
+    pub(crate) fn watch_space(&mut self, at: usize) {
+        let running = self.nodes[at].process.as_ref().map(|process| process.incarnation);
+        if self.hosts.full.get_mut(&at).is_some_and(|told| std::mem::replace(told, running) != running) {
+            self.node_input(at, Input::Space { disk: crate::node::DISK, low: true });
+        }
+    }
+
+    /// Frees a disk of the other data.
+    pub(super) fn free_disk(&mut self, at: usize) {
+        if self.hosts.full.remove(&at).is_some() {
+            self.node_input(at, Input::Space { disk: crate::node::DISK, low: false });
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The person on call. They read the status as `holdfast admin status` puts it together, and do only what its texts
+//! say. Beyond that, they know only which hosts are gone for good.
+//!
+//! A remedy that is missing or does not work therefore leaves the cluster stuck, and the run fails.
+
+use super::hosts::{SPARE, address_of, successor_of};
+use super::pool;
+use crate::metadata::slot_of;
+use crate::snapshots::hands::Hands;
+use crate::{Phase, Sim};
+use holdfast_metadata_core::health::{Probe, of_probes};
+use holdfast_sim::WorldTime;
+use holdfast_types::{NodeId, ServerId, ShardId};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord, StoragePlace};
+use holdfast_wire::evidence::Risk;
+use holdfast_wire::health::{Finding, Health, State};
+use holdfast_wire::metadata::{Request, Response};
+use std::time::Duration;
+
+/// Attempts at a request, after which the person reads the status again.
+const ATTEMPTS: u64 = 6;
+/// The status may call an ailing cluster healthy for this long. It is several times what noticing a fault takes.
+const NOTICED_WITHIN: Duration = Duration::from_secs(15);
+/// Some people let a cluster without a leader wait for this long, so that it can resume by itself.
+const PATIENCE: Duration = Duration::from_secs(45);
+/// The person gives up data only when every host that can return has been up for this long.
+const HOPE: Duration = Duration::from_secs(20);
+
+/// Reads the status every few seconds and follows it, until the life is over.
+pub(crate) async fn watch(mut hands: Hands) -> Result<(), String> {
+    let (mut servers, mut unnoticed) = (founders(), None::<(String, WorldTime)>);
+    let (patience, mut had_leader) = (*hands.prng.pick(&[Duration::ZERO, PATIENCE]), WorldTime(0));
+    while !hands.album().is_over {
+        hands.sleep(500, 3_000).await;
+        pool::report_blank_disk(&hands).await;
+        let findings = status(&mut hands, &mut servers).await;
+        let (ailment, now) = hands.with(|sim| (sim.ailment(), sim.world.now())).await;
+        unnoticed = match (ailment.filter(|_| State::of(&findings) == State::Healthy), unnoticed) {
+            (Some(ailment), Some((earlier, since))) if ailment == earlier => Some((ailment, since)),
+            (ailment, _) => ailment.map(|ailment| (ailment, now)),
+        };
+        if let Some((ailment, since)) = unnoticed.as_ref().filter(|(_, since)| now.since(*since) > NOTICED_WITHIN) {
+            return Err(format!("the status has been healthy since {since}, although {ailment}"));
+        }
+        if hands.with(|sim| sim.leader_of(0).is_some()).await {
+            had_leader = now;
+        }
+        // Once a change is complete, the operator may begin another.
+        let voters: Vec<_> = servers.iter().filter(|one| one.place == ServerPlace::Voter).map(|one| one.id).collect();
+        hands.with(move |sim| sim.hosts.retired.retain(|old| !voters.contains(&successor_of(*old)))).await;
+        let is_impatient = now.since(had_leader) >= patience;
+        for finding in &findings {
+            let text = format!("{}. {}", finding.summary, finding.action);
+            mend_servers(&mut hands, &text, is_impatient).await;
+            mend_storage(&mut hands, &text).await;
+        }
+        hands.album().findings = findings;
+    }
+    Ok(())
+}
+
+/// The metadata servers in the cluster file.
+pub(super) fn founders() -> Vec<ServerRecord> {
+    (1..=3).map(ServerId).map(|id| ServerRecord { id, address: address_of(id), place: ServerPlace::Voter }).collect()
+}
+
+/// The findings of the leader and of each server. Updates the list of servers, if there is a leader.
+pub(super) async fn status(hands: &mut Hands, servers: &mut Vec<ServerRecord>) -> Vec<Finding> {
+    let (mut findings, mut no_leader) = (Vec::new(), Some("no leader answers"));
+    if let Some(Ok(Response::StatusV2(status))) = hands.try_ask(ShardId::CLUSTER, Request::StatusV2, ATTEMPTS).await {
+        findings = status.extensions.get::<Health>().ok().flatten().unwrap_or_default().findings;
+        (*servers, no_leader) = (status.status.metadata, None);
+    }
+    let mut probes = Vec::new();
+    for record in servers.iter().filter(|record| record.place != ServerPlace::Gone) {
+        let (at, mut probe) = (slot_of(record.id), Probe { record: record.clone(), status: None, waiting: None });
+        if let Some(AdminAnswer::Server(status)) = hands.ask_server(at, AdminRequest::ServerStatus).await
+            && status.id == record.id
+        {
+            probe.status = Some(status);
+            if let Some(AdminAnswer::Admission { waiting }) = hands.ask_server(at, AdminRequest::Admission).await {
+                probe.waiting = waiting;
+            }
+            if let Some(AdminAnswer::Findings(own)) = hands.ask_server(at, AdminRequest::Findings).await {
+                findings.extend(own);
+            }
+        }
+        probes.push(probe);
+    }
+    findings.extend(of_probes(&probes, no_leader));
+    findings
+}
+
+/// Sends a command that the status names. If it fails, the next status names it again.
+async fn run(hands: &mut Hands, request: Request) -> bool {
+    hands.try_ask(ShardId::CLUSTER, request, ATTEMPTS).await.is_some_and(|result| result.is_ok())
+}
+
+async fn mend_servers(hands: &mut Hands, text: &str, is_impatient: bool) {
+    let retired = |sim: &mut Sim| {
+        let (old, slot) = sim.hosts.retired.first().map(|old| (*old, &sim.servers[slot_of(*old)]))?;
+        Some((old, slot.id != old || sim.hosts.is_off(slot.actor)))
+    };
+    let Some((old, is_gone)) = hands.with(retired).await else { return };
+    let (server, address) = (successor_of(old), address_of(old));
+    if is_gone && is_impatient && text.contains(&format!("holdfast admin metadata proceed --without {}`", old.0)) {
+        for at in 0..3 {
+            hands.ask_server(at, AdminRequest::Proceed { without: vec![old] }).await;
+        }
+    }
+    let replaces = is_gone && text.contains(&format!("holdfast admin metadata replace {} ", old.0));
+    if replaces || text.contains("holdfast admin metadata add ID") {
+        run(hands, Request::AddServer { server, address, replaces: replaces.then_some(old) }).await;
+        hands.with(move |sim| sim.start_successor(old)).await;
+    }
+}
+
+async fn mend_storage(hands: &mut Hands, text: &str) {
+    if let Some(lost) = hands.with(|sim| sim.hosts.lost_node).await {
+        let node = NodeId(lost as u64 + 1);
+        if text.contains(&format!("holdfast admin storage replace {} ", node.0)) {
+            let place = StoragePlace::Leaving { successor: Some(NodeId(SPARE as u64 + 1)) };
+            run(hands, Request::PlaceStorage { node, place }).await;
+            hands.with(|sim| sim.switch_on(sim.nodes[SPARE].actor)).await;
+        } else if text.ends_with(&format!("holdfast admin storage remove {}", node.0)) {
+            run(hands, Request::PlaceStorage { node, place: StoragePlace::Leaving { successor: None } }).await;
+        }
+    }
+    if text.contains("create the file `new-disk`") {
+        hands.with(|sim| sim.hosts.blank.take().map(|at| sim.switch_on(sim.nodes[at].actor))).await;
+    }
+    let has_no_hope = |sim: &mut Sim| sim.world.now() > WorldTime::after_start(sim.setup.hostile + HOPE);
+    if text.ends_with("holdfast admin storage recover") {
+        run(hands, Request::RecoverGroups { risk: Risk::Unconfirmed }).await;
+    } else if text.ends_with("holdfast admin storage recover --accept-data-loss") && hands.with(has_no_hope).await {
+        let families = hands.album().families.clone();
+        hands.album().excuses.given_up.extend(families);
+        run(hands, Request::RecoverGroups { risk: Risk::DataLoss }).await;
+    }
+    for at in 0..=SPARE {
+        if text.contains("free those disks of other data") && text.contains(&format!("of storage node {}", at + 1)) {
+            hands.with(move |sim| sim.free_disk(at)).await;
+        }
+        if text.contains("holdfast admin scrub --now") {
+            pool::scrub(hands, at).await;
+        }
+    }
+}
+
+impl Sim {
+    /// A fault that a healthy cluster does not have.
+    fn ailment(&self) -> Option<String> {
+        if let Some(server) = self.servers.iter().find(|server| server.process.is_none())
+            && self.leaders_map()?.servers.contains_key(&server.id)
+        {
+            return Some(format!("{} is down", server.id));
+        }
+        // Until then, a leader that is cut off may have an outdated map.
+        self.degraded().filter(|_| self.phase != Phase::Hostile)
+    }
+}

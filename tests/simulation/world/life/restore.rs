@@ -1,0 +1,81 @@
+//! The loss of all metadata servers, some commands after a backup. `run/restore.rs` looks closer at changed files.
+//!
+//! * Whatever was in the backup and has not changed since is as it was.
+//! * A snapshot that was deleted since is gone, or is as it was.
+//! * A file is unreadable only if it has changed, and `fsck` reports it.
+
+use super::desk::check_tables;
+use super::volumes;
+use crate::Sim;
+use crate::restore::Backup;
+use crate::snapshots::album::{Content, Member};
+use crate::snapshots::hands::{Hands, unexpected};
+use holdfast_types::VolumeId;
+use holdfast_wire::lost_tail::FINDING_PREFIX;
+use holdfast_wire::metadata::Response;
+use holdfast_wire::snapshot::SnapshotRequest;
+
+/// Backs the metadata up, goes on working, and restores it. The model returns to the backup.
+pub(crate) async fn lose_and_restore(mut hands: Hands) -> Result<(), String> {
+    hands.sleep(500, 1_000).await;
+    let backup = hands.with(|sim| sim.back_up_metadata()).await?;
+    let backed_up = hands.album().members.clone();
+    hands.album().changed.clear();
+    let mut hands = volumes::work_after_backup(hands).await?;
+    hands.sleep(1, 2_000).await;
+    hands.with(move |sim| sim.restore_into_one_server(&backup)).await?;
+    // The server starts, and drops the volumes that were purged since the backup.
+    hands.sleep(3_000, 3_000).await;
+    let reported = hands.with(|sim| sim.lost_files()).await?;
+
+    let all = SnapshotRequest::List { volume: None, name: None, after: VolumeId(0) };
+    let listed = match hands.ask_snapshots(all).await {
+        Ok(Response::Snapshots(listed)) => listed,
+        other => return Err(unexpected(other)),
+    };
+    let mut album = hands.album();
+    let kept = std::mem::take(&mut album.members);
+    for member in backed_up.into_values() {
+        // A purged volume returns without its data, and is deleted as a stray.
+        if kept.contains_key(&member.id) || listed.iter().any(|snapshot| snapshot.id == member.id) {
+            let changed = album.changed.iter().filter(|(volume, _)| *volume == member.id).map(|(_, inode)| *inode);
+            let changed: Vec<_> = changed.collect();
+            if reported.iter().any(|finding| finding.starts_with(&format!("{FINDING_PREFIX}{}:", member.name))) {
+                album.excuses.lost_in_restore.extend(changed.iter().map(|inode| (member.id, *inode)));
+            }
+            let content = if changed.is_empty() { member.content.clone() } else { unsettled(&member) };
+            changed.into_iter().for_each(|inode| content.doubt(inode));
+            album.add(Member { content, ..member });
+        }
+    }
+    Ok(())
+}
+
+fn unsettled(member: &Member) -> Content {
+    member.content.get().map(Content::with_files_of).unwrap_or_default()
+}
+
+impl Sim {
+    fn restore_into_one_server(&mut self, backup: &Backup) -> Result<(), String> {
+        self.lose_metadata();
+        for at in 1..self.servers.len() {
+            self.hosts.retired.push(self.servers[at].id);
+            self.switch_off(self.servers[at].actor);
+        }
+        self.restore_metadata(backup).map(drop)
+    }
+
+    /// The findings of the table check, which may only be lost files.
+    fn lost_files(&self) -> Result<Vec<String>, String> {
+        let check = check_tables(&self.servers[0].tables[0], &self.servers[0].tables[1]);
+        match check.failed.as_ref().or(check.findings.iter().find(|finding| !finding.starts_with(FINDING_PREFIX))) {
+            Some(finding) => Err(format!("after the restore, the table check finds: {finding}")),
+            None => Ok(check.findings),
+        }
+    }
+
+    /// A metadata server that has no successor yet.
+    pub(crate) fn short_of_servers(&self) -> Option<String> {
+        self.hosts.retired.first().map(|server| format!("{server} has no successor"))
+    }
+}

@@ -1,0 +1,113 @@
+//! Runs a whole life, and ends it with its checks:
+//!
+//! 1. Every volume and snapshot equals its model, unless the status has reported its loss.
+//! 2. The checks of every run hold.
+//! 3. In half of the lives, the first check also holds after the metadata is lost and restored.
+//! 4. Every group takes writes.
+//! 5. Once all files and snapshots are deleted, no volume counts any space, and no disk stores any.
+//! 6. The status is healthy.
+//! 7. Once all volumes are deleted, no row is left.
+
+use super::{Failure, Outcome, PROGRESS_WITHIN, SLICE, judged};
+use crate::Sim;
+use crate::faults::Mix;
+use crate::life::{ending, human, pool, restore, volumes};
+use crate::setup::Setup;
+use crate::snapshots::hands::Hands;
+use crate::snapshots::plan;
+use holdfast_sim::WorldTime;
+use holdfast_types::InjectedBug;
+use holdfast_types::prng::Prng;
+use holdfast_wire::build::Build;
+use std::time::Duration;
+
+/// As [`super::run`], with an operator that gives every administrative command.
+///
+/// # Errors
+/// [`Failure`]: a check has failed.
+pub fn run_life(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    let mut prng = Prng::new(seed).fork(0x11fe);
+    let upgrades = prng.chance(1, 4);
+    judged(Sim::new(seed, draw_setup(Setup::random(seed, bug), &mut prng), keep), |sim| {
+        if upgrades {
+            sim.plan_upgrade(Build::RELEASE_0_2);
+        }
+        sim.keep_spares_off();
+        sim.hire_operator();
+        sim.spawn(human::watch);
+        sim.spawn(volumes::manage);
+        sim.spawn(pool::manage);
+        sim.spawn(plan::take_snapshots);
+        sim.begin_all();
+        sim.live().map_err(|reason| format!("{reason}{}", sim.last_status()))
+    })
+}
+
+fn draw_setup(usual: Setup, prng: &mut Prng) -> Setup {
+    let (calls, hostile_ms) = (*prng.pick(&[0, 600, 600]), prng.between(40_000, 80_000));
+    Setup {
+        calls,
+        hostile: Duration::from_millis(hostile_ms),
+        think_ms: hostile_ms * 3 * usual.slots as u64 / 600,
+        nodes: 6,
+        out_after: Duration::from_secs(*prng.pick(&[5, 20, 600])),
+        records_servers: true,
+        rots: true,
+        // The operator replaces disks, and knows what that may cost.
+        restores: false,
+        // Under all faults at once, few commands complete.
+        mix: prng.chance(2, 3).then(|| Mix::draw(prng, usual.flavour, Duration::from_secs(4))),
+        ..usual
+    }
+}
+
+impl Sim {
+    fn live(&mut self) -> Result<(), String> {
+        while !self.phase_done()? || !self.is_finalized() {
+            if self.world.now() > WorldTime::after_start(self.setup.hostile + 5 * PROGRESS_WITHIN) {
+                return Err("the cluster does not settle".into());
+            }
+            self.advance(SLICE)?;
+        }
+        self.await_all_but_human()?;
+        self.complete(ending::verify_all)?;
+        self.until_gone(|sim| sim.degraded().or_else(|| sim.away_from_home()))?;
+        self.quiesce()?;
+        self.check_end()?;
+        self.complete(ending::adopt_main)?;
+        if self.prng.chance(1, 2) {
+            self.complete(restore::lose_and_restore)?;
+            self.until_gone(|sim| sim.degraded().or_else(|| sim.short_of_servers()))?;
+            self.complete(ending::verify_all)?;
+        }
+        self.complete(volumes::use_schedule)?;
+        self.complete(ending::write_everywhere)?;
+        self.complete(ending::empty_all)?;
+        self.until_gone(Self::stored_leftover)?;
+        self.complete(ending::await_health)?;
+        self.operator().album.borrow_mut().is_over = true;
+        self.delete_members()?;
+        self.count();
+        let issued = self.operator().album.borrow().issued;
+        self.totals.issued = issued;
+        Ok(())
+    }
+
+    fn complete(&mut self, task: impl AsyncFnOnce(Hands) -> Result<(), String> + 'static) -> Result<(), String> {
+        self.spawn(task);
+        self.await_all_but_human()
+    }
+
+    fn await_all_but_human(&mut self) -> Result<(), String> {
+        self.until_gone(|sim| {
+            let operator = sim.operator.as_ref().filter(|operator| operator.tasks() > 1)?;
+            Some(format!("the operator still waits, lastly for {}", operator.album.borrow().awaited))
+        })
+    }
+
+    fn last_status(&mut self) -> String {
+        let album = self.operator().album.borrow();
+        let lines = album.findings.iter().map(|finding| format!("\n  status: {}. {}", finding.summary, finding.action));
+        lines.collect()
+    }
+}

@@ -1,0 +1,46 @@
+//! The errors and losses that a life has brought about, and which the operator's mount may therefore meet.
+
+use holdfast_client_core::ClientError;
+use holdfast_types::{InodeId, SetId, VolumeId};
+use holdfast_wire::namespace::{NamespaceError, VolumeRecord};
+use std::collections::BTreeSet;
+
+#[derive(Default)]
+pub(crate) struct Excuses {
+    /// The volumes that have had a limit.
+    pub(crate) limited: BTreeSet<VolumeId>,
+    pub(crate) was_pool_full: bool,
+    /// The files that changed between a metadata backup and its restore, and that `fsck` reports as lost, by volume.
+    pub(crate) lost_in_restore: BTreeSet<(VolumeId, InodeId)>,
+    /// The families that existed when the status reported groups as lost, and a person gave those up.
+    pub(crate) given_up: BTreeSet<VolumeId>,
+    /// What the operator has mounted last.
+    pub(super) mounted: Option<VolumeRecord>,
+}
+
+impl Excuses {
+    /// Whether a call on the mount may fail in this way.
+    pub(super) fn covers(&self, error: &ClientError) -> bool {
+        let Some(volume) = &self.mounted else { return false };
+        match error {
+            ClientError::Namespace(NamespaceError::Quota) => self.limited.contains(&volume.id),
+            other => other.is_out_of_space() && self.was_pool_full,
+        }
+    }
+
+    /// Whether a restore has lost files of the mount.
+    pub(super) fn has_lost_files(&self) -> bool {
+        self.mounted.as_ref().is_some_and(|volume| self.lost_in_restore.iter().any(|(id, _)| *id == volume.id))
+    }
+
+    /// Whether a restore may have lost this file of the mount.
+    pub(super) fn is_lost(&self, inode: InodeId) -> bool {
+        self.mounted.as_ref().is_some_and(|volume| self.lost_in_restore.contains(&(volume.id, inode)))
+    }
+
+    /// Whether the mount's data was reported as lost. A life destroys the last copy only of a volume with one replica.
+    pub(super) fn is_given_up(&self) -> bool {
+        let family = self.mounted.as_ref().map(VolumeRecord::family);
+        family.is_some_and(|family| self.given_up.contains(&family) && SetId::of(family).replicas() == Some(1))
+    }
+}
