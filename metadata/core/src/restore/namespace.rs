@@ -86,13 +86,16 @@ impl<'a> Namespace<'a> {
         if self.change(|txn| txn.level())? < to { self.apply(VolumesCommand::RaiseLevel { to }) } else { Ok(()) }
     }
 
-    /// Gives a root to each volume that was never mounted before the backup, so that its counters leap too.
+    /// Gives a root to each volume that was never mounted before the backup, so that its counters leap too. Gives the
+    /// others their current names, under which `fsck` reports lost files: an undeletion renames only in shard 0.
     pub(super) fn make_roots(&mut self, volumes: &[VolumeRecord], leap: Leap) -> Result<(), RestoreError> {
         let stamp = self.stamp;
         for record in volumes {
             let key = volume::key(record.id);
             let made = self.change(|txn| {
-                if txn.get_raw(&key)?.is_some() {
+                if let Some(mut row) = txn.get::<VolumeRow>(&key)? {
+                    row.record.name.clone_from(&record.name);
+                    txn.put(key.clone(), &row);
                     return Ok(None);
                 }
                 make_root(txn, record, stamp);
