@@ -224,22 +224,6 @@ fn a_majority_resumes_after_a_power_cut_unless_it_was_rolled_back() {
     assert!(failure.reason.contains("applied an entry of"), "{}", failure.reason);
 }
 
-/// Whole lives pass their checks, and between them they issue every kind of administrative request with success.
-#[test]
-fn lives_recover_and_issue_every_administrative_request() {
-    let mut totals = Totals::default();
-    for seed in 1..=40 {
-        if totals.issued.missing().is_empty() {
-            break;
-        }
-        match holdfast_simulation::run_life(seed, None, 0) {
-            Ok(outcome) => totals.add(&outcome.totals),
-            Err(failure) => panic!("cargo xtask sim --life --seeds 1 --from {seed}: {}", failure.reason),
-        }
-    }
-    assert_eq!(totals.issued.missing(), Vec::<&str>::new(), "the operator of tests/simulation/world/life lacks these");
-}
-
 /// Regression: a zombie renews before the leader has swept its leases, and a file that it cached is removed. The leader
 /// panicked.
 #[test]

@@ -1,7 +1,7 @@
 //! The kinds of request that a life must issue, and how often each has succeeded.
 //!
 //! Every match is exhaustive. A new request compiles only once it is listed, and one that is listed as `issued` fails
-//! the test of lives until the operator sends it.
+//! a run of many lives until the operator sends it.
 
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::metadata::Request;
