@@ -195,7 +195,7 @@ mod tests {
         cloned.branch_from(VolumeId(10), VolumeId(12)).unwrap();
         [10, 11].into_iter().for_each(|id| cloned.remove(VolumeId(id)));
         let (clone, readers) = (cloned.layer(VolumeId(12)).unwrap().0, Readers::new(cloned));
-        let purge = |layers| erase(&readers, Layer(2), false, &stored(layers));
+        let purge = |layers: &[(u64, u32)]| erase(&readers, Layer(2), false, &stored(layers));
         assert_eq!(purge(&[(0, 1), (clone, 0)]), [Change::DeleteChunk { chunk: key(0) }], "it still hides a version");
         assert_eq!(purge(&[(clone, 0)]), [Change::DeleteChunk { chunk: key(clone) }]);
         assert_eq!(purge(&[(clone, 1)]), [], "the clone has written its own version");
