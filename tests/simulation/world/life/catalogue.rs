@@ -28,7 +28,7 @@ catalogue! {
             ServerStatus CheckBegin CheckPoll ListChunks ScrubStatus ScrubNow BackupBegin BackupJoin BackupRows
             BackupEnd ListFiles HeldMap UpgradeStatus ReportMount Admission Proceed ReportPaths Findings Events Usage
             ReportDisks Traffic Authority Authorize ReportAudit HeldFamilies ListVersions
-            ListDamage FindPaths
+            ListDamage FindPaths ListNumberedChunks
         ]
         others: []
     }
@@ -50,7 +50,7 @@ catalogue! {
         others: [Seal]
     }
     kind_of_schedule(ScheduleRequest) {
-        issued: [List Targets SetTarget Jobs Finish Purged Forget]
+        issued: [List Targets SetTarget Jobs Finish Purged Forget Repositories SetRepository TargetTasks SetTargetTask]
         others: []
     }
 }

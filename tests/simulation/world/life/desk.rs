@@ -104,6 +104,7 @@ impl Sim {
             | AdminRequest::HeldMap
             | AdminRequest::HeldFamilies
             | AdminRequest::ListDamage
+            | AdminRequest::ListNumberedChunks { .. }
             | AdminRequest::ListVersions { .. }
             | AdminRequest::ScrubStatus
             | AdminRequest::ScrubNow => return None,
@@ -132,6 +133,13 @@ impl Sim {
             AdminRequest::HeldFamilies => Some(AdminAnswer::Families(self.nodes[at].families.clone())),
             AdminRequest::ListVersions { member, group, range } => {
                 self.list_versions(member, group, range).ok().map(AdminAnswer::Versions)
+            }
+            AdminRequest::ListNumberedChunks { member, group, .. } if member.incarnation == process.incarnation => {
+                let numbered = replicas::list(&process.store, group).ok()?.into_iter().map(|found| {
+                    let (chunk, length, digest) = (found.chunk, found.length, found.digest);
+                    (ChunkFacts { chunk, length, digest, damaged: false }, found.number)
+                });
+                Some(AdminAnswer::NumberedChunks(numbered.collect()))
             }
             AdminRequest::ListDamage => {
                 let damaged = process.store.reader().damaged(PAGE_ROWS).into_iter().map(|(group, chunk, block)| {

@@ -47,6 +47,7 @@ pub(super) async fn fsck(hands: &mut Hands) -> Result<(), String> {
     let (member, at) = (view.primary, view.primary.node.0 as usize - 1);
     hands.ask_node(at, AdminRequest::HeldFamilies).await;
     hands.ask_node(at, AdminRequest::ListVersions { member, group, range: KeyRange::ALL }).await;
+    hands.ask_node(at, AdminRequest::ListNumberedChunks { member, group, range: KeyRange::ALL, limit: 1_000 }).await;
     let request = AdminRequest::ListChunks { member, group, range: KeyRange::ALL, limit: 1_000, verify: true };
     let Some(AdminAnswer::Chunks(chunks)) = hands.ask_node(at, request).await else { return Ok(()) };
     let inodes: Vec<_> = chunks.iter().map(|facts| (facts.chunk.volume, facts.chunk.inode)).collect();

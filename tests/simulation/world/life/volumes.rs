@@ -95,6 +95,15 @@ pub(crate) async fn manage(mut hands: Hands) -> Result<(), String> {
 pub(crate) async fn use_schedule(mut hands: Hands) -> Result<(), String> {
     let volume = create(&mut hands, None).await?.ok_or("no volume was created")?;
     schedule(&mut hands, &volume).await?;
+    let (name, target) = (String::from("default"), Target { url: "/backups".into(), ..Target::default() });
+    for request in [
+        ScheduleRequest::SetTargetTask { name: name.clone(), task: Task::Verification, rules: None },
+        ScheduleRequest::SetRepository { name, target, repository: None },
+        ScheduleRequest::TargetTasks,
+        ScheduleRequest::Repositories,
+    ] {
+        ask_schedules(&mut hands, request).await?;
+    }
     hands.sleep(3_000, 3_000).await;
     run_schedules(&mut hands).await?;
     delete(&mut hands, volume).await?;
