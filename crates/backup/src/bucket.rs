@@ -282,14 +282,18 @@ async fn read_config(store: &dyn Store) -> Result<(Option<Config>, Vec<&'static 
 
 /// Makes a repository need the key `new` instead of that in `options`. A call that was interrupted can be repeated.
 pub async fn change_key(store: &dyn Store, options: &Options, new: &[u8]) -> Result<()> {
-    let config = read_config(store).await?.0.ok_or_else(|| options.not_found(store.url(), None))?;
+    let (config, bad) = read_config(store).await?;
+    let config = config.ok_or_else(|| options.not_found(store.url(), None))?;
     let (old, new) = (options.key.clone(), new.to_vec());
     let change = move || match config.with_key(old.as_deref(), &new) {
         Err(_) if config.key_changes() > 0 && config.unlock(Some(&new)).is_ok() => Ok(config),
         changed => changed,
     };
     let changed = compute(usize::MAX, change).await??;
-    for path in CONFIGS {
+    // A torn write must not hit the only sound copy.
+    let mut paths = CONFIGS;
+    paths.sort_by_key(|path| !bad.contains(path));
+    for path in paths {
         store.put(path, changed.encode()).await?;
     }
     if read_config(store).await? == (Some(changed), Vec::new()) {

@@ -300,8 +300,12 @@ impl Pass {
     }
 
     async fn segments(self: &Arc<Self>, stat: &Stat, unchanged: Option<Inode>, trail: &Trail) -> Result<Steps> {
+        // A stamp shows a write that has left the times and the checksums as they were.
+        let is_unwritten = |index| {
+            self.stamp(stat, index).is_none_or(|now| self.previous.unchanged_segment(stat.inode, index, now).is_some())
+        };
         if let Some(unchanged) = unchanged
-            && self.previous.segments(unchanged).all(|segment| self.is_stored(&segment))
+            && self.previous.segments(unchanged).all(|segment| self.is_stored(&segment) && is_unwritten(segment.index))
         {
             let (pass, stat) = (Arc::clone(self), stat.clone());
             return Ok(Box::new(
