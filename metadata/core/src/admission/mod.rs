@@ -19,6 +19,8 @@
 //! * A server stops waiting for a silent peer only if the operator says so, or if the witnesses agree (`resume`).
 
 mod history;
+#[cfg(test)]
+mod model;
 mod notice;
 mod resume;
 mod roster;

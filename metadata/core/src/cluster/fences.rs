@@ -5,6 +5,7 @@ use super::{Cluster, snapshots};
 use crate::api::ticks;
 use crate::replica::Replica;
 use crate::replies::{Asker, Waiter};
+use crate::tables::cluster::GroupRow;
 use holdfast_types::limits::{DRIFT_MARGIN, NODE_TTL};
 use holdfast_types::{InjectedBug, Instant, MapVersion, NodeId, SessionId, SetId, VolumeId};
 use holdfast_wire::metadata::MetadataError;
@@ -112,23 +113,30 @@ fn is_settled(live: Liveness<'_>, version: MapVersion, volume: Option<VolumeId>)
     first_unsettled(live, version, volume).is_none()
 }
 
+/// The map version that each node of a group must have acknowledged before a fence in map `version` holds there.
+pub(super) fn acknowledgements_needed(
+    row: &GroupRow,
+    version: MapVersion,
+) -> impl Iterator<Item = (NodeId, MapVersion)> + '_ {
+    row.view.members().map(move |member| (member.node, version.max(row.changed)))
+}
+
 fn first_unsettled(live: Liveness<'_>, version: MapVersion, volume: Option<VolumeId>) -> Option<NodeId> {
     let machine = live.machine;
     let set = set_of(machine, volume);
     for (group, row) in machine.groups.iter().filter(|(group, _)| set.is_none_or(|set| group.set() == set)) {
-        let needed =
-            if live.config.bugs.has(InjectedBug::PeersNotAwaited) { version } else { version.max(row.changed) };
-        for member in row.view.members() {
-            let heard = live.heard().get(&member.node);
+        for (node, needed) in acknowledgements_needed(row, version) {
+            let needed = if live.config.bugs.has(InjectedBug::PeersNotAwaited) { version } else { needed };
+            let heard = live.heard().get(&node);
             if heard.is_some_and(|heard| heard.acknowledged_for(volume) >= needed) {
                 continue;
             }
             // A primary that may acknowledge alone stops by itself once it loses contact, so wait out its timeout.
             let alone = machine.min_in_sync(group) == 1;
-            if alone && live.silent_for(member.node) > ticks(NODE_TTL) + ticks(DRIFT_MARGIN) {
+            if alone && live.silent_for(node) > ticks(NODE_TTL) + ticks(DRIFT_MARGIN) {
                 continue;
             }
-            return Some(member.node);
+            return Some(node);
         }
     }
     None

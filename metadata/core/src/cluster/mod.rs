@@ -18,6 +18,8 @@ mod families;
 mod fences;
 mod formation;
 mod gone;
+#[cfg(test)]
+mod group_model;
 pub(crate) mod groups;
 mod growth;
 mod heard;
@@ -47,6 +49,8 @@ pub(crate) mod space;
 mod status;
 mod steps;
 mod subscribers;
+#[cfg(test)]
+mod takeover_model;
 mod uptime;
 pub(crate) mod views;
 mod volumes;
@@ -251,24 +255,15 @@ impl Cluster {
 
     /// Records a group's last writable view if its `next` view takes no writes, and drops the record if it does.
     fn note_last_writable(&mut self, txn: &mut Txn<'_>, group: GroupId, next: &View, steps: &[ViewStep]) {
-        let needed = self.min_in_sync(group);
-        let is_writable = |view: &View| view.in_sync.len() >= needed;
         let before = &self.groups.get(group).expect("the group's view is being changed").view;
-        if is_writable(next) {
-            if self.last_writable.remove(&group).is_some() {
-                txn.remove(rows::last_writable(group));
-            }
-            return;
+        let row =
+            views::next_last_writable(self.last_writable.get(&group), (before, next), steps, self.min_in_sync(group));
+        if let Some(row) = row.filter(|_| self.level() >= Level::V2) {
+            txn.put(rows::last_writable(group), &row);
+            self.last_writable.insert(group, row);
+        } else if self.last_writable.remove(&group).is_some() {
+            txn.remove(rows::last_writable(group));
         }
-        if is_writable(before) && self.level() >= Level::V2 {
-            self.last_writable.insert(group, LastWritableRow { epoch: before.epoch, members: before.in_sync.clone() });
-        }
-        let Some(row) = self.last_writable.get_mut(&group) else { return };
-        if steps.iter().any(|step| matches!(step, ViewStep::Reform { .. } | ViewStep::Replace { .. })) {
-            row.members.retain(|old| next.in_sync.iter().all(|new| home(*new) != home(*old)));
-            row.members.extend(&next.in_sync);
-        }
-        txn.put(rows::last_writable(group), row);
     }
 
     /// Whether a storage node has seen a newer map or a later epoch than this state has issued.

@@ -5,6 +5,7 @@
 //! * A disk appears in a view at most once, regardless of incarnation.
 
 use crate::command::{ViewStep, home};
+use crate::tables::cluster::LastWritableRow;
 use holdfast_types::{DiskId, MemberId, NodeId};
 use holdfast_wire::map::View;
 
@@ -75,6 +76,29 @@ fn reform(view: &mut View, members: &[MemberId]) {
     view.syncing.retain(|other| !came_back.iter().any(|new| home(*new) == home(*other)));
     view.in_sync = came_back;
     view.primary = primary.unwrap_or(view.in_sync[0]);
+}
+
+/// The record of a group's last writable view, after `steps` have led from `before` to `next`.
+pub(super) fn next_last_writable(
+    recorded: Option<&LastWritableRow>,
+    (before, next): (&View, &View),
+    steps: &[ViewStep],
+    min_in_sync: usize,
+) -> Option<LastWritableRow> {
+    let is_writable = |view: &View| view.in_sync.len() >= min_in_sync;
+    if is_writable(next) {
+        return None;
+    }
+    let mut row = if is_writable(before) {
+        LastWritableRow { epoch: before.epoch, members: before.in_sync.clone() }
+    } else {
+        recorded?.clone()
+    };
+    if steps.iter().any(|step| matches!(step, ViewStep::Reform { .. } | ViewStep::Replace { .. })) {
+        row.members.retain(|old| next.in_sync.iter().all(|new| home(*new) != home(*old)));
+        row.members.extend(&next.in_sync);
+    }
+    Some(row)
 }
 
 /// Injected bug: a syncing member replaces a removed primary.

@@ -85,7 +85,7 @@ impl GroupRow {
 impl Row for GroupRow {}
 
 /// A group's last view with enough in-sync members to accept writes. Exists only while the group has too few.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct LastWritableRow {
     pub(crate) epoch: Epoch,
     /// The in-sync members, each of which held every acknowledged write. If the group has since restarted from a disk,
