@@ -79,6 +79,16 @@ async fn only_the_changed_segments_of_a_file_are_read() {
 }
 
 #[tokio::test]
+async fn a_write_that_only_the_stamp_shows_is_backed_up() {
+    let (process, mut volume) = (World::new(4 << 20).open().await, Volume::new());
+    let file = volume.file("table", &noise(0, 4 << 20));
+    cost(&process, &volume).await;
+    volume.touch(file).write(5, b"new");
+    assert_eq!(cost(&process, &volume).await.1, 1 << 20);
+    assert!(newest_holds(&process, &volume).await);
+}
+
+#[tokio::test]
 async fn a_change_of_few_small_files_costs_little_although_all_were_read() {
     const FILES: u64 = 5000;
     const SIZE: u64 = 2048;
