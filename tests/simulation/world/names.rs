@@ -534,13 +534,7 @@ impl Names {
         let Some(floor) = self.unanswered((session, sequence, answered_below)) else { return };
         let Some(row) = self.live(session) else { return };
         let (read_only, caching) = (row.read_only, row.caching);
-        let waits = |file: &Inode| {
-            let elsewhere = file.bounds.iter().any(|(holder, bound)| *holder != session && *bound > file.size);
-            file.trim.is_some() || !caching && elsewhere
-        };
-        if let Mutation::Reserve { inode, generation, .. } = mutation
-            && self.inodes.get(inode).is_some_and(|file| file.generation == generation.0 && waits(file))
-        {
+        if self.waits(session, caching, mutation) {
             // The session waits and retries.
             return;
         }
@@ -558,6 +552,26 @@ impl Names {
         }
         self.floors.insert(session, floor);
         self.first.insert((session, sequence), (index, result));
+    }
+
+    /// Whether a reservation or a truncation must wait for the end of its file.
+    fn waits(&mut self, session: SessionId, caching: bool, mutation: &Mutation) -> bool {
+        let is_reserved_elsewhere = |file: &Inode| {
+            !caching && file.bounds.iter().any(|(holder, bound)| *holder != session && *bound > file.size)
+        };
+        match mutation {
+            Mutation::Reserve { inode, generation, .. } => self.inodes.get(inode).is_some_and(|file| {
+                file.generation == generation.0 && (file.trim.is_some() || is_reserved_elsewhere(file))
+            }),
+            Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. } => {
+                self.level_3
+                    && set.size.is_some()
+                    && self.live(session).is_some_and(|row| !row.read_only)
+                    && self.may_truncate(session, caching, *inode, set).is_ok()
+                    && self.inodes.get(inode).is_some_and(is_reserved_elsewhere)
+            }
+            _ => false,
+        }
     }
 
     /// Gives a resumed session the write leases for its replay.
