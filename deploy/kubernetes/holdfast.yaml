@@ -886,7 +886,10 @@ spec:
             # Each server mounts only its own files from the Secret.
             - { name: config, mountPath: /etc/holdfast, subPathExpr: $(POD_NAME), readOnly: true }
             - { name: data, mountPath: /var/lib/holdfast }
+            # Scheduled backups keep their lists of files here.
+            - { name: temporary, mountPath: /var/tmp }
       volumes:
+        - { name: temporary, emptyDir: {} }
         - name: config
           secret:
             secretName: holdfast-metadata

@@ -58,7 +58,9 @@ impl Kubelets {
     fn volumes(&self, pod: &Pod<'_>) -> Vec<(PathBuf, String)> {
         let container = &pod.spec()["containers"][0];
         let mounts = container["volumeMounts"].as_array().expect("mounts").iter();
+        // The host's own `/var/tmp` stands in for that empty directory.
         mounts
+            .filter(|mount| mount["mountPath"] != "/var/tmp")
             .map(|mount| {
                 let at = self.folder.join(&pod.name).join(mount["name"].as_str().expect("a name"));
                 std::fs::create_dir_all(&at).expect("made");
