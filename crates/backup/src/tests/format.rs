@@ -96,7 +96,8 @@ async fn repositories_of_format_1_verify_restore_and_accept_backups() {
         let [_, mut volume] = history();
         volume.file("new", b"data");
         let created = process.back_up(&volume).await.unwrap();
-        assert_eq!(created.bytes_read, 4, "it builds on the old backups");
+        assert_eq!(created.bytes_read, 4 + 4 * 4096 + 10, "the old backups have no stamps for the large file");
+        assert_eq!(process.back_up(&volume).await.unwrap().bytes_read, 0);
         assert_eq!(process.prune(&ids).await.unwrap().removed.len(), 2);
         assert!(process.holds(created.backup.id, &volume).await, "{key}");
     }
