@@ -161,8 +161,11 @@ fn attribute_offsets_match_the_kernels_layout() {
     assert_eq!((u64_at(0), u32_at(8)), (2, 500_000_000));
     assert_eq!((u64_at(16), u64_at(24), u64_at(32)), (0x1122, 1025, 3));
     assert_eq!((u64_at(40) as i64, u64_at(48), u64_at(56), u32_at(64)), (-1, 2, 3, 7));
-    assert_eq!((u32_at(76), u32_at(80), u32_at(84), u32_at(88), u32_at(92)), (libc::S_IFREG | 0o4755, 3, 4, 5, 6));
+    assert_eq!((u32_at(76), u32_at(80), u32_at(84), u32_at(88), u32_at(92)), (libc::S_IFREG | 0o4755, 3, 4, 5, 0));
     assert_eq!(u32_at(96), crate::attrs::BLOCK_SIZE_SHOWN);
+    // Only a device shows its number. That field of a regular file marks lost bytes.
+    let device = Attributes { kind: FileKind::CharDevice, ..attributes() };
+    assert_eq!(encode::answer(Answer::Attributes(device, Duration::ZERO)).body[92..96], 6u32.to_ne_bytes());
 }
 
 #[test]
