@@ -117,6 +117,8 @@ def freeze(lockstep, calls, reads, host, delay, seconds):
 
 def take_over(lockstep, calls, writes, host, delay):
     """A host makes calls and freezes. What another host then writes and syncs must survive its waking (P4)."""
+    # A process cannot start in a mount that has been fenced.
+    lockstep.agents.call(call(auditor(host), "describe_descriptors"))
     for step in calls:
         lockstep.call(step)
     writes = [step for step in writes if step.host != host and step.host in lockstep.hosts]
