@@ -153,7 +153,7 @@ pub enum BackupCommand {
     },
     /// Give an encrypted repository a new key or passphrase, without rewriting its data. Needs no cluster.
     ///
-    /// Whoever has the old key and an old copy of the file holdfast-backup.json can still decrypt all backups there,
+    /// The old key together with an old copy of the file holdfast-backup.json can still decrypt all backups there,
     /// including later ones. If it is interrupted, run it again.
     ChangeKey {
         #[command(flatten)]

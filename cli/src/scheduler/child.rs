@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! scheduler ── one Order on stdin, which is closed to cancel ──▶ child
-//!           ◀── a Report on stdout four times a second ───────── which exits once nobody reads them
+//!           ◀── a Report on stdout four times a second ───────── which exits once the scheduler is gone
 //! ```
 //! Both ends are the same build, so these messages may change freely.
 
@@ -29,8 +29,8 @@ use tokio::sync::watch;
 const REPORT_EVERY: Duration = Duration::from_millis(250);
 /// How long a cancelled child may clean up.
 const CLEANUP: Duration = Duration::from_secs(5);
-/// How long a request of the child waits for a leader.
-const TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a request of the scheduler or of a child waits for a leader.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Serialize, Deserialize)]
 struct Order {

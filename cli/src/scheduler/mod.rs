@@ -18,7 +18,7 @@ mod verification;
 pub use child::run as run_backup;
 
 use anyhow::{Context, Result};
-use child::Supervision;
+use child::{Supervision, TIMEOUT};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress, Schedules, Snapshots, TlsFiles};
 use holdfast_metadata_server::config::Config;
 use holdfast_metadata_server::{Listening, Mandate};
@@ -32,8 +32,6 @@ use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// How long a request waits for a leader.
-const TIMEOUT: Duration = Duration::from_secs(15);
 /// The time between two requests for open runs, and the pause after an error.
 const POLL: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_secs(5);

@@ -1,6 +1,6 @@
 //! Finds and replaces the lost markers of backups.
 //!
-//! A backup has a manifest and two markers. Whoever leaves a manifest with fewer has said why beforehand: a backup by its
+//! A backup has a manifest and two markers. A command that leaves fewer has recorded why beforehand: a backup by its
 //! marker in [`Folder::Running`], a prune by one in [`Folder::Aborted`] or [`Folder::Removed`]. Anything else is a loss.
 //!
 //! Invariant: no backup is deleted because a marker is absent, unless its manifest or its data is damaged too.

@@ -106,7 +106,7 @@ pub(crate) struct Album {
     pub(crate) counts: Counts,
     pub(crate) issued: Issued,
     pub(crate) excuses: Excuses,
-    /// The life's last checks have passed, and nobody needs to watch the status.
+    /// The life's last checks have passed, so the operator stops watching the status.
     pub(crate) is_over: bool,
     /// The last status, and what a task has last had to wait for. They explain a failure.
     pub(crate) findings: Vec<Finding>,

@@ -265,7 +265,7 @@ impl Hands {
         let (content, is_known) = (Content::with_files_of(&image), member.content.get().is_some());
         self.album().add(Member { content: content.clone(), ..member.clone() });
         for inode in lost.into_iter().filter(|_| !is_known) {
-            // Nobody knows what it should contain.
+            // The model does not know its contents.
             self.touch(member, &content, inode);
             self.call(unlink(&mut image, inode)).await?;
         }
