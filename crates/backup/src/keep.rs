@@ -23,13 +23,17 @@ pub fn sort(backups: &mut [Backup]) {
 }
 
 /// The backups of one volume that rules do not keep. `keeps` says for each of some backups whether the rules keep it.
-/// They are asked about all backups, and about the complete ones alone. Both lists are oldest first.
+/// They are asked about all backups, and about the confirmed, complete ones alone. All lists are oldest first.
 pub fn unkept(backups: &[&Backup], keeps: impl Fn(&[&Backup]) -> Vec<bool>) -> Vec<BackupId> {
-    let complete: Vec<&Backup> =
-        backups.iter().copied().filter(|backup| !backup.is_partial() && !backup.is_unconfirmed).collect();
-    let mut kept = BTreeSet::new();
-    for some in [backups, &complete] {
-        kept.extend(some.iter().zip(keeps(some)).filter(|(_, is_kept)| *is_kept).map(|(backup, _)| backup.id));
+    let kept_among = |is_member: &dyn Fn(&Backup) -> bool| -> BTreeSet<BackupId> {
+        let some: Vec<&Backup> = backups.iter().copied().filter(|backup| is_member(backup)).collect();
+        some.iter().zip(keeps(&some)).filter(|(_, is_kept)| *is_kept).map(|(backup, _)| backup.id).collect()
+    };
+    let is_certain = |backup: &Backup| !backup.is_partial() && !backup.is_unconfirmed;
+    let mut kept = &kept_among(&|_| true) | &kept_among(&is_certain);
+    // An unconfirmed backup may be about to be aborted, or may only have lost its marker.
+    for doubtful in backups.iter().filter(|backup| backup.is_unconfirmed && !backup.is_partial()) {
+        kept.extend(kept_among(&|backup| is_certain(backup) || backup.id == doubtful.id).get(&doubtful.id));
     }
     backups.iter().map(|backup| backup.id).filter(|id| !kept.contains(id)).collect()
 }
@@ -139,6 +143,16 @@ mod tests {
         backups[2].origin.volume = "its former name".into();
         backups[4].is_unconfirmed = true;
         backups[5..].iter_mut().for_each(|backup| backup.set_unread(1));
-        assert_eq!(kept(Keep { last: 1, daily: 7, ..Keep::default() }, &backups), [0, 1, 3, 6]);
+        assert_eq!(kept(Keep { last: 1, daily: 7, ..Keep::default() }, &backups), [0, 1, 3, 4, 6]);
+    }
+
+    #[test]
+    fn a_backup_that_has_lost_its_confirmation_is_displaced_only_by_a_confirmed_complete_one() {
+        let mut backups: Vec<Backup> = (0..3).map(|id| backup(id, 0)).collect();
+        backups[..2].iter_mut().for_each(|backup| backup.is_unconfirmed = true);
+        backups[2].set_unread(1);
+        assert_eq!(kept(Keep::default(), &backups), [0, 1, 2]);
+        backups[1].is_unconfirmed = false;
+        assert_eq!(kept(Keep::default(), &backups), [1, 2]);
     }
 }

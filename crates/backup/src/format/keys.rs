@@ -22,6 +22,10 @@ const SALT_BYTES: usize = 16;
 
 /// Random bytes from the operating system.
 pub fn random<const N: usize>() -> [u8; N] {
+    #[cfg(test)]
+    if let Some(bytes) = seeded::next() {
+        return bytes;
+    }
     let mut bytes = [0; N];
     aws_lc_rs::rand::fill(&mut bytes).expect("the system has a source of randomness");
     bytes
@@ -135,4 +139,24 @@ impl Keys {
 fn one_time_key(cipher: &[u8; 32], salt: &[u8; SALT_BYTES]) -> (LessSafeKey, Nonce) {
     let key = UnboundKey::new(&AES_256_GCM, blake3::keyed_hash(cipher, salt).as_bytes()).expect("it has 256 bits");
     (LessSafeKey::new(key), Nonce::assume_unique_for_key([0; 12]))
+}
+
+/// Lets a test fix the names of objects, so that a failing seed fails again.
+#[cfg(test)]
+pub mod seeded {
+    use holdfast_types::prng::Prng;
+    use std::cell::RefCell;
+
+    thread_local! {
+        static SOURCE: RefCell<Option<Prng>> = const { RefCell::new(None) };
+    }
+
+    /// From now on, this thread's random bytes follow from `seed`.
+    pub fn start(seed: u64) {
+        SOURCE.set(Some(Prng::new(seed)));
+    }
+
+    pub(super) fn next<const N: usize>() -> Option<[u8; N]> {
+        SOURCE.with_borrow_mut(|source| source.as_mut().map(|prng| std::array::from_fn(|_| prng.below(256) as u8)))
+    }
 }

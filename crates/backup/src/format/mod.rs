@@ -12,6 +12,8 @@ mod segment;
 mod tree;
 
 pub use config::Config;
+#[cfg(test)]
+pub use keys::seeded;
 pub use keys::{Id, Keys, random};
 pub use manifest::{Backup, Manifest, Origin, VolumeKey};
 pub use names::{BackupId, CONFIGS, Folder, PACK_BYTES_MAX, PackName, RunId, RunName};

@@ -1,11 +1,9 @@
 //! Two clusters share a repository. Their backups, restores, prunes and verifies interleave and die, their volumes are
 //! replaced under the same name, and the store fills up, refuses and delays requests, and loses and damages objects.
-//!
-//! A seed fixes the schedule, but not the objects' names.
 
 use super::model::{Volume, noise};
 use super::world::{Process, Running, Trouble, World};
-use crate::format::CONFIGS;
+use crate::format::{CONFIGS, seeded};
 use crate::{ABANDON_AFTER, Backup, BackupId, Error, Keep, Live, Origin, Result, VolumeKey};
 use holdfast_types::prng::Prng;
 use holdfast_types::{ClusterId, VolumeId};
@@ -209,6 +207,7 @@ impl Life {
 async fn each_volume_keeps_its_last_backup_and_each_complete_backup_restores() {
     let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1000 } else { 25 };
     for seed in 0..seeds {
+        seeded::start(!seed);
         let live = [1, 2].map(|id| (VolumeKey { cluster: ClusterId(id << 96), id: VolumeId(1) }, Volume::new()));
         let mut life = Life { seed, prng: Prng::new(seed), world: World::new(10_000), live, known: Arc::default() };
         life.world.open().await;

@@ -199,6 +199,7 @@ impl<T: Send + 'static> Running<T> {
     pub async fn run(&mut self, steps: u64) -> Option<T> {
         let paused = self.0.allow(steps);
         tokio::select! {
+            biased;
             result = &mut self.1 => Some(result.unwrap()),
             () = paused => None,
         }
