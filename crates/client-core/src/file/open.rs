@@ -39,6 +39,8 @@ pub(crate) struct OpenState {
     is_recorded_writer: bool,
     /// The cluster has part of what the present writers have changed.
     is_exposed: bool,
+    /// The first of the present writers found the file as an earlier one had created and closed it: empty.
+    was_closed_empty: bool,
     /// The cluster has a change that is newer than the last `close`, and the number of the last write before that.
     has_unclosed_change: bool,
     closed_to: u64,
@@ -55,6 +57,7 @@ impl OpenState {
             record: Record::No,
             is_recorded_writer: false,
             is_exposed: false,
+            was_closed_empty: false,
             has_unclosed_change: false,
             closed_to: 0,
             in_flight: None,
@@ -114,6 +117,16 @@ impl OpenState {
     pub(super) fn remove(&mut self, write: bool, now: Instant) {
         (self.handles, self.writers, self.closed_at) = (self.handles - 1, self.writers - u32::from(write), now);
         self.is_exposed &= self.has_writers();
+        self.was_closed_empty &= self.has_writers();
+    }
+
+    /// The newest writer has opened an existing file that never had content.
+    pub fn on_found_unwritten(&mut self) {
+        self.was_closed_empty |= self.writers == 1;
+    }
+
+    pub(super) fn was_closed_empty(&self) -> bool {
+        self.was_closed_empty
     }
 
     /// A change of the content leaves the mount. That lasts until the last writer is gone, because a `close` does not

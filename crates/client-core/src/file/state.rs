@@ -141,11 +141,21 @@ impl File {
             return false;
         }
         // An empty file was created or truncated for this content, perhaps through another descriptor.
-        if self.open.is_exposed() || self.stored_end() == 0 {
-            return true;
+        self.stored_end() == 0 || !self.changes_at_once(request_bytes)
+    }
+
+    /// Whether the empty content is that of an earlier `close`, and one write replaces it.
+    pub fn fills_at_once(&self, request_bytes: u64) -> bool {
+        self.open.was_closed_empty() && self.stored_end() == 0 && self.changes_at_once(request_bytes)
+    }
+
+    /// Whether all that the present writers have changed becomes visible in one step.
+    fn changes_at_once(&self, request_bytes: u64) -> bool {
+        if self.open.is_exposed() {
+            return false;
         }
         let dirty = self.data.dirty();
-        let Some(start) = dirty.start_above(0) else { return false };
+        let Some(start) = dirty.start_above(0) else { return true };
         let end = dirty.end();
         // Storage applies one write whole. A flush is cut at a multiple of `request_bytes`, and at the reservation.
         let is_one_write = dirty.bytes() == end - start
@@ -155,7 +165,7 @@ impl File {
         // An overwrite shows when it is stored, and an append when the size covers it.
         let is_overwrite = end <= self.stored_end() && self.surviving_size() == self.stored_end();
         let is_append = start >= self.stored_end();
-        !(is_one_write && (is_overwrite || is_append))
+        is_one_write && (is_overwrite || is_append)
     }
 
     /// Whether a sync of the mount waits for it. What `fsync` has covered is durable even if its size is uncommitted.

@@ -110,7 +110,8 @@ pub(super) fn send_batch(cx: &mut Mount) {
     let (is_awaited, is_in_round) = (cx.awaits_batches() || cx.log.has_requests(), cx.staging.is_in_round());
     // What a round has stored has lingered before the round.
     let has_lingered = !is_in_round && cx.staging.has_stored() && stage::sendable(cx) > 0;
-    let is_urgent = is_awaited || has_lingered || (!is_in_round && cx.log.is_full(cx.config.early_changes));
+    let is_full = !is_in_round && cx.log.is_full(cx.config.early_changes) && !stage::awaits_close(cx);
+    let is_urgent = is_awaited || has_lingered || is_full;
     if !cx.log_linger.ends(&mut cx.sink, is_urgent) {
         return;
     }

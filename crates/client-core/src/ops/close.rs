@@ -31,7 +31,8 @@ pub(super) fn flush(cx: &mut Mount, id: CallId, handle: HandleId) {
 
 fn close_writer(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
     cx.files.get_mut(inode).into_iter().for_each(|file| file.open.on_close(file.data.last_number()));
-    if is_torn_by_crash(cx, inode) && !stage::on_close(cx, inode) {
+    let fills_at_once = cx.files.get(inode).is_some_and(|file| file.fills_at_once(cx.config.request_bytes));
+    if is_torn_by_crash(cx, inode) && !stage::on_close(cx, inode) && !fills_at_once {
         if let Some(error) = sync::take_loss(cx, inode, Some(handle), true) {
             return cx.sink.report_loss(id, error);
         }

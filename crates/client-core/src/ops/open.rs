@@ -188,6 +188,9 @@ fn finish(cx: &mut Mount, id: CallId, mut attributes: Attributes, at: LogIndex, 
     let (inode, handle) = (attributes.inode, add_handle(cx, &mut attributes, at, mode));
     if mode.write {
         cx.leases.note_use(inode, Use::Write);
+        if attributes.size == 0 && attributes.mtime == attributes.btime {
+            cx.files.get_mut(inode).into_iter().for_each(|file| file.open.on_found_unwritten());
+        }
     }
     let keep_cache = match cx.leases.rights(inode).has(Rights::OPEN) {
         // Pages from before the grant may be older than other hosts' writes.

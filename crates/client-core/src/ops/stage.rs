@@ -97,14 +97,22 @@ pub(super) fn sendable(cx: &mut Mount) -> usize {
     count
 }
 
-/// Begins a round, unless one is in flight or no file waits for one. Returns whether it did.
+/// Whether the next operation waits for its file's `close`. No later one can be committed before that.
+pub(super) fn awaits_close(cx: &Mount) -> bool {
+    let next = cx.log.next_changes().next().and_then(EarlyChange::empties);
+    next.is_some_and(|inode| matches!(wait_of(cx, inode), Wait::Close(_)))
+}
+
+/// Begins a round, unless one is in flight or too few files wait for one. Returns whether it did.
 pub(super) fn begin_round(cx: &mut Mount) -> bool {
     if cx.staging.is_in_round() || !cx.staging.has_content() {
         return false;
     }
     let due = cx.staging.inodes().filter(|inode| wait_of(cx, *inode) == Wait::Round);
     let inodes: Vec<InodeId> = due.take(EARLY_CHANGES_MAX).collect();
-    if inodes.is_empty() {
+    // Behind an open file, such as git's index during a checkout, a small round costs a commit and gains no time.
+    let least = if awaits_close(cx) { EARLY_CHANGES_MAX } else { 1 };
+    if inodes.len() < least {
         return false;
     }
     cx.staging.begin_round(&inodes);

@@ -115,6 +115,39 @@ fn a_create_waits_for_the_close_but_not_while_a_call_waits_for_it() {
 }
 
 #[test]
+fn files_behind_an_open_one_are_staged_together() {
+    let mut world = early(1, false);
+    let (_, index) = create(&mut world, "index");
+    let mutations = world.service.mutations;
+    for number in 0..10 {
+        put(&mut world, &number.to_string(), &[7; SMALL]);
+        world.run_for(Duration::from_millis(20));
+    }
+    close(&mut world, index);
+    assert_always(&mut world, "9", &[None, Some(&[7; SMALL])]);
+    assert!(world.service.mutations - mutations <= 3, "{} requests", world.service.mutations - mutations);
+}
+
+#[test]
+fn close_does_not_wait_for_one_write_to_a_file_that_was_created_and_closed_empty() {
+    // Whether a truncation has emptied it, the size of the write, and whether `close` waits.
+    for (is_truncated, size, waits) in [(false, SMALL, false), (false, LARGE, true), (true, SMALL, true)] {
+        let mut world = early(1, false);
+        let (inode, _) = put(&mut world, "f", &vec![1; usize::from(is_truncated)]);
+        world.run_for(Duration::from_secs(3));
+        if is_truncated {
+            let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
+            world.ask(Call::SetAttributes { inode, set }).expect("truncated");
+            world.run_for(Duration::from_secs(3));
+        }
+        let (handle, data) = (open(&mut world, inode), vec![7; size]);
+        write(&mut world, handle, 0, &data);
+        assert_eq!(close(&mut world, handle), waits, "{size} bytes");
+        assert_always(&mut world, "f", &[Some(&[]), Some(&data)]);
+    }
+}
+
+#[test]
 fn later_changes_of_names_do_not_overtake_a_new_files_content() {
     let (mut world, data) = (early(1, false), [7; SMALL]);
     put(&mut world, "temporary", &data);
