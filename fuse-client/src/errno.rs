@@ -41,7 +41,7 @@ pub fn of_namespace(error: NamespaceError) -> Errno {
         NamespaceError::Quota => Errno::DQUOT,
         NamespaceError::NameTooLong => Errno::NAMETOOLONG,
         NamespaceError::ReadOnly => Errno::ROFS,
-        NamespaceError::Stale => Errno::STALE,
+        NamespaceError::Stale | NamespaceError::Moved => Errno::STALE,
         NamespaceError::Deadlock => Errno::DEADLK,
         NamespaceError::TooManyLocks => Errno::NOLCK,
         NamespaceError::Busy => Errno::BUSY,

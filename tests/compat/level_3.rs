@@ -22,6 +22,7 @@ fn messages_of_level_3_keep_their_encoding() {
     let mut fixtures = Fixtures::load("0.3.0");
     fixtures.check("envelope.raise-level-3", &crate::samples::envelope(Request::RaiseLevel { to: Level::V3 }));
     guards(&mut fixtures);
+    conditional_removals(&mut fixtures);
     growth(&mut fixtures);
     lost_blocks(&mut fixtures);
     heartbeats(&mut fixtures);
@@ -48,6 +49,15 @@ fn repositories(fixtures: &mut Fixtures) {
         &[ScheduleRequest::TargetTasks, set(Task::Verification), set(Task::MetadataBackup)],
     );
     fixtures.check("schedule.repositories", &ScheduleAnswer::Repositories([("name".into(), "id".into())].into()));
+}
+
+fn conditional_removals(fixtures: &mut Fixtures) {
+    use holdfast_wire::namespace::{NamespaceError, RenameMode};
+    let (parent, found) = (InodeId(7), InodeId(8));
+    let name = holdfast_types::FileName::new(b"d".as_slice()).expect("a name");
+    fixtures.check("mutation.remove-found-directory", &Mutation::RemoveFoundDirectory { parent, name, found });
+    fixtures.check("rename-mode.replace-found", &RenameMode::ReplaceFound(found));
+    fixtures.check("error.moved", &NamespaceError::Moved);
 }
 
 fn guards(fixtures: &mut Fixtures) {

@@ -102,6 +102,10 @@ class Lockstep:
         if resolved is None:
             return None
         step, slots = resolved
+        view = slots["views"].get(step.get("view"))
+        is_timed = view is not None and rules.stores_set_the_time_at_write_back(step, view[0])
+        if is_timed:
+            self.publish_stores()
         self._prepare(step, slots)
         found = (perform or self.agents.call)(step)
         if self.is_allowed_refusal(step, slots, found):
@@ -119,6 +123,8 @@ class Lockstep:
             found = self._converge(step, slots, found, expected)
         self._clocks.check(found, self.volume.mounts[step.host].options)
         self._mappings.after(step, slots, expected)
+        if is_timed:
+            self.publish_stores()
         self.streams.after(step, expected)
         return expected
 

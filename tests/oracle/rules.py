@@ -67,6 +67,11 @@ def mappings_follow_within_a_second(step, has_just_locked):
     return step.name in ("load", "map_privately") and not has_just_locked
 
 
+def stores_set_the_time_at_write_back(step, file):
+    """The tester calls `msync` around a store into a file whose `mtime` it compares."""
+    return step.name == "store" and file.mtime < CLOCK_NS_MIN
+
+
 def sendfile_follows_within_a_second(step):
     """The tester calls `fstat` before a transfer that it cannot repeat."""
     return step.name in ("send", "copy")

@@ -168,6 +168,9 @@ pub enum Call {
         parent: InodeId,
         /// Its name.
         name: FileName,
+        /// The directory that the caller has found there. From feature level 3, the call fails with `Moved` if that
+        /// one now has another name. `RenameMode::ReplaceFound` does the same for a rename.
+        found: Option<InodeId>,
     },
     /// Renames. A replaced inode that is open here stays usable. Reply: `Done`.
     Rename {

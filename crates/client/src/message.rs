@@ -120,6 +120,7 @@ fn inode_of_mutation(mutation: &Mutation) -> Option<InodeId> {
         | Mutation::Link { parent: inode, .. }
         | Mutation::Unlink { parent: inode, .. }
         | Mutation::RemoveDirectory { parent: inode, .. }
+        | Mutation::RemoveFoundDirectory { parent: inode, .. }
         | Mutation::Rename { from_parent: inode, .. }
         | Mutation::SetAttributes { inode, .. }
         | Mutation::Resize { inode, .. }

@@ -89,7 +89,7 @@ impl Client {
 
     /// [`Call::RemoveDirectory`]
     pub async fn remove_directory(&self, parent: InodeId, name: FileName) -> Result<(), ClientError> {
-        expect!(self, Call::RemoveDirectory { parent, name }, Reply::Removed(_) => ())
+        expect!(self, Call::RemoveDirectory { parent, name, found: None }, Reply::Removed(_) => ())
     }
 
     /// [`Call::Rename`]

@@ -47,7 +47,7 @@ impl EarlyChange {
         match &self.mutation {
             Mutation::Reserve { .. } => level >= Level::V2,
             Mutation::Create { .. } => self.inode != InodeId(0),
-            Mutation::Rename { mode: RenameMode::Whiteout { .. }, .. } => false,
+            Mutation::Rename { mode: RenameMode::Whiteout { .. } | RenameMode::ReplaceFound(_), .. } => false,
             Mutation::Unlink { .. } | Mutation::RemoveDirectory { .. } | Mutation::Rename { .. } => true,
             Mutation::SetAttributes { set, .. } => set.size.is_none_or(|size| size == 0 && level >= Level::V3),
             Mutation::Rewrite { .. } => level >= Level::V3,

@@ -198,6 +198,9 @@ pub enum RenameMode {
         /// Its group; a set-group-id directory overrides it.
         gid: u32,
     },
+    /// `Replace`, where the caller has found this directory at the target. Fails as
+    /// [`Mutation::RemoveFoundDirectory`] does. Needs feature level 3.
+    ReplaceFound(InodeId),
 }
 
 impl RenameMode {
@@ -627,6 +630,16 @@ pub enum Mutation {
         /// The new content.
         content: Staged,
     },
+    /// `RemoveDirectory`, where the caller has found a directory under the name. Fails with `Moved` if that directory
+    /// now has another name: the caller's kernel would mark it as removed. Answer: `Removed`.
+    RemoveFoundDirectory {
+        /// Directory it is in.
+        parent: InodeId,
+        /// Its name.
+        name: FileName,
+        /// The directory that the caller has found.
+        found: InodeId,
+    },
 }
 
 /// Maximum files in one [`Mutation::PublishAll`]. Estimated to apply in a few milliseconds.
@@ -695,6 +708,9 @@ impl Mutation {
     pub fn level_3_feature(&self) -> Option<&'static str> {
         match self {
             Self::Guard { .. } => Some("guarding an open file"),
+            Self::RemoveFoundDirectory { .. } | Self::Rename { mode: RenameMode::ReplaceFound(_), .. } => {
+                Some("a conditional removal")
+            }
             Self::Regain(_) => Some("replaying buffered changes"),
             Self::Stage { .. } | Self::Rewrite { .. } | Self::Create { node: NewNode::Written(_), .. } => {
                 Some("staging a file's content")
@@ -994,6 +1010,9 @@ pub enum NamespaceError {
     /// ETXTBSY: one host would write to a program that another runs. Only `AwaitAccess` is answered with it.
     #[error("in use as a program")]
     TextBusy,
+    /// ESTALE: the directory that a removal has found now has another name.
+    #[error("moved meanwhile")]
+    Moved,
 }
 
 /// A volume.

@@ -149,6 +149,11 @@ impl Places {
         lock(&self.0).places.get(&directory).cloned()
     }
 
+    /// The directory that the kernel has at a place.
+    pub fn at(&self, place: &Place) -> Option<InodeId> {
+        lock(&self.0).directories.get(place).copied()
+    }
+
     /// Whether the kernel is known to have a directory below another parent than this.
     pub fn has_other_parent(&self, directory: InodeId, parent: InodeId) -> bool {
         lock(&self.0).parents.get(&directory).is_some_and(|known| *known != parent)

@@ -65,7 +65,7 @@ pub mod ring {
 pub mod set {
     numbers!(u32:
         MODE = 1, UID = 1 << 1, GID = 1 << 2, SIZE = 1 << 3, ATIME = 1 << 4, MTIME = 1 << 5, HANDLE = 1 << 6,
-        ATIME_NOW = 1 << 7, MTIME_NOW = 1 << 8, KILL_SET_IDS = 1 << 11,
+        ATIME_NOW = 1 << 7, MTIME_NOW = 1 << 8, CTIME = 1 << 10, KILL_SET_IDS = 1 << 11,
     );
 }
 

@@ -291,8 +291,8 @@ fn rename<'a>(opcode: u32, body: &mut Cursor<'a>) -> Option<Operation<'a>> {
 fn new_attributes(body: &mut Cursor<'_>) -> Option<NewAttributes> {
     let (valid, _) = (body.u32()?, body.u32()?);
     let (handle, size, _owner) = (body.u64()?, body.u64()?, body.u64()?);
-    let (atime, mtime, _ctime) = (body.u64()?, body.u64()?, body.u64()?);
-    let (atime_nanos, mtime_nanos, _ctime_nanos) = (body.u32()?, body.u32()?, body.u32()?);
+    let (atime, mtime, ctime) = (body.u64()?, body.u64()?, body.u64()?);
+    let (atime_nanos, mtime_nanos, ctime_nanos) = (body.u32()?, body.u32()?, body.u32()?);
     let (mode, _, uid, gid) = (body.u32()?, body.u32()?, body.u32()?, body.u32()?);
     let has = |bit: u32| valid & bit != 0;
     let time = |present: u32, now: u32, seconds: u64, nanos: u32| {
@@ -305,6 +305,7 @@ fn new_attributes(body: &mut Cursor<'_>) -> Option<NewAttributes> {
         size: has(set::SIZE).then_some(size),
         atime: time(set::ATIME, set::ATIME_NOW, atime, atime_nanos),
         mtime: time(set::MTIME, set::MTIME_NOW, mtime, mtime_nanos),
+        ctime: has(set::CTIME).then(|| timestamp(ctime, ctime_nanos)),
         handle: has(set::HANDLE).then_some(handle),
         kill_set_ids: has(set::KILL_SET_IDS),
     })

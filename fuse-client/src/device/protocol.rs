@@ -56,6 +56,8 @@ pub struct NewAttributes {
     pub atime: Option<SetTime>,
     /// Modification time.
     pub mtime: Option<SetTime>,
+    /// The kernel's own change time, which it sends with a write-back cache. No call can set it.
+    pub ctime: Option<holdfast_types::Timestamp>,
     /// The handle, if the call used an open file (`ftruncate`).
     pub handle: Option<u64>,
     /// The caller lacks the privilege to keep set-id bits when the size changes.

@@ -101,10 +101,16 @@ impl<V: Volume> FileSystem<V> {
     }
 
     pub(super) fn set_attributes(self: &Arc<Self>, reply: Reply, caller: Caller, inode: InodeId, new: &NewAttributes) {
-        let wanted = *new;
+        let (wanted, right) = (*new, Right::to_set(new));
         let change = move |fs: &Arc<Self>, reply| fs.change_attributes(reply, caller, inode, &wanted);
         self.unless_undoing_write(reply, inode, new, move |fs, reply| {
-            fs.if_still_owner(reply, inode, Right::to_set(&wanted), change);
+            // The write-back of earlier stores would replace the new time. A truncation blocks write-back, and with
+            // a write-back cache the kernel sets the times itself.
+            if wanted.mtime.is_some() && wanted.size.is_none() && !fs.writes_back() {
+                fs.after_mapped_stores(inode, move |fs| fs.if_still_owner(reply, inode, right, change));
+            } else {
+                fs.if_still_owner(reply, inode, right, change);
+            }
         });
     }
 
@@ -343,6 +349,6 @@ pub(super) fn acl_of(name: &[u8]) -> Option<bool> {
 
 /// True if nothing is to be changed.
 pub(super) fn is_empty(new: &NewAttributes) -> bool {
-    let NewAttributes { mode, uid, gid, size, atime, mtime, handle: _, kill_set_ids: _ } = new;
+    let NewAttributes { mode, uid, gid, size, atime, mtime, ctime: _, handle: _, kill_set_ids: _ } = new;
     mode.is_none() && uid.is_none() && gid.is_none() && size.is_none() && atime.is_none() && mtime.is_none()
 }

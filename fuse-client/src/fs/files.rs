@@ -98,7 +98,7 @@ impl<V: Volume> FileSystem<V> {
                     fs.guard_program(reply, (handle, flags), move |fs, reply| {
                         let pass = fs.pass();
                         let (number, hints) = fs.record_open(&pass, &reply, &attributes, handle, flags, keep_cache);
-                        let pins = fs.retries.opened(reply.pid());
+                        let pins = fs.retries.end(reply.pid());
                         reply.finish(Ok(Answer::Opened(number, hints)));
                         drop(pass);
                         pins.into_iter().for_each(|pin| fs.release_handle(pin));
@@ -242,7 +242,7 @@ impl<V: Volume> FileSystem<V> {
     }
 
     /// `lseek(2)` with `SEEK_DATA` or `SEEK_HOLE`; the kernel handles the other kinds. Dirty mapped pages are not
-    /// holes, so a thread that serves no request first makes the kernel write them back.
+    /// holes.
     pub(super) fn seek(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: u64, offset: u64, whence: u32) {
         let seek = match whence.cast_signed() {
             libc::SEEK_DATA => Seek::Data,
@@ -250,20 +250,29 @@ impl<V: Volume> FileSystem<V> {
             _ => return reply.error(Errno::INVAL),
         };
         let call = Call::Seek { handle: HandleId(handle), offset, seek };
-        let then = |fs: &Arc<Self>, reply: Reply| {
+        self.after_mapped_stores(inode, move |fs| {
             fs.ask(reply, call, |_, reply, answered| match answered {
                 Answered::Position(Some(at)) => reply.finish(Ok(Answer::Offset(at))),
                 Answered::Position(None) => reply.error(Errno::NXIO),
                 _ => unexpected(reply),
             });
-        };
+        });
+    }
+
+    /// Calls `then` once the kernel has written back a file's mapped pages, which it does as it drops all pages. That
+    /// takes a thread that serves no request.
+    pub(super) fn after_mapped_stores(
+        self: &Arc<Self>,
+        inode: InodeId,
+        then: impl FnOnce(&Arc<Self>) + Send + 'static,
+    ) {
         let Some(threads) = self.cache.threads().filter(|_| self.handles.may_be_mapped(inode)) else {
-            return then(self, reply);
+            return then(self);
         };
         let fs = self.clone();
         threads.start(move |kernel| {
             kernel.forget_inode(inode);
-            then(&fs, reply);
+            then(&fs);
         });
     }
 

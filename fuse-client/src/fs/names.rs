@@ -134,22 +134,25 @@ impl<V: Volume> FileSystem<V> {
 
     pub(super) fn remove_directory(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
         let Some((name, reply)) = name_of(name, reply) else { return };
-        self.remove(reply, parent, &name.clone(), Call::RemoveDirectory { parent, name });
+        let found = self.victim(parent, &name, reply.pid());
+        self.remove(reply, parent, &name.clone(), Call::RemoveDirectory { parent, name, found });
     }
 
     fn remove(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &FileName, call: Call) {
         let changing = self.cache.changes(parent, name);
         self.if_removal_was_checked(reply, parent, name, move |fs, reply| {
             fs.ask(reply, call, |fs, reply, answered| {
-                fs.removed(answered);
+                fs.removed(answered, reply.pid());
                 reply.done();
                 drop(changing);
             });
         });
     }
 
-    /// Keeps the attributes of a removed inode, which may still be open or be a working directory.
-    fn removed(&self, answered: Answered) {
+    /// Keeps the attributes of a removed inode, which may still be open or be a working directory. Ends the
+    /// thread's retry.
+    fn removed(self: &Arc<Self>, answered: Answered, thread: u32) {
+        self.retries.end(thread).into_iter().for_each(|handle| self.release_handle(handle));
         if let Answered::Removed(Some(gone)) = answered {
             self.cache.known().gone(gone);
         }
@@ -166,7 +169,7 @@ impl<V: Volume> FileSystem<V> {
         let Some((from_name, reply)) = name_of(from.1, reply) else { return };
         let Some((to_name, reply)) = name_of(to.1, reply) else { return };
         let mode = match flags {
-            0 => RenameMode::Replace,
+            0 => self.victim(to.0, &to_name, reply.pid()).map_or(RenameMode::Replace, RenameMode::ReplaceFound),
             libc::RENAME_NOREPLACE => RenameMode::NoReplace,
             libc::RENAME_EXCHANGE => RenameMode::Exchange,
             _ if flags & !libc::RENAME_NOREPLACE == libc::RENAME_WHITEOUT => {
@@ -183,7 +186,7 @@ impl<V: Volume> FileSystem<V> {
         let call = Call::Rename { from_parent: from.0, from_name, to_parent: to.0, to_name, mode };
         let renamed = move |fs: &Arc<Self>, reply: Reply, answered| {
             let _changing = changing;
-            fs.removed(answered);
+            fs.removed(answered, reply.pid());
             let (from, to, is_exchange) = places;
             // No recall follows if the new name has no lease.
             if fs.cache.places().renamed(from, to, is_exchange) && fs.volume.cache_ttl().is_zero() {

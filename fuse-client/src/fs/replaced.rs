@@ -5,13 +5,15 @@
 //! succeed: it *pins* what the retry looks up before it replies. A call that meets no such race pays nothing.
 //!
 //! A removed directory needs no retry. It was empty, so every name in it gives `ENOENT`.
+//!
+//! After an `rmdir`, or a rename over a directory, the kernel marks the directory that it had looked up as dead
+//! (`S_DEAD`). If another host has moved that one away meanwhile, the call must fail and be repeated instead.
 
 use super::retries::Hold;
 use super::state::unexpected;
 use super::waiting::Patience;
 use super::{FileSystem, Volume};
 use crate::device::{Caller, Reply};
-use crate::errno;
 use holdfast_client::{Call, ClientError, HandleId, OpenMode, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, SetAttributes};
@@ -47,7 +49,7 @@ type Found = Result<Answered, ClientError>;
 type Then<V> = Box<dyn FnOnce(&Arc<FileSystem<V>>, Reply, Found) + Send>;
 
 pub(super) fn is_gone(error: &ClientError) -> bool {
-    errno::of_client(error) == Errno::STALE
+    matches!(error, ClientError::Stale | ClientError::Namespace(NamespaceError::Stale))
 }
 
 impl<V: Volume> FileSystem<V> {
@@ -79,6 +81,7 @@ impl<V: Volume> FileSystem<V> {
     pub(super) fn unless_gone(&self, if_gone: IfGone, thread: u32, result: Found) -> Found {
         match (&result, if_gone) {
             (Err(error), IfGone::NotFound) if is_gone(error) => return Err(NamespaceError::NotFound.into()),
+            (Err(ClientError::Namespace(NamespaceError::Moved)), _) => self.expect_retry(thread),
             (Err(error), IfGone::Retry) if is_gone(error) => self.expect_retry(thread),
             _ => {}
         }
@@ -89,6 +92,15 @@ impl<V: Volume> FileSystem<V> {
     pub(super) fn expect_retry(&self, thread: u32) {
         self.retries.begin(thread);
         self.cache.gone_stale.notify_one();
+    }
+
+    /// The directory that the kernel will mark as dead if this name is removed, unless that needs no check or the
+    /// kernel would not repeat the call.
+    pub(super) fn victim(&self, parent: InodeId, name: &FileName, thread: u32) -> Option<InodeId> {
+        if self.volume.is_exclusive() || self.retries.is_retrying(thread) {
+            return None;
+        }
+        self.cache.places().at(&(parent, name.clone()))
     }
 
     /// Looks a name up. In a retry, the file or symbolic link that it finds stays usable.

@@ -96,8 +96,8 @@ impl Retries {
         })
     }
 
-    /// Ends the retry of a thread that has opened its file. Returns the handles to release.
-    pub fn opened(&self, thread: u32) -> Vec<HandleId> {
+    /// Ends the retry of a thread whose call has succeeded. Returns the handles to release.
+    pub fn end(&self, thread: u32) -> Vec<HandleId> {
         if !self.is_used() || thread == 0 {
             return Vec::new();
         }

@@ -82,7 +82,9 @@ fn needs(call: &Call) -> Vec<(InodeId, Need)> {
         Call::Create { parent, .. } | Call::CreateUnnamed { parent, .. } | Call::Link { parent, .. } => {
             (parent, Need::Bits(WRITE | SEARCH))
         }
-        Call::Unlink { parent, name } | Call::RemoveDirectory { parent, name } => (parent, Need::Remove(name.clone())),
+        Call::Unlink { parent, name } | Call::RemoveDirectory { parent, name, .. } => {
+            (parent, Need::Remove(name.clone()))
+        }
         Call::Rename { from_parent, from_name, to_parent, to_name, .. } => {
             return vec![(*from_parent, Need::Remove(from_name.clone())), (*to_parent, Need::Remove(to_name.clone()))];
         }

@@ -105,9 +105,10 @@ impl<V: Volume> FileSystem<V> {
         if let Some(last) = self.cache.known().last_of(inode) {
             // The kernel sends this after each `unlink`.
             self.answer_attributes(reply, last);
-        } else if new.handle.is_some() {
+        } else if new.handle.is_some() && new.ctime.is_none_or(|ctime| ctime <= mtime) {
             // The kernel sends this before each `fsync`, which would otherwise take two round trips. A SETATTR from
-            // futimens(3) names no handle, so it does not get here.
+            // futimens(3) names no handle, so it does not get here. Nor does a later ctime, as after a link: only an
+            // ordinary change of the attributes keeps the service's from being older.
             self.ask(reply, Call::SetWriteTime { inode, mtime }, move |fs, reply, _| {
                 fs.get_attributes(reply, inode, None)
             });

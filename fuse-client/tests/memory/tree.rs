@@ -196,7 +196,7 @@ impl Tree {
                 self.take_entry(parent, &name);
                 Ok(Reply::Removed(self.unlinked(inode)))
             }
-            Call::RemoveDirectory { parent, name } => {
+            Call::RemoveDirectory { parent, name, .. } => {
                 let inode = self.entry(parent, &name)?;
                 if self.node(inode)?.attributes.kind != FileKind::Directory {
                     return refuse(E::NotDirectory);

@@ -53,7 +53,9 @@ impl Sim {
             Call::Create { parent, name, .. }
             | Call::Link { parent, name, .. }
             | Call::Unlink { parent, name }
-            | Call::RemoveDirectory { parent, name } => (*parent, Call::Lookup { parent: *parent, name: name.clone() }),
+            | Call::RemoveDirectory { parent, name, .. } => {
+                (*parent, Call::Lookup { parent: *parent, name: name.clone() })
+            }
             _ => return,
         };
         for at in (0..AUDITOR).filter(|at| *at != by) {

@@ -604,9 +604,9 @@ impl Names {
         let changed = match mutation {
             Mutation::Create { parent, .. } => vec![Some(*parent)],
             Mutation::Link { parent, inode, .. } => vec![Some(*parent), Some(*inode)],
-            Mutation::Unlink { parent, name: old, .. } | Mutation::RemoveDirectory { parent, name: old } => {
-                name(parent, old).into()
-            }
+            Mutation::Unlink { parent, name: old, .. }
+            | Mutation::RemoveDirectory { parent, name: old }
+            | Mutation::RemoveFoundDirectory { parent, name: old, .. } => name(parent, old).into(),
             Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
                 [name(from_parent, from_name), name(to_parent, to_name)].concat()
             }
@@ -759,7 +759,14 @@ impl Names {
             Mutation::Link { inode, parent, name } => self.link(session, *inode, *parent, name),
             Mutation::Unlink { parent, name, open } => self.unlink(session, *parent, name, *open),
             Mutation::RemoveDirectory { parent, name } => self.remove_directory(session, *parent, name),
+            Mutation::RemoveFoundDirectory { parent, name, found } => {
+                self.refuse_if_moved(*found, *parent, name)?;
+                self.remove_directory(session, *parent, name)
+            }
             Mutation::Rename { from_parent, from_name, to_parent, to_name, mode, open } => {
+                if let RenameMode::ReplaceFound(found) = mode {
+                    self.refuse_if_moved(*found, *to_parent, to_name)?;
+                }
                 self.rename(session, (*from_parent, from_name), (*to_parent, to_name), *mode, *open)
             }
             Mutation::SetAttributes { inode, set } => {
@@ -1103,6 +1110,12 @@ impl Names {
         Ok(Outcome::Removed { attributes, orphan })
     }
 
+    fn refuse_if_moved(&self, found: InodeId, parent: InodeId, name: &FileName) -> Result<()> {
+        let has_name = self.inodes.get(&found).is_some_and(|inode| inode.is_directory() && inode.links > 0);
+        let has_moved = has_name && self.entry(parent, name) != Some(found);
+        if has_moved { Err(NamespaceError::Moved) } else { Ok(()) }
+    }
+
     /// Whether `inode` lies in `directory`, or is it.
     fn is_below(&self, mut inode: InodeId, directory: InodeId) -> bool {
         loop {
@@ -1140,7 +1153,10 @@ impl Names {
                 return Ok(Outcome::Renamed { moved, replaced: None, orphan: false });
             }
             (RenameMode::Exchange, Some(there)) => return self.exchange(session, (from, moving), (to, there)),
-            (RenameMode::Replace | RenameMode::NoReplace | RenameMode::Whiteout { .. }, _) => {}
+            (
+                RenameMode::Replace | RenameMode::ReplaceFound(_) | RenameMode::NoReplace | RenameMode::Whiteout { .. },
+                _,
+            ) => {}
         }
         let mut replaced = None;
         let mut cookie = None;

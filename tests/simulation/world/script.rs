@@ -241,18 +241,19 @@ impl Script {
                 self.draw_create(number, place)
             }
             32..37 => Call::Unlink { parent: self.directory(), name: self.name() },
-            37..39 => Call::RemoveDirectory { parent: self.directory(), name: self.name() },
+            37 => Call::RemoveDirectory { parent: self.directory(), name: self.name(), found: None },
+            38 => Call::RemoveDirectory { parent: self.directory(), name: self.name(), found: Some(self.directory()) },
             39..45 => Call::Rename {
                 from_parent: self.directory(),
                 from_name: self.name(),
                 to_parent: self.directory(),
                 to_name: self.name(),
-                mode: *self.prng.pick(&[
-                    RenameMode::Replace,
-                    RenameMode::Replace,
-                    RenameMode::NoReplace,
-                    RenameMode::Exchange,
-                ]),
+                mode: match self.prng.below(9) {
+                    0..4 => RenameMode::Replace,
+                    4 | 5 => RenameMode::NoReplace,
+                    6 | 7 => RenameMode::Exchange,
+                    _ => RenameMode::ReplaceFound(self.directory()),
+                },
             },
             45..47 => Call::Link { inode: self.file()?, parent: self.directory(), name: self.name() },
             47..51 => Call::SetAttributes { inode: self.anything(), set: draw::attributes(&mut self.prng, number) },

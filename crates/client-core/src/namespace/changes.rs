@@ -24,7 +24,10 @@ impl Changed {
         let (mut directories, mut inodes) = (Vec::new(), Vec::new());
         match mutation {
             Mutation::Create { parent, .. } => directories.push(*parent),
-            Mutation::RemoveDirectory { .. } | Mutation::Unlink { .. } | Mutation::Rename { .. } => {
+            Mutation::RemoveDirectory { .. }
+            | Mutation::RemoveFoundDirectory { .. }
+            | Mutation::Unlink { .. }
+            | Mutation::Rename { .. } => {
                 for (parent, name) in names_of(mutation) {
                     directories.push(parent);
                     inodes.extend(cache.entry(parent, name).inode());
@@ -76,7 +79,8 @@ pub(super) fn names_of(mutation: &Mutation) -> Vec<(InodeId, &FileName)> {
     match mutation {
         Mutation::Create { parent, name, .. }
         | Mutation::Unlink { parent, name, .. }
-        | Mutation::RemoveDirectory { parent, name } => vec![(*parent, name)],
+        | Mutation::RemoveDirectory { parent, name }
+        | Mutation::RemoveFoundDirectory { parent, name, .. } => vec![(*parent, name)],
         Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {
             vec![(*from_parent, from_name), (*to_parent, to_name)]
         }
@@ -158,7 +162,7 @@ impl Changes {
             Call::Create { parent, name, .. }
             | Call::Link { parent, name, .. }
             | Call::Unlink { parent, name }
-            | Call::RemoveDirectory { parent, name } => vec![(*parent, name.clone())],
+            | Call::RemoveDirectory { parent, name, .. } => vec![(*parent, name.clone())],
             Call::Rename { from_parent, from_name, to_parent, to_name, .. } => {
                 vec![(*from_parent, from_name.clone()), (*to_parent, to_name.clone())]
             }

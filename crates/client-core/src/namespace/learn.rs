@@ -86,7 +86,9 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
             names.change_parent(*parent, entry_change(1, attributes), at);
         }
         (
-            Mutation::Unlink { parent, name, .. } | Mutation::RemoveDirectory { parent, name },
+            Mutation::Unlink { parent, name, .. }
+            | Mutation::RemoveDirectory { parent, name }
+            | Mutation::RemoveFoundDirectory { parent, name, .. },
             Outcome::Removed { attributes, orphan },
         ) => {
             names.put_entry(*parent, name, None, at);

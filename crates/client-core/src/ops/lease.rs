@@ -51,9 +51,14 @@ pub(super) fn follow_demand(cx: &mut Mount, request: &Request, outcome: Option<&
             missed(cx, *parent);
             cx.leases.demand.want((attributes.kind == FileKind::Directory).then_some(attributes.inode));
         }
-        (Request::Mutate(Mutation::Unlink { parent, .. } | Mutation::RemoveDirectory { parent, .. }), Some(_)) => {
-            missed(cx, *parent)
-        }
+        (
+            Request::Mutate(
+                Mutation::Unlink { parent, .. }
+                | Mutation::RemoveDirectory { parent, .. }
+                | Mutation::RemoveFoundDirectory { parent, .. },
+            ),
+            Some(_),
+        ) => missed(cx, *parent),
         (Request::Mutate(Mutation::Rename { from_parent, to_parent, .. }), Some(_)) => {
             missed(cx, *from_parent);
             if to_parent != from_parent {

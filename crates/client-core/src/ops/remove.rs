@@ -58,7 +58,7 @@ pub(super) fn on_source(cx: &mut Mount, id: CallId, call: Call, source: Option<I
 
 pub(super) fn remove(cx: &mut Mount, id: CallId, call: Call) {
     if let Call::Unlink { parent, name }
-    | Call::RemoveDirectory { parent, name }
+    | Call::RemoveDirectory { parent, name, .. }
     | Call::Rename { from_parent: parent, from_name: name, .. } = &call
         && lease::awaits_for_removal(cx, *parent, name)
     {
@@ -87,19 +87,41 @@ pub(super) fn on_target(cx: &mut Mount, id: CallId, call: Call, target: Option<I
     let open = target.filter(|inode| cx.files.is_open(*inode) || cx.files.is_opening(*inode));
     // Also if it is open now: its last close may purge it before the removal is answered.
     let guarded = target.filter(|_| !matches!(call, Call::RemoveDirectory { .. }));
-    let mutation = match call {
-        Call::Unlink { parent, name } => Mutation::Unlink { parent, name, open },
-        Call::RemoveDirectory { parent, name } => Mutation::RemoveDirectory { parent, name },
+    let (mutation, found) = match call {
+        Call::Unlink { parent, name } => (Mutation::Unlink { parent, name, open }, None),
+        Call::RemoveDirectory { parent, name, found } => (Mutation::RemoveDirectory { parent, name }, found),
         Call::Rename { from_parent, from_name, to_parent, to_name, mode } => {
-            Mutation::Rename { from_parent, from_name, to_parent, to_name, mode, open }
+            let (mode, found) = match mode {
+                RenameMode::ReplaceFound(found) => (RenameMode::Replace, Some(found)),
+                mode => (mode, None),
+            };
+            (Mutation::Rename { from_parent, from_name, to_parent, to_name, mode, open }, found)
         }
         _ => return,
     };
     guarded.into_iter().for_each(|inode| cx.changes.begin_removal(inode));
-    match async_ops::try_answer(cx, id, &mutation) {
-        Some(outcome) => on_removed(cx, id, guarded, LogIndex(0), Ok(outcome)),
-        None => request::mutate(cx, mutation, Purpose::Remove(id, guarded)),
+    // An asynchronous answer needs the parent's write lease, under which the target cannot move.
+    if (found.is_none() || found == target)
+        && let Some(outcome) = async_ops::try_answer(cx, id, &mutation)
+    {
+        return on_removed(cx, id, guarded, LogIndex(0), Ok(outcome));
     }
+    let mutation = match found {
+        Some(found) if cx.metadata.cluster.has_level_3() => unless_moved(mutation, found),
+        _ => mutation,
+    };
+    request::mutate(cx, mutation, Purpose::Remove(id, guarded));
+}
+
+/// The form of a removal that fails if the directory `found` has moved.
+fn unless_moved(mut mutation: Mutation, found: InodeId) -> Mutation {
+    if let Mutation::RemoveDirectory { parent, name } = mutation {
+        return Mutation::RemoveFoundDirectory { parent, name, found };
+    }
+    if let Mutation::Rename { mode, .. } = &mut mutation {
+        *mode = RenameMode::ReplaceFound(found);
+    }
+    mutation
 }
 
 pub(super) fn on_removed(
@@ -156,7 +178,7 @@ fn on_unlinked(cx: &mut Mount, attributes: &Attributes, is_orphan: bool, at: Log
 /// The name that a call removes or replaces.
 fn target_of(call: &Call) -> Option<(InodeId, &FileName)> {
     match call {
-        Call::Unlink { parent, name } | Call::RemoveDirectory { parent, name } => Some((*parent, name)),
+        Call::Unlink { parent, name } | Call::RemoveDirectory { parent, name, .. } => Some((*parent, name)),
         Call::Rename { to_parent, to_name, .. } => Some((*to_parent, to_name)),
         _ => None,
     }

@@ -73,7 +73,7 @@ fn changes_are_answered_at_once_and_made_in_their_order() {
     world.at_once(Call::Unlink { parent: directory, name: name("b") }).expect("removed");
     let gone = Call::Lookup { parent: directory, name: name("b") };
     assert_eq!(world.at_once(gone), Err(NamespaceError::NotFound.into()));
-    let full = world.ask(Call::RemoveDirectory { parent: ROOT, name: name("d") });
+    let full = world.ask(Call::RemoveDirectory { parent: ROOT, name: name("d"), found: None });
     assert_eq!(full, Err(NamespaceError::NotEmpty.into()), "that is for the service to say");
     world.ask(rename((directory, "c"), (ROOT, "moved"))).expect("when its bytes are safe");
 }
@@ -86,7 +86,7 @@ fn what_is_there_in_the_end_is_what_was_answered() {
     let handle = handle.expect("opened");
     world.write(handle, 0, vec![7; 10_000]).expect("written");
     world.at_once(rename((directory, "a"), (ROOT, "b"))).expect("renamed");
-    world.at_once(Call::RemoveDirectory { parent: ROOT, name: name("d") }).expect("empty again");
+    world.at_once(Call::RemoveDirectory { parent: ROOT, name: name("d"), found: None }).expect("empty again");
     made(world.at_once(create(ROOT, "d", NewNode::File, None)));
     world.at_once(Call::Release { handle }).expect("closed");
     world.ask(Call::Unmount).expect("all is made");
@@ -195,7 +195,7 @@ fn story(world: &mut World) {
     world.ask(rename((directory, "t3"), (directory, "t0"))).expect("renamed once");
     world.ask(rename((directory, "a"), (ROOT, "a"))).expect("renamed once");
     world.ask(Call::Unlink { parent: directory, name: name("t0") }).expect("removed once");
-    world.ask(Call::RemoveDirectory { parent: ROOT, name: name("d") }).expect("empty");
+    world.ask(Call::RemoveDirectory { parent: ROOT, name: name("d"), found: None }).expect("empty");
     world.ask(Call::Release { handle }).expect("closed");
     world.ask(Call::Unmount).expect("flushed");
     assert_eq!(names(world), [(ROOT, "a".into()), (ROOT, "first".into())]);

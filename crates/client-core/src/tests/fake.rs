@@ -727,7 +727,7 @@ impl Service {
                 let (removed, orphan) = self.lose(inode, *open == Some(inode));
                 Ok(Outcome::Removed { attributes: removed, orphan })
             }
-            Mutation::RemoveDirectory { parent, name } => {
+            Mutation::RemoveDirectory { parent, name } | Mutation::RemoveFoundDirectory { parent, name, .. } => {
                 let (inode, _) = self.entries.remove(&(*parent, name.clone())).ok_or(NamespaceError::NotFound)?;
                 if self.entries.keys().any(|(parent, _)| *parent == inode) {
                     return Err(NamespaceError::NotEmpty);

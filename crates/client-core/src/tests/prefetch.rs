@@ -126,7 +126,7 @@ fn removing_a_tree_acquires_many_directories_at_once() {
         for file in list(&mut world, directory.inode) {
             world.ask(Call::Unlink { parent: directory.inode, name: file.name }).expect("removed");
         }
-        world.ask(Call::RemoveDirectory { parent: ROOT, name: directory.name }).expect("removed");
+        world.ask(Call::RemoveDirectory { parent: ROOT, name: directory.name, found: None }).expect("removed");
     }
     world.ask(Call::SyncAll).expect("synced");
     assert!(world.service.entries.is_empty());

@@ -25,6 +25,10 @@ impl Op<'_, '_> {
             Mutation::Link { inode, parent, name } => self.link(*inode, *parent, name),
             Mutation::Unlink { parent, name, open } => self.unlink(*parent, name, *open),
             Mutation::RemoveDirectory { parent, name } => self.remove_directory(*parent, name),
+            Mutation::RemoveFoundDirectory { parent, name, found } => {
+                self.refuse_if_moved(*found, *parent, name)?;
+                self.remove_directory(*parent, name)
+            }
             Mutation::Rename { from_parent, from_name, to_parent, to_name, mode, open } => {
                 self.rename((*from_parent, from_name), (*to_parent, to_name), *mode, *open)
             }

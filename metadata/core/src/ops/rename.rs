@@ -37,6 +37,9 @@ impl Op<'_, '_> {
         mode: RenameMode,
         open: Option<InodeId>,
     ) -> Applied<Outcome> {
+        if let RenameMode::ReplaceFound(found) = mode {
+            self.refuse_if_moved(found, to.0, to.1)?;
+        }
         let from_directory = self.directory(from.0)?;
         let to_directory = if from.0 == to.0 { None } else { Some(self.directory(to.0)?) };
         let moving = self.entry(from.0, from.1)?.ok_or(NamespaceError::NotFound)?;

@@ -32,9 +32,9 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         }
         Mutation::CreateUnnamed { parent, uid, gid, .. } => *uid != 0 && *gid != 0 && owned(*parent)?.is_writable(),
         Mutation::Link { parent, .. } => owned(*parent)?.is_writable(),
-        Mutation::Unlink { parent, name, .. } | Mutation::RemoveDirectory { parent, name } => {
-            may_remove(*parent, name)?
-        }
+        Mutation::Unlink { parent, name, .. }
+        | Mutation::RemoveDirectory { parent, name }
+        | Mutation::RemoveFoundDirectory { parent, name, .. } => may_remove(*parent, name)?,
         Mutation::Rename {
             mode: RenameMode::Whiteout { uid: 0, .. } | RenameMode::Whiteout { gid: 0, .. }, ..
         } => false,

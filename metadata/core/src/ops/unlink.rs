@@ -1,7 +1,8 @@
 //! Unlink and rmdir. An inode is deleted with its last name unless it is open.
 
-use super::Op;
+use super::{InodeRow, Op};
 use crate::error::{Applied, ensure};
+use crate::tables::inode;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 
@@ -38,8 +39,20 @@ impl Op<'_, '_> {
         Ok(Outcome::Removed { attributes: self.attributes(entry.inode, &row), orphan })
     }
 
+    /// Fails if `found` is a directory that has another name than this one.
+    pub(super) fn refuse_if_moved(&self, found: InodeId, parent: InodeId, name: &FileName) -> Applied<()> {
+        if self.entry(parent, name)?.is_some_and(|entry| entry.inode == found) {
+            return Ok(());
+        }
+        let row: Option<InodeRow> = self.txn.get(&inode::key(self.volume, found))?;
+        if row.is_some_and(|row| row.kind == FileKind::Directory && row.links > 0) {
+            return Err(NamespaceError::Moved.into());
+        }
+        Ok(())
+    }
+
     /// Drops one link of a non-directory. Returns whether the inode is kept as an orphan.
-    pub(super) fn lose_link(&mut self, inode: InodeId, row: &mut super::InodeRow, open_here: bool) -> Applied<bool> {
+    pub(super) fn lose_link(&mut self, inode: InodeId, row: &mut InodeRow, open_here: bool) -> Applied<bool> {
         ensure!(row.links > 0, "{}: {inode} has a name, but its link count is 0", self.volume);
         row.ctime = self.ctime_after(row.ctime, self.stamp)?;
         if row.links > 1 {

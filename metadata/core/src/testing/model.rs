@@ -102,6 +102,7 @@ impl Model {
         }
         match (mode, target) {
             (RenameMode::Whiteout { .. }, _) => unreachable!("the model makes no devices"),
+            (RenameMode::ReplaceFound(_), _) => unreachable!("the model makes no conditional calls"),
             (RenameMode::NoReplace, Some(_)) => return Err(NamespaceError::Exists),
             (RenameMode::Exchange, None) => return Err(NamespaceError::NotFound),
             (_, Some(target)) if target == moved => return Ok(()),

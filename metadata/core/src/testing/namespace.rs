@@ -312,6 +312,24 @@ fn listing_resumes_correctly_across_changes() {
 }
 
 #[test]
+fn a_conditional_removal_is_refused_only_while_the_found_directory_has_another_name() {
+    let mut world = World::formed(1, 3);
+    let (s, _) = world.attach();
+    let [a, b, _, _] = ["a", "b", "c", "d"].map(|text| world.create(s, ROOT, text, NewNode::Directory).inode);
+    let remove = |text, found| Mutation::RemoveFoundDirectory { parent: ROOT, name: name(text), found };
+    let replace = |text, found| rename((ROOT, "c"), (ROOT, text), RenameMode::ReplaceFound(found));
+    for mutation in [remove("a", b), remove("absent", b), replace("a", b), replace("absent", b)] {
+        assert_eq!(refused(world.mutate(s, mutation)), NamespaceError::Moved);
+    }
+    assert_eq!(world.attributes(s, ROOT).size, 4);
+    for mutation in [remove("a", a), replace("b", b), remove("d", a)] {
+        world.mutate(s, mutation).unwrap();
+    }
+    assert_eq!(world.attributes(s, ROOT).size, 1);
+    world.check();
+}
+
+#[test]
 fn a_whiteout_takes_the_old_name_or_nothing_changes() {
     let mut world = World::formed(1, 3);
     let (s, _) = world.attach();

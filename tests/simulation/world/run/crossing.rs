@@ -141,13 +141,13 @@ impl Sim {
         self.together(vec![(other, make(directory, name('b', round), file()))])?;
         self.together(in_turn(vec![
             (one, make(directory, name('y', round), dir())),
-            (other, Call::RemoveDirectory { parent: directory, name: name('x', round) }),
+            (other, Call::RemoveDirectory { parent: directory, name: name('x', round), found: None }),
             (one, Call::Unlink { parent: directory, name: name('b', round) }),
             (other, make(directory, name('c', round), file())),
         ]))?;
         self.together(in_turn(vec![
             (one, Call::Unlink { parent: directory, name: name('c', round) }),
-            (other, Call::RemoveDirectory { parent: directory, name: name('y', round) }),
+            (other, Call::RemoveDirectory { parent: directory, name: name('y', round), found: None }),
         ]))?;
         self.unmount(other);
         self.until_state(other, State::Away)
@@ -171,7 +171,10 @@ pub fn run_crossing(seed: u64) -> Result<Outcome, Failure> {
             sim.cross(directory, round)?;
         }
         // The directory must be empty.
-        sim.together(vec![(HOSTS[0], Call::RemoveDirectory { parent: InodeId::ROOT, name: name('d', 0) })])?;
+        sim.together(vec![(
+            HOSTS[0],
+            Call::RemoveDirectory { parent: InodeId::ROOT, name: name('d', 0), found: None },
+        )])?;
         Ok(())
     })
 }

@@ -113,7 +113,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         Mutation::CreateUnnamed { parent, .. } => vec![(Target::Inode(*parent), Use::Inherit)],
         Mutation::Link { inode, parent, name } => vec![entry(parent, name), (Target::Inode(*inode), Use::Change)],
         Mutation::Unlink { parent, name, .. } => vec![entry(parent, name), (Target::Entry(*parent, name), Use::Unlink)],
-        Mutation::RemoveDirectory { parent, name } => {
+        Mutation::RemoveDirectory { parent, name } | Mutation::RemoveFoundDirectory { parent, name, .. } => {
             vec![entry(parent, name), (Target::Entry(*parent, name), Use::RemoveDirectory)]
         }
         Mutation::Rename { from_parent, from_name, to_parent, to_name, .. } => {

@@ -56,7 +56,7 @@ impl Hands {
             for entry in entries {
                 if entry.kind == FileKind::Directory {
                     left.push((entry.inode, 0));
-                    removals.push(Call::RemoveDirectory { parent, name: entry.name });
+                    removals.push(Call::RemoveDirectory { parent, name: entry.name, found: None });
                 } else {
                     removals.push(Call::Unlink { parent, name: entry.name });
                 }
