@@ -74,9 +74,9 @@ impl Places {
         }
     }
 
-    /// Records that a name is absent. The kernel drops it from a directory that had it.
-    pub fn absent(&self, place: &Place) {
-        lock(&self.0).vacate(place);
+    /// Records that a name is absent, or is not a directory's. The kernel drops it from a directory that had it.
+    pub fn holds_no_directory(&self, parent: InodeId, name: &FileName) {
+        lock(&self.0).vacate(&(parent, name.clone()));
     }
 
     /// Records a rename, in which the kernel moves its own entries. Returns whether a directory has moved.
@@ -211,7 +211,7 @@ mod tests {
         places.renamed(x.clone(), y.clone(), false);
         assert_eq!([places.of(A), places.of(B)], [None, Some(y.clone())]);
         assert!(places.has_other_parent(B, x.0) && !places.has_other_parent(B, y.0));
-        places.absent(&y);
+        places.holds_no_directory(y.0, &y.1);
         assert!(places.of(B).is_none() && places.has_other_parent(B, x.0));
     }
 

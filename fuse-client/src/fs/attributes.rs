@@ -107,7 +107,7 @@ impl<V: Volume> FileSystem<V> {
             // The write-back of earlier stores would replace the new time. A truncation blocks write-back, and with
             // a write-back cache the kernel sets the times itself.
             if wanted.mtime.is_some() && wanted.size.is_none() && !fs.writes_back() {
-                fs.after_mapped_stores(inode, move |fs| fs.if_still_owner(reply, inode, right, change));
+                fs.after_mapped_stores(inode, reply.pid(), move |fs| fs.if_still_owner(reply, inode, right, change));
             } else {
                 fs.if_still_owner(reply, inode, right, change);
             }

@@ -250,29 +250,12 @@ impl<V: Volume> FileSystem<V> {
             _ => return reply.error(Errno::INVAL),
         };
         let call = Call::Seek { handle: HandleId(handle), offset, seek };
-        self.after_mapped_stores(inode, move |fs| {
+        self.after_mapped_stores(inode, reply.pid(), move |fs| {
             fs.ask(reply, call, |_, reply, answered| match answered {
                 Answered::Position(Some(at)) => reply.finish(Ok(Answer::Offset(at))),
                 Answered::Position(None) => reply.error(Errno::NXIO),
                 _ => unexpected(reply),
             });
-        });
-    }
-
-    /// Calls `then` once the kernel has written back a file's mapped pages, which it does as it drops all pages. That
-    /// takes a thread that serves no request.
-    pub(super) fn after_mapped_stores(
-        self: &Arc<Self>,
-        inode: InodeId,
-        then: impl FnOnce(&Arc<Self>) + Send + 'static,
-    ) {
-        let Some(threads) = self.cache.threads().filter(|_| self.handles.may_be_mapped(inode)) else {
-            return then(self);
-        };
-        let fs = self.clone();
-        threads.start(move |kernel| {
-            kernel.forget_inode(inode);
-            then(&fs);
         });
     }
 

@@ -86,14 +86,43 @@ impl<V: Volume> FileSystem<V> {
         self.after_dropping(files, Some(caller), then);
     }
 
+    /// Calls `then` once the kernel has written back what programs have stored in their mappings of a file.
+    pub(super) fn after_mapped_stores(
+        self: &Arc<Self>,
+        inode: InodeId,
+        caller: u32,
+        then: impl FnOnce(&Arc<Self>) + Send + 'static,
+    ) {
+        if !self.handles.may_be_mapped(inode) {
+            return then(self);
+        }
+        let (fs, cache) = (self.clone(), self.cache.clone());
+        let drop_pages = move || cache.kernel().into_iter().for_each(|kernel| kernel.forget_inode(inode));
+        self.after(drop_pages, Some(caller), move || then(&fs));
+    }
+
     fn after_dropping(&self, files: Vec<InodeId>, caller: Option<u32>, then: impl FnOnce() + Send + 'static) {
-        // Once the session is over, pages cannot be filled again, and programs would get SIGBUS.
-        if files.is_empty() || self.volume.is_over() {
+        if files.is_empty() {
             return then();
         }
-        let (cache, (done, finished)) = (self.cache.clone(), mpsc::channel::<()>());
+        let cache = self.cache.clone();
+        self.after(move || cache.drop_now(&files), caller, then);
+    }
+
+    /// Calls `then` once `drop_pages` has returned on another thread, or the caller is being killed.
+    fn after(
+        &self,
+        drop_pages: impl FnOnce() + Send + 'static,
+        caller: Option<u32>,
+        then: impl FnOnce() + Send + 'static,
+    ) {
+        // Once the session is over, pages cannot be filled again, and programs would get SIGBUS.
+        if self.volume.is_over() {
+            return then();
+        }
+        let (done, finished) = mpsc::channel::<()>();
         pool::run(move || {
-            cache.drop_now(&files);
+            drop_pages();
             drop(done);
         });
         pool::run(move || {

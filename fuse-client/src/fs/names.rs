@@ -26,7 +26,7 @@ impl<V: Volume> FileSystem<V> {
                 let pass = fs.pass();
                 // Absent names are cached too: compilers and shells look for the same ones again and again.
                 let valid = pass.name(parent, &name, None, None);
-                fs.cache.places().absent(&(parent, name));
+                fs.cache.places().holds_no_directory(parent, &name);
                 reply.finish(if valid.is_zero() { Err(Errno::NOENT) } else { Ok(Answer::Absent(valid)) });
             }
             Err(error) => reply.error(errno::of_client(&error)),

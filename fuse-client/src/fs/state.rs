@@ -272,6 +272,8 @@ impl<V: Volume> FileSystem<V> {
         let is_directory = attributes.kind == FileKind::Directory;
         if is_directory {
             self.cache.places().put(attributes.inode, parent, name);
+        } else {
+            self.cache.places().holds_no_directory(parent, name);
         }
         let attributes_valid = pass.attributes(&attributes, !self.awaits_cached_read(&attributes), Some(thread));
         if attributes.kind == FileKind::File && is_wal_index(name.as_bytes()) {

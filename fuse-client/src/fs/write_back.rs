@@ -13,7 +13,7 @@ use crate::sync::lock;
 use bytes::Bytes;
 use holdfast_client::{Call, Expired, LostFile};
 use holdfast_types::{InodeId, Timestamp};
-use holdfast_wire::namespace::{Attributes, FileKind, SetTime};
+use holdfast_wire::namespace::{Attributes, FileKind, SetAttributes, SetTime};
 use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
 use std::sync::Arc;
@@ -105,12 +105,18 @@ impl<V: Volume> FileSystem<V> {
         if let Some(last) = self.cache.known().last_of(inode) {
             // The kernel sends this after each `unlink`.
             self.answer_attributes(reply, last);
-        } else if new.handle.is_some() && new.ctime.is_none_or(|ctime| ctime <= mtime) {
+        } else if new.handle.is_some() {
             // The kernel sends this before each `fsync`, which would otherwise take two round trips. A SETATTR from
-            // futimens(3) names no handle, so it does not get here. Nor does a later ctime, as after a link: only an
-            // ordinary change of the attributes keeps the service's from being older.
+            // futimens(3) names no handle, so it does not get here.
+            let is_changed_later = new.ctime.is_some_and(|ctime| ctime > mtime);
             self.ask(reply, Call::SetWriteTime { inode, mtime }, move |fs, reply, _| {
-                fs.get_attributes(reply, inode, None)
+                if !is_changed_later {
+                    return fs.get_attributes(reply, inode, None);
+                }
+                // The kernel has stamped a change, such as a link, after the service did. An empty change moves the
+                // service's ctime past the kernel's.
+                let touch = Call::SetAttributes { inode, set: SetAttributes::default() };
+                fs.ask_all(reply, touch, move |fs, reply, _| fs.get_attributes(reply, inode, None));
             });
         } else {
             return Some(reply);

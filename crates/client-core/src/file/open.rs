@@ -41,6 +41,8 @@ pub(crate) struct OpenState {
     is_exposed: bool,
     /// The first of the present writers found the file as an earlier one had created and closed it: empty.
     was_closed_empty: bool,
+    /// A `close` has not waited for the write that filled such a file.
+    was_filled: bool,
     /// The cluster has a change that is newer than the last `close`, and the number of the last write before that.
     has_unclosed_change: bool,
     closed_to: u64,
@@ -58,6 +60,7 @@ impl OpenState {
             is_recorded_writer: false,
             is_exposed: false,
             was_closed_empty: false,
+            was_filled: false,
             has_unclosed_change: false,
             closed_to: 0,
             in_flight: None,
@@ -123,6 +126,14 @@ impl OpenState {
     /// The newest writer has opened an existing file that never had content.
     pub fn on_found_unwritten(&mut self) {
         self.was_closed_empty |= self.writers == 1;
+    }
+
+    pub fn on_filled(&mut self) {
+        self.was_filled = true;
+    }
+
+    pub(super) fn was_filled(&self) -> bool {
+        self.was_filled
     }
 
     pub(super) fn was_closed_empty(&self) -> bool {

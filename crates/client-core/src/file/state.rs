@@ -149,6 +149,11 @@ impl File {
         self.open.was_closed_empty() && self.stored_end() == 0 && self.changes_at_once(request_bytes)
     }
 
+    /// Whether a crash could still leave it empty after such a write. A new name must wait for the content.
+    pub fn is_being_filled(&self) -> bool {
+        self.open.was_filled() && self.has_unsafe_data()
+    }
+
     /// Whether all that the present writers have changed becomes visible in one step.
     fn changes_at_once(&self, request_bytes: u64) -> bool {
         if self.open.is_exposed() {

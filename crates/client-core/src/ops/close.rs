@@ -31,8 +31,7 @@ pub(super) fn flush(cx: &mut Mount, id: CallId, handle: HandleId) {
 
 fn close_writer(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
     cx.files.get_mut(inode).into_iter().for_each(|file| file.open.on_close(file.data.last_number()));
-    let fills_at_once = cx.files.get(inode).is_some_and(|file| file.fills_at_once(cx.config.request_bytes));
-    if is_torn_by_crash(cx, inode) && !stage::on_close(cx, inode) && !fills_at_once {
+    if is_torn_by_crash(cx, inode) && !stage::on_close(cx, inode) && !fills_at_once(cx, inode) {
         if let Some(error) = sync::take_loss(cx, inode, Some(handle), true) {
             return cx.sink.report_loss(id, error);
         }
@@ -51,6 +50,15 @@ fn is_torn_by_crash(cx: &Mount, inode: InodeId) -> bool {
     // Below level 3, every new file would wait. The level is unknown for a moment after mounting.
     let is_promised = cx.metadata.cluster.level().is_none_or(|level| level >= Level::V3);
     is_promised && cx.files.get(inode).is_some_and(|file| file.is_torn_by_crash(cx.config.request_bytes))
+}
+
+/// Whether one write fills a file that was closed empty. If so, it is noted.
+fn fills_at_once(cx: &mut Mount, inode: InodeId) -> bool {
+    let Some(file) = cx.files.get_mut(inode).filter(|file| file.fills_at_once(cx.config.request_bytes)) else {
+        return false;
+    };
+    file.open.on_filled();
+    true
 }
 
 /// Answers the closes whose writes the cluster can no longer refuse.

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
-use crate::file::{File, Then};
+use crate::file::Then;
 use crate::lease::Phase;
 use crate::sink::{Timer, WaitFor};
 use holdfast_wire::namespace::Mutation;
@@ -115,8 +115,10 @@ fn route(cx: &mut Mount, id: CallId, call: Call) {
         | Call::ListXattrs { .. }
         | Call::StatVolume => lookup::start(cx, id, call),
         Call::Create { .. } | Call::CreateUnnamed { .. } => open::create(cx, id, call),
-        Call::Link { inode, .. } if cx.files.get(inode).is_some_and(File::is_unsafe_orphan) => {
-            // No `close` has waited for the content of a file without a name.
+        Call::Link { inode, .. }
+            if cx.files.get(inode).is_some_and(|file| file.is_unsafe_orphan() || file.is_being_filled()) =>
+        {
+            // No `close` has waited for the content.
             let file = cx.files.touch(inode).expect("just seen");
             file.await_writes(id, true, Then::Link(Box::new(call)));
         }

@@ -13,7 +13,7 @@ use holdfast_types::{FileName, InodeId, LogIndex};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query, RenameMode};
 
-/// A file that replaces another must be durable first.
+/// A file that replaces another must be durable first, and so must one that a crash could leave empty.
 pub(super) fn rename(cx: &mut Mount, id: CallId, call: Call) {
     let Call::Rename { from_parent: parent, from_name: name, mode, .. } = &call else { return };
     // An older server could not decode a whiteout, and a mutation is never given up.
@@ -45,7 +45,7 @@ fn leased_entry(cx: &mut Mount, parent: InodeId, name: &FileName) -> Found {
 pub(super) fn on_source(cx: &mut Mount, id: CallId, call: Call, source: Option<InodeId>) {
     let Some((parent, name)) = target_of(&call).filter(|_| cx.sink.calls.is_pending(id)) else { return };
     let replaces = leased_entry(cx, parent, name) != Found::Absent;
-    match source.filter(|_| replaces) {
+    match source.filter(|inode| replaces || cx.files.get(*inode).is_some_and(File::is_being_filled)) {
         Some(inode) if cx.losses.dropped.take_file(inode, &mut cx.sink.journal) => {
             cx.sink.report_loss(id, ClientError::Dropped);
         }

@@ -148,6 +148,25 @@ fn close_does_not_wait_for_one_write_to_a_file_that_was_created_and_closed_empty
 }
 
 #[test]
+fn a_file_that_was_closed_empty_gets_a_new_name_only_with_its_content() {
+    for is_link in [false, true] {
+        let mut world = early(1, false);
+        let (inode, _) = put(&mut world, "temporary", &[]);
+        world.run_for(Duration::from_secs(3));
+        let handle = open(&mut world, inode);
+        write(&mut world, handle, 0, &[7; SMALL]);
+        close(&mut world, handle);
+        let call = if is_link {
+            Call::Link { inode, parent: ROOT, name: name("f") }
+        } else {
+            rename((ROOT, "temporary"), (ROOT, "f"))
+        };
+        world.ask(call).expect("named");
+        assert_always(&mut world, "f", &[None, Some(&[7; SMALL])]);
+    }
+}
+
+#[test]
 fn later_changes_of_names_do_not_overtake_a_new_files_content() {
     let (mut world, data) = (early(1, false), [7; SMALL]);
     put(&mut world, "temporary", &data);
