@@ -721,6 +721,12 @@ impl Service {
                     u32::from(kind == FileKind::Directory);
                 Ok(Outcome::Created { attributes: self.attributes(inode)?, new: true, inherited: false })
             }
+            Mutation::Link { inode, parent, name } => {
+                self.inodes.get_mut(inode).ok_or(NamespaceError::Stale)?.attributes.links += 1;
+                self.entries.insert((*parent, name.clone()), (*inode, self.index));
+                self.change_directory(*parent, 1);
+                Ok(Outcome::Attributes { attributes: self.attributes(*inode)? })
+            }
             Mutation::Unlink { parent, name, open } => {
                 let (inode, _) = self.entries.remove(&(*parent, name.clone())).ok_or(NamespaceError::NotFound)?;
                 self.change_directory(*parent, -1);
