@@ -69,7 +69,8 @@ pub(crate) struct Staging {
     files: BTreeMap<InodeId, Pending>,
     /// The size of all content.
     bytes: u64,
-    /// The number of files that are `Announcing` or `Writing`, and of those that are `Stored`.
+    /// The number of files that are `Closed`, of those that are `Announcing` or `Writing`, and of the `Stored` ones.
+    closed: usize,
     in_round: usize,
     stored: usize,
     /// When the round in flight stops waiting for its writes.
@@ -83,6 +84,7 @@ impl Staging {
         for (Key(_, inode, _), value) in memory.of(Kind::Staged) {
             let content = ClosedContent { pieces: value.data.clone(), number: 0, mtime: value.read()? };
             staging.bytes += content.size();
+            staging.closed += 1;
             let file =
                 Pending { number: 0, close_by: now, content: Some((content, Progress::Closed)), has_set_mtime: true };
             staging.files.insert(InodeId(*inode), file);
@@ -108,6 +110,11 @@ impl Staging {
         self.bytes > 0
     }
 
+    /// How many files have content that no round has taken.
+    pub fn closed(&self) -> usize {
+        self.closed
+    }
+
     // ---- closing ----
 
     /// Whether a file's operation will commit its writes up to `number`.
@@ -130,6 +137,8 @@ impl Staging {
         if let Some((earlier, progress)) = file.content.replace((content, Progress::Closed)) {
             assert_eq!(progress, Progress::Closed, "the content of {inode} changes while it is staged");
             self.bytes -= earlier.size();
+        } else {
+            self.closed += 1;
         }
     }
 
@@ -209,16 +218,16 @@ impl Staging {
     fn advance(&mut self, inode: InodeId, next: Progress) -> Option<&ClosedContent> {
         let (_, progress) = self.files.get_mut(&inode)?.content.as_mut()?;
         let before = std::mem::replace(progress, next);
-        self.counter(before).into_iter().for_each(|count| *count -= 1);
-        self.counter(next).into_iter().for_each(|count| *count += 1);
+        *self.counter(before) -= 1;
+        *self.counter(next) += 1;
         self.files[&inode].content.as_ref().map(|(content, _)| content)
     }
 
-    fn counter(&mut self, progress: Progress) -> Option<&mut usize> {
+    fn counter(&mut self, progress: Progress) -> &mut usize {
         match progress {
-            Progress::Closed => None,
-            Progress::Announcing | Progress::Writing { .. } => Some(&mut self.in_round),
-            Progress::Stored { .. } => Some(&mut self.stored),
+            Progress::Closed => &mut self.closed,
+            Progress::Announcing | Progress::Writing { .. } => &mut self.in_round,
+            Progress::Stored { .. } => &mut self.stored,
         }
     }
 
@@ -256,7 +265,7 @@ impl Staging {
     fn remove(&mut self, inode: InodeId) -> Option<ClosedContent> {
         let (content, progress) = self.files.remove(&inode)?.content?;
         self.bytes -= content.size();
-        self.counter(progress).into_iter().for_each(|count| *count -= 1);
+        *self.counter(progress) -= 1;
         Some(content)
     }
 }

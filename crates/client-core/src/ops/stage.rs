@@ -105,14 +105,14 @@ pub(super) fn awaits_close(cx: &Mount) -> bool {
 
 /// Begins a round, unless one is in flight or too few files wait for one. Returns whether it did.
 pub(super) fn begin_round(cx: &mut Mount) -> bool {
-    if cx.staging.is_in_round() || !cx.staging.has_content() {
+    // Behind an open file, such as git's index during a checkout, a small round costs a commit and gains no time.
+    let least = if awaits_close(cx) { EARLY_CHANGES_MAX } else { 1 };
+    if cx.staging.is_in_round() || cx.staging.closed() < least {
         return false;
     }
     let due = cx.staging.inodes().filter(|inode| wait_of(cx, *inode) == Wait::Round);
     let inodes: Vec<InodeId> = due.take(EARLY_CHANGES_MAX).collect();
-    // Behind an open file, such as git's index during a checkout, a small round costs a commit and gains no time.
-    let least = if awaits_close(cx) { EARLY_CHANGES_MAX } else { 1 };
-    if inodes.len() < least {
+    if inodes.is_empty() {
         return false;
     }
     cx.staging.begin_round(&inodes);
