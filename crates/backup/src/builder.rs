@@ -4,11 +4,11 @@ use crate::control::joined;
 use crate::cursor::malformed;
 use crate::error::{Error, FileError, Result};
 use crate::format::{Blocks, Entry, Trail};
+use crate::scratch::Map;
 use crate::volume::Sink;
 use bytes::Bytes;
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::namespace::NewNode;
-use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -45,7 +45,7 @@ pub struct Builder {
     sink: Arc<dyn Sink>,
     directories: Vec<Made>,
     /// The new numbers of the inodes that have further names.
-    linked: HashMap<InodeId, InodeId>,
+    linked: Map<8>,
     /// The task that the next segments and attributes belong to, and its file's size.
     current: Option<(mpsc::Sender<Piece>, u64)>,
     tasks: JoinSet<Result<()>>,
@@ -57,7 +57,7 @@ fn failed(trail: &Trail) -> impl Fn(FileError) -> Error + '_ {
 
 impl Builder {
     pub fn new(sink: Arc<dyn Sink>) -> Self {
-        Self { sink, directories: Vec::new(), linked: HashMap::new(), current: None, tasks: JoinSet::new() }
+        Self { sink, directories: Vec::new(), linked: Map::default(), current: None, tasks: JoinSet::new() }
     }
 
     pub async fn apply(&mut self, change: Change, trail: &Trail) -> Result<()> {
@@ -75,7 +75,8 @@ impl Builder {
             }
             Change::Xattr(name, value) => self.send(Piece::Xattr(name, value)).await,
             Change::Link(name, inode) => {
-                self.sink.link(self.linked[&inode], self.parent(), name).await.map_err(failed(trail))
+                let made = self.linked.get(&inode.0.to_le_bytes()).expect("the outline has its first name");
+                self.sink.link(InodeId(made), self.parent(), name).await.map_err(failed(trail))
             }
             Change::Leave => {
                 let directory = self.directories.pop().expect("the outline has an open directory");
@@ -93,7 +94,9 @@ impl Builder {
             Some(name) => self.sink.make(self.parent(), name, &entry).await.map_err(failed(trail))?,
             None => self.sink.root(),
         };
-        self.linked.extend(entry.linked.then_some((entry.inode, inode)));
+        if entry.linked {
+            self.linked.insert(&entry.inode.0.to_le_bytes(), inode.0);
+        }
         let made = Made { inode, entry, atime, trail: trail.clone() };
         if made.entry.node != NewNode::Directory {
             return self.start(made).await;

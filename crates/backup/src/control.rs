@@ -2,12 +2,16 @@
 
 use crate::error::{Error, Result};
 use holdfast_types::size::KIB;
-use std::sync::Arc;
-use tokio::sync::watch;
+use std::sync::{Arc, LazyLock};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinError;
 
 /// Less work than this runs on the calling thread, because a hand-over would cost more.
 const INLINE_BYTES_MAX: u64 = 64 * KIB;
+/// The most threads that compute at once. Each needs some MiB, and more than one for each core would only slow down
+/// the servers on this host.
+const THREADS_MAX: usize = 16;
 
 /// What a command is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +72,17 @@ impl Control {
 
 /// Runs CPU work on `bytes` bytes without holding up the runtime's other tasks.
 pub(crate) async fn compute<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-    if bytes as u64 <= INLINE_BYTES_MAX { Ok(work()) } else { joined(tokio::task::spawn_blocking(work).await) }
+    static THREADS: LazyLock<Semaphore> =
+        LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX)));
+    if bytes as u64 <= INLINE_BYTES_MAX {
+        return Ok(work());
+    }
+    // The thread waits for the turn. The caller may not be polled for a long time, and would keep its turn unused.
+    let in_turn = move || {
+        let _turn = Handle::current().block_on(THREADS.acquire());
+        work()
+    };
+    joined(tokio::task::spawn_blocking(in_turn).await)
 }
 
 /// A task's result. Its panic continues here.

@@ -10,12 +10,13 @@ use crate::control::{Control, Phase, Progress, compute};
 use crate::cursor::malformed;
 use crate::error::{Error, FileError, Result};
 use crate::format::{
-    Backup, BackupId, Blocks, Folder, Id, Manifest, Origin, Outline, Record, Root, RunId, SEGMENT_BYTES, Segment,
-    Stamp, Trail, TreeBuilder, random,
+    Backup, BackupId, Blocks, Folder, Id, Manifest, Origin, Record, Root, RunId, SEGMENT_BYTES, Segment, Stamp, Trail,
+    TreeBuilder, random,
 };
 use crate::index::Index;
 use crate::inode::{self, Unread};
 use crate::markers;
+use crate::outline::Outline;
 use crate::presence::Presence;
 use crate::previous::{Inode, Previous};
 use crate::reader::{Form, Reader};

@@ -1,7 +1,8 @@
 //! Reads a backup's trees.
 
 use crate::error::{Error, Result};
-use crate::format::{Id, LEAF_HEADER_BYTES, Manifest, Outline, Record, Root, children};
+use crate::format::{Id, LEAF_HEADER_BYTES, Manifest, Record, Root, children};
+use crate::outline::Outline;
 use crate::reader::Reader;
 use crate::scratch::Set;
 use bytes::{Buf, Bytes};

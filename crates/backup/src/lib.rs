@@ -6,7 +6,7 @@
 //! | volumes | `volume` (two traits), `cluster` and `local` (their implementations), `walk`, `inode`, `builder` |
 //! | blobs | `reader`, `writer`, `cursor`, `select` |
 //! | objects | `bucket`, `markers`, `presence`, `store`, `location`, `http`, `retry`, `failure` |
-//! | temporary files | `scratch`, and in them `catalog`, `index`, `previous` |
+//! | temporary files | `scratch`, and in them `catalog`, `index`, `outline`, `previous` |
 //! | no I/O | `choose`, `format`, `keep` |
 //!
 //! Invariants:
@@ -34,6 +34,7 @@ mod keep;
 mod local;
 mod location;
 mod markers;
+mod outline;
 mod presence;
 mod previous;
 mod prune;

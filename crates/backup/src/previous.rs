@@ -4,7 +4,8 @@
 
 use crate::cursor::{Cursor, scan};
 use crate::error::Result;
-use crate::format::{Backup, Id, Manifest, Origin, Outline, Record, SEGMENT_BYTES, Segment, Stamp, Trail, Version};
+use crate::format::{Backup, Id, Manifest, Origin, Record, SEGMENT_BYTES, Segment, Stamp, Trail, Version};
+use crate::outline::Outline;
 use crate::reader::Reader;
 use crate::scratch::{Log, Map};
 use crate::volume::Stat;

@@ -2,11 +2,13 @@
 
 use crate::cursor::{Cursor, malformed, scan};
 use crate::error::{Error, Result};
-use crate::format::{Entry, Manifest, Outline, Record, Trail};
+use crate::format::{Entry, Manifest, Record, Trail};
+use crate::outline::Outline;
 use crate::reader::Reader;
+use crate::scratch::Inodes;
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::namespace::NewNode;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
 use std::sync::Arc;
@@ -103,7 +105,7 @@ struct Filter {
 impl Filter {
     /// Also returns the bytes of the files whose first name is inside.
     async fn prepare(reader: &Arc<Reader>, manifest: &Manifest, selection: &Selection) -> Result<(Self, u64)> {
-        let (mut position, mut own, mut borrowed) = (Position::default(), HashSet::new(), HashMap::new());
+        let (mut position, mut own, mut borrowed) = (Position::default(), Inodes::default(), HashMap::new());
         let (mut exists, mut bytes) = (false, 0);
         let mut visit = |_: &Outline, record: Record| {
             if position.step(&selection.path, &record) == Side::Outside {
@@ -111,10 +113,10 @@ impl Filter {
             }
             exists = true;
             match record {
-                Record::Entry(entry) => own.extend(entry.linked.then_some(entry.inode)),
-                Record::Link { inode, .. } => borrowed.extend((!own.contains(&inode)).then(|| (inode, Vec::new()))),
+                Record::Entry(entry) if entry.linked => _ = own.insert(entry.inode),
+                Record::Link { inode, .. } => borrowed.extend((!own.contains(inode)).then(|| (inode, Vec::new()))),
                 Record::Segment(segment) => bytes += segment.blocks.bytes(),
-                Record::Xattr { .. } | Record::Leave => {}
+                Record::Entry(_) | Record::Xattr { .. } | Record::Leave => {}
             }
         };
         scan(reader, manifest, &mut visit).await?;

@@ -4,8 +4,9 @@ use crate::bucket::Bucket;
 use crate::control::{Control, Phase, Progress};
 use crate::cursor::{Cursor, Needs, scan};
 use crate::error::{Error, Result};
-use crate::format::{BackupId, Folder, Id, Manifest, Outline, Record, Trail};
+use crate::format::{BackupId, Folder, Id, Manifest, Record, Trail};
 use crate::markers;
+use crate::outline::Outline;
 use crate::reader::{Form, Reader};
 use crate::scratch::Set;
 use holdfast_types::{InodeId, Timestamp};
@@ -30,8 +31,10 @@ pub struct Affected {
     pub count: u64,
     /// The first 10,000 of them.
     pub paths: Vec<String>,
-    inodes: HashSet<InodeId>,
-    current: InodeId,
+    /// Those that have further names.
+    linked: HashSet<InodeId>,
+    /// The inode that segments belong to and whether it has further names, until it is counted.
+    current: Option<(InodeId, bool)>,
 }
 
 impl Affected {
@@ -39,11 +42,15 @@ impl Affected {
     pub(crate) fn follow(&mut self, trail: &Trail, record: &Record, is_lost: bool) {
         let is_new = match record {
             Record::Entry(entry) => {
-                self.current = entry.inode;
+                self.current = Some((entry.inode, entry.linked));
                 false
             }
-            Record::Segment(_) => is_lost && self.inodes.insert(self.current),
-            Record::Link { inode, .. } => self.inodes.contains(inode),
+            Record::Segment(_) => match self.current.take_if(|_| is_lost) {
+                Some((inode, true)) => self.linked.insert(inode),
+                Some((_, false)) => true,
+                None => false,
+            },
+            Record::Link { inode, .. } => self.linked.contains(inode),
             Record::Xattr { .. } | Record::Leave => false,
         };
         self.count += u64::from(is_new);

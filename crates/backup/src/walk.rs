@@ -2,14 +2,14 @@
 
 use crate::error::{Error, FileError, Result};
 use crate::format::Trail;
-use crate::scratch::{Sorted, Sorter};
+use crate::scratch::{Inodes, Sorted, Sorter};
 use crate::volume::{Source, Stat};
 use futures_util::future::join_all;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::FileKind;
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 /// The most sibling directories that are listed at once, and the entries that are searched for them.
@@ -43,7 +43,7 @@ pub struct Walk {
     /// Until the first step.
     start: Option<(Option<FileName>, Stat, Trail)>,
     open: Vec<Directory>,
-    linked: HashSet<InodeId>,
+    linked: Inodes,
 }
 
 /// Makes the error for a path that cannot be read.
@@ -59,7 +59,12 @@ async fn list(source: &dyn Source, directory: InodeId) -> Result<Entries, FileEr
 
 impl Walk {
     pub fn new(source: Arc<dyn Source>) -> Self {
-        Self { start: Some((None, source.root(), Trail::default())), source, open: Vec::new(), linked: HashSet::new() }
+        Self {
+            start: Some((None, source.root(), Trail::default())),
+            source,
+            open: Vec::new(),
+            linked: Inodes::default(),
+        }
     }
 
     /// Walks only what a path names, and calls that `name`. `None` if there is no such path.

@@ -18,8 +18,10 @@ pub const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a session that has nothing worth keeping may take to end. After that it is fenced.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A backup needs each name once, soon after it has listed it.
+/// A backup needs each name once, soon after it has listed it, and a restore soon after it has created it.
 const CACHED_NAMES: usize = 16_384;
+/// Several times what a client sends at once. A restore writes each byte once, so more would not speed it up.
+const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 
 /// What `admin sessions` shows as the mount point.
 pub const BACKUP_MOUNT_POINT: &str = "(backup)";
@@ -43,12 +45,12 @@ impl Session {
             exclusive: !read_only,
             ..ClientRecord::default()
         };
-        let (soft, metadata_cache_entries) = (Some(CALL_TIMEOUT), read_only.then_some(CACHED_NAMES));
         let options = MountOptions {
             read_only,
             relatime: false,
-            soft,
-            metadata_cache_entries,
+            soft: Some(CALL_TIMEOUT),
+            metadata_cache_entries: Some(CACHED_NAMES),
+            write_buffer_bytes: Some(WRITE_BUFFER_BYTES),
             ..MountOptions::new(name, record)
         };
         let connected = tokio::time::timeout(CALL_TIMEOUT, Client::connect(file, options)).await;

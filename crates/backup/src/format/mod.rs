@@ -18,6 +18,6 @@ pub use keys::{Id, Keys, random};
 pub use manifest::{Backup, Manifest, Origin, VolumeKey};
 pub use names::{BackupId, CONFIGS, Folder, PACK_BYTES_MAX, PackName, RunId, RunName};
 pub use pack::{PackBuilder, Slot, read_table};
-pub use record::{Entry, Outline, Record, Trail, Version};
+pub use record::{Entry, Record, Trail, Version};
 pub use segment::{Blocks, SEGMENT_BYTES, Segment, Stamp};
 pub use tree::{LEAF_HEADER_BYTES, Root, TreeBuilder, children};

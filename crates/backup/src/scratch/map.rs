@@ -7,6 +7,7 @@
 
 use super::space::Space;
 use crate::format::{Id, random};
+use holdfast_types::InodeId;
 use holdfast_types::prng::mix;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -126,5 +127,26 @@ impl Set {
     /// In any order. The set must not change meanwhile.
     pub fn iter(&self) -> impl Iterator<Item = Id> + '_ {
         self.0.keys().map(Id)
+    }
+}
+
+/// A set of inodes. Their numbers are mostly dense, so 64 neighbours share a value.
+#[derive(Default)]
+pub struct Inodes(Map<8>);
+
+impl Inodes {
+    fn key_and_bit(inode: InodeId) -> ([u8; 8], u64) {
+        ((inode.0 / 64).to_le_bytes(), 1 << (inode.0 % 64))
+    }
+
+    /// Returns whether it is new.
+    pub fn insert(&self, inode: InodeId) -> bool {
+        let (key, bit) = Self::key_and_bit(inode);
+        self.0.update(&key, |bits| bits.unwrap_or(0) | bit).unwrap_or(0) & bit == 0
+    }
+
+    pub fn contains(&self, inode: InodeId) -> bool {
+        let (key, bit) = Self::key_and_bit(inode);
+        self.0.get(&key).unwrap_or(0) & bit != 0
     }
 }

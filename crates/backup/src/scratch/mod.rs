@@ -9,7 +9,7 @@ mod sorted;
 mod space;
 
 pub use log::Log;
-pub use map::{Map, Set};
+pub use map::{Inodes, Map, Set};
 pub use sorted::{Sorted, Sorter};
 pub use space::temporary_directory;
 

@@ -1,8 +1,9 @@
 //! The collections agree with those of the standard library, at sizes beyond their memory.
 
-use super::{Map, Sorter};
+use super::{Inodes, Map, Sorter};
+use holdfast_types::InodeId;
 use holdfast_types::prng::Prng;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[test]
 fn a_map_keeps_the_last_value_of_each_key() {
@@ -13,6 +14,16 @@ fn a_map_keeps_the_last_value_of_each_key() {
         assert_eq!(map.insert(&key(number), value), model.insert(number, value));
     }
     assert!((0..50_000).all(|number| map.get(&key(number)) == model.get(&number).copied()));
+}
+
+#[test]
+fn a_set_tells_neighbouring_inodes_apart() {
+    let (set, mut model, mut prng) = (Inodes::default(), BTreeSet::new(), Prng::new(1));
+    for _ in 0..1000 {
+        let inode = InodeId(u64::MAX - prng.below(2000));
+        assert_eq!(set.contains(inode), model.contains(&inode));
+        assert_eq!(set.insert(inode), model.insert(inode));
+    }
 }
 
 #[test]
