@@ -5,12 +5,12 @@
 use crate::chunk_store::{BlockKey, Reader};
 use crate::kept;
 use holdfast_journal::Disk;
-use holdfast_wire::codec;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The dot keeps it out of the disk's own list of files.
 const NAME: &str = ".damaged";
+const MAGIC: &[u8; 8] = b"HFDAMG01";
 /// Beyond this many blocks the file has one for each chunk, because reading them delays the start. No chunk is left out:
 /// a disk that has left its group is asked only for the chunks that are known to be damaged.
 const BLOCKS_MAX: usize = 512;
@@ -25,8 +25,7 @@ pub(crate) struct DamageFile<D: Disk> {
 impl<D: Disk> DamageFile<D> {
     /// Has the store check the blocks that the file lists.
     pub fn open(directory: PathBuf, reader: Reader<D>) -> Self {
-        let bytes = std::fs::read(directory.join(NAME)).unwrap_or_default();
-        let saved: Vec<BlockKey> = codec::decode(&bytes).unwrap_or_default();
+        let saved: Vec<BlockKey> = kept::read_sealed(&directory.join(NAME), MAGIC).unwrap_or_default();
         reader.recheck(saved.iter().copied());
         Self { directory, reader, saved: Mutex::new(saved) }
     }
@@ -44,7 +43,7 @@ impl<D: Disk> DamageFile<D> {
     pub fn flush(&self) {
         let damaged = self.reader.damaged_in_every_chunk(BLOCKS_MAX);
         if std::mem::replace(&mut *self.saved(), damaged.clone()) != damaged
-            && let Err(error) = kept::replace(&self.directory, NAME, &codec::encode(&damaged))
+            && let Err(error) = kept::replace(&self.directory, NAME, &kept::seal(MAGIC, &damaged))
         {
             tracing::warn!(directory = %self.directory.display(), %error, "cannot save the list of damaged blocks");
         }

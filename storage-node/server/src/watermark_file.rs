@@ -2,14 +2,13 @@
 //! with it.
 //!
 //! ```text
-//! .watermark:  "HFMARK01" | crc32 of the rest | term and index of shard 0, then of shard 1 (u64, little-endian)
+//! .watermark:  "HFMARK01" | crc32 of the rest | encoded `Stored`
 //! ```
 //! * The file has a fixed size and is overwritten in place, so a write needs no space and one sync.
 //! * Each write goes to the next of the node's disks. A start takes the furthest watermark that it finds.
 //! * It is best effort. A write that fails or hangs is repeated on the next disk, and a damaged file is ignored.
 
 use crate::kept;
-use holdfast_types::checksum::crc32;
 use holdfast_types::{LogIndex, Term};
 use holdfast_wire::history::Watermark;
 use std::fs::File;
@@ -25,6 +24,9 @@ const NAME: &str = ".watermark";
 const MAGIC: &[u8; 8] = b"HFMARK01";
 /// Minimum interval between writes, and how long one may take before the next disk is tried.
 const PAUSE: Duration = Duration::from_millis(500);
+
+/// The term and the index of each shard. They are little-endian bytes, because the encoded size of a number varies.
+type Stored = [[[u8; 8]; 2]; 2];
 
 /// The file in each of a node's disk directories, and the newest watermark.
 pub(crate) struct WatermarkFile {
@@ -72,9 +74,8 @@ impl WatermarkFile {
 }
 
 fn write(directory: &Path, watermark: Watermark) -> io::Result<()> {
-    let numbers = watermark.0.into_iter().flat_map(|(term, index)| [term.0, index.0]);
-    let body: Vec<u8> = numbers.flat_map(u64::to_le_bytes).collect();
-    let content = [&MAGIC[..], &crc32(&body).to_le_bytes(), &body].concat();
+    let stored: Stored = watermark.0.map(|(term, index)| [term.0, index.0].map(u64::to_le_bytes));
+    let content = kept::seal(MAGIC, &stored);
     match File::options().write(true).open(directory.join(NAME)) {
         Ok(file) if file.metadata()?.len() == content.len() as u64 => {
             file.write_all_at(&content, 0)?;
@@ -85,12 +86,9 @@ fn write(directory: &Path, watermark: Watermark) -> io::Result<()> {
 }
 
 fn read(directory: &Path) -> Option<Watermark> {
-    let bytes = std::fs::read(directory.join(NAME)).ok()?;
-    let (sum, body) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
-    let ([term_0, index_0, term_1, index_1], []) = body.as_chunks() else { return None };
-    let position = |term, index| (Term(u64::from_le_bytes(term)), LogIndex(u64::from_le_bytes(index)));
-    let watermark = Watermark([position(*term_0, *index_0), position(*term_1, *index_1)]);
-    (crc32(body) == u32::from_le_bytes(*sum)).then_some(watermark)
+    let stored: Stored = kept::read_sealed(&directory.join(NAME), MAGIC)?;
+    let numbers = stored.map(|position| position.map(u64::from_le_bytes));
+    Some(Watermark(numbers.map(|[term, index]| (Term(term), LogIndex(index)))))
 }
 
 #[cfg(test)]
@@ -119,6 +117,8 @@ mod tests {
         }
         write(disks[0].path(), watermark(8)).expect("written");
         assert_eq!(found(), Some(watermark(8)));
+        write(disks[0].path(), watermark(1 << 60)).expect("written");
+        assert_eq!(std::fs::read(&path).expect("written").len(), bytes.len(), "its size is fixed");
     }
 
     #[tokio::test]
