@@ -22,6 +22,13 @@ fn wait_for_names(lab: &Lab, volume: &str, holds: impl Fn(&[String]) -> bool) ->
     })
 }
 
+/// The first line of `admin status`, and its exit status without and with `--strict`.
+fn verdict(lab: &Lab) -> String {
+    let status = format!("{} admin --cluster {} status", quote(holdfast().expect("built")), quote(lab.file()));
+    let codes = format!("for flag in '' --strict; do {status} $flag >/dev/null && echo 0 || echo $?; done");
+    shell(&format!("{{ {status} || true; }} | sed -n 1p; {codes}"), LIMIT).expect("it runs").trim().replace('\n', " | ")
+}
+
 fn kill_leader(lab: &mut Lab) {
     let leader = lab.leader().expect("a leader");
     lab.server(&leader).and_then(|server| server.kill()).expect("killed");
@@ -187,11 +194,13 @@ fn a_target_whose_repository_is_gone_or_replaced_fails_until_it_is_told_to_forge
     lab.run(&format!("schedule target set default {url}"));
     lab.run("schedule set main --backups daily=1");
     wait_for_state("waiting", "");
+    assert_eq!(verdict(&lab), "healthy | 0 | 0");
     std::fs::rename(&disk, away).expect("renamed");
     lab.run(&format!("schedule target set default {url}"));
     lab.run("schedule set main --backups daily=2");
     wait_for_state("failed", "and now holds none");
     assert!(!disk.exists());
+    assert_eq!(verdict(&lab), "NOT HEALTHY: degraded, and BACKUPS ARE FAILING | 1 | 1");
     assert_eq!(lab.json(&format!("backup create main {url}"))["new_repository"], true);
     lab.run("schedule set main --backups daily=3");
     wait_for_state("failed", "--new-repository");
@@ -199,6 +208,15 @@ fn a_target_whose_repository_is_gone_or_replaced_fails_until_it_is_told_to_forge
     lab.run("schedule set main --backups daily=4");
     wait_for_state("waiting", "");
     assert_eq!(lab.column(&format!("backup list {url}"), "id").len(), 2);
+    assert_eq!(verdict(&lab), "healthy | 0 | 0");
+
+    // The exit status and the JSON of release 0.2.0 stay for the failures that it knew.
+    lab.run(&format!("schedule target set default {url} --key-file {}", disk.join("absent").display()));
+    lab.run("schedule set main --backups daily=5");
+    wait_for_state("failed", "absent");
+    assert_eq!(verdict(&lab), "BACKUPS ARE FAILING; the cluster serves normally | 0 | 1");
+    let status = lab.status().expect("a status");
+    assert!(status["healthy"] == true && status["state"] == "healthy" && status["backups_failing"] == true, "{status}");
 }
 
 #[test]

@@ -21,7 +21,7 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// A command's name, and the roles that may run it.
 fn needs(command: &AdminCommand) -> (&'static str, Roles) {
     match command {
-        AdminCommand::Status => ("status", Roles::INSPECT),
+        AdminCommand::Status { .. } => ("status", Roles::INSPECT),
         AdminCommand::Events(_) => ("events", Roles::OBSERVE),
         AdminCommand::Console { .. } => ("console", Roles::INSPECT),
         AdminCommand::Fsck { .. } => ("fsck", Roles::ADMINISTER),

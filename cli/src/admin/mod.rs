@@ -49,7 +49,7 @@ use std::process::ExitCode;
 /// Runs an admin command. `status` and `fence` give exit status 1 a meaning of their own, so their errors exit with 2.
 /// So does a refused `fsck`, whose 1 means findings.
 pub async fn run(admin: Admin) -> Result<ExitCode> {
-    let errors_exit_with_2 = matches!(admin.command, AdminCommand::Status | AdminCommand::Fence { .. });
+    let errors_exit_with_2 = matches!(admin.command, AdminCommand::Status { .. } | AdminCommand::Fence { .. });
     let is_fsck = matches!(admin.command, AdminCommand::Fsck { .. });
     match dispatch(admin).await {
         Err(error) if errors_exit_with_2 || (is_fsck && error.to_string().starts_with(DENIED)) => {
@@ -88,7 +88,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
     authorize::check(&file, &cluster, &admin.command).await?;
     prompt.before(&cluster, &admin.command).await?;
     match admin.command {
-        AdminCommand::Status => status::run(&file, &cluster, output).await,
+        AdminCommand::Status { strict } => status::run(&file, &cluster, strict, output).await,
         AdminCommand::Events(options) => events::run(&cluster, options, output).await,
         AdminCommand::Console { listen } => console::run(file, cluster, listen, output).await,
         AdminCommand::Fsck { quick } => fsck::run(&file, &cluster, &fsck::Options { json, quick }).await,

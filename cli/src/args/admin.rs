@@ -30,7 +30,11 @@ pub struct Admin {
 #[derive(Debug, Subcommand)]
 pub enum AdminCommand {
     /// Show the cluster's health. Exits with 0 if it is healthy, 1 if not, and 2 if it cannot be queried.
-    Status,
+    Status {
+        /// Exit with 1 for a warning too, such as a failed backup or a nearly full pool.
+        #[arg(long)]
+        strict: bool,
+    },
     /// List failures, recoveries, takeovers and administrative changes, oldest first. Works without a quorum.
     Events(EventOptions),
     /// Serve a read-only, live web console on loopback until Ctrl-C. It uses this command's certificate.

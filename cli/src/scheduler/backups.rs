@@ -10,7 +10,9 @@ use holdfast_backup::{Backup, Control, Error, NewBackup, Options, Prune, Reposit
 use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules, Snapshots};
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::schedule::{Began, Rules};
-use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began};
+use holdfast_wire::scheduler::{
+    BEGAN_LABEL, Job, Outcome, REPOSITORY_MISSING, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began,
+};
 use std::path::Path;
 use std::time::Duration;
 
@@ -60,8 +62,8 @@ async fn open(schedules: Schedules<'_>, job: &Job) -> Result<Repository> {
     options.expected = remembered.as_ref().and_then(|all| all.get(&name).cloned());
     let repository = match Repository::open(&url, &options).await {
         Err(error @ Error::OtherRepository { .. }) => bail!(
-            "{error}. Mount its disk on every metadata server, or give that repository up: repeat `holdfast admin \
-             schedule target set` for {name:?} with --new-repository"
+            "{REPOSITORY_MISSING}: {error}. Mount its disk on every metadata server, or give that repository up: \
+             repeat `holdfast admin schedule target set` for {name:?} with --new-repository"
         ),
         repository => repository?,
     };

@@ -22,6 +22,9 @@ pub const SCHEDULED_LABEL: &str = "holdfast.io/scheduled";
 pub const RUN_LABEL: &str = "holdfast.io/run";
 /// A further label of a scheduled snapshot or backup. Its value is [`Run::began`], in seconds.
 pub const BEGAN_LABEL: &str = "holdfast.io/began";
+/// Begins the error of a run whose target no longer holds the repository that it remembers. A run's stored outcome is
+/// only text, so this must not change.
+pub const REPOSITORY_MISSING: &str = "the target's repository is missing";
 /// The most backup targets. All fit in one answer.
 pub const TARGETS_MAX: usize = 256;
 /// The most backups to one target that are made at once.

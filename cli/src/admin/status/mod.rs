@@ -24,11 +24,12 @@ use tokio::task::JoinSet;
 /// How long to wait for a leader before the servers are asked whether there is one. An election takes up to a second.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(4);
 
-/// Prints the status. Exits with 0 if the cluster is healthy, 1 if not, and 2 if no leader answers.
-pub async fn run(file: &ClusterFile, cluster: &Cluster, output: Output) -> Result<ExitCode> {
+/// Prints the status. Exits with 0 if the cluster is healthy, 1 if not, and 2 if no leader answers. If `strict`, a
+/// warning makes it 1 too.
+pub async fn run(file: &ClusterFile, cluster: &Cluster, strict: bool, output: Output) -> Result<ExitCode> {
     let report = gather(file, cluster).await?;
     output.print(&report, text::format(&report))?;
-    Ok(ExitCode::from(report.exit_status()))
+    Ok(ExitCode::from(report.exit_status(strict)))
 }
 
 /// Collects the value of `status --json`. A cluster without a leader is a report, not an error.

@@ -4,7 +4,7 @@ use crate::admin::clock::date;
 use crate::admin::sessions::seconds_since;
 use crate::admin::storage::{RebuildReport, StorageReport};
 use crate::admin::upgrade::Survey;
-use holdfast_metadata_server::health::Probe;
+use holdfast_metadata_server::health::{Code, Probe};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace, SessionStatus};
 use holdfast_wire::health::{Finding, GroupState, Health, Severity, State};
 use holdfast_wire::peer::PoolSpace;
@@ -15,6 +15,8 @@ use serde::Serialize;
 pub struct Report {
     pub healthy: bool,
     pub state: State,
+    /// Whether a scheduled backup or verification has failed or is overdue; `None` without a leader.
+    pub backups_failing: Option<bool>,
     /// Worst first.
     pub findings: Vec<FindingReport>,
     /// The findings that make the cluster unhealthy, as text.
@@ -92,7 +94,9 @@ impl Report {
             GroupState::Degraded => 'd',
             GroupState::Blocked => 'b',
         };
+        let is_of_backups = |finding| Code::BackupFailed.matches(finding) || Code::BackupOverdue.matches(finding);
         Self {
+            backups_failing: Some(health.findings.iter().any(is_of_backups)),
             storage: status.storage.iter().map(StorageReport::of).collect(),
             pool: health.pool,
             groups: GroupsReport {
@@ -120,6 +124,7 @@ impl Report {
         Self {
             healthy: state == State::Healthy,
             state: if is_blind { State::Unknown } else { state },
+            backups_failing: None,
             reasons: texts(true),
             notes: texts(false),
             findings: findings.into_iter().map(FindingReport::of).collect(),
@@ -134,8 +139,13 @@ impl Report {
         }
     }
 
-    pub(super) fn exit_status(&self) -> u8 {
-        if self.upgrade.is_none() { 2 } else { u8::from(!self.healthy) }
+    pub(super) fn warnings(&self) -> usize {
+        self.findings.iter().filter(|finding| finding.severity == Severity::Warning).count()
+    }
+
+    pub(super) fn exit_status(&self, strict: bool) -> u8 {
+        let needs_attention = !self.healthy || (strict && self.warnings() > 0);
+        if self.upgrade.is_none() { 2 } else { u8::from(needs_attention) }
     }
 }
 

@@ -11,8 +11,7 @@ const SESSIONS_SHOWN: usize = 20;
 
 /// Formats a report, without a final newline.
 pub(super) fn format(report: &Report) -> String {
-    let state: &str = report.state.into();
-    let mut lines = vec![if report.healthy { state.to_owned() } else { format!("NOT HEALTHY: {state}") }];
+    let mut lines = vec![headline(report)];
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for finding in &report.findings {
         let count = counts.entry(&finding.code).or_default();
@@ -37,6 +36,19 @@ pub(super) fn format(report: &Report) -> String {
         }),
     );
     lines.iter().map(|line| escape::line(line)).collect::<Vec<_>>().join("\n")
+}
+
+/// The first line, which is all that some people read.
+fn headline(report: &Report) -> String {
+    let state: &str = report.state.into();
+    match (report.healthy, report.backups_failing == Some(true), report.warnings()) {
+        (false, true, _) => format!("NOT HEALTHY: {state}, and BACKUPS ARE FAILING"),
+        (false, false, _) => format!("NOT HEALTHY: {state}"),
+        (true, true, _) => "BACKUPS ARE FAILING; the cluster serves normally".into(),
+        (true, false, 0) => state.into(),
+        (true, false, 1) => format!("{state}, with 1 warning"),
+        (true, false, warnings) => format!("{state}, with {warnings} warnings"),
+    }
 }
 
 /// A notice takes one line. Anything worse also shows its start, its effect and the next step.

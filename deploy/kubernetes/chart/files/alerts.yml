@@ -258,6 +258,14 @@ groups:
           summary: "The scheduled backup of {{ $labels.subject }} is overdue"
           description: "See: holdfast admin schedule list"
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-scheduled-snapshot-or-backup-fails
+      - alert: HoldfastBackupRepositoryMissing
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="backup_repository_missing"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The repository of {{ $labels.subject }} is missing"
+          description: "Is its disk mounted? See: holdfast admin schedule list"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-scheduled-snapshot-or-backup-fails
       - alert: HoldfastBlocksRepaired
         expr: increase(holdfast_storage_blocks_repaired_total[1h]) > 0
         labels: { severity: info }

@@ -1,13 +1,26 @@
 //! Findings about scheduled snapshots and backups. A task has at most one: a failure explains its delay.
+//!
+//! These are warnings, as in release 0.2.0, whose upgrade waits for a healthy cluster after each restart. A target that
+//! has lost its repository has a worse finding as well, because the backups that were already made are in doubt.
 
 use super::code::Code;
 use super::observation::Observation;
 use holdfast_types::readable;
 use holdfast_wire::health::{Finding, volume_subject};
-use holdfast_wire::scheduler::{Task, TaskStatus};
+use holdfast_wire::scheduler::{REPOSITORY_MISSING, Task, TaskStatus};
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
-    seen.tasks.iter().filter_map(|status| of_task(status, seen.certificates.is_some())).collect()
+    let of_tasks = seen.tasks.iter().filter_map(|status| of_task(status, seen.certificates.is_some()));
+    of_tasks.chain(seen.tasks.iter().filter_map(of_target)).collect()
+}
+
+fn of_target(status: &TaskStatus) -> Option<Finding> {
+    status.error.as_ref().filter(|error| error.starts_with(REPOSITORY_MISSING))?;
+    let subject = format!("backup target {}", status.target.as_ref()?);
+    let summary = format!("{subject} no longer holds its repository");
+    let action = "Mount its disk on every metadata server. If the repository is gone for good, set the target again with \
+                  --new-repository; see: holdfast admin schedule target list";
+    Some(Code::BackupRepositoryMissing.finding(subject, summary, action))
 }
 
 fn of_task(status: &TaskStatus, can_sign: bool) -> Option<Finding> {

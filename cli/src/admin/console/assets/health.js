@@ -14,6 +14,7 @@ const STATES = {
   unavailable: { title: "Unavailable", tone: "bad", meaning: "Some reads or writes wait or fail." },
   unknown: { title: "Unknown", tone: "plain", meaning: "No metadata server is reachable." },
 };
+const BACKUPS_FAILING = { title: "Backups are failing", tone: "warn", meaning: "The cluster serves normally." };
 /** The findings that are listed before the user asks for all. */
 const FINDINGS_BRIEF = 5;
 const COPIED_MS = 2000;
@@ -24,6 +25,7 @@ let copied = { command: null, at: 0 };
 
 /** The state to show. A status that is not current says nothing about the present. */
 export function verdict(status) {
+  if (status.current && status.value.healthy && status.value.backups_failing) return BACKUPS_FAILING;
   if (status.current) return STATES[status.value.state] ?? STATES.unknown;
   if (status.loading) return { title: "Connecting", tone: "plain", meaning: "" };
   const last = status.value && ` It was ${status.value.state} ${duration(status.age)} ago.`;
