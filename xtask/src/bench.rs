@@ -36,6 +36,17 @@ pub fn race(target: &Path, arguments: &[String]) -> Result<bool> {
     Ok(crate::build_release()? && race.arg(systems).args(options).status().context("cannot start race.sh")?.success())
 }
 
+/// Runs `benches/backup.py` with all options but `--backup`.
+///
+/// # Errors
+/// When restic cannot be installed, or the script cannot start.
+pub fn backup(target: &Path, arguments: &[String]) -> Result<bool> {
+    needs::restic()?;
+    let mut script = Command::new("benches/backup.py");
+    script.arg(target.join("release/holdfast")).args(arguments.iter().filter(|word| *word != "--backup"));
+    Ok(crate::build_release()? && script.status().context("cannot start backup.py")?.success())
+}
+
 /// Runs fsbench on the local disk and on a mount, and saves both results and the table. `--shared` mounts the volume on
 /// a second host too. `-o OPTIONS` sets mount options.
 ///

@@ -45,7 +45,9 @@ cargo xtask bench [--quick] [--label NAME] [--shared] [-o OPTIONS]
                                         fsbench on a mount and on the local disk beside it; results in target/bench-results/
 cargo xtask bench --peers [--systems NAME,...] [--quick] [--repeats N] [--only WORKLOAD,...] [--scale FACTOR] [--label NAME]
                           [--before BINARY] [--delay-ms MS] [--idle-seconds S]
-                                        fsbench on Holdfast over a network, GlusterFS, MooseFS, CephFS and the local disk";
+                                        fsbench on Holdfast over a network, GlusterFS, MooseFS, CephFS and the local disk
+cargo xtask bench --backup [--large-mib 1024] [--small-files 100000] [--database-mib 10240] [--repeats 3] [--data-under DIR]
+                                        backups, increments and restores beside restic's";
 
 fn main() -> ExitCode {
     match task() {
@@ -81,6 +83,7 @@ fn task() -> Result<bool> {
         "rebuild" => on_processes(&target, "rebuild", &rest),
         "chaos" => on_processes(&target, "chaos", &rest),
         "bench" if rest.iter().any(|word| word == "--peers") => bench::race(&target, &rest),
+        "bench" if rest.iter().any(|word| word == "--backup") => bench::backup(&target, &rest),
         "bench" => bench::run(&root, &target, &rest),
         "package" if rest.is_empty() => package(&target),
         "help" | "--help" | "-h" => {

@@ -135,6 +135,14 @@ pub fn packaging() -> Result<()> {
     install(&[DPKG_DEV])
 }
 
+/// Installs what the benchmark of backups needs.
+///
+/// # Errors
+/// When an installation was tried and failed.
+pub fn restic() -> Result<()> {
+    install(&[("restic", "restic"), ("fusermount3", "fuse3"), ("python3", "python3")])
+}
+
 /// Debian's shellcheck.
 ///
 /// # Errors
