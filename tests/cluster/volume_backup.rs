@@ -246,11 +246,14 @@ fn a_volume_comes_back_from_s3_after_the_loss_of_its_cluster() {
     site.refused(None, &format!("list {URL}"), "check the endpoint");
 }
 
-/// Only in the long run, which installs that server.
 #[test]
 fn a_volume_comes_back_from_seaweedfs() {
-    let Some(weed) = std::env::var_os("HOLDFAST_TEST_SEAWEEDFS") else { return };
-    let (site, cluster) = (Site::start_seaweedfs(weed.as_ref()), small_cluster());
+    if !holdfast_tests::report::long() {
+        return skip("volume_backup::a_volume_comes_back_from_seaweedfs", "HOLDFAST_TEST_LONG=1 runs it");
+    }
+    let weed = std::env::var_os("HOLDFAST_TEST_SEAWEEDFS").map(PathBuf::from).or_else(|| find("weed"));
+    let weed = weed.expect("install conda-forge's seaweedfs, and name its program `weed` in HOLDFAST_TEST_SEAWEEDFS");
+    let (site, cluster) = (Site::start_seaweedfs(&weed), small_cluster());
     let local = |script: &str| shell(&format!("cd {}\n{script}", quote(&site.folder)), LIMIT).expect(script);
     local("mkdir tree; head -c 3300000 /dev/urandom | split -b 3000 -a 3 - tree/");
     for volume in ["first", "second"] {
