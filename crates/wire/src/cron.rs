@@ -17,6 +17,16 @@ const DAY: i64 = 86_400;
 const DAYS_MAX: i64 = 8 * 366;
 const ALL_HOURS: u64 = (1 << 24) - 1;
 const UTC: &str = "UTC";
+/// The words that stand for all five fields.
+const SHORTHANDS: [(&str, &str); 7] = [
+    ("@hourly", "0 * * * *"),
+    ("@daily", "0 0 * * *"),
+    ("@midnight", "0 0 * * *"),
+    ("@weekly", "0 0 * * sun"),
+    ("@monthly", "0 0 1 * *"),
+    ("@yearly", "0 0 1 1 *"),
+    ("@annually", "0 0 1 1 *"),
+];
 
 /// A field's name, its least and its greatest value, and the names of its first values.
 struct Field(&'static str, u32, u32, &'static [&'static str]);
@@ -101,6 +111,13 @@ fn zone(name: &'static str) -> TimeZone {
         TimeZone::tzif(name, data).expect("the database is sound")
     };
     DECODED.lock().unwrap_or_else(PoisonError::into_inner).entry(name).or_insert_with(decode).clone()
+}
+
+/// Replaces a leading word such as `@daily` with its fields.
+pub(crate) fn expand_shorthand(text: &str) -> Option<String> {
+    let (word, zone) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
+    let (_, fields) = SHORTHANDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word))?;
+    Some(format!("{fields} {zone}"))
 }
 
 fn has(bits: u64, value: impl Into<i64>) -> bool {

@@ -13,7 +13,7 @@
 //! Invariant: intervals depend on no wall clock. An *offset* is the cluster's running time since the first run. Only
 //! times of day do.
 
-use crate::cron::Cron;
+use crate::cron::{Cron, expand_shorthand};
 use crate::namespace::Labels;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -146,6 +146,8 @@ impl FromStr for When {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        let expanded = expand_shorthand(text);
+        let text = expanded.as_deref().unwrap_or(text);
         match interval_seconds(text) {
             Some(seconds) => Ok(Self::Every(seconds)),
             None if text.contains('*') || text.split_whitespace().count() >= 5 => {
@@ -329,6 +331,7 @@ mod tests {
         let text = rules("0  2,14 * * Mon,Fri europe/berlin = 7, hourly=2,0 0 1 * *=3").to_string();
         assert_eq!(text, "hourly=2,0 0 1 * * UTC=3,0 2,14 * * mon,fri Europe/Berlin=7");
         assert_eq!(rules(&text).to_string(), text);
+        assert_eq!(rules("@daily=7, @Weekly Asia/Tokyo=4"), rules("0 0 * * *=7, 0 0 * * sun Asia/Tokyo=4"));
     }
 
     #[test]
