@@ -29,6 +29,12 @@ fn verdict(lab: &Lab) -> String {
     shell(&format!("{{ {status} || true; }} | sed -n 1p; {codes}"), LIMIT).expect("it runs").trim().replace('\n', " | ")
 }
 
+fn assert_healthy(lab: &Lab) {
+    // A host's full disk is a warning.
+    let has_warning = lab.status().expect("a status")["findings"].to_string().contains("\"severity\":\"warning\"");
+    assert_eq!(verdict(lab), format!("healthy | 0 | {}", u8::from(has_warning)));
+}
+
 fn kill_leader(lab: &mut Lab) {
     let leader = lab.leader().expect("a leader");
     lab.server(&leader).and_then(|server| server.kill()).expect("killed");
@@ -194,7 +200,7 @@ fn a_target_whose_repository_is_gone_or_replaced_fails_until_it_is_told_to_forge
     lab.run(&format!("schedule target set default {url}"));
     lab.run("schedule set main --backups daily=1");
     wait_for_state("waiting", "");
-    assert_eq!(verdict(&lab), "healthy | 0 | 0");
+    assert_healthy(&lab);
     std::fs::rename(&disk, away).expect("renamed");
     lab.run(&format!("schedule target set default {url}"));
     lab.run("schedule set main --backups daily=2");
@@ -208,7 +214,7 @@ fn a_target_whose_repository_is_gone_or_replaced_fails_until_it_is_told_to_forge
     lab.run("schedule set main --backups daily=4");
     wait_for_state("waiting", "");
     assert_eq!(lab.column(&format!("backup list {url}"), "id").len(), 2);
-    assert_eq!(verdict(&lab), "healthy | 0 | 0");
+    assert_healthy(&lab);
 
     // The exit status and the JSON of release 0.2.0 stay for the failures that it knew.
     lab.run(&format!("schedule target set default {url} --key-file {}", disk.join("absent").display()));

@@ -105,7 +105,7 @@ struct Filter {
 impl Filter {
     /// Also returns the bytes of the files whose first name is inside.
     async fn prepare(reader: &Arc<Reader>, manifest: &Manifest, selection: &Selection) -> Result<(Self, u64)> {
-        let (mut position, mut own, mut borrowed) = (Position::default(), Inodes::default(), HashMap::new());
+        let (mut position, own, mut borrowed) = (Position::default(), Inodes::default(), HashMap::new());
         let (mut exists, mut bytes) = (false, 0);
         let mut visit = |_: &Outline, record: Record| {
             if position.step(&selection.path, &record) == Side::Outside {

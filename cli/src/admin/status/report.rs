@@ -139,12 +139,9 @@ impl Report {
         }
     }
 
-    pub(super) fn warnings(&self) -> usize {
-        self.findings.iter().filter(|finding| finding.severity == Severity::Warning).count()
-    }
-
     pub(super) fn exit_status(&self, strict: bool) -> u8 {
-        let needs_attention = !self.healthy || (strict && self.warnings() > 0);
+        let has_warning = self.findings.iter().any(|finding| finding.severity == Severity::Warning);
+        let needs_attention = !self.healthy || (strict && has_warning);
         if self.upgrade.is_none() { 2 } else { u8::from(needs_attention) }
     }
 }

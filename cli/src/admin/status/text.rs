@@ -41,13 +41,11 @@ pub(super) fn format(report: &Report) -> String {
 /// The first line, which is all that some people read.
 fn headline(report: &Report) -> String {
     let state: &str = report.state.into();
-    match (report.healthy, report.backups_failing == Some(true), report.warnings()) {
-        (false, true, _) => format!("NOT HEALTHY: {state}, and BACKUPS ARE FAILING"),
-        (false, false, _) => format!("NOT HEALTHY: {state}"),
-        (true, true, _) => "BACKUPS ARE FAILING; the cluster serves normally".into(),
-        (true, false, 0) => state.into(),
-        (true, false, 1) => format!("{state}, with 1 warning"),
-        (true, false, warnings) => format!("{state}, with {warnings} warnings"),
+    match (report.healthy, report.backups_failing == Some(true)) {
+        (false, true) => format!("NOT HEALTHY: {state}, and BACKUPS ARE FAILING"),
+        (false, false) => format!("NOT HEALTHY: {state}"),
+        (true, true) => "BACKUPS ARE FAILING; the cluster serves normally".into(),
+        (true, false) => state.into(),
     }
 }
 

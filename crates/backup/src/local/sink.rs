@@ -100,6 +100,7 @@ impl Drop for Destination {
 fn unusable(to: &Path) -> impl Fn(io::Error) -> Error + '_ {
     move |error| match error.kind() {
         ErrorKind::AlreadyExists => Error::Invalid(format!("{to:?} exists, and is never overwritten; give a new name")),
+        ErrorKind::NotFound => Error::Invalid(format!("cannot create {to:?}; create the directory above it first")),
         _ => Error::Invalid(format!("cannot create {to:?}: {error}")),
     }
 }
