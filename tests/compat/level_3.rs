@@ -89,7 +89,7 @@ fn inventory(fixtures: &mut Fixtures) {
     use holdfast_wire::inventory::{KnownFamilies, Listing, StoredVersion};
     let (volume, member) = (VolumeId(3), MemberId { node: NodeId(1), disk: DiskId(2), incarnation: Incarnation(4) });
     let range = KeyRange::volume(volume);
-    let versions = vec![StoredVersion { chunk: range.first, length: 100, reserved_end: 8192 }];
+    let versions = vec![StoredVersion { chunk: range.first, length: 100, reserved_end: 8192, has_contenders: true }];
     let listing = Listing { versions, through: range.last };
     fixtures.check("chunk-op.list", &ChunkOp::List { range });
     fixtures.check("chunk-answer.listed", &ChunkAnswer::Listed(listing.clone()));

@@ -16,12 +16,19 @@ pub struct StoredVersion {
     pub length: u32,
     /// The offset just past the last block that is set aside for it.
     pub reserved_end: u32,
+    /// Whether its contender list has entries, which outlast a truncation.
+    pub has_contenders: bool,
 }
 
 impl StoredVersion {
     /// The offset within the chunk from which it takes no space.
     pub fn extent(&self) -> u32 {
         self.length.max(self.reserved_end)
+    }
+
+    /// Whether all that it does is hide older versions.
+    pub fn is_tombstone(&self) -> bool {
+        self.extent() == 0 && !self.has_contenders
     }
 }
 

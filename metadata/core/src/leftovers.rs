@@ -84,7 +84,7 @@ pub(crate) fn find(txn: &Txn<'_>, readers: &Readers, listed: &[StoredVersion]) -
         let (holders, others): (Vec<&Ancestry>, Vec<_>) =
             paths.iter().partition(|path| inode.has(path, first.generation));
         let reads = |path: &&Ancestry| {
-            by_chunk(versions).any(|chunk| resolve(path, chunk).is_some_and(|version| version.extent() > 0))
+            by_chunk(versions).any(|chunk| resolve(path, chunk).is_some_and(|version| !version.is_tombstone()))
         };
         let mut purged: Option<Vec<Layer>> = None;
         for path in others.into_iter().filter(reads) {
@@ -154,7 +154,7 @@ pub(crate) fn on_orphan_deleted(
     row: &InodeRow,
 ) -> Applied<()> {
     let Some(member) = txn.get::<MemberRow>(&versions::member(volume))? else { return Ok(()) };
-    if inode >= member.new_from || row.extent() == 0 || txn.level()? < Level::V3 {
+    if inode >= member.new_from || row.purge_end() == 0 || txn.level()? < Level::V3 {
         return Ok(());
     }
     let Some(FamilyRow { family, .. }) = txn.get(&versions::family(member.family))? else { return Ok(()) };
@@ -178,6 +178,6 @@ pub(crate) fn on_orphan_deleted(
         first = Some(layer);
     }
     let Some(layer) = first else { return Ok(()) };
-    let leftover = Leftover { content: (family.id, inode, row.generation), layer, end: row.extent() };
+    let leftover = Leftover { content: (family.id, inode, row.generation), layer, end: row.purge_end() };
     queue_unless_used(txn, &Readers::new(family), &leftover)
 }

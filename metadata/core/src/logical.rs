@@ -1,35 +1,50 @@
 //! Shard 1's table as if every volume and snapshot had rows of its own, for the checks that read all of it.
 
 use crate::error::Applied;
-use crate::tables::versions::{self, FAMILY, MEMBER, MemberRow, VERSIONED};
-use crate::tables::{Key, number_at};
+use crate::tables::versions::{self, FAMILY, FamilyRow, MEMBER, MemberRow, VERSIONED};
+use crate::tables::{Key, number_at, volume};
 use crate::txn::decode;
 use bytes::Bytes;
 use holdfast_store::{KeyRange, Pair, Pairs, StoreError, View};
 use holdfast_types::VolumeId;
+use holdfast_wire::family::Family;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// A view with logical keys. Its ranges over tables with versions can be read only forwards.
 pub(crate) struct Logical<'a> {
     stored: &'a dyn View,
-    /// The members, and `None` for a family whose first volume has left it.
+    /// The members. `None` for a family whose first volume has left it, and for an uncommitted snapshot.
     members: BTreeMap<VolumeId, Option<MemberRow>>,
 }
 
 impl<'a> Logical<'a> {
     /// `stored` must not change meanwhile.
     pub(crate) fn new(stored: &'a dyn View) -> Applied<Self> {
-        let mut members = BTreeMap::new();
-        for table in [FAMILY, MEMBER] {
-            for pair in stored.range(KeyRange::prefix(vec![table])) {
-                let (key, value) = pair?;
-                members
-                    .insert(VolumeId(number_at(&key, 0)), (table == MEMBER).then(|| decode(&key, &value)).transpose()?);
-            }
+        let (mut members, mut left_out) = (BTreeMap::new(), Vec::new());
+        for pair in stored.range(KeyRange::prefix(vec![FAMILY])) {
+            let (key, value) = pair?;
+            members.insert(VolumeId(number_at(&key, 0)), None);
+            left_out.extend(uncommitted(stored, &decode::<FamilyRow>(&key, &value)?.family)?);
         }
+        for pair in stored.range(KeyRange::prefix(vec![MEMBER])) {
+            let (key, value) = pair?;
+            members.insert(VolumeId(number_at(&key, 0)), Some(decode(&key, &value)?));
+        }
+        members.extend(left_out.into_iter().map(|snapshot| (snapshot, None)));
         Ok(Self { stored, members })
     }
+}
+
+/// A family's snapshots that were sealed and never committed. They have no contents, and shard 0 is about to drop them.
+pub(crate) fn uncommitted(stored: &dyn View, family: &Family) -> Applied<Vec<VolumeId>> {
+    let mut found = Vec::new();
+    for snapshot in family.snapshots().keys() {
+        if stored.get(&volume::key(*snapshot))?.is_none() {
+            found.push(*snapshot);
+        }
+    }
+    Ok(found)
 }
 
 impl View for Logical<'_> {

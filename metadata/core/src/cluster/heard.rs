@@ -1,6 +1,7 @@
 //! A storage node's last heartbeat as kept by the leader, and the disk health derived from it.
 
 use super::source::Presence;
+use crate::api::ticks;
 use crate::command::NodeChange;
 use holdfast_types::{DiskId, Incarnation, Instant, MapVersion, MemberId, NodeId, VolumeId};
 use holdfast_wire::evidence::NodeEvidence;
@@ -9,9 +10,13 @@ use holdfast_wire::fences::OpenFences;
 use holdfast_wire::map::{DiskRecord, NodeRecord};
 use holdfast_wire::metadata::{DiskState, Heartbeat};
 use holdfast_wire::reach::PathTimes;
+use std::time::Duration;
 
 /// A disk counts as hung once an operation has been in flight for longer than this many milliseconds.
 pub(super) const DISK_HANGS_MS: u64 = 5_000;
+/// How long a notice that a node stops outweighs the heartbeats that deny it, which may have been sent earlier. A planned
+/// stop takes at most 4 s. A node that still runs after this was not meant, or has changed its mind.
+const NOTICE_TICKS: u64 = ticks(Duration::from_secs(10));
 
 /// A node's last heartbeat.
 #[derive(Clone, Debug)]
@@ -22,7 +27,8 @@ pub(crate) struct Heard {
     /// The tick at which its disks' current incarnations were first reported.
     pub(super) incarnations_since: u64,
     acknowledged: MapVersion,
-    pub(super) leaving: bool,
+    /// The tick of the last notice that this process is about to stop.
+    notice: Option<u64>,
     pub(super) pid: u32,
     pub(super) address: String,
     labels: Vec<(String, String)>,
@@ -76,14 +82,15 @@ impl Heard {
         let Heartbeat { address, labels, pid, disks, acknowledged, leaving, round_trip_us, .. } = heartbeat;
         let same = before.filter(|old| states(&old.disks).eq(states(&disks)));
         let incarnations_since = same.map_or(tick, |old| old.incarnations_since);
-        // Keep the flag until the incarnation changes. The pid is not enough: a restarted container reuses it.
-        let leaving = leaving || same.is_some_and(|old| old.leaving && old.pid == pid);
+        // A notice ends with the incarnation. The pid is not enough: a restarted container reuses it.
+        let earlier = same.filter(|old| old.pid == pid).and_then(|old| old.notice);
+        let notice = if leaving { Some(tick) } else { earlier.filter(|since| tick < since + NOTICE_TICKS) };
         Self {
             tick,
             at,
             incarnations_since,
             acknowledged,
-            leaving,
+            notice,
             pid,
             address,
             labels,
@@ -92,6 +99,16 @@ impl Heard {
             evidence,
             extras,
         }
+    }
+
+    /// Records that the node is about to stop.
+    pub(super) fn leave(&mut self, tick: u64) {
+        self.notice = Some(tick);
+    }
+
+    /// Whether the node is about to stop, or has stopped as planned.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.notice.is_some()
     }
 
     /// The newest map that the node has acknowledged as far as this volume is concerned, or else for all volumes.
@@ -104,7 +121,7 @@ impl Heard {
 
     /// Whether this heartbeat differs from `old` in a way that may affect a view.
     pub(super) fn differs_from(&self, old: &Self) -> bool {
-        !states(&old.disks).eq(states(&self.disks)) || (&old.address, old.leaving) != (&self.address, self.leaving)
+        !states(&old.disks).eq(states(&self.disks)) || (&old.address, old.is_leaving()) != (&self.address, self.is_leaving())
     }
 
     /// The change that updates a node's record, if it needs one. A small capacity change is not worth a new map.

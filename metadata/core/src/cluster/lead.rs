@@ -264,7 +264,7 @@ impl ClusterLead {
                 cx.answer(asker, None, Ok(Response::Done));
             }
             Request::LeaveViews { node } => {
-                let views = self.nodes.leave(&cx.replica.machine, node);
+                let views = self.nodes.leave(cx, node);
                 self.propose_for(cx, asker, ClusterCommand::Update { nodes: Vec::new(), views });
             }
             Request::AddServer { server, address, replaces } => {

@@ -91,9 +91,9 @@ impl Heartbeats {
     }
 
     /// Records that a node is about to stop.
-    pub(super) fn leave(&mut self, node: NodeId) {
+    pub(super) fn leave(&mut self, node: NodeId, tick: u64) {
         if let Some(heard) = self.heard.get_mut(&node) {
-            heard.leaving = true;
+            heard.leave(tick);
         }
     }
 
@@ -153,7 +153,7 @@ impl<'a> Liveness<'a> {
     /// Whether a node has been up long enough to receive groups or primaries.
     pub(super) fn is_steady(&self, node: NodeId) -> bool {
         let heard = self.heard().get(&node);
-        heard.is_some_and(|heard| !heard.leaving && self.ticks >= heard.incarnations_since + STEADY_TICKS)
+        heard.is_some_and(|heard| !heard.is_leaving() && self.ticks >= heard.incarnations_since + STEADY_TICKS)
     }
 
     pub(super) fn health(&self, member: MemberId) -> DiskHealth {

@@ -132,9 +132,9 @@ impl Nodes {
     }
 
     /// Records that a node is about to stop, and returns the changes that remove it from its views.
-    pub(super) fn leave(&mut self, machine: &Cluster, node: NodeId) -> Vec<ViewChange> {
-        self.heartbeats.leave(node);
-        views_without(machine, node)
+    pub(super) fn leave(&mut self, cx: &ClusterContext<'_>, node: NodeId) -> Vec<ViewChange> {
+        self.heartbeats.leave(node, cx.clock.ticks());
+        views_without(&cx.replica.machine, node)
     }
 
     /// Counts silence, slowness and absence.

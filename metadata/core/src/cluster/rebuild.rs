@@ -75,7 +75,7 @@ impl Rebuild {
 
     /// Whether silent nodes are considered lost, as opposed to partitioned from this server.
     fn is_silence_believed(&self, live: Liveness<'_>) -> bool {
-        let leaving = |node: NodeId| live.heard().get(&node).is_some_and(|heard| heard.leaving);
+        let leaving = |node: NodeId| live.heard().get(&node).is_some_and(|heard| heard.is_leaving());
         let given_up = |node: NodeId| {
             let out = out_ticks(live);
             self.away

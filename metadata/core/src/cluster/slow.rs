@@ -386,7 +386,7 @@ impl Slow {
             next.in_sync.contains(member)
                 && !self.is_slow(home(**member))
                 && live.health(**member) == DiskHealth::Serves
-                && live.heard().get(&member.node).is_some_and(|heard| !heard.leaving)
+                && live.heard().get(&member.node).is_some_and(|heard| !heard.is_leaving())
         };
         let rank = |member: &&MemberId| row.homes.iter().position(|place| *place == home(**member));
         let best = next.in_sync.iter().filter(fits).min_by_key(|member| rank(member).unwrap_or(usize::MAX))?;

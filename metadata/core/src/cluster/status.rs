@@ -81,7 +81,7 @@ fn group_state(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> GroupState
 }
 
 fn absence(live: Liveness<'_>, node: NodeId) -> Absence {
-    if live.heard().get(&node).is_some_and(|heard| heard.leaving) {
+    if live.heard().get(&node).is_some_and(|heard| heard.is_leaving()) {
         Absence::Stopped
     } else if live.is_reported_gone(node) {
         Absence::Exited

@@ -134,7 +134,7 @@ impl ViewPlanner {
         let mut nodes: Vec<NodeId> = Vec::new();
         for (node, disk) in row.homes.iter().chain(&row.leaving) {
             let Some(heard) = live.heard().get(node) else { continue };
-            if heard.leaving || live.is_silent(*node) {
+            if heard.is_leaving() || live.is_silent(*node) {
                 continue;
             }
             let Some(incarnation) = heard.usable(*disk) else { continue };

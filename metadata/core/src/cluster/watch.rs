@@ -203,7 +203,7 @@ fn node_health(live: Liveness<'_>, slow: &Slow, node: NodeId) -> NodeHealth {
     NodeHealth {
         silent: live.is_silent(node),
         impaired: slow.is_impaired(node),
-        leaving: heard.is_some_and(|heard| heard.leaving),
+        leaving: heard.is_some_and(|heard| heard.is_leaving()),
         disks: heard.map(|heard| heard.disks.iter().map(disk).collect()),
     }
 }

@@ -2,6 +2,7 @@
 
 use super::check::get;
 use crate::error::Applied;
+use crate::logical::uncommitted;
 use crate::replica::describe;
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::versions::{self, FamilyRow};
@@ -117,7 +118,11 @@ fn family(view: &dyn View, volume: VolumeId) -> Applied<Option<Family>> {
 /// Who reads the rows that have this volume in their keys. `None` for a volume that is being removed.
 fn readers(view: &dyn View, volume: VolumeId) -> Applied<Option<Readers>> {
     let is_dropped = get::<DroppedRow>(view, &volume::dropped(volume))?.is_some();
-    Ok(family(view, volume)?.or_else(|| (!is_dropped).then(|| Family::of(volume))).map(Readers::new))
+    let Some(mut family) = family(view, volume)?.or_else(|| (!is_dropped).then(|| Family::of(volume))) else {
+        return Ok(None);
+    };
+    uncommitted(view, &family)?.into_iter().for_each(|snapshot| family.remove(snapshot));
+    Ok(Some(Readers::new(family)))
 }
 
 /// The layer of a stored inode, and its row unless it is a tombstone.

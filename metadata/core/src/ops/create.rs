@@ -140,6 +140,7 @@ impl Op<'_, '_> {
             bounds: Vec::new(),
             late: Vec::new(),
             stale_bound: 0,
+            emptied_end: 0,
             cuts: 0,
             sparse: false,
             xattrs: false,

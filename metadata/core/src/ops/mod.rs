@@ -262,7 +262,7 @@ impl Op<'_, '_> {
         if row.trim.is_some() {
             self.txn.remove(purge::trim(self.volume, inode));
         }
-        let end = row.extent();
+        let end = row.purge_end();
         if end > 0 {
             let (family, layer) = self.txn.place_of(self.volume)?;
             self.txn.put(purge::purge_in((family, inode, row.generation), layer), &purge::PurgeRow { end });

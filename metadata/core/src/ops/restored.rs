@@ -32,6 +32,16 @@ impl Op<'_, '_> {
         Ok(())
     }
 
+    /// Has a file's purge visit the chunks up to `end`, which a truncation since the backup may have emptied.
+    pub(crate) fn cover_emptied(&mut self, inode: InodeId, end: u64) -> Applied<()> {
+        let mut row = self.file(inode)?;
+        if end > row.emptied_end && self.txn.level()? >= Level::V3 {
+            row.note_emptied(0, end);
+            self.put_inode(inode, &row);
+        }
+        Ok(())
+    }
+
     /// Has what storage holds between a file's size and `end` removed, like the writes of an ended session.
     pub(crate) fn trim_stored(&mut self, inode: InodeId, end: u64) -> Applied<()> {
         let mut row = self.file(inode)?;

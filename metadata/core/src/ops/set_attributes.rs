@@ -97,6 +97,7 @@ impl Op<'_, '_> {
             row.generation = row.generation.max(self.volume_row()?.generation_floor).next();
             row.trim = None;
             row.stale_bound = 0;
+            row.emptied_end = 0;
             // The truncating session will go on writing, so its reservation carries over to the new generation. That
             // of a file with holes may reach much further than it was charged for.
             let own = if row.sparse && self.txn.level()? >= Level::V2 { 0 } else { row.bound_of(self.session) };

@@ -17,6 +17,8 @@ use std::collections::BTreeMap;
 pub(super) struct Contents<'a> {
     /// By index. None is empty.
     chunks: BTreeMap<u64, StoredVersion>,
+    /// The end of the last chunk that holds nothing but a contender list.
+    emptied_end: u64,
     /// Whether the group of the chunk with an index was listed.
     is_listed: &'a dyn Fn(u64) -> bool,
 }
@@ -28,8 +30,17 @@ impl<'a> Contents<'a> {
         is_listed: &'a dyn Fn(u64) -> bool,
     ) -> Self {
         let read = by_chunk(versions).filter_map(|chunk| resolve(path, chunk));
-        let read = read.filter(|version| version.chunk.generation == generation && version.extent() > 0);
-        Self { chunks: read.map(|version| (version.chunk.index.0, *version)).collect(), is_listed }
+        let read = read.filter(|version| version.chunk.generation == generation && !version.is_tombstone());
+        let (emptied, others): (Vec<&StoredVersion>, Vec<_>) = read.partition(|version| version.extent() == 0);
+        Self {
+            chunks: others.into_iter().map(|version| (version.chunk.index.0, *version)).collect(),
+            emptied_end: emptied.last().map_or(0, |version| (version.chunk.index.0 + 1) * CHUNK_BYTES),
+            is_listed,
+        }
+    }
+
+    pub(super) fn emptied_end(&self) -> u64 {
+        self.emptied_end
     }
 
     pub(super) fn is_same(&self, other: &Self) -> bool {
@@ -92,7 +103,7 @@ mod tests {
         let (volume, inode, generation) = (VolumeId(1), InodeId(2), row.generation);
         let version = |&(index, length, reserved_end): &(u64, u32, u32)| {
             let chunk = ChunkKey { volume, inode, generation, index: ChunkIndex(index), born: Layer(0) };
-            StoredVersion { chunk, length, reserved_end }
+            StoredVersion { chunk, length, reserved_end, has_contenders: false }
         };
         let (versions, path): (Vec<_>, _) =
             (chunks.iter().map(version).collect(), Family::of(volume).ancestry(Layer(0)));

@@ -220,6 +220,7 @@ impl File<'_> {
             let is_lost = lost_from.or(row.lost_from()).is_some();
             outcome.files_lost += u64::from(is_lost);
             outcome.files_extended += u64::from(self.fit_end(&mut op, row, &contents, is_lost)?);
+            op.cover_emptied(inode, contents.emptied_end())?;
         }
         let found = leftovers::find(txn, self.readers, self.stored)?;
         outcome.files_dropped += u64::from(!found.is_empty());

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::{Key, Row};
+use super::{Key, Row, RowError};
+use bytes::Bytes;
+use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::allocation::Allocation;
 use holdfast_wire::lost_tail;
@@ -52,9 +54,31 @@ pub(crate) struct InodeRow {
     pub(crate) open: Option<OpenPolicy>,
     /// See [`Attributes::xattrs`].
     pub(crate) xattrs: bool,
+    /// The end of the chunks that trims of this generation have emptied. Such a chunk keeps its contender list until the
+    /// purge. Always 0 below feature level 3.
+    #[serde(skip)]
+    pub(crate) emptied_end: u64,
 }
 
-impl Row for InodeRow {}
+/// The version of a row that is followed by its `emptied_end`. A row without one keeps version 1.
+const WITH_EMPTIED_END: u8 = 2;
+
+impl Row for InodeRow {
+    fn encode(&self) -> Bytes {
+        match self.emptied_end {
+            0 => super::encode(Self::VERSION, self),
+            end => super::encode(WITH_EMPTIED_END, &(self, end)),
+        }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Self, RowError> {
+        if bytes.first() != Some(&WITH_EMPTIED_END) {
+            return super::decode(Self::VERSION, bytes);
+        }
+        let (row, emptied_end): (Self, u64) = super::decode(WITH_EMPTIED_END, bytes)?;
+        Ok(Self { emptied_end, ..row })
+    }
+}
 
 impl InodeRow {
     /// A session's bound; 0 without one.
@@ -113,6 +137,18 @@ impl InodeRow {
     /// The end of everything that storage may hold under this generation, including space that was set aside.
     pub(crate) fn extent(&self) -> u64 {
         if self.tail() > blocks(self.size) { self.end().max(self.tail()) } else { self.end() }
+    }
+
+    /// The end of the chunks that a purge of this generation must visit, including the empty ones.
+    pub(crate) fn purge_end(&self) -> u64 {
+        self.extent().max(self.emptied_end)
+    }
+
+    /// Records that the chunks which begin from `from` to `to` may be stored without any bytes. Feature level 3.
+    pub(crate) fn note_emptied(&mut self, from: u64, to: u64) {
+        if to.div_ceil(CHUNK_BYTES) > from.div_ceil(CHUNK_BYTES) {
+            self.emptied_end = self.emptied_end.max(to);
+        }
     }
 
     /// See [`Attributes::lost_from`].
@@ -250,6 +286,7 @@ pub(crate) fn example() -> InodeRow {
         sparse: true,
         open: None,
         xattrs: true,
+        emptied_end: 0,
     }
 }
 
@@ -260,6 +297,7 @@ mod tests {
     #[test]
     fn round_trip() {
         super::super::assert_round_trip(example());
+        super::super::assert_round_trip(InodeRow { emptied_end: 1 << 30, ..example() });
         assert_eq!(
             (example().end(), example().bound_of(SessionId(3)), example().bound_of(SessionId(4))),
             (1 << 26, 1 << 26, 0)

@@ -106,19 +106,27 @@ pub(crate) trait Row: Serialize + DeserializeOwned {
 
     /// Encodes the row.
     fn encode(&self) -> Bytes {
-        let mut buffer = Vec::with_capacity(64);
-        buffer.push(Self::VERSION);
-        // Rows are plain values of known length, which always encode.
-        postcard::to_extend(self, buffer).expect("rows always encode").into()
+        encode(Self::VERSION, self)
     }
 
     /// Decodes a row.
     fn decode(bytes: &[u8]) -> Result<Self, RowError> {
-        match bytes.split_first() {
-            Some((&version, rest)) if version == Self::VERSION => Ok(postcard::from_bytes(rest)?),
-            Some((&version, _)) => Err(RowError::Version(version)),
-            None => Err(RowError::Malformed(postcard::Error::DeserializeUnexpectedEnd)),
-        }
+        decode(Self::VERSION, bytes)
+    }
+}
+
+fn encode(version: u8, value: &impl Serialize) -> Bytes {
+    let mut buffer = Vec::with_capacity(64);
+    buffer.push(version);
+    // Rows are plain values of known length, which always encode.
+    postcard::to_extend(value, buffer).expect("rows always encode").into()
+}
+
+fn decode<T: DeserializeOwned>(expected: u8, bytes: &[u8]) -> Result<T, RowError> {
+    match bytes.split_first() {
+        Some((&version, rest)) if version == expected => Ok(postcard::from_bytes(rest)?),
+        Some((&version, _)) => Err(RowError::Version(version)),
+        None => Err(RowError::Malformed(postcard::Error::DeserializeUnexpectedEnd)),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::{World, name, storage};
 use crate::api::{ChunkFailure, Input, ticks};
+use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{Generation, InodeId, SessionId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::envelope::REQUESTS_MAX;
@@ -135,6 +136,28 @@ fn only_the_failed_and_the_lost_purges_of_a_batch_are_repeated() {
     succeed(&mut world, &again);
     assert!(sent(&mut world).is_empty());
     world.check();
+}
+
+/// The groups that get the purge of a file of three chunks, which was truncated to nine bytes.
+fn groups_purged_after_a_trim(mut world: World) -> usize {
+    let (session, _) = world.attach();
+    let (inode, bound) = (world.create(session, InodeId::ROOT, "0", NewNode::File).inode, 3 * CHUNK_BYTES);
+    world.mutate(session, Mutation::Reserve { inode, generation: Generation(1), bound, least: bound }).unwrap();
+    super::limits::publish(&mut world, session, inode, bound, true);
+    let set = SetAttributes { size: Some(9), ..SetAttributes::default() };
+    world.mutate(session, Mutation::SetAttributes { inode, set }).unwrap();
+    sent(&mut world);
+    assert_eq!(world.attributes(session, inode).trim_from, None);
+    unlink(&mut world, session, 0..1);
+    let groups: BTreeSet<_> = sent(&mut world).iter().map(|request| request.group).collect();
+    world.check();
+    groups.len()
+}
+
+#[test]
+fn a_purge_visits_the_chunks_that_a_trim_has_emptied() {
+    assert_eq!(groups_purged_after_a_trim(World::formed(1, 3)), 3);
+    assert_eq!(groups_purged_after_a_trim(super::levels::mixed()), 1, "an older release must read the inode");
 }
 
 #[test]

@@ -193,6 +193,7 @@ fn namespace_rows(lines: &mut Lines) {
         sparse: true,
         open: Some(OPEN),
         xattrs: false,
+        emptied_end: 0,
     };
     lines.row("inode", inode::key(VOLUME, INODE), row);
     let (name, parent, inode, kind) = (FileName::new(&b"name"[..]).unwrap(), InodeId(7), INODE, FileKind::Directory);

@@ -4,11 +4,13 @@ use super::model::{Model, compare, step};
 use super::sessions::renew;
 use super::{World, envelope, name, restore};
 use crate::api::Caller;
+use crate::command::{FamilyChange, FamilyCommand, VolumesCommand};
 use crate::tables::versions::{FAMILY, MEMBER, VERSIONED};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::prng::Prng;
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp, VolumeId};
 use holdfast_wire::early::EarlyChange;
+use holdfast_wire::family::Family;
 use holdfast_wire::metadata::{ClientRecord, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord};
 use holdfast_wire::snapshot::{NewSnapshot, Snapshot, SnapshotRequest};
@@ -277,6 +279,20 @@ fn a_leader_change_at_any_step_leaves_exactly_one_snapshot() {
         assert_eq!(family.snapshots().len(), 1);
         world.check();
     }
+}
+
+#[test]
+fn the_table_checks_ignore_a_snapshot_that_was_sealed_and_never_committed() {
+    let mut world = World::formed(1, 3);
+    let (session, volume) = mount(&mut world, "main");
+    world.create(session, ROOT, "f", NewNode::File);
+    let mut family = Family::of(volume.id);
+    family.version = world.map().version;
+    family.seal(volume.id, VolumeId(2)).unwrap();
+    let follow = FamilyCommand::Follow(FamilyChange { family, records: Vec::new() });
+    world.command(1, VolumesCommand::Family(Box::new(follow)));
+    assert_eq!(rows(&world, &[MEMBER]), 2);
+    world.check();
 }
 
 #[test]

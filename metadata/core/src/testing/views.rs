@@ -299,6 +299,17 @@ fn a_planned_stop_leaves_the_views_first() {
     world.check();
 }
 
+/// The request of a process that has ended may arrive after its successor's heartbeats.
+#[test]
+fn a_node_that_keeps_running_after_its_planned_stop_returns_to_its_views() {
+    let mut world = World::formed(3, 3);
+    assert_eq!(ask(&mut world, 2, Request::LeaveViews { node: NodeId(2) }), Response::Done);
+    world.run(100);
+    assert!(all(&world, |view| !view.has(member(2, 1))), "heartbeats from before the notice do not end it");
+    world.until("it catches up", |world| all(world, |view| view.syncing == [member(2, 1)]));
+    world.check();
+}
+
 #[test]
 fn map_is_served_whole_as_deltas_and_on_change() {
     let mut world = World::formed(3, 3);

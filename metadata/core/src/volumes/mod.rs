@@ -419,6 +419,9 @@ fn cleaned(txn: &mut Txn<'_>, purged: &[(VolumeId, InodeId, Generation)], trimme
         let mut row =
             row.ok_or_else(|| Fail::Broken(format!("{}: {} is trimmed but missing", done.volume, done.inode)))?;
         row.trim = None;
+        if txn.level()? >= Level::V3 {
+            row.note_emptied(done.from, done.to);
+        }
         txn.put(key, &row);
     }
     Ok(Response::Done)

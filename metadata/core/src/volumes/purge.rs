@@ -231,7 +231,7 @@ impl Cleaner {
             let (family, layer) = txn.place_of(*volume).ok()?;
             let (asked, op) = lengths::question((family, *inode), &row, *session, groups);
             let file = Measured { volume: *volume, inode: *inode, generation: row.generation, length: row.size };
-            Some((Target::Length(*volume, *inode), Job { layer, ..ask_each(asked, &op, Finding::Measured(file)) }))
+            Some((Target::Length(*volume, *inode), Job { layer, ..ask_each(asked, &[op], Finding::Measured(file)) }))
         });
         // A table that cannot be read halts the replica at its next command.
         let trims = first_rows(&txn, purge::TRIM, self.rows_for(room)).unwrap_or_default();
@@ -261,8 +261,8 @@ impl Cleaner {
         let volumes = volumes.map(|(volume, _)| (Target::Volume(*volume), volume_job(*volume, groups)));
         let surveys = cx.volumes.machine.families().values().filter(|row| self.surveys.is_due(row)).map(|row| {
             let (survey, ops) = Survey::begin(row, cx.volumes.machine.level(), cx.now);
-            let left = GroupRange::of(row.family.id, groups).ids().map(|group| (group, ops.clone().into())).collect();
-            (Target::Family(row.family.id), Job { left, result: Finding::Surveyed(survey), layer: SnapshotNumber(0) })
+            let all = GroupRange::of(row.family.id, groups).ids();
+            (Target::Family(row.family.id), ask_each(all, &ops, Finding::Surveyed(survey)))
         });
         let surveys: Vec<_> = surveys.collect();
         self.start_jobs(purges.chain(volumes).chain(surveys), room)

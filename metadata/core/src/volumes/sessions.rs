@@ -134,6 +134,7 @@ pub(crate) fn make_root(txn: &mut Txn<'_>, record: &VolumeRecord, stamp: Timesta
         bounds: Vec::new(),
         late: Vec::new(),
         stale_bound: 0,
+        emptied_end: 0,
         cuts: 0,
         sparse: false,
         xattrs: false,

@@ -63,13 +63,13 @@ pub(super) fn purge_job(
 ) -> Job {
     let op = ChunkOp::Delete { volume, inode, generation, from: ChunkIndex(0) };
     let touched = groups_of(volume, inode, 0, row.end.div_ceil(CHUNK_BYTES), groups);
-    ask_each(touched, &op, Finding::Nothing)
+    ask_each(touched, &[op], Finding::Nothing)
 }
 
-/// A job that sends the same request to each group.
-pub(super) fn ask_each(groups: impl IntoIterator<Item = GroupId>, op: &ChunkOp, result: Finding) -> Job {
+/// A job that sends the same requests to each group.
+pub(super) fn ask_each(groups: impl IntoIterator<Item = GroupId>, ops: &[ChunkOp], result: Finding) -> Job {
     Job {
-        left: groups.into_iter().map(|group| (group, VecDeque::from([op.clone()]))).collect(),
+        left: groups.into_iter().map(|group| (group, ops.iter().cloned().collect())).collect(),
         result,
         layer: SnapshotNumber(0),
     }
@@ -101,7 +101,7 @@ pub(super) fn nothing_of(volume: VolumeId, inode: InodeId) -> ChunkOp {
 }
 
 pub(super) fn volume_job(volume: VolumeId, groups: u32) -> Job {
-    ask_each(GroupRange::of(volume, groups).ids(), &ChunkOp::DeleteVolume { volume }, Finding::Nothing)
+    ask_each(GroupRange::of(volume, groups).ids(), &[ChunkOp::DeleteVolume { volume }], Finding::Nothing)
 }
 
 #[cfg(test)]
