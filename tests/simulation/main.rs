@@ -72,6 +72,13 @@ fn random_faults_and_calls_go_on_beside_lost_blocks() {
     assert_eq!(outcome.totals.stats.lost_to_damage, 1);
 }
 
+/// Replicas halt in the middle of their steps, beside all other faults, and the run passes its checks.
+#[test]
+fn a_failed_assertion_in_a_group_loses_nothing() {
+    let outcome = run(1, Some(InjectedBug::AssertionFails), 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
+    assert!(outcome.totals.stats.storage.halts > 3, "{:?}", outcome.totals.stats.storage);
+}
+
 /// Two hosts that remove each other's entries in one directory never deadlock.
 #[test]
 fn crossing_mkdir_and_unlink_do_not_deadlock() {

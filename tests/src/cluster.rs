@@ -565,7 +565,13 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            println!("{}", self.log_tails());
+            return println!("{}", self.log_tails());
+        }
+        // A storage node survives a failed assertion, but its test must not pass.
+        for server in &self.servers {
+            let log = server.log();
+            let halt = log.lines().find(|line| line.contains("a replica has halted"));
+            assert_eq!(halt, None, "in the log of {}", server.name());
         }
     }
 }

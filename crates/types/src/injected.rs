@@ -132,6 +132,8 @@ pub enum InjectedBug {
     OlderVersionsSkipped,
     /// A fork of a chunk that a syncing member still lacks is not compared again.
     ForkNotCompared,
+    /// An assertion of a group fails now and then, in the middle of a step. The cluster must survive this one.
+    AssertionFails,
     // Chunk store
     /// The blocks of a deleted or overwritten version are freed although another version shares them.
     SharedBlocksFreed,

@@ -66,6 +66,8 @@ pub struct Counters {
     pub member_reads: u64,
     /// Reads that such a member refused after its disk read, because they met an unsettled operation or a newer map.
     pub member_reads_overtaken: u64,
+    /// Replicas that halted after a failed assertion.
+    pub halts: u64,
 }
 
 impl AddAssign for Counters {
@@ -79,6 +81,7 @@ impl AddAssign for Counters {
         self.strange_messages += other.strange_messages;
         self.member_reads += other.member_reads;
         self.member_reads_overtaken += other.member_reads_overtaken;
+        self.halts += other.halts;
     }
 }
 
@@ -297,6 +300,20 @@ pub enum Effect {
     SessionEnded(SessionId),
     /// An input for other slices of this node. Route it like any other.
     Relay(Box<Input>),
+    /// An assertion has failed in a replica, which serves nothing until its group's next view. Tell the operator.
+    Halted {
+        /// Its group.
+        group: GroupId,
+        /// Its disk.
+        disk: DiskId,
+        /// The assertion's message.
+        reason: String,
+    },
+    /// A halted replica has got no new view, so the node must restart. Repeated until it does.
+    Restart {
+        /// Its group.
+        group: GroupId,
+    },
     /// The disk failed and must leave its views. Heartbeats report it.
     DiskFailed {
         /// Which disk.

@@ -49,7 +49,12 @@ impl Version {
 
     /// A listing in the form in which it is sent.
     pub fn listing(versions: &[Self], through: ChunkKey) -> Listing {
-        let sent = |&Self { chunk, length, reserved_end, has_contenders, .. }: &Self| StoredVersion { chunk, length, reserved_end, has_contenders };
+        let sent = |&Self { chunk, length, reserved_end, has_contenders, .. }: &Self| StoredVersion {
+            chunk,
+            length,
+            reserved_end,
+            has_contenders,
+        };
         Listing { versions: versions.iter().map(sent).collect(), through }
     }
 }

@@ -3,21 +3,20 @@
 //! * Nothing is served before the first map.
 //! * A tick visits only groups with pending work.
 //! * The slice acknowledges a map once it has no pending operation of any session that has ended as of that map.
+//! * Every handler of a group runs under [`Group::guard`].
 
-use crate::api::{Config, Counters, Effect, Input, Scrubbed};
+use crate::api::{Config, Counters, Effect, Input};
 use crate::catch_up::CatchUp;
-use crate::former::FormerReplicas;
 use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
 use crate::node_state::{Ctx, NodeState};
+use crate::replicas::Replicas;
 use crate::request;
 use crate::scrub::Scrubs;
 use crate::shared_limits::{Next, SharedLimits};
 use crate::slice::{Slice, Slices};
 use bytes::Bytes;
-use holdfast_types::{
-    DiskId, GroupId, Incarnation, InjectedBug, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId,
-};
+use holdfast_types::{DiskId, GroupId, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId};
 use holdfast_wire::admin::{AdminRequest, GroupScrub, HeldByNode, HeldGroup};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::credential::{Caller, MapAccess, Operators};
@@ -27,7 +26,7 @@ use holdfast_wire::group::{GroupBody, GroupMessage};
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{ClusterMap, MapUpdate, View};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A longer gap between ticks means that this node was paused. Twenty times the tick interval.
@@ -38,12 +37,8 @@ const SLEPT: Duration = Duration::from_secs(1);
 pub struct StorageCore {
     pub(crate) config: Config,
     pub(crate) map: ClusterMap,
-    pub(crate) groups: BTreeMap<GroupId, Group>,
-    former: FormerReplicas,
+    pub(crate) replicas: Replicas,
     pub(crate) node_state: NodeState,
-    /// State reported by the stores at start, for groups that are in no view yet.
-    stored: BTreeMap<(DiskId, GroupId), GroupState>,
-    failed: BTreeSet<DiskId>,
     acknowledged: MapVersion,
     ticked: Instant,
 }
@@ -78,11 +73,8 @@ impl StorageCore {
         Self {
             config,
             map: ClusterMap::default(),
-            groups: BTreeMap::new(),
-            former: FormerReplicas::default(),
+            replicas: Replicas::new(groups),
             node_state: NodeState::new(slice, shared, scrubs),
-            stored: groups.into_iter().map(|(disk, state)| ((disk, state.group), state)).collect(),
-            failed: BTreeSet::new(),
             acknowledged: MapVersion(0),
             ticked: now,
         }
@@ -121,18 +113,19 @@ impl StorageCore {
         self.acknowledged
     }
 
-    /// What keeps this slice from acknowledging its map. `None` below feature level 3.
+    /// What keeps this slice from acknowledging its map. `None` below feature level 3, and while a replica is halted.
     pub fn open_fences(&self) -> Option<OpenFences> {
         let volumes = self.node_state.fences.keys().map(|fence| fence.volume).collect();
-        (self.map.level() >= Level::V3).then_some(OpenFences { map: self.map.version, volumes })
+        let is_known = self.map.level() >= Level::V3 && self.node_state.halted.is_empty();
+        is_known.then_some(OpenFences { map: self.map.version, volumes })
     }
 
     /// The current map, and the last operation number of each group on each disk.
     pub fn held(&self) -> HeldByNode {
         let none = OpNumber::default();
         let mut last: BTreeMap<(GroupId, DiskId), OpNumber> =
-            self.stored.iter().map(|((disk, group), state)| ((*group, *disk), state.last)).collect();
-        for (id, group) in &self.groups {
+            self.replicas.stored.iter().map(|((disk, group), state)| ((*group, *disk), state.last)).collect();
+        for (id, group) in &self.replicas.current {
             let known = last.entry((*id, group.base.me.disk)).or_default();
             *known = group.base.last.max(*known);
         }
@@ -147,10 +140,12 @@ impl StorageCore {
 
     /// The evidence of how current each disk's replicas are, which the node sends in its heartbeat.
     pub fn evidence(&self) -> NodeEvidence {
-        let last = |disk: DiskId, id: GroupId| match self.groups.get(&id).filter(|group| group.base.me.disk == disk) {
-            Some(group) => group.base.last,
-            None => self.stored.get(&(disk, id)).map_or_else(OpNumber::default, |state| state.last),
-        };
+        let last =
+            |disk: DiskId, id: GroupId| match self.replicas.current.get(&id).filter(|group| group.base.me.disk == disk)
+            {
+                Some(group) => group.base.last,
+                None => self.replicas.stored.get(&(disk, id)).map_or_else(OpNumber::default, |state| state.last),
+            };
         let own = |disk, id| self.node_state.slice.owns(id).then(|| last(disk, id));
         self.config.lineage.evidence(self.config.node, &self.config.disks, &self.map, own)
     }
@@ -187,7 +182,7 @@ impl StorageCore {
 
     /// Takes one input and appends the effects it calls for, in the order they must start.
     pub fn step(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
-        let (is_tick, first_effect) = (matches!(input, Input::Tick), effects.len());
+        let is_tick = matches!(input, Input::Tick);
         match input {
             Input::Tick => self.tick(now, effects),
             Input::Map(update) => self.update(now, update, None, effects),
@@ -196,24 +191,22 @@ impl StorageCore {
                 self.request(now, (id, from), request, &payload, deadline, effects);
             }
             Input::Cancelled { id } => {
-                let (groups, mut ctx) = self.split(now, effects);
-                if let Some(group) = ctx.node_state.answered(id).and_then(|group| groups.get_mut(&group)) {
-                    group.cancelled(&mut ctx, id);
+                let (replicas, mut ctx) = self.split(now, effects);
+                if let Some(group) = ctx.node_state.answered(id) {
+                    replicas.with(group, &mut ctx, |group, ctx| group.cancelled(ctx, id));
                 }
             }
             Input::Peer { from, message, payload } => self.peer(now, from, message, payload, effects),
             Input::PeerConnected { node } => {
                 self.node_state.lost.remove(&node);
                 self.node_state.refused.remove(&node);
-                let (groups, mut ctx) = self.split(now, effects);
-                for group in groups.values_mut() {
-                    group.peer_connected(&mut ctx, node);
-                }
+                let (replicas, mut ctx) = self.split(now, effects);
+                replicas.with_each(&mut ctx, |group, ctx| group.peer_connected(ctx, node));
             }
             Input::PeerLost { node } => {
                 // Lost messages are resent after a timeout or on reconnection.
                 self.node_state.lost.entry(node).or_insert(now);
-                let follow = self.groups.iter().filter(|(_, group)| group.follows(node));
+                let follow = self.replicas.current.iter().filter(|(_, group)| group.follows(node));
                 self.node_state.active.extend(follow.map(|(id, _)| *id));
             }
             Input::PeerRefused { node } => self.peer_refused(now, node, effects),
@@ -223,41 +216,41 @@ impl StorageCore {
                 self.node_state.leader_heard = self.node_state.leader_heard.max(Some(sent_at));
             }
             Input::Reclaimable(is) => self.node_state.reclaimable = is,
-            Input::DiskFailed { disk } => self.disk_failed(now, disk, effects),
+            Input::DiskFailed { disk } => {
+                let (replicas, mut ctx) = self.split(now, effects);
+                replicas.fail_disk(&mut ctx, disk);
+            }
             // The copy begins below.
             Input::CopyDue { .. } => {}
             Input::ScrubNow => self.node_state.scrubs.all_due(now),
             Input::Space { disk, low } => {
                 let news = if low { self.node_state.low.insert(disk) } else { self.node_state.low.remove(&disk) };
-                let (groups, mut ctx) = self.split(now, effects);
-                for group in groups.values_mut().filter(|_| news) {
-                    group.space_changed(&mut ctx, disk);
+                if news {
+                    let (replicas, mut ctx) = self.split(now, effects);
+                    replicas.with_each(&mut ctx, |group, ctx| group.space_changed(ctx, disk));
                 }
             }
         }
-        self.deliver_between_disks(now, effects, first_effect);
+        while let Some((message, payload)) = self.node_state.between_disks.pop_front() {
+            self.peer(now, self.config.node, message, payload, effects);
+        }
         self.begin_copies(now, is_tick, effects);
+        if std::mem::take(&mut self.node_state.is_miscounted) {
+            self.recount();
+        }
         self.acknowledge(effects);
     }
 
-    /// Delivers the messages between a group's primary and the replica that it has left on another disk of this node.
-    fn deliver_between_disks(&mut self, now: Instant, effects: &mut Vec<Effect>, first: usize) {
-        let node = self.config.node;
-        let is_local = |effect: &Effect| matches!(effect, Effect::SendPeer { to, message, .. } if *to == node && message.from.disk != message.to.disk);
-        while let Some(at) = effects[first..].iter().position(is_local) {
-            if let Effect::SendPeer { message, payload, .. } = effects.remove(first + at) {
-                self.peer(now, node, message, payload, effects);
-            }
-        }
+    fn split<'a>(&'a mut self, now: Instant, effects: &'a mut Vec<Effect>) -> (&'a mut Replicas, Ctx<'a>) {
+        let ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
+        (&mut self.replicas, ctx)
     }
 
-    fn split<'a>(
-        &'a mut self,
-        now: Instant,
-        effects: &'a mut Vec<Effect>,
-    ) -> (&'a mut BTreeMap<GroupId, Group>, Ctx<'a>) {
-        let ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
-        (&mut self.groups, ctx)
+    /// Gives up what a halted replica held of the slice's totals.
+    fn recount(&mut self) {
+        let (bytes, fences) = self.replicas.totals();
+        self.node_state.fences = fences;
+        self.node_state.shared.release_bytes(self.node_state.shared.bytes_here() - bytes);
     }
 
     /// Starts as many queued copies as the limits allow. Runs after every input, since any may have freed capacity.
@@ -265,15 +258,11 @@ impl StorageCore {
         if !self.node_state.shared.pass(now, &self.config.limits, is_tick) {
             return;
         }
-        let (groups, mut ctx) = self.split(now, effects);
+        let (replicas, mut ctx) = self.split(now, effects);
         let slice = ctx.node_state.slice;
         loop {
             match ctx.node_state.shared.next(slice, &ctx.config.limits) {
-                Next::Here(turn) => {
-                    if let Some(group) = groups.get_mut(&turn.group) {
-                        group.begin_copy(&mut ctx, turn);
-                    }
-                }
+                Next::Here(turn) => replicas.with(turn.group, &mut ctx, |group, ctx| group.begin_copy(ctx, turn)),
                 Next::Elsewhere(group) => return ctx.effects.push(Effect::Relay(Box::new(Input::CopyDue { group }))),
                 Next::Nothing => return,
             }
@@ -283,14 +272,16 @@ impl StorageCore {
     fn tick(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let slept = now.since(self.ticked) > SLEPT;
         self.ticked = now;
-        let mut ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
+        let (replicas, mut ctx) = self.split(now, effects);
         ctx.want_map_again();
-        scrub_next(&mut self.groups, &mut ctx);
+        scrub_next(replicas, &mut ctx);
         for id in std::mem::take(&mut ctx.node_state.active) {
-            for group in self.groups.get_mut(&id).into_iter().chain(self.former.of(id)) {
-                if group.tick(&mut ctx, slept) {
-                    ctx.node_state.active.insert(id);
-                }
+            for group in replicas.of(id) {
+                group.guard(&mut ctx, |group, ctx| {
+                    if group.tick(ctx, slept) {
+                        ctx.node_state.active.insert(id);
+                    }
+                });
             }
         }
     }
@@ -321,53 +312,10 @@ impl StorageCore {
             }
             ended.insert(*session, grant.volume);
         }
-        self.enter_views(now, effects);
+        let (replicas, mut ctx) = self.split(now, effects);
+        replicas.enter_views(&mut ctx);
         if !ended.is_empty() {
-            let (groups, mut ctx) = self.split(now, effects);
-            for group in groups.values_mut() {
-                group.sessions_ended(&mut ctx, &ended);
-            }
-        }
-    }
-
-    /// Every group enters the epoch of its view.
-    fn enter_views(&mut self, now: Instant, effects: &mut Vec<Effect>) {
-        let slice = self.node_state.slice;
-        for (id, view) in self.map.groups().filter(|(id, _)| slice.owns(*id)) {
-            let me = listed(&self.config, view).filter(|me| !self.failed.contains(&me.disk));
-            let ctx = &mut Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
-            let start = |me: MemberId, stored: Option<&GroupState>| {
-                let (last, settled) = stored.map(|state| (state.last, state.settled)).unwrap_or_default();
-                Group::new(id, me, last.max(settled), settled)
-            };
-            let disk_before = self.groups.get(&id).map(|group| group.base.me.disk);
-            if disk_before.is_none() {
-                // Every stored replica gets a state machine, if only to discard it.
-                for &(disk, incarnation) in self.config.disks.iter().filter(|(disk, _)| !self.failed.contains(disk)) {
-                    if let Some(stored) = self.stored.get(&(disk, id)) {
-                        self.former.insert(start(MemberId { node: self.config.node, disk, incarnation }, Some(stored)));
-                    }
-                }
-            }
-            let left = || self.former.of(id).next().map(|group| group.base.me).filter(|_| disk_before.is_none());
-            if let Some(current) = me.or_else(left).filter(|current| Some(current.disk) != disk_before) {
-                let disk = current.disk;
-                let group = self.former.take(id, disk).unwrap_or_else(|| start(current, None));
-                // A group may return on another disk of this node. That ends its work on the first disk.
-                if let Some(old) = self.groups.insert(id, group) {
-                    let (last, settled) = (old.base.last, old.base.settled);
-                    self.stored.insert((old.base.me.disk, id), GroupState { group: id, last, settled, complete: true });
-                    self.former.insert(old);
-                }
-                let every = ctx.config.limits.scrub_every;
-                if let Some(age) = ctx.node_state.scrubs.meet(id, every, ctx.config.seed, now) {
-                    ctx.effects.push(Effect::ScrubNoted(Scrubbed { disk, group: id, age, result: None }));
-                }
-            }
-            self.former.of(id).for_each(|group| group.adopt(ctx, view, None));
-            if let Some(group) = self.groups.get_mut(&id) {
-                group.adopt(ctx, view, me);
-            }
+            replicas.with_each(&mut ctx, |group, ctx| group.sessions_ended(ctx, &ended));
         }
     }
 
@@ -380,13 +328,13 @@ impl StorageCore {
         deadline: Instant,
         effects: &mut Vec<Effect>,
     ) {
-        let (groups, mut ctx) = self.split(now, effects);
+        let (replicas, mut ctx) = self.split(now, effects);
         ctx.node_state.asked(id, request.group, request.session != SessionId::SERVICE);
         if let Err(refusal) = request::check(&mut ctx, from, &request, payload) {
             return ctx.refuse(id, refusal);
         }
-        match groups.get_mut(&request.group) {
-            Some(group) => group.request(&mut ctx, id, request, payload, deadline),
+        match replicas.current.get_mut(&request.group) {
+            Some(group) => group.guard(&mut ctx, |group, ctx| group.request(ctx, id, request, payload, deadline)),
             None => {
                 let (asked, version) = (request.epoch, ctx.map.version);
                 ctx.refuse(id, Refusal::WrongEpoch { asked, current: 0.into(), version });
@@ -395,7 +343,7 @@ impl StorageCore {
     }
 
     fn peer(&mut self, now: Instant, from: NodeId, message: GroupMessage, payload: Bytes, effects: &mut Vec<Effect>) {
-        let mut ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
+        let (replicas, mut ctx) = self.split(now, effects);
         if message.from.node != from || message.to.node != ctx.config.node {
             return;
         }
@@ -417,11 +365,10 @@ impl StorageCore {
                 settled: OpNumber::default(),
                 body: GroupBody::Stale,
             };
-            ctx.effects.push(Effect::SendPeer { to: from, message: reply, payload: Bytes::new() });
+            ctx.send(reply, Bytes::new());
         }
-        let replicas = self.groups.get_mut(&message.group).into_iter().chain(self.former.of(message.group));
-        if let Some(group) = replicas.min_by_key(|group| group.base.me.disk != message.to.disk) {
-            group.peer(&mut ctx, message, payload);
+        if let Some(group) = replicas.of(message.group).min_by_key(|group| group.base.me.disk != message.to.disk) {
+            group.guard(&mut ctx, |group, ctx| group.peer(ctx, message, payload));
         }
     }
 
@@ -432,32 +379,20 @@ impl StorageCore {
         result: Result<LocalOutcome, LocalError>,
         effects: &mut Vec<Effect>,
     ) {
-        let Some((id, disk)) = self.node_state.owners.remove(&ticket) else { return };
-        if self.failed.contains(&disk) {
+        let (replicas, mut ctx) = self.split(now, effects);
+        let Some((id, disk)) = ctx.node_state.owners.remove(&ticket) else { return };
+        if replicas.has_failed(disk) {
             return;
         }
         if result == Err(LocalError::Failed) {
-            self.disk_failed(now, disk, effects);
-            if self.node_state.slice.among != Slices::ONE {
-                effects.push(Effect::Relay(Box::new(Input::DiskFailed { disk })));
+            replicas.fail_disk(&mut ctx, disk);
+            if ctx.node_state.slice.among != Slices::ONE {
+                ctx.effects.push(Effect::Relay(Box::new(Input::DiskFailed { disk })));
             }
-            return effects.push(Effect::DiskFailed { disk });
+            return ctx.effects.push(Effect::DiskFailed { disk });
         }
-        let mut ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
-        let mut replicas = self.groups.get_mut(&id).into_iter().chain(self.former.of(id));
-        if let Some(group) = replicas.find(|group| group.base.me.disk == disk) {
-            group.local_done(&mut ctx, ticket, result);
-        }
-    }
-
-    /// Fails all groups on a disk. The outcome of its commands in flight is unknown.
-    fn disk_failed(&mut self, now: Instant, disk: DiskId, effects: &mut Vec<Effect>) {
-        if !self.failed.insert(disk) {
-            return;
-        }
-        let mut ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
-        for group in self.groups.values_mut().filter(|group| group.base.me.disk == disk).chain(self.former.on(disk)) {
-            group.fail(&mut ctx);
+        if let Some(group) = replicas.of(id).find(|group| group.base.me.disk == disk) {
+            group.guard(&mut ctx, |group, ctx| group.local_done(ctx, ticket, result));
         }
     }
 
@@ -489,7 +424,7 @@ impl StorageCore {
     fn acknowledge(&mut self, effects: &mut Vec<Effect>) {
         let open = self.node_state.fences.first_key_value().map(|(fence, _)| MapVersion(fence.version.0 - 1));
         let passed = open.unwrap_or(self.map.version);
-        if passed > self.acknowledged {
+        if passed > self.acknowledged && self.node_state.halted.is_empty() {
             self.acknowledged = passed;
             effects.push(Effect::Acknowledged(passed));
         }
@@ -497,7 +432,7 @@ impl StorageCore {
 
     /// Scrub status of the groups that this node is primary of.
     pub fn scrubs(&self, now: Instant) -> Vec<GroupScrub> {
-        let led = self.groups.iter().filter(|(_, group)| matches!(group.role, Role::Primary(_)));
+        let led = self.replicas.current.iter().filter(|(_, group)| matches!(group.role, Role::Primary(_)));
         let one = |(id, group): (&GroupId, &Group)| {
             let (last, due) = self.node_state.scrubs.of(*id, now);
             let last = last.map(|(age, result)| (age.as_secs(), result));
@@ -508,7 +443,7 @@ impl StorageCore {
 
     /// Groups this node is primary of, and whether each serves.
     pub fn primary_of(&self) -> impl Iterator<Item = (GroupId, bool)> + '_ {
-        self.groups.iter().filter_map(|(id, group)| match &group.role {
+        self.replicas.current.iter().filter_map(|(id, group)| match &group.role {
             Role::Primary(primary) => Some((*id, primary.is_serving())),
             Role::Outside | Role::Member(_) | Role::Failed => None,
         })
@@ -516,7 +451,8 @@ impl StorageCore {
 }
 
 /// Starts the next due scrub if none is running on the node.
-fn scrub_next(groups: &mut BTreeMap<GroupId, Group>, ctx: &mut Ctx<'_>) {
+fn scrub_next(replicas: &mut Replicas, ctx: &mut Ctx<'_>) {
+    let groups = &replicas.current;
     let (now, rate) = (ctx.now, ctx.config.limits.scrub_rate);
     ctx.node_state.shared.scrub_budgets(|budgets| budgets.refill(now, rate));
     let runs = |group: &GroupId| groups.get(group).is_some_and(|group| group.scrub().1.is_some());
@@ -527,16 +463,7 @@ fn scrub_next(groups: &mut BTreeMap<GroupId, Group>, ctx: &mut Ctx<'_>) {
     let due = ctx.node_state.scrubs.next(now, may);
     let next = ctx.node_state.shared.take_scrub_turn(ctx.node_state.slice, due);
     ctx.node_state.scrubs.begins(next, now);
-    if let Some(group) = next.and_then(|next| groups.get_mut(&next)) {
-        group.begin_scrub(ctx);
+    if let Some(next) = next {
+        replicas.with(next, ctx, Group::begin_scrub);
     }
-}
-
-/// This node's member in a view, if the view lists the disk's current incarnation.
-fn listed(config: &Config, view: &View) -> Option<MemberId> {
-    let any_incarnation = config.bugs.has(InjectedBug::OtherIncarnationAccepted);
-    let alive = |disk: DiskId, incarnation: Incarnation| {
-        config.disks.iter().any(|(id, own)| *id == disk && (*own == incarnation || any_incarnation))
-    };
-    view.members().find(|member| member.node == config.node && alive(member.disk, member.incarnation))
 }

@@ -10,9 +10,10 @@ use crate::slice::Slice;
 use bytes::Bytes;
 use holdfast_types::{DiskId, GroupId, Instant, MapVersion, NodeId, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
+use holdfast_wire::group::GroupMessage;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::Request;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The end of a volume's sessions in one map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,6 +59,12 @@ pub(crate) struct NodeState {
     pub(crate) leader_heard: Option<Instant>,
     /// The fences that wait for unsettled operations, and in how many groups.
     pub(crate) fences: BTreeMap<Fence, usize>,
+    /// The halted replicas that their views still list.
+    pub(crate) halted: BTreeSet<(GroupId, DiskId)>,
+    /// A replica has halted in this step, so `fences` and the bytes in `shared` may still count its part.
+    pub(crate) is_miscounted: bool,
+    /// Messages between a group's primary and the replica that it has left on another disk. Empty between steps.
+    pub(crate) between_disks: VecDeque<(GroupMessage, Bytes)>,
     /// The newest map version known to exist. `map_asked` is when it was last requested.
     map_wanted: MapVersion,
     map_asked: Option<Instant>,
@@ -79,6 +86,16 @@ impl NodeState {
         if by_client {
             self.shared.client_asks();
         }
+    }
+
+    /// A group's unanswered requests.
+    pub(crate) fn requests_of(&self, group: GroupId) -> Vec<u64> {
+        self.requests.iter().filter(|(_, (of, _))| *of == group).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether a request is still owed its answer.
+    pub(crate) fn owes(&self, id: u64) -> bool {
+        self.requests.contains_key(&id)
     }
 
     /// Unregisters a request. Returns its group, or `None` if it was already answered or cancelled.
@@ -108,6 +125,15 @@ impl Ctx<'_> {
         self.node_state.owners.insert(ticket, (group, disk));
         self.effects.push(Effect::Local { disk, ticket, command });
         ticket
+    }
+
+    /// Sends a message to another member.
+    pub(crate) fn send(&mut self, message: GroupMessage, payload: Bytes) {
+        if message.to.node == self.config.node && message.to.disk != message.from.disk {
+            self.node_state.between_disks.push_back((message, payload));
+        } else {
+            self.effects.push(Effect::SendPeer { to: message.to.node, message, payload });
+        }
     }
 
     /// Answers a request, once; a request that was cancelled or answered before gets nothing.

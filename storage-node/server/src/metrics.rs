@@ -58,6 +58,7 @@ counters! {
     ended_sessions_refused, "Requests refused because their session has ended, such as those from a fenced host";
     strange_messages, "Messages dropped because they were for another epoch or disk incarnation";
     member_reads, "Reads served as an in-sync member other than the primary";
+    replicas_halted, "Replicas that halted after an internal error";
 }
 
 /// Stages of a request, and work of the disks' threads.
@@ -292,6 +293,7 @@ impl CoreTotals {
         raise(&counters.resyncs_interrupted, before.resyncs_interrupted, now.resyncs_interrupted);
         raise(&counters.strange_messages, before.strange_messages, now.strange_messages);
         raise(&counters.member_reads, before.member_reads, now.member_reads);
+        raise(&counters.replicas_halted, before.halts, now.halts);
     }
 
     /// Records the bytes copied to other members so far, and the number of groups that are resyncing.

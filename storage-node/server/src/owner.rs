@@ -11,7 +11,7 @@
 //! * Nothing here waits: effects are queued for threads, sockets and tasks. Any thread may therefore submit inputs,
 //!   including the runtime's.
 //! * No thread holds the locks of two cores. If an effect submits an input to an idle slice, a task runs that slice.
-//! * A panic in a worker leaves its core in an unknown state. The owner is then dead, and the node stops.
+//! * A panic that the core does not confine to one replica leaves it in an unknown state. The owner is then dead, and the node stops.
 
 use crate::clock::now;
 use crate::inlet::Inlet;

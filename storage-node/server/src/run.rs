@@ -130,7 +130,7 @@ async fn run_lives(
         };
         match run_once(&config, &metrics, (&needed, &broken, &mut opened), backoff, shutdown.clone(), say).await {
             Ok(Ended::Asked) => return Ok(()),
-            Ok(Ended::ShortageOver { lasting }) => {
+            Ok(Ended::Restart { lasting }) => {
                 opened.retain(|disk| !lasting.contains_key(disk));
                 broken.extend(lasting);
                 backoff.restarted(Instant::now());
@@ -165,8 +165,8 @@ fn lacks_resources(error: &Error) -> bool {
 enum Ended {
     /// It was asked to stop.
     Asked,
-    /// The shortage that failed a disk has ended. The `lasting` disks failed for other reasons, and must stay closed.
-    ShortageOver { lasting: BTreeMap<DiskId, String> },
+    /// A shortage has ended, or a replica has halted. The `lasting` disks have failed for good, and must stay closed.
+    Restart { lasting: BTreeMap<DiskId, String> },
 }
 
 /// Runs the node once. The `needed` disks must open, the `broken` ones stay closed, and `opened` is set to
@@ -302,6 +302,7 @@ impl Node {
             disks: disks.iter().map(|disk| (disk.id, disk.incarnation, Arc::clone(&disk.vitals))).collect(),
             missing,
             leaving: AtomicBool::new(false),
+            halted: OnceLock::new(),
             news: Notify::new(),
             shared_views: watch::channel(0).0,
         });
@@ -420,7 +421,11 @@ impl Node {
                 verdict = &mut verdict => match verdict {
                     Verdict::Restart(disk) => {
                         tracing::warn!(%disk, "the shortage that failed this disk has ended; restarting the node");
-                        break Ended::ShortageOver { lasting: verdict::lasting(&self.shared_status) };
+                        break Ended::Restart { lasting: verdict::lasting(&self.shared_status) };
+                    }
+                    Verdict::Halted(group) => {
+                        tracing::warn!(%group, "this group cannot go on without its halted replica; restarting the node");
+                        break Ended::Restart { lasting: verdict::lasting(&self.shared_status) };
                     }
                     Verdict::Exit(reasons) => return Err(Error::DisksFailed(reasons)),
                 },

@@ -117,6 +117,11 @@ impl Shell {
             }
             Effect::SessionEnded(session) => self.requests.end_session(session),
             Effect::Relay(input) => self.tell(*input),
+            Effect::Halted { group, disk, reason } => tracing::error!(
+                %group, %disk, reason,
+                "a replica has halted after an internal error, and leaves its group until it has caught up. Please report this"
+            ),
+            Effect::Restart { group } => drop(self.shared_status.halted.set(group)),
             Effect::DiskFailed { disk } => {
                 if let Some(disk) = self.disks.get(&disk) {
                     disk.vitals.failed.store(true, Ordering::Relaxed);

@@ -4,10 +4,10 @@ use crate::clock::now;
 use crate::failure::Failure;
 use crate::families_file::FamiliesFile;
 use holdfast_storage_core::latency::{Gauge, micros};
-use holdfast_types::{DiskId, Incarnation, Instant};
+use holdfast_types::{DiskId, GroupId, Incarnation, Instant};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -25,6 +25,8 @@ pub(crate) struct SharedStatus {
     pub missing: BTreeMap<DiskId, Missing>,
     /// A planned stop is in progress.
     pub leaving: AtomicBool,
+    /// A group that waits for the node to restart, because its replica here has halted.
+    pub halted: OnceLock<GroupId>,
     /// Something changed that the leader should hear at once.
     pub news: Notify,
     /// The number of views that this node can leave: those with one of its disks and another node in sync.

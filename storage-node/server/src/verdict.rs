@@ -1,11 +1,11 @@
-//! Decides when failed disks make the node restart or exit. `failure.rs` has the diagram.
+//! Decides when failed disks or a halted replica make the node restart or exit. `failure.rs` has the diagram.
 
 use crate::config::Config;
 use crate::failure::ROOM_LASTS;
 use crate::status::SharedStatus;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, can_write};
-use holdfast_types::DiskId;
 use holdfast_types::limits::NODE_HEARTBEAT;
+use holdfast_types::{DiskId, GroupId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -21,11 +21,13 @@ pub(crate) fn lasting(status: &SharedStatus) -> BTreeMap<DiskId, String> {
 pub(crate) enum Verdict {
     /// The shortage that made this disk fail has ended.
     Restart(DiskId),
+    /// This group's replica has halted, and has got no new view.
+    Halted(GroupId),
     /// All disks have failed for good, for these reasons.
     Exit(String),
 }
 
-/// Waits until failed disks call for a restart or an exit.
+/// Waits until the node must restart or exit.
 pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: RestartBackoff) -> Verdict {
     let mut since: BTreeMap<DiskId, Instant> = BTreeMap::new();
     loop {
@@ -38,6 +40,9 @@ pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: Res
         }
         // Closing waits for every disk, also for one that hangs.
         let hangs = status.disks.iter().any(|(.., vitals)| vitals.oldest() >= ROOM_LASTS);
+        if let Some(group) = status.halted.get().filter(|_| !hangs) {
+            return Verdict::Halted(*group);
+        }
         for (disk, _, vitals) in &status.disks {
             let Some(lasts) = vitals.failure.recovery().filter(|_| !hangs) else {
                 since.remove(disk);

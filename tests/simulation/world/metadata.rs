@@ -31,6 +31,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// Log entries between two checks of a shard's table. A check after each would take most of a run's time.
+const CHECKED_EVERY: u64 = 64;
 const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
 /// The number of metadata servers.
 pub(super) const SLOTS: u64 = 3;
@@ -464,15 +466,22 @@ impl Sim {
     /// Records the applied entries and leader changes of a step, for the checkers.
     fn observe_server(&mut self, at: usize) {
         let (id, now) = (self.servers[at].id, self.world.now());
-        let Some(process) = &mut self.servers[at].process else { return };
+        let Server { process: Some(process), tables, .. } = &mut self.servers[at] else { return };
         let status = process.core.shards();
         for shard in [0, 1] {
             let before = std::mem::replace(&mut process.applied[shard], status[shard].applied.0);
+            let newest = self.truth[shard].newest();
             // The mirror lacks the entries that arrived in a snapshot, and the indexes that a restore has skipped.
             for (_, entry) in process.mirror[shard].range(before + 1..before.max(status[shard].applied.0) + 1) {
                 if let Err(reason) = self.truth[shard].applied(id, entry, now) {
                     return self.fail(reason);
                 }
+            }
+            // The other servers repeat these steps, and the final check compares their tables.
+            if self.truth[shard].newest() / CHECKED_EVERY > newest / CHECKED_EVERY
+                && let Err(reason) = check_table(SHARDS[shard], &tables[shard])
+            {
+                return self.fail(format!("{id} at {}: {reason}", status[shard].applied));
             }
             for (log, length) in self.truth[shard].measured.drain(..) {
                 self.logs.store(log, LOG_START, length);
@@ -508,6 +517,12 @@ impl Sim {
             .map(|process| process.core.counters())
             .collect()
     }
+}
+
+/// Checks the invariants of a shard's table.
+pub(super) fn check_table(shard: ShardId, table: &MemoryTable) -> Result<(), String> {
+    let wrong = holdfast_metadata_core::invariants::check(shard, table)?;
+    wrong.first().map_or(Ok(()), |first| Err(format!("{shard}: {first} ({} findings)", wrong.len())))
 }
 
 /// Applies a log record to the mirror.

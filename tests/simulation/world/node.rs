@@ -17,7 +17,9 @@ use holdfast_storage_core::{Config, Effect, Input, Lineage, Scrubbed, Slices, St
 use holdfast_storage_server::chunk_store::{CheckpointJob, ChunkStore, DiskIdentity, StoreOptions};
 use holdfast_store::MemoryTable;
 use holdfast_types::prng::{Prng, mix};
-use holdfast_types::{ChunkKey, ClusterId, DiskId, GroupId, Incarnation, InjectedBugs, MapVersion, NodeId, SessionId};
+use holdfast_types::{
+    ChunkKey, ClusterId, DiskId, GroupId, Incarnation, InjectedBug, InjectedBugs, MapVersion, NodeId, SessionId,
+};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::credential::Caller;
 use holdfast_wire::group::GroupBody;
@@ -253,15 +255,18 @@ impl Sim {
         {
             let (mut effects, mut relayed) = (std::mem::take(&mut self.room.node), Vec::new());
             process.cores.all[slice].step(self.world.local_now(actor), input, &mut effects);
-            if cfg!(debug_assertions) || self.careful {
-                holdfast_storage_core::invariants::check(&process.cores.all[slice]);
-            }
+            let restarts = effects.iter().any(|effect| matches!(effect, Effect::Restart { .. }));
             for effect in effects.drain(..) {
                 self.note_effect(actor, &effect);
                 self.node_effect(at, slice, effect, &mut relayed);
             }
             self.room.node = effects;
-            let Some(process) = &mut self.nodes[at].process else { return };
+            if restarts {
+                self.crash_actor(actor, Loss::Process);
+                return self.restart_actor(actor);
+            }
+            let Some(process) = self.nodes[at].process.as_mut().filter(|_| self.failure.is_none()) else { return };
+            holdfast_storage_core::invariants::check(&process.cores.all[slice]);
             if process.map_told != process.cores.map_version() {
                 process.map_told = process.cores.map_version();
                 self.stats.maps += 1;
@@ -335,6 +340,9 @@ impl Sim {
                 }
                 self.nodes[at].noted.insert(noted.group, noted);
             }
+            Effect::Halted { reason, .. } if reason == format!("{:?}", InjectedBug::AssertionFails) => {}
+            Effect::Halted { group, reason, .. } => self.fail(format!("{} halts {group}: {reason}", self.nodes[at].id)),
+            Effect::Restart { .. } => {}
             Effect::DiskFailed { .. } => {
                 process.failed = true;
                 self.fail(format!("the disk of {} failed without an injected fault", self.nodes[at].id));

@@ -34,10 +34,10 @@ pub(super) mod turns;
 pub(super) mod upgrade;
 pub(crate) mod zombie;
 
+use super::metadata::check_table;
 use super::script::State;
 use super::setup::Setup;
 use super::{AUDITOR, Local, Phase, Sim, Totals};
-use holdfast_metadata_core::invariants;
 use holdfast_sim::WorldTime;
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{InjectedBug, ShardId};
@@ -256,7 +256,6 @@ impl Sim {
 
     fn check_cores(&self) -> Result<(), String> {
         let cores = self.nodes.iter().filter_map(|node| node.process.as_ref()).flat_map(|process| &process.cores.all);
-        cores.clone().for_each(holdfast_storage_core::invariants::check);
         holdfast_storage_core::invariants::one_primary(cores)?;
         self.check_beliefs()
     }
@@ -343,10 +342,7 @@ impl Sim {
                     return Err(format!("{shard}: tables of m1 and m{} differ at {differs:?}", other + 1));
                 }
             }
-            let wrong = invariants::check(shard, &self.servers[0].tables[at])?;
-            if let Some(first) = wrong.first() {
-                return Err(format!("{shard}: {first} ({} findings)", wrong.len()));
-            }
+            check_table(shard, &self.servers[0].tables[at])?;
         }
         Ok(())
     }

@@ -121,7 +121,8 @@ impl Heard {
 
     /// Whether this heartbeat differs from `old` in a way that may affect a view.
     pub(super) fn differs_from(&self, old: &Self) -> bool {
-        !states(&old.disks).eq(states(&self.disks)) || (&old.address, old.is_leaving()) != (&self.address, self.is_leaving())
+        !states(&old.disks).eq(states(&self.disks))
+            || (&old.address, old.is_leaving()) != (&self.address, self.is_leaving())
     }
 
     /// The change that updates a node's record, if it needs one. A small capacity change is not worth a new map.

@@ -195,8 +195,8 @@ impl ViewPlanner {
         let needed = live.machine.min_in_sync(group);
         let spared = view.syncing.contains(&member) || view.in_sync.len() > needed;
         if member == reporter {
-            // A primary with a damaged replica asks for its own eviction.
-            return spared && member == view.primary;
+            // A primary with a damaged replica asks for its own eviction, and so does any member that has halted.
+            return spared;
         }
         if member != view.primary {
             return spared && reporter == view.primary;

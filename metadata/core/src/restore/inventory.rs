@@ -79,7 +79,12 @@ mod tests {
     #[test]
     fn a_disk_that_cannot_list_a_group_is_passed_over_unless_it_is_the_last() {
         let member = |node| MemberId { node: NodeId(node), disk: DiskId(0), incarnation: Incarnation(1) };
-        let version = StoredVersion { chunk: KeyRange::volume(VolumeId(3)).first, length: 1, reserved_end: 0, has_contenders: false };
+        let version = StoredVersion {
+            chunk: KeyRange::volume(VolumeId(3)).first,
+            length: 1,
+            reserved_end: 0,
+            has_contenders: false,
+        };
         let mut list = |asked, _, range: KeyRange| {
             let listing = Listing { versions: vec![version], through: range.last };
             if asked == member(1) { Err("unreadable".to_owned()) } else { Ok(listing) }

@@ -220,15 +220,21 @@ fn primary_may_evict_a_backup_if_enough_remain() {
         ask(&mut world, reporter.node.0, evict);
     }
     assert_ne!(world.map().views[1].primary, view.primary);
-    // A primary with a damaged replica can evict itself if enough members remain. A backup cannot.
-    let view = world.map().views[2].clone();
-    let own =
-        |member| Request::Evict { group: GroupId(2), epoch: view.epoch, member, reporter: member, silent: Vec::new() };
-    let backup = *view.in_sync.iter().find(|member| **member != view.primary).unwrap();
-    ask(&mut world, backup.node.0, own(backup));
-    assert_eq!(world.map().views[2].epoch, view.epoch);
-    ask(&mut world, view.primary.node.0, own(view.primary));
-    assert!(!world.map().views[2].in_sync.contains(&view.primary));
+    world.check();
+}
+
+#[test]
+fn a_damaged_or_halted_member_may_evict_itself_if_enough_remain() {
+    let mut world = World::formed(3, 3);
+    let mut leaves = |group: u32, is_primary: bool| {
+        let View { epoch, primary, in_sync, .. } = world.map().views[group as usize].clone();
+        let member = in_sync.into_iter().find(|member| (*member == primary) == is_primary).unwrap();
+        let own = Request::Evict { group: GroupId(group), epoch, member, reporter: member, silent: Vec::new() };
+        ask(&mut world, member.node.0, own);
+        !world.map().views[group as usize].has(member)
+    };
+    assert_eq!([leaves(0, true), leaves(0, false)], [true, false]);
+    assert_eq!([leaves(1, false), leaves(1, true)], [true, false]);
     world.check();
 }
 

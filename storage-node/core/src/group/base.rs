@@ -5,10 +5,14 @@
 use crate::local::{LocalCommand, LocalOp, Ticket};
 use crate::node_state::Ctx;
 use bytes::Bytes;
-use holdfast_types::{ChunkKey, GroupId, MemberId, OpCount, OpNumber, Sequence, SessionId};
+use holdfast_types::prng::mix;
+use holdfast_types::{ChunkKey, GroupId, InjectedBug, MemberId, OpCount, OpNumber, Sequence, SessionId};
 use holdfast_wire::group::{GroupBody, GroupMessage};
 use holdfast_wire::map::View;
 use std::collections::BTreeMap;
+
+/// With [`InjectedBug::AssertionFails`], sending one in this many messages panics.
+const FAILS_ONE_IN: u64 = 1_000;
 
 /// Why a command was given to the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +64,8 @@ pub(crate) enum Tag {
 }
 
 impl Tag {
-    fn is_apply(self) -> bool {
+    /// Whether the command is a change.
+    pub(crate) fn is_apply(self) -> bool {
         match self {
             Self::Own(_) | Self::Item(_) | Self::RepairBlocks(_) | Self::Adopt(_) | Self::Old => true,
             Self::Read(_)
@@ -142,6 +147,11 @@ impl Base {
         assert_eq!(self.tickets.len(), self.applying, "changes in flight are counted");
     }
 
+    /// The tags of the commands in flight.
+    pub(crate) fn tags(&self) -> impl Iterator<Item = Tag> + '_ {
+        self.tickets.values().copied()
+    }
+
     /// Whether a command with this tag is in flight.
     pub(crate) fn has(&self, which: Tag) -> bool {
         self.tickets.values().any(|tag| *tag == which)
@@ -154,6 +164,10 @@ impl Base {
 
     /// Sends a message in this epoch.
     pub(crate) fn send(&self, ctx: &mut Ctx<'_>, to: MemberId, body: GroupBody, payload: Bytes) {
+        if ctx.config.bugs.has(InjectedBug::AssertionFails) {
+            let drawn = mix(ctx.now.0 ^ mix(ctx.config.seed ^ ctx.effects.len() as u64));
+            assert!(!drawn.is_multiple_of(FAILS_ONE_IN), "{:?}", InjectedBug::AssertionFails);
+        }
         let message = GroupMessage {
             group: self.group,
             epoch: self.view.epoch,
@@ -163,7 +177,7 @@ impl Base {
             settled: self.settled,
             body,
         };
-        ctx.effects.push(crate::Effect::SendPeer { to: to.node, message, payload });
+        ctx.send(message, payload);
     }
 
     /// Combines `count` with the current epoch.

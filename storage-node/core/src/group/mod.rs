@@ -7,6 +7,7 @@
 //! ```
 //! * It acts only as the incarnation that its view lists, and ignores messages for another epoch or incarnation.
 //! * It enters each epoch at most once, in ascending order.
+//! * After a failed assertion it stays outside for the rest of the epoch (`halt.rs`).
 
 pub(crate) mod admit;
 pub(crate) mod adopt;
@@ -17,6 +18,7 @@ pub(crate) mod compare;
 mod copies;
 pub(crate) mod discard;
 mod edges;
+mod halt;
 pub(crate) mod member;
 mod member_read;
 pub(crate) mod pipeline;
@@ -57,7 +59,7 @@ use verification::Verified;
 /// This disk's role in the group, according to the map.
 #[derive(Debug)]
 pub(crate) enum Role {
-    /// Not in the view.
+    /// Not in the view, or halted.
     Outside,
     /// In the view, under another primary.
     Member(Box<Member>),
@@ -79,6 +81,15 @@ pub(crate) struct Group {
     discarded: bool,
     /// In `Role::Outside`: whether the primary still needs the local replica.
     release: Release,
+    halt: Option<Halt>,
+}
+
+/// The state of a halted replica.
+#[derive(Debug)]
+struct Halt {
+    since: Instant,
+    /// When it last asked for its eviction, or for the restart.
+    asked: Option<Instant>,
 }
 
 impl Group {
@@ -91,6 +102,7 @@ impl Group {
             known: Vec::new(),
             discarded: false,
             release: Release::default(),
+            halt: None,
         }
     }
 
@@ -99,6 +111,7 @@ impl Group {
         if view.epoch <= self.base.view.epoch || matches!(self.role, Role::Failed) {
             return;
         }
+        self.end_halt(ctx);
         let before = std::mem::replace(&mut self.base.view, view.clone());
         let primary_before = self.base.me;
         if let Some(me) = me {
@@ -177,6 +190,7 @@ impl Group {
         let (asked, current, version) = (request.epoch, self.base.view.epoch, ctx.map.version);
         match &mut self.role {
             Role::Failed => ctx.refuse(id, Refusal::Io),
+            Role::Outside if self.halt.is_some() => ctx.refuse(id, halted()),
             Role::Outside => ctx.refuse(id, Refusal::WrongEpoch { asked, current: Epoch(0), version }),
             Role::Member(_) | Role::Primary(_) if asked != current => {
                 ctx.refuse(id, Refusal::WrongEpoch { asked, current, version });
@@ -203,6 +217,9 @@ impl Group {
 
     /// Handles a group message whose sending node is already verified.
     pub(crate) fn peer(&mut self, ctx: &mut Ctx<'_>, message: GroupMessage, payload: Bytes) {
+        if self.is_halted() {
+            return;
+        }
         let GroupMessage { mut from, to, epoch, map, settled, body, .. } = message;
         let any_incarnation = ctx.config.bugs.has(InjectedBug::OtherIncarnationAccepted);
         if any_incarnation {
@@ -365,6 +382,7 @@ impl Group {
         }
         let reads = self.checks.is_busy();
         match &mut self.role {
+            Role::Outside if self.halt.is_some() => self.tick_halted(ctx),
             Role::Outside => self.discard(ctx),
             Role::Failed => false,
             Role::Member(member) => member.tick(&self.base, ctx) || reads,
@@ -407,8 +425,14 @@ impl Group {
             Role::Primary(primary) => primary.resign(&self.base, ctx, &Refusal::Io),
         }
         ctx.node_state.discarding.remove(&self.replica());
+        self.end_halt(ctx);
         self.role = Role::Failed;
     }
+}
+
+/// The answer of a halted replica. The client tries again.
+fn halted() -> Refusal {
+    Refusal::NotServing { reason: "the replica has halted after an internal error".into() }
 }
 
 /// Dispatches a message from the primary.

@@ -107,6 +107,20 @@ impl StreamOut {
         self.items.is_empty()
     }
 
+    /// Asserts the invariants in this file's header, and that the totals match the items.
+    pub(crate) fn check(&self) {
+        let (member, first) = (self.member, self.position + 1 - self.items.len() as u64);
+        assert!(self.items.iter().map(|item| item.position).eq(first..=self.position), "{member}: a gap in the stream");
+        let bytes: usize = self.items.iter().filter(|item| item.copy.is_none()).map(|item| item.payload.len()).sum();
+        assert_eq!(self.operation_bytes, bytes, "{member}: the bytes of operations are counted");
+        assert_eq!(self.copies + self.counts().count(), self.items.len(), "{member}: the copies are counted");
+    }
+
+    /// The counts of the operations that the member has not acknowledged, in the order of the stream.
+    pub(crate) fn counts(&self) -> impl Iterator<Item = OpCount> + '_ {
+        self.items.iter().filter(|item| item.copy.is_none()).map(|item| item.number.count)
+    }
+
     /// Whether the member keeps up with commits. `open` is the bytes of uncommitted operations, which any member may
     /// lack.
     pub(crate) fn keeps_up(&self, open: usize, limits: &Limits) -> bool {

@@ -6,6 +6,7 @@ mod brake;
 mod checks;
 mod client;
 mod discard;
+mod halts;
 mod lost;
 mod member;
 mod member_reads;

@@ -165,6 +165,14 @@ fn random_faults_lose_nothing_acknowledged_and_replicas_agree() {
     assert!(lively, "the worlds were too quiet");
 }
 
+#[test]
+fn assertions_that_fail_in_the_middle_of_a_step_lose_nothing() {
+    let (seeds, from) = (number("SEEDS", 10), number("FROM", 0));
+    let halts: u64 =
+        (from..from + seeds).map(|seed| world(seed, InjectedBugs::of([InjectedBug::AssertionFails])).halts).sum();
+    assert!(halts > 2 * seeds, "only {halts} halts");
+}
+
 /// The first of 200 seeds that finds an injected bug.
 fn found(bugs: InjectedBugs) -> Option<u64> {
     (0..200).find(|seed| std::panic::catch_unwind(|| world(*seed, bugs)).is_err())

@@ -54,6 +54,11 @@ pub(super) struct Rig {
     pub(super) sent: Vec<GroupMessage>,
     pub(super) asked: Vec<Request>,
     pub(super) answers: BTreeMap<u64, ChunkAnswer>,
+    /// The reasons of the halts, and the number of restarts that the core has asked for.
+    pub(super) halts: Vec<String>,
+    pub(super) restarts: usize,
+    /// The test breaks an invariant, so none is checked.
+    pub(super) may_halt: bool,
     requests: u64,
 }
 
@@ -75,6 +80,9 @@ impl Rig {
             sent: Vec::new(),
             asked: Vec::new(),
             answers: BTreeMap::new(),
+            halts: Vec::new(),
+            restarts: 0,
+            may_halt: false,
             requests: 0,
         }
     }
@@ -103,7 +111,9 @@ impl Rig {
     pub(super) fn step(&mut self, input: Input) {
         let mut effects = Vec::new();
         self.core.step(at(self.now_ms), input, &mut effects);
-        crate::invariants::check(&self.core);
+        if !self.may_halt {
+            crate::invariants::check(&self.core);
+        }
         for effect in effects {
             match effect {
                 Effect::Local { disk, ticket, command } => {
@@ -116,6 +126,8 @@ impl Rig {
                 Effect::SendPeer { message, .. } => self.sent.push(message),
                 Effect::Answer { id, answer, .. } => drop(self.answers.insert(id, answer)),
                 Effect::AskView { request, .. } => self.asked.push(request),
+                Effect::Halted { reason, .. } => self.halts.push(reason),
+                Effect::Restart { .. } => self.restarts += 1,
                 _ => {}
             }
         }

@@ -11,7 +11,7 @@ use crate::local::Ticket;
 use crate::node::StorageCore;
 use bytes::Bytes;
 use holdfast_types::prng::Prng;
-use holdfast_types::{GroupId, Incarnation, InjectedBugs, Instant, NodeId};
+use holdfast_types::{GroupId, Incarnation, InjectedBug, InjectedBugs, Instant, NodeId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::map::MapUpdate;
@@ -67,6 +67,8 @@ pub(crate) struct World {
     pub(crate) now: u64,
     pub(crate) prng: Prng,
     pub(crate) nodes: Vec<Node>,
+    /// Replicas that the injected assertion has halted.
+    pub(crate) halts: u64,
     pub(crate) authority: Authority,
     pub(crate) clients: Vec<Client>,
     queue: BTreeMap<(u64, u64), (u64, Event)>,
@@ -128,6 +130,7 @@ impl World {
             next_request: 0,
             acknowledged: 0,
             lost: 0,
+            halts: 0,
             fenced: 0,
             mapless: BTreeSet::new(),
             probes: BTreeMap::new(),
@@ -285,7 +288,7 @@ impl World {
         for (index, view) in self.authority.map.views.iter().enumerate().filter(|(_, v)| v.in_sync.len() < whole) {
             out += &format!("g{index}: {view:?}\n");
             for node in self.nodes.iter().filter_map(|node| node.core.as_ref()) {
-                out += &format!("  {} {:?}\n", node.map_version(), node.groups.get(&GroupId(index as u32)));
+                out += &format!("  {} {:?}\n", node.map_version(), node.replicas.current.get(&GroupId(index as u32)));
             }
         }
         out
@@ -296,7 +299,7 @@ impl World {
         let Some(core) = &mut node.core else { return };
         let mut effects = Vec::new();
         core.step(at(self.now), input, &mut effects);
-        if !self.bugs.any() {
+        if !self.bugs.any() || self.bugs.has(InjectedBug::AssertionFails) {
             crate::invariants::check(core);
             let most = 2 * (self.limits.copy_bytes + CHUNK_MAX);
             assert!(
@@ -304,8 +307,13 @@ impl World {
                 "copies to a node are bounded for all groups together"
             );
         }
+        let restarts = effects.iter().any(|effect| matches!(effect, Effect::Restart { .. }));
         for effect in effects {
             self.effect(index, effect);
+        }
+        if restarts {
+            self.crash(index);
+            self.start(index);
         }
     }
 
@@ -352,7 +360,11 @@ impl World {
             Effect::FetchMap { .. } => self.later_map(index),
             Effect::Acknowledged(version) => self.nodes[index].told = version.0,
             Effect::ScrubNoted(noted) => drop(self.nodes[index].noted.insert(noted.group, noted)),
-            Effect::SessionEnded(_) => {}
+            Effect::Halted { reason, .. } => {
+                assert_eq!(reason, "AssertionFails");
+                self.halts += 1;
+            }
+            Effect::SessionEnded(_) | Effect::Restart { .. } => {}
             Effect::DiskFailed { .. } => panic!("no disk fails here"),
             Effect::Relay(_) => panic!("these nodes have one slice"),
         }

@@ -2,18 +2,20 @@
 
 use super::*;
 use holdfast_types::prng::Prng;
+use holdfast_wire::group::KeyRange;
 
 const EXTREMES: [u64; 12] =
     [0, 1, 4096, (4 << 20) - 1, 4 << 20, 0xffff_ffff, (1 << 41) - 1, 1 << 41, 1 << 42, 1 << 63, u64::MAX - 1, u64::MAX];
 
 /// An operation on any inode but the one that [`chunk`] names.
 fn operation(prng: &mut Prng) -> (ChunkOp, Bytes) {
-    let (kind, inode) = (prng.below(9), InodeId(*prng.pick(&[3, u64::MAX])));
+    let (kind, inode) = (prng.below(14), InodeId(*prng.pick(&[3, u64::MAX])));
     let (generation, born) = (Generation(*prng.pick(&[0, u64::MAX])), *prng.pick(&[0, 0, u64::MAX]));
     let mut number = || *prng.pick(&EXTREMES);
     let (volume, from, upto) = (VolumeId(1), ChunkIndex(number()), ChunkIndex(number()));
     let chunk = ChunkKey { volume, inode, generation, index: from, born: SnapshotNumber(born) };
     let (offset, length) = (number() as u32, number() as u32);
+    let last = ChunkKey { index: upto, ..chunk };
     let op = match kind {
         0 | 1 => return (ChunkOp::Write { chunk, offset, sums: piece_sums(0, b"x") }, Bytes::from_static(b"x")),
         2 => ChunkOp::Zero { chunk, offset, length },
@@ -23,6 +25,10 @@ fn operation(prng: &mut Prng) -> (ChunkOp, Bytes) {
         6 if offset == 0 => ChunkOp::Delete { volume, inode, generation, from },
         6 => ChunkOp::Highest { volume, inode, generation, from },
         7 => ChunkOp::Allocated { volume, inode, generation, from, upto },
+        8 | 9 => ChunkOp::Allocate { chunk, offset, length },
+        10 => ChunkOp::Survey { range: KeyRange { first: chunk, last } },
+        11 => ChunkOp::Collect { range: KeyRange { first: chunk, last } },
+        12 => ChunkOp::List { range: KeyRange { first: chunk, last } },
         _ => ChunkOp::End { volume, inode, generation, from, session: SESSION },
     };
     (op, Bytes::new())
@@ -36,7 +42,7 @@ async fn extreme_requests_are_answered_and_leave_other_files_alone() {
     let addresses = vec![address.parse().expect("an address")];
     let peer = Peer::new(cluster.client.clone(), Transport::Tls, addresses, None, PeerOptions::default());
     let (mut prng, mut served) = (Prng::new(1), 0);
-    for sequence in u64::MAX - 1500..=u64::MAX {
+    for sequence in u64::MAX - 2500..=u64::MAX {
         // The greatest sequence must carry a change.
         let valid = (ChunkOp::Cut { chunk: chunk(0), length: 50 }, Bytes::new());
         let (op, payload) = if sequence == u64::MAX { valid } else { operation(&mut prng) };
@@ -56,7 +62,9 @@ async fn extreme_requests_are_answered_and_leave_other_files_alone() {
         };
         let response = peer.call(Kind::Chunk as u16, codec::encode(&request), payload, PATIENCE).await;
         let response = response.unwrap_or_else(|error| panic!("{request:?}: {error}"));
-        served += u32::from(!matches!(codec::decode(&response.message), Ok(ChunkAnswer::Refused(_))));
+        let answer: ChunkAnswer = codec::decode(&response.message).expect("an answer");
+        assert!(!format!("{answer:?}").contains("halted"), "{request:?} fails an assertion");
+        served += u32::from(!matches!(answer, ChunkAnswer::Refused(_)));
     }
     assert!(served > 300, "only {served} requests got past the checks");
     cluster.stop_node(1).await;
