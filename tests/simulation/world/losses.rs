@@ -16,7 +16,7 @@ use holdfast_sim::WorldTime;
 use holdfast_storage_core::local::{Change, LocalCommand, LocalOp, LocalOutcome};
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
-use holdfast_types::{ChunkKey, GroupId, InodeId, SessionId};
+use holdfast_types::{ChunkKey, GroupId, InodeId, SessionId, VolumeId};
 use holdfast_wire::chunk::ChunkOp;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -95,6 +95,14 @@ impl Losses {
         self.lost.range((inode, 0)..=(inode, u64::MAX)).next().is_some()
     }
 
+    /// Whether a request was refused for the lost block at this offset of a family's file.
+    pub(super) fn has_lost(&self, family: VolumeId, inode: InodeId, offset: u64) -> bool {
+        let is_of_file = |chunk: ChunkKey| (chunk.volume, chunk.inode) == (family, inode);
+        let mut refused = self.refused.iter().map(|refused| &refused.extent);
+        self.lost.contains(&(inode, offset))
+            && refused.any(|extent| is_of_file(extent.chunk) && overlaps(&extent.bytes, offset, BLOCK_BYTES))
+    }
+
     /// Whether a refused change may have carried a session's write to a slot.
     pub(super) fn may_drop(&self, session: Option<SessionId>, (inode, slot): (InodeId, u64), at: WorldTime) -> bool {
         let mut changes = self.refused.iter().filter(|refused| refused.extent.is_change && at <= refused.at);
@@ -121,6 +129,17 @@ impl Sim {
     /// The chunks that have a lost block on a node.
     pub(super) fn lost_chunks(&self, at: usize) -> impl Iterator<Item = (GroupId, ChunkKey)> {
         self.losses.injected.iter().filter(move |block| self.is_lost(at, **block)).map(|(chunk, _)| *chunk)
+    }
+
+    /// The chunks that have a lost block on a member of their view that is in sync, each with that node.
+    pub(super) fn lost_in_sync(&self) -> Vec<(usize, (GroupId, ChunkKey))> {
+        let Some(map) = self.leaders_map() else { return Vec::new() };
+        let is_in_sync = |at: usize, group: GroupId| {
+            let mut views = self.groups_in_use(&map).filter(|(id, _)| *id == group);
+            views.any(|(_, view)| view.in_sync.iter().any(|member| member.node == self.nodes[at].id))
+        };
+        let all = (0..self.nodes.len()).flat_map(|at| self.lost_chunks(at).map(move |chunk| (at, chunk)));
+        all.filter(|(at, (group, _))| is_in_sync(*at, *group)).collect()
     }
 
     /// Records the lost blocks of a request that a node has refused for a damaged block.

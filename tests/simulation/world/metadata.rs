@@ -297,7 +297,7 @@ impl Sim {
             Effect::Send { to, message } => {
                 let peer = &self.servers[slot_of(to)];
                 if peer.id == to {
-                    self.send(actor, peer.actor, Body::Peer(message));
+                    self.send(actor, peer.actor, Body::Peer(to, message));
                 }
             }
             Effect::Answer { request, answer } => {
@@ -391,7 +391,9 @@ impl Sim {
         let actor = self.servers[at].actor;
         let now = self.world.local_now(actor);
         match body {
-            Body::Peer(message) => {
+            // A connection is to one server, so its successor in the slot gets nothing that was in flight.
+            Body::Peer(to, _) if to != self.servers[at].id => {}
+            Body::Peer(_, message) => {
                 let from = self.server_of(from).map(|peer| self.servers[peer].id).expect("only servers are peers");
                 self.server_input(at, Input::Peer { from, message });
             }

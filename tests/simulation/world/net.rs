@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use holdfast_sim::Actor;
+use holdfast_types::ServerId;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::metadata::{Answer, Envelope};
@@ -18,7 +19,7 @@ use std::time::Duration;
 #[allow(clippy::large_enum_variant, reason = "moved a few times; boxes for the frequent small ones would cost more")]
 pub(super) enum Body {
     /// Metadata server to metadata server.
-    Peer(PeerMessage),
+    Peer(ServerId, PeerMessage),
     /// A request to a metadata server.
     Ask { call: u64, envelope: Box<Envelope>, patience: Duration },
     /// The reply to `Ask`.

@@ -32,20 +32,21 @@ impl Sim {
         }
     }
 
-    /// Flips a bit on all running nodes, in a block of each group's last changed chunk.
+    /// Loses a block in each group.
     pub(super) fn rot_everywhere(&mut self) {
         let Some(map) = self.leaders_map() else { return };
-        for (group, view) in map.groups() {
-            let Some(process) = &self.nodes[view.primary.node.0 as usize - 1].process else { continue };
-            let chunks = replicas::list(&process.store, group).unwrap_or_default();
-            let Some(ChunkSummary { chunk, .. }) = chunks.into_iter().max_by_key(|chunk| chunk.number) else {
-                continue;
-            };
-            let places = process.store.places(group, &chunk);
-            if !places.is_empty() {
-                let (block, within) = (self.prng.pick(&places).0, self.prng.below(BLOCK_BYTES));
-                (0..self.nodes.len()).for_each(|at| self.damage(at, (group, chunk, block), within));
-            }
+        map.groups().for_each(|(group, view)| self.rot_all_replicas(group, view));
+    }
+
+    /// Flips a bit on all running nodes, in a block of a group's last changed chunk.
+    pub(crate) fn rot_all_replicas(&mut self, group: GroupId, view: &View) {
+        let Some(process) = &self.nodes[view.primary.node.0 as usize - 1].process else { return };
+        let chunks = replicas::list(&process.store, group).unwrap_or_default();
+        let Some(ChunkSummary { chunk, .. }) = chunks.into_iter().max_by_key(|chunk| chunk.number) else { return };
+        let places = process.store.places(group, &chunk);
+        if !places.is_empty() {
+            let (block, within) = (self.prng.pick(&places).0, self.prng.below(BLOCK_BYTES));
+            (0..self.nodes.len()).for_each(|at| self.damage(at, (group, chunk, block), within));
         }
     }
 

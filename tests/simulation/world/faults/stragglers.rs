@@ -82,7 +82,9 @@ fn one_in(body: &Body) -> Option<u64> {
             Request::Mutate(_) => 60,
             _ => 300,
         }),
-        Body::Peer(_) | Body::Answer { .. } | Body::ChunkDone { .. } | Body::Cancel { .. } | Body::Group { .. } => None,
+        Body::Peer(..) | Body::Answer { .. } | Body::ChunkDone { .. } | Body::Cancel { .. } | Body::Group { .. } => {
+            None
+        }
     }
 }
 

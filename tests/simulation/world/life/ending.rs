@@ -2,9 +2,11 @@
 
 use super::{human, volumes};
 use crate::VOLUME;
+use crate::replicas::rot_key;
 use crate::snapshots::album::{Content, Member};
 use crate::snapshots::hands::{Hands, unexpected};
 use crate::snapshots::plan::{delete, pick};
+use holdfast_metadata_core::health::Code;
 use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::health::State;
@@ -32,6 +34,23 @@ pub(crate) async fn verify_all(mut hands: Hands) -> Result<(), String> {
     let members = hands.album().members_where(|_| true);
     for member in members {
         hands.verify(&member).await?;
+    }
+    Ok(())
+}
+
+/// Checks that the status names every in-sync disk that has a lost block, and that the disk lists the block for `fsck`.
+pub(crate) async fn require_losses_reported(mut hands: Hands) -> Result<(), String> {
+    let findings = human::status(&mut hands, &mut human::founders()).await;
+    for (at, lost) in hands.with(|sim| sim.lost_in_sync()).await {
+        let subject = format!("of storage node {}", at + 1);
+        if !findings.iter().any(|finding| Code::BlocksDamaged.matches(finding) && finding.summary.contains(&subject)) {
+            return Err(format!("the status does not report the lost block of {} on node {}", lost.1, at + 1));
+        }
+        let listed = hands.ask_node(at, AdminRequest::ListDamage).await;
+        let Some(AdminAnswer::Damage(known)) = listed else { return Err(unexpected(listed)) };
+        if !known.iter().any(|known| rot_key(known.group, known.chunk) == lost) {
+            return Err(format!("node {} does not list the lost block of {}", at + 1, lost.1));
+        }
     }
     Ok(())
 }

@@ -32,7 +32,6 @@ pub(crate) async fn watch(mut hands: Hands) -> Result<(), String> {
     let (patience, mut had_leader) = (*hands.prng.pick(&[Duration::ZERO, PATIENCE]), WorldTime(0));
     while !hands.album().is_over {
         hands.sleep(500, 3_000).await;
-        pool::report_blank_disk(&hands).await;
         let findings = status(&mut hands, &mut servers).await;
         let (ailment, now) = hands.with(|sim| (sim.ailment(), sim.world.now())).await;
         unnoticed = match (ailment.filter(|_| State::of(&findings) == State::Healthy), unnoticed) {
@@ -66,6 +65,7 @@ pub(super) fn founders() -> Vec<ServerRecord> {
 
 /// The findings of the leader and of each server. Updates the list of servers, if there is a leader.
 pub(super) async fn status(hands: &mut Hands, servers: &mut Vec<ServerRecord>) -> Vec<Finding> {
+    pool::report_disks(hands).await;
     let (mut findings, mut no_leader) = (Vec::new(), Some("no leader answers"));
     if let Some(Ok(Response::StatusV2(status))) = hands.try_ask(ShardId::CLUSTER, Request::StatusV2, ATTEMPTS).await {
         findings = status.extensions.get::<Health>().ok().flatten().unwrap_or_default().findings;

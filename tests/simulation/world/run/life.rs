@@ -1,7 +1,7 @@
 //! Runs a whole life, and ends it with its checks:
 //!
 //! 1. Every volume and snapshot equals its model, unless the status has reported its loss.
-//! 2. The checks of every run hold.
+//! 2. The checks of every run hold, and the status reports every lost block.
 //! 3. In half of the lives, the first check also holds after the metadata is lost and restored.
 //! 4. Every group takes writes.
 //! 5. Once all files and snapshots are deleted, no volume counts any space, and no disk stores any.
@@ -74,6 +74,7 @@ impl Sim {
         self.until_gone(|sim| sim.degraded().or_else(|| sim.away_from_home()))?;
         self.quiesce()?;
         self.check_end()?;
+        self.complete(ending::require_losses_reported)?;
         self.complete(ending::adopt_main)?;
         if self.prng.chance(1, 2) {
             self.complete(restore::lose_and_restore)?;
@@ -98,11 +99,16 @@ impl Sim {
         self.await_all_but_human()
     }
 
+    /// The time limit applies to each mount, because every read of a lost block takes a while.
     fn await_all_but_human(&mut self) -> Result<(), String> {
-        self.until_gone(|sim| {
-            let operator = sim.operator.as_ref().filter(|operator| operator.tasks() > 1)?;
-            Some(format!("the operator still waits, lastly for {}", operator.album.borrow().awaited))
-        })
+        while self.operator().tasks() > 1 {
+            let mounts = self.operator().sessions.len();
+            self.until_gone(|sim| {
+                let operator = sim.operator.as_ref().filter(|it| it.tasks() > 1 && it.sessions.len() == mounts)?;
+                Some(format!("the operator still waits, lastly for {}", operator.album.borrow().awaited))
+            })?;
+        }
+        Ok(())
     }
 
     fn last_status(&mut self) -> String {

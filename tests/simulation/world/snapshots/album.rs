@@ -7,7 +7,20 @@ use holdfast_types::{InodeId, VolumeId};
 use holdfast_wire::health::Finding;
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
+
+/// Bytes of a file that cannot be read, for a reason that the run has brought about.
+pub(super) struct Lost {
+    pub(super) inode: InodeId,
+    pub(super) bytes: Range<u64>,
+}
+
+impl Lost {
+    pub(super) fn whole(inode: InodeId) -> Self {
+        Self { inode, bytes: 0..u64::MAX }
+    }
+}
 
 /// What some members contain. The first of them that is read settles it for all.
 #[derive(Clone, Default)]
@@ -43,12 +56,12 @@ impl Content {
         _ = self.image.set(image);
     }
 
-    /// Compares what a mount has read, except for the data of the `lost` files. It settles nothing if there are any.
-    pub(super) fn check(&self, found: &mut Image, lost: &[InodeId]) -> Result<(), String> {
+    /// Compares what a mount has read, except for the `lost` bytes. It settles nothing if there are any.
+    pub(super) fn check(&self, found: &mut Image, lost: &[Lost]) -> Result<(), String> {
         let certain = self.certain.borrow();
         let expected = self.get().unwrap_or(&certain);
-        for (inode, node) in lost.iter().filter_map(|inode| Some((*inode, expected.0.get(inode)?))) {
-            found.node(inode).data.clone_from(&node.data);
+        for (Lost { inode, bytes }, node) in lost.iter().filter_map(|lost| Some((lost, expected.0.get(&lost.inode)?))) {
+            found.node(*inode).fill_in(node, bytes);
         }
         if self.get().is_some() {
             return found.check(expected);

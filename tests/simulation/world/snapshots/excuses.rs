@@ -30,12 +30,14 @@ impl Excuses {
 
     /// Whether a restore has lost files of the mount.
     pub(super) fn has_lost_files(&self) -> bool {
-        self.mounted.as_ref().is_some_and(|volume| self.lost_in_restore.iter().any(|(id, _)| *id == volume.id))
+        self.is_given_up()
+            || self.mounted.as_ref().is_some_and(|volume| self.lost_in_restore.iter().any(|(id, _)| *id == volume.id))
     }
 
-    /// Whether a restore may have lost this file of the mount.
+    /// Whether a restore may have lost this file of the mount. It also marks the files whose only replica was given up.
     pub(super) fn is_lost(&self, inode: InodeId) -> bool {
-        self.mounted.as_ref().is_some_and(|volume| self.lost_in_restore.contains(&(volume.id, inode)))
+        self.is_given_up()
+            || self.mounted.as_ref().is_some_and(|volume| self.lost_in_restore.contains(&(volume.id, inode)))
     }
 
     /// Whether the mount's data was reported as lost. A life destroys the last copy only of a volume with one replica.

@@ -2,7 +2,7 @@
 
 mod sweep;
 
-use super::album::{Album, Content, Member, Taken};
+use super::album::{Album, Content, Lost, Member, Taken};
 use super::image::{Image, Node, windows};
 use super::port::{Got, Port, Want};
 use crate::blocks::{SLOT_BYTES, fill, offset_of};
@@ -11,13 +11,16 @@ use crate::names::Look;
 use crate::{Sim, VOLUME, draw};
 use bytes::Bytes;
 use holdfast_client_core::{Call, ClientError, HandleId, OpenMode, Reply, ZeroMode};
+use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId, ShardId, VolumeId};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, FileKind, NewNode, VolumeFacts, VolumeRecord, XattrMode};
 use holdfast_wire::snapshot::{NewSnapshot, SnapshotRequest};
 use std::cell::{Cell, RefCell, RefMut};
+use std::collections::BTreeSet;
 use std::fmt::Debug;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -254,7 +257,7 @@ impl Hands {
         let (_, root) = self.mount(member, changes == 0).await?;
         let (mut image, mut lost) = self.read_tree(root).await?;
         if self.album().excuses.is_given_up() {
-            lost = image.files().map(|(inode, _)| inode).collect();
+            lost = image.files().map(|(inode, _)| Lost::whole(inode)).collect();
         }
         self.album().counts.reread += u64::from(member.content.get().is_some());
         member.content.check(&mut image, &lost).map_err(Stop::Wrong)?;
@@ -264,7 +267,7 @@ impl Hands {
         // It is settled only if every call succeeds and the session survives.
         let (content, is_known) = (Content::with_files_of(&image), member.content.get().is_some());
         self.album().add(Member { content: content.clone(), ..member.clone() });
-        for inode in lost.into_iter().filter(|_| !is_known) {
+        for inode in lost.iter().filter(|_| !is_known).map(|lost| lost.inode).collect::<BTreeSet<_>>() {
             // The model does not know its contents.
             self.touch(member, &content, inode);
             self.call(unlink(&mut image, inode)).await?;
@@ -302,8 +305,8 @@ impl Hands {
         self.album().changed.insert((volume.id, inode));
     }
 
-    /// Reads the mounted tree. Also returns the files that cannot be read because a restore has lost them.
-    async fn read_tree(&self, root: Attributes) -> Result<(Image, Vec<InodeId>), Stop> {
+    /// Reads the mounted tree. Also returns the bytes that rot or a restore has lost.
+    async fn read_tree(&self, root: Attributes) -> Result<(Image, Vec<Lost>), Stop> {
         let (mut image, mut left, mut lost) = (Image::default(), vec![root], Vec::new());
         while let Some(attributes) = left.pop() {
             let (inode, mut node) = (attributes.inode, Node::new(Look::shown(&attributes)));
@@ -317,10 +320,7 @@ impl Hands {
                 left.extend(entries.into_iter().filter_map(|entry| entry.attributes));
             }
             match attributes.kind {
-                FileKind::File => match self.read_file(&attributes, &mut node).await {
-                    Err(Stop::BlockLost) if self.album().excuses.is_lost(inode) => lost.push(inode),
-                    other => other?,
-                },
+                FileKind::File => lost.extend(self.read_file(&attributes, &mut node).await?),
                 FileKind::Symlink => node.facts.target = self.bytes(Call::ReadLink { inode }).await?,
                 _ => {}
             }
@@ -334,17 +334,36 @@ impl Hands {
         Ok((image, lost))
     }
 
-    async fn read_file(&self, attributes: &Attributes, node: &mut Node) -> Result<(), Stop> {
-        let handle = self.open(attributes.inode, false).await?;
-        node.facts.size = attributes.size;
-        for (data, window) in node.data.iter_mut().zip(windows(attributes.size)) {
-            let length = (window.end - window.start) as u32;
-            *data = self.bytes(Call::Read { handle, offset: window.start, length }).await?.into();
-            if data.len() != length as usize {
-                return Err(Stop::Wrong(format!("{} bytes in {window:?} of {attributes:?}", data.len())));
+    /// Returns the bytes that are lost. `node` has zeros in their place.
+    async fn read_file(&self, attributes: &Attributes, node: &mut Node) -> Result<Vec<Lost>, Stop> {
+        let (inode, mut lost) = (attributes.inode, Vec::new());
+        let handle = self.open(inode, false).await?;
+        node.set_size(attributes.size);
+        let mut left: Vec<_> = windows(attributes.size).into_iter().rev().collect();
+        while let Some(bytes) = left.pop() {
+            let (offset, length) = (bytes.start, (bytes.end - bytes.start) as u32);
+            let block_end = (offset / BLOCK_BYTES + 1) * BLOCK_BYTES;
+            match self.bytes(Call::Read { handle, offset, length }).await {
+                Ok(data) if data.len() == length as usize => node.write(offset, &data),
+                Ok(data) => return Err(Stop::Wrong(format!("{} bytes in {bytes:?} of {attributes:?}", data.len()))),
+                Err(Stop::BlockLost) if self.album().excuses.is_lost(inode) => lost.push(Lost::whole(inode)),
+                Err(Stop::BlockLost) if block_end < bytes.end => left.extend([block_end..bytes.end, offset..block_end]),
+                Err(Stop::BlockLost) => lost.push(self.require_lost(inode, bytes).await?),
+                Err(other) => return Err(other),
             }
         }
-        self.call(Call::Release { handle }).await.map(drop)
+        self.call(Call::Release { handle }).await.map(|_| lost)
+    }
+
+    /// Checks that no in-sync replica had the block whose read has failed.
+    async fn require_lost(&self, inode: InodeId, bytes: Range<u64>) -> Result<Lost, Stop> {
+        let family =
+            self.album().excuses.mounted.as_ref().map(VolumeRecord::family).expect("a file is read on a mount");
+        let block = bytes.start / BLOCK_BYTES * BLOCK_BYTES;
+        if !self.with(move |sim| sim.losses.has_lost(family, inode, block)).await {
+            return Err(Stop::Wrong(format!("{bytes:?} of {inode} read as damaged, but the block is not lost")));
+        }
+        Ok(Lost { inode, bytes })
     }
 
     async fn bytes(&self, call: Call) -> Result<Bytes, Stop> {

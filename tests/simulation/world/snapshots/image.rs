@@ -56,6 +56,16 @@ impl Node {
         &rest[..rest.len().min(length as usize)]
     }
 
+    /// Takes the bytes of a range from another image of the file, as far as both have them.
+    pub(crate) fn fill_in(&mut self, other: &Self, range: &Range<u64>) {
+        for ((data, others), window) in self.data.iter_mut().zip(&other.data).zip(windows(self.facts.size)) {
+            let within = |offset: u64| (offset.clamp(window.start, window.end) - window.start) as usize;
+            let (start, end) = (within(range.start), within(range.end));
+            data.resize(within(window.end), 0);
+            data[start..end].iter_mut().zip(others.iter().skip(start)).for_each(|(own, other)| *own = *other);
+        }
+    }
+
     pub(crate) fn write(&mut self, offset: u64, bytes: &[u8]) {
         if !bytes.is_empty() {
             self.set_size(self.facts.size.max(offset + bytes.len() as u64));
