@@ -6,6 +6,8 @@
 //! storage node that stays offline is rebuilt on the others and regains its share when it returns; other faults overlap
 //! with that.
 
+pub mod soak;
+mod stall;
 mod steps;
 mod work;
 

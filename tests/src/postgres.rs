@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::command::{find, must, quote, shell};
 
@@ -52,10 +52,15 @@ impl Postgres {
     /// # Errors
     /// When it fails, with its output.
     pub fn run(&self, words: &[&str]) -> anyhow::Result<String> {
+        must(&mut self.command(words), LIMIT)
+    }
+
+    /// The command that runs a client program as user `postgres`.
+    pub fn command(&self, words: &[&str]) -> Command {
         let mut command = Command::new("runuser");
         command.args(["-u", "postgres", "--"]).arg(Self::program(words[0])).args(&words[1..]);
         command.env("PGHOST", &self.socket).env("PGDATABASE", "postgres").current_dir("/");
-        must(&mut command, LIMIT)
+        command
     }
 
     /// Starts the server and waits until it has recovered.
@@ -155,6 +160,25 @@ impl Drop for Postgres {
 #[derive(Debug)]
 #[must_use]
 pub struct Suspended(Pid);
+
+impl Suspended {
+    /// Kills the server's processes, as the loss of their host does, and waits until they are gone.
+    ///
+    /// # Errors
+    /// When one stays.
+    pub fn kill(self) -> anyhow::Result<()> {
+        let postmaster = self.0.as_raw_nonzero().get();
+        let children = std::fs::read_to_string(format!("/proc/{postmaster}/task/{postmaster}/children"))?;
+        let children = children.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?));
+        let all: Vec<Pid> = children.chain([self.0]).collect();
+        all.iter().try_for_each(|pid| kill_process(*pid, Signal::KILL))?;
+        drop(self);
+        crate::until("PostgreSQL to end", LIMIT, || {
+            anyhow::ensure!(all.iter().all(|pid| test_kill_process(*pid).is_err()), "one of {all:?} is left");
+            Ok(())
+        })
+    }
+}
 
 impl Drop for Suspended {
     fn drop(&mut self) {

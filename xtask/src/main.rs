@@ -41,6 +41,8 @@ cargo xtask rebuild [--gib 2] [--seconds 60] [--data-under DIR] [--page FILE]
                                         a storage node is replaced, and another one comes back: time, bytes copied, what who works notices
 cargo xtask chaos [--minutes 10] [--seed S]
                                         faults at random while workers check themselves; then fsck, scrub, and everything acknowledged
+cargo xtask chaos --soak [--minutes 45] [--seed S]
+                                        PostgreSQL and a shared queue under a fault every 30 s: stalls, growth and yearly downtime
 cargo xtask bench [--quick] [--label NAME] [--shared] [-o OPTIONS]
                                         fsbench on a mount and on the local disk beside it; results in target/bench-results/
 cargo xtask bench --peers [--systems NAME,...] [--quick] [--repeats N] [--only WORKLOAD,...] [--scale FACTOR] [--label NAME]

@@ -5,14 +5,15 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use holdfast_types::prng::Prng;
 
+use super::stall::Stall;
 use super::steps::{Bounds, Opening, PAUSE, StepOf, Trouble, Truth, prepare, seen, workers};
 
 /// The longest time that one step may take once all faults are healed.
@@ -31,6 +32,7 @@ pub struct Work {
 struct Worker {
     name: &'static str,
     steps: Arc<AtomicU64>,
+    stall: Arc<Mutex<Stall>>,
     thread: JoinHandle<()>,
 }
 
@@ -52,16 +54,22 @@ impl Work {
         std::fs::create_dir(&here).with_context(|| format!("cannot make {}", here.display()))?;
         prepare(&here)?;
         File::open(mounts[0])?.sync_all()?;
+        Ok(Self::of(workers(&here, &there), seed, pause_min))
+    }
+
+    /// Starts these workers, each given as its name, its pause and its opening.
+    pub(super) fn of(workers: Vec<(&'static str, Duration, Opening)>, seed: u64, pause_min: Duration) -> Self {
         let mut work = Self { truth: Arc::new(Truth::new(Bounds::default())), workers: Vec::new() };
-        for (number, (name, pause, opening)) in (0..).zip(workers(&here, &there)) {
+        for (number, (name, pause, opening)) in (0..).zip(workers) {
             work.spawn(name, pause.max(pause_min), opening, Prng::new(seed).fork(number));
         }
-        Ok(work)
+        work
     }
 
     fn spawn(&mut self, name: &'static str, pause: Duration, mut opening: Opening, mut prng: Prng) {
         let (truth, steps) = (Arc::clone(&self.truth), Arc::new(AtomicU64::new(0)));
-        let counter = Arc::clone(&steps);
+        let stall = Arc::new(Mutex::new(Stall::since(Instant::now())));
+        let (counter, gaps) = (Arc::clone(&steps), Arc::clone(&stall));
         let thread = std::thread::spawn(move || {
             let mut step: Option<StepOf> = None;
             while !truth.stop.load(Ordering::SeqCst) {
@@ -84,6 +92,7 @@ impl Work {
                 let went = power != seen(&truth.power);
                 match result {
                     Ok(()) => {
+                        lock(&gaps).on_step(Instant::now());
                         counter.fetch_add(1, Ordering::SeqCst);
                         std::thread::sleep(pause);
                     }
@@ -100,13 +109,23 @@ impl Work {
                 }
             }
         });
-        self.workers.push(Worker { name, steps, thread });
+        self.workers.push(Worker { name, steps, stall, thread });
     }
 
     /// Announces that power fails (`true`), or that power and the mounts are back.
     pub fn power_off(&self, off: bool) {
         let before = self.truth.power.fetch_add(1, Ordering::SeqCst);
         assert_eq!(before.is_multiple_of(2), off, "power cuts and restores alternate");
+    }
+
+    /// Measures the stalls from now on.
+    pub(super) fn forget_stalls(&self) {
+        self.workers.iter().for_each(|worker| *lock(&worker.stall) = Stall::since(Instant::now()));
+    }
+
+    /// Each worker's stall since then.
+    pub(super) fn stalls(&self) -> Vec<(&'static str, Duration)> {
+        self.workers.iter().map(|worker| (worker.name, lock(&worker.stall).until(Instant::now()))).collect()
     }
 
     /// Sets whether steps may be refused for lack of space.
@@ -166,7 +185,16 @@ impl Work {
     }
 }
 
+fn lock(stall: &Mutex<Stall>) -> MutexGuard<'_, Stall> {
+    stall.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl Done {
+    /// The violations that the workers have found.
+    pub fn violations(&self) -> Vec<String> {
+        self.truth.wrong()
+    }
+
     /// Steps refused for lack of space.
     pub fn refused(&self) -> u64 {
         seen(&self.truth.refused)
@@ -175,7 +203,7 @@ impl Done {
     /// Verifies all acknowledged data through a mount with an empty cache. Returns the violations, including those
     /// found during the run.
     pub fn findings(&self, mount: &Path) -> Vec<String> {
-        [self.truth.wrong(), self.truth.look_for_all(&mount.join("chaos"))].concat()
+        [self.violations(), self.truth.look_for_all(&mount.join("chaos"))].concat()
     }
 }
 
