@@ -57,6 +57,7 @@ mod shared_tree;
 mod slow;
 mod small_files;
 mod snapshots;
+mod standby;
 mod start_order;
 mod storage_disks;
 mod survival;

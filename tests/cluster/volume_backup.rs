@@ -16,7 +16,7 @@ const LIMIT: Duration = Duration::from_secs(180);
 const URL: &str = "s3://bucket/some/prefix";
 
 /// Fills a volume with 24 MB, and with one of everything that a restore must bring back.
-const FILL: &str = r#"
+pub const FILL: &str = r#"
 head -c 20M /dev/urandom > table
 mkdir small tree tree/empty
 head -c 3300000 /dev/urandom | split -b 3000 -a 3 - small/
@@ -40,7 +40,7 @@ for file in $(ls small | sed -n '0~100p'); do head -c 3000 /dev/urandom > small/
 "#;
 
 /// Prints all that a restore must bring back.
-const DESCRIBE: &str = r#"
+pub const DESCRIBE: &str = r#"
 export LC_ALL=C
 find . -printf '%p %y %m %U:%G %n %s %T@ %A@ %l\0' | sort -z | cat -v | sed 's/\^@/\n/g'
 find . -type f ! -name sparse -print0 | sort -z | xargs -0 cat | md5sum
@@ -172,7 +172,7 @@ fn within(cluster: &mut Cluster, volume: &str, script: &str) -> String {
     said
 }
 
-fn assert_equal(expected: &str, found: &str) {
+pub fn assert_equal(expected: &str, found: &str) {
     assert_eq!(expected.lines().zip(found.lines()).find(|(a, b)| a != b), None);
     assert_eq!(expected.len(), found.len());
 }

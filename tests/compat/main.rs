@@ -11,6 +11,7 @@ mod samples;
 mod schedules;
 mod sets;
 mod snapshots;
+mod standby;
 
 use holdfast_wire::codec;
 use serde::{Serialize, de::DeserializeOwned};

@@ -52,7 +52,15 @@ impl Postgres {
     /// # Errors
     /// When it fails, with its output.
     pub fn run(&self, words: &[&str]) -> anyhow::Result<String> {
-        must(&mut self.command(words), LIMIT)
+        self.run_for(words, LIMIT)
+    }
+
+    /// The same with another timeout.
+    ///
+    /// # Errors
+    /// When it fails, with its output.
+    pub fn run_for(&self, words: &[&str], limit: Duration) -> anyhow::Result<String> {
+        must(&mut self.command(words), limit)
     }
 
     /// The command that runs a client program as user `postgres`.

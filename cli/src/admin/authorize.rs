@@ -4,8 +4,8 @@
 
 use super::common::PROBE_TIMEOUT;
 use crate::args::{
-    AdminCommand, CaCommand, CredentialCommand, MetadataCommand, ScheduleCommand, SnapshotCommand, StorageCommand,
-    TargetCommand, UpgradeCommand, VolumeCommand,
+    AdminCommand, CaCommand, CredentialCommand, MetadataCommand, ScheduleCommand, SnapshotCommand, StandbyCommand,
+    StorageCommand, TargetCommand, UpgradeCommand, VolumeCommand,
 };
 use anyhow::{Result, bail};
 use holdfast_client::{Cluster, ClusterFile};
@@ -64,6 +64,8 @@ fn needs(command: &AdminCommand) -> (&'static str, Roles) {
         AdminCommand::Schedule(ScheduleCommand::Target(_)) => ("schedule target", Roles::ADMINISTER),
         AdminCommand::Storage(StorageCommand::List | StorageCommand::Wait) => ("storage", Roles::INSPECT),
         AdminCommand::Storage(_) => ("storage", Roles::ADMINISTER),
+        AdminCommand::Standby(StandbyCommand::List) => ("standby list", Roles::INSPECT),
+        AdminCommand::Standby(_) => ("standby", Roles::ADMINISTER),
         AdminCommand::Backup(_) => ("backup", Roles::ADMINISTER),
         AdminCommand::Metadata(MetadataCommand::Backup { .. }) => ("metadata backup", Roles::ADMINISTER),
         AdminCommand::Metadata(_) => ("metadata", Roles::ADMINISTER),

@@ -25,6 +25,7 @@ mod schedule;
 mod scrub;
 mod sessions;
 mod snapshot;
+mod standby;
 mod status;
 mod storage;
 mod stored_data;
@@ -102,6 +103,9 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
             snapshot::run(&file, &cluster, command, prompt, output).await.map(|()| ExitCode::SUCCESS)
         }
         AdminCommand::Schedule(command) => schedule::run(&cluster, command, output).await.map(|()| ExitCode::SUCCESS),
+        AdminCommand::Standby(command) => {
+            standby::run(&cluster, command, prompt, output).await.map(|()| ExitCode::SUCCESS)
+        }
         AdminCommand::Credential(command) => credential::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Backup(command) => volume_backup::run(Some((&file, &cluster)), command, prompt, output).await,
         AdminCommand::Metadata(MetadataCommand::Proceed { without }) => {

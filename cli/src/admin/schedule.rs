@@ -46,7 +46,7 @@ impl TaskReport {
             task: status.task,
             rules: match status.task {
                 Task::Verification => status.rules.trim_end_matches("=1").into(),
-                Task::Snapshot | Task::Backup | Task::MetadataBackup => status.rules,
+                Task::Snapshot | Task::Backup | Task::MetadataBackup | Task::Follow => status.rules,
             },
             target: status.target,
             state,
@@ -135,11 +135,11 @@ pub async fn after(cluster: &Cluster, before: Schedule, given: &ScheduleArgument
 }
 
 /// Defines a target that is given as a URL. Any other must exist.
-async fn require_target(schedules: Schedules<'_>, name: &str) -> Result<()> {
+pub async fn require_target(schedules: Schedules<'_>, name: &str) -> Result<()> {
     if !schedules.targets().await?.contains_key(name) {
         ensure!(
             name.contains('/'),
-            "there is no backup target {name:?}; give --to a URL, or define it: holdfast admin schedule target set NAME URL"
+            "there is no backup target {name:?}; give a URL instead, or define it: holdfast admin schedule target set NAME URL"
         );
         define(schedules, name, Target { url: name.into(), ..Target::default() }).await?;
     }
@@ -198,7 +198,8 @@ fn check_target(target: &Target) -> Result<()> {
     Ok(())
 }
 
-async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts> {
+/// A volume and its labels.
+pub async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts> {
     match cluster.request(ShardId::CLUSTER, Request::DescribeVolume { name: name.into() }, LEADER_TIMEOUT).await {
         Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => Ok(one.swap_remove(0)),
         Ok(other) => unexpected_response(&other),

@@ -5,6 +5,7 @@ use super::certificates::{CaCommand, TokenCommand};
 use super::console::Loopback;
 use super::credential::CredentialCommand;
 use super::snapshot::{ScheduleCommand, SnapshotCommand};
+use super::standby::StandbyCommand;
 use super::volume::VolumeCommand;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
@@ -99,6 +100,9 @@ pub enum AdminCommand {
     /// Back up volumes to S3 or a directory, and list, verify, restore and prune those backups.
     #[command(subcommand)]
     Backup(BackupCommand),
+    /// Let a volume follow the backups of one in another cluster, and promote it when that is lost.
+    #[command(subcommand)]
+    Standby(StandbyCommand),
     /// Add, remove, replace, back up and restore metadata servers.
     #[command(subcommand)]
     Metadata(MetadataCommand),

@@ -10,6 +10,7 @@ mod kubernetes;
 mod mount;
 mod plugins;
 mod snapshot;
+mod standby;
 mod top;
 mod volume;
 
@@ -23,6 +24,7 @@ pub use kubernetes::{FailoverController, HelmHook, HelmServers};
 pub use mount::Mount;
 pub use plugins::{Csi, CsiRole, DockerPlugin};
 pub use snapshot::{MaybeRules, ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetCommand};
+pub use standby::{NewStandby, StandbyCommand};
 pub use top::Top;
 pub use volume::{Limit, LimitArguments, NewVolume, VolumeCommand};
 

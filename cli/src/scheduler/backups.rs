@@ -16,7 +16,8 @@ use holdfast_wire::scheduler::{
 use std::path::Path;
 use std::time::Duration;
 
-/// Makes a run's backup unless an earlier attempt has, and then prunes; or verifies. Fails if the outcome is unknown.
+/// Makes a run's backup unless an earlier attempt has, and then prunes; or verifies, or lets a standby follow. Fails if
+/// the outcome is unknown.
 pub async fn make(
     file: &ClusterFile,
     cluster: &Cluster,
@@ -32,6 +33,11 @@ pub async fn make(
     };
     if job.task == Task::Verification {
         return Ok(verification::run(&repository, control).await);
+    }
+    if job.task == Task::Follow {
+        let Some(status) = Schedules::of(cluster, timeout).standby(job.volume).await? else { return Ok(Outcome::Done) };
+        let trouble = repository.follow((file, cluster), &status, control).await;
+        return Ok(trouble.unwrap_or_else(|error| Some(error.to_string())).map_or(Outcome::Done, Outcome::Failed));
     }
     if job.task == Task::Backup {
         let taken = take(Snapshots::of(cluster, timeout), job).await?;
@@ -54,7 +60,8 @@ async fn open(schedules: Schedules<'_>, job: &Job) -> Result<Repository> {
     let target = target
         .with_context(|| format!("there is no target {name:?}; define it with `holdfast admin schedule target set`"))?;
     let Target { url, key_file, endpoint, region, instance_credentials } = target.clone();
-    let mut options = Options { create: true, endpoint, region, instance_credentials, ..Options::from_environment()? };
+    let create = job.task != Task::Follow;
+    let mut options = Options { create, endpoint, region, instance_credentials, ..Options::from_environment()? };
     if let Some(path) = key_file {
         options.read_key(Path::new(&path))?;
     }

@@ -160,12 +160,16 @@ async fn carry_out(file: ClusterFile, cluster: Cluster, job: Job, supervision: S
     let attempt = tokio::spawn(async move {
         match wanted.task {
             Task::Snapshot => Ok(snapshots::take(Snapshots::of(&asked, TIMEOUT), &wanted).await?),
-            Task::Backup | Task::Verification | Task::MetadataBackup => child::make(file, &wanted, &supervision).await,
+            Task::Backup | Task::Verification | Task::MetadataBackup | Task::Follow => {
+                child::make(file, &wanted, &supervision).await
+            }
         }
     });
     let outcome = attempt.await.unwrap_or_else(|panic| Ok(Outcome::Failed(format!("{panic}; please report this bug"))));
     let (volume, task, run) = (job.name.as_str(), job.task, job.run.number);
     match &outcome {
+        // Most of its runs find nothing to do.
+        Ok(Outcome::Done) if task == Task::Follow => {}
         Ok(Outcome::Done) => tracing::info!(volume, %task, run, "scheduled run succeeded"),
         Ok(Outcome::Unpruned(error) | Outcome::Failed(error)) => {
             tracing::warn!(volume, %task, run, error, "scheduled run failed")

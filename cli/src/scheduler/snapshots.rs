@@ -1,7 +1,7 @@
 //! Takes scheduled snapshots, and deletes those that their rules no longer keep.
 //!
 //! Invariant: only a snapshot with one of the scheduler's labels is ever deleted: if its volume's rules do not keep it,
-//! if its volume was purged, or if it was taken for a backup whose run is over.
+//! if its volume was purged, if it was taken for a backup whose run is over, or if it is no longer a standby's point.
 
 use holdfast_client::{Cluster, RequestError, Schedules, Snapshots};
 use holdfast_types::VolumeId;
@@ -10,6 +10,7 @@ use holdfast_wire::namespace::Labels;
 use holdfast_wire::schedule::{Began, Rules};
 use holdfast_wire::scheduler::{BEGAN_LABEL, Job, Outcome, RUN_LABEL, Run, SCHEDULED_LABEL, Task, began};
 use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot};
+use holdfast_wire::standby::turn_of;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -29,7 +30,9 @@ pub async fn take(snapshots: Snapshots<'_>, job: &Job) -> Result<Outcome, Reques
     let name = name_of(job.task, &job.run);
     let (label, value): (String, String) = match job.task {
         Task::Snapshot => (SCHEDULED_LABEL.into(), job.run.offset_ms.to_string()),
-        Task::Backup | Task::Verification | Task::MetadataBackup => (RUN_LABEL.into(), job.run.number.to_string()),
+        Task::Backup | Task::Verification | Task::MetadataBackup | Task::Follow => {
+            (RUN_LABEL.into(), job.run.number.to_string())
+        }
     };
     let mut labels = Labels::from([(label.clone(), value.clone()), (FENCE_SILENT_LABEL.into(), String::new())]);
     labels.insert(BEGAN_LABEL.into(), job.run.began.seconds.to_string());
@@ -73,7 +76,13 @@ async fn sweep(cluster: &Cluster, timeout: Duration) -> Result<Duration, Request
     let is_needed = |snapshot: &Snapshot| {
         jobs.iter().any(|job| job.volume == snapshot.source && name_of(job.task, &job.run) == snapshot.name)
     };
-    let finished = all.iter().filter(|snapshot| snapshot.labels.contains_key(RUN_LABEL) && !is_needed(snapshot));
+    // Also last, because a turn begins before it has a snapshot.
+    let standbys = if all.iter().any(|one| turn_of(one).is_some()) { schedules.standbys().await? } else { Vec::new() };
+    let is_past = |snapshot: &Snapshot| {
+        let standby = standbys.iter().find(|status| status.volume == snapshot.source);
+        turn_of(snapshot).is_some_and(|turn| standby.is_none_or(|status| !status.standby.needs(turn)))
+    };
+    let finished = all.iter().filter(|one| is_past(one) || (one.labels.contains_key(RUN_LABEL) && !is_needed(one)));
     for snapshot in finished.collect::<Vec<_>>().into_iter().chain(expired(&all, &rules, &purged)) {
         match snapshots.delete(snapshot.id).await {
             Ok(()) => tracing::info!(snapshot = snapshot.full_name(), "pruned a scheduled snapshot"),

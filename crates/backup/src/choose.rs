@@ -5,6 +5,7 @@
 use crate::bucket::Listing;
 use crate::error::{Error, Result};
 use crate::format::{Backup, BackupId, VolumeKey};
+use holdfast_wire::standby::Point;
 use std::collections::BTreeMap;
 
 /// The shortest beginning of an id that selects a backup.
@@ -70,6 +71,51 @@ impl Listing {
         newest.map(|backup| backup.id).ok_or_else(|| Error::NoBackup(format!("{text:?}")))
     }
 
+    /// The backup that a standby should apply now, if any, and why it then still lacks its source's newest data.
+    /// `own` is the standby. The volume that `source` means is fixed by its first point.
+    ///
+    /// # Errors
+    /// If `source` fits no volume, or several.
+    pub(crate) fn to_follow(
+        &self,
+        (source, own): (&str, VolumeKey),
+        (point, has_point): (Option<&Point>, bool),
+    ) -> Result<(Option<&Backup>, Option<String>)> {
+        let followed = match point {
+            Some(point) => VolumeKey { cluster: point.source.0, id: point.source.1 },
+            None => {
+                let backups = self.backups.iter().filter(|backup| backup.origin.key() != own).cloned().collect();
+                let found = Self { backups, ..Self::default() }.volume(source, &Live::new())?;
+                found.ok_or_else(|| Error::NoBackup(format!("of another volume {source:?}")))?
+            }
+        };
+        // A backup of an old snapshot may be made at any time, so the order is that of the snapshots.
+        let order = |backup: &&Backup| backup.origin.snapshot;
+        let held = point.filter(|_| has_point).map(|point| point.order);
+        let newer = || self.of(followed).filter(|backup| Some(backup.origin.snapshot) > held);
+        let next = newer().filter(|backup| !backup.is_partial()).max_by_key(order);
+        let reached = next.as_ref().map(order).or(held);
+        let partial = newer().rfind(|backup| Some(backup.origin.snapshot) > reached);
+        let successor = self.backups.iter().rfind(|backup| {
+            let (origin, key) = (&backup.origin, backup.origin.key());
+            let is_namesake = origin.volume == source && key.cluster == followed.cluster;
+            is_namesake && key != followed && key != own && Some(origin.snapshot) > reached
+        });
+        let trouble = match (partial, successor) {
+            (Some(backup), _) => Some(format!("backup {} is partial, because its volume has damaged files", backup.id)),
+            (None, Some(backup)) => Some(format!(
+                "it follows {followed}, but {source:?} is now the volume {0}. To follow that, create a standby with \
+                 --source {0}",
+                backup.origin.key()
+            )),
+            (None, None) if self.of(followed).next().is_none() => {
+                Some(format!("there is no backup of {followed} any more"))
+            }
+            (None, None) => self.check_newest_is_known().err().map(|error| error.to_string()),
+        };
+        Ok((next, trouble))
+    }
+
     fn of(&self, volume: VolumeKey) -> impl DoubleEndedIterator<Item = &Backup> {
         self.backups.iter().filter(move |backup| backup.origin.key() == volume)
     }
@@ -124,6 +170,32 @@ mod tests {
         assert_eq!(texts.map(|text| chosen(&listing, text, &live)), expected);
         listing.unreadable.push(BackupId(7));
         assert_eq!([Some("db"), Some("beef")].map(|text| chosen(&listing, text, &live)), [None, Some(0xbeef0)]);
+    }
+
+    #[test]
+    fn a_standby_moves_only_forward_to_complete_backups_of_one_volume() {
+        let of = |id, cluster, source, snapshot| {
+            let backup = backup(id, "db", cluster, source);
+            Backup { origin: Origin { snapshot: VolumeId(snapshot), ..backup.origin }, ..backup }
+        };
+        let own = of(1, 2, 1, 90);
+        let (inventory, taken, settings) = Default::default();
+        let (source, order, snapshot) = ((ClusterId(1 << 96), VolumeId(1)), VolumeId(10), VolumeId(0));
+        let point = Point { turn: 1, snapshot, inventory, backup: 0, source, order, taken, settings };
+        let next = |backups: &[Backup], point: Option<&Point>| {
+            let listing = Listing { backups: [std::slice::from_ref(&own), backups].concat(), ..Listing::default() };
+            let chosen = listing.to_follow(("db", own.origin.key()), (point, true));
+            chosen.map(|(next, trouble)| (next.map(|next| next.id.0 >> 44), trouble.is_some())).ok()
+        };
+        let (mut partial, replaced) = (of(5, 1, 1, 13), of(6, 1, 20, 21));
+        partial.set_unread(1);
+        assert_eq!(next(&[], None), None);
+        assert_eq!(next(&[of(2, 1, 1, 10), of(3, 1, 1, 9)], None), Some((Some(2), false)));
+        assert_eq!(next(&[of(2, 1, 1, 10), of(3, 1, 1, 9)], Some(&point)), Some((None, false)));
+        assert_eq!(next(&[of(4, 1, 1, 12), partial], Some(&point)), Some((Some(4), true)));
+        assert_eq!(next(&[of(2, 1, 1, 10), replaced.clone()], Some(&point)), Some((None, true)));
+        assert_eq!(next(&[of(2, 1, 1, 10), replaced], None), None);
+        assert_eq!(next(&[], Some(&point)), Some((None, true)));
     }
 
     #[test]

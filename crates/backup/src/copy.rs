@@ -1,24 +1,19 @@
 //! Copies a tree of files without a repository: a directory into a new volume, or a snapshot's path into a directory.
 
 use crate::builder::{Builder, Change};
+use crate::changes::changes;
 use crate::cluster::{Reading, Staging};
 use crate::control::{Control, Phase, Progress};
-use crate::error::{Error, FileError, Result};
-use crate::format::Trail;
-use crate::inode::{self, Unread};
+use crate::error::Result;
 use crate::local::{Destination, DirectorySource};
 use crate::select::Selection;
 use crate::volume::{Sink, Source};
-use crate::walk::{Found, Walk, unreadable};
+use crate::walk::Walk;
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures_util::{FutureExt, TryStreamExt};
 use holdfast_client::ClusterFile;
-use holdfast_wire::namespace::FileKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// The most inodes and the most segments that are read at once.
-const READS: usize = 64;
 
 /// A finished copy.
 #[derive(Clone, Copy, Debug, Default)]
@@ -87,23 +82,8 @@ pub fn extract<'a>(
     .boxed()
 }
 
-enum Step {
-    Ready(Box<Change>, Trail),
-    Read(Unread),
-}
-
-type Steps = Box<dyn Iterator<Item = Step> + Send>;
-
 pub async fn copy(source: Arc<dyn Source>, walk: Walk, sink: Arc<dyn Sink>, control: &Control) -> Result<Copied> {
-    let mut changes = walk
-        .into_stream()
-        .map_ok(move |found| describe(Arc::clone(&source), found).boxed())
-        .try_buffered(READS)
-        .map_ok(|steps: Steps| stream::iter(steps).map(Ok::<Step, Error>))
-        .try_flatten()
-        .map_ok(|step| perform(step).boxed())
-        .try_buffered(READS)
-        .boxed();
+    let mut changes = changes(source, walk);
     let (mut builder, mut copied) = (Builder::new(sink), Copied::default());
     while let Some((change, trail)) = changes.try_next().await? {
         match &change {
@@ -115,40 +95,4 @@ pub async fn copy(source: Arc<dyn Source>, walk: Walk, sink: Arc<dyn Sink>, cont
         control.report(Progress { phase: Phase::Copy, done: copied.bytes, total: copied.bytes, inodes: copied.inodes });
     }
     builder.finish().await.map(|()| copied)
-}
-
-async fn describe(source: Arc<dyn Source>, found: Found) -> Result<Steps> {
-    let (Found::Entry(.., trail) | Found::Link(.., trail) | Found::Leave(_, trail)) = &found;
-    let trail = trail.clone();
-    steps(&*source, found, &trail).await.map_err(unreadable(&trail))
-}
-
-async fn steps(source: &dyn Source, found: Found, trail: &Trail) -> Result<Steps, FileError> {
-    let ready = |change| Step::Ready(Box::new(change), trail.clone());
-    let one = |change| -> Steps { Box::new(std::iter::once(ready(change))) };
-    let (steps, stat) = match found {
-        Found::Link(name, inode, _) => return Ok(one(Change::Link(name, inode))),
-        Found::Leave(stat, _) => (one(Change::Leave), stat),
-        Found::Entry(name, stat, _) => {
-            let entry = one(Change::Entry(inode::entry(source, name, &stat, None).await?, stat.atime));
-            let steps: Steps = match stat.kind {
-                FileKind::Directory => return Ok(entry),
-                FileKind::File => Box::new(entry.chain(inode::segments(source, &stat, trail).await?.map(Step::Read))),
-                _ => entry,
-            };
-            (steps, stat)
-        }
-    };
-    let xattrs = inode::xattrs(source, &stat).await?.into_iter().map(|(name, value)| ready(Change::Xattr(name, value)));
-    Ok(Box::new(steps.chain(Vec::from_iter(xattrs))))
-}
-
-async fn perform(step: Step) -> Result<(Change, Trail)> {
-    match step {
-        Step::Ready(change, trail) => Ok((*change, trail)),
-        Step::Read((file, index, blocks)) => {
-            let data = file.read(index, blocks).await.map_err(unreadable(&file.trail))?;
-            Ok((Change::Segment(index, blocks, data), file.trail.clone()))
-        }
-    }
 }

@@ -2,8 +2,8 @@
 //!
 //! | layer | modules |
 //! | --- | --- |
-//! | commands | `create`, `restore`, `verify`, `prune`, `copy` |
-//! | volumes | `volume` (two traits), `cluster` and `local` (their implementations), `walk`, `inode`, `builder` |
+//! | commands | `create`, `restore`, `verify`, `prune`, `copy`, `standby` |
+//! | volumes | `volume` (its traits), `cluster` and `local` (their implementations), `walk`, `inode`, `changes`, `builder` |
 //! | blobs | `reader`, `writer`, `cursor`, `select` |
 //! | objects | `bucket`, `markers`, `presence`, `store`, `location`, `http`, `retry`, `failure` |
 //! | temporary files | `scratch`, and in them `catalog`, `index`, `outline`, `previous` |
@@ -18,6 +18,7 @@
 mod bucket;
 mod builder;
 mod catalog;
+mod changes;
 mod choose;
 mod cluster;
 mod control;
@@ -44,6 +45,7 @@ mod restore;
 mod retry;
 mod scratch;
 mod select;
+mod standby;
 mod store;
 mod verify;
 mod volume;
@@ -52,7 +54,7 @@ mod writer;
 
 pub use bucket::{Listing, Traffic};
 pub use choose::Live;
-pub use cluster::remove_abandoned_snapshots;
+pub use cluster::{keep_contents, remove_abandoned_snapshots};
 pub use control::{Control, Phase, Progress};
 pub use copy::{Copied, Extract, extract, import};
 pub use create::Created;

@@ -1,24 +1,27 @@
 //! A repository: all backups at one URL. Joins the commands to a cluster.
 
 use crate::bucket::{Bucket, Listing, Traffic, change_key};
-use crate::cluster::{Reading, Staging};
+use crate::cluster::{Reading, Staging, keep_contents, take_turn};
 use crate::control::Control;
 use crate::copy::Extract;
 use crate::create::{Created, create};
 use crate::error::{Error, Result};
-use crate::format::{BackupId, Origin};
+use crate::format::{BackupId, Origin, VolumeKey};
 use crate::local::{Destination, FileSource};
 use crate::location::{Location, Options};
 use crate::markers;
+use crate::presence::Presence;
 use crate::prune::{Prune, Pruned, prune};
+use crate::reader::Reader;
 use crate::restore::{Restored, restore};
 use crate::select::Selection;
 use crate::verify::{UNREAD_CAUSE, Verified, verify};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use holdfast_client::ClusterFile;
+use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::FileName;
 use holdfast_wire::namespace::{Labels, check_labels};
+use holdfast_wire::scheduler::StandbyStatus;
 use std::fs::File;
 use std::sync::Arc;
 
@@ -160,6 +163,55 @@ impl Repository {
             Staging::begin(cluster, name).await?.fill(replicas, (origin.limits, origin.open), control, work).await
         }
         .boxed()
+    }
+
+    /// Applies the newest complete backup of a standby's source, unless it holds that. Only the scheduler may call it.
+    /// Returns why the standby still lacks its source's newest data, if that is known.
+    pub fn follow<'a>(
+        &'a self,
+        (file, cluster): (&'a ClusterFile, &'a Cluster),
+        status: &'a StandbyStatus,
+        control: &'a Control,
+    ) -> BoxFuture<'a, Result<Option<String>>> {
+        async move {
+            let (standby, own) = (&status.standby, VolumeKey { cluster: file.cluster, id: status.volume });
+            let mut is_first = true;
+            loop {
+                let (listing, held) = (self.list().await?, (standby.point.as_ref(), status.has_point));
+                let (next, trouble) = listing.to_follow((&standby.following.source, own), held)?;
+                let Some(id) = next.map(|backup| backup.id) else { return Ok(trouble) };
+                if std::mem::take(&mut is_first) && standby.turn == 0 {
+                    keep_contents(cluster, status).await?;
+                }
+                match self.apply((file, cluster), status, id, control).await {
+                    // A newer backup has displaced it meanwhile.
+                    Err(Error::NoBackup(_) | Error::Damaged(_)) if !self.bucket.is_complete(id).await? => {}
+                    Err(Error::Damaged(why)) => return Err(Error::Damaged(format!("cannot apply backup {id}: {why}"))),
+                    applied => return applied.map(|()| trouble),
+                }
+            }
+        }
+        .boxed()
+    }
+
+    async fn apply(
+        &self,
+        (file, cluster): (&ClusterFile, &Cluster),
+        status: &StandbyStatus,
+        id: BackupId,
+        control: &Control,
+    ) -> Result<()> {
+        // It keeps a prune from removing the backup meanwhile. The credentials may be read-only.
+        let presence = Presence::begin(&self.bucket, Some(id.0)).await.ok();
+        let applied = async {
+            let (manifest, reader) = (self.bucket.manifest(id).await?, Reader::open(&self.bucket).await?);
+            take_turn((file, cluster), status, (&reader, &manifest), control).await
+        };
+        let applied = applied.await;
+        if let Some(presence) = presence {
+            presence.end(Vec::new()).await;
+        }
+        applied
     }
 
     /// Copies one path out of a backup. Also returns how many owners and extended attributes could not be set.

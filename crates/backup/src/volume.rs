@@ -85,3 +85,20 @@ pub trait Sink: Send + Sync {
     /// Adds a name, at any time after `make`.
     fn link(&self, inode: InodeId, parent: InodeId, name: FileName) -> Answer<'_, ()>;
 }
+
+/// A volume whose files can also be changed and removed.
+pub trait Editor: Sink {
+    /// Opens a file for [`Sink::write`] and [`Self::punch`].
+    fn open(&self, inode: InodeId) -> Answer<'_, ()>;
+    /// Cuts a file, or extends it with a hole.
+    fn truncate(&self, inode: InodeId, size: u64) -> Answer<'_, ()>;
+    /// Turns whole blocks into a hole. The size stays.
+    fn punch(&self, inode: InodeId, range: Range<u64>) -> Answer<'_, ()>;
+    fn make_directory(&self, parent: InodeId, name: FileName) -> Answer<'_, InodeId>;
+    /// Moves a name to one that is free.
+    fn rename(&self, from: (InodeId, FileName), to: (InodeId, FileName)) -> Answer<'_, ()>;
+    /// Removes a name. A directory is empty.
+    fn remove(&self, parent: InodeId, name: FileName, is_directory: bool) -> Answer<'_, ()>;
+    /// Sets the owner, and removes all extended attributes, the ACLs and an open policy.
+    fn reset<'a>(&'a self, inode: InodeId, entry: &'a Entry, may_have_policy: bool) -> Answer<'a, ()>;
+}

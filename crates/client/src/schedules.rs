@@ -1,10 +1,13 @@
-//! Reads and changes schedules and their backup targets, and carries the scheduler's requests.
+//! Reads and changes schedules and their backup targets and standbys, and carries the scheduler's requests.
 
 use crate::cluster::{Cluster, RequestError};
 use crate::credentials::unexpected;
 use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::scheduler::{Job, Outcome, ScheduleAnswer, ScheduleRequest, Target, Task, TaskStatus};
+use holdfast_wire::scheduler::{
+    Job, Outcome, ScheduleAnswer, ScheduleRequest, StandbyStatus, Target, Task, TaskStatus,
+};
+use holdfast_wire::standby::{Following, Point, StandbyChange, Turn};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -85,6 +88,60 @@ impl<'a> Schedules<'a> {
         self.ask(ScheduleRequest::SetTargetTask { name: name.into(), task, rules }).await.map(drop)
     }
 
+    /// All standbys, by volume id. There are none below feature level 3.
+    pub async fn standbys(self) -> Result<Vec<StandbyStatus>, RequestError> {
+        let mut all: Vec<StandbyStatus> = Vec::new();
+        loop {
+            let page = self.standby_page(all.last().map_or(VolumeId(0), |last| last.volume)).await?;
+            if page.is_empty() {
+                return Ok(all);
+            }
+            all.extend(page);
+        }
+    }
+
+    /// A volume's state as a standby, if it is one.
+    pub async fn standby(self, volume: VolumeId) -> Result<Option<StandbyStatus>, RequestError> {
+        let page = self.standby_page(VolumeId(volume.0.saturating_sub(1))).await?;
+        Ok(page.into_iter().find(|status| status.volume == volume))
+    }
+
+    /// Makes a volume a standby, or changes a standby's settings.
+    pub async fn follow(self, volume: VolumeId, labels_version: u64, following: Following) -> Result<(), RequestError> {
+        self.change(volume, StandbyChange::Follow { labels_version, following }).await.map(drop)
+    }
+
+    /// Stops and fences a standby's follower, and then promotes it. Returns its point, unless it is promoted already.
+    pub async fn promote(self, status: &StandbyStatus) -> Result<Option<Point>, RequestError> {
+        let (volume, number) = (status.volume, status.standby.number);
+        self.change(volume, StandbyChange::Stop { number }).await?;
+        match self.change(volume, StandbyChange::Promote { number }).await? {
+            Response::Schedules(ScheduleAnswer::Promoted(point)) => Ok(point),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// For the scheduler: fences what earlier turns of a follower have left, and begins a new one.
+    pub async fn begin_turn(self, status: &StandbyStatus) -> Result<Turn, RequestError> {
+        let begin = || self.change(status.volume, StandbyChange::Begin { number: status.standby.number });
+        let answer = match begin().await {
+            Err(RequestError::Refused(MetadataError::Busy { .. })) => {
+                self.change(status.volume, StandbyChange::Fence).await?;
+                begin().await?
+            }
+            answer => answer?,
+        };
+        match answer {
+            Response::Schedules(ScheduleAnswer::Turn(turn)) => Ok(turn),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// For the scheduler: ends a follower's turn.
+    pub async fn reach(self, volume: VolumeId, point: Point) -> Result<(), RequestError> {
+        self.change(volume, StandbyChange::Reach(point)).await.map(drop)
+    }
+
     /// For the scheduler: the open runs that have waited longest.
     pub async fn jobs(self) -> Result<Vec<Job>, RequestError> {
         match self.ask(ScheduleRequest::Jobs).await? {
@@ -117,6 +174,18 @@ impl<'a> Schedules<'a> {
             Response::Schedules(ScheduleAnswer::Tasks(page)) => Ok(page),
             other => Err(unexpected(&other)),
         }
+    }
+
+    async fn standby_page(self, after: VolumeId) -> Result<Vec<StandbyStatus>, RequestError> {
+        match self.ask_level_3(ScheduleRequest::Standbys { after }).await? {
+            Some(Response::Schedules(ScheduleAnswer::Standbys(page))) => Ok(page),
+            Some(other) => Err(unexpected(&other)),
+            None => Ok(Vec::new()),
+        }
+    }
+
+    async fn change(self, volume: VolumeId, change: StandbyChange) -> Result<Response, RequestError> {
+        self.ask(ScheduleRequest::ChangeStandby { volume, change }).await
     }
 
     /// `None` below that feature level.

@@ -38,6 +38,11 @@ impl Ancestry {
         self.0.first().copied().unwrap_or_default()
     }
 
+    /// The number of branches on the path.
+    pub fn depth(&self) -> usize {
+        self.0.len()
+    }
+
     /// Whether a layer lies on the path.
     pub fn contains(&self, layer: Layer) -> bool {
         self.0

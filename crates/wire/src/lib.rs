@@ -55,6 +55,7 @@ pub mod scheduler;
 pub mod snapshot;
 mod space;
 pub mod squash;
+pub mod standby;
 mod status;
 pub mod traffic;
 pub mod upgrade;

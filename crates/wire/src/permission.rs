@@ -33,11 +33,14 @@ impl Request {
                 SnapshotRequest::Seal(_) => Roles::METADATA,
             },
             Self::Schedule(request) => match **request {
-                ScheduleRequest::List { .. } | ScheduleRequest::TargetTasks => Roles::INSPECT,
+                ScheduleRequest::List { .. } | ScheduleRequest::TargetTasks | ScheduleRequest::Standbys { .. } => {
+                    Roles::INSPECT
+                }
                 ScheduleRequest::Targets | ScheduleRequest::Repositories => Roles::OBSERVE.and(&[Role::Provisioner]),
                 ScheduleRequest::SetTarget { .. }
                 | ScheduleRequest::SetRepository { .. }
                 | ScheduleRequest::SetTargetTask { .. }
+                | ScheduleRequest::ChangeStandby { .. }
                 | ScheduleRequest::Jobs
                 | ScheduleRequest::Finish { .. }
                 | ScheduleRequest::Purged

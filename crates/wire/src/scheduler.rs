@@ -10,6 +10,7 @@
 use crate::namespace::Labels;
 use crate::schedule::{Began, Rules, check_target_name};
 use crate::snapshot::Snapshot;
+use crate::standby::{Point, Standby, StandbyChange, TURN_LABEL, Turn};
 use holdfast_types::{Timestamp, VolumeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ const TEXT_BYTES_MAX: usize = 1024;
 
 /// Whether the scheduler took a snapshot, and will delete it.
 pub fn is_scheduled(snapshot: &Snapshot) -> bool {
-    [SCHEDULED_LABEL, RUN_LABEL].iter().any(|label| snapshot.labels.contains_key(*label))
+    [SCHEDULED_LABEL, RUN_LABEL, TURN_LABEL].iter().any(|label| snapshot.labels.contains_key(*label))
 }
 
 /// When the run began whose result has these labels, if it was scheduled. Release 0.2.0 noted only when it was `taken`.
@@ -58,11 +59,13 @@ pub enum Task {
     Verification,
     /// Makes backups of the cluster's metadata to a target.
     MetadataBackup,
+    /// Applies new backups to a standby.
+    Follow,
 }
 
 impl Task {
     /// All, in the order of their numbers.
-    pub const ALL: [Self; 4] = [Self::Snapshot, Self::Backup, Self::Verification, Self::MetadataBackup];
+    pub const ALL: [Self; 5] = [Self::Snapshot, Self::Backup, Self::Verification, Self::MetadataBackup, Self::Follow];
 
     /// Whether it belongs to a target. It then has an id of its own in place of a volume's, and no volume's name.
     pub fn is_targets(self) -> bool {
@@ -158,6 +161,42 @@ pub struct TaskStatus {
     pub error: Option<String>,
 }
 
+/// A standby, and how it fares.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandbyStatus {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Its name.
+    pub name: String,
+    /// It is deleted, and would be a standby again if it were undeleted.
+    pub is_deleted: bool,
+    /// Its state.
+    pub standby: Standby,
+    /// Whether it has a point, and that has its snapshot.
+    pub has_point: bool,
+    /// The time since the point was taken, or else since it became a standby.
+    pub lag_ms: u64,
+    /// The follower's task, unless it is stopped or deleted.
+    pub task: Option<TaskStatus>,
+}
+
+impl StandbyStatus {
+    /// The point that a mount or a promotion would get.
+    pub fn point(&self) -> Option<&Point> {
+        self.standby.point.as_ref().filter(|_| self.has_point)
+    }
+
+    /// Why the follower's last run has failed.
+    pub fn error(&self) -> Option<&str> {
+        self.task.as_ref()?.error.as_deref()
+    }
+
+    /// Whether its lag is above its limit.
+    pub fn is_behind(&self) -> bool {
+        self.lag_ms / 1000 > self.standby.following.lag_seconds_max
+    }
+}
+
 /// A request about schedules.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleRequest {
@@ -219,6 +258,18 @@ pub enum ScheduleRequest {
         /// Its [`crate::schedule::Rules`]. `None` clears it.
         rules: Option<String>,
     },
+    /// Lists the standbys by volume id. Answer: `Standbys`, which is empty only if there are no more.
+    Standbys {
+        /// Start after this id; 0 for the first page.
+        after: VolumeId,
+    },
+    /// Changes a standby.
+    ChangeStandby {
+        /// Its volume.
+        volume: VolumeId,
+        /// The change, which states the answer.
+        change: StandbyChange,
+    },
 }
 
 impl ScheduleRequest {
@@ -227,7 +278,9 @@ impl ScheduleRequest {
         match self {
             Self::Jobs | Self::Finish { .. } | Self::Purged | Self::Forget { .. } => true,
             Self::SetRepository { repository, .. } => repository.is_some(),
+            Self::ChangeStandby { change, .. } => change.is_schedulers(),
             Self::List { .. }
+            | Self::Standbys { .. }
             | Self::Targets
             | Self::SetTarget { .. }
             | Self::Repositories
@@ -241,6 +294,7 @@ impl ScheduleRequest {
         match self {
             Self::Repositories | Self::SetRepository { .. } => Some("remembering a target's repository"),
             Self::TargetTasks | Self::SetTargetTask { .. } => Some("a schedule of verifications or metadata backups"),
+            Self::Standbys { .. } | Self::ChangeStandby { .. } => Some("a standby"),
             _ => None,
         }
     }
@@ -258,6 +312,7 @@ impl ScheduleRequest {
                 return Err(format!("the rules may have at most {TEXT_BYTES_MAX} bytes"));
             }
             Self::SetTargetTask { rules: Some(rules), .. } => return rules.parse::<Rules>().map(drop),
+            Self::ChangeStandby { change: StandbyChange::Follow { following, .. }, .. } => return following.check(),
             _ => return Ok(()),
         };
         if [key_file, endpoint, region, repository]
@@ -272,7 +327,7 @@ impl ScheduleRequest {
     }
 }
 
-/// The answer to a [`ScheduleRequest`] that reads.
+/// The answer to a [`ScheduleRequest`] that has a result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleAnswer {
     /// Tasks.
@@ -285,4 +340,10 @@ pub enum ScheduleAnswer {
     Purged(Vec<VolumeId>),
     /// The id of the repository that each target remembers, by the target's name. Level 3.
     Repositories(BTreeMap<String, String>),
+    /// Standbys. Level 3.
+    Standbys(Vec<StandbyStatus>),
+    /// A follower's new turn. Level 3.
+    Turn(Turn),
+    /// The point at which a standby was promoted. `None` if an earlier request has promoted it. Level 3.
+    Promoted(Option<Point>),
 }

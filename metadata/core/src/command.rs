@@ -22,6 +22,7 @@ use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::resume::{Resume, UseReport};
 use holdfast_wire::scheduler::{Target, Task};
 use holdfast_wire::snapshot::Seal;
+use holdfast_wire::standby::StandbyChange;
 use serde::{Deserialize, Serialize};
 
 /// An entry of the log.
@@ -286,6 +287,8 @@ pub(crate) enum ScheduleCommand {
     SetRepository { name: String, target: Target, repository: Option<String> },
     /// Sets or clears a task of a target. Feature level 3.
     SetTargetTask { name: String, task: Task, rules: Option<String> },
+    /// Changes a standby. Feature level 3.
+    ChangeStandby { volume: VolumeId, change: StandbyChange },
 }
 
 /// A purge with its event: both take effect or neither.

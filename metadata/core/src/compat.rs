@@ -37,7 +37,9 @@ pub fn release_reads_entry(release: Level, data: &[u8]) -> bool {
         }
         Command::Cluster(ClusterCommand::Form { feature_level, .. }) => Level(feature_level) <= release,
         Command::Cluster(ClusterCommand::Schedule(
-            ScheduleCommand::SetRepository { .. } | ScheduleCommand::SetTargetTask { .. },
+            ScheduleCommand::SetRepository { .. }
+            | ScheduleCommand::SetTargetTask { .. }
+            | ScheduleCommand::ChangeStandby { .. },
         )) => false,
         Command::Cluster(command) => variant(&command) < known.cluster_commands,
     }

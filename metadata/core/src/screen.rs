@@ -2,6 +2,7 @@
 
 use crate::api::Effect;
 use crate::cluster::Cluster;
+use crate::cluster::standby_rules::rights_of;
 use holdfast_types::VolumeId;
 use holdfast_wire::credential::{Caller, CredentialId};
 use holdfast_wire::health::{Health, volume_subject};
@@ -36,7 +37,9 @@ impl Screen {
                 && let Ok(response) = result
             {
                 let scope = cluster.credentials.get(id).map(|row| &row.scope);
-                screen(response, cluster, |volume| scope.is_some_and(|own| cluster.credentials.reaches(own, volume)));
+                screen(response, cluster, |volume| {
+                    scope.is_some_and(|own| cluster.credentials.reaches(own, rights_of(cluster, volume)))
+                });
             }
         }
     }

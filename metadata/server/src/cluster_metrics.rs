@@ -8,7 +8,7 @@ use holdfast_rpc::PeerIdentity;
 use holdfast_telemetry::metrics::{Collector, DescriptorEncoder, MetricType, Registry, label};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::health::{Finding, State, VolumeUse};
-use holdfast_wire::scheduler::TaskStatus;
+use holdfast_wire::scheduler::{StandbyStatus, TaskStatus};
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use strum::VariantArray;
@@ -61,6 +61,7 @@ impl Collector for ClusterMetrics {
                     disks(seen),
                     space(seen),
                     schedules(seen),
+                    standbys(seen),
                 ]
                 .concat()
             }
@@ -211,4 +212,13 @@ fn schedules(seen: &Observation) -> Vec<Gauges> {
             tasks(|status| Some(status.failures.into())),
         ),
     ]
+}
+
+fn standbys(seen: &Observation) -> Vec<Gauges> {
+    let lag = |status: &StandbyStatus| (vec![("volume", label(&status.name))], status.lag_ms / 1000);
+    vec![(
+        "standby_lag_seconds",
+        "Age of each standby's last complete point, or the time since it became a standby",
+        seen.standbys.iter().take(VOLUMES_MAX).map(lag).collect(),
+    )]
 }

@@ -21,6 +21,7 @@ use holdfast_wire::permission::Roles;
 use holdfast_wire::resume::{Claim, Resume, UseReport};
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::{NewSnapshot, Seal, SnapshotRequest};
+use holdfast_wire::standby::StandbyChange;
 
 const MEMBER: MemberId = MemberId { node: NodeId(1), disk: DiskId(1), incarnation: Incarnation(1) };
 
@@ -115,6 +116,8 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
                 rules: None,
             }),
         ),
+        ("aopc", schedules(ScheduleRequest::Standbys { after: volume })),
+        ("a", schedules(ScheduleRequest::ChangeStandby { volume, change: StandbyChange::Promote { number: 1 } })),
         ("ap", Request::CreateCredential(new)),
         ("aop", Request::ListCredentials { after: CredentialId(0) }),
         ("ap", Request::RevokeCredential { name: "b".into() }),

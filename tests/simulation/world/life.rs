@@ -3,6 +3,7 @@
 //! | module | owns |
 //! | --- | --- |
 //! | `volumes` | the commands on volumes and snapshots |
+//! | `standby` | the life of a standby |
 //! | `pool` | the commands on servers, disks and credentials, and the disasters |
 //! | `inspect` | the commands that only read |
 //! | `human` | the person on call, who does only what the status says |
@@ -22,6 +23,7 @@ pub(super) mod human;
 mod inspect;
 pub(super) mod pool;
 pub(super) mod restore;
+pub(super) mod standby;
 pub(super) mod volumes;
 
 use super::Phase;

@@ -9,6 +9,7 @@ pub use text::finding_lines;
 use super::common::{PROBE_TIMEOUT, ask_status_v2};
 use super::lost;
 use super::output::Output;
+use super::standby;
 use super::upgrade::Survey;
 use anyhow::Result;
 use holdfast_client::{Cluster, ClusterFile, Member, MetadataAddress, RequestError};
@@ -83,7 +84,11 @@ async fn with_leader(cluster: &Cluster, status: ClusterStatusV2, listed: Vec<Ser
         // Only an administrator may see the names of files. The leader's findings tell the others what to do.
         health.findings = health::merge(health.findings, lost::findings(cluster).await.unwrap_or_default());
     }
-    Ok(Report::new(&probes, &status.status, health, survey))
+    let standbys = match status.level >= Level::V3 {
+        true => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
+        false => Some(Vec::new()),
+    };
+    Ok(Report { standbys, ..Report::new(&probes, &status.status, health, survey) })
 }
 
 /// Asks the servers concurrently. Also returns what they find wrong with themselves.

@@ -2,6 +2,7 @@
 
 use crate::admin::clock::date;
 use crate::admin::sessions::seconds_since;
+use crate::admin::standby::StandbyReport;
 use crate::admin::storage::{RebuildReport, StorageReport};
 use crate::admin::upgrade::Survey;
 use holdfast_metadata_server::health::{Code, Probe};
@@ -33,6 +34,8 @@ pub struct Report {
     /// The number of sessions.
     pub sessions: Option<usize>,
     pub session_list: Vec<SessionReport>,
+    /// `None` without a leader, or if the certificate may not see them.
+    pub standbys: Option<Vec<StandbyReport>>,
     /// Builds and the feature level; `None` without a leader.
     pub upgrade: Option<Survey>,
 }
@@ -135,6 +138,7 @@ impl Report {
             rebuild: RebuildReport::default(),
             sessions: None,
             session_list: Vec::new(),
+            standbys: None,
             upgrade: None,
         }
     }

@@ -79,6 +79,10 @@ fn leader_lines(report: &Report) -> Option<Vec<String>> {
         groups.total?, groups.degraded?, groups.waiting?
     ));
     lines.push(format!("version   {}", report.upgrade.as_ref()?.summary()));
+    if let Some(standbys) = report.standbys.as_ref().filter(|all| !all.is_empty()) {
+        lines.push(format!("standbys  {}", standbys.len()));
+        lines.extend(standbys.iter().map(|standby| standby.line()));
+    }
     lines.push(format!("sessions  {sessions}"));
     for session in report.session_list.iter().take(SESSIONS_SHOWN) {
         lines.push(format!("  {:>3}  {} on {} pid {}", session.id, session.mount_point, session.host, session.pid));

@@ -1,11 +1,13 @@
 //! The cluster's side of backups and restores. It uses sessions of the client library: no mount and no root.
 
 mod checksums;
+mod follower;
 mod reading;
 mod session;
 mod sink;
 mod source;
 mod staging;
 
+pub use follower::{keep_contents, take_turn};
 pub use reading::{Reading, remove_abandoned_snapshots};
 pub use staging::Staging;

@@ -5,10 +5,11 @@ use crate::error::{Error, Result};
 use holdfast_client::{
     Call, Client, ClientError, Cluster, ClusterFile, MountError, MountOptions, Notice, Notices, Reply, RequestError,
 };
-use holdfast_types::{MapVersion, ShardId, VolumeId};
+use holdfast_types::{InstanceGeneration, MapVersion, ShardId, VolumeId};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, VolumeRecord};
+use holdfast_wire::standby::FOLLOWER_INSTANCE;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
@@ -26,6 +27,7 @@ const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 /// What `admin sessions` shows as the mount point.
 pub const BACKUP_MOUNT_POINT: &str = "(backup)";
 const RESTORE_MOUNT_POINT: &str = "(restore)";
+const FOLLOWER_MOUNT_POINT: &str = "(standby)";
 
 pub struct Session {
     pub client: Client,
@@ -38,12 +40,32 @@ pub struct Session {
 impl Session {
     /// Opens a session on a snapshot or, exclusively, on a volume. `id` guards against a reused name.
     pub async fn open(file: &ClusterFile, name: &str, id: VolumeId, read_only: bool) -> Result<Self> {
+        let mount_point = if read_only { BACKUP_MOUNT_POINT } else { RESTORE_MOUNT_POINT }.into();
+        Self::open_as(file, (name, id), read_only, ClientRecord { mount_point, ..ClientRecord::default() }).await
+    }
+
+    /// Opens a standby for one turn of its follower.
+    pub async fn follow(file: &ClusterFile, name: &str, id: VolumeId, turn: u64) -> Result<Self> {
+        let record = ClientRecord {
+            mount_point: FOLLOWER_MOUNT_POINT.into(),
+            instance: FOLLOWER_INSTANCE.into(),
+            instance_generation: InstanceGeneration(turn),
+            ..ClientRecord::default()
+        };
+        Self::open_as(file, (name, id), false, record).await
+    }
+
+    async fn open_as(
+        file: &ClusterFile,
+        (name, id): (&str, VolumeId),
+        read_only: bool,
+        record: ClientRecord,
+    ) -> Result<Self> {
         let record = ClientRecord {
             host: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().into(),
             pid: std::process::id(),
-            mount_point: if read_only { BACKUP_MOUNT_POINT } else { RESTORE_MOUNT_POINT }.into(),
             exclusive: !read_only,
-            ..ClientRecord::default()
+            ..record
         };
         let options = MountOptions {
             read_only,

@@ -1,16 +1,17 @@
-//! A new volume as the target of a restore.
+//! A volume as the target of a restore, or of a standby's follower.
 
 use super::session::Session;
 use crate::format::Entry;
-use crate::volume::{Answer, Sink};
+use crate::volume::{Answer, Editor, Sink};
 use bytes::Bytes;
 use futures_util::{FutureExt, TryFutureExt};
-use holdfast_client::{Call, Client, ClientError, HandleId, OpenMode, Reply};
+use holdfast_client::{Call, Client, ClientError, HandleId, OpenMode, Reply, ZeroMode};
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::acl;
-use holdfast_wire::namespace::{NewNode, SetAttributes, SetTime, XattrMode};
+use holdfast_wire::namespace::{NamespaceError, NewNode, RenameMode, SetAttributes, SetTime, XattrMode};
 use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR};
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub struct VolumeSink {
@@ -111,5 +112,72 @@ impl Sink for VolumeSink {
 
     fn link(&self, inode: InodeId, parent: InodeId, name: FileName) -> Answer<'_, ()> {
         async move { self.client.link(inode, parent, name).await.map(drop) }.err_into().boxed()
+    }
+}
+
+impl Editor for VolumeSink {
+    fn open(&self, inode: InodeId) -> Answer<'_, ()> {
+        async move {
+            let opened = self.client.open(inode, OpenMode { write: true, ..OpenMode::default() }).await?;
+            self.handles().insert(inode, opened.handle);
+            Ok(())
+        }
+        .boxed()
+    }
+
+    fn truncate(&self, inode: InodeId, size: u64) -> Answer<'_, ()> {
+        let set = SetAttributes { size: Some(size), ..SetAttributes::default() };
+        self.client.set_attributes(inode, set).map_ok(drop).err_into().boxed()
+    }
+
+    fn punch(&self, inode: InodeId, range: Range<u64>) -> Answer<'_, ()> {
+        let (handle, offset, length) = (self.handles().get(&inode).copied(), range.start, range.end - range.start);
+        async move {
+            let handle = handle.ok_or(ClientError::BadHandle)?;
+            self.client.ask(Call::Zero { handle, offset, length, mode: ZeroMode::KeepSize }).await.map(drop)
+        }
+        .err_into()
+        .boxed()
+    }
+
+    fn make_directory(&self, parent: InodeId, name: FileName) -> Answer<'_, InodeId> {
+        self.client.make(parent, name, NewNode::Directory, 0o700).map_ok(|made| made.inode).err_into().boxed()
+    }
+
+    fn rename(&self, from: (InodeId, FileName), to: (InodeId, FileName)) -> Answer<'_, ()> {
+        self.client.rename(from, to, RenameMode::NoReplace).err_into().boxed()
+    }
+
+    fn remove(&self, parent: InodeId, name: FileName, is_directory: bool) -> Answer<'_, ()> {
+        match is_directory {
+            true => self.client.remove_directory(parent, name).err_into().boxed(),
+            false => self.client.unlink(parent, name).err_into().boxed(),
+        }
+    }
+
+    fn reset<'a>(&'a self, inode: InodeId, entry: &'a Entry, may_have_policy: bool) -> Answer<'a, ()> {
+        async move {
+            let owner = SetAttributes { uid: Some(entry.uid), gid: Some(entry.gid), ..SetAttributes::default() };
+            let has_xattrs = self.client.set_attributes(inode, owner).await?.xattrs;
+            let mut names = if has_xattrs { self.client.xattrs(inode).await? } else { Vec::new() };
+            if may_have_policy && matches!(entry.node, NewNode::File | NewNode::Directory) {
+                names.push(Bytes::from_static(OPEN_XATTR));
+            }
+            for name in names {
+                let default = name[..] == *acl::DEFAULT;
+                let call = match &name[..] {
+                    acl::ACCESS | acl::DEFAULT => {
+                        Call::SetAcl { inode, default, value: None, clear_set_group_id: false }
+                    }
+                    _ => Call::RemoveXattr { inode, name },
+                };
+                match self.client.ask(call).await {
+                    Ok(_) | Err(ClientError::Namespace(NamespaceError::NoAttribute)) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            Ok(())
+        }
+        .boxed()
     }
 }

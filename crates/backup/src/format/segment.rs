@@ -10,6 +10,7 @@ use super::keys::{Id, Keys};
 use bytes::Bytes;
 use holdfast_types::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
 use std::ops::Range;
 
 /// A blob to store, with its id.
@@ -72,6 +73,11 @@ impl Blocks {
 
     fn with(self, other: Self, combine: fn(u64, u64) -> u64) -> Self {
         Self(std::array::from_fn(|word| combine(self.0[word], other.0[word])))
+    }
+
+    /// These blocks, but not the others.
+    pub fn without(self, others: Self) -> Self {
+        self.with(others, |own, others| own & !others)
     }
 
     fn count(self) -> usize {
@@ -228,6 +234,47 @@ impl Segment {
             part.blocks.spread(blob(&part.blob)?, BLOCK, &mut by_block);
         }
         Some(self.blocks.gather(&by_block)).filter(|data| keys.id(data) == self.content)
+    }
+
+    /// Each part that is the last to hold one of the `wanted` blocks, with those blocks. Newest first.
+    fn providers(&self, mut wanted: Blocks) -> impl Iterator<Item = (&Part, Blocks)> {
+        self.parts.iter().rev().filter_map(move |part| {
+            let provided = wanted.with(part.blocks, |a, b| a & b);
+            wanted = wanted.without(provided);
+            (provided.count() > 0).then_some((part, provided))
+        })
+    }
+
+    /// The blocks whose bytes may differ from those of an older segment in the same place.
+    pub fn changed_since(&self, old: &Self) -> Blocks {
+        if (self.content, self.blocks) == (old.content, old.blocks) {
+            return Blocks::default();
+        }
+        let before: HashMap<_, _> = old.providers(old.blocks).map(|(part, own)| (part.blob, (part, own))).collect();
+        self.providers(self.blocks).fold(self.blocks, |changed, (part, own)| match before.get(&part.blob) {
+            Some((same, old_own)) if *same == part => changed.without(own.with(*old_own, |a, b| a & b)),
+            Some(_) | None => changed,
+        })
+    }
+
+    /// The parts that [`Self::excerpt`] needs.
+    pub fn parts_with(&self, wanted: Blocks) -> impl Iterator<Item = &Part> {
+        self.providers(wanted).map(|(part, _)| part)
+    }
+
+    /// The bytes of some blocks, from checked blobs. `None` if one is missing, or if all do not add up to the content.
+    pub fn excerpt<'a>(&self, keys: &Keys, wanted: Blocks, blob: impl Fn(&Id) -> Option<&'a Bytes>) -> Option<Bytes> {
+        let parts: Vec<&Part> = self.parts_with(wanted).collect();
+        if let [only] = parts[..]
+            && (only.blob, only.blocks) == (self.content, wanted)
+        {
+            return blob(&only.blob).cloned();
+        }
+        let mut by_block = [&[][..]; BLOCKS];
+        for part in parts.into_iter().rev() {
+            part.blocks.spread(blob(&part.blob)?, BLOCK, &mut by_block);
+        }
+        Some(wanted.gather(&by_block)).filter(|data| wanted != self.blocks || keys.id(data) == self.content)
     }
 
     /// The blobs that a restore needs.

@@ -12,4 +12,5 @@ mod paths;
 mod races;
 mod room;
 mod s3;
+mod standby;
 mod world;

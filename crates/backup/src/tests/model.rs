@@ -52,7 +52,7 @@ impl Node {
         self.size = self.size.max(offset);
     }
 
-    fn truncate(&mut self, size: u64) {
+    pub fn truncate(&mut self, size: u64) {
         self.blocks.retain(|index, _| index * BLOCK_BYTES < size);
         if self.blocks.contains_key(&(size / BLOCK_BYTES)) {
             self.write(size, &[0; BLOCK][size as usize % BLOCK..]);
@@ -97,6 +97,50 @@ impl Volume {
         *self.links.entry(inode).or_default() += 1;
         if let Some(replaced) = self.names.entry(parent).or_default().insert(name, inode) {
             *self.links.entry(replaced).or_default() -= 1;
+        }
+    }
+
+    pub fn remove_name(&mut self, parent: InodeId, name: &FileName) -> InodeId {
+        let inode = self.names.get_mut(&parent).unwrap().remove(name).unwrap();
+        *self.links.get_mut(&inode).unwrap() -= 1;
+        inode
+    }
+
+    pub fn child(&self, parent: InodeId, name: &FileName) -> Option<InodeId> {
+        self.names.get(&parent)?.get(name).copied()
+    }
+
+    /// Whether an inode is `top`, or lies below it.
+    pub fn is_below(&self, inode: InodeId, top: InodeId) -> bool {
+        inode == top
+            || self.names.get(&top).is_some_and(|names| names.values().any(|child| self.is_below(inode, *child)))
+    }
+
+    pub fn is_linkable(&self, inode: InodeId) -> bool {
+        self.nodes[&inode].0.node != NewNode::Directory && self.links[&inode] > 0
+    }
+
+    /// One random change of names, or removal of attributes.
+    pub fn rearrange(&mut self, prng: &mut Prng) {
+        let mut all = self.paths();
+        let (path, inode) = prng.pick(&all).clone();
+        all.retain(|(_, other)| self.nodes[other].0.node == NewNode::Directory);
+        let (parent, new) = (prng.pick(&all).1, FileName::new(&[0xff, b'a' + prng.below(12) as u8]).unwrap());
+        let old = path.split_last().map(|(name, above)| (all.iter().find(|(path, _)| path == above).unwrap().1, name));
+        match (prng.below(10), old) {
+            (0 | 1, _) | (_, None) => _ = self.add(parent, new, NewNode::Directory),
+            (2, Some((from, name))) => _ = self.remove_name(from, name),
+            (3, _) => (self.change(inode).xattrs, self.touch(inode).open) = Default::default(),
+            (4, _) => self.change(parent).open = Some(OpenPolicy { rule: OpenRule::SingleWriter, wait: 1 }),
+            (5, _) if self.is_linkable(inode) => self.add_name(parent, new, inode),
+            (_, Some(_)) if self.is_below(parent, inode) => {}
+            (_, Some((from, name))) => {
+                self.remove_name(from, name);
+                // What had the new name gets the old one.
+                let displaced = self.child(parent, &new).filter(|other| !self.is_below(from, *other));
+                self.add_name(parent, new, inode);
+                displaced.into_iter().for_each(|other| self.add_name(from, name.clone(), other));
+            }
         }
     }
 

@@ -266,6 +266,22 @@ groups:
           summary: "The repository of {{ $labels.subject }} is missing"
           description: "Is its disk mounted? See: holdfast admin schedule list"
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-scheduled-snapshot-or-backup-fails
+      - alert: HoldfastStandbyFailed
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="standby_failed"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The standby {{ $labels.subject }} cannot follow its source"
+          description: "See: holdfast admin standby list"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-standby-fails-or-falls-behind
+      - alert: HoldfastStandbyBehind
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="standby_behind"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The standby {{ $labels.subject }} has fallen behind its source"
+          description: "See: holdfast admin standby list"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-standby-fails-or-falls-behind
       - alert: HoldfastBlocksRepaired
         expr: increase(holdfast_storage_blocks_repaired_total[1h]) > 0
         labels: { severity: info }

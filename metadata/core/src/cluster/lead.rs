@@ -210,7 +210,7 @@ impl ClusterLead {
                 self.propose_for(cx, asker, ClusterCommand::RetainVolume { name, seen, clock_ms });
             }
             Request::Snapshot(request) => self.snapshot_request(cx, waiter, *request),
-            Request::Schedule(request) => self.schedule_request(cx, asker, request),
+            Request::Schedule(request) => self.schedule_request(cx, waiter, request),
             Request::ListDeleted { after } => self.read(cx, ReadFor::Deleted(asker, after)),
             Request::UndeleteVolume { volume, name } => {
                 // A volume of release 0.1.0 may get its old name back, even if a new volume may not have that name.
@@ -358,7 +358,8 @@ impl ClusterLead {
         }
     }
 
-    fn schedule_request(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, request: Box<ScheduleRequest>) {
+    fn schedule_request(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, request: Box<ScheduleRequest>) {
+        let asker = waiter.asker;
         match request.level_3_feature().map(|feature| cx.replica.machine.level().require(Level::V3, feature)) {
             Some(Err(error)) if cx.replica.is_ready_to_lead() => return cx.refuse(asker, error.into()),
             Some(Err(_)) => {
@@ -367,8 +368,14 @@ impl ClusterLead {
             Some(Ok(())) | None => {}
         }
         let uptime_ms = self.uptime.read(&cx.replica.machine.credentials, cx.clock.now());
+        let purpose = match &*request {
+            ScheduleRequest::ChangeStandby { volume, change } if change.fences() => {
+                Purpose::Enforce(waiter, Some(*volume))
+            }
+            _ => Purpose::Answer(asker),
+        };
         match scheduling::command(&cx.replica.machine, &request, uptime_ms) {
-            Some(command) => self.propose_for(cx, asker, ClusterCommand::Schedule(command)),
+            Some(command) => self.propose(cx, purpose, ClusterCommand::Schedule(command)),
             None => self.read(cx, ReadFor::Schedules(asker, request)),
         }
     }
@@ -647,11 +654,10 @@ impl ClusterLead {
     /// What the health model needs to know from this leader.
     pub(crate) fn observe(&self, cx: &ClusterContext<'_>) -> Observation {
         let machine = &cx.replica.machine;
-        let tasks = scheduling::all_statuses(
-            machine,
-            (self.uptime.peek(&machine.credentials, cx.clock.now()), cx.clock.stamp()),
-        );
-        Observation { tasks, scheduler: scheduling::busy_scheduler(cx.replica), ..self.nodes.observe(cx) }
+        let now = (self.uptime.peek(&machine.credentials, cx.clock.now()), cx.clock.stamp());
+        let tasks = scheduling::all_statuses(machine, now);
+        let standbys = scheduling::standby_statuses(machine, VolumeId(0), now).filter(|one| !one.is_deleted).collect();
+        Observation { tasks, standbys, scheduler: scheduling::busy_scheduler(cx.replica), ..self.nodes.observe(cx) }
     }
 
     /// Whether this server leads, and has no events in flight.

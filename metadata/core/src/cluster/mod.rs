@@ -46,6 +46,8 @@ mod slow;
 pub(crate) mod snapshots;
 mod source;
 pub(crate) mod space;
+pub(crate) mod standby_rules;
+mod standbys;
 mod status;
 mod steps;
 mod subscribers;

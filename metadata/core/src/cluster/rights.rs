@@ -3,8 +3,8 @@
 //! Invariant: a live session's credential is valid and may have its volume with its access. The command that takes such
 //! a right away fences the sessions.
 
-use super::Cluster;
 use super::deltas::Change;
+use super::{Cluster, standby_rules};
 use crate::command::AccessCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -53,6 +53,7 @@ impl Cluster {
         read_only: bool,
     ) -> Result<(), MetadataError> {
         let CredentialRow { name, scope, .. } = self.valid_credential(id)?;
+        let volume = volume.map(|volume| standby_rules::rights_of(self, volume));
         let refuse = |why: &str| Err(denied(format_args!("credential {name:?} {why}")));
         match scope {
             Scope::Administrator | Scope::Provisioner | Scope::Client => Ok(()),
@@ -152,7 +153,10 @@ impl Cluster {
                 let loses = |owner: &OwnerRow| {
                     let keeps = publication.as_ref().is_some_and(|given| owner.read_only || !given.read_only);
                     let is_nodes = self.credentials.get(owner.credential).is_some_and(|row| row.scope == scope);
-                    owner.volume == *volume && is_nodes && !keeps && !self.credentials.is_creator(*volume, node)
+                    standby_rules::rights_of(self, owner.volume) == *volume
+                        && is_nodes
+                        && !keeps
+                        && !self.credentials.is_creator(*volume, node)
                 };
                 let lost: Vec<SessionId> = self.owned().filter(|(_, owner)| loses(owner)).map(|(id, _)| id).collect();
                 self.fence(txn, context, &lost);
@@ -191,8 +195,10 @@ impl Cluster {
         (volume, client): (&str, &ClientRecord),
         (read_only, nonce): (bool, u128),
     ) -> Applied<Response> {
+        let asked = self.mountable(volume).map(|record| record.id);
+        self.may_mount(by, asked, client, read_only).map_err(Fail::Refused)?;
+        let volume = &standby_rules::admit(self, by, (volume, client), read_only)?;
         let id = self.mountable(volume).map(|record| record.id);
-        self.may_mount(by, id, client, read_only).map_err(Fail::Refused)?;
         let earlier = self.live.iter().find(|(_, row)| row.nonce == nonce && Some(row.grant.volume) == id);
         let own = || self.owned().filter(|(_, owner)| owner.credential == by).count();
         match earlier.map(|(session, _)| self.credentials.owner(*session)) {

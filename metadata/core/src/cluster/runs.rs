@@ -33,7 +33,7 @@ const ERROR_CHARS_MAX: usize = 600;
 pub(super) type Now = (u64, Timestamp);
 
 /// The milliseconds by the wall clock since `then`, or 0 if it has gone back.
-fn wall_ms_since(then: Timestamp, wall: Timestamp) -> u64 {
+pub(super) fn wall_ms_since(then: Timestamp, wall: Timestamp) -> u64 {
     u64::try_from((wall.as_nanos() - then.as_nanos()).max(0) / 1_000_000).unwrap_or(u64::MAX)
 }
 

@@ -1,14 +1,16 @@
-//! Shard 0's state of schedules: the progress of each volume's tasks, and the backup targets.
+//! Shard 0's state of schedules: the progress of each volume's tasks, the backup targets, and the standbys.
 //!
 //! Invariant: a progress is replaced only by the one that the leader derived from it.
 
 use crate::error::{Applied, Fail};
+use crate::tables::number_at;
 use crate::tables::schedule::{self as rows, ProgressRow, RepositoryRow, TargetTaskRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{LogIndex, VolumeId};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::scheduler::{TARGETS_MAX, Target, Task};
+use holdfast_wire::standby::Standby;
 use std::collections::BTreeMap;
 
 /// The id of a target's task is the index of the command that set it, with this bit. No volume's id has it.
@@ -22,6 +24,8 @@ pub(crate) struct Schedules {
     /// By the name of their target.
     repositories: BTreeMap<String, String>,
     target_tasks: BTreeMap<VolumeId, TargetTaskRow>,
+    /// Those that are deleted too, until they are purged.
+    standbys: BTreeMap<VolumeId, Standby>,
 }
 
 impl Schedules {
@@ -45,6 +49,10 @@ impl Schedules {
             let row: TargetTaskRow = decode(&key, &value)?;
             all.target_tasks.insert(row.id, row);
         }
+        for pair in view.range(KeyRange::prefix(vec![rows::STANDBY])) {
+            let (key, value) = pair?;
+            all.standbys.insert(VolumeId(number_at(&key, 0)), decode(&key, &value)?);
+        }
         Ok(all)
     }
 
@@ -62,6 +70,21 @@ impl Schedules {
 
     pub(crate) fn target_tasks(&self) -> &BTreeMap<VolumeId, TargetTaskRow> {
         &self.target_tasks
+    }
+
+    pub(crate) fn standbys(&self) -> &BTreeMap<VolumeId, Standby> {
+        &self.standbys
+    }
+
+    pub(super) fn put_standby(&mut self, txn: &mut Txn<'_>, volume: VolumeId, standby: Standby) {
+        txn.put(rows::standby(volume), &standby);
+        self.standbys.insert(volume, standby);
+    }
+
+    pub(super) fn remove_standby(&mut self, txn: &mut Txn<'_>, volume: VolumeId) {
+        if self.standbys.remove(&volume).is_some() {
+            txn.remove(rows::standby(volume));
+        }
     }
 
     /// Sets or clears a task of a target. The scheduler forgets the progress of a cleared one, as of a purged volume.

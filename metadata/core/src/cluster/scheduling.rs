@@ -6,7 +6,7 @@
 use super::context::ClusterContext;
 use super::runs::Now;
 use super::uptime::Uptime;
-use super::{Cluster, runs};
+use super::{Cluster, runs, snapshots, standby_rules, standbys};
 use crate::api::ticks;
 use crate::command::ScheduleCommand;
 use crate::error::{Applied, Fail};
@@ -23,8 +23,9 @@ use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::schedule::{Rules, Schedule, TARGET_LABEL};
 use holdfast_wire::scheduler::{
-    BACKUPS_PER_TARGET, CREDENTIAL, Job, ScheduleAnswer, ScheduleRequest, Task, TaskStatus,
+    BACKUPS_PER_TARGET, CREDENTIAL, Job, ScheduleAnswer, ScheduleRequest, StandbyStatus, Task, TaskStatus,
 };
+use holdfast_wire::standby::Standby;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ struct Wanted<'a> {
     task: Task,
     rules: Rules,
     target: Option<String>,
+    /// What else a run depends on.
+    source: &'a str,
 }
 
 impl Wanted<'_> {
@@ -52,24 +55,25 @@ impl Wanted<'_> {
     /// Everything whose change calls for a run at once.
     fn setting(&self, machine: &Cluster) -> String {
         match self.target.as_ref().and_then(|name| machine.schedules.targets().get(name)) {
-            Some(target) => format!("{} {:08x}", self.rules, crc32(&codec::encode(target))),
+            Some(target) => format!("{} {:08x}{}", self.rules, crc32(&codec::encode(target)), self.source),
             None => self.rules.to_string(),
         }
     }
 }
 
-/// The tasks of a volume in use.
-fn tasks(entry: &VolumeEntryRow) -> impl Iterator<Item = Wanted<'_>> {
-    let Schedule { snapshots, backups } =
-        Schedule::of(&entry.labels).ok().filter(|_| !entry.deleting).unwrap_or_default();
+/// The tasks in the schedule of a volume in use. That of a standby waits for its promotion.
+fn tasks<'a>(machine: &Cluster, entry: &'a VolumeEntryRow) -> impl Iterator<Item = Wanted<'a>> + use<'a> {
+    let is_active = !entry.deleting && !machine.schedules.standbys().contains_key(&entry.record.id);
+    let Schedule { snapshots, backups } = Schedule::of(&entry.labels).ok().filter(|_| is_active).unwrap_or_default();
     let (id, name) = (entry.record.id, entry.record.name.as_str());
-    let snapshots = snapshots.map(|rules| Wanted { id, name, task: Task::Snapshot, rules, target: None });
+    let snapshots = snapshots.map(|rules| Wanted { id, name, task: Task::Snapshot, rules, target: None, source: "" });
     snapshots.into_iter().chain(backups.map(|(rules, target)| Wanted {
         id,
         name,
         task: Task::Backup,
         rules,
         target: Some(target),
+        source: "",
     }))
 }
 
@@ -80,6 +84,20 @@ fn of_target(row: &TargetTaskRow) -> Option<Wanted<'_>> {
         task: row.task,
         rules: row.rules.parse().ok()?,
         target: Some(row.target.clone()),
+        source: "",
+    })
+}
+
+/// The task of a standby, unless it is stopped or deleted.
+fn follower(machine: &Cluster, id: VolumeId) -> Option<Wanted<'_>> {
+    let following = &machine.schedules.standbys().get(&id).filter(|standby| !standby.is_stopped)?.following;
+    Some(Wanted {
+        id,
+        name: &machine.volumes.get(&id)?.record.name,
+        task: Task::Follow,
+        rules: following.rules().ok()?,
+        target: Some(following.target.clone()),
+        source: &following.source,
     })
 }
 
@@ -87,15 +105,22 @@ fn target_tasks(machine: &Cluster) -> impl Iterator<Item = Wanted<'_>> {
     machine.schedules.target_tasks().values().filter_map(of_target)
 }
 
+fn scheduled_tasks(machine: &Cluster) -> impl Iterator<Item = Wanted<'_>> {
+    target_tasks(machine).chain(machine.volumes.values().flat_map(|entry| tasks(machine, entry)))
+}
+
 fn all_tasks(machine: &Cluster) -> impl Iterator<Item = Wanted<'_>> {
-    target_tasks(machine).chain(machine.volumes.values().flat_map(tasks))
+    scheduled_tasks(machine).chain(machine.schedules.standbys().keys().filter_map(|id| follower(machine, *id)))
 }
 
 fn task_of(machine: &Cluster, key: (VolumeId, Task)) -> Option<Wanted<'_>> {
     if key.1.is_targets() {
         return of_target(machine.schedules.target_tasks().get(&key.0)?);
     }
-    tasks(machine.volumes.get(&key.0)?).find(|wanted| wanted.key() == key)
+    if key.1 == Task::Follow {
+        return follower(machine, key.0);
+    }
+    tasks(machine, machine.volumes.get(&key.0)?).find(|wanted| wanted.key() == key)
 }
 
 fn is_purged(machine: &Cluster, volume: VolumeId) -> bool {
@@ -168,7 +193,11 @@ pub(super) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u
         ScheduleRequest::SetTargetTask { name, task, rules } => {
             Some(ScheduleCommand::SetTargetTask { name: name.clone(), task: *task, rules: rules.clone() })
         }
+        ScheduleRequest::ChangeStandby { volume, change } => {
+            Some(ScheduleCommand::ChangeStandby { volume: *volume, change: change.clone() })
+        }
         ScheduleRequest::List { .. }
+        | ScheduleRequest::Standbys { .. }
         | ScheduleRequest::TargetTasks
         | ScheduleRequest::Targets
         | ScheduleRequest::Jobs
@@ -181,8 +210,13 @@ pub(super) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u
 pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> Response {
     Response::Schedules(match request {
         ScheduleRequest::List { after } => {
-            let later = machine.volumes.range(*after..).filter(|(id, row)| *id > after && tasks(row).next().is_some());
-            ScheduleAnswer::Tasks(statuses(machine, later.take(BATCH_MAX).flat_map(|(_, row)| tasks(row)), now))
+            let later =
+                machine.volumes.range(*after..).filter(|(id, row)| *id > after && tasks(machine, row).next().is_some());
+            ScheduleAnswer::Tasks(statuses(
+                machine,
+                later.take(BATCH_MAX).flat_map(|(_, row)| tasks(machine, row)),
+                now,
+            ))
         }
         ScheduleRequest::TargetTasks => ScheduleAnswer::Tasks(statuses(machine, target_tasks(machine), now)),
         ScheduleRequest::Targets => ScheduleAnswer::Targets(machine.schedules.targets().clone()),
@@ -196,7 +230,11 @@ pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> 
             ScheduleAnswer::Purged(purged)
         }
         ScheduleRequest::Repositories => ScheduleAnswer::Repositories(machine.schedules.repositories().clone()),
+        ScheduleRequest::Standbys { after } => {
+            ScheduleAnswer::Standbys(standby_statuses(machine, *after, now).take(BATCH_MAX).collect())
+        }
         ScheduleRequest::SetTarget { .. }
+        | ScheduleRequest::ChangeStandby { .. }
         | ScheduleRequest::SetRepository { .. }
         | ScheduleRequest::SetTargetTask { .. }
         | ScheduleRequest::Finish { .. }
@@ -206,9 +244,26 @@ pub(super) fn answer(machine: &Cluster, request: &ScheduleRequest, now: Now) -> 
     })
 }
 
-/// The state of all tasks.
+/// The state of all tasks but those of standbys.
 pub(super) fn all_statuses(machine: &Cluster, now: Now) -> Vec<TaskStatus> {
-    statuses(machine, all_tasks(machine), now)
+    statuses(machine, scheduled_tasks(machine), now)
+}
+
+/// The state of the standbys after an id.
+pub(super) fn standby_statuses(machine: &Cluster, after: VolumeId, now: Now) -> impl Iterator<Item = StandbyStatus> {
+    let status = move |(id, standby): (&VolumeId, &Standby)| {
+        let taken = standby_rules::point_of(machine, standby).map(|(point, _)| point.taken);
+        Some(StandbyStatus {
+            volume: *id,
+            name: snapshots::record(machine, *id)?.name,
+            is_deleted: !machine.volumes.contains_key(id),
+            standby: standby.clone(),
+            has_point: taken.is_some(),
+            lag_ms: runs::wall_ms_since(taken.unwrap_or(standby.since), now.1),
+            task: statuses(machine, follower(machine, *id).into_iter(), now).pop(),
+        })
+    };
+    machine.schedules.standbys().range(after..).filter(move |(id, _)| **id > after).filter_map(status)
 }
 
 fn statuses<'a>(machine: &Cluster, tasks: impl Iterator<Item = Wanted<'a>>, now: Now) -> Vec<TaskStatus> {
@@ -280,7 +335,17 @@ impl Cluster {
             ScheduleCommand::SetTargetTask { name, task, rules } => {
                 self.schedules.set_target_task(txn, context.index, (name, *task), rules.as_deref())?;
             }
+            ScheduleCommand::ChangeStandby { volume, change } => {
+                return standbys::apply(self, txn, context, (*volume, change));
+            }
             ScheduleCommand::SetTarget { name, target } => {
+                let reads_it =
+                    |wanted: &Wanted<'_>| wanted.task == Task::Follow && wanted.target.as_ref() == Some(name);
+                if let Some(standby) = all_tasks(self).find(reads_it).filter(|_| target.is_none()) {
+                    let reason =
+                        format!("the standby {:?} follows this target; promote or delete it first", standby.name);
+                    return Err(Fail::Refused(MetadataError::Invalid { reason }));
+                }
                 let names_it = |row: &&VolumeEntryRow| !row.deleting && row.labels.get(TARGET_LABEL) == Some(name);
                 if let Some(user) = self.volumes.values().find(names_it).filter(|_| target.is_none()) {
                     let reason =

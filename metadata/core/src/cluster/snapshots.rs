@@ -6,8 +6,8 @@
 //! ```
 //! Invariant: a family's members are its pending and listed snapshots, and its volumes that are not being purged.
 
-use super::Cluster;
 use super::deltas::Change;
+use super::{Cluster, standby_rules};
 use crate::command::SnapshotCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -33,6 +33,7 @@ pub(super) fn apply(
         SnapshotCommand::Settle { snapshot, used } => settle(cluster, txn, context, *snapshot, *used),
         SnapshotCommand::Delete { snapshot } => {
             if let Some(found) = cluster.families.listed(*snapshot) {
+                standby_rules::may_delete(cluster, found)?;
                 require_unmounted(cluster, *snapshot, found.full_name())?;
                 remove(cluster, txn, context, *snapshot);
             }
@@ -48,11 +49,12 @@ pub(super) fn apply(
     Ok(Response::Done)
 }
 
-/// Removes the volumes that are being purged from their families.
+/// Removes the volumes that are being purged from their families, and from the standbys.
 pub(super) fn follow_purges(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>) {
     let purged = cluster.volumes.values().filter(|row| row.deleting).map(|row| (row.record.family(), row.record.id));
     for (family, volume) in purged.collect::<Vec<_>>() {
         leave(cluster, txn, context, family, volume);
+        cluster.schedules.remove_standby(txn, volume);
     }
 }
 
@@ -89,6 +91,7 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
         open: record.open,
         labels: new.labels.clone(),
     };
+    standby_rules::may_take(cluster, &snapshot)?;
     require_free(cluster, &snapshot)?;
     if cluster.families.snapshots().len() >= SNAPSHOTS_MAX {
         return Err(invalid(format!("a cluster has at most {SNAPSHOTS_MAX} snapshots; delete some")));
@@ -150,22 +153,35 @@ fn roll_back(
     (id, nonce): (VolumeId, u128),
     labels_version: u64,
 ) -> Applied<()> {
-    let (snapshot, mut family) = listed(cluster, id)?;
+    let (snapshot, family) = listed(cluster, id)?;
     if cluster.families.has_nonce(family.id, nonce) {
         return Ok(());
     }
+    standby_rules::may_roll_back(cluster, &snapshot)?;
+    start_again(cluster, txn, context, id, Some((nonce, labels_version)))
+}
+
+/// Rolls a snapshot's volume back to it. A request of a user has a nonce, and the version of the labels that it saw.
+pub(super) fn start_again(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    id: VolumeId,
+    request: Option<(u128, u64)>,
+) -> Applied<()> {
+    let ((snapshot, mut family), (nonce, labels_version)) = (listed(cluster, id)?, request.unzip());
     let name = snapshot.full_name();
     let mut entry = in_use(cluster, snapshot.source).cloned().map_err(|_| {
         invalid(format!("the volume of snapshot {name:?} was deleted; make a new one with `volume create NEW --from`"))
     })?;
     require_unmounted(cluster, snapshot.source, entry.record.name.clone())?;
-    if entry.labels_version != labels_version {
+    if labels_version.is_some_and(|seen| entry.labels_version != seen) {
         return Err(invalid("the volume was changed during the request; nothing was rolled back".into()));
     }
     family.branch_from(id, snapshot.source).map_err(full)?;
     entry.labels_version += 1;
     cluster.put_volume(txn, entry);
-    publish(cluster, txn, context, family, Some(nonce));
+    publish(cluster, txn, context, family, nonce);
     Ok(())
 }
 
@@ -203,7 +219,7 @@ fn listed(cluster: &Cluster, id: VolumeId) -> Applied<(Snapshot, Family)> {
     found.ok_or_else(|| Fail::Refused(MetadataError::NoSnapshot { name: format!("of id {}", id.0) }))
 }
 
-fn in_use(cluster: &Cluster, volume: VolumeId) -> Applied<&VolumeEntryRow> {
+pub(super) fn in_use(cluster: &Cluster, volume: VolumeId) -> Applied<&VolumeEntryRow> {
     let row = cluster.volumes.get(&volume).filter(|row| !row.deleting);
     row.ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: format!("of id {}", volume.0) }))
 }
@@ -217,7 +233,7 @@ fn require_free(cluster: &Cluster, snapshot: &Snapshot) -> Applied<()> {
     }
 }
 
-fn require_unmounted(cluster: &Cluster, id: VolumeId, name: String) -> Applied<()> {
+pub(super) fn require_unmounted(cluster: &Cluster, id: VolumeId, name: String) -> Applied<()> {
     match cluster.live.values().filter(|row| row.grant.volume == id).count() as u32 {
         0 => Ok(()),
         sessions => Err(Fail::Refused(MetadataError::Busy { name, sessions })),

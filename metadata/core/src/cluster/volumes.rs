@@ -1,6 +1,6 @@
 //! Shard 0's volume records: names, limits, and the labels set by management tools.
 
-use super::Cluster;
+use super::{Cluster, standbys};
 use crate::command::Purge;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -160,7 +160,7 @@ impl Cluster {
     pub(super) fn delete_volume(
         &mut self,
         txn: &mut Txn<'_>,
-        context: &Context<'_>,
+        context: &mut Context<'_>,
         (name, seen): (&str, Option<(VolumeId, u64)>),
         clock_ms: Option<u64>,
     ) -> Applied<Response> {
@@ -173,11 +173,12 @@ impl Cluster {
         if seen.is_some_and(|(_, version)| row.labels_version != version) {
             return Ok(Response::VolumeFacts(vec![facts(row)]));
         }
+        let entry = row.clone();
+        standbys::fence_follower(self, txn, context, id);
         let sessions = self.live.values().filter(|row| row.grant.volume == id).count() as u32;
         if sessions > 0 {
             return Err(Fail::Refused(MetadataError::Busy { name: name.into(), sessions }));
         }
-        let entry = row.clone();
         match clock_ms.filter(|_| self.is_retained(&entry)) {
             Some(clock_ms) => {
                 self.volumes.remove(&id);

@@ -64,6 +64,8 @@ codes! {
     BackupFailed "backup_failed" Warning "The latest changes may be in no sound backup.";
     BackupOverdue "backup_overdue" Warning "The latest changes may be in no sound backup.";
     BackupRepositoryMissing "backup_repository_missing" Degraded "No backup reaches this target, and its earlier backups may be lost.";
+    StandbyFailed "standby_failed" Warning "A promotion would lack the source's latest changes.";
+    StandbyBehind "standby_behind" Warning "A promotion would lack the source's latest changes.";
     CertificateExpiring "certificate_expiring" Warning "Once it has expired, the other servers refuse its new connections.";
     CaRotationUnfinished "ca_rotation_unfinished" Notice "Certificates of the old authority are still accepted.";
     MixedBuilds "mixed_builds" Notice "None.";

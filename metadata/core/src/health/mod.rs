@@ -12,6 +12,7 @@ mod observation;
 mod schedules;
 mod servers;
 mod space;
+mod standbys;
 mod storage;
 
 pub use certificates::{Expiry, expiries};
@@ -43,6 +44,7 @@ pub fn assess(seen: &Observation) -> Vec<Finding> {
     findings.extend(storage::findings(seen));
     findings.extend(space::findings(seen));
     findings.extend(schedules::findings(seen));
+    findings.extend(standbys::findings(seen));
     findings.extend(certificates::findings(seen));
     merge(Vec::new(), findings)
 }

@@ -9,7 +9,7 @@ use holdfast_wire::evidence::DiskFaults;
 use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PoolSpace;
-use holdfast_wire::scheduler::TaskStatus;
+use holdfast_wire::scheduler::{StandbyStatus, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The authorities and the age, and each server's last report on its certificate.
@@ -54,6 +54,8 @@ pub struct Observation {
     pub certificates: Option<Certificates>,
     /// The scheduled tasks.
     pub tasks: Vec<TaskStatus>,
+    /// The standbys that are not deleted.
+    pub standbys: Vec<StandbyStatus>,
     /// The credential of this leader's scheduler, if that has work.
     pub scheduler: Option<CredentialId>,
 }
@@ -80,6 +82,7 @@ impl Observation {
             level: Level::V1,
             certificates: None,
             tasks: Vec::new(),
+            standbys: Vec::new(),
             scheduler: None,
         }
     }

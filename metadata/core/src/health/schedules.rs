@@ -26,13 +26,14 @@ fn of_target(status: &TaskStatus) -> Option<Finding> {
 fn of_task(status: &TaskStatus, can_sign: bool) -> Option<Finding> {
     let target = status.target.as_deref().unwrap_or_default();
     let (subject, task) = match status.task {
-        Task::Snapshot | Task::Backup => (volume_subject(&status.name), status.task.to_string()),
+        Task::Snapshot | Task::Backup | Task::Follow => (volume_subject(&status.name), status.task.to_string()),
         Task::Verification => (format!("backup target {target}"), status.task.to_string()),
         Task::MetadataBackup => (format!("the metadata to target {target}"), Task::Backup.to_string()),
     };
     let (failed, overdue) = match status.task {
         Task::Snapshot => (Code::SnapshotFailed, Code::SnapshotOverdue),
         Task::Backup | Task::Verification | Task::MetadataBackup => (Code::BackupFailed, Code::BackupOverdue),
+        Task::Follow => (Code::StandbyFailed, Code::StandbyBehind),
     };
     let last = match status.last_success {
         Some(_) => format!("the last one is {} old", readable::seconds(status.age_ms / 1000)),

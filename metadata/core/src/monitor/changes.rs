@@ -17,6 +17,7 @@ use holdfast_wire::namespace::Limits;
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::{self, ScheduleRequest};
 use holdfast_wire::snapshot::SnapshotRequest;
+use holdfast_wire::standby::StandbyChange;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -117,6 +118,14 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
                     cluster.schedules.target_tasks().values().find(|row| row.target == *name && row.task == *task);
                 set.map(|row| &row.rules) == rules.as_ref()
             }
+            ScheduleRequest::ChangeStandby { volume, change } => {
+                match (change, cluster.schedules.standbys().get(volume)) {
+                    (StandbyChange::Follow { following, .. }, now) => {
+                        now.is_some_and(|now| now.following == *following)
+                    }
+                    (_, now) => now.is_none(),
+                }
+            }
             _ => true,
         },
         Request::Snapshot(request) => is_snapshot_in_effect(request, cluster),
@@ -152,7 +161,7 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
             ("schedule_set", volume_of(volume)?, format!("now has snapshots {snapshots} and backups {backups}"))
         }
         Request::Snapshot(request) => of_snapshot(request, cluster)?,
-        Request::Schedule(request) => of_target(request)?,
+        Request::Schedule(request) => of_schedules(request, cluster)?,
         Request::LabelVolume { volume, .. } => ("volume_labelled", volume_of(volume)?, "has new labels".into()),
         Request::CreateReplicated { name, limits, replicas, .. } => (
             "volume_created",
@@ -229,7 +238,7 @@ fn is_snapshot_in_effect(request: &SnapshotRequest, cluster: &Cluster) -> bool {
     }
 }
 
-fn of_target(request: &ScheduleRequest) -> Option<(&'static str, String, String)> {
+fn of_schedules(request: &ScheduleRequest, cluster: &Cluster) -> Option<(&'static str, String, String)> {
     match request {
         ScheduleRequest::SetTarget { name, target } => {
             let what = target.as_ref().map_or_else(|| "was removed".into(), |target| format!("is now {}", target.url));
@@ -238,6 +247,18 @@ fn of_target(request: &ScheduleRequest) -> Option<(&'static str, String, String)
         ScheduleRequest::SetTargetTask { name, task, rules } => {
             let what = format!("now has {task}s {}", rules.as_deref().unwrap_or("none"));
             Some(("schedule_set", format!("backup target {name}"), what))
+        }
+        ScheduleRequest::ChangeStandby { volume, change } => {
+            let subject = volume_subject(&cluster.volumes.get(volume)?.record.name);
+            match change {
+                StandbyChange::Follow { following, .. } => {
+                    Some(("standby_set", subject, format!("now follows {} at {}", following.source, following.target)))
+                }
+                StandbyChange::Promote { .. } if cluster.schedules.standbys().contains_key(volume) => {
+                    Some(("standby_promoted", subject, "was promoted".into()))
+                }
+                _ => None,
+            }
         }
         _ => None,
     }

@@ -38,6 +38,7 @@ use crate::tables::applied::{self, AppliedRow};
 use crate::tables::cluster::{self as rows, NodeRow, ServerRow, SettingsRow, VolumeEntryRow};
 use crate::tables::deleted::{self, DeletedRow};
 use crate::tables::members::{self, MembersRow};
+use crate::tables::schedule;
 use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
 use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, VolumeRow};
@@ -55,6 +56,7 @@ use holdfast_wire::inventory::KnownFamilies;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::namespace::VolumeRecord;
+use holdfast_wire::standby::Standby;
 use leap::Leap;
 use namespace::{Decided, Namespace};
 use std::collections::{BTreeMap, BTreeSet};
@@ -354,7 +356,7 @@ impl Restoration {
         newest: Option<&ClusterMap>,
         plan: &Plan,
     ) -> Result<(), RestoreError> {
-        let version = self.at[0].index.0.into();
+        let version = MapVersion(self.at[0].index.0);
         let mut batch = self.own_rows(ShardId::CLUSTER);
         let written = [
             applied::APPLIED,
@@ -368,6 +370,7 @@ impl Restoration {
             deleted::DELETED,
             snapshot::TREE,
             snapshot::SNAPSHOT,
+            schedule::STANDBY,
             // Left out: the views that these rows belong to are replaced.
             rows::LAST_WRITABLE,
         ];
@@ -400,6 +403,12 @@ impl Restoration {
             return Err(RestoreError::Unknown(self.outcome.unknown.clone()));
         }
         self.volumes(survey, &machine, plan, &mut batch);
+        // A standby may have been promoted and written since the backup, so only the operator may let it follow again.
+        for (id, standby) in machine.schedules.standbys().iter().filter(|(id, _)| !self.decided.purged.contains(id)) {
+            let stopped =
+                Standby { number: version.0, turn: 0, is_applying: false, is_stopped: true, ..standby.clone() };
+            batch.put(schedule::standby(*id), stopped.encode());
+        }
         for (id, row) in servers(&machine, plan) {
             batch.put(rows::server(id), row.encode());
         }

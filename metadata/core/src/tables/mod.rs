@@ -61,6 +61,7 @@
 //! | 0x34 | 0 | – | [`credential::UptimeRow`] |
 //! | 0x44 | 0 | volume, task | [`schedule::ProgressRow`] |
 //! | 0x45 | 0 | name | [`holdfast_wire::scheduler::Target`] |
+//! | 0x4d | 0 | volume | [`holdfast_wire::standby::Standby`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;

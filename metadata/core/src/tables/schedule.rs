@@ -3,12 +3,15 @@
 use super::{Key, Row};
 use holdfast_types::{Timestamp, VolumeId};
 use holdfast_wire::scheduler::{Run, Target, Task};
+use holdfast_wire::standby::Standby;
 use serde::{Deserialize, Serialize};
 
 /// The progress of each volume's tasks.
 pub(crate) const PROGRESS: u8 = 0x44;
 /// The backup targets.
 pub(crate) const TARGET: u8 = 0x45;
+/// The standbys. Feature level 3.
+pub(crate) const STANDBY: u8 = 0x4d;
 /// The tasks of targets. Feature level 3.
 pub(crate) const TARGET_TASK: u8 = 0x4e;
 /// The repository that each target remembers. Feature level 3.
@@ -42,6 +45,8 @@ impl Row for ProgressRow {}
 
 impl Row for Target {}
 
+impl Row for Standby {}
+
 /// The id of the repository that a target's first run found or started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RepositoryRow(pub(crate) String);
@@ -63,6 +68,11 @@ impl Row for TargetTaskRow {}
 /// Key of a target's task.
 pub(crate) fn target_task(id: VolumeId) -> Vec<u8> {
     Key::of(TARGET_TASK).number(id.0).done()
+}
+
+/// Key of a standby.
+pub(crate) fn standby(volume: VolumeId) -> Vec<u8> {
+    Key::of(STANDBY).number(volume.0).done()
 }
 
 /// Key of a task's progress.

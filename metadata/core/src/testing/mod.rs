@@ -47,6 +47,7 @@ mod slow;
 mod snapshots;
 mod sources;
 mod staging;
+mod standbys;
 mod storage;
 mod targets;
 mod views;

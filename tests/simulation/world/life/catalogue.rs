@@ -50,7 +50,10 @@ catalogue! {
         others: [Seal]
     }
     kind_of_schedule(ScheduleRequest) {
-        issued: [List Targets SetTarget Jobs Finish Purged Forget Repositories SetRepository TargetTasks SetTargetTask]
+        issued: [
+            List Targets SetTarget Jobs Finish Purged Forget Repositories SetRepository TargetTasks SetTargetTask
+            Standbys ChangeStandby
+        ]
         others: []
     }
 }

@@ -227,7 +227,7 @@ async fn take(hands: &mut Hands, volume: &Member) -> Result<bool, String> {
     Ok(snapshot.map(|snapshot| hands.album().add(snapshot)).is_some())
 }
 
-async fn ask_schedules(hands: &mut Hands, request: ScheduleRequest) -> Result<Response, String> {
+pub(super) async fn ask_schedules(hands: &mut Hands, request: ScheduleRequest) -> Result<Response, String> {
     hands.command(Request::Schedule(Box::new(request))).await
 }
 
@@ -244,7 +244,7 @@ async fn schedule(hands: &mut Hands, volume: &Member) -> Result<(), String> {
 }
 
 /// Sends a request of the scheduler. Returns `None` if this term has no scheduler yet.
-async fn ask_as_scheduler(hands: &mut Hands, request: ScheduleRequest) -> Result<Option<Response>, String> {
+pub(super) async fn ask_as_scheduler(hands: &mut Hands, request: ScheduleRequest) -> Result<Option<Response>, String> {
     match hands.ask(ShardId::CLUSTER, Request::Schedule(Box::new(request))).await {
         Ok(response) => Ok(Some(response)),
         Err(MetadataError::Denied { .. }) => Ok(None),

@@ -11,7 +11,7 @@
 use super::{Failure, Outcome, PROGRESS_WITHIN, SLICE, judged};
 use crate::Sim;
 use crate::faults::Mix;
-use crate::life::{ending, human, pool, restore, volumes};
+use crate::life::{ending, human, pool, restore, standby, volumes};
 use crate::setup::Setup;
 use crate::snapshots::hands::Hands;
 use crate::snapshots::plan;
@@ -82,6 +82,7 @@ impl Sim {
             self.complete(ending::verify_all)?;
         }
         self.complete(volumes::use_schedule)?;
+        self.complete(standby::use_standby)?;
         self.complete(ending::write_everywhere)?;
         self.complete(ending::empty_all)?;
         self.until_gone(Self::stored_leftover)?;

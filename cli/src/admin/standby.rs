@@ -1,0 +1,207 @@
+//! `holdfast admin standby`: creates, lists and promotes volumes that follow the backups of others.
+
+use super::clock::date;
+use super::common::{LEADER_TIMEOUT, ask_map, print_table, unexpected_response};
+use super::confirm::Prompt;
+use super::output::Output;
+use super::schedule::{describe, require_target};
+use crate::args::{NewStandby, StandbyCommand};
+use anyhow::{Context, Result, bail, ensure};
+use holdfast_backup::{BackupId, VolumeKey, keep_contents};
+use holdfast_client::{Cluster, RequestError, Schedules};
+use holdfast_config::Span;
+use holdfast_types::{ShardId, escape, readable};
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::{MetadataError, Response, create_volume};
+use holdfast_wire::namespace::Labels;
+use holdfast_wire::scheduler::StandbyStatus;
+use holdfast_wire::standby::Following;
+use serde::Serialize;
+use serde_json::json;
+use std::time::Duration;
+
+const EVERY_SECONDS_DEFAULT: u64 = 10;
+const LAG_SECONDS_MAX_DEFAULT: u64 = 3600;
+/// The time between two looks of `standby wait`.
+const POLL: Duration = Duration::from_millis(200);
+
+/// A standby in JSON, documented in docs/monitoring.md. Fields may only be added.
+#[derive(Serialize)]
+pub struct StandbyReport {
+    volume: String,
+    target: String,
+    source: String,
+    /// These three describe the last complete point.
+    source_id: Option<String>,
+    backup: Option<String>,
+    taken_at: Option<String>,
+    lag_seconds: u64,
+    max_lag_seconds: u64,
+    /// `starting`, `following`, `behind`, `failed` or `stopped`.
+    state: &'static str,
+    error: Option<String>,
+}
+
+impl StandbyReport {
+    fn new(status: &StandbyStatus) -> Self {
+        let (following, point) = (&status.standby.following, status.point());
+        let state = match point {
+            _ if status.standby.is_stopped => "stopped",
+            _ if status.error().is_some() => "failed",
+            None => "starting",
+            Some(_) if status.is_behind() => "behind",
+            Some(_) => "following",
+        };
+        Self {
+            volume: status.name.clone(),
+            target: following.target.clone(),
+            source: following.source.clone(),
+            source_id: point.map(|point| VolumeKey { cluster: point.source.0, id: point.source.1 }.to_string()),
+            backup: point.map(|point| BackupId(point.backup).to_string()),
+            taken_at: point.map(|point| date(point.taken)),
+            lag_seconds: status.lag_ms / 1000,
+            max_lag_seconds: following.lag_seconds_max,
+            state,
+            error: status.error().map(str::to_owned),
+        }
+    }
+
+    /// Its line in the status.
+    pub fn line(&self) -> String {
+        format!("  {}  lag {}  {}", escape::name(&self.volume), readable::seconds(self.lag_seconds), self.state)
+    }
+
+    fn row(self) -> [String; 7] {
+        let state = self.error.map_or_else(|| self.state.into(), |error| format!("{}: {error}", self.state));
+        let [backup, taken] = [self.backup, self.taken_at].map(|cell| cell.unwrap_or_else(|| "-".into()));
+        [self.volume, self.source, self.target, backup, taken, readable::seconds(self.lag_seconds), state]
+    }
+}
+
+/// The value of `standby list --json`.
+pub async fn list(cluster: &Cluster, timeout: Duration) -> Result<Vec<StandbyReport>> {
+    let all = Schedules::of(cluster, timeout).standbys().await?;
+    Ok(all.iter().filter(|status| !status.is_deleted).map(StandbyReport::new).collect())
+}
+
+/// Runs a standby subcommand.
+pub async fn run(cluster: &Cluster, command: StandbyCommand, prompt: Prompt, output: Output) -> Result<()> {
+    match command {
+        StandbyCommand::Create(new) => create(cluster, &new, prompt, output).await,
+        StandbyCommand::List => {
+            let reports = list(cluster, LEADER_TIMEOUT).await?;
+            if output.json {
+                return output.print(&reports, "");
+            }
+            let head = ["VOLUME", "SOURCE", "TARGET", "BACKUP", "TAKEN", "LAG", "STATE"].map(str::to_owned);
+            print_table(&std::iter::once(head).chain(reports.into_iter().map(StandbyReport::row)).collect::<Vec<_>>())
+        }
+        StandbyCommand::Wait { name } => wait(cluster, &name, output).await,
+        StandbyCommand::Promote { name } => promote(cluster, &name, prompt, output).await,
+    }
+}
+
+async fn find(cluster: &Cluster, name: &str) -> Result<Option<StandbyStatus>> {
+    Ok(Schedules::of(cluster, LEADER_TIMEOUT).standby(describe(cluster, name).await?.record.id).await?)
+}
+
+async fn get(cluster: &Cluster, name: &str) -> Result<StandbyStatus> {
+    find(cluster, name).await?.with_context(|| format!("{name:?} is not a standby; see `holdfast admin standby list`"))
+}
+
+/// The given settings, and otherwise the old ones.
+fn settings(new: &NewStandby, old: Option<&Following>) -> Result<Following> {
+    let seconds = |given: Option<Span>| given.map(|span| span.0.as_secs());
+    let following = Following {
+        target: new.from.clone(),
+        source: new.source.as_ref().or(old.map(|old| &old.source)).unwrap_or(&new.name).clone(),
+        every_seconds: seconds(new.every).or(old.map(|old| old.every_seconds)).unwrap_or(EVERY_SECONDS_DEFAULT),
+        lag_seconds_max: seconds(new.max_lag).or(old.map(|old| old.lag_seconds_max)).unwrap_or(LAG_SECONDS_MAX_DEFAULT),
+    };
+    following.check().map_err(anyhow::Error::msg)?;
+    Ok(following)
+}
+
+/// Creates an empty volume. Returns false if the name is taken.
+async fn create_empty(cluster: &Cluster, new: &NewStandby) -> Result<bool> {
+    let request = create_volume(new.name.clone(), Default::default(), Labels::new(), new.replicas);
+    match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await {
+        Ok(Response::Volume(_)) => Ok(true),
+        Ok(other) => unexpected_response(&other),
+        Err(RequestError::Refused(MetadataError::VolumeExists { .. })) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Output) -> Result<()> {
+    let (schedules, name) = (Schedules::of(cluster, LEADER_TIMEOUT), &new.name);
+    settings(new, None)?;
+    ask_map(cluster).await?.level().require(Level::V3, "a standby")?;
+    require_target(schedules, &new.from).await?;
+    let is_new = !new.replace && create_empty(cluster, new).await?;
+    // First, because a promotion after this makes the request fail.
+    let facts = describe(cluster, name).await?;
+    let old = schedules.standby(facts.record.id).await?;
+    if old.is_none() && !is_new {
+        ensure!(new.replace, "a volume {name:?} exists. Choose another name, or pass --replace to make it the standby");
+        prompt.ask(&format!(
+            "This replaces the files of {name:?} with its source's. A snapshot keeps the present ones."
+        ))?;
+    }
+    let following = settings(new, old.as_ref().map(|old| &old.standby.following))?;
+    schedules.follow(facts.record.id, facts.labels_version, following).await?;
+    let status = get(cluster, name).await?;
+    let kept = if is_new { None } else { keep_contents(cluster, &status).await?.map(|kept| kept.full_name()) };
+    let report = StandbyReport::new(&status);
+    let (source, target) = (escape::name(&report.source), escape::name(&report.target));
+    let mut text = format!("volume {} is a standby of {source} at {target}", escape::name(name));
+    if let Some(kept) = &kept {
+        text += &format!("; the snapshot {} keeps its former files until you delete it", escape::name(kept));
+    }
+    let mut value = json!(report);
+    value["kept_snapshot"] = json!(kept);
+    output.print(&value, text)
+}
+
+/// Waits for the end of a run that begins after now.
+async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
+    let (mut before, mut ends_left) = (None, 1);
+    loop {
+        let status = get(cluster, name).await?;
+        let task = status.task.as_ref().with_context(|| format!("{name:?} is stopped; see `holdfast admin status`"))?;
+        match before.replace((task.last_success, task.failures)) {
+            None => ends_left += u32::from(task.next_ms.is_none()),
+            Some((success, failures)) => {
+                ends_left -= u32::from(task.last_success != success || task.failures > failures)
+            }
+        }
+        if ends_left == 0 {
+            if let Some(error) = status.error() {
+                bail!("{name:?} cannot follow its source: {error}");
+            }
+            let point = status.point().with_context(|| format!("{name:?} holds no complete backup"))?;
+            let (backup, taken) = (BackupId(point.backup), date(point.taken));
+            let text = format!("standby {} holds backup {backup} from {taken}", escape::name(name));
+            return output.print(&StandbyReport::new(&status), text);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn promote(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
+    let (mut point, shown) = (None, escape::name(name));
+    if let Some(status) = find(cluster, name).await? {
+        if let Some(point) = status.point() {
+            let (taken, lag) = (date(point.taken), readable::seconds(status.lag_ms / 1000));
+            prompt.ask(&format!("This makes {name:?} writable as its source was at {taken}, {lag} ago."))?;
+            keep_contents(cluster, &status).await?;
+        }
+        point = Schedules::of(cluster, LEADER_TIMEOUT).promote(&status).await?;
+    }
+    let (backup, taken) = point.map(|point| (BackupId(point.backup).to_string(), date(point.taken))).unzip();
+    let text = match backup.as_ref().zip(taken.as_ref()) {
+        Some((backup, taken)) => format!("promoted volume {shown} with backup {backup} from {taken}"),
+        None => format!("volume {shown} is not a standby, or no longer one; it can be written"),
+    };
+    output.print(&json!({ "volume": name, "backup": backup, "taken_at": taken }), text)
+}

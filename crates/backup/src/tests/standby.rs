@@ -1,0 +1,285 @@
+//! A tree that follows the backups of a changing volume.
+
+use super::model::{ROOT, Volume, name, noise};
+use super::world::{Process, World};
+use crate::Control;
+use crate::error::{Error, Result};
+use crate::format::{BackupId, Entry, Folder};
+use crate::reader::Reader;
+use crate::standby::{Decoder, Inventory, apply};
+use crate::volume::{Answer, Editor, Sink, ready};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use holdfast_client::ClientError;
+use holdfast_types::prng::Prng;
+use holdfast_types::{FileName, InodeId, Timestamp};
+use holdfast_wire::namespace::NewNode;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+
+/// The time that a change gives an inode.
+const NOW: Timestamp = Timestamp { seconds: 77, nanos: 0 };
+
+/// A volume with the rules and the side effects of a file system, whose writer is killed after some calls.
+struct Mounted {
+    volume: Mutex<Volume>,
+    calls_max: u64,
+    calls: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl Mounted {
+    fn call<'a, T: Send + 'a>(&self, work: impl FnOnce(&mut Volume) -> T) -> Answer<'a, T> {
+        match self.calls.fetch_add(1, SeqCst) < self.calls_max {
+            true => ready(work(&mut self.volume.lock().unwrap())),
+            false => std::future::ready(Err(ClientError::TimedOut.into())).boxed(),
+        }
+    }
+}
+
+fn add_name(volume: &mut Volume, parent: InodeId, name: FileName, inode: InodeId) {
+    assert!(volume.child(parent, &name).is_none(), "the name is taken");
+    assert!(!volume.is_below(parent, inode), "a directory is moved below itself");
+    volume.add_name(parent, name, inode);
+    volume.change(parent).mtime = NOW;
+}
+
+fn create(volume: &mut Volume, parent: InodeId, name: FileName, node: NewNode) -> InodeId {
+    assert!(volume.child(parent, &name).is_none(), "the name is taken");
+    let takes_policy = matches!(node, NewNode::File | NewNode::Directory);
+    let (directory, inode) = (volume.change(parent).clone(), volume.add(parent, name, node));
+    (volume.change(inode).xattrs, volume.change(inode).open) =
+        (directory.xattrs, directory.open.filter(|_| takes_policy));
+    volume.change(parent).mtime = NOW;
+    inode
+}
+
+impl Sink for Mounted {
+    fn root(&self) -> InodeId {
+        ROOT
+    }
+
+    fn make<'a>(&'a self, parent: InodeId, name: &'a FileName, entry: &'a Entry) -> Answer<'a, InodeId> {
+        self.call(|volume| create(volume, parent, name.clone(), entry.node.clone()))
+    }
+
+    fn write(&self, inode: InodeId, offset: u64, data: Bytes) -> Answer<'_, ()> {
+        self.bytes.fetch_add(data.len() as u64, SeqCst);
+        self.call(|volume| {
+            volume.change(inode).write(offset, &data);
+            volume.change(inode).mtime = NOW;
+        })
+    }
+
+    fn close(&self, _: InodeId, _: Option<u64>) -> Answer<'_, ()> {
+        self.call(|_| ())
+    }
+
+    fn set_xattr(&self, inode: InodeId, name: Bytes, value: Bytes) -> Answer<'_, ()> {
+        self.call(|volume| _ = volume.change(inode).xattrs.insert(name, value))
+    }
+
+    fn finish<'a>(&'a self, inode: InodeId, entry: &'a Entry, atime: Timestamp) -> Answer<'a, ()> {
+        self.call(|volume| {
+            let node = volume.change(inode);
+            (node.owner.0, node.atime, node.mtime, node.open) =
+                (entry.mode, atime, entry.mtime, entry.open.or(node.open));
+        })
+    }
+
+    fn link(&self, inode: InodeId, parent: InodeId, name: FileName) -> Answer<'_, ()> {
+        self.call(|volume| {
+            assert!(volume.is_linkable(inode), "it is a directory, or has lost its last name");
+            add_name(volume, parent, name, inode);
+        })
+    }
+}
+
+impl Editor for Mounted {
+    fn open(&self, _: InodeId) -> Answer<'_, ()> {
+        self.call(|_| ())
+    }
+
+    fn truncate(&self, inode: InodeId, size: u64) -> Answer<'_, ()> {
+        self.call(|volume| {
+            volume.change(inode).truncate(size);
+            volume.change(inode).mtime = NOW;
+        })
+    }
+
+    fn punch(&self, inode: InodeId, range: Range<u64>) -> Answer<'_, ()> {
+        self.call(|volume| {
+            volume.change(inode).blocks.retain(|block, _| !range.contains(&(block * 4096)));
+            volume.change(inode).mtime = NOW;
+        })
+    }
+
+    fn make_directory(&self, parent: InodeId, name: FileName) -> Answer<'_, InodeId> {
+        self.call(|volume| create(volume, parent, name, NewNode::Directory))
+    }
+
+    fn rename(&self, from: (InodeId, FileName), to: (InodeId, FileName)) -> Answer<'_, ()> {
+        self.call(|volume| {
+            let inode = volume.remove_name(from.0, &from.1);
+            volume.change(from.0).mtime = NOW;
+            add_name(volume, to.0, to.1, inode);
+        })
+    }
+
+    fn remove(&self, parent: InodeId, name: FileName, is_directory: bool) -> Answer<'_, ()> {
+        self.call(|volume| {
+            let inode = volume.remove_name(parent, &name);
+            assert_eq!(volume.contents_of(inode).len(), 1, "the directory is not empty");
+            assert_eq!(volume.touch(inode).node == NewNode::Directory, is_directory);
+            volume.change(parent).mtime = NOW;
+        })
+    }
+
+    fn reset<'a>(&'a self, inode: InodeId, entry: &'a Entry, may_have_policy: bool) -> Answer<'a, ()> {
+        self.call(|volume| {
+            let node = volume.change(inode);
+            (node.owner.1, node.owner.2, node.open) = (entry.uid, entry.gid, node.open.filter(|_| !may_have_policy));
+            node.xattrs.clear();
+        })
+    }
+}
+
+/// A standby's volume, and its stored inventory if that is known to describe it.
+#[derive(Clone)]
+struct Follower {
+    volume: Volume,
+    inventory: Option<Vec<u8>>,
+    turns: u64,
+}
+
+impl Follower {
+    fn new(volume: Volume) -> Self {
+        Self { volume, inventory: None, turns: 0 }
+    }
+
+    /// Returns the calls that it has made, and the bytes that it has written.
+    async fn apply(&mut self, process: &Process, id: BackupId, calls_max: u64) -> Result<(u64, u64)> {
+        let (reader, control) = (Reader::open(&process.bucket).await?, Control::default());
+        let inventory = match self.inventory.take() {
+            Some(bytes) => {
+                let mut decoder = Decoder::default();
+                assert!(bytes.chunks(1000).all(|piece| decoder.feed(piece)));
+                decoder.finish().unwrap()
+            }
+            None => Inventory::survey(Arc::new(self.volume.clone()), reader.keys(), &control).await?,
+        };
+        let (volume, calls, bytes) = (Mutex::new(self.volume.clone()), AtomicU64::new(0), AtomicU64::new(0));
+        let (mounted, manifest) =
+            (Arc::new(Mounted { volume, calls_max, calls, bytes }), process.bucket.manifest(id).await?);
+        self.turns += 1;
+        let spare = name(&format!("spare-{}", self.turns));
+        let rows =
+            apply(&reader, &manifest, (Arc::clone(&mounted) as Arc<dyn Editor>, &inventory), &spare, &control).await;
+        self.volume = mounted.volume.lock().unwrap().clone();
+        self.inventory = Some(rows?.encode().flatten().collect());
+        Ok((mounted.calls.load(SeqCst), mounted.bytes.load(SeqCst)))
+    }
+
+    async fn follow(&mut self, process: &Process, source: &Volume) -> (u64, u64) {
+        let id = process.back_up(source).await.unwrap().backup.id;
+        let cost = self.apply(process, id, u64::MAX).await.unwrap();
+        assert!(self.volume.contents() == source.contents());
+        cost
+    }
+}
+
+fn change(volume: &mut Volume, prng: &mut Prng) {
+    for _ in 0..prng.between(1, 25) {
+        if prng.chance(1, 2) { volume.mutate(prng) } else { volume.rearrange(prng) }
+    }
+}
+
+#[tokio::test]
+async fn each_point_equals_its_source_through_kills_prunes_and_replacements() {
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1000 } else { 20 };
+    let mut kills = 0;
+    for seed in 0..seeds {
+        let (process, mut prng) = (World::new(1 << 20).open().await, Prng::new(seed));
+        let (mut source, mut own) = (Volume::new(), Volume::new());
+        change(&mut own, &mut prng);
+        let mut follower = Follower::new(own);
+        for round in 0..12 {
+            if prng.chance(1, 12) {
+                // Its inode numbers mean other files.
+                process.prune(&process.ids().await).await.unwrap();
+                source = Volume::new();
+            }
+            change(&mut source, &mut prng);
+            let (older, id) = (process.ids().await, process.back_up(&source).await.unwrap().backup.id);
+            if prng.chance(1, 2) {
+                process.prune(&older).await.unwrap();
+            }
+            let (point, calls_max) = (follower.clone(), if prng.chance(1, 3) { prng.below(30) } else { u64::MAX });
+            match follower.apply(&process, id, calls_max).await {
+                Ok(_) => assert!(follower.volume.contents() == source.contents(), "seed {seed}, round {round}"),
+                Err(error) => {
+                    assert!(matches!(error, Error::File { .. }) && calls_max < u64::MAX, "seed {seed}: {error}");
+                    kills += 1;
+                    if prng.chance(1, 2) {
+                        follower = point;
+                    }
+                }
+            }
+        }
+        follower.follow(&process, &source).await;
+    }
+    assert!(kills > seeds);
+}
+
+#[tokio::test]
+async fn a_backup_costs_what_has_changed_even_if_its_base_is_pruned() {
+    let (process, mut source) = (World::new(1 << 20).open().await, Volume::new());
+    let [left, right] = ["left", "right"].map(|text| source.add(ROOT, name(text), NewNode::Directory));
+    for number in 0..50 {
+        let file = source.add([left, right][number % 2], name(&format!("{}", number / 2)), NewNode::File);
+        source.change(file).write(0, &noise(number as u64, 5000));
+    }
+    let table = source.file("table", &noise(99, 3 << 20));
+    let mut follower = Follower::new(Volume::new());
+    follower.follow(&process, &source).await;
+    assert_eq!(follower.follow(&process, &source).await, (0, 0));
+
+    for (text, inode) in [("left", right), ("right", left), ("renamed", table)] {
+        source.add_name(ROOT, name(text), inode);
+    }
+    source.remove_name(ROOT, &name("table"));
+    for segment in 0..3 {
+        source.change(table).write((segment << 20) + 8192, &noise(segment, 8192));
+    }
+    let (older, id) = (process.ids().await, process.back_up(&source).await.unwrap().backup.id);
+    process.prune(&older).await.unwrap();
+    let before = process.bucket.traffic().received;
+    let (calls, bytes) = follower.apply(&process, id, u64::MAX).await.unwrap();
+    assert!(follower.volume.contents() == source.contents());
+    let received = process.bucket.traffic().received - before;
+    assert!(calls < 20 && bytes == 3 * 8192 && received < 100_000, "{calls} calls, {bytes} and {received} bytes");
+
+    follower.inventory = None;
+    assert_eq!(follower.follow(&process, &source).await, (0, 0), "a survey finds all of it");
+}
+
+#[tokio::test]
+async fn a_backup_that_lacks_data_is_never_applied() {
+    let (world, mut source) = (World::new(1 << 20), Volume::new());
+    let (process, file) = (world.open().await, source.file("file", &noise(1, 3 << 20)));
+    let id = process.back_up(&source).await.unwrap().backup.id;
+    let packs =
+        Vec::from_iter(world.objects().keys().filter(|path| path.starts_with(&Folder::Packs.path(""))).cloned());
+    assert!(packs.len() > 1);
+    for pack in packs {
+        let damaged = world.fork();
+        damaged.objects().remove(&pack);
+        let result = Follower::new(Volume::new()).apply(&damaged.open().await, id, u64::MAX).await;
+        assert!(matches!(result, Err(Error::Damaged(_))), "{pack}");
+    }
+    source.change(file).write(0, b"new");
+    source.change(file).is_damaged = true;
+    let partial = process.back_up(&source).await.unwrap().backup.id;
+    assert!(matches!(Follower::new(Volume::new()).apply(&process, partial, u64::MAX).await, Err(Error::Damaged(_))));
+}

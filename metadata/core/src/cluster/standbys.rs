@@ -1,0 +1,176 @@
+//! Applies the changes of standbys.
+//!
+//! Invariant: a volume stops being a standby only in the command that rolls it back to its point.
+
+use super::standby_rules::{invalid, is_turn, point_of, require_point};
+use super::{Cluster, snapshots};
+use crate::error::Applied;
+use crate::machine::Context;
+use crate::txn::Txn;
+use holdfast_types::{SessionId, VolumeId};
+use holdfast_wire::metadata::Response;
+use holdfast_wire::namespace::Limits;
+use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::scheduler::ScheduleAnswer;
+use holdfast_wire::snapshot::Snapshot;
+use holdfast_wire::standby::{Following, Point, Standby, StandbyChange, Turn, turn_of};
+
+/// An interrupted turn is undone by a rollback only while the volume's history has fewer branches than this. Later
+/// the follower compares the volume with the backup instead, which leaves the other branches to promotions and users.
+const UNDO_DEPTH_MAX: usize = 256;
+
+/// Applies a change.
+pub(super) fn apply(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &mut Context<'_>,
+    (volume, change): (VolumeId, &StandbyChange),
+) -> Applied<Response> {
+    let name = snapshots::in_use(cluster, volume)?.record.name.clone();
+    let standby = cluster.schedules.standbys().get(&volume).cloned();
+    let meant = |number: &u64| standby.clone().filter(|standby| standby.number == *number);
+    let halted = || invalid(format!("{name:?} no longer follows its source"));
+    match change {
+        StandbyChange::Follow { labels_version, following } => {
+            follow(cluster, txn, context, (volume, *labels_version), following)?;
+        }
+        StandbyChange::Stop { number } => {
+            if let Some(standby) = meant(number) {
+                require_point(cluster, &standby, &name)?;
+                cluster.schedules.put_standby(txn, volume, Standby { is_stopped: true, ..standby });
+                fence_follower(cluster, txn, context, volume);
+            }
+        }
+        StandbyChange::Promote { number } => {
+            let point = meant(number).map(|standby| promote(cluster, txn, context, (volume, &name), &standby));
+            return Ok(Response::Schedules(ScheduleAnswer::Promoted(point.transpose()?)));
+        }
+        StandbyChange::Fence => fence_follower(cluster, txn, context, volume),
+        StandbyChange::Begin { number } => {
+            let standby = meant(number).filter(|standby| !standby.is_stopped).ok_or_else(halted)?;
+            let turn = begin(cluster, txn, context, (volume, &name), standby)?;
+            return Ok(Response::Schedules(ScheduleAnswer::Turn(turn)));
+        }
+        StandbyChange::Reach(point) => {
+            if standby.as_ref().is_some_and(|standby| standby.point.as_ref() == Some(point)) {
+                return Ok(Response::Done);
+            }
+            let standby = standby.clone().filter(|standby| is_turn(standby, point.turn)).ok_or_else(halted)?;
+            let is_own = |found: &Snapshot| found.source == volume && turn_of(found) == Some(point.turn);
+            if !cluster.families.listed(point.snapshot).is_some_and(is_own) {
+                return Err(invalid(format!("the new point of {name:?} has no snapshot")));
+            }
+            let reached = Standby { is_applying: false, point: Some(point.clone()), ..standby };
+            cluster.schedules.put_standby(txn, volume, reached);
+        }
+    }
+    Ok(Response::Done)
+}
+
+fn follow(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    (volume, labels_version): (VolumeId, u64),
+    following: &Following,
+) -> Applied<()> {
+    let entry = snapshots::in_use(cluster, volume)?;
+    let (name, open) = (entry.record.name.clone(), entry.record.open);
+    if entry.labels_version != labels_version {
+        return Err(invalid("the volume was changed during the request; try again".into()));
+    }
+    if !cluster.schedules.targets().contains_key(&following.target) {
+        let target = &following.target;
+        return Err(invalid(format!(
+            "there is no backup target {target:?}; see `holdfast admin schedule target list`"
+        )));
+    }
+    let following = following.clone();
+    let standby = match cluster.schedules.standbys().get(&volume).cloned() {
+        Some(old) if old.following.source != following.source && point_of(cluster, &old).is_some() => {
+            return Err(invalid(format!(
+                "{name:?} holds a backup of {:?}, which another source would overwrite. Use another name, or promote it \
+                 and then pass --replace",
+                old.following.source
+            )));
+        }
+        // The follower of the old source can neither begin nor end a turn.
+        Some(old) if old.following.source != following.source => {
+            Standby { following, number: context.index.0, is_applying: false, is_stopped: false, point: None, ..old }
+        }
+        Some(old) => Standby { following, is_stopped: false, ..old },
+        None => {
+            snapshots::require_unmounted(cluster, volume, name)?;
+            // The source may hold more than these limits allow.
+            set_settings(cluster, txn, volume, (Limits::default(), open));
+            let (number, since) = (context.index.0, context.stamp);
+            Standby { following, number, since, turn: 0, is_applying: false, is_stopped: false, point: None }
+        }
+    };
+    cluster.schedules.put_standby(txn, volume, standby);
+    Ok(())
+}
+
+fn begin(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &mut Context<'_>,
+    (volume, name): (VolumeId, &str),
+    standby: Standby,
+) -> Applied<Turn> {
+    snapshots::require_unmounted(cluster, volume, name.into())?;
+    let mut base = None;
+    if let Some((point, snapshot)) = point_of(cluster, &standby)
+        && let Some(family) = cluster.families.get(snapshot.family)
+        && let Some(layer) = family.layer(point.snapshot)
+    {
+        if !standby.is_applying && family.layer(volume) == Some(layer.next()) {
+            base = Some(point.clone());
+        } else if family.ancestry(layer).depth() < UNDO_DEPTH_MAX {
+            base = Some(point.clone());
+            snapshots::start_again(cluster, txn, context, point.snapshot, None)?;
+        }
+    }
+    // A killed follower may have been reading the inventory.
+    fence_follower(cluster, txn, context, volume);
+    let number = context.index.0;
+    cluster.schedules.put_standby(txn, volume, Standby { turn: number, is_applying: true, ..standby });
+    Ok(Turn { number, base: base.filter(|point| cluster.families.listed(point.inventory.0).is_some()) })
+}
+
+fn promote(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    (volume, name): (VolumeId, &str),
+    standby: &Standby,
+) -> Applied<Point> {
+    if !standby.is_stopped {
+        return Err(invalid(format!("{name:?} was told to follow again meanwhile; it was not promoted")));
+    }
+    let point = require_point(cluster, standby, name)?;
+    snapshots::start_again(cluster, txn, context, point.snapshot, None)?;
+    let ((limits, open), own) = (point.settings, cluster.volumes[&volume].record.limits());
+    set_settings(cluster, txn, volume, (if own == Limits::default() { limits } else { own }, open));
+    cluster.schedules.remove_standby(txn, volume);
+    Ok(point)
+}
+
+fn set_settings(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId, (limits, open): (Limits, OpenPolicy)) {
+    let mut entry = cluster.volumes[&volume].clone();
+    let record = &mut entry.record;
+    if (record.limits(), record.open) != (limits, open) {
+        (record.bytes_max, record.inodes_max, record.open) = (limits.bytes, limits.inodes, open);
+        record.limits_version += 1;
+        cluster.put_volume(txn, entry);
+    }
+}
+
+/// Fences the sessions on a standby and on its inventory. Does nothing to another volume.
+pub(super) fn fence_follower(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, volume: VolumeId) {
+    let Some(standby) = cluster.schedules.standbys().get(&volume) else { return };
+    let inventory = standby.point.as_ref().map(|point| point.inventory.0);
+    let own = cluster.live.iter().filter(|(_, row)| row.grant.volume == volume || Some(row.grant.volume) == inventory);
+    let sessions: Vec<SessionId> = own.map(|(session, _)| *session).collect();
+    cluster.fence(txn, context, &sessions);
+}

@@ -1,0 +1,43 @@
+//! Findings about standbys. Each has at most one: a failure explains its lag.
+
+use super::code::Code;
+use super::observation::Observation;
+use holdfast_types::readable;
+use holdfast_wire::health::{Finding, volume_subject};
+use holdfast_wire::scheduler::StandbyStatus;
+
+pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
+    seen.standbys.iter().filter_map(|status| of_standby(status, seen.certificates.is_some())).collect()
+}
+
+fn of_standby(status: &StandbyStatus, can_sign: bool) -> Option<Finding> {
+    let (subject, lag) = (volume_subject(&status.name), readable::seconds(status.lag_ms / 1000));
+    let state = match status.point() {
+        Some(_) => format!("is {lag} behind its source"),
+        None => format!("holds no complete backup after {lag}"),
+    };
+    let (code, summary, action) = match status.error() {
+        _ if status.standby.is_stopped => (
+            Code::StandbyFailed,
+            format!("the standby {subject} was stopped by a promotion or a metadata restore, and {state}"),
+            "Run `holdfast admin standby promote`, or let it follow again with `holdfast admin standby create`",
+        ),
+        Some(error) => (
+            Code::StandbyFailed,
+            format!("the standby {subject} cannot follow, and {state}: {error}"),
+            "Remove the cause. The cluster tries again by itself; see: holdfast admin standby list",
+        ),
+        None if !status.is_behind() => return None,
+        None => (
+            Code::StandbyBehind,
+            format!("the standby {subject} {state}"),
+            match can_sign {
+                true => "Check that the source still makes backups. If they are rarer than --max-lag, raise that.",
+                false => {
+                    "The follower needs a certificate. Give the metadata servers the signing key: holdfast admin ca import"
+                }
+            },
+        ),
+    };
+    Some(code.finding(subject, summary, action))
+}

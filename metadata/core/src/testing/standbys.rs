@@ -1,0 +1,176 @@
+//! Who may use a standby, and what its turns and its promotion leave.
+
+use super::levels::formed_with;
+use super::snapshots::{admin, ask, finish, mount, new_snapshot, unmount};
+use super::{World, envelope, name, restore};
+use crate::api::Caller;
+use crate::cluster::scheduling::scheduler;
+use holdfast_types::{InodeId, InstanceGeneration, SessionId, ShardId, VolumeId};
+use holdfast_wire::build::Build;
+use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
+use holdfast_wire::namespace::{NewNode, Query, VolumeRecord};
+use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, StandbyStatus, Target};
+use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
+use holdfast_wire::standby::{Following, Point, StandbyChange, TURN_LABEL, Turn};
+
+const MAIN: VolumeId = VolumeId(1);
+
+fn refuses<T: std::fmt::Debug>(result: Result<T, MetadataError>, text: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(text), "{error}");
+}
+
+fn follower(world: &World) -> Caller {
+    Caller::Issued(scheduler(&world.core(world.leader(ShardId::CLUSTER).unwrap()).cluster).unwrap())
+}
+
+fn change(world: &mut World, change: StandbyChange) -> Result<Response, MetadataError> {
+    let from = if change.is_schedulers() { follower(world) } else { Caller::Admin };
+    let request = Request::Schedule(Box::new(ScheduleRequest::ChangeStandby { volume: MAIN, change }));
+    world.call_as(from, envelope(ShardId::CLUSTER, SessionId::NONE, request)).result
+}
+
+fn follow(world: &mut World, source: &str, labels_version: u64) -> Result<Response, MetadataError> {
+    let target = Some(Target { url: "/backups".into(), ..Target::default() });
+    admin(world, Request::Schedule(Box::new(ScheduleRequest::SetTarget { name: "disk".into(), target }))).unwrap();
+    let following = Following { target: "disk".into(), source: source.into(), every_seconds: 1, lag_seconds_max: 9 };
+    let result = change(world, StandbyChange::Follow { labels_version, following });
+    world.run(100);
+    result
+}
+
+fn status(world: &mut World) -> Option<StandbyStatus> {
+    match admin(world, Request::Schedule(Box::new(ScheduleRequest::Standbys { after: VolumeId(0) }))) {
+        Ok(Response::Schedules(ScheduleAnswer::Standbys(mut all))) => all.pop(),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn begin(world: &mut World) -> Result<Turn, MetadataError> {
+    let number = status(world).unwrap().standby.number;
+    let Response::Schedules(ScheduleAnswer::Turn(turn)) = change(world, StandbyChange::Begin { number })? else {
+        panic!()
+    };
+    Ok(turn)
+}
+
+fn open(
+    world: &mut World,
+    from: Caller,
+    turn: u64,
+    read_only: bool,
+) -> Result<(SessionId, VolumeRecord), MetadataError> {
+    let client = ClientRecord { instance_generation: InstanceGeneration(turn), ..ClientRecord::default() };
+    let request = Request::OpenSession { volume: "main".into(), client, read_only, nonce: u128::from(world.requests) };
+    let opened = world.call_as(from, envelope(ShardId::CLUSTER, SessionId::NONE, request)).result?;
+    let Response::SessionOpened { session, volume, .. } = opened else { panic!("{opened:?}") };
+    Ok((session, volume))
+}
+
+/// Creates a file as the follower, and leaves its session open.
+fn write(world: &mut World, turn: u64, file: &str) -> SessionId {
+    let from = follower(world);
+    let (session, volume) = open(world, from, turn, false).unwrap();
+    let attach = Request::Attach { volume, client: ClientRecord::default(), read_only: false };
+    world.call_as(from, envelope(ShardId::VOLUMES, session, attach)).result.unwrap();
+    let create = world.mutation(session, super::create(InodeId::ROOT, file, NewNode::File, false));
+    world.call_as(from, create).result.unwrap();
+    session
+}
+
+fn take(world: &mut World, turn: Option<u64>) -> Result<Snapshot, MetadataError> {
+    let mut new = new_snapshot(world, MAIN, &format!("s{}", world.requests));
+    new.labels.extend(turn.map(|turn| (TURN_LABEL.into(), turn.to_string())));
+    finish(world, &new, None)
+}
+
+/// A whole turn, which creates a file.
+fn reach(world: &mut World, file: &str) -> Point {
+    let turn = begin(world).unwrap().number;
+    write(world, turn, file);
+    change(world, StandbyChange::Fence).unwrap();
+    world.run(100);
+    let (snapshot, (source, order, taken, settings)) = (take(world, Some(turn)).unwrap(), Default::default());
+    let inventory = (snapshot.id, snapshot.full_name());
+    let point = Point { turn, snapshot: snapshot.id, inventory, backup: 1, source, order, taken, settings };
+    change(world, StandbyChange::Reach(point.clone())).unwrap();
+    point
+}
+
+fn standby() -> World {
+    let mut world = World::formed(3, 3);
+    follow(&mut world, "db", 0).unwrap();
+    world
+}
+
+#[test]
+fn only_the_current_turn_writes_a_standby_and_readers_get_its_point() {
+    let mut world = standby();
+    take(&mut world, None).expect("it still has its own contents");
+    refuses(open(&mut world, Caller::Client, 0, true), "no complete backup");
+    let point = reach(&mut world, "first");
+    let (turn, scheduler) = (begin(&mut world).unwrap(), follower(&world));
+    assert_eq!(turn.base.as_ref(), Some(&point));
+    for (from, turn) in [(Caller::Client, turn.number), (Caller::Admin, turn.number), (scheduler, point.turn)] {
+        refuses(open(&mut world, from, turn, false), "is a standby");
+    }
+    assert_eq!(open(&mut world, Caller::Client, 0, true).unwrap().1.id, point.snapshot);
+    refuses(take(&mut world, None), "is a standby");
+    refuses(take(&mut world, Some(point.turn)), "is a standby");
+    refuses(ask(&mut world, SnapshotRequest::Delete { snapshot: point.snapshot }), "last point");
+    let rollback = SnapshotRequest::Rollback { snapshot: point.snapshot, labels_version: 0, nonce: 5 };
+    refuses(ask(&mut world, rollback), "is a standby");
+    refuses(follow(&mut world, "other", 0), "would overwrite");
+    world.check();
+}
+
+#[test]
+fn a_promotion_gives_the_last_point_whatever_the_follower_has_done_since() {
+    let mut world = standby();
+    let number = status(&mut world).unwrap().standby.number;
+    refuses(change(&mut world, StandbyChange::Stop { number }), "no complete backup");
+    reach(&mut world, "first");
+    let killed = begin(&mut world).unwrap().number;
+    write(&mut world, killed, "killed");
+    assert!(matches!(begin(&mut world), Err(MetadataError::Busy { .. })));
+    change(&mut world, StandbyChange::Fence).unwrap();
+    let point = reach(&mut world, "second");
+    let turn = begin(&mut world).unwrap().number;
+    write(&mut world, turn, "unfinished");
+
+    refuses(change(&mut world, StandbyChange::Promote { number }), "not promoted");
+    change(&mut world, StandbyChange::Stop { number }).unwrap();
+    let scheduler = follower(&world);
+    refuses(open(&mut world, scheduler, turn, false), "is a standby");
+    refuses(begin(&mut world), "no longer follows");
+    refuses(change(&mut world, StandbyChange::Reach(Point { turn, ..point.clone() })), "no longer follows");
+    let promoted = |point| Ok(Response::Schedules(ScheduleAnswer::Promoted(point)));
+    assert_eq!(change(&mut world, StandbyChange::Promote { number }), promoted(Some(point)));
+
+    let (session, _) = mount(&mut world, "main");
+    world.create(session, InodeId::ROOT, "own", NewNode::File);
+    for late in [StandbyChange::Fence, StandbyChange::Stop { number }] {
+        change(&mut world, late).unwrap();
+    }
+    assert_eq!(change(&mut world, StandbyChange::Promote { number }), promoted(None));
+    let exists = |file| world.query(session, Query::Lookup { parent: InodeId::ROOT, name: name(file) }).is_ok();
+    assert_eq!(["first", "killed", "second", "unfinished", "own"].map(exists), [true, false, true, false, true]);
+    assert!(matches!(follow(&mut world, "db", 2), Err(MetadataError::Busy { .. })));
+    unmount(&mut world, session);
+    refuses(follow(&mut world, "db", 0), "was changed");
+    world.check();
+}
+
+#[test]
+fn a_metadata_restore_stops_a_standby_which_may_have_been_promoted_since() {
+    let mut world = standby();
+    reach(&mut world, "first");
+    let mut world = restore::restored(&restore::backup(&world, 1), &restore::plan(), &world);
+    let stopped = status(&mut world).unwrap();
+    assert!(stopped.standby.is_stopped && stopped.task.is_none() && stopped.standby.turn == 0, "{stopped:?}");
+}
+
+#[test]
+fn there_is_no_standby_below_level_3() {
+    refuses(follow(&mut formed_with(Build::RELEASE_0_2), "db", 0), "level 3");
+}
