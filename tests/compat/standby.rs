@@ -27,6 +27,7 @@ pub(crate) fn check(fixtures: &mut Fixtures) {
         StandbyChange::Reach(point.clone()),
     ];
     fixtures.check("standby.changes", &changes.map(|change| ScheduleRequest::ChangeStandby { volume, change }));
+    fixtures.check("standby.cancel", &StandbyChange::Cancel { number: 14 });
     fixtures.check("standby.list", &(ScheduleRequest::Standbys { after: volume }, Task::Follow));
     let point = Some(point);
     let standby = Standby {

@@ -98,6 +98,7 @@ pub async fn run(cluster: &Cluster, command: StandbyCommand, prompt: Prompt, out
         }
         StandbyCommand::Wait { name } => wait(cluster, &name, output).await,
         StandbyCommand::Promote { name } => promote(cluster, &name, prompt, output).await,
+        StandbyCommand::Cancel { name } => cancel(cluster, &name, output).await,
     }
 }
 
@@ -186,6 +187,14 @@ async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
         }
         tokio::time::sleep(POLL).await;
     }
+}
+
+async fn cancel(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
+    if let Some(status) = find(cluster, name).await? {
+        Schedules::of(cluster, LEADER_TIMEOUT).cancel(&status).await?;
+    }
+    let text = format!("volume {} is not a standby, or no longer one; it can be written", escape::name(name));
+    output.print(&json!({ "volume": name }), text)
 }
 
 async fn promote(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {

@@ -24,6 +24,11 @@ pub enum StandbyCommand {
         /// The standby.
         name: String,
     },
+    /// Make a standby an ordinary volume with the files that it has, if it has not begun to apply a backup.
+    Cancel {
+        /// The standby.
+        name: String,
+    },
 }
 
 /// The arguments of `holdfast admin standby create`.

@@ -6,8 +6,10 @@ use crate::format::Trail;
 use crate::inode::{self, Unread};
 use crate::volume::Source;
 use crate::walk::{Found, Walk, unreadable};
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_client::ClientError;
 use holdfast_wire::namespace::FileKind;
 use std::sync::Arc;
 
@@ -21,14 +23,26 @@ enum Step {
 
 type Steps = Box<dyn Iterator<Item = Step> + Send>;
 
+/// What becomes of a segment that is damaged in the volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum IfDamaged {
+    Fail,
+    /// It has no bytes, and so equals no segment of a backup.
+    Empty,
+}
+
 /// Reads all that a walk finds, in the order of records.
-pub fn changes(source: Arc<dyn Source>, walk: Walk) -> BoxStream<'static, Result<(Change, Trail)>> {
+pub fn changes(
+    source: Arc<dyn Source>,
+    walk: Walk,
+    if_damaged: IfDamaged,
+) -> BoxStream<'static, Result<(Change, Trail)>> {
     walk.into_stream()
         .map_ok(move |found| describe(Arc::clone(&source), found).boxed())
         .try_buffered(READS)
         .map_ok(|steps: Steps| stream::iter(steps).map(Ok::<Step, Error>))
         .try_flatten()
-        .map_ok(|step| perform(step).boxed())
+        .map_ok(move |step| perform(step, if_damaged).boxed())
         .try_buffered(READS)
         .boxed()
 }
@@ -59,11 +73,14 @@ async fn steps(source: &dyn Source, found: Found, trail: &Trail) -> Result<Steps
     Ok(Box::new(steps.chain(Vec::from_iter(xattrs))))
 }
 
-async fn perform(step: Step) -> Result<(Change, Trail)> {
+async fn perform(step: Step, if_damaged: IfDamaged) -> Result<(Change, Trail)> {
     match step {
         Step::Ready(change, trail) => Ok((*change, trail)),
         Step::Read((file, index, blocks)) => {
-            let data = file.read(index, blocks).await.map_err(unreadable(&file.trail))?;
+            let data = match file.read(index, blocks).await {
+                Err(FileError::Cluster(ClientError::Damaged)) if if_damaged == IfDamaged::Empty => Bytes::new(),
+                read => read.map_err(unreadable(&file.trail))?,
+            };
             Ok((Change::Segment(index, blocks, data), file.trail.clone()))
         }
     }

@@ -81,12 +81,17 @@ impl Listing {
         (source, own): (&str, VolumeKey),
         (point, has_point): (Option<&Point>, bool),
     ) -> Result<(Option<&Backup>, Option<String>)> {
+        let last_sequence = |volume| self.of(volume).map(|backup| backup.sequence).max();
         let followed = match point {
             Some(point) => VolumeKey { cluster: point.source.0, id: point.source.1 },
             None => {
-                let backups = self.backups.iter().filter(|backup| backup.origin.key() != own).cloned().collect();
+                // After a failover, the other site's earlier backups lack what was written here.
+                let own_last = last_sequence(own);
+                let is_later = |backup: &&Backup| backup.origin.key() != own && Some(backup.sequence) >= own_last;
+                let backups = self.backups.iter().filter(is_later).cloned().collect();
                 let found = Self { backups, ..Self::default() }.volume(source, &Live::new())?;
-                found.ok_or_else(|| Error::NoBackup(format!("of another volume {source:?}")))?
+                let since = if own_last.is_some() { " since the last backup of this one" } else { "" };
+                found.ok_or_else(|| Error::NoBackup(format!("of another volume {source:?}{since}")))?
             }
         };
         // A backup of an old snapshot may be made at any time, so the order is that of the snapshots.
@@ -96,10 +101,15 @@ impl Listing {
         let next = newer().filter(|backup| !backup.is_partial()).max_by_key(order);
         let reached = next.as_ref().map(order).or(held);
         let partial = newer().rfind(|backup| Some(backup.origin.snapshot) > reached);
+        let followed_last = last_sequence(followed);
         let successor = self.backups.iter().rfind(|backup| {
             let (origin, key) = (&backup.origin, backup.origin.key());
-            let is_namesake = origin.volume == source && key.cluster == followed.cluster;
-            is_namesake && key != followed && key != own && Some(origin.snapshot) > reached
+            // The snapshots of two clusters have no common order.
+            let is_later = match key.cluster == followed.cluster {
+                true => Some(origin.snapshot) > reached,
+                false => Some(backup.sequence) > followed_last,
+            };
+            origin.volume == source && key != followed && key != own && is_later
         });
         let trouble = match (partial, successor) {
             (Some(backup), _) => Some(format!("backup {} is partial, because its volume has damaged files", backup.id)),
@@ -196,6 +206,21 @@ mod tests {
         assert_eq!(next(&[of(2, 1, 1, 10), replaced.clone()], Some(&point)), Some((None, true)));
         assert_eq!(next(&[of(2, 1, 1, 10), replaced], None), None);
         assert_eq!(next(&[], Some(&point)), Some((None, true)));
+        let elsewhere = Backup { sequence: 1, ..of(7, 3, 1, 2) };
+        assert_eq!(next(&[of(2, 1, 1, 10), elsewhere], Some(&point)), Some((None, true)));
+    }
+
+    #[test]
+    fn a_volume_that_becomes_a_standby_waits_for_a_backup_that_is_later_than_its_own() {
+        let of = |id, cluster| Backup { sequence: id, ..backup(id, "db", cluster, 1) };
+        let next = |backups: &[Backup]| {
+            let listing = Listing { backups: backups.into(), ..Listing::default() };
+            let chosen = listing.to_follow(("db", of(0, 2).origin.key()), (None, false));
+            chosen.ok().and_then(|(next, _)| Some(next?.sequence))
+        };
+        assert_eq!(next(&[of(1, 1), of(2, 2)]), None);
+        assert_eq!(next(&[of(1, 1), of(2, 2), of(3, 1)]), Some(3));
+        assert_eq!(next(&[of(1, 1), of(2, 2), of(3, 3)]), Some(3), "the first site was rebuilt");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Copies a tree of files without a repository: a directory into a new volume, or a snapshot's path into a directory.
 
 use crate::builder::{Builder, Change};
-use crate::changes::changes;
+use crate::changes::{IfDamaged, changes};
 use crate::cluster::{Reading, Staging};
 use crate::control::{Control, Phase, Progress};
 use crate::error::Result;
@@ -83,7 +83,7 @@ pub fn extract<'a>(
 }
 
 pub async fn copy(source: Arc<dyn Source>, walk: Walk, sink: Arc<dyn Sink>, control: &Control) -> Result<Copied> {
-    let mut changes = changes(source, walk);
+    let mut changes = changes(source, walk, IfDamaged::Fail);
     let (mut builder, mut copied) = (Builder::new(sink), Copied::default());
     while let Some((change, trail)) = changes.try_next().await? {
         match &change {

@@ -175,10 +175,15 @@ impl Repository {
     ) -> BoxFuture<'a, Result<Option<String>>> {
         async move {
             let (standby, own) = (&status.standby, VolumeKey { cluster: file.cluster, id: status.volume });
-            let mut is_first = true;
+            let (mut is_first, mut damaged, mut damage) = (true, Vec::new(), None);
             loop {
-                let (listing, held) = (self.list().await?, (standby.point.as_ref(), status.has_point));
-                let (next, trouble) = listing.to_follow((&standby.following.source, own), held)?;
+                let (mut listing, held) = (self.list().await?, (standby.point.as_ref(), status.has_point));
+                listing.backups.retain(|backup| !damaged.contains(&backup.id));
+                let chosen = listing.to_follow((&standby.following.source, own), held);
+                if let Some(damage) = damage.take_if(|_| !matches!(chosen, Ok((Some(_), _)))) {
+                    return Err(damage);
+                }
+                let (next, trouble) = chosen?;
                 let Some(id) = next.map(|backup| backup.id) else { return Ok(trouble) };
                 if std::mem::take(&mut is_first) && standby.turn == 0 {
                     keep_contents(cluster, status).await?;
@@ -186,8 +191,12 @@ impl Repository {
                 match self.apply((file, cluster), status, id, control).await {
                     // A newer backup has displaced it meanwhile.
                     Err(Error::NoBackup(_) | Error::Damaged(_)) if !self.bucket.is_complete(id).await? => {}
-                    Err(Error::Damaged(why)) => return Err(Error::Damaged(format!("cannot apply backup {id}: {why}"))),
-                    applied => return applied.map(|()| trouble),
+                    // An older backup may still be newer than the point.
+                    Err(Error::Damaged(why)) => {
+                        damaged.push(id);
+                        damage.get_or_insert(Error::Damaged(format!("cannot apply backup {id}: {why}")));
+                    }
+                    applied => return applied.map(|()| damage.map(|damage| damage.to_string()).or(trouble)),
                 }
             }
         }

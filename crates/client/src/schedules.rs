@@ -121,6 +121,11 @@ impl<'a> Schedules<'a> {
         }
     }
 
+    /// Makes a standby that its follower has not changed an ordinary volume again.
+    pub async fn cancel(self, status: &StandbyStatus) -> Result<(), RequestError> {
+        self.change(status.volume, StandbyChange::Cancel { number: status.standby.number }).await.map(drop)
+    }
+
     /// For the scheduler: fences what earlier turns of a follower have left, and begins a new one.
     pub async fn begin_turn(self, status: &StandbyStatus) -> Result<Turn, RequestError> {
         let begin = || self.change(status.volume, StandbyChange::Begin { number: status.standby.number });

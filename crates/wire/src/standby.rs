@@ -144,6 +144,11 @@ pub enum StandbyChange {
     },
     /// Ends the current turn with a new point. Sent by the scheduler. Answer: `Done`.
     Reach(Point),
+    /// Makes a standby an ordinary volume with the contents that it has. Refused once a turn has begun. Answer: `Done`.
+    Cancel {
+        /// The [`Standby::number`].
+        number: u64,
+    },
 }
 
 impl StandbyChange {

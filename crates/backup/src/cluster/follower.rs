@@ -94,7 +94,10 @@ pub async fn take_turn(
     let inventory = snapshot("standby-inventory").await?;
 
     let session = open().await?;
-    remove_inventory(&session.client, &root, &spare).await.map_err(failed("write", &spare))?;
+    if let Err(error) = remove_inventory(&session.client, &root, &spare).await {
+        session.close().await;
+        return Err(failed("write", &spare)(error));
+    }
     session.commit().await?;
     let origin = &backup.origin;
     let point = Point {

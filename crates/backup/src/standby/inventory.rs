@@ -1,7 +1,7 @@
 //! What a tree of files holds: a backup's records, with the tree's own inode numbers.
 
 use crate::builder::Change;
-use crate::changes::changes;
+use crate::changes::{IfDamaged, changes};
 use crate::control::{Control, Phase, Progress, compute};
 use crate::error::Result;
 use crate::format::{Entry, Keys, Segment};
@@ -136,7 +136,7 @@ impl Inventory {
         let inventory = Self { is_surveyed: true, ..Self::default() };
         let (mut directories, mut current) = (Vec::new(), source.root().inode);
         let mut progress = Progress { phase: Phase::Verify, done: 0, total: 0, inodes: 0 };
-        let mut changes = changes(Arc::clone(&source), Walk::new(source));
+        let mut changes = changes(Arc::clone(&source), Walk::new(source), IfDamaged::Empty);
         while let Some((change, _)) = changes.try_next().await? {
             let parent = directories.last().copied().unwrap_or(current);
             match change {

@@ -265,6 +265,16 @@ async fn a_backup_costs_what_has_changed_even_if_its_base_is_pruned() {
 }
 
 #[tokio::test]
+async fn a_survey_replaces_what_is_damaged_in_the_standby() {
+    let (process, mut source) = (World::new(1 << 20).open().await, Volume::new());
+    let file = source.file("file", &noise(1, 3 << 20));
+    let mut follower = Follower { volume: source.clone(), inventory: None, turns: 0 };
+    follower.volume.touch(file).is_damaged = true;
+    let id = process.back_up(&source).await.unwrap().backup.id;
+    assert_eq!(follower.apply(&process, id, u64::MAX).await.unwrap().1, 1 << 20);
+}
+
+#[tokio::test]
 async fn a_backup_that_lacks_data_is_never_applied() {
     let (world, mut source) = (World::new(1 << 20), Volume::new());
     let (process, file) = (world.open().await, source.file("file", &noise(1, 3 << 20)));

@@ -11,7 +11,7 @@ use holdfast_wire::credential::CredentialId;
 use holdfast_wire::metadata::{ClientRecord, MetadataError};
 use holdfast_wire::scheduler::CREDENTIAL;
 use holdfast_wire::snapshot::Snapshot;
-use holdfast_wire::standby::{Point, Standby, turn_of};
+use holdfast_wire::standby::{FOLLOWER_INSTANCE, Point, Standby, turn_of};
 
 /// A standby's point, if that has its snapshot.
 pub(super) fn point_of<'a>(cluster: &'a Cluster, standby: &'a Standby) -> Option<(&'a Point, &'a Snapshot)> {
@@ -24,7 +24,9 @@ pub(super) fn require_point(cluster: &Cluster, standby: &Standby, name: &str) ->
 }
 
 fn no_point(name: &str) -> Fail {
-    invalid(format!("the standby {name:?} holds no complete backup yet; see `holdfast admin standby list`"))
+    invalid(format!(
+        "the standby {name:?} holds no complete backup yet; see `holdfast admin standby list`, or end it with `holdfast admin standby cancel`"
+    ))
 }
 
 /// The name of what a session gets that asks for `name`: a reader of a standby gets its point.
@@ -35,11 +37,16 @@ pub(super) fn admit(
     read_only: bool,
 ) -> Applied<String> {
     let standby = cluster.volume_named(name).and_then(|record| cluster.schedules.standbys().get(&record.id));
-    let Some(standby) = standby else { return Ok(name.into()) };
+    let is_scheduler = cluster.credentials.named(CREDENTIAL).is_some_and(|(id, _)| id == by);
+    let Some(standby) = standby else {
+        if is_scheduler && client.instance == FOLLOWER_INSTANCE {
+            return Err(invalid(format!("{name:?} no longer follows its source")));
+        }
+        return Ok(name.into());
+    };
     if read_only {
         return point_of(cluster, standby).map(|(_, snapshot)| snapshot.full_name()).ok_or_else(|| no_point(name));
     }
-    let is_scheduler = cluster.credentials.named(CREDENTIAL).is_some_and(|(id, _)| id == by);
     if is_scheduler && is_turn(standby, client.instance_generation.0) {
         return Ok(name.into());
     }

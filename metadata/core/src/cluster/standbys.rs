@@ -1,6 +1,6 @@
 //! Applies the changes of standbys.
 //!
-//! Invariant: a volume stops being a standby only in the command that rolls it back to its point.
+//! Invariant: a volume stops being a standby only before its first turn, or in the command that rolls it back to its point.
 
 use super::standby_rules::{invalid, is_turn, point_of, require_point};
 use super::{Cluster, snapshots};
@@ -45,6 +45,17 @@ pub(super) fn apply(
             let point = meant(number).map(|standby| promote(cluster, txn, context, (volume, &name), &standby));
             return Ok(Response::Schedules(ScheduleAnswer::Promoted(point.transpose()?)));
         }
+        StandbyChange::Cancel { number } => match meant(number) {
+            Some(standby) if standby.turn > 0 => {
+                return Err(invalid(format!(
+                    "the follower has begun to change {name:?}. Promote it once it holds a backup. If it had files, \
+                     `volume create NEW --from {name}@{}` brings them back",
+                    standby.kept_name()
+                )));
+            }
+            Some(_) => cluster.schedules.remove_standby(txn, volume),
+            None => {}
+        },
         StandbyChange::Fence => fence_follower(cluster, txn, context, volume),
         StandbyChange::Begin { number } => {
             let standby = meant(number).filter(|standby| !standby.is_stopped).ok_or_else(halted)?;
@@ -75,7 +86,7 @@ fn follow(
     following: &Following,
 ) -> Applied<()> {
     let entry = snapshots::in_use(cluster, volume)?;
-    let (name, open) = (entry.record.name.clone(), entry.record.open);
+    let name = entry.record.name.clone();
     if entry.labels_version != labels_version {
         return Err(invalid("the volume was changed during the request; try again".into()));
     }
@@ -101,8 +112,6 @@ fn follow(
         Some(old) => Standby { following, is_stopped: false, ..old },
         None => {
             snapshots::require_unmounted(cluster, volume, name)?;
-            // The source may hold more than these limits allow.
-            set_settings(cluster, txn, volume, (Limits::default(), open));
             let (number, since) = (context.index.0, context.stamp);
             Standby { following, number, since, turn: 0, is_applying: false, is_stopped: false, point: None }
         }
@@ -119,6 +128,11 @@ fn begin(
     standby: Standby,
 ) -> Applied<Turn> {
     snapshots::require_unmounted(cluster, volume, name.into())?;
+    if standby.turn == 0 {
+        // The source may hold more than the volume's own limits allow.
+        let open = cluster.volumes[&volume].record.open;
+        set_settings(cluster, txn, volume, (Limits::default(), open));
+    }
     let mut base = None;
     if let Some((point, snapshot)) = point_of(cluster, &standby)
         && let Some(family) = cluster.families.get(snapshot.family)

@@ -257,6 +257,9 @@ fn of_schedules(request: &ScheduleRequest, cluster: &Cluster) -> Option<(&'stati
                 StandbyChange::Promote { .. } if cluster.schedules.standbys().contains_key(volume) => {
                     Some(("standby_promoted", subject, "was promoted".into()))
                 }
+                StandbyChange::Cancel { .. } if cluster.schedules.standbys().contains_key(volume) => {
+                    Some(("standby_set", subject, "is no longer a standby".into()))
+                }
                 _ => None,
             }
         }

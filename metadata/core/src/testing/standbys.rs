@@ -11,7 +11,7 @@ use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{NewNode, Query, VolumeRecord};
 use holdfast_wire::scheduler::{ScheduleAnswer, ScheduleRequest, StandbyStatus, Target};
 use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
-use holdfast_wire::standby::{Following, Point, StandbyChange, TURN_LABEL, Turn};
+use holdfast_wire::standby::{FOLLOWER_INSTANCE, Following, Point, StandbyChange, TURN_LABEL, Turn};
 
 const MAIN: VolumeId = VolumeId(1);
 
@@ -60,7 +60,8 @@ fn open(
     turn: u64,
     read_only: bool,
 ) -> Result<(SessionId, VolumeRecord), MetadataError> {
-    let client = ClientRecord { instance_generation: InstanceGeneration(turn), ..ClientRecord::default() };
+    let instance = if turn > 0 { FOLLOWER_INSTANCE } else { "" }.into();
+    let client = ClientRecord { instance, instance_generation: InstanceGeneration(turn), ..ClientRecord::default() };
     let request = Request::OpenSession { volume: "main".into(), client, read_only, nonce: u128::from(world.requests) };
     let opened = world.call_as(from, envelope(ShardId::CLUSTER, SessionId::NONE, request)).result?;
     let Response::SessionOpened { session, volume, .. } = opened else { panic!("{opened:?}") };
@@ -146,6 +147,7 @@ fn a_promotion_gives_the_last_point_whatever_the_follower_has_done_since() {
     refuses(change(&mut world, StandbyChange::Reach(Point { turn, ..point.clone() })), "no longer follows");
     let promoted = |point| Ok(Response::Schedules(ScheduleAnswer::Promoted(point)));
     assert_eq!(change(&mut world, StandbyChange::Promote { number }), promoted(Some(point)));
+    refuses(open(&mut world, scheduler, turn, false), "no longer follows");
 
     let (session, _) = mount(&mut world, "main");
     world.create(session, InodeId::ROOT, "own", NewNode::File);
@@ -158,6 +160,21 @@ fn a_promotion_gives_the_last_point_whatever_the_follower_has_done_since() {
     assert!(matches!(follow(&mut world, "db", 2), Err(MetadataError::Busy { .. })));
     unmount(&mut world, session);
     refuses(follow(&mut world, "db", 0), "was changed");
+    world.check();
+}
+
+#[test]
+fn a_standby_can_be_cancelled_only_before_its_first_turn() {
+    let mut world = standby();
+    let number = status(&mut world).unwrap().standby.number;
+    change(&mut world, StandbyChange::Cancel { number }).unwrap();
+    refuses(change(&mut world, StandbyChange::Begin { number }), "no longer follows");
+    let (session, _) = mount(&mut world, "main");
+    unmount(&mut world, session);
+    follow(&mut world, "db", 0).unwrap();
+    begin(&mut world).unwrap();
+    let number = status(&mut world).unwrap().standby.number;
+    refuses(change(&mut world, StandbyChange::Cancel { number }), "has begun");
     world.check();
 }
 

@@ -24,6 +24,11 @@ pub(crate) async fn use_standby(mut hands: Hands) -> Result<(), String> {
         Response::Schedules(ScheduleAnswer::Standbys(all)) if all.len() == 1 => all[0].standby.number,
         other => return Err(unexpected(other)),
     };
+    if hands.prng.chance(1, 4) {
+        ask_schedules(&mut hands, request(StandbyChange::Cancel { number })).await?;
+        hands.visit(&volume, 10).await?;
+        return delete(&mut hands, volume).await;
+    }
     let point = loop {
         let answer = as_follower(&mut hands, request(StandbyChange::Begin { number })).await?;
         let Response::Schedules(ScheduleAnswer::Turn(turn)) = answer else { return Err(unexpected(answer)) };
