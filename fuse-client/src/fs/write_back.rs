@@ -5,14 +5,16 @@
 //! gets its error.
 
 use super::attributes::is_empty;
-use super::state::Ended;
+use super::replaced::is_gone;
+use super::state::{Ended, unexpected};
 use super::waiting::Patience;
 use super::{FileSystem, Volume};
-use crate::device::{NewAttributes, Reply};
+use crate::device::{Answer, NewAttributes, Reply};
+use crate::errno;
 use crate::sync::lock;
 use bytes::Bytes;
-use holdfast_client::{Call, Expired, LostFile};
-use holdfast_types::{InodeId, Timestamp};
+use holdfast_client::{Call, Expired, LostFile, Reply as Answered};
+use holdfast_types::{Generation, InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind, SetAttributes, SetTime};
 use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
@@ -118,10 +120,26 @@ impl<V: Volume> FileSystem<V> {
                 let touch = Call::SetAttributes { inode, set: SetAttributes::default() };
                 fs.ask_all(reply, touch, move |fs, reply, _| fs.get_attributes(reply, inode, None));
             });
+        } else if self.cache.known().kind(inode) == Some(FileKind::File) {
+            self.set_time_unless_gone(reply, inode, mtime);
         } else {
             return Some(reply);
         }
         None
+    }
+
+    /// A file that was removed while it was open may be deleted before the kernel writes its times back. The kernel
+    /// would report an error of that at the next `syncfs`.
+    fn set_time_unless_gone(self: &Arc<Self>, reply: Reply, inode: InodeId, mtime: Timestamp) {
+        let set = SetAttributes { mtime: Some(SetTime::At(mtime)), ..SetAttributes::default() };
+        self.ask_all(reply, Call::SetAttributes { inode, set }, move |fs, reply, result| match result {
+            Ok(Answered::Attributes(attributes)) => fs.answer_set_attributes(reply, attributes),
+            Ok(_) => unexpected(reply),
+            Err(error) if is_gone(&error) => {
+                reply.finish(Ok(Answer::Attributes(deleted_file(inode, mtime), Duration::ZERO)));
+            }
+            Err(error) => reply.error(errno::of_client(&error)),
+        });
     }
 
     /// Saves pages that the kernel wrote back after the session ended.
@@ -148,5 +166,30 @@ impl<V: Volume> FileSystem<V> {
         }
         lost.retain(|file| !file.pieces.is_empty() || file.size > file.published);
         bytes
+    }
+}
+
+/// Attributes for a reply about a file that no program can use any more.
+fn deleted_file(inode: InodeId, time: Timestamp) -> Attributes {
+    Attributes {
+        inode,
+        kind: FileKind::File,
+        mode: 0,
+        links: 0,
+        uid: 0,
+        gid: 0,
+        rdev: 0,
+        size: 0,
+        atime: time,
+        mtime: time,
+        ctime: time,
+        btime: time,
+        generation: Generation(0),
+        trim_from: None,
+        size_bound: 0,
+        parent: InodeId(0),
+        cuts: 0,
+        sparse: false,
+        xattrs: false,
     }
 }
