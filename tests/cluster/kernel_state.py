@@ -13,6 +13,7 @@ import errno
 import mmap
 import os
 import platform
+import random
 import re
 import struct
 import subprocess
@@ -216,6 +217,34 @@ def what_another_host_has_removed_stays_usable(a, b):
             raise AssertionError("a removed directory has no names")
     os.close(directory)
     os.close(pipe)
+
+
+def one_of_two_equal_renames_succeeds(a, b):
+    def claim(at):
+        def claims():
+            for number in range(rounds):
+                if number % 2:
+                    os.path.exists(f"{at}/claims/job-{number}")
+                both.wait(60)
+                time.sleep(random.random() * 0.002)
+                with contextlib.suppress(FileNotFoundError):
+                    os.rename(f"{at}/claims/job-{number}", f"{at}/claims/taken-{number}")
+                    claimed.append(number)
+
+        return claims
+
+    rounds, claimed, both = 320, [], threading.Barrier(2)
+    os.mkdir(f"{a}/claims")
+    for number in range(rounds):
+        for name in ["job", "taken"][: 1 + number // 2 % 2]:
+            path = f"{a}/claims/{name}-{number}"
+            if number // 4 % 2:
+                os.mkdir(path)
+            else:
+                put(path, b"")
+    yield
+    together(claim(a), claim(b))
+    assert sorted(claimed) == list(range(rounds))
 
 
 def a_name_that_is_replaced_or_removed_never_gives_estale(a, b):
@@ -436,6 +465,7 @@ CHECKS = [
     a_working_directory_that_another_host_removes_loses_its_path,
     a_directory_that_another_host_has_moved_can_be_renamed,
     what_another_host_has_removed_stays_usable,
+    one_of_two_equal_renames_succeeds,
     a_name_that_is_replaced_or_removed_never_gives_estale,
     an_open_file_outlives_a_removal_on_its_own_host,
     appends_of_several_requests_stay_whole,

@@ -104,6 +104,11 @@ pub fn is_past_path_walk(thread: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{thread}/stack")).is_ok_and(|stack| shows_finished_walk(&stack))
 }
 
+/// Whether a thread that sleeps in a lookup is known to be checking a name that the kernel has.
+pub fn is_revalidating(thread: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{thread}/stack")).is_ok_and(|stack| stack.contains("fuse_dentry_revalidate"))
+}
+
 fn shows_finished_walk(stack: &str) -> bool {
     const CALLS: [&str; 10] = [
         "path_openat",

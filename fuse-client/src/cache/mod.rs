@@ -1,9 +1,10 @@
 //! The kernel's caches: decides what the kernel may keep, records it, and invalidates it when a lease ends
 //! (docs/design-mount.md).
 //!
-//! `inodes` and `size` track attributes, `names` and `name_log` names, `places` where directories are, `directories`
-//! listings, `pages` file data, and `readers` the descriptors that read from pages. `growth` raises sizes. `invalidate`
-//! has the threads that may block in the kernel, and `callers` tells how far the kernel is with a request.
+//! `inodes` and `size` track attributes, `names`, `name_log` and `aliases` names, `places` where directories are,
+//! `directories` listings, `pages` file data, and `readers` the descriptors that read from pages. `growth` raises
+//! sizes. `invalidate` has the threads that may block in the kernel, and `callers` tells how far the kernel is with a
+//! request.
 //!
 //! Invariants:
 //! * A reply with a timeout is recorded and sent under a [`Pass`]. An invalidation first waits for all passes, so it
@@ -12,6 +13,7 @@
 //!
 //! Known limit: mapped pages show another host's writes within a second, not immediately.
 
+mod aliases;
 mod callers;
 mod directories;
 mod growth;
@@ -24,7 +26,8 @@ mod places;
 mod readers;
 mod size;
 
-pub use callers::is_past_path_walk;
+pub use aliases::Aliases;
+pub use callers::{is_past_path_walk, is_revalidating};
 pub use inodes::Known;
 pub use invalidate::{Invalidator, Name, TIMEOUT_MAX};
 pub use places::{Place, Places};
@@ -62,6 +65,7 @@ pub struct Cache {
     names: Names,
     directories: Directories,
     places: Places,
+    aliases: Aliases,
     pages: Pages,
     readers: Readers,
     growth: Growth,
@@ -143,6 +147,11 @@ impl Cache {
         &self.places
     }
 
+    /// The names under which the kernel got its inodes.
+    pub fn aliases(&self) -> &Aliases {
+        &self.aliases
+    }
+
     /// Records that another host can now move some directory without a recall.
     pub fn doubt_places(&self) {
         if self.places.doubt(Instant::now()) {
@@ -169,6 +178,7 @@ impl Cache {
             self.pages.forgotten(inode);
             self.directories.take(inode);
             self.places.remove(inode);
+            self.aliases.remove(inode);
         }
     }
 

@@ -25,6 +25,7 @@ mod moves;
 mod names;
 mod owners;
 mod privileges;
+mod races;
 mod replaced;
 mod retries;
 mod split;

@@ -19,10 +19,12 @@ impl<V: Volume> FileSystem<V> {
         self.look_up(reply, parent, name.clone(), move |fs, reply, result| match result {
             Ok(Answered::Attributes(attributes)) => fs.after_pages(asked, attributes, move |fs, attributes| {
                 fs.note_arrival(&attributes, parent, reply.pid());
-                fs.answer_entry(reply, true, (parent, &name), attributes);
+                fs.answer_lookup(reply, parent, name, attributes);
             }),
             Ok(_) => unexpected(reply),
             Err(ClientError::Namespace(NamespaceError::NotFound)) => {
+                // No lookup of a rename follows an absent name.
+                fs.cache.aliases().end_restart(reply.pid());
                 let pass = fs.pass();
                 // Absent names are cached too: compilers and shells look for the same ones again and again.
                 let valid = pass.name(parent, &name, None, None);
@@ -177,6 +179,7 @@ impl<V: Volume> FileSystem<V> {
             }
             _ => return reply.error(Errno::INVAL),
         };
+        self.cache.aliases().end_restart(reply.pid());
         let (source, target) = ((from.0, from_name.clone()), (to.0, to_name.clone()));
         let places = (source.clone(), target.clone(), mode == RenameMode::Exchange);
         let back = (mode == RenameMode::Exchange).then(|| (target.clone(), source.clone()));
@@ -188,6 +191,7 @@ impl<V: Volume> FileSystem<V> {
             let _changing = changing;
             fs.removed(answered, reply.pid());
             let (from, to, is_exchange) = places;
+            fs.cache.aliases().renamed((from.0, &from.1), (to.0, &to.1), is_exchange);
             // No recall follows if the new name has no lease.
             if fs.cache.places().renamed(from, to, is_exchange) && fs.volume.cache_ttl().is_zero() {
                 fs.cache.doubt_places();

@@ -97,7 +97,7 @@ impl<V: Volume> FileSystem<V> {
     /// The directory that the kernel will mark as dead if this name is removed, unless that needs no check or the
     /// kernel would not repeat the call.
     pub(super) fn victim(&self, parent: InodeId, name: &FileName, thread: u32) -> Option<InodeId> {
-        if self.volume.is_exclusive() || self.retries.is_retrying(thread) {
+        if self.volume.is_exclusive() || !self.may_retry(thread) {
             return None;
         }
         self.cache.places().at(&(parent, name.clone()))

@@ -269,6 +269,9 @@ impl<V: Volume> FileSystem<V> {
         attributes: Attributes,
     ) -> Entry {
         let revalidated_by = (may_revalidate && self.cache.known().is_known(attributes.inode)).then_some(thread);
+        if !may_revalidate {
+            self.cache.aliases().put(attributes.inode, parent, name);
+        }
         let is_directory = attributes.kind == FileKind::Directory;
         if is_directory {
             self.cache.places().put(attributes.inode, parent, name);
