@@ -427,6 +427,10 @@ impl Node {
                         tracing::warn!(%group, "this group cannot go on without its halted replica; restarting the node");
                         break Ended::Restart { lasting: verdict::lasting(&self.shared_status) };
                     }
+                    Verdict::Stuck(group) => {
+                        tracing::error!(%group, "this group cannot go on without its halted replica, and a disk hangs");
+                        return Err(Error::Died);
+                    }
                     Verdict::Exit(reasons) => return Err(Error::DisksFailed(reasons)),
                 },
                 _ = dead.wait_for(|dead| *dead) => return Err(Error::Died),

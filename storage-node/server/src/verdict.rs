@@ -23,6 +23,8 @@ pub(crate) enum Verdict {
     Restart(DiskId),
     /// This group's replica has halted, and has got no new view.
     Halted(GroupId),
+    /// The same, but a disk hangs, so the node cannot restart in its process.
+    Stuck(GroupId),
     /// All disks have failed for good, for these reasons.
     Exit(String),
 }
@@ -40,8 +42,9 @@ pub(crate) async fn verdict(status: &SharedStatus, config: &Config, backoff: Res
         }
         // Closing waits for every disk, also for one that hangs.
         let hangs = status.disks.iter().any(|(.., vitals)| vitals.oldest() >= ROOM_LASTS);
-        if let Some(group) = status.halted.get().filter(|_| !hangs) {
-            return Verdict::Halted(*group);
+        if let Some(group) = status.halted.get() {
+            // Until the node has gone, fences wait for the halted replica.
+            return if hangs { Verdict::Stuck(*group) } else { Verdict::Halted(*group) };
         }
         for (disk, _, vitals) in &status.disks {
             let Some(lasts) = vitals.failure.recovery().filter(|_| !hangs) else {

@@ -211,7 +211,13 @@ impl File<'_> {
                 if row.allocation().is_mapped() { BlockMap(volume, inode).used_end(op.txn, end)? } else { end };
             // Space that was set aside stays with one volume, so its clones may lack used blocks.
             let is_unchanged = || {
-                family.snapshots().keys().filter_map(of).any(|(_, same, other)| same == row && other.is_same(&contents))
+                // An earlier restore raises `emptied_end` in the volume's row alone.
+                let is_same = |other: &InodeRow| InodeRow { emptied_end: row.emptied_end, ..other.clone() } == *row;
+                family
+                    .snapshots()
+                    .keys()
+                    .filter_map(of)
+                    .any(|(_, same, other)| is_same(same) && other.is_same(&contents))
             };
             let lost_from = contents.lost_from(row, used_end).filter(|_| !is_unchanged());
             if let Some(from) = lost_from {
