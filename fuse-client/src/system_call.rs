@@ -1,4 +1,4 @@
-//! The system call behind a write request, as `/proc` shows it while the caller waits for the reply.
+//! The system call behind a write request or a lookup, as `/proc` shows it while the caller waits for the reply.
 //!
 //! FUSE passes on neither `RWF_APPEND` nor the length of a call that the kernel splits into several requests. Reading
 //! them takes the right to trace the caller. They stay unknown for a caller in another PID namespace, for a 32-bit
@@ -137,6 +137,34 @@ impl WriteCall {
             }
         }
     }
+}
+
+/// The last component of the new path, if the thread is in a `rename(2)`.
+pub fn rename_target(thread: u32) -> Option<Vec<u8>> {
+    let call = SystemCall::of(thread)?;
+    let address = match call.number {
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_rename => call.arguments[1],
+        #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+        libc::SYS_renameat => call.arguments[3],
+        libc::SYS_renameat2 => call.arguments[3],
+        _ => return None,
+    };
+    path(thread, address)?.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty()).map(<[u8]>::to_vec)
+}
+
+/// Reads a path from a thread's memory. The page after its end may not be mapped.
+fn path(thread: u32, address: u64) -> Option<Vec<u8>> {
+    const PATH_BYTES_MAX: u64 = libc::PATH_MAX as u64;
+    let mut bytes = vec![0; PATH_BYTES_MAX as usize];
+    let first = PATH_BYTES_MAX - address % PATH_BYTES_MAX;
+    let (head, tail) = bytes.split_at_mut(first as usize);
+    read_memory(thread, address, head).ok()?;
+    if !head.contains(&0) {
+        read_memory(thread, address.wrapping_add(first), tail).ok()?;
+    }
+    bytes.truncate(bytes.iter().position(|byte| *byte == 0)?);
+    Some(bytes)
 }
 
 /// How many write calls a thread has finished, which tells one call from the next. `None` without I/O accounting.

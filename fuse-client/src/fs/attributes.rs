@@ -94,7 +94,7 @@ impl<V: Volume> FileSystem<V> {
         self: &Arc<Self>,
         asked: Asked,
         attributes: Attributes,
-        tell: impl FnOnce(&Arc<Self>, Attributes) + Send + 'static,
+        tell: impl FnOnce(&Self, Attributes) + Send + 'static,
     ) {
         let fs = self.clone();
         self.cache.after_pages(&self.volume, asked, attributes, move |attributes| tell(&fs, attributes));

@@ -109,7 +109,7 @@ impl<V: Volume> FileSystem<V> {
                 Listed { name, inode: entry.inode, kind: entry.kind, cookie: entry.cookie, entry: looked_up.as_ref() };
             if !buffer.add(&listed) {
                 if looked_up.is_some() {
-                    self.cache.known().forgotten(entry.inode, 1);
+                    self.forgotten(entry.inode, 1);
                 }
                 break;
             }

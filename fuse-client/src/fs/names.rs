@@ -17,10 +17,14 @@ impl<V: Volume> FileSystem<V> {
         let Some((name, reply)) = name_of(name, reply) else { return };
         let asked = Asked::by(reply.pid(), None);
         self.look_up(reply, parent, name.clone(), move |fs, reply, result| match result {
-            Ok(Answered::Attributes(attributes)) => fs.after_pages(asked, attributes, move |fs, attributes| {
+            Ok(Answered::Attributes(attributes)) => {
                 fs.note_arrival(&attributes, parent, reply.pid());
-                fs.answer_lookup(reply, parent, name, attributes);
-            }),
+                fs.unless_rename_restarts(reply, (parent, name), attributes, move |fs, reply, name, attributes| {
+                    fs.after_pages(asked, attributes, move |fs, attributes| {
+                        fs.answer_entry(reply, true, (parent, &name), attributes);
+                    });
+                });
+            }
             Ok(_) => unexpected(reply),
             Err(ClientError::Namespace(NamespaceError::NotFound)) => {
                 // No lookup of a rename follows an absent name.

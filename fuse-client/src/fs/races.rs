@@ -1,48 +1,49 @@
 //! Keeps two hosts that rename one file to one name from both succeeding.
 //!
 //! The kernel looks up the source and then the target. If another host makes the same rename in between, both lookups
-//! find one inode, and the kernel reports success without a request (`vfs_rename`). So when a `rename(2)` finds an inode
-//! that the kernel has under another name, the mount replies `ESTALE`. The kernel then looks both names up again.
+//! find one inode, and the kernel reports success without a request (`vfs_rename`). So when the target of a
+//! `rename(2)` is an inode that the kernel has under another name, the mount replies `ESTALE`. The kernel then looks
+//! both names up again.
 
 use super::{FileSystem, Volume};
 use crate::cache::is_revalidating;
 use crate::device::Reply;
 use crate::pool;
-use crate::system_call::SystemCall;
+use crate::system_call::rename_target;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::Attributes;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::Instant;
 
-const RENAMES: &[libc::c_long] = &[
-    #[cfg(target_arch = "x86_64")]
-    libc::SYS_rename,
-    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
-    libc::SYS_renameat,
-    libc::SYS_renameat2,
-];
-
 impl<V: Volume> FileSystem<V> {
-    /// Answers a lookup that has found an inode, or restarts the rename that it belongs to.
-    pub(super) fn answer_lookup(self: &Arc<Self>, reply: Reply, parent: InodeId, name: FileName, found: Attributes) {
+    /// Restarts the rename whose lookup has found an inode, or calls `then` to answer the lookup.
+    pub(super) fn unless_rename_restarts(
+        self: &Arc<Self>,
+        reply: Reply,
+        (parent, name): (InodeId, FileName),
+        found: Attributes,
+        then: impl FnOnce(&Arc<Self>, Reply, FileName, Attributes) + Send + 'static,
+    ) {
         let (thread, aliases) = (reply.pid(), self.cache.aliases());
         let may_race = thread != 0 && self.volume.cache_ttl().is_zero();
         if !(may_race && aliases.has_other(found.inode, parent, &name) && self.may_retry(thread)) {
             aliases.put(found.inode, parent, &name);
-            return self.answer_entry(reply, true, (parent, &name), found);
+            return then(self, reply, name, found);
         }
         let fs = self.clone();
         pool::run(move || {
-            let aliases = fs.cache.aliases();
-            if !SystemCall::of(thread).is_some_and(|call| RENAMES.contains(&call.number)) {
-                aliases.put(found.inode, parent, &name);
-            } else if !is_revalidating(thread) {
-                aliases.restart(thread, Instant::now());
-                return reply.error(Errno::STALE);
-            }
+            let is_target = rename_target(thread).is_some_and(|target| target == name.as_bytes());
             // The kernel would ignore the error of a revalidation. If the inode differs, a lookup follows.
-            fs.answer_entry(reply, true, (parent, &name), found);
+            if is_target && is_revalidating(thread) {
+                return then(&fs, reply, name, found);
+            }
+            fs.cache.aliases().put(found.inode, parent, &name);
+            if !is_target {
+                return then(&fs, reply, name, found);
+            }
+            fs.cache.aliases().restart(thread, Instant::now());
+            reply.error(Errno::STALE);
         });
     }
 

@@ -46,6 +46,9 @@ pub(super) fn apply(
             return Ok(Response::Schedules(ScheduleAnswer::Promoted(point.transpose()?)));
         }
         StandbyChange::Cancel { number } => match meant(number) {
+            Some(standby) if point_of(cluster, &standby).is_some() => {
+                return Err(invalid(format!("{name:?} holds a backup; run: holdfast admin standby promote")));
+            }
             Some(standby) if standby.turn > 0 => {
                 return Err(invalid(format!(
                     "the follower has begun to change {name:?}. Promote it once it holds a backup. If it had files, \
@@ -128,7 +131,7 @@ fn begin(
     standby: Standby,
 ) -> Applied<Turn> {
     snapshots::require_unmounted(cluster, volume, name.into())?;
-    if standby.turn == 0 {
+    if standby.turn == 0 && standby.point.is_none() {
         // The source may hold more than the volume's own limits allow.
         let open = cluster.volumes[&volume].record.open;
         set_settings(cluster, txn, volume, (Limits::default(), open));
