@@ -8,8 +8,12 @@ import time
 from pathlib import Path
 
 import linux
+import rules
 from agent import HANG_SECONDS
 from results import Finding
+
+# How long the mount may walk a path of its own after the last program has left.
+_WALK_SECONDS = 1
 
 
 def eventually(condition, seconds=HANG_SECONDS):
@@ -198,7 +202,15 @@ class Mount:
         self._must("holdfast sync", [self._cluster.binary, "sync", self._point])
 
     def unmount(self):
-        self._must("umount", ["umount", self._point])
+        deadline = time.monotonic() + _WALK_SECONDS
+        while True:
+            try:
+                self._must("umount", ["umount", self._point])
+                break
+            except Finding as finding:
+                if not rules.the_mounts_own_walk_keeps_it_busy(str(finding)) or time.monotonic() > deadline:
+                    raise
+            time.sleep(0.02)
         if not eventually(lambda: self._supervisor.poll() is not None):
             raise Finding("umount: the mount does not end", self._output()[-1000:])
         if self._supervisor.returncode != 0:

@@ -96,6 +96,11 @@ def a_new_owner_may_be_refused_until_a_stat(step, found):
     return isinstance(found, str) and found == "EPERM" and step.get("user", 0) != 0
 
 
+def the_mounts_own_walk_keeps_it_busy(said):
+    """`said` is the output of a failed `umount`."""
+    return "target is busy" in said
+
+
 def blocks_are_counted_at_the_flush(step):
     return step.name == "audit"
 
