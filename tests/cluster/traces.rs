@@ -101,7 +101,8 @@ fn a_trace_runs_from_the_fuse_request_to_every_disk() {
         format!("~CERTIFICATE={0}/cert.pem ~CLIENT_CERTIFICATE={0}/cert.pem ~CLIENT_KEY={0}/key.pem", folder.display());
     let secure = format!("~ENDPOINT=https://{} {tls} {at_exit}", collector.behind_tls(collector.http, &folder));
     with_mount(&mut cluster, "dirsync,writeback_delay=1m", &secure, |at| {
-        assert_eq!(collector.spans().len(), 0);
+        // The servers may have exported their part of this mount's first requests.
+        assert!(collector.spans().iter().all(|one| one.service != "holdfast-mount"));
         for n in 0..3 {
             std::fs::create_dir(at.join(format!("d{n}"))).expect("made");
             write_durably(at.join(format!("f{n}"))).expect("written");
@@ -109,6 +110,11 @@ fn a_trace_runs_from_the_fuse_request_to_every_disk() {
     });
     reaches_every_disk(&collector, "holdfast-mount", "fuse.make_directory > rpc.create > metadata.create@", "metadata");
     reaches_every_disk(&collector, "holdfast-mount", "fuse.fsync > rpc.write > storage.write@", "storage");
+    let spans = collector.spans();
+    let of_mount = spans.iter().filter(|one| one.service == "holdfast-mount");
+    let traces: BTreeSet<_> = of_mount.map(|one| &one.span.trace_id).collect();
+    let others = spans.iter().filter(|one| !traces.contains(&one.span.trace_id)).map(|one| &one.span.name);
+    assert_eq!(Vec::from_iter(others), Vec::<&String>::new(), "only this mount starts traces");
 
     // The only mount of a volume commits a create after it has returned. The commit is still part of a request's trace.
     with_mount(&mut cluster, "", &format!("{http} OTEL_SERVICE_NAME=alone"), |at| {
