@@ -228,7 +228,9 @@ fn a_majority_resumes_after_a_power_cut_unless_it_was_rolled_back() {
         run_power_cut(seed, survivors).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
     }
     let failure = run_power_cut(2, Survivors::RolledBackUnseen).expect_err("only the witnesses prevent the loss");
-    assert!(failure.reason.contains("applied an entry of"), "{}", failure.reason);
+    // The server has forgotten entries and terms, so either of Raft's guarantees can break first.
+    let breaks_raft = ["applied an entry of", "both lead in"].iter().any(|text| failure.reason.contains(text));
+    assert!(breaks_raft, "{}", failure.reason);
 }
 
 /// Regression: a zombie renews before the leader has swept its leases, and a file that it cached is removed. The leader
