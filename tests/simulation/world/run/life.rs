@@ -100,16 +100,8 @@ impl Sim {
         self.await_all_but_human()
     }
 
-    /// The time limit applies to each mount, because every read of a lost block takes a while.
     fn await_all_but_human(&mut self) -> Result<(), String> {
-        while self.operator().tasks() > 1 {
-            let mounts = self.operator().sessions.len();
-            self.until_gone(|sim| {
-                let operator = sim.operator.as_ref().filter(|it| it.tasks() > 1 && it.sessions.len() == mounts)?;
-                Some(format!("the operator still waits, lastly for {}", operator.album.borrow().awaited))
-            })?;
-        }
-        Ok(())
+        self.await_tasks(1)
     }
 
     fn last_status(&mut self) -> String {

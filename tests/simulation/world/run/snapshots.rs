@@ -46,8 +46,20 @@ impl Sim {
     }
 
     pub(super) fn await_operator(&mut self) -> Result<(), String> {
-        let is_busy = |sim: &Self| sim.operator.as_ref().is_some_and(|operator| operator.tasks() > 0);
-        self.until_gone(|sim| is_busy(sim).then(|| "the operator still waits".into()))
+        self.await_tasks(0)
+    }
+
+    /// Runs until the operator has only `left` tasks. The time limit applies to each mount, because every read of a lost
+    /// block takes a while.
+    pub(super) fn await_tasks(&mut self, left: usize) -> Result<(), String> {
+        while let Some(operator) = self.operator.as_ref().filter(|operator| operator.tasks() > left) {
+            let mounts = operator.sessions.len();
+            self.until_gone(|sim| {
+                let operator = sim.operator.as_ref().filter(|it| it.tasks() > left && it.sessions.len() == mounts)?;
+                Some(format!("the operator still waits, lastly for {}", operator.album.borrow().awaited))
+            })?;
+        }
+        Ok(())
     }
 
     /// Reads every member once more.
