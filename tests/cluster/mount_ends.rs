@@ -146,12 +146,15 @@ fn invalidates(process: i32) -> bool {
 fn kill_during_an_invalidation(prepare: impl FnOnce(&mut Mount), kill: impl FnOnce(&mut Mount)) {
     let small = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
     let mut cluster = Cluster::start(&small).expect("a healthy cluster");
-    let mounts = [cluster.mount().expect("mounted"), cluster.mount().expect("mounted")];
+    let mounts = [cluster.mount_on("client", "write_buffer=2M").expect("mounted"), cluster.mount().expect("mounted")];
     prepare(cluster.mounted(mounts[0]));
     let [ours, theirs] = mounts.map(|mount| cluster.mounted(mount).path().join("f"));
     std::fs::write(&ours, vec![0; 16 * MIB]).expect("written");
+    File::open(&ours).and_then(|file| file.sync_all()).expect("synced");
     let mut writer = Told::new(MAPPED_WRITER, &ours);
     assert_eq!(writer.ask("go"), "dirty");
+    // The pages exceed the write buffer, so their invalidation lasts until the kill.
+    storage(&mut cluster, false);
     // Another host's write makes the worker drop the pages, each of which waits for the worker's reply.
     let mut other = std::process::Command::new("dd");
     other.args(["if=/dev/zero", "count=1", "conv=notrunc", "status=none"]).arg(format!("of={}", theirs.display()));
@@ -163,6 +166,7 @@ fn kill_during_an_invalidation(prepare: impl FnOnce(&mut Mount), kill: impl FnOn
     })
     .expect("it begins");
     kill(cluster.mounted(mounts[0]));
+    storage(&mut cluster, true);
     assert!(holdfast_tests::command::shell(&format!("touch '{}'", ours.display()), LIMIT).is_err());
     other.kill().and_then(|()| other.wait()).expect("it ends");
 }

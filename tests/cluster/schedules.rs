@@ -63,6 +63,7 @@ fn scheduled_snapshots_survive_an_election_and_only_they_are_pruned() {
     );
 
     lab.run("snapshot create db auto-by-hand");
+    wait_for_names(&lab, "db", |names| names.last().is_some_and(|newest| newest != "auto-by-hand"));
     let (mounted, _) = lab.attach(&format!("db@{}", names[0]), "");
     lab.run("schedule set db --snapshots hourly=1");
     let kept = wait_for_names(&lab, "db", |names| names.len() == 3);
@@ -117,10 +118,9 @@ fn scheduled_backups_are_pruned_and_a_failure_is_a_finding_that_prunes_nothing()
 
     let moved = lab.folder().join("moved");
     std::fs::rename(&key, &moved).expect("renamed");
-    let telemetry = metrics::address(lab.folder(), &lab.leader().expect("a leader")).expect("configured");
     let has_failed = |times: f64| {
         wait("failed runs", || {
-            let text = metrics::get(&telemetry, "/metrics")?;
+            let text = metrics::get(&metrics::address(lab.folder(), &lab.leader()?)?, "/metrics")?;
             ensure!(
                 metrics::value(&text, "holdfast_cluster_schedule_failures{volume=\"main\",task=\"backup\"}")? >= times
             );
@@ -270,5 +270,10 @@ fn a_target_gets_metadata_backups_and_its_damage_is_a_finding() {
         Ok(())
     });
     lab.run(&format!("backup prune {url} {}", lab.column(&list, "id").join(" ")));
-    wait_for_success();
+    // It runs every second, so it may never be seen waiting. Only a success clears its error.
+    wait("a sound verification", || {
+        let task = &lab.json("schedule list")[0];
+        ensure!(task["task"] == "verification" && task["error"].is_null(), "{task}");
+        Ok(())
+    });
 }
