@@ -74,6 +74,11 @@ impl Control {
 pub(crate) async fn compute<T: Send + 'static>(bytes: usize, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
     static THREADS: LazyLock<Semaphore> =
         LazyLock::new(|| Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX)));
+    // Other threads would change the order of a seeded test's steps, and have no seed.
+    #[cfg(test)]
+    if crate::format::seeded::is_started() {
+        return Ok(work());
+    }
     if bytes as u64 <= INLINE_BYTES_MAX {
         return Ok(work());
     }

@@ -156,6 +156,11 @@ pub mod seeded {
         SOURCE.set(Some(Prng::new(seed)));
     }
 
+    /// Whether this thread has a seed.
+    pub fn is_started() -> bool {
+        SOURCE.with_borrow(Option::is_some)
+    }
+
     pub(super) fn next<const N: usize>() -> Option<[u8; N]> {
         SOURCE.with_borrow_mut(|source| source.as_mut().map(|prng| std::array::from_fn(|_| prng.below(256) as u8)))
     }

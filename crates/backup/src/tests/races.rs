@@ -1,9 +1,8 @@
 //! Commands that run beside each other, are paused, and are killed.
-//!
-//! A seed fixes the schedule, but not the objects' names. Those decide the order of a listing.
 
 use super::model::{Volume, noise};
 use super::world::{Process, Running, World};
+use crate::format::seeded;
 use crate::{ABANDON_AFTER, BackupId, Error};
 use holdfast_types::prng::Prng;
 
@@ -20,6 +19,7 @@ fn volume(files: impl IntoIterator<Item = u64>) -> Volume {
 
 /// A repository with an old backup, and a newer one that needs half of each of the old one's packs.
 async fn two_backups() -> (World, BackupId, (BackupId, Volume)) {
+    seeded::start(1);
     let (world, half) = (World::new(10_000), volume((0..8).step_by(2)));
     let process = world.open().await;
     let old = process.back_up(&volume(0..8)).await.unwrap().backup.id;
@@ -116,6 +116,7 @@ async fn backups_restores_and_prunes_may_interleave_and_die() {
     let (start, old, kept) = two_backups().await;
     let new = volume(0..10);
     for seed in 0..200 {
+        seeded::start(!seed);
         let (world, mut prng) = (start.fork(), Prng::new(seed));
         let (copy, wanted) = (new.clone(), kept.clone());
         let back_up = |process: Process| async move { process.back_up(&copy).await.map(|made| Some(made.backup.id)) };
