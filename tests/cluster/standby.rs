@@ -140,13 +140,13 @@ fn a_standby_shows_only_complete_points_and_is_promoted_at_the_last() {
     wait_for_backup(&second, &id);
     second.run(&format!("standby create copy --from {url} --max-lag 0s"));
     wait_for_finding(&second, "standby_behind", "behind its source");
-    let telemetry = metrics::address(second.folder(), &second.leader().expect("a leader")).expect("configured");
     wait("the metric", || {
-        let text = metrics::get(&telemetry, "/metrics")?;
+        let text = metrics::get(&metrics::address(second.folder(), &second.leader()?)?, "/metrics")?;
         ensure!(metrics::value(&text, "holdfast_cluster_standby_lag_seconds{volume=\"copy\"}")? >= 1.0);
+        let standbys = &second.status()?["standbys"];
+        ensure!(standbys[0]["backup"] == id, "{standbys}");
         Ok(())
     });
-    assert_eq!(second.status().expect("a status")["standbys"][0]["backup"], id);
 
     let last = describe(&mut first, "main", "noatime");
     back_up_damaged(&mut first, &repository, "new-doomed");
@@ -162,6 +162,29 @@ fn a_standby_shows_only_complete_points_and_is_promoted_at_the_last() {
         ensure!(second.json("snapshot list --quick") == json!([]));
         Ok(())
     });
+}
+
+#[test]
+fn a_standby_takes_an_older_backup_while_the_newest_is_damaged() {
+    if !can_mount("standby::a_standby_takes_an_older_backup_while_the_newest_is_damaged", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(1, 1);
+    let repository = lab.folder().join("backups");
+    lab.within("main", "echo old > file");
+    let sound = lab.json(&format!("backup create main {}", repository.display()))["id"].clone();
+    let (damaged, repair) = back_up_damaged(&mut lab, &repository, "file");
+    lab.run(&format!("standby create copy --from {} --source main --every 1s", repository.display()));
+    wait("the older backup", || {
+        let standby = &lab.json("standby list")[0];
+        ensure!(standby["backup"] == sound && standby["error"].to_string().contains("a pack is missing"), "{standby}");
+        Ok(())
+    });
+    let (reader, _) = lab.attach("copy", "ro");
+    assert_eq!(lab.script(reader, "ls; cat file"), "file\nold\n");
+    lab.detach(reader);
+    shell(&repair, LIMIT).expect("repaired");
+    wait_for_backup(&lab, &damaged);
 }
 
 /// PostgreSQL on a mount of `db`.
@@ -224,18 +247,22 @@ fn postgres_survives_the_loss_of_its_site_and_fails_back() {
         return;
     }
     let (mut first, mut second) = (Lab::start(1, 1), Lab::start(1, 1));
-    let (repository, away) = (second.folder().join("backups"), second.folder().join("away"));
+    let (repository, disk) = (second.folder().join("backups"), second.folder().join("disk"));
+    std::fs::create_dir(&disk).expect("created");
+    let connect = || std::os::unix::fs::symlink(&disk, &repository).expect("linked");
+    connect();
     let (url, database) = (repository.display(), Database::create(&mut first, 1));
     first.run(&format!("schedule set db --backups 3s=1 --to {url}"));
     second.run(&format!("standby create db --from {url} --every 1s"));
     wait_for_point(&second, LIMIT, u64::MAX);
     database.run("pgbench -n -c 2 -t 20");
-    let (safe, since) = (database.transactions(), second.column(&format!("backup list {url}"), "id"));
-    // The second backup from now has begun after those transactions.
+    let safe = database.transactions();
+    // A point of a later second has those transactions.
+    let since = first.json("snapshot create db safe")["created_at"].as_str().expect("a time").to_owned();
     let mut points = BTreeSet::new();
     until("two more points", 3 * LIMIT, || {
         database.run("pgbench -n -c 2 -t 5");
-        points.extend(second.column("standby list", "backup").into_iter().filter(|id| !since.contains(id)));
+        points.extend(second.column("standby list", "taken_at").into_iter().filter(|taken| *taken > since));
         ensure!(points.len() >= 2, "{points:?}");
         Ok(())
     })
@@ -243,7 +270,7 @@ fn postgres_survives_the_loss_of_its_site_and_fails_back() {
 
     // The first site is cut off, and its database goes on.
     first.run("schedule clear db");
-    std::fs::rename(&repository, &away).expect("renamed");
+    std::fs::remove_file(&repository).expect("unlinked");
     second.run("standby promote db");
     database.run("pgbench -n -c 2 -t 5");
     let stranded = database.transactions();
@@ -255,7 +282,7 @@ fn postgres_survives_the_loss_of_its_site_and_fails_back() {
     database.server.check();
     assert!((safe..stranded).contains(&database.transactions()));
     database.run("pgbench -n -c 2 -t 7");
-    std::fs::rename(&away, &repository).expect("renamed");
+    connect();
     second.run(&format!("backup create db {url}"));
 
     first.start_all().expect("the first site is back");

@@ -30,6 +30,17 @@ use std::sync::Arc;
 /// # Errors
 /// If the cluster does not answer, or refuses.
 pub async fn keep_contents(cluster: &Cluster, status: &StandbyStatus) -> Result<Option<Snapshot>> {
+    match try_to_keep(cluster, status).await {
+        // The follower and the operator's command both do this. The other may have deleted an empty snapshot, and begun.
+        Err(error @ RequestError::Refused(_)) => {
+            let now = Schedules::of(cluster, LEADER_TIMEOUT).standby(status.volume).await?;
+            Ok(try_to_keep(cluster, &now.ok_or(error)?).await?)
+        }
+        kept => Ok(kept?),
+    }
+}
+
+async fn try_to_keep(cluster: &Cluster, status: &StandbyStatus) -> Result<Option<Snapshot>, RequestError> {
     let (snapshots, name) = (Snapshots::of(cluster, LEADER_TIMEOUT), status.standby.kept_name());
     let find = async || Ok(snapshots.find(&status.name, &name).await?.filter(|found| found.source == status.volume));
     if status.standby.turn > 0 {
@@ -37,11 +48,10 @@ pub async fn keep_contents(cluster: &Cluster, status: &StandbyStatus) -> Result<
     }
     let kept = match snapshots.create(&status.name, &name, Labels::new()).await {
         Ok(kept) => kept,
-        // The follower and the operator's command both do this.
         Err(error @ RequestError::Refused(MetadataError::SnapshotExists { .. } | MetadataError::Invalid { .. })) => {
             find().await?.ok_or(error)?
         }
-        Err(error) => return Err(error.into()),
+        Err(error) => return Err(error),
     };
     if kept.inodes > 1 {
         return Ok(Some(kept));
