@@ -1,7 +1,9 @@
 //! Adding and removing metadata servers under load: no call fails, and no acknowledged data is lost.
 
+use holdfast_tests::lab::Lab;
 use holdfast_tests::load::Load;
 use holdfast_tests::{Cluster, Options, can_mount, until};
+use std::path::Path;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -49,12 +51,7 @@ fn a_lost_metadata_server_is_replaced_under_load() {
     assert!(!folder.join(&lost).join("config.toml").exists());
     let file = std::fs::read_to_string(folder.join("cluster.toml")).expect("readable");
     assert!(!file.contains(&format!("id = {old}\n")) && file.contains("id = 4\n"), "{file}");
-    let config = folder.join("storage-1/config.toml");
-    let mut table: toml::Table = std::fs::read_to_string(&config).expect("readable").parse().expect("TOML");
-    let servers = table["metadata"].as_array_mut().expect("a list");
-    servers.retain(|server| server["id"].as_integer() == old.parse().ok());
-    assert_eq!(servers.len(), 1);
-    std::fs::write(&config, table.to_string()).expect("written");
+    name_only(&folder.join("storage-1/config.toml"), old.parse().expect("a number"));
     cluster.server("storage-1").expect("ours").kill().expect("killed");
     cluster.restart("storage-1").expect("finds the leader");
     cluster.wait_healthy(LIMIT).expect("whole again");
@@ -83,6 +80,32 @@ fn a_lost_metadata_server_is_replaced_under_load() {
     cluster.forget(&leader);
     assert_eq!(voters(&cluster).len(), 2);
     cluster.mounted(mount).unmount().expect("unmounts");
+}
+
+/// Leaves only one server in the list of a cluster file or a storage node's configuration.
+fn name_only(file: &Path, server: i64) {
+    let mut table: toml::Table = std::fs::read_to_string(file).expect("readable").parse().expect("TOML");
+    let servers = table["metadata"].as_array_mut().expect("a list");
+    servers.retain(|listed| listed["id"].as_integer() == Some(server));
+    assert_eq!(servers.len(), 1);
+    std::fs::write(file, table.to_string()).expect("written");
+}
+
+#[test]
+fn a_follower_refers_callers_to_a_leader_that_they_do_not_know() {
+    if !can_mount("membership::a_follower_refers_callers_to_a_leader_that_they_do_not_know", &[]) {
+        return;
+    }
+    let mut lab = Lab::start(3, 1);
+    let leaders = [0, 1].map(|shard| lab.leader_of(shard).expect("a leader"));
+    let follower = (1..=3).find(|id| !leaders.contains(&format!("metadata-{id}"))).expect("one leads no shard");
+    let node = lab.folder().join("cluster/storage-1");
+    lab.server("storage-1").expect("ours").kill().expect("killed");
+    name_only(&node.join("config.toml"), follower);
+    name_only(&lab.file(), follower);
+    lab.restart("storage-1").expect("the node finds the leader");
+    assert_eq!(lab.column("volume list", "name"), ["main"]);
+    assert_eq!(lab.within("main", "echo stored > file && sync file && cat file").trim(), "stored");
 }
 
 #[test]

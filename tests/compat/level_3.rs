@@ -2,7 +2,8 @@
 
 use crate::Fixtures;
 use holdfast_types::{
-    FileName, Generation, InodeId, LogIndex, MapVersion, NodeId, Sequence, SessionId, Term, Timestamp, VolumeId,
+    FileName, Generation, InodeId, LogIndex, MapVersion, NodeId, Sequence, ServerId, SessionId, Term, Timestamp,
+    VolumeId,
 };
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::fences::OpenFences;
@@ -15,6 +16,7 @@ use holdfast_wire::namespace::{
     MTIME_UNCHANGED, Mutation, NewNode, ONLY_CLEARS_SET_IDS, Outcome, Query, SetAttributes, Staged,
 };
 use holdfast_wire::reach::PathTimes;
+use holdfast_wire::referral::Referral;
 use holdfast_wire::replay::{Regain, Regained};
 
 #[test]
@@ -36,6 +38,7 @@ fn messages_of_level_3_keep_their_encoding() {
     fixtures.check("mtime-unchanged", &MTIME_UNCHANGED);
     let watermark = Watermark([(Term(2), LogIndex(300)), (Term(4), LogIndex(500))]);
     fixtures.check("extensions.watermark", &Extensions::default().with(&watermark));
+    fixtures.check("referral", &Referral { leader: ServerId(4), address: "metadata-4:7400".into() });
     fixtures.finish();
 }
 

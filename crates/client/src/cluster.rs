@@ -110,7 +110,7 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<(Response, LogIndex), RequestError> {
         let started = tokio::time::Instant::now();
-        let servers = self.servers();
+        let mut servers = self.servers();
         let mut at = self.favourite.load(Ordering::Relaxed) % servers.len();
         let mut pause = Duration::from_millis(20);
         // Servers whose build cannot serve the request, the latest such error, and the attempts since the first one.
@@ -127,6 +127,9 @@ impl Cluster {
                         return Ok((response, answer.applied));
                     }
                     Err(MetadataError::NotLeader { hint }) => {
+                        // The transport may have got the address of a new server with the hint.
+                        self.add_servers(self.transport.servers());
+                        servers = self.servers();
                         hinted = hint.and_then(|h| servers.iter().position(|s| *s == h)).filter(|i| *i != at);
                         format!("{} is not the leader", servers[at])
                     }
@@ -264,8 +267,13 @@ impl Cluster {
     /// Adds metadata servers to the known ones.
     pub fn learn(&self, found: &BTreeMap<ServerId, String>) {
         self.transport.learn(found);
+        self.add_servers(found.keys().copied());
+    }
+
+    /// Only appends, so that indices into the list stay valid.
+    fn add_servers(&self, found: impl IntoIterator<Item = ServerId>) {
         let mut servers = self.servers.write().unwrap_or_else(PoisonError::into_inner);
-        let new: Vec<ServerId> = found.keys().copied().filter(|id| !servers.contains(id)).collect();
+        let new: Vec<ServerId> = found.into_iter().filter(|id| !servers.contains(id)).collect();
         servers.extend(new);
     }
 }

@@ -11,6 +11,7 @@ mod cluster_file;
 mod credentials;
 mod flights;
 mod message;
+mod metadata_peers;
 mod metrics;
 mod mount;
 mod operations;

@@ -2,6 +2,7 @@
 
 use crate::cluster_file::ClusterFile;
 use crate::message::Trouble;
+use crate::metadata_peers::MetadataPeers;
 use crate::paths::PathWatch;
 use bytes::Bytes;
 use holdfast_client_core::{ChunkCall, ChunkReply, Failure};
@@ -9,8 +10,7 @@ use holdfast_rpc::chunks::{self, Caller, Outgoing};
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
 use holdfast_rpc::{
-    Address, Delay, Expect, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Request, Response, Role, RpcError,
-    TraceContext,
+    Address, Delay, Expect, Identity, Peer, PeerIdentity, PeerOptions, Refusal, Request, Role, RpcError, TraceContext,
 };
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
@@ -36,9 +36,6 @@ use tokio::runtime::Handle;
 const STORAGE_LANES: usize = 3;
 /// Maximum bytes in flight per connection.
 const STORAGE_LANE_BYTES: u64 = 32 << 20;
-/// Maximum pause before redialling a metadata server. It is short because a request must wait for it to end before the
-/// core tries another server. The core decides how often to retry.
-const METADATA_PAUSE: Duration = Duration::from_millis(50);
 /// Delay before an immediate failure is reported, which prevents tight retry loops.
 const FAILURE_PAUSE: Duration = Duration::from_millis(5);
 /// Deadline of a report on paths. The next one replaces it.
@@ -172,7 +169,7 @@ pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, Strin
         ));
     }
     let runtime = Handle::current();
-    let metadata: Arc<Servers> = Arc::default();
+    let metadata = Arc::new(MetadataPeers::new(identity.clone(), runtime.clone()));
     let servers = Arc::clone(&metadata);
     let paths = PathWatch::new(identity.clone(), Box::new(move |report| report_paths(&servers, report)));
     let sockets = Sockets {
@@ -183,22 +180,17 @@ pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, Strin
         has_envelopes: AtomicBool::new(false),
         runtime,
     };
-    cluster.metadata.iter().try_for_each(|server| sockets.add(server.server(), &server.address))?;
+    cluster.metadata.iter().try_for_each(|server| sockets.metadata.add(server.server(), &server.address))?;
     let servers = Arc::downgrade(&sockets.metadata);
-    let peers =
-        move || Some(servers.upgrade()?.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect());
+    let peers = move || Some(servers.upgrade()?.all());
     sockets.runtime.spawn(renewal.run(peers));
     Ok(Box::new(sockets))
 }
 
-/// The connections to the metadata servers.
-type Servers = Mutex<BTreeMap<ServerId, Peer>>;
-
 /// Sends a report to each connected server that understands it, without waiting for answers.
-fn report_paths(servers: &Servers, report: PathReport) {
+fn report_paths(servers: &MetadataPeers, report: PathReport) {
     let message = codec::encode(&AdminRequest::ReportPaths(report));
-    let servers = servers.lock().unwrap_or_else(PoisonError::into_inner);
-    for peer in servers.values().filter(|peer| peer.build().is_some_and(|build| build.speaks(Level::V2))) {
+    for peer in servers.all().iter().filter(|peer| peer.build().is_some_and(|build| build.speaks(Level::V2))) {
         peer.call_then(Kind::Admin as u16, message.clone(), Bytes::new(), REPORT_DEADLINE, drop);
     }
 }
@@ -206,7 +198,7 @@ fn report_paths(servers: &Servers, report: PathReport) {
 /// QUIC to metadata servers, TCP with TLS to storage nodes.
 struct Sockets {
     identity: Identity,
-    metadata: Arc<Servers>,
+    metadata: Arc<MetadataPeers>,
     paths: Arc<PathWatch>,
     storage: Mutex<BTreeMap<NodeId, (String, Peer)>>,
     /// A map has shown feature level 2.
@@ -215,25 +207,6 @@ struct Sockets {
 }
 
 impl Sockets {
-    /// Adds a metadata server, unless it is already known.
-    fn add(&self, server: ServerId, address: &str) -> Result<(), String> {
-        let mut metadata = self.metadata.lock().unwrap_or_else(PoisonError::into_inner);
-        if metadata.contains_key(&server) {
-            return Ok(());
-        }
-        let parsed: Address = address.parse().map_err(|e: holdfast_rpc::ConnectError| e.to_string())?;
-        let expected = Expect::Exactly(PeerIdentity { role: Role::Metadata, id: server.0 });
-        let options = PeerOptions { local: true, pause_most: METADATA_PAUSE, ..PeerOptions::default() };
-        let _guard = self.runtime.enter();
-        let peer = Peer::new(self.identity.clone(), holdfast_rpc::Transport::Quic, vec![parsed], expected, options);
-        metadata.insert(server, peer);
-        Ok(())
-    }
-
-    fn server(&self, server: ServerId) -> Option<Peer> {
-        self.metadata.lock().unwrap_or_else(PoisonError::into_inner).get(&server).cloned()
-    }
-
     /// The connections to a node. They are replaced when the map gives the node a new address.
     fn storage(&self, node: NodeId, address: &str) -> Result<Peer, Failure> {
         let mut storage = self.storage.lock().unwrap_or_else(PoisonError::into_inner);
@@ -261,24 +234,16 @@ impl Sockets {
         message: Bytes,
         timeout: Duration,
     ) -> Boxed<Result<A, Failure>> {
-        let peer = self.server(server);
+        let servers = Arc::clone(&self.metadata);
         Box::pin(async move {
-            let peer = peer.ok_or(Failure::Unreachable)?;
+            let peer = servers.get(server).ok_or(Failure::Unreachable)?;
             let answer = match peer.call(kind as u16, message, Bytes::new(), timeout).await {
                 Ok(answer) => answer,
                 Err(error) => return Err(failed(&error).await),
             };
-            understood(server, &answer)
+            servers.receive(server, &answer)
         })
     }
-}
-
-/// Decodes a metadata server's answer.
-fn understood<A: serde::de::DeserializeOwned>(server: ServerId, answer: &Response) -> Result<A, Failure> {
-    codec::decode(&answer.message).map_err(|error| {
-        tracing::warn!(%server, %error, "cannot decode a reply");
-        Failure::Malformed
-    })
 }
 
 /// Verifies the checksums of a storage node's answer.
@@ -318,12 +283,12 @@ async fn failed(error: &RpcError) -> Failure {
 
 impl Transport for Sockets {
     fn servers(&self) -> Vec<ServerId> {
-        self.metadata.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+        self.metadata.ids()
     }
 
     fn build_of(&self, member: &Member) -> Option<Build> {
         match member {
-            Member::Metadata(server) => self.server(*server)?.build(),
+            Member::Metadata(server) => self.metadata.get(*server)?.build(),
             Member::Storage(node, address) => self.storage(*node, address).ok()?.build(),
         }
     }
@@ -337,9 +302,7 @@ impl Transport for Sockets {
 
     fn learn(&self, servers: &BTreeMap<ServerId, String>) {
         for (server, address) in servers {
-            if let Err(error) = self.add(*server, address) {
-                tracing::warn!(%server, error, "a metadata server is unreachable");
-            }
+            self.metadata.learn(*server, address);
         }
     }
 
@@ -380,12 +343,12 @@ impl Transport for Sockets {
         trace: TraceContext,
         then: Then<Answer>,
     ) {
-        let Some(peer) = self.server(server) else { return fail_later(runtime, then) };
-        let runtime = runtime.clone();
+        let Some(peer) = self.metadata.get(server) else { return fail_later(runtime, then) };
+        let (runtime, servers) = (runtime.clone(), Arc::clone(&self.metadata));
         let (kind, message) = (Kind::Metadata as u16, codec::encode(&envelope));
         let request = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
         peer.request_then(request, move |answer| match answer {
-            Ok(answer) => then(Outcome { delay: answer.delay, ..understood::<Answer>(server, &answer).into() }),
+            Ok(answer) => then(Outcome { delay: answer.delay, ..servers.receive::<Answer>(server, &answer).into() }),
             Err(error) => drop(runtime.spawn(async move { then(Outcome::failed(&error).await) })),
         });
     }

@@ -46,6 +46,7 @@ pub mod open;
 pub mod peer;
 pub mod permission;
 pub mod reach;
+pub mod referral;
 pub mod refusals;
 pub mod replay;
 pub mod resume;

@@ -30,6 +30,7 @@ use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::referral::Referral;
 use holdfast_wire::{codec, compat};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -527,7 +528,8 @@ impl Machine {
                     if let Some(respond) = self.waiting.remove(&request) {
                         let delay = answered.as_ref().map(Answered::delay);
                         let message = encode_for(&respond, &answer);
-                        respond.send_timed(message, bytes::Bytes::new(), delay);
+                        let payload = referral_for(&respond, &answer, &workers.peers).unwrap_or_default();
+                        respond.send_timed(message, payload, delay);
                     }
                     error.into_iter().for_each(|error| self.metrics.refused(error));
                     answered.into_iter().for_each(|answered| answered.record(error, &self.metrics));
@@ -555,6 +557,12 @@ fn encode_for(caller: &Responder, answer: &Answer) -> bytes::Bytes {
         Some(result) => codec::encode(&Answer { result, ..answer.clone() }),
         None => codec::encode(answer),
     }
+}
+
+/// The payload that tells a caller where the leader is, if the answer names one.
+fn referral_for(caller: &Responder, answer: &Answer, peers: &Peers) -> Option<bytes::Bytes> {
+    let leader = Referral::subject(answer).filter(|_| caller.link().build().speaks(Level::V3))?;
+    Some(codec::encode(&peers.referral_to(leader)?))
 }
 
 fn log_of<T>(workers: &[T; 2], shard: ShardId) -> &T {

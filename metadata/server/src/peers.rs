@@ -13,6 +13,7 @@ use holdfast_wire::envelope::{self, Enclosed};
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::referral::Referral;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +43,8 @@ impl ChunkJob {
 pub struct Peers {
     identity: Identity,
     servers: BTreeMap<ServerId, Peer>,
+    /// The members' addresses in the map. This server's configuration may have other ones.
+    listed: Vec<(ServerId, String)>,
     /// Removed servers and their last addresses.
     gone: Vec<(ServerId, String)>,
     storage: BTreeMap<NodeId, (String, Peer)>,
@@ -59,8 +62,15 @@ impl Peers {
         servers: impl Iterator<Item = (ServerId, String)>,
         deliver: Deliver,
     ) -> Result<Self, String> {
-        let (known, runtime) = (BTreeMap::new(), tokio::runtime::Handle::current());
-        let mut peers = Self { identity, servers: known, gone: Vec::new(), storage: BTreeMap::new(), deliver, runtime };
+        let mut peers = Self {
+            identity,
+            servers: BTreeMap::new(),
+            listed: Vec::new(),
+            gone: Vec::new(),
+            storage: BTreeMap::new(),
+            deliver,
+            runtime: tokio::runtime::Handle::current(),
+        };
         servers.into_iter().try_for_each(|(id, address)| peers.add(id, &address, true))?;
         Ok(peers)
     }
@@ -68,6 +78,7 @@ impl Peers {
     /// Applies a membership change.
     pub fn update(&mut self, servers: &[(ServerId, String)], gone: Vec<(ServerId, String)>) {
         self.servers.retain(|id, _| servers.iter().any(|(other, _)| other == id));
+        self.listed = servers.to_vec();
         self.gone = gone;
         for (id, address) in servers {
             if let Err(error) = self.add(*id, address, true) {
@@ -94,6 +105,12 @@ impl Peers {
         let peer = Peer::new(self.identity.clone(), Transport::Quic, vec![parsed], expected, options);
         self.servers.insert(id, peer);
         Ok(())
+    }
+
+    /// What a caller needs to reach a member.
+    pub fn referral_to(&self, leader: ServerId) -> Option<Referral> {
+        let (_, address) = self.listed.iter().find(|(id, _)| *id == leader)?;
+        Some(Referral { leader, address: address.clone() })
     }
 
     /// The connections to the other members.

@@ -10,9 +10,10 @@ use holdfast_wire::build::Build;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
+use holdfast_wire::referral::Referral;
 use holdfast_wire::{codec, compat};
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,8 @@ pub(crate) struct Control {
     file: Arc<ServersFile>,
     /// Position in `servers` of the one that answered last.
     leader: AtomicUsize,
+    /// A referral has added a server, which the file lacks.
+    is_file_behind: AtomicBool,
 }
 
 impl Control {
@@ -41,14 +44,25 @@ impl Control {
         let known = servers.iter().map(|server| connect(identity, ServerId(server.id), &server.address));
         let known = known.collect::<Result<Vec<Known>, _>>()?;
         let (identity, runtime) = (identity.clone(), tokio::runtime::Handle::current());
-        Ok(Self { servers: RwLock::new(known), identity, runtime, file: Arc::new(file), leader: AtomicUsize::new(0) })
+        Ok(Self {
+            servers: RwLock::new(known),
+            identity,
+            runtime,
+            file: Arc::new(file),
+            leader: AtomicUsize::new(0),
+            is_file_behind: AtomicBool::new(false),
+        })
     }
 
     /// Replaces the server list. Servers that are already known keep their current address.
     pub fn learn(&self, found: &BTreeMap<ServerId, String>) {
         let mut servers = self.servers.write().unwrap_or_else(PoisonError::into_inner);
         let same = servers.len() == found.len() && servers.iter().all(|(id, _)| found.contains_key(id));
-        if found.is_empty() || same {
+        if found.is_empty() {
+            return;
+        }
+        let is_file_behind = self.is_file_behind.swap(false, Ordering::Relaxed);
+        if same && !is_file_behind {
             return;
         }
         let _guard = self.runtime.enter();
@@ -65,6 +79,22 @@ impl Control {
                 self.runtime.spawn_blocking(move || file.keep(list));
             }
             Err(error) => tracing::warn!(%error, "the cluster map lists a metadata server with an unusable address"),
+        }
+    }
+
+    /// Adds a server that a follower has named as the leader. The next map replaces the whole list.
+    fn follow(&self, Referral { leader, address }: &Referral) {
+        let mut servers = self.servers.write().unwrap_or_else(PoisonError::into_inner);
+        if servers.iter().any(|(id, _)| id == leader) {
+            return;
+        }
+        let _guard = self.runtime.enter();
+        match connect(&self.identity, *leader, address) {
+            Ok(known) => {
+                servers.push(known);
+                self.is_file_behind.store(true, Ordering::Relaxed);
+            }
+            Err(error) => tracing::warn!(%error, "a metadata server names a leader with an unusable address"),
         }
     }
 
@@ -86,7 +116,7 @@ impl Control {
         patience: Duration,
     ) -> Result<Response, MetadataError> {
         let end = Instant::now() + deadline;
-        let servers = self.known();
+        let mut servers = self.known();
         let mut at = self.leader.load(Ordering::Relaxed) % servers.len();
         let mut reason = String::from("no metadata server answered");
         loop {
@@ -105,7 +135,12 @@ impl Control {
                 Ok(response) => match codec::decode::<Answer>(&response.message) {
                     Ok(Answer { result: Err(MetadataError::NotLeader { hint }), .. }) => {
                         reason = format!("{} is not the leader", servers[at].0);
-                        servers.iter().position(|(id, _)| Some(*id) == hint).filter(|hint| *hint != at)
+                        let asked = servers[at].0;
+                        if let Some(referral) = Referral::from_payload(&response.payload) {
+                            self.follow(&referral);
+                            servers = self.known();
+                        }
+                        servers.iter().position(|(id, _)| Some(*id) == hint && *id != asked)
                     }
                     Ok(Answer { result, applied: LogIndex(_), .. }) => {
                         self.leader.store(at, Ordering::Relaxed);

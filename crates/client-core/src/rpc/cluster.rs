@@ -55,14 +55,23 @@ impl Cluster {
         self.servers[self.leaders[slot(shard)]]
     }
 
-    /// Moves on from `server` to the one that it names, or to the next. Returns whether it named a known one.
+    /// Moves on from `server` to the one that it names, or to the next. Returns whether it named another one.
     pub(super) fn not_leader(&mut self, shard: ShardId, server: ServerId, hint: Option<ServerId>) -> bool {
-        let named = hint.filter(|h| *h != server).and_then(|h| self.servers.iter().position(|s| *s == h));
+        let named = hint.filter(|leader| *leader != server).map(|leader| self.index_of(leader));
         let leader = &mut self.leaders[slot(shard)];
         if self.servers[*leader] == server {
             *leader = named.unwrap_or(*leader + 1) % self.servers.len();
         }
         named.is_some()
+    }
+
+    /// Adds a server that the map does not name yet, because only the leader gives out maps. The shell has got its
+    /// address with the hint.
+    fn index_of(&mut self, server: ServerId) -> usize {
+        self.servers.iter().position(|known| *known == server).unwrap_or_else(|| {
+            self.servers.push(server);
+            self.servers.len() - 1
+        })
     }
 
     /// The request that waits for a newer map.
@@ -103,5 +112,19 @@ impl Cluster {
     #[cfg(test)]
     pub fn map_mut(&mut self) -> &mut ClusterMap {
         &mut self.map
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_that_the_map_does_not_name_is_asked_next() {
+        let mut cluster = Cluster::new(vec![ServerId(1), ServerId(2)]);
+        assert!(cluster.not_leader(ShardId::CLUSTER, ServerId(1), Some(ServerId(4))));
+        assert_eq!([cluster.leader(ShardId::CLUSTER), cluster.leader(ShardId::VOLUMES)], [ServerId(4), ServerId(1)]);
+        cluster.not_leader(ShardId::CLUSTER, ServerId(4), None);
+        assert_eq!(cluster.leader(ShardId::CLUSTER), ServerId(1), "if it does not answer, the others are asked again");
     }
 }
