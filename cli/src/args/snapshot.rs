@@ -2,7 +2,7 @@
 
 use super::backup::ExtractArguments;
 use clap::{Args, Subcommand};
-use holdfast_wire::schedule::{Rules, TARGET_DEFAULT};
+use holdfast_wire::schedule::{Rules, TARGET_DEFAULT, split_zone};
 use holdfast_wire::snapshot::split_name;
 
 /// A snapshot's two names, as two arguments or as one.
@@ -65,7 +65,7 @@ fn rules(text: &str) -> Result<MaybeRules, String> {
 
 /// One rule, of a task that has no results to keep.
 fn when(text: &str) -> Result<MaybeRules, String> {
-    if text.contains('=') {
+    if split_zone(text).1.contains('=') {
         return Err("give only an interval or a time of day, without a count".into());
     }
     if text == "none" { rules(text) } else { rules(&format!("{text}=1")) }

@@ -120,6 +120,12 @@ pub(crate) fn expand_shorthand(text: &str) -> Option<String> {
     Some(format!("{fields} {zone}"))
 }
 
+/// Splits off the zone of a leading `CRON_TZ=ZONE` or `TZ=ZONE`, as other schedulers write it. It is empty without one.
+pub fn split_zone(text: &str) -> (&str, &str) {
+    let named = ["CRON_TZ=", "TZ="].iter().find_map(|prefix| text.trim_start().strip_prefix(prefix));
+    named.and_then(|rest| rest.split_once(char::is_whitespace)).unwrap_or(("", text))
+}
+
 fn has(bits: u64, value: impl Into<i64>) -> bool {
     bits >> value.into() & 1 == 1
 }

@@ -19,6 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+pub use crate::cron::split_zone;
+
 /// The label with the [`Rules`] of a volume's snapshots.
 pub const SNAPSHOTS_LABEL: &str = "holdfast.io/snapshots";
 /// The label with the [`Rules`] of a volume's backups.
@@ -175,13 +177,17 @@ impl fmt::Display for When {
     }
 }
 
-/// Splits at the first comma after each `=`. Those before it belong to a time of day.
-fn split_rules(text: &str) -> impl Iterator<Item = &str> {
-    let mut has_count = false;
-    text.split(move |c| {
-        has_count |= c == '=';
-        c == ',' && std::mem::take(&mut has_count)
-    })
+/// Splits at the first comma after each count. Those before it belong to a time of day.
+fn split_rules(text: &str) -> Vec<&str> {
+    let (mut rules, mut start) = (Vec::new(), 0);
+    for (comma, _) in text.match_indices(',') {
+        if split_zone(&text[start..comma]).1.contains('=') {
+            rules.push(&text[start..comma]);
+            start = comma + 1;
+        }
+    }
+    rules.push(&text[start..]);
+    rules
 }
 
 impl FromStr for Rules {
@@ -190,9 +196,10 @@ impl FromStr for Rules {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut rules = BTreeMap::new();
         for rule in split_rules(text) {
-            let (interval, count) = rule.split_once('=').ok_or_else(|| format!("{rule:?} is not a rule: {GRAMMAR}"))?;
+            let (zone, rest) = split_zone(rule);
+            let (interval, count) = rest.split_once('=').ok_or_else(|| format!("{rule:?} is not a rule: {GRAMMAR}"))?;
             let (interval, count) = (interval.trim(), count.trim());
-            let when: When = interval.parse()?;
+            let when: When = format!("{interval} {zone}").trim_end().parse()?;
             let count = count.parse().ok().filter(|count| (1..=KEPT_MAX).contains(count)).ok_or_else(|| {
                 format!("{rule:?} does not say how many to keep: use a count from 1 to {KEPT_MAX}, or omit the rule")
             })?;
@@ -331,6 +338,10 @@ mod tests {
         let text = rules("0  2,14 * * Mon,Fri europe/berlin = 7, hourly=2,0 0 1 * *=3").to_string();
         assert_eq!(text, "hourly=2,0 0 1 * * UTC=3,0 2,14 * * mon,fri Europe/Berlin=7");
         assert_eq!(rules(&text).to_string(), text);
+        assert_eq!(
+            rules("CRON_TZ=Europe/Berlin 0 2,14 * * *=7, TZ=Asia/Tokyo @weekly=4"),
+            rules("0 2,14 * * * Europe/Berlin=7, 0 0 * * sun Asia/Tokyo=4")
+        );
         assert_eq!(rules("@daily=7, @Weekly Asia/Tokyo=4"), rules("0 0 * * *=7, 0 0 * * sun Asia/Tokyo=4"));
     }
 
