@@ -51,13 +51,14 @@ tests:
           - { labels: '{alertname="HoldfastMetadataServerHalted",job="a",instance="m2"}', value: 1 }
           - { labels: '{alertname="HoldfastNoQuorum",job="a"}', value: 1 }
 
-  - name: the loss of every metadata server is an alert, and so are a halt and repaired blocks
+  - name: the loss of every metadata server is an alert, and so are halts and repaired blocks
     interval: 2s
     input_series:
       - { series: 'holdfast_metadata_halted{job="a",instance="m1"}', values: 0x4 stale }
       - { series: 'holdfast_metadata_halted{job="b",instance="m4"}', values: 0x4 stale }
       - { series: 'holdfast_metadata_halted{job="b",instance="m5"}', values: 0x4 1x10 }
       - { series: 'holdfast_storage_blocks_repaired_total{job="b",instance="s1"}', values: 0x4 3x10 }
+      - { series: 'holdfast_storage_replicas_halted_total{job="b",instance="s2"}', values: 0x4 1x10 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 6s }
       - expr: group by (alertname, job, instance) (ALERTS{alertstate="firing"})
@@ -66,3 +67,4 @@ tests:
           - { labels: '{alertname="HoldfastMetadataUnreachable",job="a"}', value: 1 }
           - { labels: '{alertname="HoldfastMetadataServerHalted",job="b",instance="m5"}', value: 1 }
           - { labels: '{alertname="HoldfastBlocksRepaired",job="b",instance="s1"}', value: 1 }
+          - { labels: '{alertname="HoldfastReplicaHalted",job="b",instance="s2"}', value: 1 }

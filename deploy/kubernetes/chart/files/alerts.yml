@@ -289,3 +289,10 @@ groups:
           summary: "The storage node at {{ $labels.instance }} has repaired damaged blocks"
           description: "No data is lost. Check the disk if this recurs."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#damaged-blocks
+      - alert: HoldfastReplicaHalted
+        expr: increase(holdfast_storage_replicas_halted_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A replica on the storage node at {{ $labels.instance }} has halted after an internal error"
+          description: "It recovers by itself. Please report the node's log."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-replica-has-halted
