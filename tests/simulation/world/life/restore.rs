@@ -41,6 +41,7 @@ pub(crate) async fn lose_and_restore(mut hands: Hands) -> Result<(), String> {
             let changed = album.changed.iter().filter(|(volume, _)| *volume == member.id).map(|(_, inode)| *inode);
             let changed: Vec<_> = changed.collect();
             if reported.iter().any(|finding| finding.starts_with(&format!("{FINDING_PREFIX}{}:", member.name))) {
+                album.excuses.reported_in_restore.insert(member.id);
                 album.excuses.lost_in_restore.extend(changed.iter().map(|inode| (member.id, *inode)));
             }
             let content = if changed.is_empty() { member.content.clone() } else { unsettled(&member) };

@@ -12,6 +12,8 @@ pub(crate) struct Excuses {
     pub(crate) was_pool_full: bool,
     /// The files that changed between a metadata backup and its restore, and that `fsck` reports as lost, by volume.
     pub(crate) lost_in_restore: BTreeSet<(VolumeId, InodeId)>,
+    /// The volumes in which `fsck` reports lost files after a restore.
+    pub(crate) reported_in_restore: BTreeSet<VolumeId>,
     /// The families that existed when the status reported groups as lost, and a person gave those up.
     pub(crate) given_up: BTreeSet<VolumeId>,
     /// What the operator has mounted last.
@@ -30,8 +32,7 @@ impl Excuses {
 
     /// Whether a restore has lost files of the mount.
     pub(super) fn has_lost_files(&self) -> bool {
-        self.is_given_up()
-            || self.mounted.as_ref().is_some_and(|volume| self.lost_in_restore.iter().any(|(id, _)| *id == volume.id))
+        self.is_given_up() || self.mounted.as_ref().is_some_and(|volume| self.reported_in_restore.contains(&volume.id))
     }
 
     /// Whether a restore may have lost this file of the mount. It also marks the files whose only replica was given up.

@@ -339,7 +339,7 @@ impl Hands {
         let (inode, mut lost) = (attributes.inode, Vec::new());
         let handle = self.open(inode, false).await?;
         node.set_size(attributes.size);
-        let mut left: Vec<_> = windows(attributes.size).into_iter().rev().collect();
+        let mut left: Vec<_> = windows(self.readable_end(attributes)).into_iter().rev().collect();
         while let Some(bytes) = left.pop() {
             let (offset, length) = (bytes.start, (bytes.end - bytes.start) as u32);
             let block_end = (offset / BLOCK_BYTES + 1) * BLOCK_BYTES;
@@ -353,6 +353,14 @@ impl Hands {
             }
         }
         self.call(Call::Release { handle }).await.map(|_| lost)
+    }
+
+    /// A restore cannot tell blocks that a dead host has counted and never written from blocks that were removed. So it
+    /// may report the end of an unchanged file as lost, but the model must then have only zeros there.
+    fn readable_end(&self, attributes: &Attributes) -> u64 {
+        let excuses = &self.album().excuses;
+        let is_unchanged = excuses.has_lost_files() && !excuses.is_lost(attributes.inode);
+        attributes.lost_from().filter(|_| is_unchanged).map_or(attributes.size, |from| from.min(attributes.size))
     }
 
     /// Checks that no in-sync replica had the block whose read has failed.
