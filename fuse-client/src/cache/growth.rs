@@ -23,6 +23,8 @@ use std::time::{Duration, Instant};
 
 /// How long an announcement waits for the requests in flight. An estimate of a few round trips.
 const REQUESTS_WAIT_MAX: Duration = Duration::from_millis(20);
+/// How long a reader's kernel has to ask for a new size itself, before it loses its pages to a notification.
+const POSTPONEMENT: Duration = Duration::from_millis(500);
 
 struct File {
     descriptors: u32,
@@ -56,6 +58,8 @@ pub enum Cause {
 struct Table {
     files: HashMap<InodeId, File>,
     handles: HashMap<u64, InodeId>,
+    /// The announced sizes that the kernel has not got, and when each is due.
+    postponed: HashMap<InodeId, (u64, Instant)>,
 }
 
 /// The open files, with the latest messages that carried their sizes.
@@ -81,6 +85,7 @@ impl Growth {
         file.descriptors -= 1;
         if file.descriptors == 0 {
             table.files.remove(&inode);
+            table.postponed.remove(&inode);
         }
     }
 
@@ -93,6 +98,9 @@ impl Growth {
     /// because the notification of a lower size may have overtaken the request. That would hide new permissions.
     pub fn replies(&self, attributes: &Attributes, thread: u32) -> bool {
         let mut table = lock(&self.0);
+        if table.postponed.get(&attributes.inode).is_some_and(|(size, _)| *size <= attributes.size) {
+            table.postponed.remove(&attributes.inode);
+        }
         let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
         file.replied = Some((attributes.size, Instant::now()));
         if file.permissions.replace(permissions(attributes)) != file.permissions {
@@ -107,6 +115,21 @@ impl Growth {
         if let Some(file) = lock(&self.0).files.get_mut(&inode) {
             (file.replied, file.raised, file.resized) = (None, None, Some(Instant::now()));
         }
+    }
+
+    fn postpone(&self, inode: InodeId, size: u64) {
+        lock(&self.0).postponed.entry(inode).or_insert((size, Instant::now() + POSTPONEMENT)).0 = size;
+    }
+
+    /// Whether any size is postponed.
+    pub fn has_postponed(&self) -> bool {
+        !lock(&self.0).postponed.is_empty()
+    }
+
+    /// Takes the postponed sizes that are due.
+    pub fn take_due(&self, now: Instant) -> Vec<(InodeId, u64)> {
+        let mut table = lock(&self.0);
+        table.postponed.extract_if(|_, (_, due)| *due <= now).map(|(inode, (size, _))| (inode, size)).collect()
     }
 
     fn take_new_permissions(&self, inode: InodeId) -> Option<Delivery> {
@@ -147,14 +170,25 @@ impl Raiser<'_> {
     pub fn announce(&self, files: &[GrownFile]) {
         let deadline = Instant::now() + REQUESTS_WAIT_MAX;
         for GrownFile { inode, size, has_writers } in files.iter().copied() {
-            // A read from the page cache asks for the size, and a reader of pages gains nothing from losing them.
+            // A read from the page cache asks for the size, so a reader of pages rarely needs to lose them.
             if !has_writers && (self.readers.has(inode) || self.pages.may_have(inode)) {
+                self.growth.postpone(inode, size);
                 continue;
             }
             while self.pages.has_requests(inode) && Instant::now() < deadline {
                 std::thread::sleep(POLL);
             }
             self.raise(inode, size, Cause::Growth);
+        }
+    }
+
+    /// Gives the kernel the sizes that no request has fetched. A mapping asks for none, and gets `SIGBUS` beyond the
+    /// kernel's size.
+    pub fn catch_up(&self, postponed: &[(InodeId, u64)]) {
+        for (inode, size) in postponed.iter().copied() {
+            self.announce(&[GrownFile { inode, size, has_writers: true }]);
+            // Another host may have truncated the file since.
+            self.kernel.forget_attributes(inode);
         }
     }
 
@@ -257,6 +291,20 @@ mod tests {
         assert_eq!(announce(&growth, &pages, 20, false), [], "a reader keeps its pages");
         assert_eq!(announce(&growth, &pages, 30, true), [Sent::Drop, Sent::Raise(30)]);
         assert_eq!(announce(&growth, &pages, 40, true), [Sent::Raise(40)]);
+    }
+
+    #[test]
+    fn a_size_that_a_reader_does_not_ask_for_becomes_due() {
+        let (growth, pages) = (Growth::default(), Pages::default());
+        pages.request_begins(A, Some(4096));
+        pages.request_ended(A);
+        announce(&growth, &pages, 10, false);
+        growth.replies(&file(10, 0o644), 0);
+        assert!(!growth.has_postponed());
+        announce(&growth, &pages, 20, false);
+        announce(&growth, &pages, 30, false);
+        growth.replies(&file(20, 0o644), 0);
+        assert_eq!(growth.take_due(Instant::now() + POSTPONEMENT), [(A, 30)]);
     }
 
     #[test]

@@ -329,17 +329,21 @@ impl Cache {
         }
     }
 
-    /// Drops stale pages that are due, and continues requests whose stale names have timed out. Call this a few times a
-    /// second.
+    /// Drops stale pages and raises sizes that are due, and continues requests whose stale names have timed out. Call
+    /// this a few times a second.
     pub fn sweep(self: &Arc<Self>, volume: &dyn Volume) {
         let now = Instant::now();
         self.pages.due(now).into_iter().for_each(|inode| self.drop_pages(volume, inode));
         self.names.sweep(now).into_iter().for_each(|request| request());
+        let sizes = self.growth.take_due(now);
+        if !sizes.is_empty() && !volume.is_over() {
+            self.with_raiser(move |raiser| raiser.catch_up(&sizes), || ());
+        }
     }
 
-    /// Whether stale pages or names wait for [`Self::sweep`], or places for their check.
+    /// Whether stale pages, names or sizes wait for [`Self::sweep`], or places for their check.
     pub fn needs_sweep(&self) -> bool {
-        self.pages.has_stale() || self.names.needs_sweep() || self.places.is_in_doubt()
+        self.pages.has_stale() || self.names.needs_sweep() || self.growth.has_postponed() || self.places.is_in_doubt()
     }
 
     fn drop_pages(self: &Arc<Self>, volume: &dyn Volume, inode: InodeId) {

@@ -137,7 +137,13 @@ impl<V: Volume> FileSystem<V> {
     /// Gives the kernel the sizes that other hosts have committed, and then answers the notice with this event.
     pub fn raise_sizes(self: &Arc<Self>, event: u64, files: Vec<holdfast_client::GrownFile>) {
         let fs = self.clone();
-        self.cache.with_raiser(move |raiser| raiser.announce(&files), move || fs.volume.raised(event));
+        let announced = move || {
+            fs.volume.raised(event);
+            if fs.cache.needs_sweep() {
+                fs.cache.gone_stale.notify_one();
+            }
+        };
+        self.cache.with_raiser(move |raiser| raiser.announce(&files), announced);
     }
 
     /// Drops the stale pages, names and pins that are due, and checks places. Call this a few times a second.
