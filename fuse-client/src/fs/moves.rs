@@ -32,6 +32,8 @@ const WALK_PATIENCE: Duration = Duration::from_secs(1);
 const CALL_PATIENCE: Duration = Duration::from_secs(5);
 /// A longer path has no room in `PATH_MAX`. Concurrent renames can also make the search go in a circle.
 const DEPTH_MAX: usize = 2048;
+/// How often the mount searches for a directory's path, if other hosts keep changing it before the walk ends.
+const SEARCHES_MAX: u32 = 5;
 /// The kernel fails a lookup with `ESTALE` if it cannot lock the old parent at once (`__d_unalias`).
 const WALKS_MAX: u32 = 20;
 const WALK_PAUSE: Duration = Duration::from_millis(5);
@@ -139,25 +141,33 @@ impl<V: Volume> FileSystem<V> {
     ///
     /// `may_be_elsewhere`: the kernel may not have the directory at its recorded place.
     fn follow(&self, directory: InodeId, may_be_elsewhere: bool) {
-        let places = self.cache.places();
-        let Some(path) = self.path_to(directory) else {
-            // It was removed or has left the mounted directory, or the cluster does not answer.
-            if self.is_removed(directory) {
-                self.drop_name(directory);
+        for attempt in 0..SEARCHES_MAX {
+            match self.path_to(directory) {
+                Some(path) if self.follow_path(&path, directory, may_be_elsewhere || attempt > 0) => return,
+                None if self.is_removed(directory) => {
+                    self.drop_name(directory);
+                    break;
+                }
+                // A directory of the path has moved meanwhile or has left the mount, or the cluster does not answer.
+                Some(_) | None => {}
             }
-            return places.remove(directory);
-        };
-        let has_moved = may_be_elsewhere || path.iter().any(|step| step.has_moved);
-        let is_followed = !has_moved || self.walk(&path, directory);
-        if is_followed {
-            path.iter().for_each(|step| places.put(step.directory, step.place.0, &step.place.1));
-        } else {
-            places.remove(directory);
         }
+        self.cache.places().remove(directory);
+    }
+
+    /// Returns whether the kernel now has the directory at the end of this path.
+    fn follow_path(&self, path: &[Step], directory: InodeId, may_be_elsewhere: bool) -> bool {
         let is_unleased = |step: &Step| !self.is_leased_at(step.directory, &step.place);
+        let must_walk = may_be_elsewhere || path.iter().any(|step| step.has_moved);
+        let is_followed = !must_walk || self.walk(path, directory);
+        // Without a walk the places are recorded already, and a local rename may have changed them since.
+        if must_walk && is_followed {
+            path.iter().for_each(|step| self.cache.places().put(step.directory, step.place.0, &step.place.1));
+        }
         if self.volume.cache_ttl().is_zero() && path.iter().any(is_unleased) {
             self.cache.doubt_places();
         }
+        is_followed
     }
 
     fn is_removed(&self, inode: InodeId) -> bool {
@@ -173,9 +183,11 @@ impl<V: Volume> FileSystem<V> {
         let Some(place) = self.cache.places().of(directory) else { return };
         if let Some(mut path) = self.path_to(place.0) {
             // A notification could hit a new directory of that name.
-            path.push(Step { directory, place, has_moved: true });
+            path.push(Step { directory, place: place.clone(), has_moved: true });
             self.walk(&path, directory);
-        } else if let Some(kernel) = self.cache.kernel().filter(|_| self.is_removed(place.0)) {
+        }
+        // The parent may also have gone during the walk.
+        if let Some(kernel) = self.cache.kernel().filter(|_| self.is_removed(place.0)) {
             kernel.drop_name(place.0, place.1.as_bytes());
         }
     }
