@@ -1,4 +1,4 @@
-//! The system call behind a write request or a lookup, as `/proc` shows it while the caller waits for the reply.
+//! The system call behind a request, as `/proc` shows it while the caller waits for the reply.
 //!
 //! FUSE passes on neither `RWF_APPEND` nor the length of a call that the kernel splits into several requests. Reading
 //! them takes the right to trace the caller. They stay unknown for a caller in another PID namespace, for a 32-bit
@@ -136,6 +136,15 @@ impl WriteCall {
                 return;
             }
         }
+    }
+}
+
+/// Whether the thread is in a `link(2)`.
+pub fn is_linking(thread: u32) -> bool {
+    match SystemCall::of(thread).map(|call| call.number) {
+        #[cfg(target_arch = "x86_64")]
+        Some(libc::SYS_link) => true,
+        number => number == Some(libc::SYS_linkat),
     }
 }
 

@@ -280,6 +280,29 @@ def a_name_that_is_replaced_or_removed_never_gives_estale(a, b):
     together(repeat(publish), repeat(read), repeat(read), repeat(lock, a), repeat(lock, b))
 
 
+def a_link_to_a_file_that_is_being_removed_gives_no_eperm(a, b):
+    # Only a user who does not own the file needs the permission check of `fs.protected_hardlinks`.
+    program = """if True:
+        import contextlib, os, time
+        os.setgroups([]); os.setgid(1234); os.setuid(1234)
+        end = time.monotonic() + 4
+        while time.monotonic() < end:
+            with contextlib.suppress(FileNotFoundError):
+                os.link("file", "mine")
+                os.unlink("mine")
+    """
+    os.mkdir(f"{a}/links")
+    os.chmod(f"{a}/links", 0o777)
+    yield
+    with subprocess.Popen([sys.executable, "-c", program], cwd=f"{b}/links") as linking:
+        while linking.poll() is None:
+            put(f"{a}/links/next")
+            os.chmod(f"{a}/links/next", 0o666)
+            os.rename(f"{a}/links/next", f"{a}/links/file")
+            os.unlink(f"{a}/links/file")
+    assert linking.returncode == 0
+
+
 def an_open_file_outlives_a_removal_on_its_own_host(a, b):
     def write():
         while time.monotonic() < end:
@@ -467,6 +490,7 @@ CHECKS = [
     what_another_host_has_removed_stays_usable,
     one_of_two_equal_renames_succeeds,
     a_name_that_is_replaced_or_removed_never_gives_estale,
+    a_link_to_a_file_that_is_being_removed_gives_no_eperm,
     an_open_file_outlives_a_removal_on_its_own_host,
     appends_of_several_requests_stay_whole,
     a_recall_does_not_split_an_append,

@@ -69,6 +69,8 @@ def _find_order(lockstep, lanes, appends):
         return state | {f"process {process}": make(call(process, "describe_descriptors")) for process in processes}
 
     def comparable(step, result):
+        if step in refused and result == "ENOENT":
+            return Errno("EPERM")
         if isinstance(result, Attributes):
             # ext4 too can find an inode and then lose its name before it reads the attributes.
             return result._replace(links=0)
@@ -77,6 +79,7 @@ def _find_order(lockstep, lanes, appends):
         return result
 
     found, mark, nearest = observe(lockstep.agents.call), reference.mark(), None
+    refused = [step for lane in lanes for step, timed in lane if _is_refused_link(reference, step, timed.result)]
     states = []
     for order in sorted(_interleavings(lanes), key=_inversions):
         reference.return_to(mark)
@@ -101,6 +104,20 @@ def _find_order(lockstep, lanes, appends):
     results = "; ".join(f"{step.process}.{step.name} gave {timed.result!r:.120}" for step, timed in calls)
     differences = "; or ".join(states) or nearest[1].text
     raise Finding(f"race of {names}: {nearest[1].kind}", f"no order fits ({results}). In the nearest, {differences}")
+
+
+def _is_refused_link(reference, step, result):
+    """Whether a `link` gave `EPERM` for a source that its caller may not link when the race starts.
+
+    ext4 too looks up the source, then the new name, and then checks the permission (`do_linkat`). If both names change
+    in between, no order of whole calls gives that error.
+    """
+    if step.name != "link" or result != "EPERM":
+        return False
+    mark = reference.mark()
+    refused = reference.call(step.with_arguments(new=f"{step.get('new')}.unused")) == "EPERM"
+    reference.return_to(mark)
+    return refused
 
 
 def _interleavings(lanes):

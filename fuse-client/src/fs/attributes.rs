@@ -3,7 +3,7 @@
 use super::names::permissions;
 use super::owners::Right;
 use super::privileges::privileges_of;
-use super::replaced::is_gone;
+use super::replaced::{LINKABLE, is_gone};
 use super::state::unexpected;
 use super::waiting::Patience;
 use super::{FileSystem, Volume};
@@ -15,7 +15,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_client::{Call, ClientError, HandleId, Reply as Answered, Span};
 use holdfast_types::InodeId;
 use holdfast_types::limits::{FILE_BYTES_MAX, XATTR_NAME_BYTES_MAX, XATTR_VALUE_BYTES_MAX};
-use holdfast_wire::acl::{ACCESS, DEFAULT};
+use holdfast_wire::acl::{ACCESS, Acl, DEFAULT};
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, SetAttributes, XattrMode, without_set_ids};
 use holdfast_wire::open::{OPEN_WAIT_MAX, OPEN_WAIT_XATTR, XATTR_PREFIX};
 use rustix::io::Errno;
@@ -63,7 +63,7 @@ impl<V: Volume> FileSystem<V> {
             Ok(_) => unexpected(reply),
             Err(error) => match fs.last_of_removed(inode, &error) {
                 Some(last) => fs.answer_attributes(reply, last),
-                None => reply.error(errno::of_client(&error)),
+                None => fs.fail_attributes(reply, inode, &error),
             },
         });
     }
@@ -252,7 +252,8 @@ impl<V: Volume> FileSystem<V> {
         let Some(reply) = xattr_name_allowed(name, reply) else { return };
         let call = Call::GetXattr { inode, name: Bytes::copy_from_slice(name) };
         let refusal = namespace_refusal(name);
-        if acl_of(name).is_some() {
+        let is_acl = acl_of(name).is_some();
+        if is_acl {
             self.cache.known().reads_acl(inode);
         }
         self.ask_all(reply, call, move |fs, reply, result| match result {
@@ -260,6 +261,9 @@ impl<V: Volume> FileSystem<V> {
             Ok(_) => unexpected(reply),
             // The kernel reads the ACL of a removed working directory before each lookup in it.
             Err(error) if fs.last_of_removed(inode, &error).is_some() => reply.error(Errno::NODATA),
+            Err(error) if is_acl && is_gone(&error) => {
+                fs.fail_check(reply, inode, &error, sized(Acl::of_mode(LINKABLE).bytes(), size))
+            }
             Err(error) => reply.error(errno_of_xattr(&error, refusal)),
         });
     }

@@ -13,15 +13,21 @@ use super::retries::Hold;
 use super::state::unexpected;
 use super::waiting::Patience;
 use super::{FileSystem, Volume};
-use crate::device::{Caller, Reply};
+use crate::device::{Answer, Caller, Reply};
+use crate::system_call::is_linking;
+use crate::{errno, pool};
 use holdfast_client::{Call, ClientError, HandleId, OpenMode, Reply as Answered};
-use holdfast_types::{FileName, InodeId};
+use holdfast_types::{FileName, Generation, InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, SetAttributes};
 use rustix::io::Errno;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// How often one request starts over because the name has changed again. Each try races the other host anew.
 const TRIES_MAX: u32 = 100;
+
+/// The mode of a file that everyone may link to.
+pub(super) const LINKABLE: u16 = 0o666;
 
 /// What a call gives if its inode no longer exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -150,6 +156,34 @@ impl<V: Volume> FileSystem<V> {
         is_gone(error).then(|| self.cache.known().gone_elsewhere(inode).or_else(pinned)).flatten()
     }
 
+    /// Fails a request for attributes, unless it is the permission check of a `link(2)` whose file is gone.
+    pub(super) fn fail_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId, error: &ClientError) {
+        let linkable = Attributes { mode: LINKABLE, links: 1, ..deleted_file(inode, Timestamp::default()) };
+        self.fail_check(reply, inode, error, Ok(Answer::Attributes(linkable, Duration::ZERO)));
+    }
+
+    /// Fails a request that may be part of a permission check. In a `link(2)`, the kernel would turn `ESTALE` into
+    /// `EPERM` without a retry (`may_linkat`). That call gets `pass` instead, and then `ESTALE` from the link itself.
+    pub(super) fn fail_check(
+        self: &Arc<Self>,
+        reply: Reply,
+        inode: InodeId,
+        error: &ClientError,
+        pass: Result<Answer, Errno>,
+    ) {
+        if !is_gone(error) || self.cache.known().kind(inode) != Some(FileKind::File) {
+            return reply.error(errno::of_client(error));
+        }
+        let fs = self.clone();
+        pool::run(move || {
+            if !is_linking(reply.pid()) {
+                return reply.error(Errno::STALE);
+            }
+            fs.retries.end(reply.pid()).into_iter().for_each(|handle| fs.release_handle(handle));
+            reply.finish(pass);
+        });
+    }
+
     /// Continues an open whose create has found the name taken. `then` gets a result as from the create.
     ///
     /// The kernel has not checked the permissions of that file, so it should repeat the call. If it already has, the
@@ -206,6 +240,31 @@ impl<V: Volume> FileSystem<V> {
     fn leave_to_kernel(&self, reply: Reply) {
         self.expect_retry(reply.pid());
         reply.error(Errno::STALE);
+    }
+}
+
+/// Attributes for a reply about a file that no program can use any more.
+pub(super) fn deleted_file(inode: InodeId, time: Timestamp) -> Attributes {
+    Attributes {
+        inode,
+        kind: FileKind::File,
+        mode: 0,
+        links: 0,
+        uid: 0,
+        gid: 0,
+        rdev: 0,
+        size: 0,
+        atime: time,
+        mtime: time,
+        ctime: time,
+        btime: time,
+        generation: Generation(0),
+        trim_from: None,
+        size_bound: 0,
+        parent: InodeId(0),
+        cuts: 0,
+        sparse: false,
+        xattrs: false,
     }
 }
 

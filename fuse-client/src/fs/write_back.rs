@@ -5,7 +5,7 @@
 //! gets its error.
 
 use super::attributes::is_empty;
-use super::replaced::is_gone;
+use super::replaced::{deleted_file, is_gone};
 use super::state::{Ended, unexpected};
 use super::waiting::Patience;
 use super::{FileSystem, Volume};
@@ -14,7 +14,7 @@ use crate::errno;
 use crate::sync::lock;
 use bytes::Bytes;
 use holdfast_client::{Call, Expired, LostFile, Reply as Answered};
-use holdfast_types::{Generation, InodeId, Timestamp};
+use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind, SetAttributes, SetTime};
 use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
@@ -166,30 +166,5 @@ impl<V: Volume> FileSystem<V> {
         }
         lost.retain(|file| !file.pieces.is_empty() || file.size > file.published);
         bytes
-    }
-}
-
-/// Attributes for a reply about a file that no program can use any more.
-fn deleted_file(inode: InodeId, time: Timestamp) -> Attributes {
-    Attributes {
-        inode,
-        kind: FileKind::File,
-        mode: 0,
-        links: 0,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        size: 0,
-        atime: time,
-        mtime: time,
-        ctime: time,
-        btime: time,
-        generation: Generation(0),
-        trim_from: None,
-        size_bound: 0,
-        parent: InodeId(0),
-        cuts: 0,
-        sparse: false,
-        xattrs: false,
     }
 }
