@@ -88,6 +88,8 @@ class Lockstep:
         step = self.reference.resolve(step, slots)
         if step is None:
             return None
+        if rules.a_removed_directory_keeps_an_earlier_parent(step, _anchors(step, slots), self.reference.history):
+            return None
         if step.get("fd") in slots["fds"]:
             file, flags = slots["fds"][step.get("fd")]
             if rules.directory_locks_are_local(step, file):

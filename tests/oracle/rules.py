@@ -27,6 +27,15 @@ def an_empty_chown_needs_no_permission(step):
     return step.name == "chown" and step.get("user", 0) != 0 and step.get("owner") == step.get("group") == -1
 
 
+def a_removed_directory_keeps_an_earlier_parent(step, anchors, earlier_calls):
+    """Applies to `..` from a removed directory that another host may have moved first."""
+    return (
+        any(".." in step.get(name, "").split("/") for name in ("path", "new"))
+        and any(stat.S_ISDIR(file.mode) and file.links == 0 for file, _ in anchors)
+        and any(earlier.name == "rename" and earlier.host != step.host for earlier in earlier_calls)
+    )
+
+
 def long_writes_are_not_atomic(step, flags, position):
     """Applies in races: to a write of several requests, and to a change of several chunks. Appends are atomic."""
     if step.name not in ("write", "fallocate") or _appends(step, flags):
