@@ -1,4 +1,4 @@
-//! Collections that grow with the number of files. Each keeps 2 MiB in memory, and the rest in a temporary file.
+//! Collections that grow with the number of files. Each keeps 512 KiB in memory, and the rest in a temporary file.
 //!
 //! Like those of the standard library, they return no errors: what cannot be written stays in memory, and a temporary
 //! file that cannot be read back causes a panic.

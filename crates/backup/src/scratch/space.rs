@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 /// Small, because most accesses are random and need some dozen bytes.
 const PAGE_BYTES: usize = 1024;
-const FRAMES: u64 = 2048;
+const FRAMES: u64 = 512;
 
 type Page = Box<[u8; PAGE_BYTES]>;
 
