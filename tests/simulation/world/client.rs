@@ -501,7 +501,7 @@ impl Sim {
                 let reply = ChunkReply::check(request, answer, payload);
                 self.client_input(at, Input::ChunkAnswer { ticket: asked.ticket, result: Ok(reply) });
             }
-            Body::Peer(..) | Body::Ask { .. } | Body::Chunk { .. } | Body::Cancel { .. } | Body::Group { .. } => {
+            Body::Peer { .. } | Body::Ask { .. } | Body::Chunk { .. } | Body::Cancel { .. } | Body::Group { .. } => {
                 unreachable!("not a message for a client")
             }
         }

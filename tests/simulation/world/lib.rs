@@ -405,7 +405,7 @@ impl Sim {
 
     fn send(&mut self, from: Actor, to: Actor, body: Body) {
         let Some(body) = self.maybe_hold_back(from, to, body) else { return };
-        let place = if let Body::Peer(..) = body { None } else { Some(self.streams.place(from, to)) };
+        let place = if let Body::Peer { .. } = body { None } else { Some(self.streams.place(from, to)) };
         self.world.send(from, to, Message { place, body });
     }
 

@@ -297,7 +297,7 @@ impl Sim {
             Effect::Send { to, message } => {
                 let peer = &self.servers[slot_of(to)];
                 if peer.id == to {
-                    self.send(actor, peer.actor, Body::Peer(to, message));
+                    self.send(actor, peer.actor, Body::Peer { from: self.servers[at].id, to, message });
                 }
             }
             Effect::Answer { request, answer } => {
@@ -392,11 +392,8 @@ impl Sim {
         let now = self.world.local_now(actor);
         match body {
             // A connection is to one server, so its successor in the slot gets nothing that was in flight.
-            Body::Peer(to, _) if to != self.servers[at].id => {}
-            Body::Peer(_, message) => {
-                let from = self.server_of(from).map(|peer| self.servers[peer].id).expect("only servers are peers");
-                self.server_input(at, Input::Peer { from, message });
-            }
+            Body::Peer { to, .. } if to != self.servers[at].id => {}
+            Body::Peer { from, message, .. } => self.server_input(at, Input::Peer { from, message }),
             Body::Ask { call, envelope, patience } => {
                 let caller = match self.node_of(from) {
                     Some(node) => Caller::Storage(NodeId(node as u64 + 1)),

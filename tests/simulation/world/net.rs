@@ -18,8 +18,8 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant, reason = "moved a few times; boxes for the frequent small ones would cost more")]
 pub(super) enum Body {
-    /// Metadata server to metadata server.
-    Peer(ServerId, PeerMessage),
+    /// Metadata server to metadata server. Either host may run a successor by the time that it arrives.
+    Peer { from: ServerId, to: ServerId, message: PeerMessage },
     /// A request to a metadata server.
     Ask { call: u64, envelope: Box<Envelope>, patience: Duration },
     /// The reply to `Ask`.

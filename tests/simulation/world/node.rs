@@ -506,7 +506,7 @@ impl Sim {
                 self.node_input(at, Input::Peer { from, message: *message, payload });
             }
             Body::Answer { call, answer } => self.control_answered(at, call, *answer),
-            Body::Peer(..) | Body::Ask { .. } | Body::ChunkDone { .. } => unreachable!("not a message for a node"),
+            Body::Peer { .. } | Body::Ask { .. } | Body::ChunkDone { .. } => unreachable!("not a message for a node"),
         }
     }
 

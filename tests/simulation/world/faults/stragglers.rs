@@ -82,7 +82,7 @@ fn one_in(body: &Body) -> Option<u64> {
             Request::Mutate(_) => 60,
             _ => 300,
         }),
-        Body::Peer(..) | Body::Answer { .. } | Body::ChunkDone { .. } | Body::Cancel { .. } | Body::Group { .. } => {
+        Body::Peer { .. } | Body::Answer { .. } | Body::ChunkDone { .. } | Body::Cancel { .. } | Body::Group { .. } => {
             None
         }
     }
