@@ -96,6 +96,9 @@ class Reference:
             return None
         if step.name in ("readdir", "rewinddir") and not stat.S_ISDIR(files[0].mode):
             return None
+        if step.name == "read" and stat.S_ISDIR(files[0].mode):
+            # A directory's position is opaque. ext4's may be so large that a read from there fails with EINVAL.
+            return step.with_arguments(offset=step.get("offset", 0))
         if step.name == "copy" and step.get("how") != "copy_file_range" and files[0].inode == files[1].inode:
             # These do not refuse overlapping ranges, and their result then depends on the size of a pipe.
             return None
