@@ -8,6 +8,7 @@ import os
 import signal
 import time
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 
 from results import Errno, Finding, Timed
 
@@ -34,10 +35,10 @@ class Agent:
                 os._exit(0)
         theirs.close()
 
-    def start(self, calls, at=0.0, repeat=False):
+    def start(self, calls, at=0.0, repeat=False, on_new_thread=False):
         """Starts calls at a time of the monotonic clock. With `repeat` they run in a loop until `stop`."""
         self._running = calls
-        self._connection.send((calls, at, repeat))
+        self._connection.send((calls, at, repeat, on_new_thread))
 
     def stop(self):
         self._connection.send(None)
@@ -80,14 +81,22 @@ def _serve(connection, root, process_class):
     os.chdir("/")
     os.setgroups([])
     while True:
-        calls, at, repeat = connection.recv()
-        time.sleep(max(0, at - time.monotonic()))
-        results = [_run(process, call) for call in calls]
+        calls, at, repeat, on_new_thread = connection.recv()
+        if on_new_thread:
+            with ThreadPoolExecutor(1) as pool:
+                results = pool.submit(_run_at, process, calls, at).result()
+        else:
+            results = _run_at(process, calls, at)
         if repeat:
             while not connection.poll():
                 results += [_run(process, call) for call in calls]
             connection.recv()
         connection.send(results)
+
+
+def _run_at(process, calls, at):
+    time.sleep(max(0, at - time.monotonic()))
+    return [_run(process, call) for call in calls]
 
 
 def _run(process, call):

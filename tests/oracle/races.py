@@ -32,9 +32,10 @@ def race(lockstep, lanes, offsets_us=()):
             # Waits for the locks of closed files to go.
             lockstep.call(call(step.process, "test_lock", **step.arguments))
     agents = [lockstep.agents[process] for process in lanes]
+    on_new_thread = rules.equal_renames_need_an_unused_retry([step for lane in lanes.values() for step, _ in lane])
     start = time.monotonic() + _START_SECONDS
     for agent, lane, offset in zip(agents, lanes.values(), [*offsets_us, *[0] * len(lanes)], strict=False):
-        agent.start([step for step, _ in lane], start + offset / 1e6)
+        agent.start([step for step, _ in lane], start + offset / 1e6, on_new_thread=on_new_thread)
     outcomes = [agent.wait() for agent in agents]
 
     made, appends = [], []

@@ -45,6 +45,12 @@ def long_writes_are_not_atomic(step, flags, position):
     return (step.name == "write" and pages > _REQUEST_PAGES) or start // _CHUNK_BYTES != (start + size) // _CHUNK_BYTES
 
 
+def equal_renames_need_an_unused_retry(racing_calls):
+    """The tester makes these calls on new threads, of which no mount has had a call repeated."""
+    names = [os.path.basename(step.get("new").rstrip("/")) for step in racing_calls if step.name == "rename"]
+    return len(set(names)) < len(names)
+
+
 # ---- errors that a mount may return; the call then has no effect ----
 
 
