@@ -100,10 +100,10 @@ fn a_retried_mutation_is_executed_once() {
 #[test]
 fn a_new_leader_is_found_by_its_hint_or_in_turn() {
     let mut world = World::new(4);
-    world.service.leader = ServerId(3);
+    world.service.leader = Some(ServerId(3));
     world.mount();
     let started = world.now;
-    world.service.leader = ServerId(2);
+    world.service.leader = Some(ServerId(2));
     world.ask(make_directory(InodeId::ROOT, name("d"))).expect("made");
     assert!(world.now.since(started) < Duration::from_millis(200), "a hint is followed at once");
 }
@@ -113,7 +113,7 @@ fn what_a_dead_leader_holds_is_asked_elsewhere_as_soon_as_one_request_shows_its_
     let mut world = World::new(6);
     world.mount();
     world.run_for(Duration::from_millis(500));
-    (world.dead, world.service.leader) = (Some(ServerId(1)), ServerId(3));
+    (world.dead, world.service.leader) = (Some(ServerId(1)), Some(ServerId(3)));
     let started = world.now;
     world.ask(make_directory(InodeId::ROOT, name("d"))).expect("made");
     assert!(world.now.since(started) < Duration::from_millis(1500), "{:?}", world.now.since(started));

@@ -37,7 +37,7 @@ pub struct Row {
 
 pub struct Service {
     pub index: u64,
-    pub leader: ServerId,
+    pub leader: Option<ServerId>,
     pub inodes: BTreeMap<InodeId, Row>,
     pub entries: BTreeMap<(InodeId, FileName), (InodeId, u64)>,
     pub xattrs: BTreeMap<(InodeId, Bytes), Bytes>,
@@ -155,7 +155,7 @@ impl Service {
     pub fn new() -> Self {
         let mut service = Self {
             index: 10,
-            leader: ServerId(1),
+            leader: Some(ServerId(1)),
             inodes: BTreeMap::new(),
             entries: BTreeMap::new(),
             xattrs: BTreeMap::new(),
@@ -355,8 +355,8 @@ impl Service {
         let answer = |index, result| {
             Some(Answer { term, applied: LogIndex(index), result, leased: leased.clone(), delegated: None })
         };
-        if server != self.leader {
-            return answer(0, Err(MetadataError::NotLeader { hint: Some(self.leader) }));
+        if Some(server) != self.leader {
+            return answer(0, Err(MetadataError::NotLeader { hint: self.leader }));
         }
         // Release 0.1.0 refuses what it cannot decode like a server that is stopping.
         let is_new = matches!(envelope.request, Request::Query(Query::ListLeases) | Request::Resume(_));

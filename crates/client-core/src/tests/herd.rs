@@ -273,7 +273,7 @@ impl Herd {
         if std::mem::replace(&mut self.servers, Servers::Serving) == Servers::Leaderless {
             self.leader = ServerId(2);
             for client in &mut self.clients {
-                (client.service.leader, client.service.term) = (self.leader, client.service.term + 1);
+                (client.service.leader, client.service.term) = (Some(self.leader), client.service.term + 1);
             }
         }
         self.serve();

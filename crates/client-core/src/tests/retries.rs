@@ -26,13 +26,12 @@ fn wait_for(world: &mut World, calls: Vec<CallId>) -> Duration {
     world.now.since(since)
 }
 
-/// Nobody leads: who is said to is not there.
 fn depose(world: &mut World) {
-    world.service.leader = ServerId(9);
+    world.service.leader = None;
 }
 
 fn elect(world: &mut World, server: u64) {
-    (world.service.leader, world.service.term) = (ServerId(server), world.service.term + 1);
+    (world.service.leader, world.service.term) = (Some(ServerId(server)), world.service.term + 1);
 }
 
 /// The group of a file's first bytes.
