@@ -15,6 +15,8 @@ use std::sync::Arc;
 /// The most sibling directories that are listed at once, and the entries that are searched for them.
 const LISTINGS: usize = 16;
 const LOOKAHEAD: usize = 256;
+/// The most entries of the directories that are listed ahead of the walk.
+const ENTRIES_AHEAD_MAX: u64 = 3072;
 
 type Entries = Sorted<FileName, Stat>;
 
@@ -120,9 +122,16 @@ impl Directory {
     /// Lists a subdirectory, and the next few with it.
     async fn list(&mut self, source: &dyn Source, inode: InodeId) -> Result<Entries, FileError> {
         if !self.listed.contains_key(&inode) {
-            let mut inodes = vec![inode];
+            let (mut inodes, mut entries) = (vec![inode], 0_u64);
             let next = self.entries.iter().filter(|(_, stat)| stat.kind == FileKind::Directory);
-            inodes.extend(next.map(|(_, stat)| stat.inode).take(LISTINGS - 1));
+            for (_, stat) in next.take(LISTINGS - 1) {
+                // In a volume, a directory's size is its number of entries.
+                entries = entries.saturating_add(stat.size);
+                if entries > ENTRIES_AHEAD_MAX {
+                    break;
+                }
+                inodes.push(stat.inode);
+            }
             let listings: Vec<_> = inodes.iter().map(|inode| list(source, *inode)).collect();
             let listings = join_all(listings).await;
             self.listed.extend(inodes.into_iter().zip(listings));

@@ -20,7 +20,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a session that has nothing worth keeping may take to end. After that it is fenced.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A backup needs each name once, soon after it has listed it, and a restore soon after it has created it.
-const CACHED_NAMES: usize = 16_384;
+const CACHED_NAMES: usize = 8192;
 /// Several times what a client sends at once. A restore writes each byte once, so more would not speed it up.
 const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 
