@@ -158,11 +158,11 @@ class Lockstep:
             time.sleep(0.02)
             is_short = rules.sendfile_may_stop_at_the_old_size_until_fstat(step, found, expected)
             if is_short or rules.a_new_owner_may_be_refused_until_a_stat(step, found):
-                self._stat_operands(step)
+                self.stat_operands(step)
             found = self.agents.call(step)
         return found
 
-    def _stat_operands(self, step):
+    def stat_operands(self, step):
         for where in ({"fd": "fd"}, {"path": "path", "at": "at"}, {"path": "new", "at": "new_at"}):
             arguments = {name: step.get(argument) for name, argument in where.items()}
             if arguments.get("path") or arguments.get("fd") in self.reference.slots(step.process)["fds"]:

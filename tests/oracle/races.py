@@ -11,6 +11,7 @@ from results import Attributes, Errno, Finding
 
 # Long enough for each agent to receive its calls before any starts.
 _START_SECONDS = 0.004
+_OWNERS_CALLS = ("chmod", "chown", "utimens", "set_acl")
 
 
 def resolve_lanes(lockstep, lanes):
@@ -31,6 +32,8 @@ def race(lockstep, lanes, offsets_us=()):
         if step.name == "lock" and step.get("kind") != "UNLCK":
             # Waits for the locks of closed files to go.
             lockstep.call(call(step.process, "test_lock", **step.arguments))
+        if step.name in _OWNERS_CALLS and rules.a_new_owner_may_be_refused_until_a_stat(step, "EPERM"):
+            lockstep.stat_operands(step)
     agents = [lockstep.agents[process] for process in lanes]
     on_new_thread = rules.equal_renames_need_an_unused_retry([step for lane in lanes.values() for step, _ in lane])
     start = time.monotonic() + _START_SECONDS

@@ -107,7 +107,7 @@ def the_last_close_is_asynchronous(step, found):
 
 
 def a_new_owner_may_be_refused_until_a_stat(step, found):
-    """The tester calls `stat` before it repeats the call."""
+    """The tester calls `stat` before it repeats the call, or starts it in a race."""
     return isinstance(found, str) and found == "EPERM" and step.get("user", 0) != 0
 
 
