@@ -497,6 +497,11 @@ impl Cache {
         self.pages.in_doubt(inode)
     }
 
+    /// Whether any file has such pages that no thread is dropping yet.
+    pub fn has_any_stale_pages(&self) -> bool {
+        self.pages.has_stale()
+    }
+
     /// Makes the kernel drop the pages of open files. It writes dirty ones back first, so this may wait for the cluster.
     pub fn drop_now(&self, files: &[InodeId]) {
         let Some(raiser) = self.raiser(Instant::now()) else { return };

@@ -78,8 +78,10 @@ impl<V: Volume> FileSystem<V> {
 
     /// Calls `then` once mappings show what other hosts wrote before they released the lock on `locked`.
     pub(super) fn after_lock(&self, locked: InodeId, caller: u32, then: impl FnOnce() + Send + 'static) {
-        let mut files = self.mappable_on_shared_volume();
-        if !self.handles.may_be_mapped(locked) {
+        // A mount that has just become the volume's only one may still have pages that another host has overwritten.
+        let mut files =
+            if self.cache.has_any_stale_pages() { self.mappable() } else { self.mappable_on_shared_volume() };
+        if !files.contains(&locked) && !self.cache.known().is_wal_index(locked) {
             files.push(locked);
         }
         files.retain(|inode| self.cache.has_stale_pages(*inode));
@@ -137,7 +139,11 @@ impl<V: Volume> FileSystem<V> {
 
     /// The files that may have a shared writable mapping here while another host uses them.
     fn mappable_on_shared_volume(&self) -> Vec<InodeId> {
-        if self.writes_back() || !self.volume.cache_ttl().is_zero() {
+        if self.volume.cache_ttl().is_zero() { self.mappable() } else { Vec::new() }
+    }
+
+    fn mappable(&self) -> Vec<InodeId> {
+        if self.writes_back() {
             return Vec::new();
         }
         let mut files = self.handles.mappable();
