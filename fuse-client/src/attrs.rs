@@ -3,6 +3,7 @@
 //! The kernel checks permissions against these values (`default_permissions`), so the kind, mode, owner and group must
 //! be correct.
 
+use holdfast_types::{Generation, InodeId, Timestamp};
 use holdfast_wire::allocation::Allocation;
 use holdfast_wire::namespace::{Attributes, FileKind};
 
@@ -47,4 +48,29 @@ pub const fn kind_bits(kind: FileKind) -> u32 {
 /// `st_mode`: kind and permissions.
 pub fn mode(attributes: &Attributes) -> u32 {
     kind_bits(attributes.kind) | u32::from(attributes.mode & 0o7777)
+}
+
+/// Attributes for a reply about a file that no program can use any more.
+pub fn deleted_file(inode: InodeId, time: Timestamp) -> Attributes {
+    Attributes {
+        inode,
+        kind: FileKind::File,
+        mode: 0,
+        links: 0,
+        uid: 0,
+        gid: 0,
+        rdev: 0,
+        size: 0,
+        atime: time,
+        mtime: time,
+        ctime: time,
+        btime: time,
+        generation: Generation(0),
+        trim_from: None,
+        size_bound: 0,
+        parent: InodeId(0),
+        cuts: 0,
+        sparse: false,
+        xattrs: false,
+    }
 }

@@ -213,8 +213,8 @@ impl Raiser<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::attrs::deleted_file;
     use holdfast_types::{Generation, Timestamp};
-    use holdfast_wire::namespace::FileKind;
 
     const A: InodeId = InodeId(7);
 
@@ -244,28 +244,7 @@ mod tests {
     }
 
     fn file(size: u64, mode: u16) -> Attributes {
-        let time = Timestamp::default();
-        Attributes {
-            inode: A,
-            kind: FileKind::File,
-            mode,
-            links: 1,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            size,
-            atime: time,
-            mtime: time,
-            ctime: time,
-            btime: time,
-            generation: Generation(1),
-            trim_from: None,
-            size_bound: 0,
-            parent: InodeId(0),
-            cuts: 0,
-            sparse: false,
-            xattrs: false,
-        }
+        Attributes { size, mode, links: 1, generation: Generation(1), ..deleted_file(A, Timestamp::default()) }
     }
 
     fn announce(growth: &Growth, pages: &Pages, size: u64, has_writers: bool) -> Vec<Sent> {

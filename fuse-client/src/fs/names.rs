@@ -158,7 +158,7 @@ impl<V: Volume> FileSystem<V> {
     /// Keeps the attributes of a removed inode, which may still be open or be a working directory. Ends the
     /// thread's retry.
     fn removed(self: &Arc<Self>, answered: Answered, thread: u32) {
-        self.retries.end(thread).into_iter().for_each(|handle| self.release_handle(handle));
+        self.end_retry(thread);
         if let Answered::Removed(Some(gone)) = answered {
             self.cache.known().gone(gone);
         }

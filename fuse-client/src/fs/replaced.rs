@@ -13,11 +13,12 @@ use super::retries::Hold;
 use super::state::unexpected;
 use super::waiting::Patience;
 use super::{FileSystem, Volume};
+use crate::attrs::deleted_file;
 use crate::device::{Answer, Caller, Reply};
 use crate::system_call::is_linking;
 use crate::{errno, pool};
 use holdfast_client::{Call, ClientError, HandleId, OpenMode, Reply as Answered};
-use holdfast_types::{FileName, Generation, InodeId, Timestamp};
+use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, SetAttributes};
 use rustix::io::Errno;
 use std::sync::Arc;
@@ -100,6 +101,11 @@ impl<V: Volume> FileSystem<V> {
         self.cache.gone_stale.notify_one();
     }
 
+    /// Ends a thread's retry, and releases what was pinned for it.
+    pub(super) fn end_retry(self: &Arc<Self>, thread: u32) {
+        self.retries.end(thread).into_iter().for_each(|handle| self.release_handle(handle));
+    }
+
     /// The directory that the kernel will mark as dead if this name is removed, unless that needs no check or the
     /// kernel would not repeat the call.
     pub(super) fn victim(&self, parent: InodeId, name: &FileName, thread: u32) -> Option<InodeId> {
@@ -179,7 +185,7 @@ impl<V: Volume> FileSystem<V> {
             if !is_linking(reply.pid()) {
                 return reply.error(Errno::STALE);
             }
-            fs.retries.end(reply.pid()).into_iter().for_each(|handle| fs.release_handle(handle));
+            fs.end_retry(reply.pid());
             reply.finish(pass);
         });
     }
@@ -240,31 +246,6 @@ impl<V: Volume> FileSystem<V> {
     fn leave_to_kernel(&self, reply: Reply) {
         self.expect_retry(reply.pid());
         reply.error(Errno::STALE);
-    }
-}
-
-/// Attributes for a reply about a file that no program can use any more.
-pub(super) fn deleted_file(inode: InodeId, time: Timestamp) -> Attributes {
-    Attributes {
-        inode,
-        kind: FileKind::File,
-        mode: 0,
-        links: 0,
-        uid: 0,
-        gid: 0,
-        rdev: 0,
-        size: 0,
-        atime: time,
-        mtime: time,
-        ctime: time,
-        btime: time,
-        generation: Generation(0),
-        trim_from: None,
-        size_bound: 0,
-        parent: InodeId(0),
-        cuts: 0,
-        sparse: false,
-        xattrs: false,
     }
 }
 

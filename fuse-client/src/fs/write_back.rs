@@ -5,10 +5,11 @@
 //! gets its error.
 
 use super::attributes::is_empty;
-use super::replaced::{deleted_file, is_gone};
+use super::replaced::is_gone;
 use super::state::{Ended, unexpected};
 use super::waiting::Patience;
 use super::{FileSystem, Volume};
+use crate::attrs::deleted_file;
 use crate::device::{Answer, NewAttributes, Reply};
 use crate::errno;
 use crate::sync::lock;
