@@ -11,6 +11,7 @@ use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
 use holdfast_types::{Instant, LogIndex, ShardId};
 use holdfast_wire::history::Watermark;
 use holdfast_wire::map::KERNEL_LABEL;
+use holdfast_wire::health::{DiskDamage, DiskReports};
 use holdfast_wire::metadata::{Answer, DiskState, Envelope, Heartbeat, MetadataError, Request, Response};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -239,7 +240,10 @@ impl Sim {
             round_trip_us,
         };
         let purpose = Purpose::Heartbeat { sent_at };
-        let mut extensions = process.cores.extensions();
+        let reader = process.store.reader();
+        let (unrepaired, repaired) = (reader.blocks_damaged() as u64, reader.damage_totals().repaired);
+        let reports = DiskReports { empty: Vec::new(), damage: vec![DiskDamage { disk: DISK, unrepaired, repaired }] };
+        let mut extensions = process.cores.extensions().with(&reports);
         if let Some(watermark) = &process.control.watermark {
             extensions.set(watermark);
         }

@@ -65,7 +65,7 @@ pub(super) fn founders() -> Vec<ServerRecord> {
 
 /// The findings of the leader and of each server. Updates the list of servers, if there is a leader.
 pub(super) async fn status(hands: &mut Hands, servers: &mut Vec<ServerRecord>) -> Vec<Finding> {
-    pool::report_disks(hands).await;
+    pool::report_empty_disk(hands).await;
     let (mut findings, mut no_leader) = (Vec::new(), Some("no leader answers"));
     if let Some(Ok(Response::StatusV2(status))) = hands.try_ask(ShardId::CLUSTER, Request::StatusV2, ATTEMPTS).await {
         findings = status.extensions.get::<Health>().ok().flatten().unwrap_or_default().findings;

@@ -1,6 +1,6 @@
 //! The operator's commands on servers, disks, sessions and credentials, and the disasters that need a person.
 
-use super::hosts::{EXTRA, SPARE};
+use super::hosts::EXTRA;
 use super::{await_pool, draw_repertoire, inspect, is_hostile};
 use crate::metadata::slot_of;
 use crate::node::DISK;
@@ -12,7 +12,7 @@ use holdfast_types::{InstanceGeneration, NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminRequest, StoragePlace};
 use holdfast_wire::credential::{AuditReport, CredentialId, NewCredential, Publication, Scope};
 use holdfast_wire::evidence::Risk;
-use holdfast_wire::health::{DiskDamage, DiskReports};
+use holdfast_wire::health::DiskReports;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 
@@ -148,14 +148,12 @@ async fn replace_disk(hands: &mut Hands, at: usize) {
     hands.with(move |sim| (sim.hosts.blank.is_none() && sim.is_dispensable(at)).then(|| sim.swap_disk(at))).await;
 }
 
-/// Sends each node's report on its disk, which the simulated heartbeats lack.
-pub(super) async fn report_disks(hands: &Hands) {
-    for at in 0..=SPARE {
-        let Some(reports) = hands.with(move |sim| sim.disk_reports(at)).await else { continue };
-        for server in 0..3 {
-            let request = AdminRequest::ReportDisks(reports.clone());
-            hands.ask_server_as(Caller::Storage(NodeId(at as u64 + 1)), server, request).await;
-        }
+/// Sends the report of a node that cannot start, because its disk is empty.
+pub(super) async fn report_empty_disk(hands: &Hands) {
+    let Some(at) = hands.with(|sim| sim.hosts.blank).await else { return };
+    for server in 0..3 {
+        let request = AdminRequest::ReportDisks(DiskReports { empty: vec![DISK], damage: Vec::new() });
+        hands.ask_server_as(Caller::Storage(NodeId(at as u64 + 1)), server, request).await;
     }
 }
 
@@ -219,21 +217,6 @@ impl Sim {
         let Some(map) = self.leaders_map().filter(|_| self.phase == Phase::Hostile) else { return };
         let (group, view) = *self.prng.pick(&map.groups().collect::<Vec<_>>());
         self.rot_all_replicas(group, view);
-    }
-
-    /// What a node reports about its disk. One with an empty disk cannot start, and reports only that.
-    fn disk_reports(&self, at: usize) -> Option<DiskReports> {
-        if self.hosts.blank == Some(at) {
-            return Some(DiskReports { empty: vec![DISK], ..DiskReports::default() });
-        }
-        let process = self.nodes[at].process.as_ref().filter(|_| self.world.is_running(self.nodes[at].actor))?;
-        let reader = process.store.reader();
-        let damage = DiskDamage {
-            disk: DISK,
-            unrepaired: reader.blocks_damaged() as u64,
-            repaired: reader.damage_totals().repaired,
-        };
-        Some(DiskReports { damage: vec![damage], ..DiskReports::default() })
     }
 
     fn restart_process(&mut self, node: usize) {
