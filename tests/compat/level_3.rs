@@ -2,8 +2,8 @@
 
 use crate::Fixtures;
 use holdfast_types::{
-    FileName, Generation, InodeId, LogIndex, MapVersion, NodeId, Sequence, ServerId, SessionId, Term, Timestamp,
-    VolumeId,
+    DiskId, FileName, Generation, Incarnation, InodeId, LogIndex, MapVersion, MemberId, NodeId, Sequence, ServerId,
+    SessionId, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::fences::OpenFences;
@@ -82,10 +82,13 @@ fn heartbeats(fixtures: &mut Fixtures) {
     let open = OpenFences { map: MapVersion(300), volumes: [VolumeId(7)].into() };
     fixtures.check("extension.open-fences", &Extensions::default().with(&open));
     fixtures.check("extension.path-times", &Extensions::default().with(&PathTimes([(NodeId(2), 900)].into())));
+    let member = MemberId { node: NodeId(1), disk: DiskId(2), incarnation: Incarnation(4) };
+    let report = Request::ReportUnresponsive { member, reporter: NodeId(3) };
+    fixtures.check("envelope.report-unresponsive", &crate::samples::envelope(report));
 }
 
 fn inventory(fixtures: &mut Fixtures) {
-    use holdfast_types::{DiskId, GroupId, Incarnation, MapVersion, MemberId, NodeId, VolumeId};
+    use holdfast_types::GroupId;
     use holdfast_wire::admin::{AdminAnswer, AdminRequest};
     use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
     use holdfast_wire::family::Family;

@@ -6,6 +6,7 @@ use crate::delay::Delay;
 use crate::dial::quic_refused;
 use crate::error::{ConnectError, Refusal};
 use crate::handler::{Handler, Hold, Incoming, Link, Responder};
+use crate::port;
 use crate::reader::{ReadError, Reader};
 use crate::role::{Expect, PeerIdentity, Role};
 use crate::shared::Shared;
@@ -109,9 +110,16 @@ impl Connection {
             // What the handler sends for the frames of one read leaves together.
             let read = corked(read_frames(&mut reader, &shared, peer, handler));
             tokio::pin!(read);
+            let exit = async {
+                match quic.as_ref().filter(|quic| quic.side().is_client()) {
+                    Some(quic) => port::watch(&shared, quic.remote_address()).await,
+                    None => std::future::pending().await,
+                }
+            };
             tokio::select! {
                 reason = &mut read => reason,
                 reason = shared.run_timers() => reason,
+                reason = exit => reason,
                 () = shared.until_stopped() => "closed here".into(),
                 result = shared.run_writer(writer) => match result {
                     Err(error) => format!("cannot write: {}", whole(&error)).into(),

@@ -3,17 +3,17 @@
 use crate::error::ConnectError;
 use crate::handshake::{self, Party};
 use crate::identity::Identity;
+use crate::port;
 use crate::records;
 use crate::role::{Expect, PeerIdentity};
 use crate::stream::{Address, Stream, Transport};
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::client::UnbufferedClientConnection;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::Interest;
-use tokio::net::{TcpStream, UdpSocket, UnixStream};
+use tokio::net::{TcpStream, UnixStream};
 
 /// The initial round-trip estimate. With RFC 9002's default of 333 ms, a first packet that arrives before the server is
 /// up would be retransmitted only after a second.
@@ -133,30 +133,11 @@ async fn quic(
     let connecting = endpoint.connect_with(config, address, &name.to_str()).map_err(|e| failed(e.to_string()))?;
     let connection = tokio::select! {
         connected = connecting => connected.map_err(|error| quic_refused(remote.into(), &error))?,
-        Ok(source) = port_closed(address) => return Err(ConnectError::Io { address: remote.into(), source }),
+        // Otherwise dialling a dead server would take the full timeout.
+        Ok(source) = port::closed(address) => return Err(ConnectError::Io { address: remote.into(), source }),
     };
     let streams = connection.open_bi().await.map_err(|error| quic_refused(remote.into(), &error))?;
     quic_stream(identity, connection, streams, remote.into())
-}
-
-/// Returns when the host reports that the port is closed (ICMP, RFC 1122 section 4.1.3.1). Otherwise never returns.
-///
-/// Only a connected socket receives that error, and quinn's is not connected. Without this probe, dialling a dead
-/// server would take the full timeout. A live server drops the one-byte probe, which is not a QUIC packet.
-async fn port_closed(address: SocketAddr) -> io::Result<io::Error> {
-    let any: IpAddr = if address.is_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(address).await?;
-    // Probe repeatedly: an exiting server keeps its port open briefly after it stops answering.
-    let mut pause = ROUND_TRIP_FIRST;
-    loop {
-        socket.send(&[0]).await?;
-        if tokio::time::timeout(pause, socket.ready(Interest::ERROR)).await.is_ok() {
-            let refused = socket.take_error()?.filter(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-            return refused.ok_or_else(|| io::ErrorKind::HostUnreachable.into());
-        }
-        pause *= 2;
-    }
 }
 
 /// Distinguishes a rejected identity from other failures. TLS alerts have their own range of QUIC error codes.

@@ -39,6 +39,7 @@ mod listen;
 mod local;
 mod options;
 mod peer;
+mod port;
 mod probe;
 mod reader;
 mod records;

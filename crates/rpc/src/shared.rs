@@ -49,6 +49,10 @@ pub(crate) struct Bounds {
 /// lets another core encrypt while the sender goes on.
 const DIRECT_BYTES_MAX: u64 = 160 << 10;
 
+/// A call with at most this long a deadline is *prompt*: its caller expects the answer at once. The server may hold
+/// other calls by design.
+const PROMPT: Duration = Duration::from_secs(1);
+
 /// Largest frame, in bytes.
 const FRAME_BYTES_MAX: u64 = limits::FRAME_HEADER_BYTES + limits::MESSAGE_BYTES_MAX + limits::PAYLOAD_BYTES_MAX;
 
@@ -65,6 +69,7 @@ pub(crate) struct Shared {
     /// Wakes the connection's task, to connect or to write.
     pub work: Notify,
     timers: Notify,
+    prompt_call: Notify,
     resume: Notify,
     stop: Notify,
     stopped: AtomicBool,
@@ -118,6 +123,7 @@ impl Shared {
             table: Mutex::new(Table::new()),
             work: Notify::new(),
             timers: Notify::new(),
+            prompt_call: Notify::new(),
             resume: Notify::new(),
             stop: Notify::new(),
             stopped: AtomicBool::new(false),
@@ -248,7 +254,25 @@ impl Shared {
         if sooner && deadline < Instant::now() + self.bounds.heartbeat {
             self.timers.notify_one();
         }
+        if waited <= PROMPT {
+            self.prompt_call.notify_one();
+        }
         Ok(request)
+    }
+
+    /// Waits until a prompt call has been made since the last such wait.
+    pub async fn until_prompt_call(&self) {
+        self.prompt_call.notified().await;
+    }
+
+    /// Whether a call is unanswered that is prompt, or has no more time left than a prompt one.
+    pub fn has_prompt_call(&self) -> bool {
+        self.lock().first_deadline().is_some_and(|deadline| deadline <= Instant::now() + PROMPT)
+    }
+
+    /// The time since anything was received.
+    pub fn silent_for(&self) -> Duration {
+        Duration::from_millis(self.now_ms().saturating_sub(self.read_ms.load(Ordering::Relaxed)))
     }
 
     /// Queues a call without waiting for capacity, or completes it with the reason why it cannot be queued.
@@ -534,13 +558,12 @@ impl Shared {
         if !matches!(table.phase, Phase::Up) {
             return None;
         }
-        let now = self.now_ms();
-        let silent = |since: &AtomicU64| Duration::from_millis(now.saturating_sub(since.load(Ordering::Relaxed)));
-        if silent(&self.read_ms) > self.bounds.idle_timeout && !self.paused.load(Ordering::SeqCst) {
+        if self.silent_for() > self.bounds.idle_timeout && !self.paused.load(Ordering::SeqCst) {
             return Some(format!("silent for {:?}", self.bounds.idle_timeout).into());
         }
         // Queued frames make a heartbeat unnecessary, and a stuck writer could not send it anyway.
-        if silent(&self.write_ms) >= self.bounds.heartbeat && table.queue.is_empty() {
+        let unused_for = Duration::from_millis(self.now_ms().saturating_sub(self.write_ms.load(Ordering::Relaxed)));
+        if unused_for >= self.bounds.heartbeat && table.queue.is_empty() {
             table.push(Out::bare(self.header(FrameKind::Alive, 0, 0)));
             drop(table);
             self.work.notify_one();

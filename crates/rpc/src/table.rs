@@ -174,6 +174,11 @@ impl Table {
         idle
     }
 
+    /// When the next call expires.
+    pub fn first_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
     /// Whether the connection is shutting down and has no request left to answer.
     pub fn is_drained(&self) -> bool {
         self.draining && self.serving.is_empty()

@@ -74,8 +74,10 @@ pub const RAFT_ELECTION_MIN: Duration = Duration::from_millis(500);
 /// Interval of the storage nodes' heartbeats.
 pub const NODE_HEARTBEAT: Duration = Duration::from_millis(500);
 /// The leader removes a node from its views after this long without a heartbeat, measured in the leader's own ticks.
-/// Five heartbeats, so that a frozen node stalls writers for less than three seconds.
 pub const NODE_TTL: Duration = Duration::from_millis(2500);
+/// The leader removes a node after only this long without a heartbeat, if a peer has waited as long for it in vain.
+/// A frozen node then stalls writers for less than a second.
+pub const NODE_SUSPECT_AFTER: Duration = Duration::from_millis(750);
 /// How long a primary waits for a member before it requests the member's removal from the view.
 pub const MEMBER_PATIENCE: Duration = Duration::from_secs(2);
 /// Default time after which an absent disk is marked out and its data is rebuilt on other disks.

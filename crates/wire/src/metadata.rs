@@ -423,6 +423,16 @@ pub enum Request {
         /// The replicas of each chunk.
         replicas: u32,
     },
+
+    // ---- protocol level 3, shard 0 ----
+    /// A storage node waits for a peer that answers no probe. The leader acts on it if that peer has also missed a
+    /// heartbeat. Answer: `Done`.
+    ReportUnresponsive {
+        /// The peer.
+        member: MemberId,
+        /// The node that sends the report.
+        reporter: NodeId,
+    },
 }
 
 /// The request that creates a volume. Without `replicas`, the volume has the cluster's number.

@@ -88,7 +88,8 @@ impl Request {
             | Self::GetMapV2 { .. }
             | Self::Promote { .. }
             | Self::Evict { .. }
-            | Self::ReportGone { .. } => Roles::STORAGE,
+            | Self::ReportGone { .. }
+            | Self::ReportUnresponsive { .. } => Roles::STORAGE,
         }
     }
 }

@@ -140,7 +140,9 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
     match &mut envelope.request {
         Request::Heartbeat(heartbeat) | Request::HeartbeatV2 { heartbeat, .. } => is_node(heartbeat.node),
         Request::Evict { reporter, .. } => is_node(reporter.node),
-        Request::ReportGone { reporter: node, .. } | Request::LeaveViews { node } => is_node(*node),
+        Request::ReportGone { reporter: node, .. }
+        | Request::ReportUnresponsive { reporter: node, .. }
+        | Request::LeaveViews { node } => is_node(*node),
         Request::OpenSession { volume, client, read_only, .. } => {
             door.require_current()?;
             from.credential().map_or(Ok(()), |id| machine.may_mount(id, id_of(volume), client, *read_only))

@@ -330,6 +330,11 @@ pub enum Input {
         /// The build that its hello announced.
         build: Build,
     },
+    /// Another metadata server's port is closed, so its process has probably exited.
+    ServerExited {
+        /// That server.
+        server: ServerId,
+    },
     /// This server is about to stop and should transfer leadership as soon as possible.
     Leave,
     /// Free space on this server's disk crossed the threshold.

@@ -58,6 +58,8 @@ pub struct MetadataCore {
     /// The last token given to a proposal or read.
     tokens: Token,
     replies: Replies,
+    /// Requests that arrived between a leader's exit and the election of its successor.
+    postponed: Vec<Postponed>,
     screen: Screen,
     forwards: Forwards,
     peers: Peers,
@@ -67,6 +69,13 @@ pub struct MetadataCore {
     monitor: Monitor,
     /// The effects of the current step.
     out: Vec<Effect>,
+}
+
+/// A request that waits for an election. A caller that was refused instead would back off, and return late.
+struct Postponed {
+    waiter: Waiter,
+    from: Caller,
+    envelope: Envelope,
 }
 
 impl MetadataCore {
@@ -95,6 +104,7 @@ impl MetadataCore {
             liveness: Liveness::default(),
             tokens: 0,
             replies: Replies::default(),
+            postponed: Vec::new(),
             screen: Screen::default(),
             peers: Peers::default(),
             handover: Handover::default(),
@@ -130,6 +140,10 @@ impl MetadataCore {
             }
             Input::Proceed { without } => {
                 self.admission.waive(&without, Shards(&mut self.cluster, &mut self.volumes), &mut self.out);
+            }
+            Input::ServerExited { server } => {
+                self.cluster.server_exited(server);
+                self.volumes.server_exited(server);
             }
             Input::Leave => {
                 self.replies.leave();
@@ -172,6 +186,7 @@ impl MetadataCore {
             Input::ChunkDone { job, result } => self.on_volumes(|lead, cx| lead.chunk_done(cx, job, result)),
         }
         self.run();
+        self.resume_postponed();
         for (asker, shard) in self.replies.take_redirects() {
             self.refuse(asker, shard, MetadataError::NotLeader { hint: self.other_leader(shard) });
         }
@@ -392,8 +407,25 @@ impl MetadataCore {
         self.volumes.hand_over();
     }
 
+    fn awaits_successor(&self, shard: ShardId) -> bool {
+        if shard == ShardId::CLUSTER { self.cluster.awaits_successor() } else { self.volumes.awaits_successor() }
+    }
+
+    fn resume_postponed(&mut self) {
+        if self.postponed.iter().all(|request| self.awaits_successor(request.envelope.shard)) {
+            return;
+        }
+        for Postponed { waiter, from, envelope } in std::mem::take(&mut self.postponed) {
+            self.request(waiter, from, envelope);
+        }
+        self.run();
+    }
+
     fn request(&mut self, waiter: Waiter, from: Caller, mut envelope: Envelope) {
         let (shard, session) = (envelope.shard, envelope.session);
+        if self.awaits_successor(shard) {
+            return self.postponed.push(Postponed { waiter, from, envelope });
+        }
         if let Err(mut error) = self.admit(from, &mut envelope) {
             if let MetadataError::Denied { reason } = &error {
                 self.monitor.refused(from, reason, &self.cluster.machine, self.clock, &mut self.out);

@@ -67,6 +67,7 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::Promote { .. }
         | Request::Evict { .. }
         | Request::ReportGone { .. }
+        | Request::ReportUnresponsive { .. }
         | Request::LeaveViews { .. }
         | Request::LeadVolumes { .. }
         | Request::ServerArrived { .. }

@@ -495,6 +495,13 @@ impl Machine {
         });
         let plan = self.activity.plan(parts, &self.effects);
         self.start_effects(plan == Plan::Hold);
+        if plan == Plan::Busy
+            && let Some(workers) = &mut self.workers
+        {
+            for leader in self.activity.overdue(parts) {
+                workers.peers.check(leader);
+            }
+        }
         plan != Plan::Busy
     }
 

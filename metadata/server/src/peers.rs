@@ -4,7 +4,7 @@ use bytes::Bytes;
 use holdfast_metadata_core::{ChunkFailure, Input};
 use holdfast_rpc::chunks::{self, Caller, Outgoing};
 use holdfast_rpc::{
-    Address, Delay, Identity, Peer, PeerIdentity, PeerOptions, Role, RpcError, TraceContext, Transport,
+    Address, Delay, Handler, Identity, Peer, PeerIdentity, PeerOptions, Role, RpcError, TraceContext, Transport,
 };
 use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
@@ -16,12 +16,15 @@ use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::referral::Referral;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The deadline of the metadata service's requests to storage nodes.
 const CHUNK_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Takes the outcome of a chunk request.
+/// The deadline of a call that checks whether a server still runs. One such call is made in that time.
+const CHECK_DEADLINE: Duration = Duration::from_millis(200);
+
+/// Takes the outcome of a chunk request, or the news of a server's exit.
 pub type Deliver = Arc<dyn Fn(Input) + Send + Sync>;
 
 /// A request of the core to a storage node.
@@ -47,6 +50,8 @@ pub struct Peers {
     listed: Vec<(ServerId, String)>,
     /// Removed servers and their last addresses.
     gone: Vec<(ServerId, String)>,
+    /// When each server was last checked.
+    checked: BTreeMap<ServerId, Instant>,
     storage: BTreeMap<NodeId, (String, Peer)>,
     deliver: Deliver,
     runtime: tokio::runtime::Handle,
@@ -67,6 +72,7 @@ impl Peers {
             servers: BTreeMap::new(),
             listed: Vec::new(),
             gone: Vec::new(),
+            checked: BTreeMap::new(),
             storage: BTreeMap::new(),
             deliver,
             runtime: tokio::runtime::Handle::current(),
@@ -98,6 +104,7 @@ impl Peers {
             keep_connected,
             local: true,
             pause_most: Duration::from_millis(50),
+            handler: Some(Arc::new(ExitReporter { server: id, deliver: Arc::clone(&self.deliver) })),
             ..PeerOptions::default()
         };
         let expected = Some(PeerIdentity { role: Role::Metadata, id: id.0 });
@@ -105,6 +112,16 @@ impl Peers {
         let peer = Peer::new(self.identity.clone(), Transport::Quic, vec![parsed], expected, options);
         self.servers.insert(id, peer);
         Ok(())
+    }
+
+    /// Calls a silent server. If it has exited, the connection then closes, and the next attempt finds its port closed.
+    pub fn check(&mut self, server: ServerId) {
+        if self.checked.get(&server).is_none_or(|at| at.elapsed() >= CHECK_DEADLINE)
+            && let Some(peer) = self.servers.get(&server)
+        {
+            self.checked.insert(server, Instant::now());
+            peer.call_then(Kind::Probe as u16, Bytes::new(), Bytes::new(), CHECK_DEADLINE, drop);
+        }
     }
 
     /// What a caller needs to reach a member.
@@ -169,6 +186,18 @@ impl Peers {
         let peer = Peer::new(self.identity.clone(), Transport::Tls, vec![parsed], expected, options);
         self.storage.insert(node, (address.to_owned(), peer.clone()));
         Ok(peer)
+    }
+}
+
+/// Tells the core when a server's port is closed.
+struct ExitReporter {
+    server: ServerId,
+    deliver: Deliver,
+}
+
+impl Handler for ExitReporter {
+    fn refused(&self) {
+        (self.deliver)(Input::ServerExited { server: self.server });
     }
 }
 

@@ -19,6 +19,8 @@ use std::collections::BTreeMap;
 const STRIDE: u64 = 4;
 /// A leader is late after this many ticks of silence: a stride, the difference of two servers' phases, and some slack.
 const LEADER_LATE_TICKS: u64 = STRIDE + 2;
+/// A busy leader has missed a heartbeat after this many ticks of silence.
+const LEADER_OVERDUE_TICKS: u64 = 3;
 /// A storage node is late once it has missed a heartbeat.
 const NODE_LATE_TICKS: u64 = 2 * ticks(NODE_HEARTBEAT);
 /// How long the server stays busy after work. It covers the timeout of a storage node that a new leader never hears.
@@ -107,6 +109,7 @@ impl Activity {
                 }
             }
             Input::Peer { message: PeerMessage::History(_) | PeerMessage::Space(_), .. }
+            | Input::ServerExited { .. }
             | Input::Paths { .. }
             | Input::Disks { .. }
             | Input::Certificates(_) => {}
@@ -128,6 +131,15 @@ impl Activity {
         let sleep = self.sleeps_until(parts);
         self.wake_tick = sleep.unwrap_or(self.now + 1);
         sleep.map_or(Plan::Busy, |_| if sends { Plan::Send } else { Plan::Hold })
+    }
+
+    /// The leaders that have missed a heartbeat.
+    pub fn overdue(&self, parts: [Part; 2]) -> impl Iterator<Item = ServerId> {
+        parts.into_iter().filter_map(|part| {
+            let Part::Follows(shard, leader) = part else { return None };
+            let heard = self.peers.get(&(shard, leader));
+            heard.is_none_or(|heard| self.now >= heard + LEADER_OVERDUE_TICKS).then_some(leader)
+        })
     }
 
     /// The next tick that must be on time, or `None` if the server is not quiet.
@@ -195,6 +207,15 @@ mod tests {
         activity.ticked(2);
         assert_eq!(activity.sleeps_until(FOLLOWS), None);
         assert_eq!(activity.sleeps_until([Leads, FOLLOWS[1]]), None);
+    }
+
+    #[test]
+    fn a_leader_is_overdue_after_one_missed_heartbeat() {
+        let mut activity = rested();
+        activity.ticked(2);
+        assert_eq!(activity.overdue(FOLLOWS).count(), 0);
+        activity.ticked(1);
+        assert_eq!(activity.overdue([Leads, FOLLOWS[1]]).collect::<Vec<_>>(), [LEADER]);
     }
 
     #[test]

@@ -64,6 +64,7 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("S", Request::Promote { group, epoch, member: MEMBER }),
         ("S", Request::Evict { group, epoch, member: MEMBER, reporter: MEMBER, silent: Vec::new() }),
         ("S", Request::ReportGone { node, incarnations: Vec::new(), reporter: node }),
+        ("S", Request::ReportUnresponsive { member: MEMBER, reporter: node }),
         ("aS", Request::LeaveViews { node }),
         ("M", Request::LeadVolumes { term: Term(99) }),
         ("M", Request::ServerArrived { server, place: ServerPlace::Voter }),

@@ -53,6 +53,8 @@ pub(super) struct Server {
     /// Injected bug: the server does not compare its history with its peers'.
     pub(super) trusting: bool,
     pub(super) process: Option<Process>,
+    /// Its process has exited on a host that still runs.
+    refuses_connections: bool,
     starts: u64,
 }
 
@@ -74,7 +76,7 @@ pub(super) struct Process {
     mirror: [BTreeMap<u64, LogEntry>; 2],
     /// Ticks since the process started. It does not tick while paused.
     ticks: u64,
-    /// The tick of each storage node's last heartbeat, and of its peers' last report of a refused connection.
+    /// The tick of each storage node's last heartbeat, and of its peers' last report that it is gone or unresponsive.
     heard: BTreeMap<NodeId, u64>,
     reported: BTreeMap<NodeId, u64>,
     /// The process that sent each of those heartbeats.
@@ -139,7 +141,17 @@ impl Server {
         let history = History { trust: Trust::New, ..History::default() };
         // The history comparison compensates for a lost vote or entry, and would hide those bugs.
         let trusting = matches!(bug, Some(InjectedBug::VoteNotPersisted | InjectedBug::SkipLogFsync));
-        Self { id: ServerId(id), actor, disks, tables: Default::default(), history, trusting, process: None, starts: 0 }
+        Self {
+            id: ServerId(id),
+            actor,
+            disks,
+            tables: Default::default(),
+            history,
+            trusting,
+            process: None,
+            refuses_connections: false,
+            starts: 0,
+        }
     }
 
     pub(super) fn open(&self, shard: usize) -> Result<(LogStore<MemoryDisk>, RecoveredShard), String> {
@@ -158,6 +170,7 @@ impl Sim {
         let now = self.world.local_now(self.servers[at].actor);
         let server = &mut self.servers[at];
         server.starts += 1;
+        server.refuses_connections = false;
         self.upgrade.server_starts(server.actor);
         let opened = server.open(0).and_then(|first| Ok((first, server.open(1)?)));
         let ((log_0, cluster), (log_1, volumes)) = match opened {
@@ -222,6 +235,7 @@ impl Sim {
     pub(super) fn crash_server(&mut self, at: usize, loss: Loss) {
         let Some(mut process) = self.servers[at].process.take() else { return };
         self.totals.add_server(&process.core.counters());
+        self.servers[at].refuses_connections = loss == Loss::Process;
         for shard in [0, 1] {
             let log = &mut process.logs[shard];
             if loss == Loss::Power {
@@ -384,7 +398,19 @@ impl Sim {
             process.ticks += 1;
         }
         self.server_input(at, Input::Tick { wall });
+        self.find_closed_ports(at);
         self.world.at_local(actor, now + TICK, Local::ServerTick { due: now + TICK });
+    }
+
+    /// A refused connection reveals an exited server.
+    fn find_closed_ports(&mut self, at: usize) {
+        for other in (0..self.servers.len()).filter(|other| *other != at) {
+            let (me, peer) = (self.servers[at].actor, self.servers[other].actor);
+            let is_cut = self.world.network().is_blocked(me, peer) || self.world.network().is_blocked(peer, me);
+            if self.servers[other].refuses_connections && !is_cut && self.prng.chance(1, 2) {
+                self.server_input(at, Input::ServerExited { server: self.servers[other].id });
+            }
+        }
     }
 
     pub(super) fn server_message(&mut self, at: usize, from: Actor, body: Body) {
@@ -418,6 +444,7 @@ impl Sim {
                         process.hear(beat, running.map(|running| running.incarnation))
                     }
                     Request::ReportGone { node, .. } => process.reported.insert(*node, process.ticks),
+                    Request::ReportUnresponsive { member, .. } => process.reported.insert(member.node, process.ticks),
                     _ => None,
                 };
                 process.requests.insert(request, (from, call));

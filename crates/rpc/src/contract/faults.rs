@@ -13,6 +13,7 @@ contract!(
     a_dropped_call_is_cancelled_at_the_server,
     calls_in_flight_fail_and_later_calls_reach_the_restarted_server,
     restarted_server_resets_old_connections,
+    a_prompt_call_finds_out_that_its_server_has_exited,
     an_absent_server_is_reported_as_never_reached,
     a_shutdown_lets_answers_out_and_refuses_new_work,
     server_is_notified_when_a_peer_disconnects,
@@ -88,9 +89,9 @@ async fn calls_in_flight_fail_and_later_calls_reach_the_restarted_server(way: Wa
     assert_eq!(answer.message, text("you again"));
 }
 
-/// Tearing down a runtime sends no close message, like killing a process. For TCP, the kernel closes the socket.
-async fn restarted_server_resets_old_connections(way: Way) {
-    let mut world = World::start(way).await;
+/// Replaces the world's server with one on a runtime of its own. Tearing that down sends no close message, like killing
+/// a process. For TCP, the kernel closes the socket.
+async fn doomed_server(world: &mut World, way: Way) -> (tokio::runtime::Runtime, crate::Server) {
     let address = world.address();
     world.stop().await;
     let doomed = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
@@ -102,7 +103,31 @@ async fn restarted_server_resets_old_connections(way: Way) {
         };
         doomed.spawn(bind)
     };
-    let server = bind.await.expect("joined").expect("bound");
+    (doomed, bind.await.expect("joined").expect("bound"))
+}
+
+async fn a_prompt_call_finds_out_that_its_server_has_exited(way: Way) {
+    let mut world = World::start(way).await;
+    let addresses = vec![world.address()];
+    let (doomed, server) = doomed_server(&mut world, way).await;
+    let expected = Some(server_identity().me());
+    let peer = Peer::new(super::client_identity(), way.transport(), addresses, expected, PeerOptions::default());
+    echo(&peer, "connect").await.expect("answered");
+    tokio::task::spawn_blocking(move || doomed.shutdown_timeout(LONG)).await.expect("killed");
+    drop(server);
+    let error = loop {
+        match peer.call(ECHO, text("x"), Bytes::new(), Duration::from_secs(1)).await.expect_err("no server") {
+            RpcError::Deadline { .. } => {}
+            error => break error,
+        }
+    };
+    assert!(way != Way::Quic || error.to_string().contains("port is closed"), "{error}");
+}
+
+async fn restarted_server_resets_old_connections(way: Way) {
+    let mut world = World::start(way).await;
+    let address = world.address();
+    let (doomed, server) = doomed_server(&mut world, way).await;
     // With such a long idle timeout, only the stateless reset can end the call in time.
     let patient = PeerOptions { idle_timeout: 2 * LONG, ..PeerOptions::default() };
     let addresses = vec![address.clone()];

@@ -1,6 +1,6 @@
 //! Fast detection of dead storage processes: peers report refused connections long before the heartbeat timeout.
 //!
-//! * A hung process or a lost host refuses no connections. Only the heartbeat timeout detects those.
+//! * A hung process or a lost host refuses no connections. [`super::frozen`] and the heartbeat timeout detect those.
 //! * Removing a node from its views is always safe, so a false report costs only a resync. Even so, it takes two
 //!   reporters, or one reporter and a missed heartbeat, so that one mistaken node cannot remove another.
 //! * Decisions that rely on elapsed time (a primary without peers, see `first_unsettled`) never use these reports.
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The heartbeat interval, with some slack.
-const HEARTBEAT_TICKS: u64 = ticks(NODE_HEARTBEAT) + 2;
+pub(super) const HEARTBEAT_TICKS: u64 = ticks(NODE_HEARTBEAT) + 2;
 
 /// A disk and its incarnation.
 pub(super) type DiskIncarnation = (DiskId, Incarnation);

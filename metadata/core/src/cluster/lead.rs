@@ -263,6 +263,10 @@ impl ClusterLead {
                 self.nodes.report_gone(cx, (node, &incarnations), reporter);
                 cx.answer(asker, None, Ok(Response::Done));
             }
+            Request::ReportUnresponsive { member, reporter } => {
+                self.nodes.report_unresponsive(cx, member, reporter);
+                cx.answer(asker, None, Ok(Response::Done));
+            }
             Request::LeaveViews { node } => {
                 let views = self.nodes.leave(cx, node);
                 self.propose_for(cx, asker, ClusterCommand::Update { nodes: Vec::new(), views });

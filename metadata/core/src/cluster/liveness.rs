@@ -5,7 +5,8 @@
 use super::Cluster;
 use super::admission::{Admission, INCUMBENT_TICKS, Incumbent};
 use super::context::ClusterContext;
-use super::gone::{DiskIncarnation, Gone};
+use super::frozen::Frozen;
+use super::gone::{DiskIncarnation, Gone, HEARTBEAT_TICKS};
 use super::heard::{DiskHealth, Extras, Heard};
 use crate::api::{Config, ticks};
 use crate::clock::Clock;
@@ -26,6 +27,7 @@ pub(super) struct Heartbeats {
     since: Option<u64>,
     heard: BTreeMap<NodeId, Heard>,
     gone: Gone,
+    frozen: Frozen,
     admission: Admission,
 }
 
@@ -45,6 +47,7 @@ impl Heartbeats {
     pub(super) fn begin(&mut self, tick: u64) {
         self.since = Some(tick);
         self.heard.clear();
+        self.frozen = Frozen::default();
     }
 
     /// Each node's last heartbeat, or `None` if this server does not lead.
@@ -76,7 +79,8 @@ impl Heartbeats {
         let heard = Heard::new(heartbeat, (evidence, extras), before, (tick, cx.clock.now()));
         let changed = before.is_none_or(|old| heard.differs_from(old)) || record.is_none();
         self.heard.insert(node, heard);
-        Ok(if changed { Beat::Changed } else { Beat::Same })
+        let has_thawed = self.frozen.hear(node, tick);
+        Ok(if changed || has_thawed { Beat::Changed } else { Beat::Same })
     }
 
     /// Handles a report that a node refuses connections. Returns whether the node is now believed dead.
@@ -88,6 +92,17 @@ impl Heartbeats {
     ) -> bool {
         let silent_for = self.at(&cx.replica.machine, cx.config, cx.clock).silent_for(node);
         self.gone.report(&cx.replica.machine, (node, incarnations), reporter, (cx.clock.ticks(), silent_for))
+    }
+
+    /// Handles a report that a member answers no probe. Returns whether its node is now believed frozen.
+    pub(super) fn report_unresponsive(&mut self, cx: &ClusterContext<'_>, member: MemberId, reporter: NodeId) -> bool {
+        let live = self.at(&cx.replica.machine, cx.config, cx.clock);
+        let record = live.machine.nodes.get(&member.node).map(|row| &row.record);
+        let is_current = record.is_some_and(|record| super::members(record).any(|known| known == member));
+        // If the reporter's heartbeats are late too, the fault may be this server's.
+        let is_heard = live.heard().contains_key(&reporter) && live.silent_for(reporter) <= HEARTBEAT_TICKS;
+        let silent_for = live.silent_for(member.node);
+        is_current && is_heard && self.frozen.report(member.node, cx.clock.ticks(), silent_for)
     }
 
     /// Records that a node is about to stop.
@@ -147,7 +162,7 @@ impl<'a> Liveness<'a> {
     }
 
     pub(super) fn is_silent(&self, node: NodeId) -> bool {
-        self.silent_for(node) > ticks(NODE_TTL) || self.is_reported_gone(node)
+        self.silent_for(node) > ticks(NODE_TTL) || self.is_reported_gone(node) || self.heartbeats.frozen.has(node)
     }
 
     /// Whether a node has been up long enough to receive groups or primaries.

@@ -17,6 +17,7 @@ pub(crate) mod events;
 mod families;
 mod fences;
 mod formation;
+mod frozen;
 mod gone;
 #[cfg(test)]
 mod group_model;

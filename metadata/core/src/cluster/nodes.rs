@@ -119,6 +119,11 @@ impl Nodes {
         self.dirty |= self.heartbeats.report_gone(cx, node, reporter);
     }
 
+    /// Handles a report that a member answers no probe.
+    pub(super) fn report_unresponsive(&mut self, cx: &ClusterContext<'_>, member: MemberId, reporter: NodeId) {
+        self.dirty |= self.heartbeats.report_unresponsive(cx, member, reporter);
+    }
+
     /// Handles `reporter`'s request to evict a member, and returns the member to remove, if any.
     pub(super) fn evict(
         &mut self,

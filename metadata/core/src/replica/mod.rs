@@ -14,6 +14,7 @@ pub(crate) mod members;
 mod reads;
 mod ready;
 mod snapshot;
+mod succession;
 mod transfer;
 
 use crate::api::{Config, Counters, Effect, HardState, LogRecord, RecoveredShard, StartError};
@@ -87,6 +88,7 @@ pub(crate) struct Replica<M> {
     election_ticks: usize,
     /// The term and role for which the election timeout was drawn.
     drawn_for: (u64, StateRole),
+    succession: Option<succession::Succession>,
     /// Raft's hard state as of the last record that this process submitted to the log; unknown at first.
     state_written: HardState,
     ticket: u64,
@@ -136,6 +138,7 @@ impl<M: Machine> Replica<M> {
             prng: Prng::new(config.seed).fork(label),
             election_ticks: ELECTION_TICKS_MIN,
             drawn_for: (u64::MAX, StateRole::Follower),
+            succession: None,
             state_written: HardState::default(),
             ticket: 0,
             in_flight: VecDeque::new(),
@@ -245,8 +248,7 @@ impl<M: Machine> Replica<M> {
             return;
         }
         self.ticks += 1;
-        self.gate.tick(&mut self.node.raft);
-        self.draw_election();
+        self.tick_raft();
         self.reads.ask_again(self.ticks);
         self.tick_snapshots(effects);
     }

@@ -1,9 +1,9 @@
-//! Tests that a dead process leaves its views as soon as two peers find its port closed.
+//! Tests that a dead process leaves its views as soon as two peers find its port closed, and a frozen one soon after.
 
 use super::{World, envelope};
 use crate::api::{Caller, ticks};
-use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
-use holdfast_types::{DiskId, Incarnation, NodeId, SessionId, ShardId};
+use holdfast_types::limits::{NODE_HEARTBEAT, NODE_SUSPECT_AFTER, NODE_TTL};
+use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, SessionId, ShardId};
 use holdfast_wire::metadata::{Request, Response};
 
 const CLUSTER: ShardId = ShardId::CLUSTER;
@@ -86,4 +86,41 @@ fn falsely_reported_node_returns_quickly() {
     world.run(SOON);
     assert_eq!(views_of(&world, 2), all);
     world.check();
+}
+
+/// Node 2 falls silent for `silent_ticks`, and then node 3 reports it. Returns whether it leaves its views.
+fn leaves_when_reported_unresponsive(world: &mut World, silent_ticks: u64) -> bool {
+    world.storage.get_mut(&2).unwrap().alive = false;
+    world.run(silent_ticks);
+    let member = MemberId { node: NodeId(2), disk: DiskId(0), incarnation: Incarnation(1) };
+    let request = Request::ReportUnresponsive { member, reporter: NodeId(3) };
+    world.call_as(Caller::Storage(NodeId(3)), envelope(CLUSTER, SessionId::NONE, request));
+    world.run(SOON);
+    views_of(world, 2) == 0
+}
+
+fn thaw(world: &mut World) {
+    world.storage.get_mut(&2).unwrap().alive = true;
+    world.until("it is back", |world| views_of(world, 2) > 0);
+}
+
+#[test]
+fn an_unresponsive_node_leaves_once_it_has_missed_a_heartbeat() {
+    let mut world = World::formed(3, 3);
+    assert!(!leaves_when_reported_unresponsive(&mut world, 0));
+    assert!(leaves_when_reported_unresponsive(&mut world, ticks(NODE_SUSPECT_AFTER)));
+    world.run(ticks(NODE_TTL));
+    thaw(&mut world);
+    assert!(leaves_when_reported_unresponsive(&mut world, ticks(NODE_SUSPECT_AFTER)), "the first report was right");
+    world.check();
+}
+
+#[test]
+fn after_a_needless_removal_only_the_heartbeat_timeout_counts() {
+    let mut world = World::formed(3, 3);
+    assert!(leaves_when_reported_unresponsive(&mut world, ticks(NODE_SUSPECT_AFTER)));
+    thaw(&mut world);
+    assert!(!leaves_when_reported_unresponsive(&mut world, ticks(NODE_SUSPECT_AFTER)));
+    world.run(ticks(NODE_TTL));
+    assert_eq!(views_of(&world, 2), 0);
 }

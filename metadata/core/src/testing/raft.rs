@@ -63,6 +63,45 @@ fn leaving_leader_hands_over_without_an_election_timeout() {
 }
 
 #[test]
+fn a_leader_whose_port_is_closed_is_replaced_before_the_election_timeout() {
+    for reversed in [false, true] {
+        let mut world = World::formed(3, 3);
+        let (s, _) = world.attach();
+        let leader = world.leader(ShardId::VOLUMES).unwrap();
+        world.crash(leader, 1);
+        let mut followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+        if reversed {
+            followers.reverse();
+        }
+        let exited = Input::ServerExited { server: holdfast_types::ServerId(leader) };
+        world.step(followers[0], exited.clone());
+        let mutation = world.mutation(s, create(ROOT, "d", NewNode::Directory, false));
+        let asked = world.ask_as(followers[0], Caller::Client, mutation);
+        world.run(1);
+        assert_eq!(world.answer(asked), None, "the request waits for the election");
+        world.step(followers[1], exited);
+        world.run(3);
+        assert!(world.leader(ShardId::VOLUMES).is_some_and(|next| next != leader));
+        world.until("it is answered", |world| world.answer(asked).is_some());
+        assert_ne!(world.answer(asked).unwrap().result, Err(MetadataError::NotLeader { hint: None }));
+    }
+}
+
+#[test]
+fn a_false_alarm_of_one_follower_deposes_no_leader() {
+    let mut world = World::formed(3, 3);
+    let leader = world.leader(ShardId::VOLUMES).unwrap();
+    let terms = |world: &World| world.core(leader).shards().map(|shard| shard.term);
+    let before = terms(&world);
+    let follower = (1..=3).find(|id| *id != leader).unwrap();
+    for _ in 0..40 {
+        world.step(follower, Input::ServerExited { server: holdfast_types::ServerId(leader) });
+        world.run(1);
+    }
+    assert_eq!((world.leader(ShardId::VOLUMES), terms(&world)), (Some(leader), before));
+}
+
+#[test]
 fn leaving_leader_redirects_to_its_successor() {
     let mut world = World::formed(3, 3);
     let (s, _) = world.attach();

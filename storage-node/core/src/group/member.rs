@@ -9,7 +9,7 @@ use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::compare::Comparison;
 use crate::group::member_read::MemberReads;
-use crate::group::probes::PROBE_ROUND;
+use crate::group::probes::{PROBE_AFTER, PROBE_ROUND, Probes};
 use crate::group::verification::Verified;
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOp, LocalOutcome};
 use crate::node_state::Ctx;
@@ -51,6 +51,7 @@ pub(crate) struct Member {
     entered: Instant,
     /// When it last requested the primary's eviction.
     reported_at: Option<Instant>,
+    probes: Probes,
     /// The current stream, or 0 if there is none yet.
     stream: u64,
     /// Every position up to here was given to the disk.
@@ -92,8 +93,18 @@ impl Member {
             self.say_here(base, ctx);
         }
         let cut_off = self.report_primary(base, ctx);
+        let waits = self.probe_primary(base, ctx);
         let reads = self.reads.tick(base, ctx);
-        lost || syncing || cut_off || reads
+        lost || syncing || cut_off || waits || reads
+    }
+
+    /// Probes a primary that has fallen silent with operations unsettled. Returns whether any are.
+    fn probe_primary(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
+        let waits = base.settled < base.last && base.view.in_sync.contains(&base.me);
+        if waits && self.heard.is_some_and(|heard| ctx.now.since(heard) >= PROBE_AFTER) {
+            self.probes.send(base, ctx, std::iter::once(base.view.primary));
+        }
+        waits
     }
 
     /// Requests the primary's eviction if the stream to it has been down too long, or if it has sent nothing in this
@@ -126,6 +137,7 @@ impl Member {
         } else {
             self.heard = Some(now);
         }
+        self.probes.heard(base.view.primary);
         base.settled = base.settled.max(settled);
     }
 

@@ -1,4 +1,4 @@
-//! Finds out which members a primary can reach while a reply is overdue.
+//! Finds out which members a primary can reach while a reply is overdue, and whether a member can reach its primary.
 //!
 //! Overdue replies do not show that. A member that acknowledged everything before a partition owes nothing, and one
 //! whose disk hangs owes a reply although its link works. A member answers a probe without its disk.
@@ -6,32 +6,56 @@
 use crate::group::base::Base;
 use crate::node_state::Ctx;
 use bytes::Bytes;
+use holdfast_types::limits::{NODE_SUSPECT_AFTER, NODE_TTL};
 use holdfast_types::{Instant, MemberId};
 use holdfast_wire::group::GroupBody;
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::Request;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A probe is a `Confirm` for this round, which confirms no read: their rounds start at 1.
 pub(crate) const PROBE_ROUND: u64 = 0;
 
-/// A primary's probes in one era.
+/// Probing starts once a peer has been awaited for this long.
+pub(crate) const PROBE_AFTER: Duration = Duration::from_millis(150);
+/// The pause between two reports to the leader, which may not have missed a heartbeat yet at the first.
+const REPORT_PAUSE: Duration = Duration::from_millis(100);
+
+/// A replica's probes during one wait.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
     sent_at: Option<Instant>,
+    reported_at: Option<Instant>,
     /// For each member, when the first probe after its last message was sent.
     unanswered: BTreeMap<MemberId, Instant>,
 }
 
 impl Probes {
-    /// Probes all other members of the view, at most once per resend interval.
-    pub(crate) fn send(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
+    /// Probes these members, at most once per resend interval, and reports those that do not answer.
+    pub(crate) fn send(&mut self, base: &Base, ctx: &mut Ctx<'_>, members: impl Iterator<Item = MemberId>) {
+        self.report(base, ctx);
         if self.sent_at.is_some_and(|at| ctx.now.since(at) < ctx.config.limits.resend) {
             return;
         }
         self.sent_at = Some(ctx.now);
-        for member in base.view.members().filter(|member| *member != base.me) {
+        for member in members {
             self.unanswered.entry(member).or_insert(ctx.now);
             base.send(ctx, member, GroupBody::Confirm { round: PROBE_ROUND }, Bytes::new());
+        }
+    }
+
+    fn report(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
+        if ctx.map.level() < Level::V3 || self.reported_at.is_some_and(|at| ctx.now.since(at) < REPORT_PAUSE) {
+            return;
+        }
+        for member in base.view.in_sync.iter().copied() {
+            // After that, the leader's own timeout has passed.
+            let is_known = self.is_unanswered(member, ctx.now, NODE_TTL);
+            if self.is_unanswered(member, ctx.now, NODE_SUSPECT_AFTER - PROBE_AFTER) && !is_known {
+                self.reported_at = Some(ctx.now);
+                ctx.ask_view(Request::ReportUnresponsive { member, reporter: base.me.node });
+            }
         }
     }
 

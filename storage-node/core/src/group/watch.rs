@@ -4,7 +4,7 @@ use crate::group::base::Base;
 use crate::group::checks::Checks;
 use crate::group::pipeline::{Phase, Pipeline};
 use crate::group::primary::Primary;
-use crate::group::probes::Probes;
+use crate::group::probes::{PROBE_AFTER, Probes};
 use crate::group::repair::Repair;
 use crate::group::stream::StreamOut;
 use crate::local::KeyRange;
@@ -185,11 +185,11 @@ impl Primary {
         [stream, repair, round, query].into_iter().flatten().min()
     }
 
-    /// Probes the members while an in-sync one is late, early enough to know the result when patience ends.
+    /// Probes the members while an in-sync one is late.
     fn probe(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let since = Pipeline::others(base).filter_map(|member| self.silent_since(member)).min();
-        if since.is_some_and(|since| ctx.now.since(since) >= ctx.config.limits.member_patience / 4) {
-            self.probes.send(base, ctx);
+        if since.is_some_and(|since| ctx.now.since(since) >= PROBE_AFTER) {
+            self.probes.send(base, ctx, base.view.members().filter(|member| *member != base.me));
         } else {
             self.probes = Probes::default();
         }

@@ -211,8 +211,8 @@ impl Authority {
                     });
                 }
             }
-            // This stand-in leaves an exited node to the heartbeat timeout.
-            Request::ReportGone { .. } => {}
+            // This stand-in leaves an exited or frozen node to the heartbeat timeout.
+            Request::ReportGone { .. } | Request::ReportUnresponsive { .. } => {}
             _ => unreachable!("no other request is asked"),
         }
     }

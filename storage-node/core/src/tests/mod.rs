@@ -19,6 +19,7 @@ mod rig;
 mod scenarios;
 mod slices;
 mod store;
+mod unresponsive;
 mod world;
 
 use holdfast_types::{ServerId, SessionId};

@@ -175,7 +175,7 @@ impl State {
                 self.view(group)
             }
             // This stand-in ignores the report.
-            Request::ReportGone { .. } => Response::Done,
+            Request::ReportGone { .. } | Request::ReportUnresponsive { .. } => Response::Done,
             Request::LeaveViews { node } => {
                 for group in 0..self.map.views.len() {
                     let view = &self.map.views[group];
