@@ -23,9 +23,10 @@ use crate::users::needs_takeover;
 use crate::volumes::{Cause, Created, Failure, Takeover, Use, User, Volume, Volumes};
 use holdfast_mounts::gate::{Question, Verdict};
 use holdfast_volume::{VolumeError, volume_name};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex as AsyncMutex;
 
@@ -35,10 +36,6 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 const LOOKUP_TIMEOUT_IN_OUTAGE: Duration = Duration::from_secs(2);
 /// The pause between attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Runs blocking work on another thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -98,7 +95,7 @@ impl<V: Volumes> Plugin<V> {
 
     /// The lock that serializes a volume's calls.
     fn lock_of(&self, name: &str) -> Arc<AsyncMutex<()>> {
-        let mut locks = locked(&self.locks);
+        let mut locks = self.locks.lock();
         if let Some(lock) = locks.get(name).and_then(Weak::upgrade) {
             return lock;
         }
@@ -109,7 +106,7 @@ impl<V: Volumes> Plugin<V> {
     }
 
     fn count(&self, name: &str) -> usize {
-        locked(&self.requests).count(name)
+        self.requests.lock().count(name)
     }
 
     /// Changes the open requests on a blocking thread.
@@ -118,14 +115,14 @@ impl<V: Volumes> Plugin<V> {
         change: impl FnOnce(&mut Requests) -> Result<T, RequestsError> + Send + 'static,
     ) -> Result<T, CallError> {
         let requests = Arc::clone(&self.requests);
-        Ok(blocking(move || change(&mut locked(&requests))).await?)
+        Ok(blocking(move || change(&mut requests.lock())).await?)
     }
 
     /// Changes the catalog, and saves it.
     async fn note<T: Send + 'static>(&self, change: impl FnOnce(&mut Catalog) -> T + Send + 'static) -> T {
         let catalog = Arc::clone(&self.catalog);
         blocking(move || {
-            let mut catalog = locked(&catalog);
+            let mut catalog = catalog.lock();
             let result = change(&mut catalog);
             catalog.save();
             result
@@ -141,7 +138,7 @@ impl<V: Volumes> Plugin<V> {
 
     /// Limits the wait for a lookup that has a fallback.
     async fn briefly<T>(&self, asked: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-        let limit = if locked(&self.catalog).is_in_outage() { LOOKUP_TIMEOUT_IN_OUTAGE } else { LOOKUP_TIMEOUT };
+        let limit = if self.catalog.lock().is_in_outage() { LOOKUP_TIMEOUT_IN_OUTAGE } else { LOOKUP_TIMEOUT };
         let late = |_| Err(VolumeError::Unavailable { reason: format!("no answer within {limit:?}") }.into());
         tokio::time::timeout(limit, asked).await.unwrap_or_else(late)
     }
@@ -160,10 +157,10 @@ impl<V: Volumes> Plugin<V> {
 
     /// Unmounts a volume unless a container needs it.
     async fn unmount_if_unused(&self, name: &str) -> Result<(), CallError> {
-        let is_idle_guest = locked(&self.guests).get(name).is_some_and(Vec::is_empty) && self.volumes.is_guest(name);
+        let is_idle_guest = self.guests.lock().get(name).is_some_and(Vec::is_empty) && self.volumes.is_guest(name);
         if is_idle_guest || self.containers(name).await? == 0 {
             self.volumes.unmount(name).await.map_err(failed(format!("cannot unmount volume {name:?}")))?;
-            locked(&self.guests).remove(name);
+            self.guests.lock().remove(name);
         }
         Ok(())
     }
@@ -172,7 +169,7 @@ impl<V: Volumes> Plugin<V> {
     /// shows the volume. A live engine's requests always count, because it may still be starting the container.
     async fn count_that_matters(&self, name: &str) -> Result<usize, CallError> {
         let count = self.count(name);
-        let left_behind = || locked(&self.requests).are_left_behind(name);
+        let left_behind = || self.requests.lock().are_left_behind(name);
         if count == 0 || !left_behind() {
             return Ok(count);
         }
@@ -199,8 +196,7 @@ impl<V: Volumes> Plugin<V> {
 
     async fn found(&self, name: &str, found: Option<Volume>) -> Result<Volume, CallError> {
         self.note_answer(name, found.is_some()).await;
-        let missing =
-            if locked(&self.catalog).is_assumed(name) { CallError::NeverCreated } else { CallError::NoVolume };
+        let missing = if self.catalog.lock().is_assumed(name) { CallError::NeverCreated } else { CallError::NoVolume };
         found.ok_or_else(|| missing(name.to_owned()))
     }
 
@@ -239,7 +235,7 @@ impl<V: Volumes> Plugin<V> {
 
     /// Settles each name that was claimed during an outage: confirms it, creates its volume or drops the claim.
     pub async fn settle_claims(&self) {
-        let names = locked(&self.catalog).assumed();
+        let names = self.catalog.lock().assumed();
         for name in names {
             let lock = self.lock_of(&name);
             let Ok(_turn) = lock.try_lock() else { continue };
@@ -261,7 +257,7 @@ impl<V: Volumes> Plugin<V> {
             Err(never @ CallError::NeverCreated(_)) => never,
             settled => return settled,
         };
-        let engine = locked(&self.catalog).misled().filter(|engine| engine.is_alive());
+        let engine = self.catalog.lock().misled().filter(|engine| engine.is_alive());
         let Some(api) = engine.and_then(EngineApi::of) else { return Err(never) };
         match self.briefly(api.volume_options(name)).await {
             Ok(Some(options)) => match self.create_locked(name, &options).await {
@@ -381,7 +377,7 @@ impl<V: Volumes> Plugin<V> {
         let by = caller.engine();
         // The engine mounts under an id that is still open if it was killed, or could not deliver the Unmount.
         self.count_that_matters(name).await?;
-        let is_inherited = locked(&self.requests).is_inherited(name, id);
+        let is_inherited = self.requests.lock().is_inherited(name, id);
         if is_inherited && by.is_some() && self.use_here(name).await? == Use::None {
             let (volume, id) = (name.to_owned(), id.to_owned());
             self.keep(move |requests| requests.forget_id(&volume, &id)).await?;
@@ -394,14 +390,14 @@ impl<V: Volumes> Plugin<V> {
         };
         let at = by_deadline(deadline, mounted).await?;
         if !was_guest && self.volumes.is_guest(name) {
-            locked(&self.guests).insert(name.to_owned(), Vec::new());
+            self.guests.lock().insert(name.to_owned(), Vec::new());
         }
         if caller.has_gone() {
             return Err(CallError::GivenUp(name.into()));
         }
         let (volume, kept) = (name.to_owned(), id.to_owned());
         self.keep(move |requests| requests.add(&volume, &kept, by)).await?;
-        locked(&self.guests).entry(name.to_owned()).and_modify(|ids| ids.push(id.to_owned()));
+        self.guests.lock().entry(name.to_owned()).and_modify(|ids| ids.push(id.to_owned()));
         Ok(at)
     }
 
@@ -409,8 +405,8 @@ impl<V: Volumes> Plugin<V> {
     /// `None`: the takeover has to be tried again, or the request is abandoned.
     pub async fn admit(&self, question: Question, is_abandoned: impl FnOnce() -> bool) -> Option<Verdict> {
         let is_asked = |name: &&str| volume_name(name).is_ok_and(|known| known == question.name);
-        let name = locked(&self.requests).volumes().find(is_asked).unwrap_or(&question.name).to_owned();
-        let (engines, point) = (locked(&self.requests).engines(&name), self.volumes.mounted_at(&name));
+        let name = self.requests.lock().volumes().find(is_asked).unwrap_or(&question.name).to_owned();
+        let (engines, point) = (self.requests.lock().engines(&name), self.volumes.mounted_at(&name));
         let Question { thread, changes, generation, .. } = question;
         // Check without the volume's lock, because the call that holds the lock may be waiting for this request.
         if !blocking(move || needs_takeover(thread, changes, point.as_deref(), &engines)).await {
@@ -423,7 +419,7 @@ impl<V: Volumes> Plugin<V> {
             return None;
         }
         let Err(error) = self.volumes.take_over(&name, generation).await else {
-            locked(&self.guests).remove(&name);
+            self.guests.lock().remove(&name);
             return Some(Verdict::Open);
         };
         tracing::warn!(volume = name, thread, error, "cannot take the volume over");
@@ -447,7 +443,7 @@ impl<V: Volumes> Plugin<V> {
         let _turn = lock.lock().await;
         let (volume, kept) = (name.to_owned(), id.to_owned());
         self.keep(move |requests| requests.remove(&volume, &kept)).await?;
-        if let Some(ids) = locked(&self.guests).get_mut(name)
+        if let Some(ids) = self.guests.lock().get_mut(name)
             && let Some(at) = ids.iter().position(|other| other == id)
         {
             ids.swap_remove(at);
@@ -461,7 +457,7 @@ impl<V: Volumes> Plugin<V> {
     /// Only when the volume does not exist as far as the plugin can tell, because the engine reads any error that way.
     pub async fn get(&self, name: &str, caller: &impl Caller) -> Result<Shown, CallError> {
         let shown = self.show(name).await;
-        let is_assumed = locked(&self.catalog).is_assumed(name);
+        let is_assumed = self.catalog.lock().is_assumed(name);
         if is_assumed && let Some(engine) = caller.engine() {
             self.note(move |catalog| catalog.claimed_to(engine)).await;
         }
@@ -510,7 +506,7 @@ impl<V: Volumes> Plugin<V> {
         if let Err(error) = self.briefly(self.refresh()).await {
             tracing::warn!(error, "cannot list volumes; the engine gets the last known list");
         }
-        locked(&self.catalog).names()
+        self.catalog.lock().names()
     }
 
     /// Brings the catalog up to date.
@@ -519,7 +515,7 @@ impl<V: Volumes> Plugin<V> {
     /// When the cluster does not answer.
     pub async fn refresh(&self) -> Result<(), Failure> {
         let asked = Instant::now();
-        let volumes = self.volumes.list().await.inspect_err(|_| locked(&self.catalog).failed(asked))?;
+        let volumes = self.volumes.list().await.inspect_err(|_| self.catalog.lock().failed(asked))?;
         let names = volumes.into_iter().map(|volume| volume.name).collect();
         self.note(move |catalog| catalog.listed(asked, names)).await;
         Ok(())
@@ -537,7 +533,7 @@ impl<V: Volumes> Plugin<V> {
         }
         // Without the locks, so that no call waits behind a slow cluster.
         for name in self.volumes.mounted() {
-            if locked(&self.catalog).is_in_outage() {
+            if self.catalog.lock().is_in_outage() {
                 return;
             }
             if let Err(error) = self.volumes.detach_silent_guests(&name).await {

@@ -13,8 +13,8 @@
 use crate::engine::Engine;
 use crate::engine_api::{Container, EngineApi};
 use crate::volumes::{Cause, Failure, Volumes};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The pause between attempts to start the containers that failed during an outage.
@@ -73,7 +73,7 @@ impl Restarts {
     }
 
     fn queue(&self) -> MutexGuard<'_, VecDeque<Refused>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -163,8 +163,7 @@ mod tests {
                         restarts.resume(&memory).await;
                     }
                 }
-                let started =
-                    || paths.lock().expect("not poisoned").iter().filter(|path| path.ends_with("/start")).count();
+                let started = || paths.lock().iter().filter(|path| path.ends_with("/start")).count();
                 assert_eq!(started(), 0, "{runs:?}");
                 memory.state().is_down = false;
                 memory.state().held_elsewhere.clear();

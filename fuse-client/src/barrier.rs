@@ -10,11 +10,11 @@
 
 use crate::device::{Answer, Operation, Reply, Request, Service, Sink};
 use crate::error::FLUSH_DEADLINE;
-use crate::sync::lock;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -58,7 +58,7 @@ impl Barriers {
 
     /// Lets `umount` return, now or when it arrives.
     pub fn release(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.released = true;
         if let Some(reply) = state.destroy.take() {
             reply.done();
@@ -67,7 +67,7 @@ impl Barriers {
 
     /// The deadline of a final flush that starts now.
     pub fn flush_deadline(&self) -> Instant {
-        let has_waited = lock(&self.state).overdue_at.is_some_and(|at| at.elapsed() < UNMOUNT_FOLLOWS);
+        let has_waited = self.state.lock().overdue_at.is_some_and(|at| at.elapsed() < UNMOUNT_FOLLOWS);
         Instant::now() + if has_waited { CHECK_INTERVAL } else { FLUSH_DEADLINE }
     }
 
@@ -81,11 +81,11 @@ impl Barriers {
         let mut detached_since = None;
         loop {
             tokio::time::sleep_until(holdfast_client::next_beat(CHECK_INTERVAL)).await;
-            let waits = !lock(&self.state).syncs.is_empty();
+            let waits = !self.state.lock().syncs.is_empty();
             detached_since = (waits && is_detached()).then(|| detached_since.unwrap_or_else(Instant::now));
             let overdue = detached_since.is_some_and(|since| since.elapsed() >= FLUSH_DEADLINE);
             if overdue || (waits && is_over()) {
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 state.overdue_at = overdue.then(Instant::now);
                 state.syncs.drain().for_each(|(_, reply)| reply.error(Errno::IO));
             }
@@ -96,7 +96,7 @@ impl Barriers {
 /// Receives the file system's answers to syncs, and drops the answer to a sync that `watch` has already failed.
 impl Sink for Barriers {
     fn send(&self, unique: u64, result: Result<Answer, Errno>) {
-        let waiting = lock(&self.state).syncs.remove(&unique);
+        let waiting = self.state.lock().syncs.remove(&unique);
         if let Some(reply) = waiting {
             reply.finish(result);
         }
@@ -114,13 +114,13 @@ impl<S: Service> Guarded<S> {
         if pid != 0 && pid == self.barriers.writeback_helper.load(Ordering::SeqCst) {
             return reply.done();
         }
-        lock(&self.barriers.state).syncs.insert(unique, reply);
+        self.barriers.state.lock().syncs.insert(unique, reply);
         let request = Request { operation: Operation::SyncAll, ..request };
         self.inner.serve(request, Reply::new(unique, pid, self.barriers.clone()));
     }
 
     fn destroy(&self, reply: Reply) {
-        let mut state = lock(&self.barriers.state);
+        let mut state = self.barriers.state.lock();
         if state.released {
             reply.done();
         } else {

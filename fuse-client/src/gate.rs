@@ -13,14 +13,14 @@
 use crate::device::{Answer, Entry, Operation, Reply, Request, Service, Sink};
 use crate::fs::is_being_killed;
 use crate::options::Options;
-use crate::sync::lock;
 use holdfast_mounts::gate::{Gates, Question, Verdict};
+use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// How long a request waits for its verdict: as long as the Docker engine waits for a mount.
@@ -163,7 +163,7 @@ impl Sink for Uncached {
             Answer::Entry(entry) => Answer::Entry(Entry { attributes_valid: never, ..entry }),
             other => other,
         });
-        if let Some(reply) = lock(&self.0).take() {
+        if let Some(reply) = self.0.lock().take() {
             reply.finish(result);
         }
     }

@@ -5,15 +5,15 @@
 //! writes back mapped pages at their own offsets through any handle of the file, even one that appends.
 
 use crate::journal::Store;
-use crate::sync::lock;
 use holdfast_client::memory::{Key, Kind, Memory};
 use holdfast_client::{HandleId, OpenMode, Reopened};
 use holdfast_types::InodeId;
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct OpenFile {
@@ -90,17 +90,17 @@ fn count_down(counts: &mut HashMap<InodeId, usize>, inode: InodeId) {
 impl Handles {
     /// Whether a file is open.
     pub fn is_open(&self, inode: InodeId) -> bool {
-        lock(&self.0).open.contains_key(&inode)
+        self.0.lock().open.contains_key(&inode)
     }
 
     /// Records open files in the recovery journal from now on.
     pub fn remember(&self, store: Arc<Store>) {
-        lock(&self.0).store = Some(store);
+        self.0.lock().store = Some(store);
     }
 
     /// Restores the previous worker's open files. Returns their client handles.
     pub fn restore(&self, memory: &Memory) -> Vec<Reopened> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let mut handles = Vec::new();
         for (Key(_, number, _), value) in memory.of(Kind::Handle) {
             let Ok(file) = value.read::<OpenFile>() else { continue };
@@ -118,7 +118,7 @@ impl Handles {
     /// Records the file that `request` opened, and returns its kernel handle. `may_map` means that it is open for
     /// reading and writing, as shared writable mappings require. With the write-back cache, writing is enough.
     pub fn opened(&self, handle: HandleId, inode: InodeId, mode: OpenMode, may_map: bool, request: u64) -> u64 {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let file = OpenFile { inode, mode, other: None, may_map, request, reads_cached: false, writer: 0 };
         table.count(&file);
         table.files.insert(handle.0, file);
@@ -128,7 +128,7 @@ impl Handles {
 
     /// Notes that reads through an open file use the page cache and set the access time.
     pub fn set_reads_cached(&self, number: u64) {
-        let Table { files, cached_readers, .. } = &mut *lock(&self.0);
+        let Table { files, cached_readers, .. } = &mut *self.0.lock();
         if let Some(file) = files.get_mut(&number) {
             file.reads_cached = true;
             *cached_readers.entry(file.inode).or_default() += 1;
@@ -137,43 +137,43 @@ impl Handles {
 
     /// Whether reads through this open file use the page cache and set the access time.
     pub fn reads_cached(&self, number: u64) -> bool {
-        lock(&self.0).files.get(&number).is_some_and(|file| file.reads_cached)
+        self.0.lock().files.get(&number).is_some_and(|file| file.reads_cached)
     }
 
     /// Whether reads through any open file of an inode do.
     pub fn has_cached_reader(&self, inode: InodeId) -> bool {
-        lock(&self.0).cached_readers.contains_key(&inode)
+        self.0.lock().cached_readers.contains_key(&inode)
     }
 
     /// Whether the kernel may hold dirty mapped pages of a file. A mapping keeps its file open, so this is true until
     /// the last mapping is gone.
     pub fn may_be_mapped(&self, inode: InodeId) -> bool {
-        lock(&self.0).mappable.contains_key(&inode)
+        self.0.lock().mappable.contains_key(&inode)
     }
 
     /// All files that may have dirty mapped pages.
     pub fn mappable(&self) -> Vec<InodeId> {
-        lock(&self.0).mappable.keys().copied().collect()
+        self.0.lock().mappable.keys().copied().collect()
     }
 
     /// Records the thread whose process will close the file after its latest change, or 0 if that is unknown.
     pub fn set_writer(&self, number: u64, thread: u32) {
-        lock(&self.0).files.entry(number).and_modify(|file| file.writer = thread);
+        self.0.lock().files.entry(number).and_modify(|file| file.writer = thread);
     }
 
     /// The thread from [`Self::set_writer`].
     pub fn writer(&self, number: u64) -> u32 {
-        lock(&self.0).files.get(&number).map_or(0, |file| file.writer)
+        self.0.lock().files.get(&number).map_or(0, |file| file.writer)
     }
 
     /// The inodes that are open for writing.
     pub fn open_for_writing(&self) -> BTreeSet<InodeId> {
-        lock(&self.0).files.values().filter(|file| file.mode.write).map(|file| file.inode).collect()
+        self.0.lock().files.values().filter(|file| file.mode.write).map(|file| file.inode).collect()
     }
 
     /// Records that a thread's write has failed.
     pub fn set_failed_write(&self, number: u64, thread: u32, offset: u64) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if table.files.contains_key(&number) {
             table.failed_writes.insert(number, (thread, offset));
         }
@@ -181,17 +181,17 @@ impl Handles {
 
     /// The offset of this thread's write that has failed since the last call.
     pub fn take_failed_write(&self, number: u64, thread: u32) -> Option<u64> {
-        lock(&self.0).failed_writes.remove(&number).filter(|(writer, _)| *writer == thread).map(|(_, offset)| offset)
+        self.0.lock().failed_writes.remove(&number).filter(|(writer, _)| *writer == thread).map(|(_, offset)| offset)
     }
 
     /// The mode that a file was opened with.
     pub fn mode(&self, number: u64) -> Option<OpenMode> {
-        lock(&self.0).files.get(&number).map(|file| file.mode)
+        self.0.lock().files.get(&number).map(|file| file.mode)
     }
 
     /// The client handle for an appending or a positioned write.
     pub fn for_write(&self, number: u64, append: bool) -> ForWrite {
-        match lock(&self.0).files.get(&number) {
+        match self.0.lock().files.get(&number) {
             None => ForWrite::Unknown,
             Some(file) if file.mode.append == append => ForWrite::Ready(HandleId(number)),
             Some(OpenFile { other: Some(other), .. }) => ForWrite::Ready(*other),
@@ -202,7 +202,7 @@ impl Handles {
     /// Records the second handle. Returns the handle to use, and one to release if another was opened meanwhile or the
     /// file was closed.
     pub fn set_other(&self, number: u64, made: HandleId) -> (Option<HandleId>, Option<HandleId>) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         match table.files.get_mut(&number) {
             None => (None, Some(made)),
             Some(OpenFile { other: Some(other), .. }) => (Some(*other), Some(made)),
@@ -217,7 +217,7 @@ impl Handles {
     /// Records that acknowledged writes to an open file were refused. Every `close` of the file fails from now on,
     /// because the first may close a duplicate descriptor, and the program may ignore that result.
     pub fn set_out_of_space(&self, number: u64, errno: Errno) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if table.files.contains_key(&number) {
             table.out_of_space.insert(number, errno);
         }
@@ -226,24 +226,24 @@ impl Handles {
     /// Like [`Self::set_out_of_space`], for every writer of a file: the kernel writes back all their pages through one
     /// of them.
     pub fn set_pages_refused(&self, inode: InodeId, errno: Errno) {
-        let Table { files, out_of_space, .. } = &mut *lock(&self.0);
+        let Table { files, out_of_space, .. } = &mut *self.0.lock();
         let writers = files.iter().filter(|(_, file)| file.inode == inode && file.may_map);
         out_of_space.extend(writers.map(|(number, _)| (*number, errno)));
     }
 
     /// The error with which each `close` of an open file fails.
     pub fn out_of_space(&self, number: u64) -> Option<Errno> {
-        lock(&self.0).out_of_space.get(&number).copied()
+        self.0.lock().out_of_space.get(&number).copied()
     }
 
     /// Like [`Self::out_of_space`], for an `fsync`, which also clears the error.
     pub fn take_out_of_space(&self, number: u64) -> Option<Errno> {
-        lock(&self.0).out_of_space.remove(&number)
+        self.0.lock().out_of_space.remove(&number)
     }
 
     /// Removes a file whose last descriptor was closed. Returns the client handles to release.
     pub fn closed(&self, number: u64) -> Vec<HandleId> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let Some(file) = table.files.remove(&number) else { return Vec::new() };
         if let Some(store) = &table.store {
             store.remove(Key(Kind::Handle, number, 0));
@@ -262,7 +262,7 @@ impl Handles {
 
     /// Open files, for metrics.
     pub fn count(&self) -> usize {
-        lock(&self.0).files.len()
+        self.0.lock().files.len()
     }
 }
 

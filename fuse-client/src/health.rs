@@ -3,11 +3,11 @@
 use crate::activity::{Recorder, Source};
 use crate::device::Session;
 use crate::device::ring::Rings;
-use crate::sync::lock;
 use holdfast_client::{Client, MountOptions};
 use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::{Gauge, Registry};
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 /// A mount's state for health checks.
 pub(crate) struct MountHealth {
@@ -39,16 +39,16 @@ impl MountHealth {
     }
 
     pub(crate) fn serves(&self, client: Client) {
-        *lock(&self.client) = Some(client);
+        *self.client.lock() = Some(client);
     }
 
     pub(crate) fn is_over(&self, why: String) {
-        *lock(&self.over) = Some(why);
+        *self.over.lock() = Some(why);
     }
 
     /// Drops the reference to the client, which must not outlive the mount.
     pub(crate) fn ends(&self) {
-        lock(&self.client).take();
+        self.client.lock().take();
     }
 }
 
@@ -58,13 +58,13 @@ impl http::Health for MountHealth {
     }
 
     fn ready(&self) -> Result<(), String> {
-        if let Some(why) = &*lock(&self.over) {
+        if let Some(why) = &*self.over.lock() {
             return Err(format!("the session is over ({why}); mount again"));
         }
         if let Some(wait) = self.activity.waits.borrow().first() {
             return Err(format!("waiting for {}", wait.what));
         }
-        match &*lock(&self.client) {
+        match &*self.client.lock() {
             None => Err("attaching to the volume: is the cluster up?".into()),
             Some(client) if !client.is_attached() => Err("the session is over; mount again".into()),
             Some(_) => Ok(()),

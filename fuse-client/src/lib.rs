@@ -43,7 +43,6 @@ mod snapshot;
 mod subdir;
 mod supervisor;
 mod survival;
-mod sync;
 mod syncfs;
 mod system_call;
 mod upkeep;

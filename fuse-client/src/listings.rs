@@ -5,9 +5,8 @@
 //! returns a newer entry only in place of one that was removed before the pass reached it. POSIX leaves open whether
 //! newer entries are returned.
 
-use crate::sync::lock;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::Mutex;
 
 /// One pass over a directory.
 #[derive(Clone, Copy, Debug)]
@@ -45,20 +44,20 @@ pub struct Listings(Mutex<HashMap<u64, Listing>>);
 impl Listings {
     /// The pass of a handle, if it has begun one.
     pub fn get(&self, handle: u64) -> Option<Listing> {
-        lock(&self.0).get(&handle).copied()
+        self.0.lock().get(&handle).copied()
     }
 
     /// Records the progress of a pass.
     pub fn put(&self, handle: u64, listing: Listing) {
         // An older worker gave handle 0 to every directory. A pass through that handle is not bounded.
         if handle != 0 {
-            lock(&self.0).insert(handle, listing);
+            self.0.lock().insert(handle, listing);
         }
     }
 
     /// Forgets the pass of a closed directory.
     pub fn remove(&self, handle: u64) {
-        lock(&self.0).remove(&handle);
+        self.0.lock().remove(&handle);
     }
 }
 

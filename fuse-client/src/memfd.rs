@@ -18,13 +18,13 @@ mod region;
 
 pub use region::{Region, Window};
 
-use crate::sync::lock;
 use bytes::Bytes;
 use memmap2::MmapRaw;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Smallest block, in bytes: a page.
 const BLOCK_BYTES_MIN: usize = 4096;
@@ -110,7 +110,7 @@ impl Arena {
         if bytes.is_empty() || start + bytes.len() > self.map.len() {
             return None;
         }
-        let free = lock(&self.free);
+        let free = self.free.lock();
         let (page, order) = free.1.range(..=start / BLOCK_BYTES_MIN).next_back()?;
         let offset = start - page * BLOCK_BYTES_MIN;
         Some(Place { page: *page as u32, order: *order as u8, offset: offset as u32, length: bytes.len() as u32 })
@@ -124,7 +124,7 @@ impl Arena {
             let (page, order) = (place.page as usize, usize::from(place.order));
             let length = BLOCK_BYTES_MIN.checked_shl(u32::from(place.order)).filter(|_| order <= ORDER_MAX)?;
             if let std::collections::btree_map::Entry::Vacant(vacant) = blocks.entry(place.page) {
-                lock(&self.free).take_there(page, order)?;
+                self.free.lock().take_there(page, order)?;
                 let block = Block { arena: self.clone(), page, order, length };
                 vacant.insert((place.order, Bytes::from_owner(block)));
             }
@@ -138,7 +138,7 @@ impl Arena {
     /// Copies `data` into a reference-counted block, or to the heap.
     pub fn keep(self: &Arc<Self>, data: &[u8]) -> Bytes {
         let Some(order) = order_of(data.len()) else { return Bytes::copy_from_slice(data) };
-        let Some(page) = lock(&self.free).take(order) else { return Bytes::copy_from_slice(data) };
+        let Some(page) = self.free.lock().take(order) else { return Bytes::copy_from_slice(data) };
         let block = Block { arena: self.clone(), page, order, length: data.len() };
         // SAFETY: the block lies within the mapping, because `take` returns only initial or freed blocks. It is at
         // least `data.len()` long (`order_of`). No reference to it exists: it was free, and `block` is not shared yet.
@@ -149,7 +149,7 @@ impl Arena {
     /// Returns the pages that have been free since the last call to the kernel. Writers wait for at most one MiB.
     pub fn trim(&self) {
         for at in 0..self.map.len() / (BLOCK_BYTES_MIN << ORDER_MAX) {
-            let mut free = lock(&self.free);
+            let mut free = self.free.lock();
             let age = free.2[at];
             free.2[at] = if age == Age::Fresh { Age::Unused } else { Age::Returned };
             if age != Age::Unused {
@@ -182,7 +182,7 @@ impl AsRef<[u8]> for Block {
 
 impl Drop for Block {
     fn drop(&mut self) {
-        lock(&self.arena.free).give_back(self.page, self.order);
+        self.arena.free.lock().give_back(self.page, self.order);
     }
 }
 
@@ -259,7 +259,7 @@ mod tests {
         }
         assert!(kept.len() > 100);
         drop(kept);
-        let free = lock(&arena.free);
+        let free = arena.free.lock();
         assert_eq!(free.0[ORDER_MAX].len(), 3, "every half was joined again: {free:?}");
         assert!(free.0[..ORDER_MAX].iter().all(BTreeSet::is_empty));
     }
@@ -299,10 +299,10 @@ mod tests {
         for ((seed, _), found) in kept.iter().zip(&found) {
             assert_eq!(found[..], pattern(*seed, 30_000)[7..]);
         }
-        let in_use = lock(&next.free).1.len();
+        let in_use = next.free.lock().1.len();
         assert_eq!(in_use, kept.len());
         drop(found);
-        assert_eq!(lock(&next.free).0[ORDER_MAX].len(), 2, "all room comes back");
+        assert_eq!(next.free.lock().0[ORDER_MAX].len(), 2, "all room comes back");
         assert!(next.find_again(&[places[0], Place { order: 0, ..places[0] }]).is_none(), "no record says so");
     }
 
@@ -341,6 +341,6 @@ mod tests {
                 });
             }
         });
-        assert_eq!(lock(&arena.free).0[ORDER_MAX].len(), 2);
+        assert_eq!(arena.free.lock().0[ORDER_MAX].len(), 2);
     }
 }

@@ -3,9 +3,8 @@
 //! Such a job may wait for a request that another job has to answer. So a job never queues behind a busy thread: the
 //! pool starts a new one. Each job belongs to a request or a recall, which bounds their number.
 
-use crate::sync::lock;
+use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 /// A thread ends after this long without a job. By eye: starting one costs about as much as ten jobs.
@@ -24,7 +23,7 @@ static ARRIVED: Condvar = Condvar::new();
 
 /// Runs `job` on a thread that may block. If no thread can be started, the job runs on the calling thread.
 pub(crate) fn run(job: impl FnOnce() + Send + 'static) {
-    let mut queue = lock(&QUEUE);
+    let mut queue = QUEUE.lock();
     queue.jobs.push_back(Box::new(job));
     let has_thread = queue.idle >= queue.jobs.len();
     drop(queue);
@@ -32,7 +31,7 @@ pub(crate) fn run(job: impl FnOnce() + Send + 'static) {
         ARRIVED.notify_one();
     } else if let Err(error) = std::thread::Builder::new().name("inspect".into()).spawn(work) {
         tracing::warn!(%error, "cannot start a thread");
-        let job = lock(&QUEUE).jobs.pop_back();
+        let job = QUEUE.lock().jobs.pop_back();
         job.into_iter().for_each(|job| job());
     }
 }
@@ -44,10 +43,9 @@ fn work() {
 }
 
 fn next_job() -> Option<Job> {
-    let mut queue = lock(&QUEUE);
+    let mut queue = QUEUE.lock();
     queue.idle += 1;
-    let waited = ARRIVED.wait_timeout_while(queue, IDLE_MAX, |queue| queue.jobs.is_empty());
-    let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
+    ARRIVED.wait_while_for(&mut queue, |queue| queue.jobs.is_empty(), IDLE_MAX);
     queue.idle -= 1;
     queue.jobs.pop_front()
 }

@@ -10,9 +10,10 @@ use holdfast_fuse_client::fs::{FileSystem, Server, Shared};
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::{FileKind, SetTime};
 use memory::{Memory, Pace};
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 const LONG: Duration = Duration::from_secs(10);
@@ -23,7 +24,7 @@ struct Answers(Mutex<mpsc::Sender<(u64, Result<Answer, Errno>)>>);
 
 impl Sink for Answers {
     fn send(&self, unique: u64, result: Result<Answer, Errno>) {
-        let _ = self.0.lock().expect("no panic").send((unique, result));
+        let _ = self.0.lock().send((unique, result));
     }
 }
 

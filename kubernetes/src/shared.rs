@@ -4,7 +4,7 @@ use crate::detector::{Detector, Verdict};
 use crate::election::Election;
 use holdfast_telemetry::http::Health;
 use kube::Client;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 use std::time::Instant;
 
 /// The state of one replica.
@@ -30,11 +30,11 @@ impl Shared {
     }
 
     pub(crate) fn detector(&self) -> MutexGuard<'_, Detector> {
-        self.detector.lock().unwrap_or_else(PoisonError::into_inner)
+        self.detector.lock()
     }
 
     pub(crate) fn election(&self) -> MutexGuard<'_, Election> {
-        self.election.lock().unwrap_or_else(PoisonError::into_inner)
+        self.election.lock()
     }
 
     pub(crate) fn verdict(&self, node: &str) -> Verdict {

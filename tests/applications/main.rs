@@ -6,8 +6,9 @@ mod archive;
 mod databases;
 mod git;
 
+use parking_lot::Mutex;
 use std::path::PathBuf;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use holdfast_tests::{Up, can_mount};
@@ -25,7 +26,7 @@ pub fn folder(name: &str, programs: &[&str]) -> Option<PathBuf> {
     // The test process owns it, and the janitor removes it when the process ends.
     let up = UP.get_or_init(|| Up::start(&[]).map(Mutex::new).map_err(|error| format!("{error:#}")));
     let up = up.as_ref().unwrap_or_else(|error| panic!("{error}"));
-    let mut up = up.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut up = up.lock();
     assert!(up.process().is_running(), "up died during an earlier test\n{}", up.process().log_tail());
     let folder = up.mount().join(name);
     std::fs::create_dir(&folder).expect("a folder for this test");

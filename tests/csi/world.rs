@@ -6,11 +6,12 @@ use holdfast_csi_driver::proto::node_client::NodeClient;
 use holdfast_tests::command::{holdfast, quote};
 use holdfast_tests::process::Process;
 use holdfast_tests::{Cluster, Janitor, Options, can_mount, until};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::process::{Pid, getpgid};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
@@ -59,7 +60,7 @@ pub fn world(test: &str) -> Option<Turn> {
         return None;
     }
     let world = WORLD.get_or_init(|| Mutex::new(World::start()));
-    let mut turn = Turn(world.lock().unwrap_or_else(PoisonError::into_inner));
+    let mut turn = Turn(world.lock());
     for node in ["a", "b"] {
         if !turn.driver(node).is_running() {
             turn.kill(node);

@@ -17,10 +17,10 @@ use holdfast_simulation::{
     run_with_snapshots, scenario_for,
 };
 use holdfast_types::InjectedBug;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io::Write;
 use std::process::ExitCode;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -151,7 +151,7 @@ fn run_all(
                         return;
                     }
                     let result = options.run(seed, bug, options.trace);
-                    let mut done = done.lock().expect("no thread panics with this lock");
+                    let mut done = done.lock();
                     if !stop.load(Ordering::Relaxed) && !done(seed, &result) {
                         stop.store(true, Ordering::Relaxed);
                     }

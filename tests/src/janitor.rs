@@ -4,10 +4,11 @@
 //!   action never happened.
 //! * Commands run once, in reverse order, when the last [`Janitor`] handle is dropped or the process ends.
 
+use parking_lot::Mutex;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 
@@ -52,7 +53,7 @@ impl Janitor {
     /// When the janitor is gone.
     pub fn promise(&self, command: &str) -> Result<Duty> {
         assert!(!command.contains('\n') && !command.is_empty(), "a cleanup command must be one line: {command:?}");
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.0.lock();
         let key = inner.next_key;
         inner.next_key += 1;
         inner.say(&format!("add\t{key}\t{command}\n"))?;
@@ -64,7 +65,7 @@ impl Janitor {
     /// # Errors
     /// When the janitor is gone.
     pub fn forget(&self, duty: Duty) -> Result<()> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).say(&format!("drop\t{}\t-\n", duty.0))
+        self.0.lock().say(&format!("drop\t{}\t-\n", duty.0))
     }
 }
 
@@ -95,10 +96,10 @@ mod tests {
         let janitor = Janitor::start().expect("bash starts");
         let line = format!("add\t0\techo whole >> {}\n", crate::command::quote(&log));
         let (first, rest) = line.split_at(12);
-        janitor.0.lock().expect("not poisoned").say(first).expect("said");
+        janitor.0.lock().say(first).expect("said");
         // Longer than the janitor's read timeout.
         std::thread::sleep(Duration::from_millis(2500));
-        janitor.0.lock().expect("not poisoned").say(rest).expect("said");
+        janitor.0.lock().say(rest).expect("said");
         drop(janitor);
         assert_eq!(std::fs::read_to_string(&log).expect("it was run"), "whole\n");
     }

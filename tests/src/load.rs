@@ -8,13 +8,14 @@
 //! Outside a long run the writers run at full speed only around [`Load::wait_for`], where tests inject their faults.
 //! While a test waits for a timeout they pause between writes, which leaves CPU time to other tests.
 
+use parking_lot::Mutex;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -64,11 +65,11 @@ struct Pace(Arc<Mutex<Instant>>);
 
 impl Pace {
     fn hurry(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.0.lock() = Instant::now();
     }
 
     fn pause(&self) {
-        let since = self.0.lock().unwrap_or_else(PoisonError::into_inner).elapsed();
+        let since = self.0.lock().elapsed();
         if since > FULL_SPEED && !crate::report::long() {
             std::thread::sleep(PAUSE);
         }

@@ -6,11 +6,12 @@
 
 use holdfast_journal::disk::{Disk, DiskFile, Read, Write};
 use holdfast_journal::{DirectoryDisk, IoBackend, Syncing};
+use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 use rustix::time::{ClockId, clock_gettime};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const MIB: usize = 1 << 20;
@@ -89,7 +90,7 @@ fn reader(
     ended: &Sender<()>,
 ) {
     loop {
-        let Ok(first) = queue.lock().expect("no panic").recv() else { return };
+        let Ok(first) = queue.lock().recv() else { return };
         let (mut next, mut later) = (Some(first), Vec::new());
         while let Some(offset) = next {
             let mut buffer = vec![0; BLOCK];
@@ -99,7 +100,7 @@ fn reader(
                 later.push(Read { file, offset, buffer });
             }
             let more = !later.is_empty() && later.len() < disk.reads_at_once();
-            next = if more { queue.try_lock().ok().and_then(|queue| queue.try_recv().ok()) } else { None };
+            next = if more { queue.try_lock().and_then(|queue| queue.try_recv().ok()) } else { None };
         }
         disk.read_many(later, &mut |_, result| {
             result.expect("read");

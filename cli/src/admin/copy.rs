@@ -9,10 +9,11 @@ use holdfast_backup::{Control, Copied, Extract, Phase, Repository};
 use holdfast_client::ClusterFile;
 use holdfast_types::{escape, readable};
 use holdfast_wire::snapshot::Snapshot;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,7 +66,7 @@ pub fn control(repository: Option<&Repository>) -> Result<Control> {
             Phase::Copy => ("copy (MiB)", (at.done, "copied")),
             Phase::Compact => ("compact (MiB)", (traffic.sent, "sent")),
         };
-        let mut shown = shown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shown = shown.lock();
         let (progress, drawn) = shown.get_or_insert_with(|| (Progress::new(phase), Instant::now()));
         if drawn.elapsed() >= REDRAW_INTERVAL {
             *drawn = Instant::now();

@@ -3,8 +3,9 @@
 use super::clock::{date, now};
 use holdfast_types::{Timestamp, readable};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Interval between progress lines.
@@ -38,7 +39,7 @@ impl Progress {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Sets the text after the estimate, and the time left if the caller knows it. The next `at` shows both.

@@ -1,9 +1,10 @@
 //! Bounds the memory of the backup processes, so that the kernel never has to kill the metadata server beside them.
 
 use holdfast_types::VolumeId;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The memory that all backup processes share.
 #[derive(Clone)]
@@ -24,7 +25,7 @@ impl Budget {
     }
 
     fn used(&self) -> MutexGuard<'_, BTreeMap<VolumeId, u64>> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
+        self.used.lock()
     }
 
     /// Notes what a volume's backup uses now. Returns false if it must end: all use too much, and it uses the most.

@@ -2,8 +2,8 @@
 
 use crate::format::{Id, Slot};
 use crate::scratch::{Log, Map};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::sync::{Mutex, PoisonError};
 
 /// A pack's table in a [`Catalog`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct Catalog {
 
 impl Catalog {
     pub fn add(&self, slots: &[Slot]) -> Table {
-        let _turn = self.adding.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.adding.lock();
         let table = self.rows.end();
         for slot in slots.iter().copied() {
             self.last

@@ -13,8 +13,9 @@ use crate::format::{Folder, Id, Keys, PackName, Slot, read_table};
 use crate::index::{Index, Place, Tables};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// Reading over a gap of this size costs less than another request.
@@ -46,10 +47,6 @@ pub struct Reader {
     damaged: Mutex<BTreeSet<PackName>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Reader {
     pub async fn open(bucket: &Arc<Bucket>) -> Result<Arc<Self>> {
         let (index, refreshing, damaged) = Default::default();
@@ -63,12 +60,12 @@ impl Reader {
     }
 
     pub fn index(&self) -> Arc<Index> {
-        Arc::clone(&lock(&self.index))
+        Arc::clone(&self.index.lock())
     }
 
     /// The packs in which this reader has found damage.
     pub fn damaged(&self) -> BTreeSet<PackName> {
-        lock(&self.damaged).clone()
+        self.damaged.lock().clone()
     }
 
     /// Lists the repository again, and reads the tables of new packs.
@@ -95,7 +92,7 @@ impl Reader {
             return Ok(old);
         }
         let index = Arc::new(old.next(tables, condemned, damaged));
-        *lock(&self.index) = Arc::clone(&index);
+        *self.index.lock() = Arc::clone(&index);
         Ok(index)
     }
 
@@ -159,7 +156,7 @@ impl Reader {
             Some((slot.id, if form == Form::Plain { plain } else { span.slice_ref(sealed) }))
         };
         let blobs: Vec<(Id, Bytes)> = compute(bytes, move || slots.into_iter().filter_map(open).collect()).await?;
-        let is_news = blobs.len() < count && lock(&self.damaged).insert(pack);
+        let is_news = blobs.len() < count && self.damaged.lock().insert(pack);
         if is_news && let Err(error) = self.bucket.mark(Folder::Damaged, &[pack]).await {
             tracing::warn!(%error, "cannot record that a pack is damaged, so later backups may build on it");
         }

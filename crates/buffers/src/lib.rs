@@ -6,8 +6,9 @@
 //! * A buffer has one user at a time. It is not zeroed between users, so each exposes only bytes that it has written.
 //! * A buffer above 16 KiB starts at a multiple of 4 KiB, so that direct I/O can use it without a copy.
 
+use parking_lot::Mutex;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// How long an unused buffer is kept. Faulting a whole pool in again takes a hundredth of this.
@@ -33,10 +34,6 @@ struct Free {
     by_size: [Vec<(Instant, Vec<u8>)>; (MOST - LEAST + 1) as usize],
 }
 
-fn lock(free: &Mutex<Free>) -> MutexGuard<'_, Free> {
-    free.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Buffers {
     /// An empty pool that keeps at most `free_bytes_max` in unused buffers.
     pub fn new(free_bytes_max: usize) -> Self {
@@ -51,7 +48,7 @@ impl Buffers {
         let power = length.next_power_of_two().ilog2();
         let class = (power <= MOST).then(|| (power - LEAST) as usize);
         let found = class.and_then(|class| {
-            let mut free = lock(&self.0);
+            let mut free = self.0.lock();
             let (_, memory) = free.by_size[class].pop()?;
             free.bytes -= memory.len();
             Some(memory)
@@ -64,7 +61,7 @@ impl Buffers {
 
     /// Frees the buffers that have been unused for 2 s.
     pub fn release_idle(&self, now: Instant) {
-        let mut free = lock(&self.0);
+        let mut free = self.0.lock();
         let mut idle = Vec::new();
         for buffers in &mut free.by_size {
             let count = buffers.partition_point(|(since, _)| now.saturating_duration_since(*since) >= IDLE_MAX);
@@ -111,7 +108,7 @@ impl Drop for Buffer {
         let Some((pool, class)) = self.home.take().and_then(|(pool, class)| Some((pool.upgrade()?, class))) else {
             return;
         };
-        let mut free = lock(&pool);
+        let mut free = pool.lock();
         if free.bytes + self.memory.len() <= free.bytes_max {
             free.bytes += self.memory.len();
             free.by_size[class].push((Instant::now(), std::mem::take(&mut self.memory)));
@@ -146,7 +143,7 @@ mod tests {
             assert!(**buffer == vec![n as u8; 3 << 20], "{n} is shared");
         }
         drop(many);
-        let free = lock(&pool.0);
+        let free = pool.0.lock();
         assert_eq!(free.bytes, 3 * ((4 << 20) + ALIGNMENT));
         assert_eq!(free.bytes, free.by_size.iter().flatten().map(|(_, memory)| memory.len()).sum::<usize>());
     }
@@ -156,9 +153,9 @@ mod tests {
         let (pool, before) = (Buffers::new(16 << 20), Instant::now());
         drop([pool.take(1 << 20), pool.take(1 << 16)]);
         pool.release_idle(before + IDLE_MAX / 2);
-        assert_eq!(lock(&pool.0).bytes, (1 << 20) + (1 << 16) + 2 * ALIGNMENT);
+        assert_eq!(pool.0.lock().bytes, (1 << 20) + (1 << 16) + 2 * ALIGNMENT);
         pool.release_idle(Instant::now() + IDLE_MAX);
-        let free = lock(&pool.0);
+        let free = pool.0.lock();
         assert_eq!((free.bytes, free.by_size.iter().flatten().count()), (0, 0));
     }
 }

@@ -10,10 +10,11 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{Application, AuthorityAnswer, AuthorityRequest, Certified, Holder};
 use holdfast_wire::build::{Build, Incompatible};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
+use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 /// How long to wait for one server before trying the next.
@@ -261,7 +262,7 @@ impl Cluster {
 
     /// The known metadata servers: those in the cluster file, and those learned since.
     pub fn servers(&self) -> Vec<ServerId> {
-        self.servers.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.servers.read().clone()
     }
 
     /// Adds metadata servers to the known ones.
@@ -272,7 +273,7 @@ impl Cluster {
 
     /// Only appends, so that indices into the list stay valid.
     fn add_servers(&self, found: impl IntoIterator<Item = ServerId>) {
-        let mut servers = self.servers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut servers = self.servers.write();
         let new: Vec<ServerId> = found.into_iter().filter(|id| !servers.contains(id)).collect();
         servers.extend(new);
     }

@@ -5,8 +5,8 @@ use holdfast_rpc::{Address, Expect, Identity, Peer, PeerIdentity, PeerOptions, R
 use holdfast_types::ServerId;
 use holdfast_wire::codec;
 use holdfast_wire::referral::Referral;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -27,7 +27,7 @@ impl MetadataPeers {
     }
 
     fn peers(&self) -> MutexGuard<'_, BTreeMap<ServerId, Peer>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock()
     }
 
     /// Adds a server, unless it is already known.

@@ -53,6 +53,7 @@ pub struct Client {
 }
 
 struct Shared {
+    /// The standard library's mutex, whose poisoning keeps every thread away from a core that has panicked.
     state: Mutex<State>,
     transport: Box<dyn Transport>,
     metrics: Arc<Metrics>,

@@ -7,8 +7,9 @@ use holdfast_rpc::{Identity, PROBE_PAUSE, Prober};
 use holdfast_types::NodeId;
 use holdfast_wire::map::{MapUpdate, NodeRecord};
 use holdfast_wire::reach::PathReport;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 /// Other nodes probed for each suspect. The leader believes only a mount that reaches at least half of all it probes.
 const CONTROLS: usize = 2;
@@ -40,7 +41,7 @@ impl PathWatch {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Follows the map's live nodes.

@@ -1,9 +1,9 @@
 //! The traces of the kernel's sampled requests, by request number, so that their calls join them on any thread.
 
 use holdfast_telemetry::trace::TraceContext;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 /// The sampled requests in flight. While there is none, a call pays one atomic load.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ impl RequestTraces {
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<u64, TraceContext>) -> Option<TraceContext>) {
-        let mut traces = self.traces.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut traces = self.traces.lock();
         change(&mut traces);
         self.any.store(!traces.is_empty(), Ordering::Release);
     }
@@ -33,6 +33,6 @@ impl RequestTraces {
         if !self.any.load(Ordering::Acquire) {
             return TraceContext::default();
         }
-        self.traces.lock().unwrap_or_else(PoisonError::into_inner).get(&request).copied().unwrap_or_default()
+        self.traces.lock().get(&request).copied().unwrap_or_default()
     }
 }

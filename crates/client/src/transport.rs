@@ -24,11 +24,12 @@ use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{self, Answer, Envelope, MetadataError};
 use holdfast_wire::namespace;
 use holdfast_wire::reach::PathReport;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -209,7 +210,7 @@ struct Sockets {
 impl Sockets {
     /// The connections to a node. They are replaced when the map gives the node a new address.
     fn storage(&self, node: NodeId, address: &str) -> Result<Peer, Failure> {
-        let mut storage = self.storage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut storage = self.storage.lock();
         if let Some((known, peer)) = storage.get(&node)
             && known == address
         {

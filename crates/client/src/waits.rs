@@ -8,9 +8,10 @@ use holdfast_client_core::Ticket;
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{InodeId, NodeId, ShardId};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::Weak;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -73,7 +74,7 @@ pub(crate) struct Waits(Mutex<State>);
 
 impl Waits {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn learn(&self, update: &MapUpdate) {

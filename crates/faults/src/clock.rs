@@ -1,19 +1,19 @@
 //! A clock that runs at the rate set by the fault plan. It never goes backwards and never jumps.
 
 use holdfast_types::Instant;
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 /// This clock's reading and the real clock's reading at the last rate change, and the current rate.
 static CLOCK: Mutex<(Option<(u64, u64)>, f64)> = Mutex::new((None, 1.0));
 
 /// Returns monotonic time, including time spent suspended, scaled by the plan's rate.
 pub fn now() -> Instant {
-    let clock = CLOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let clock = CLOCK.lock();
     Instant(reading(&clock, real_time()))
 }
 
 pub(crate) fn change_rate(rate: f64) {
-    let mut clock = CLOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut clock = CLOCK.lock();
     let real_time = real_time();
     *clock = (Some((reading(&clock, real_time), real_time)), rate);
 }

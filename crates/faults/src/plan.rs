@@ -1,9 +1,10 @@
 //! The fault plan's format, and the thread that reloads it.
 
 use holdfast_config::{Checked, ConfigError, Nonsense, Span, nonsense};
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How often the plan file is polled. Chosen by eye: fast enough for tests, at negligible cost.
@@ -163,14 +164,14 @@ static PLAN: RwLock<Option<Arc<Plan>>> = RwLock::new(None);
 
 /// Returns the active plan. The default plan injects no faults.
 pub fn current() -> Arc<Plan> {
-    let plan = PLAN.read().unwrap_or_else(PoisonError::into_inner);
+    let plan = PLAN.read();
     plan.as_ref().map_or_else(Arc::default, Arc::clone)
 }
 
 /// Activates `plan` for the whole process.
 pub fn install(plan: Plan) {
     crate::clock::change_rate(plan.clock.rate);
-    *PLAN.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(plan));
+    *PLAN.write() = Some(Arc::new(plan));
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use crate::disk::{Disk, DiskFile, Read, Space, Write, check_name};
 use crate::io_backend::IoBackend;
 use crate::uring::reads::ReadRing;
 use crate::uring::{Operation, Ring, Transfer};
+use parking_lot::Mutex;
 use rustix::fs::OFlags;
 use rustix::io::ReadWriteFlags;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -17,7 +18,7 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 /// Name of the lock file; the dot keeps it out of [`Disk::list`].
 const LOCK_NAME: &str = ".lock";
@@ -128,7 +129,7 @@ impl DirectoryDisk {
         if self.inner.backend == IoBackend::Threads {
             return None;
         }
-        let idle = self.inner.rings.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let idle = self.inner.rings.lock().pop();
         // Creating a ring fails when descriptors or memory run out. Plain system calls still work then.
         idle.or_else(|| Ring::new().ok())
     }
@@ -141,7 +142,7 @@ impl DirectoryDisk {
         done: &mut dyn FnMut(usize, Operation<'a>, io::Result<()>),
     ) {
         let Some(ring) = ring.run(operations, done) else { return };
-        let mut idle = self.inner.rings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.inner.rings.lock();
         if idle.len() < IDLE_RINGS_MAX {
             idle.push(ring);
         }
@@ -567,7 +568,7 @@ mod tests {
         if disk.ring().is_none() {
             return; // The contract tests report the skip.
         }
-        let idle = || disk.inner.rings.lock().expect("no panic").len();
+        let idle = || disk.inner.rings.lock().len();
         disk.sync_many(&[&file, &file]).expect("synced");
         assert_eq!(idle(), 1);
         disk.sync_many(&[&file, &file]).expect("synced");

@@ -17,10 +17,11 @@ mod tests;
 
 use crate::disk::{Disk, DiskFile, Space, check_name};
 use holdfast_types::prng::Prng;
+use parking_lot::Mutex;
 use state::State;
 pub use state::{Counters, Loss};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// A disk in memory.
 #[derive(Clone, Debug)]
@@ -37,11 +38,6 @@ pub struct MemoryFile {
     key: u64,
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    // Every change is atomic, so the state is valid even if a failed test assertion poisoned the lock.
-    state.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl MemoryDisk {
     /// An empty disk without a capacity limit. The seed decides what power losses leave.
     pub fn new(seed: u64) -> Self {
@@ -50,23 +46,23 @@ impl MemoryDisk {
 
     /// Returns the call counters.
     pub fn counters(&self) -> Counters {
-        lock(&self.state).counters()
+        self.state.lock().counters()
     }
 
     /// Fails the power during the `nth` modifying call from now (1 is the next). That call and all later ones return
     /// errors. If it is a sync, it has no effect.
     pub fn crash_at_operation(&self, nth: u64) {
-        lock(&self.state).crash_at_operation(nth);
+        self.state.lock().crash_at_operation(nth);
     }
 
     /// As [`MemoryDisk::crash_at_operation`], counting syncs only.
     pub fn crash_at_sync(&self, nth: u64) {
-        lock(&self.state).crash_at_sync(nth);
+        self.state.lock().crash_at_sync(nth);
     }
 
     /// Whether the disk is down: crashed and not restarted.
     pub fn crashed(&self) -> bool {
-        lock(&self.state).is_down()
+        self.state.lock().is_down()
     }
 
     /// Invalidates all handles, clears pending crash points, and returns a disk with the surviving data.
@@ -74,28 +70,28 @@ impl MemoryDisk {
     /// If a crash point has fired, the loss is [`Loss::Power`] regardless of `loss`.
     #[must_use]
     pub fn restart(&self, loss: Loss) -> Self {
-        let incarnation = lock(&self.state).restart(loss);
+        let incarnation = self.state.lock().restart(loss);
         Self { state: Arc::clone(&self.state), incarnation }
     }
 
     /// Limits the sum of all files, in bytes rounded up to pages of 4 KiB. `None` is no limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        lock(&self.state).set_capacity(bytes);
+        self.state.lock().set_capacity(bytes);
     }
 
     /// Makes [`DiskFile::punch_hole`] fail as on a file system without holes.
     pub fn forbid_holes(&self) {
-        lock(&self.state).forbid_holes();
+        self.state.lock().forbid_holes();
     }
 
     /// Makes syncs return `Ok` and do nothing, to prove that a test detects lost data.
     pub fn set_lying(&self, lying: bool) {
-        lock(&self.state).set_lying(lying);
+        self.state.lock().set_lying(lying);
     }
 
     /// Fails the `nth` file sync from now (1 is the next). Its pages never become durable unless they are rewritten.
     pub fn fail_sync(&self, nth: u64) {
-        lock(&self.state).fail_sync(nth);
+        self.state.lock().fail_sync(nth);
     }
 
     /// Simulates bit rot: flips the lowest bit of a byte, in both the visible and the durable copy.
@@ -103,7 +99,7 @@ impl MemoryDisk {
     /// # Errors
     /// `NotFound`; `UnexpectedEof` beyond the end.
     pub fn flip_bit(&self, name: &str, offset: u64) -> io::Result<()> {
-        lock(&self.state).flip_bit(name, offset)
+        self.state.lock().flip_bit(name, offset)
     }
 
     /// Reads that touch this page (4 KiB) of a file fail from now on, until it is written again.
@@ -111,17 +107,17 @@ impl MemoryDisk {
     /// # Errors
     /// `NotFound`.
     pub fn fail_reads(&self, name: &str, offset: u64) -> io::Result<()> {
-        lock(&self.state).fail_reads(name, offset)
+        self.state.lock().fail_reads(name, offset)
     }
 
     /// Whether all of a range of a file has space.
     pub fn has_space(&self, name: &str, offset: u64, length: u64) -> bool {
-        lock(&self.state).has_space(name, offset, length)
+        self.state.lock().has_space(name, offset, length)
     }
 
     /// Returns the visible content of all files, for golden tests and comparisons.
     pub fn contents(&self) -> Vec<(String, Vec<u8>)> {
-        lock(&self.state).contents()
+        self.state.lock().contents()
     }
 }
 
@@ -130,48 +126,48 @@ impl Disk for MemoryDisk {
 
     fn open(&self, name: &str) -> io::Result<MemoryFile> {
         check_name(name)?;
-        let key = lock(&self.state).open(self.incarnation, name)?;
+        let key = self.state.lock().open(self.incarnation, name)?;
         Ok(MemoryFile { state: Arc::clone(&self.state), incarnation: self.incarnation, key })
     }
 
     fn create(&self, name: &str) -> io::Result<MemoryFile> {
         check_name(name)?;
-        let key = lock(&self.state).create(self.incarnation, name)?;
+        let key = self.state.lock().create(self.incarnation, name)?;
         Ok(MemoryFile { state: Arc::clone(&self.state), incarnation: self.incarnation, key })
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {
         check_name(name)?;
-        lock(&self.state).exists(self.incarnation, name)
+        self.state.lock().exists(self.incarnation, name)
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        lock(&self.state).list(self.incarnation)
+        self.state.lock().list(self.incarnation)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         check_name(name)?;
-        lock(&self.state).remove(self.incarnation, name)
+        self.state.lock().remove(self.incarnation, name)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         check_name(from)?;
         check_name(to)?;
-        lock(&self.state).rename(self.incarnation, from, to)
+        self.state.lock().rename(self.incarnation, from, to)
     }
 
     fn sync_directory(&self) -> io::Result<()> {
-        lock(&self.state).sync_directory(self.incarnation)
+        self.state.lock().sync_directory(self.incarnation)
     }
 
     fn space(&self) -> io::Result<Space> {
-        lock(&self.state).space(self.incarnation)
+        self.state.lock().space(self.incarnation)
     }
 }
 
 impl DiskFile for MemoryFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        lock(&self.state).read(self.incarnation, self.key, buffer, offset)
+        self.state.lock().read(self.incarnation, self.key, buffer, offset)
     }
 
     fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<bool> {
@@ -180,36 +176,36 @@ impl DiskFile for MemoryFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        lock(&self.state).write(self.incarnation, self.key, bytes, offset)
+        self.state.lock().write(self.incarnation, self.key, bytes, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        lock(&self.state).sync_file(self.incarnation, self.key)
+        self.state.lock().sync_file(self.incarnation, self.key)
     }
 
     fn bytes_len(&self) -> io::Result<u64> {
-        lock(&self.state).bytes_len(self.incarnation, self.key)
+        self.state.lock().bytes_len(self.incarnation, self.key)
     }
 
     fn set_len(&self, bytes: u64) -> io::Result<()> {
-        lock(&self.state).set_len(self.incarnation, self.key, bytes)
+        self.state.lock().set_len(self.incarnation, self.key, bytes)
     }
 
     fn allocate_at(&self, offset: u64, length: u64) -> io::Result<()> {
-        lock(&self.state).allocate(self.incarnation, self.key, offset, length)
+        self.state.lock().allocate(self.incarnation, self.key, offset, length)
     }
 
     fn bytes_allocated(&self) -> io::Result<u64> {
-        lock(&self.state).bytes_allocated(self.incarnation, self.key)
+        self.state.lock().bytes_allocated(self.incarnation, self.key)
     }
 
     fn punch_hole(&self, offset: u64, length: u64) -> io::Result<()> {
-        lock(&self.state).punch_hole(self.incarnation, self.key, offset, length)
+        self.state.lock().punch_hole(self.incarnation, self.key, offset, length)
     }
 }
 
 impl Drop for MemoryFile {
     fn drop(&mut self) {
-        lock(&self.state).close(self.incarnation, self.key);
+        self.state.lock().close(self.incarnation, self.key);
     }
 }

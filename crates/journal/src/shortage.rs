@@ -11,12 +11,12 @@
 //!
 //! Faults are judged by their text, because that is all that passes through the tables and the pure cores.
 
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use std::io::{self, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Descriptors that a flush or a compaction opens at once, by eye. With fewer, the process is short of them.
@@ -128,7 +128,7 @@ impl log::Log for TableErrors {
         // "Poisoned" is the consequence of an earlier error.
         let text = self.enabled(record.metadata()).then(|| record.args().to_string());
         if let Some(text) = text.filter(|text| !text.contains("Poisoned")) {
-            let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last = self.0.lock();
             // One table's shortage must not hide another's broken disk.
             if !names(&last, &[Errno::IO, Errno::ROFS]) {
                 *last = text;
@@ -173,8 +173,7 @@ impl ShortageWatch {
 
     fn explain_poison(&self) -> Option<Shortage> {
         // Other logged errors may come from a sync, which fjall does not say.
-        let is_logged =
-            names(&TABLE_ERRORS.0.lock().unwrap_or_else(PoisonError::into_inner), &[Errno::MFILE, Errno::NFILE]);
+        let is_logged = names(&TABLE_ERRORS.0.lock(), &[Errno::MFILE, Errno::NFILE]);
         (is_logged || self.seen.load(Ordering::Relaxed)).then_some(Shortage::Process)
     }
 }

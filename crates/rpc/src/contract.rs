@@ -7,7 +7,8 @@ use crate::{
 };
 use bytes::Bytes;
 use holdfast_types::ClusterId;
-use std::sync::{Arc, LazyLock, Mutex};
+use parking_lot::Mutex;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 mod envelopes;
@@ -123,7 +124,7 @@ struct Seen {
 
 impl Recorder {
     fn see<T>(&self, look: impl FnOnce(&mut Seen) -> T) -> T {
-        look(&mut self.seen.lock().expect("no test panics in here"))
+        look(&mut self.seen.lock())
     }
 }
 

@@ -12,9 +12,10 @@ use crate::role::{PeerIdentity, Role};
 use bytes::Bytes;
 use holdfast_wire::codec;
 use holdfast_wire::reach::{Locate, Located};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// How long a metadata server may take to answer. It answers from memory.
@@ -46,7 +47,7 @@ struct Seen {
 
 impl Directory {
     fn servers(&self) -> MutexGuard<'_, BTreeMap<PeerIdentity, Seen>> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.servers.lock()
     }
 
     fn update(&self, peer: Option<PeerIdentity>, change: impl FnOnce(&mut Seen)) {

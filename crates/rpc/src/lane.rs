@@ -24,10 +24,11 @@ use crate::shared::{Bounds, Shared};
 use crate::stream::{Address, Transport};
 use crate::table::{Completion, Draft, End};
 use holdfast_wire::build::Incompatible;
+use parking_lot::Mutex;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -111,12 +112,12 @@ impl Lane {
             task: Mutex::new(None),
         });
         let task = tokio::spawn(Driver::new(lane.clone(), seed).run());
-        *lane.task.lock().expect("nothing panics under this lock") = Some(task);
+        *lane.task.lock() = Some(task);
         lane
     }
 
     pub fn shared(&self) -> Arc<Shared> {
-        self.current.lock().expect("nothing panics under this lock").clone()
+        self.current.lock().clone()
     }
 
     /// Whether a newer connection attempt has replaced `shared`.
@@ -127,7 +128,7 @@ impl Lane {
     /// Ends an attempt or a connection. New calls go to the next attempt.
     fn renew(&self, old: &Arc<Shared>, end: &End) {
         {
-            let mut current = self.current.lock().expect("nothing panics under this lock");
+            let mut current = self.current.lock();
             if !self.stopping.load(Ordering::SeqCst) {
                 *current = fresh(&self.target, &self.units, &self.dropped_casts);
             }
@@ -137,7 +138,7 @@ impl Lane {
 
     pub fn stop(&self, reason: &'static str) {
         let current = {
-            let current = self.current.lock().expect("nothing panics under this lock");
+            let current = self.current.lock();
             self.stopping.store(true, Ordering::SeqCst);
             current.clone()
         };
@@ -146,7 +147,7 @@ impl Lane {
     }
 
     pub async fn ended(&self) {
-        let task = self.task.lock().expect("nothing panics under this lock").take();
+        let task = self.task.lock().take();
         if let Some(task) = task {
             // A panic of the driver was logged where it happened.
             let _ = task.await;

@@ -13,6 +13,7 @@
 use crate::buffers::POOL;
 use crate::segments::Segments;
 use holdfast_buffers::Buffer;
+use parking_lot::{Mutex, MutexGuard};
 use rustls::crypto::cipher::{
     AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter, MessageEncrypter, OutboundChunks,
     OutboundPlainMessage,
@@ -24,8 +25,8 @@ use rustls::{
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -100,7 +101,7 @@ struct Session {
 
 impl Session {
     fn schedule(&self) -> MutexGuard<'_, Box<dyn Schedule>> {
-        self.schedule.lock().expect("nothing panics under this lock")
+        self.schedule.lock()
     }
 
     fn encrypter(&self, (sequence, secrets): Secrets) -> io::Result<Key<dyn MessageEncrypter>> {

@@ -11,11 +11,12 @@ use crate::shared::{Bounds, Shared};
 use crate::stream::{Address, Transport};
 use crate::table::End;
 use holdfast_wire::credential::{CONNECTIONS_MAX, Caller, CredentialId};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::sync::{Semaphore, watch};
@@ -218,7 +219,7 @@ fn issued(shared: &Shared) -> Option<CredentialId> {
 
 impl Host {
     fn open(&self) -> MutexGuard<'_, Open> {
-        self.open.lock().expect("nothing panics under this lock")
+        self.open.lock()
     }
 
     fn enter(&self, shared: &Arc<Shared>) {

@@ -26,10 +26,11 @@ use holdfast_types::limits;
 use holdfast_wire::build::Build;
 use holdfast_wire::frame::{FrameError, FrameKind, Header, TraceContext};
 use holdfast_wire::kind::Kind;
+use parking_lot::{Mutex, MutexGuard};
 use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -144,7 +145,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().expect("no callback runs under this lock")
+        self.table.lock()
     }
 
     pub fn id(&self) -> u64 {

@@ -25,11 +25,12 @@ use errors::{damaged, failed};
 use fjall::compaction::Leveled;
 use fjall::config::{PartitioningPolicy, PinningPolicy};
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, UserKey};
+use parking_lot::{Mutex, RwLock};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 /// The file that names the active content directory.
@@ -151,8 +152,7 @@ impl FjallTable {
 
 impl Shared {
     fn live(&self) -> Arc<Content> {
-        // Writers only swap the pointer, so a poisoned lock still holds a valid value.
-        Arc::clone(&self.live.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.live.read())
     }
 
     /// Returns the active content for writing.
@@ -250,7 +250,7 @@ impl Content {
     /// brings the cache to its full size within minutes, rather than over months as the table grows.
     fn read_back(&self) {
         let keyspace = &self.parts().keyspace;
-        let mut flushed = self.flushed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flushed = self.flushed.lock();
         if flushed.is_empty() || keyspace.tree.sealed_memtable_count() > 0 {
             return;
         }
@@ -273,7 +273,7 @@ impl Content {
         if !is_full() {
             return Ok(());
         }
-        let _guard = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.flushing.lock();
         if !is_full() {
             return Ok(());
         }
@@ -283,7 +283,7 @@ impl Content {
             std::thread::sleep(FLUSH_PAUSE);
         }
         if !self.retired.load(Ordering::Acquire) {
-            *self.flushed.lock().unwrap_or_else(PoisonError::into_inner) = self.a_key_of_each_block();
+            *self.flushed.lock() = self.a_key_of_each_block();
         }
         keyspace.rotate_memtable()?;
         Ok(())
@@ -421,7 +421,7 @@ impl Replacement for FjallReplacement {
     fn finish(self: Box<Self>) -> Result<(), StoreError> {
         let Self { shared, mut content } = *self;
         content.parts().database.persist(PersistMode::SyncAll)?;
-        let mut live = shared.live.write().unwrap_or_else(PoisonError::into_inner);
+        let mut live = shared.live.write();
         // From here on, keep both contents until it is certain which one is active.
         *content.retired.get_mut() = false;
         write_current(&shared.path, content.number).inspect_err(|_| shared.undecided.store(true, Ordering::Release))?;

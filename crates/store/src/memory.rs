@@ -6,9 +6,10 @@
 use crate::table::{Batch, KeyRange, Pair, Pairs, Replacement, StoreError, Table, View};
 use bytes::Bytes;
 use holdfast_types::prng::Prng;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 type Map = BTreeMap<Bytes, Bytes>;
 /// The previous values of the keys that one commit changed.
@@ -35,8 +36,7 @@ impl MemoryTable {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Every change is atomic, so a poisoned lock still holds a valid state.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Simulates a power loss, which keeps a random prefix of the commits since the last persist. The surviving commits

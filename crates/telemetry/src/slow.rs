@@ -1,7 +1,6 @@
 //! The threshold and rate limit of the slow-operation log.
 
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
 /// Maximum lines per second. Many operations tend to be slow at once, and logging must not slow them further.
@@ -33,7 +32,7 @@ impl SlowLog {
         if took < self.threshold {
             return None;
         }
-        let mut budget = self.budget.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut budget = self.budget.lock();
         if budget.second.elapsed() >= Duration::from_secs(1) {
             budget.second = Instant::now();
             budget.left = LINES_PER_SECOND;

@@ -2,9 +2,10 @@
 //! share.
 
 use crate::error::VolumeError;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -47,7 +48,7 @@ impl<T: Clone + Send + Sync + 'static> Errands<T> {
     }
 
     fn locked(&self) -> MutexGuard<'_, UnderWay<T>> {
-        self.under_way.lock().unwrap_or_else(PoisonError::into_inner)
+        self.under_way.lock()
     }
 
     fn begin(
@@ -91,7 +92,7 @@ mod tests {
             async move {
                 let work = move |_: &Path| {
                     begun.fetch_add(1, Ordering::SeqCst);
-                    waits.lock().expect("not poisoned").recv().expect("an answer")
+                    waits.lock().recv().expect("an answer")
                 };
                 errands.run(Path::new(at), Duration::from_millis(patience), work).await.expect("a thread")
             }

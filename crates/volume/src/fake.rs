@@ -12,8 +12,9 @@ use holdfast_wire::health::Health;
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::snapshot::{NewSnapshot, Snapshot};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The bytes in the files of every snapshot.
 const SNAPSHOT_BYTES: u64 = 10;
@@ -46,7 +47,7 @@ pub struct FakeCluster(Arc<Mutex<State>>);
 
 impl FakeCluster {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Sets the disconnection point, counted from now; `None` reconnects. Returns the number of requests since the last

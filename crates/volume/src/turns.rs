@@ -1,8 +1,9 @@
 //! Per-volume locks within this process. Between processes, the compare-and-set of labels decides.
 
 use crate::error::VolumeError;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
@@ -34,8 +35,8 @@ impl Turns {
         Ok(turn)
     }
 
-    fn locked(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<()>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn locked(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<()>>>> {
+        self.0.lock()
     }
 }
 

@@ -1,8 +1,9 @@
 //! Makes the test process an engine whose API gives fixed answers.
 
 use crate::engine::Engine;
+use parking_lot::Mutex;
 use serde_json::Value;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixListener;
@@ -28,7 +29,7 @@ fn serve(folder: &TempDir, answers: Value, paths: Arc<Mutex<Vec<String>>>) -> Jo
             let (mut stream, mut head) = (BufReader::new(stream), String::new());
             while stream.read_line(&mut head).await.expect("a line") > "\r\n".len() {}
             let path = head.split(' ').nth(1).expect("a path");
-            paths.lock().expect("not poisoned").push(path.to_owned());
+            paths.lock().push(path.to_owned());
             let body = answers[path].to_string();
             let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
             stream.write_all(answer.as_bytes()).await.expect("answered");

@@ -3,9 +3,10 @@
 use super::{Created, Failure, Takeover, Usage, Use, Used, User, Volume, Volumes};
 use crate::options::{Access, Wanted};
 use holdfast_volume::VolumeError;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// Copies that this cluster keeps.
@@ -50,7 +51,7 @@ impl Memory {
     }
 
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("not poisoned")
+        self.state.lock()
     }
 
     fn call(&self, call: &'static str, name: &str) -> Result<MutexGuard<'_, State>, Failure> {

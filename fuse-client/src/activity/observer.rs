@@ -3,13 +3,13 @@
 use super::recorder::Recorder;
 use super::window::Sample;
 use crate::device::{Answer, Operation, Reply, Request, Service, Sink};
-use crate::sync::lock;
 use holdfast_telemetry::trace::{Kind, Span};
 use holdfast_types::InodeId;
+use parking_lot::Mutex;
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;
 use std::cell::Cell;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 thread_local! {
@@ -124,7 +124,7 @@ impl<S: Service> Service for Observer<S> {
 impl Sink for ObservedSink {
     fn send(&self, unique: u64, result: Result<Answer, Errno>) {
         let Some(Observed { reply, operation, inode, is_file_work, lesson, begun, mut span }) =
-            lock(&self.request).take()
+            self.request.lock().take()
         else {
             return;
         };

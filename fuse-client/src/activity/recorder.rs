@@ -3,12 +3,12 @@
 use super::paths::Paths;
 use super::report::Report;
 use super::window::{Sample, Window};
-use crate::sync::lock;
 use holdfast_client::RequestTraces;
 use holdfast_types::InodeId;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
@@ -29,7 +29,7 @@ impl Recorder {
     }
 
     pub(super) fn paths(&self) -> MutexGuard<'_, Paths> {
-        lock(&self.paths)
+        self.paths.lock()
     }
 
     pub(super) fn is_watched(&self) -> bool {
@@ -37,12 +37,12 @@ impl Recorder {
     }
 
     pub(super) fn count(&self, sample: &Sample) {
-        lock(&self.windows).values_mut().for_each(|window| window.add(sample));
+        self.windows.lock().values_mut().for_each(|window| window.add(sample));
     }
 
     /// Counts requests until the result is dropped.
     pub(super) fn watch(&self) -> Watch<'_> {
-        let mut windows = lock(&self.windows);
+        let mut windows = self.windows.lock();
         let id = windows.last_key_value().map_or(0, |(last, _)| last + 1);
         windows.insert(id, Window::new());
         self.is_watched.store(true, Ordering::Relaxed);
@@ -59,7 +59,7 @@ pub(super) struct Watch<'a> {
 impl Watch<'_> {
     /// Reports the requests since the last report, with the `files` busiest files.
     pub fn report(&self, files: usize) -> Report {
-        let window = lock(&self.recorder.windows).insert(self.id, Window::new());
+        let window = self.recorder.windows.lock().insert(self.id, Window::new());
         let mut report = window.map(|window| window.report(files)).unwrap_or_default();
         for file in report.files.iter_mut().flatten() {
             file.path = self.recorder.paths().path(InodeId(file.inode));
@@ -70,7 +70,7 @@ impl Watch<'_> {
 
 impl Drop for Watch<'_> {
     fn drop(&mut self) {
-        let mut windows = lock(&self.recorder.windows);
+        let mut windows = self.recorder.windows.lock();
         windows.remove(&self.id);
         self.recorder.is_watched.store(!windows.is_empty(), Ordering::Relaxed);
     }

@@ -2,11 +2,10 @@
 //!
 //! Names are kept as hashes. A collision costs at most one check or one retry.
 
-use crate::sync::lock;
 use holdfast_types::{FileName, InodeId};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The longest that a restarted call is assumed to take. An estimate that covers a throttled control group.
@@ -49,17 +48,17 @@ impl Aliases {
 
     /// Records that the kernel gets an inode under this name.
     pub fn put(&self, inode: InodeId, parent: InodeId, name: &FileName) {
-        lock(&self.table).put(inode, self.hash(parent, name));
+        self.table.lock().put(inode, self.hash(parent, name));
     }
 
     /// Whether the kernel got an inode under another name last.
     pub fn has_other(&self, inode: InodeId, parent: InodeId, name: &FileName) -> bool {
-        lock(&self.table).names.get(&inode).is_some_and(|last| *last != self.hash(parent, name))
+        self.table.lock().names.get(&inode).is_some_and(|last| *last != self.hash(parent, name))
     }
 
     /// Records a rename on this host.
     pub fn renamed(&self, from: (InodeId, &FileName), to: (InodeId, &FileName), is_exchange: bool) {
-        let (from, to, mut table) = (self.hash(from.0, from.1), self.hash(to.0, to.1), lock(&self.table));
+        let (from, to, mut table) = (self.hash(from.0, from.1), self.hash(to.0, to.1), self.table.lock());
         let (source, target) = (table.inodes.remove(&from), table.inodes.remove(&to));
         if let Some(source) = source {
             table.put(source, to);
@@ -71,7 +70,7 @@ impl Aliases {
 
     /// Removes an inode that the kernel has forgotten.
     pub fn remove(&self, inode: InodeId) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         if let Some(name) = table.names.remove(&inode) {
             table.vacate(inode, name);
         }
@@ -79,19 +78,19 @@ impl Aliases {
 
     /// Records that a thread's rename is about to get `ESTALE`.
     pub fn restart(&self, thread: u32, now: Instant) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.restarted.retain(|_, until| *until > now);
         table.restarted.insert(thread, now + RESTART_LASTS);
     }
 
     /// Whether a thread may be repeating its rename, which the kernel does only once.
     pub fn is_restarted(&self, thread: u32) -> bool {
-        lock(&self.table).restarted.get(&thread).is_some_and(|until| *until > Instant::now())
+        self.table.lock().restarted.get(&thread).is_some_and(|until| *until > Instant::now())
     }
 
     /// Records that a thread's rename has ended.
     pub fn end_restart(&self, thread: u32) {
-        lock(&self.table).restarted.remove(&thread);
+        self.table.lock().restarted.remove(&thread);
     }
 }
 

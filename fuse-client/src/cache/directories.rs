@@ -9,10 +9,9 @@
 //! * A new handle keeps a listing no longer than the names that came with it. After that, one `READDIRPLUS` is cheaper
 //!   than a lookup for each entry.
 
-use crate::sync::lock;
 use holdfast_types::InodeId;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 #[derive(Clone, Copy)]
@@ -37,14 +36,14 @@ pub struct Directories(Mutex<Table>);
 impl Directories {
     /// Whether a new handle may use the cached listing.
     pub fn may_keep(&self, directory: InodeId) -> bool {
-        let table = lock(&self.0);
+        let table = self.0.lock();
         let is_fresh = |until, renames| Instant::now() < until && renames == table.renames;
         matches!(table.listings.get(&directory), Some(Listing::Leased { until, renames }) if is_fresh(*until, *renames))
     }
 
     /// Records that a caching handle reads from the start, under a lease that lasts for `valid`.
     pub fn begins(&self, directory: InodeId, valid: Duration) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let is_mixed = valid.is_zero() || matches!(table.listings.get(&directory), Some(Listing::Mixed));
         let leased = Listing::Leased { until: Instant::now() + valid, renames: table.renames };
         table.listings.insert(directory, if is_mixed { Listing::Mixed } else { leased });
@@ -52,12 +51,12 @@ impl Directories {
 
     /// Records that a caching handle reads on.
     pub fn continues(&self, directory: InodeId) {
-        lock(&self.0).listings.entry(directory).or_insert(Listing::Mixed);
+        self.0.lock().listings.entry(directory).or_insert(Listing::Mixed);
     }
 
     /// Records that a caching handle has reached the end. Returns whether the caller must drop the pages first.
     pub fn ends(&self, directory: InodeId) -> bool {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let is_leased = matches!(table.listings.get(&directory), Some(Listing::Leased { .. }));
         if !is_leased {
             table.listings.remove(&directory);
@@ -67,24 +66,24 @@ impl Directories {
 
     /// Records a local change. The kernel notices it only in a pass from the start, and only if the call succeeds.
     pub fn changes(&self, directory: InodeId) {
-        if let Some(Listing::Leased { until, .. }) = lock(&self.0).listings.get_mut(&directory) {
+        if let Some(Listing::Leased { until, .. }) = self.0.lock().listings.get_mut(&directory) {
             *until = Instant::now();
         }
     }
 
     /// Records a local rename between two directories.
     pub fn renames_across(&self) {
-        lock(&self.0).renames += 1;
+        self.0.lock().renames += 1;
     }
 
     /// Forgets a listing. Returns whether the kernel may have entries, which the caller must drop.
     pub fn take(&self, directory: InodeId) -> bool {
-        lock(&self.0).listings.remove(&directory).is_some()
+        self.0.lock().listings.remove(&directory).is_some()
     }
 
     /// Like [`Self::take`], for all directories.
     pub fn take_all(&self) -> Vec<InodeId> {
-        std::mem::take(&mut lock(&self.0).listings).into_keys().collect()
+        std::mem::take(&mut self.0.lock().listings).into_keys().collect()
     }
 }
 

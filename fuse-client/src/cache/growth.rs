@@ -13,12 +13,11 @@ use super::inodes::Known;
 use super::pages::{Pages, permissions};
 use super::readers::Readers;
 use crate::device::KernelCache;
-use crate::sync::lock;
 use holdfast_client::GrownFile;
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::Attributes;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long an announcement waits for the requests in flight. An estimate of a few round trips.
@@ -69,7 +68,7 @@ pub struct Growth(Mutex<Table>);
 impl Growth {
     /// Records a descriptor. One that the previous worker opened comes without attributes.
     pub fn opened(&self, handle: u64, inode: InodeId, file: Option<&Attributes>) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         table.handles.insert(handle, inode);
         let permissions = file.map(permissions);
         let new =
@@ -79,7 +78,7 @@ impl Growth {
 
     /// Records that a descriptor was closed.
     pub fn closed(&self, handle: u64) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let Some(inode) = table.handles.remove(&handle) else { return };
         let Some(file) = table.files.get_mut(&inode) else { return };
         file.descriptors -= 1;
@@ -91,13 +90,13 @@ impl Growth {
 
     /// Whether a file has a descriptor.
     pub fn has(&self, inode: InodeId) -> bool {
-        lock(&self.0).files.contains_key(&inode)
+        self.0.lock().files.contains_key(&inode)
     }
 
     /// Records attributes that are about to be sent to a thread. Returns whether the caller must raise the size first,
     /// because the notification of a lower size may have overtaken the request. That would hide new permissions.
     pub fn replies(&self, attributes: &Attributes, thread: u32) -> bool {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if table.postponed.get(&attributes.inode).is_some_and(|(size, _)| *size <= attributes.size) {
             table.postponed.remove(&attributes.inode);
         }
@@ -112,34 +111,34 @@ impl Growth {
 
     /// Records the size in a reply to `SETATTR`, which outdates all earlier ones.
     pub fn resized(&self, inode: InodeId) {
-        if let Some(file) = lock(&self.0).files.get_mut(&inode) {
+        if let Some(file) = self.0.lock().files.get_mut(&inode) {
             (file.replied, file.raised, file.resized) = (None, None, Some(Instant::now()));
         }
     }
 
     fn postpone(&self, inode: InodeId, size: u64) {
-        lock(&self.0).postponed.entry(inode).or_insert((size, Instant::now() + POSTPONEMENT)).0 = size;
+        self.0.lock().postponed.entry(inode).or_insert((size, Instant::now() + POSTPONEMENT)).0 = size;
     }
 
     /// Whether any size is postponed.
     pub fn has_postponed(&self) -> bool {
-        !lock(&self.0).postponed.is_empty()
+        !self.0.lock().postponed.is_empty()
     }
 
     /// Takes the postponed sizes that are due.
     pub fn take_due(&self, now: Instant) -> Vec<(InodeId, u64)> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         table.postponed.extract_if(|_, (_, due)| *due <= now).map(|(inode, (size, _))| (inode, size)).collect()
     }
 
     fn take_new_permissions(&self, inode: InodeId) -> Option<Delivery> {
-        lock(&self.0).files.get_mut(&inode)?.new_permissions.take()
+        self.0.lock().files.get_mut(&inode)?.new_permissions.take()
     }
 
     /// Records a notification, and returns its size. That includes the size in a reply that it may overtake. Returns
     /// `None` if a truncation may have outdated the size since it was `learned`.
     fn raises(&self, inode: InodeId, size: u64, learned: Instant, cause: Cause) -> Option<u64> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let Some(file) = table.files.get_mut(&inode) else { return Some(size) };
         if file.resized.is_some_and(|resized| resized > learned) {
             return None;
@@ -229,7 +228,7 @@ mod tests {
 
     impl KernelCache for Kernel {
         fn forget_inode(&self, _inode: InodeId) {
-            lock(&self.0).push(Sent::Drop);
+            self.0.lock().push(Sent::Drop);
         }
 
         fn forget_attributes(&self, _inode: InodeId) -> bool {
@@ -237,7 +236,7 @@ mod tests {
         }
 
         fn raise_size(&self, _inode: InodeId, size: u64) {
-            lock(&self.0).push(Sent::Raise(size));
+            self.0.lock().push(Sent::Raise(size));
         }
 
         fn forget_name(&self, _parent: InodeId, _name: &[u8]) {}
@@ -258,7 +257,7 @@ mod tests {
             learned: Instant::now(),
         };
         raiser.announce(&[GrownFile { inode: A, size, has_writers }]);
-        std::mem::take(&mut lock(&kernel.0))
+        std::mem::take(&mut kernel.0.lock())
     }
 
     #[test]
@@ -303,7 +302,7 @@ mod tests {
         let growth = Growth::default();
         growth.opened(1, A, Some(&file(0, 0o644)));
         let long_ago = Instant::now().checked_sub(APPLY_TIME_MAX).expect("the clock has run that long");
-        lock(&growth.0).files.get_mut(&A).expect("open").raised = Some((10, long_ago));
+        growth.0.lock().files.get_mut(&A).expect("open").raised = Some((10, long_ago));
         assert_eq!(growth.raises(A, 20, Instant::now(), Cause::Reply), Some(20));
         assert!(!growth.replies(&file(30, 0o644), 0));
     }

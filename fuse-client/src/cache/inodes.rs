@@ -7,11 +7,10 @@
 use super::callers::Delivery;
 use super::invalidate::{TIMEOUT_MARGIN, TIMEOUT_MAX};
 use super::size::KernelSize;
-use crate::sync::lock;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind};
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The kernel's copy of an inode's ACLs. It has no timeout: the kernel drops it before it asks for the attributes, but not
@@ -91,13 +90,13 @@ impl Default for Known {
 impl Known {
     /// Counts a lookup for the directory that is mounted, which the kernel knows without one and never forgets.
     pub fn mounted(&self, root: InodeId) {
-        lock(&self.inodes).insert(root, Inode { lookups: 1, kind: FileKind::Directory, ..UNKNOWN });
+        self.inodes.lock().insert(root, Inode { lookups: 1, kind: FileKind::Directory, ..UNKNOWN });
     }
 
     /// Counts a lookup for a reply that is about to name this inode.
     pub(super) fn looked_up(&self, attributes: &Attributes, valid: Duration, reply: Delivery) {
         let kind = attributes.kind;
-        let mut inodes = lock(&self.inodes);
+        let mut inodes = self.inodes.lock();
         let size = KernelSize::exactly(attributes.size);
         let owner = Some(attributes.uid);
         let new = Inode { owner, acls: Acls::NotCached, size, open_end: OpenEnd::None, ..UNKNOWN };
@@ -117,7 +116,7 @@ impl Known {
     pub fn told_attributes(&self, attributes: &Attributes, valid: Duration) {
         // The kernel may know the inode from a previous worker.
         let unknown = Inode { kind: attributes.kind, ..UNKNOWN };
-        let mut inodes = lock(&self.inodes);
+        let mut inodes = self.inodes.lock();
         let known = inodes.entry(attributes.inode).or_insert(unknown);
         if known.acls == Acls::MaybeOutdated {
             known.acls = Acls::Current;
@@ -128,7 +127,7 @@ impl Known {
     /// Changes the record of an inode that the kernel has, perhaps from a previous worker.
     fn change<T>(&self, inode: InodeId, change: impl FnOnce(&mut Inode) -> T) -> T {
         let inherited = || Inode { attributes_until: Some(Instant::now() + TIMEOUT_MAX), ..UNKNOWN };
-        change(lock(&self.inodes).entry(inode).or_insert_with(inherited))
+        change(self.inodes.lock().entry(inode).or_insert_with(inherited))
     }
 
     /// Records that the kernel has an inode from a previous worker.
@@ -140,55 +139,55 @@ impl Known {
 
     /// Records that the kernel reads an ACL, which it then caches.
     pub fn reads_acl(&self, inode: InodeId) {
-        if let Some(known) = lock(&self.inodes).get_mut(&inode).filter(|known| known.acls == Acls::NotCached) {
+        if let Some(known) = self.inodes.lock().get_mut(&inode).filter(|known| known.acls == Acls::NotCached) {
             known.acls = Acls::Current;
         }
     }
 
     /// Whether the kernel may cache ACLs that are older than these attributes.
     pub(super) fn has_outdated_acls(&self, attributes: &Attributes) -> bool {
-        lock(&self.inodes).get(&attributes.inode).is_some_and(|known| known.has_outdated_acls(attributes))
+        self.inodes.lock().get(&attributes.inode).is_some_and(|known| known.has_outdated_acls(attributes))
     }
 
     // ---- owners ----
 
     /// Whether the kernel may have another owner of an inode than these attributes show.
     pub fn may_have_other_owner(&self, attributes: &Attributes) -> bool {
-        lock(&self.inodes).get(&attributes.inode).is_none_or(|known| known.owner != Some(attributes.uid))
+        self.inodes.lock().get(&attributes.inode).is_none_or(|known| known.owner != Some(attributes.uid))
     }
 
     /// Records that the kernel takes the owner from these attributes.
     pub fn set_owner(&self, attributes: &Attributes) {
-        lock(&self.inodes).entry(attributes.inode).and_modify(|known| known.owner = Some(attributes.uid));
+        self.inodes.lock().entry(attributes.inode).and_modify(|known| known.owner = Some(attributes.uid));
     }
 
     /// Like [`Self::may_have_other_owner`] and then [`Self::set_owner`], for an inode that the kernel is known to have.
     pub fn take_other_owner(&self, attributes: &Attributes) -> bool {
         let is_other = |known: &mut Inode| known.owner.replace(attributes.uid) != Some(attributes.uid);
-        lock(&self.inodes).get_mut(&attributes.inode).is_some_and(is_other)
+        self.inodes.lock().get_mut(&attributes.inode).is_some_and(is_other)
     }
 
     /// Whether a directory had the sticky bit when its attributes were sent last.
     pub fn is_sticky(&self, directory: InodeId) -> bool {
         let is_sticky = |known: &Inode| known.last.as_ref().is_some_and(|last| last.mode & 0o1000 != 0);
-        lock(&self.inodes).get(&directory).is_some_and(is_sticky)
+        self.inodes.lock().get(&directory).is_some_and(is_sticky)
     }
 
     // ---- the sizes of files ----
 
     /// What the kernel may believe a file's size to be.
     pub fn kernel_size(&self, inode: InodeId) -> KernelSize {
-        lock(&self.inodes).get(&inode).map_or(KernelSize::UNKNOWN, |known| known.size)
+        self.inodes.lock().get(&inode).map_or(KernelSize::UNKNOWN, |known| known.size)
     }
 
     /// Records a size that the kernel is about to get, and may or may not take.
     pub fn told_size(&self, inode: InodeId, size: u64) {
-        lock(&self.inodes).entry(inode).and_modify(|known| known.size.told(size));
+        self.inodes.lock().entry(inode).and_modify(|known| known.size.told(size));
     }
 
     /// Records that the kernel may raise its size to `end`.
     pub fn size_may_rise(&self, inode: InodeId, end: u64) {
-        lock(&self.inodes).entry(inode).and_modify(|known| known.size.may_rise(end));
+        self.inodes.lock().entry(inode).and_modify(|known| known.size.may_rise(end));
     }
 
     /// Records that the kernel takes exactly this size of a file.
@@ -208,7 +207,7 @@ impl Known {
 
     /// Whether a call that may go on has written beyond `end`.
     pub fn has_open_end_above(&self, inode: InodeId, end: u64) -> bool {
-        lock(&self.inodes).get(&inode).is_some_and(|known| matches!(known.open_end, OpenEnd::At(open) if open > end))
+        self.inodes.lock().get(&inode).is_some_and(|known| matches!(known.open_end, OpenEnd::At(open) if open > end))
     }
 
     /// Whether a write at `offset` may continue the system call of the latest write. Forgets that write.
@@ -222,17 +221,17 @@ impl Known {
     /// Records that a write cleared the set-id bits. Returns true if the kernel may still cache them, since a WRITE
     /// reply carries no mode.
     pub fn set_ids_cleared(&self, inode: InodeId) -> bool {
-        lock(&self.inodes).get_mut(&inode).is_some_and(|known| std::mem::take(&mut known.set_ids))
+        self.inodes.lock().get_mut(&inode).is_some_and(|known| std::mem::take(&mut known.set_ids))
     }
 
     /// Notes that a known inode has the name of a WAL index.
     pub fn set_wal_index(&self, inode: InodeId) {
-        lock(&self.inodes).entry(inode).and_modify(|known| known.wal_index = true);
+        self.inodes.lock().entry(inode).and_modify(|known| known.wal_index = true);
     }
 
     /// Whether the inode was seen under the name of a WAL index.
     pub fn is_wal_index(&self, inode: InodeId) -> bool {
-        lock(&self.inodes).get(&inode).is_some_and(|known| known.wal_index)
+        self.inodes.lock().get(&inode).is_some_and(|known| known.wal_index)
     }
 
     /// Subtracts forgotten lookups. Returns whether none remain.
@@ -240,13 +239,13 @@ impl Known {
         if inode == InodeId::ROOT {
             return false;
         }
-        let mut inodes = lock(&self.inodes);
+        let mut inodes = self.inodes.lock();
         if let Some(known) = inodes.get_mut(&inode) {
             // The count may exceed ours if a previous worker answered some lookups.
             known.lookups = known.lookups.saturating_sub(count);
             if known.lookups == 0 {
                 inodes.remove(&inode);
-                lock(&self.gone).remove(&inode);
+                self.gone.lock().remove(&inode);
             }
         }
         !inodes.contains_key(&inode)
@@ -254,54 +253,54 @@ impl Known {
 
     /// Keeps the last attributes of a deleted inode until the kernel forgets it.
     pub fn gone(&self, last: Box<Attributes>) {
-        let inodes = lock(&self.inodes);
+        let inodes = self.inodes.lock();
         if inodes.contains_key(&last.inode) {
-            lock(&self.gone).insert(last.inode, last);
+            self.gone.lock().insert(last.inode, last);
         }
     }
 
     /// Records that another host deleted an inode. Returns its last attributes unless it is a file or a link.
     pub fn gone_elsewhere(&self, inode: InodeId) -> Option<Attributes> {
-        let last = lock(&self.inodes).get_mut(&inode).and_then(|known| known.last.take());
+        let last = self.inodes.lock().get_mut(&inode).and_then(|known| known.last.take());
         last.into_iter().for_each(|last| self.gone(Box::new(Attributes { links: 0, ..*last })));
         self.last_of(inode)
     }
 
     /// Forgets which inodes were deleted, because the deletions may have been dropped.
     pub fn forget_deletions(&self) {
-        lock(&self.gone).clear();
+        self.gone.lock().clear();
     }
 
     /// The last attributes of a deleted inode.
     pub fn last_of(&self, inode: InodeId) -> Option<Attributes> {
-        lock(&self.gone).get(&inode).map(|last| (**last).clone())
+        self.gone.lock().get(&inode).map(|last| (**last).clone())
     }
 
     /// The file type, or `None` if the inode is not tracked.
     pub fn kind(&self, inode: InodeId) -> Option<FileKind> {
-        lock(&self.inodes).get(&inode).map(|known| known.kind)
+        self.inodes.lock().get(&inode).map(|known| known.kind)
     }
 
     /// Whether the kernel has an inode already.
     pub fn is_known(&self, inode: InodeId) -> bool {
-        lock(&self.inodes).get(&inode).is_some_and(|known| known.lookups > 0)
+        self.inodes.lock().get(&inode).is_some_and(|known| known.lookups > 0)
     }
 
     /// The last reply that may have created the kernel's inode with a timeout.
     pub(super) fn last_lookup(&self, inode: InodeId) -> Option<Delivery> {
-        lock(&self.inodes).get(&inode)?.last_lookup
+        self.inodes.lock().get(&inode)?.last_lookup
     }
 
     /// Whether an inode's attributes were sent under a lease that still lasts.
     pub(super) fn has_attributes(&self, inode: InodeId) -> bool {
-        let until = lock(&self.inodes).get(&inode).and_then(|known| known.attributes_until);
+        let until = self.inodes.lock().get(&inode).and_then(|known| known.attributes_until);
         until.is_some_and(|until| until > Instant::now())
     }
 
     /// Marks an inode's attributes as invalidated. Returns whether the kernel may have cached them. That includes an
     /// untracked inode, which the kernel may know from a previous worker.
     pub(super) fn expire_attributes(&self, inode: InodeId) -> bool {
-        match lock(&self.inodes).get_mut(&inode) {
+        match self.inodes.lock().get_mut(&inode) {
             Some(known) => known.attributes_until.take().is_some_and(|until| until > Instant::now()),
             None => true,
         }
@@ -310,7 +309,7 @@ impl Known {
     /// Marks all attributes as invalidated. Returns the inodes whose attributes the kernel may have cached.
     pub(super) fn expire_all(&self) -> Vec<InodeId> {
         let now = Instant::now();
-        let mut inodes = lock(&self.inodes);
+        let mut inodes = self.inodes.lock();
         let told = inodes.iter_mut().filter_map(|(inode, known)| {
             let told = known.attributes_until.take().is_some_and(|until| until > now);
             told.then_some(*inode)
@@ -320,7 +319,7 @@ impl Known {
 
     /// The number of tracked inodes, for metrics.
     pub fn inode_count(&self) -> usize {
-        lock(&self.inodes).len()
+        self.inodes.lock().len()
     }
 }
 

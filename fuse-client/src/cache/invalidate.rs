@@ -11,10 +11,10 @@
 //!   invalidation waits until they have passed.
 
 use crate::device::KernelCache;
-use crate::sync::lock;
 use holdfast_types::InodeId;
+use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
-use std::sync::{Arc, Condvar, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 /// The longest cache timeout given to the kernel, regardless of the lease. It bounds staleness if the worker stops.
@@ -111,33 +111,32 @@ impl Invalidator {
 
     /// Queues a job that may block in the kernel.
     pub(crate) fn start(&self, job: impl FnOnce(&dyn KernelCache) + Send + 'static) {
-        lock(&self.0.queue).jobs.push_back(Box::new(job));
+        self.0.queue.lock().jobs.push_back(Box::new(job));
         self.0.arrived.notify_one();
     }
 }
 
 impl Drop for Invalidator {
     fn drop(&mut self) {
-        lock(&self.0.queue).closed = true;
+        self.0.queue.lock().closed = true;
         self.0.arrived.notify_all();
     }
 }
 
 impl Batch {
     fn finished_one(&self) {
-        *lock(&self.left) -= 1;
+        *self.left.lock() -= 1;
         self.changed.notify_all();
     }
 
     fn wait(&self) {
-        let left = lock(&self.left);
-        drop(self.changed.wait_while(left, |left| *left > 0).unwrap_or_else(PoisonError::into_inner));
+        self.changed.wait_while(&mut self.left.lock(), |left| *left > 0);
     }
 }
 
 fn work_on(work: &Work) {
     loop {
-        let mut queue = lock(&work.queue);
+        let mut queue = work.queue.lock();
         let job = loop {
             if let Some(job) = queue.jobs.pop_front() {
                 break job;
@@ -145,7 +144,7 @@ fn work_on(work: &Work) {
             if queue.closed {
                 return;
             }
-            queue = work.arrived.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            work.arrived.wait(&mut queue);
         };
         drop(queue);
         job(&*work.kernel);
@@ -174,7 +173,7 @@ mod tests {
 
         fn forget_name(&self, parent: InodeId, name: &[u8]) {
             if parent == self.locked.0 {
-                let _ = lock(&self.locked.1).recv();
+                let _ = self.locked.1.lock().recv();
             }
             let _ = self.forgotten.send(format!("{parent}/{}", name.escape_ascii()));
         }

@@ -35,7 +35,6 @@ pub use readers::Asked;
 
 use crate::device::{KernelCache, OpenHints};
 use crate::journal::Store;
-use crate::sync::{read, write};
 use crate::volume::Volume;
 use callers::{Callers, Delivery, POLL};
 use directories::Directories;
@@ -47,8 +46,9 @@ use holdfast_wire::namespace::{Attributes, FileKind};
 use invalidate::UNEXPIRABLE_NAME_TIMEOUT;
 use names::{BLIND_TIMEOUT, GRACE, Names, Under};
 use pages::Pages;
+use parking_lot::{RwLock, RwLockReadGuard};
 use readers::Readers;
-use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 
 /// A recall expires the names of at most this many directories at once, each on a thread. The names of the others are
@@ -166,7 +166,7 @@ impl Cache {
 
     /// Begins a reply.
     pub fn pass<'a>(self: &'a Arc<Self>, volume: &'a dyn Volume) -> Pass<'a> {
-        let stopped = read(&self.stopped);
+        let stopped = self.stopped.read();
         let alone = if *stopped { Duration::ZERO } else { volume.cache_ttl().min(TIMEOUT_MAX) };
         Pass { cache: self, volume, _stopped: stopped, alone }
     }
@@ -216,7 +216,7 @@ impl Cache {
 
     /// Stops caching under the volume lease. Returns the inodes and names that the caller must invalidate.
     pub fn stop(&self) -> (Vec<InodeId>, Vec<Name>) {
-        let mut stopped = write(&self.stopped);
+        let mut stopped = self.stopped.write();
         *stopped = true;
         self.doubt_places();
         let mut inodes = [self.known.expire_all(), self.pages.take_all(), self.directories.take_all()].concat();
@@ -227,7 +227,7 @@ impl Cache {
 
     /// Allows caching under the volume lease again.
     pub fn start(&self) {
-        *write(&self.stopped) = false;
+        *self.stopped.write() = false;
     }
 
     /// Makes sure that no call that begins from now on uses what has expired, except through a mapping.
@@ -251,7 +251,7 @@ impl Cache {
         }
         self.gone_stale.notify_one();
         // Wait for replies that are being sent.
-        drop(write(&self.stopped));
+        drop(self.stopped.write());
         match expired {
             Expired::Inodes(inodes) => inodes.iter().for_each(|inode| self.expire_attributes(*inode)),
             Expired::Entries(entries) => self.expire_entries(entries),
@@ -283,7 +283,7 @@ impl Cache {
         self.names.wait(eager, deadline);
         stale.iter().for_each(|directory| self.names.hold_from_now(*directory));
         // Wait for replies that were given a timeout before the names became stale.
-        drop(write(&self.stopped));
+        drop(self.stopped.write());
         stale.into_iter().for_each(|directory| self.invalidate_attributes(directory));
     }
 

@@ -21,11 +21,11 @@ use super::invalidate::{Name, TIMEOUT_MARGIN};
 use super::name_log::NameLog;
 use crate::device::KernelCache;
 use crate::journal::Store;
-use crate::sync::lock;
 use holdfast_types::InodeId;
 use holdfast_types::limits::LEASE_TTL;
+use parking_lot::{Condvar, Mutex};
 use std::collections::HashMap;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Limit on recorded names, at about 150 bytes each. Names expire after 10 s, so reaching it takes 100,000 new names a
@@ -154,7 +154,7 @@ impl Names {
     /// Records names in the recovery journal from now on. Returns the directories in which the previous worker left
     /// cached names. Those names are stale.
     pub fn remember(&self, store: Arc<Store>) -> Vec<InodeId> {
-        let (mut table, now) = (lock(&self.table), Instant::now());
+        let (mut table, now) = (self.table.lock(), Instant::now());
         let cached = Cached { until: now + LEASE_TTL + TIMEOUT_MARGIN, under: Under::Directory, revalidated: None };
         for (parent, name) in table.log.open(store, now) {
             table.insert(parent, &name, cached);
@@ -165,7 +165,7 @@ impl Names {
 
     /// Records a name that is about to be sent with the timeout `valid`. Returns false if the reply must use timeout 0.
     pub fn told(&self, (parent, name): (InodeId, &[u8]), valid: Duration, under: Under, to: Option<Delivery>) -> bool {
-        let (mut table, now) = (lock(&self.table), Instant::now());
+        let (mut table, now) = (self.table.lock(), Instant::now());
         let may_cache = table.has_room(now)
             && (under == Under::Volume || (!table.contended.contains_key(&parent) && table.log.add(parent, name, now)));
         if may_cache {
@@ -177,7 +177,7 @@ impl Names {
     /// Records that a rename is about to move a cached name, with its timeout, to a name that has a lease or not.
     /// Returns whether the new name is stale. The caller then invalidates the attributes of its directory.
     pub fn moved(&self, from: (InodeId, &[u8]), (parent, name): (InodeId, &[u8]), leased: bool) -> bool {
-        let (mut table, now) = (lock(&self.table), Instant::now());
+        let (mut table, now) = (self.table.lock(), Instant::now());
         let source = table.cached.get(&from.0).and_then(|names| names.get(from.1)).copied();
         let stale = table.barriers.get(&from.0).filter(|barrier| barrier.expiring || !barrier.stale.is_empty());
         let stale = stale.map(|barrier| Cached { until: barrier.until, under: Under::Directory, revalidated: None });
@@ -195,7 +195,7 @@ impl Names {
 
     /// Records a name that the kernel may cache under the volume lease, whether or not the table is full.
     pub fn moved_alone(&self, (parent, name): (InodeId, &[u8]), valid: Duration) {
-        let (mut table, now) = (lock(&self.table), Instant::now());
+        let (mut table, now) = (self.table.lock(), Instant::now());
         table.has_room(now);
         table.insert(
             parent,
@@ -207,7 +207,7 @@ impl Names {
     /// Makes one or all names of a directory stale, and holds requests from `from` on. Returns whether the kernel may
     /// have cached any. The caller then invalidates the directory's attributes.
     pub fn recall(&self, directory: InodeId, name: Option<&[u8]>, from: Instant) -> bool {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let any = table.make_stale(directory, name, from);
         if any && name.is_some() {
             table.contended.insert(directory, from + CONTENDED);
@@ -217,13 +217,13 @@ impl Names {
 
     /// Ends the grace of a directory's barrier.
     pub fn hold_from_now(&self, directory: InodeId) {
-        lock(&self.table).barriers.entry(directory).and_modify(|barrier| barrier.from = Instant::now());
+        self.table.lock().barriers.entry(directory).and_modify(|barrier| barrier.from = Instant::now());
     }
 
     /// Raises the barrier if a local call is about to change a name that is cached under a directory's lease. If it
     /// returns true, the caller must [`Self::end_change`] after the reply.
     pub fn begin_change(&self, directory: InodeId, name: &[u8]) -> bool {
-        let (mut table, now) = (lock(&self.table), Instant::now());
+        let (mut table, now) = (self.table.lock(), Instant::now());
         let cached = table.cached.get(&directory).and_then(|names| names.get(name)).copied();
         let Some(cached) = cached.filter(|cached| cached.under == Under::Directory && cached.until > now) else {
             return false;
@@ -234,14 +234,14 @@ impl Names {
 
     /// Returns the requests that waited only for that change.
     pub fn end_change(&self, directory: InodeId) -> Vec<Held> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.barriers.entry(directory).and_modify(|barrier| barrier.changes -= 1);
         table.lift(directory)
     }
 
     /// Makes all names stale. Returns their directories.
     pub fn recall_all(&self) -> Vec<InodeId> {
-        let (mut table, now) = (lock(&self.table), Instant::now());
+        let (mut table, now) = (self.table.lock(), Instant::now());
         let mut directories: Vec<InodeId> = table.cached.keys().copied().collect();
         directories.retain(|directory| table.make_stale(*directory, None, now));
         directories
@@ -249,13 +249,13 @@ impl Names {
 
     /// Whether a directory has stale names.
     pub fn has_stale(&self, directory: InodeId) -> bool {
-        lock(&self.table).barriers.contains_key(&directory)
+        self.table.lock().barriers.contains_key(&directory)
     }
 
     /// Holds a request for a directory's attributes until its stale names are gone, or else returns it. After holding
     /// one, the caller must [`Self::begin_expiry`].
     pub fn hold<F: FnOnce() + Send + 'static>(&self, directory: InodeId, thread: u32, request: F) -> Option<F> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         // A caller that is past its path walk began before the barrier, and may hold the lock that the expiry needs.
         let holds = |barrier: &&mut Barrier| Instant::now() >= barrier.from && !is_past_path_walk(thread);
         let Some(barrier) = table.barriers.get_mut(&directory).filter(holds) else {
@@ -267,20 +267,20 @@ impl Names {
 
     /// Whether the caller must start a thread for [`Self::expire`].
     pub fn begin_expiry(&self, directory: InodeId) -> bool {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         let barrier = table.barriers.get_mut(&directory).filter(|barrier| !barrier.stale.is_empty());
         barrier.is_some_and(|barrier| !std::mem::replace(&mut barrier.expiring, true))
     }
 
     /// Records that no thread could be started.
     pub fn abandon_expiry(&self, directory: InodeId) {
-        lock(&self.table).barriers.entry(directory).and_modify(|barrier| barrier.expiring = false);
+        self.table.lock().barriers.entry(directory).and_modify(|barrier| barrier.expiring = false);
     }
 
     /// Expires a directory's stale names, then continues the held requests. Blocks on the directory's lock.
     pub fn expire(&self, directory: InodeId, kernel: &dyn KernelCache) {
         let held = loop {
-            let mut table = lock(&self.table);
+            let mut table = self.table.lock();
             let Some(barrier) = table.barriers.get_mut(&directory) else { return };
             let stale = std::mem::take(&mut barrier.stale);
             if stale.is_empty() {
@@ -302,13 +302,12 @@ impl Names {
         let stale = |table: &mut Table| {
             directories.iter().filter_map(|directory| table.barriers.get(directory)).any(|barrier| barrier.expiring)
         };
-        let left = deadline.saturating_duration_since(Instant::now());
-        drop(self.expired.wait_timeout_while(lock(&self.table), left, stale).unwrap_or_else(PoisonError::into_inner));
+        self.expired.wait_while_until(&mut self.table.lock(), stale, deadline);
     }
 
     /// Removes what has timed out. Returns the requests that no longer need to wait.
     pub fn sweep(&self, now: Instant) -> Vec<Held> {
-        let (mut table, mut held) = (lock(&self.table), Vec::new());
+        let (mut table, mut held) = (self.table.lock(), Vec::new());
         table.contended.retain(|_, until| *until > now);
         table.log.sweep(now);
         table.barriers.retain(|_, barrier| {
@@ -323,13 +322,13 @@ impl Names {
 
     /// Whether a barrier or a contended directory waits for [`Self::sweep`] to end it.
     pub fn needs_sweep(&self) -> bool {
-        let table = lock(&self.table);
+        let table = self.table.lock();
         !table.barriers.is_empty() || !table.contended.is_empty()
     }
 
     /// Takes the names that the kernel may have cached. The caller must expire them.
     pub fn take_cached(&self) -> Vec<Name> {
-        let (cached, now) = (std::mem::take(&mut lock(&self.table).cached), Instant::now());
+        let (cached, now) = (std::mem::take(&mut self.table.lock().cached), Instant::now());
         let all = cached.into_iter().flat_map(|(parent, names)| names.into_iter().map(move |name| (parent, name)));
         all.filter(|(_, (_, cached))| cached.until > now).map(|(parent, (name, _))| (parent, name)).collect()
     }

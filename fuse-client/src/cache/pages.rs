@@ -11,11 +11,10 @@
 //!   them and drops pages itself.
 //! * The last two rules do not bind the drops on which a reply depends (`readers`, [`Pages::hides_change`]).
 
-use crate::sync::lock;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long pages without a lease are kept, since a mapping needs them. Equal to the time for which the metadata
@@ -96,20 +95,20 @@ pub struct Pages(Mutex<Table>);
 impl Pages {
     /// Records an open that may cache pages. Returns whether the file's existing pages are tracked and valid.
     pub fn opened(&self, inode: InodeId) -> bool {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         std::mem::replace(&mut table.files.entry(inode).or_default().filled, true) && !table.in_doubt(inode)
     }
 
     /// Records that the previous worker may have filled any page of a file.
     pub fn inherited(&self, inode: InodeId) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let file = table.files.entry(inode).or_default();
         (file.filled, file.filled_to) = (true, u64::MAX);
     }
 
     /// Records a direct write from `start` to `end`. Returns whether the caller must drop pages with the old data.
     pub fn bypassed(&self, inode: InodeId, start: u64, end: u64) -> bool {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let Some(file) = table.files.get_mut(&inode).filter(|file| start < file.filled_to) else { return false };
         if end >= file.filled_to {
             file.filled_to = start;
@@ -119,7 +118,7 @@ impl Pages {
 
     /// Registers a request that fills pages up to `fills_to`, or fetches the attributes of a file that may have pages.
     pub fn request_begins(&self, inode: InodeId, fills_to: Option<u64>) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let file = table.files.entry(inode).or_default();
         file.filled |= fills_to.is_some();
         file.filled_to = file.filled_to.max(fills_to.unwrap_or(0));
@@ -129,42 +128,42 @@ impl Pages {
     /// Registers that the request was answered.
     pub fn request_ended(&self, inode: InodeId) {
         // The inode may have been forgotten and recorded again meanwhile.
-        lock(&self.0).files.entry(inode).and_modify(|file| file.requests = file.requests.saturating_sub(1));
+        self.0.lock().files.entry(inode).and_modify(|file| file.requests = file.requests.saturating_sub(1));
     }
 
     /// Whether a file has ever had pages.
     pub fn knows(&self, inode: InodeId) -> bool {
-        lock(&self.0).files.contains_key(&inode)
+        self.0.lock().files.contains_key(&inode)
     }
 
     /// Whether a file may have pages now.
     pub fn may_have(&self, inode: InodeId) -> bool {
-        lock(&self.0).files.get(&inode).is_some_and(|file| file.filled || file.dropping > 0)
+        self.0.lock().files.get(&inode).is_some_and(|file| file.filled || file.dropping > 0)
     }
 
     /// Whether a request that fills pages or fetches attributes is in flight.
     pub fn has_requests(&self, inode: InodeId) -> bool {
-        lock(&self.0).files.get(&inode).is_some_and(|file| file.requests > 0)
+        self.0.lock().files.get(&inode).is_some_and(|file| file.requests > 0)
     }
 
     /// All files that have ever had pages.
     pub fn all(&self) -> Vec<InodeId> {
-        lock(&self.0).files.keys().copied().collect()
+        self.0.lock().files.keys().copied().collect()
     }
 
     /// Whether a file may have stale pages.
     pub fn in_doubt(&self, inode: InodeId) -> bool {
-        lock(&self.0).in_doubt(inode)
+        self.0.lock().in_doubt(inode)
     }
 
     /// Whether a file has stale pages that no thread is dropping yet.
     pub fn is_stale(&self, inode: InodeId) -> bool {
-        lock(&self.0).stale.contains_key(&inode)
+        self.0.lock().stale.contains_key(&inode)
     }
 
     /// Whether stale pages would survive these attributes, because a writer has put the size and mtime back.
     pub fn hides_change(&self, attributes: &Attributes) -> bool {
-        let table = lock(&self.0);
+        let table = self.0.lock();
         let shown = ((attributes.size, attributes.mtime), permissions(attributes));
         let hides = |told: Told| told.ctime != attributes.ctime && (told.compared, told.permissions) == shown;
         table.files.get(&attributes.inode).and_then(|file| file.told).is_some_and(hides)
@@ -173,12 +172,12 @@ impl Pages {
 
     /// Records a drop that cannot wait until the file is idle.
     pub fn begin_drop(&self, inode: InodeId) {
-        lock(&self.0).begin_drop(inode);
+        self.0.lock().begin_drop(inode);
     }
 
     /// Records attributes that are about to be sent. Returns whether the file may have stale pages.
     pub fn told(&self, attributes: &Attributes, now: Instant) -> bool {
-        let (mut table, compared) = (lock(&self.0), (attributes.size, attributes.mtime));
+        let (mut table, compared) = (self.0.lock(), (attributes.size, attributes.mtime));
         let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
         let at = file.told.filter(|told| told.compared == compared).map_or(now, |told| told.at);
         file.told = Some(Told { compared, at, ctime: attributes.ctime, permissions: permissions(attributes) });
@@ -187,24 +186,24 @@ impl Pages {
 
     /// Schedules a drop of pages that no lease covers, since no recall will come for them.
     pub fn unleased(&self, inode: InodeId, now: Instant) {
-        lock(&self.0).make_stale(inode, now + UNLEASED);
+        self.0.lock().make_stale(inode, now + UNLEASED);
     }
 
     /// Records a recall. Returns whether the caller must drop the pages now; otherwise they become due.
     pub fn recalled(&self, inode: InodeId, now: Instant) -> bool {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         table.make_stale(inode, now);
         table.begin_drop_if_idle(inode, now)
     }
 
     /// Whether any file has stale pages that no thread is dropping yet.
     pub fn has_stale(&self) -> bool {
-        !lock(&self.0).stale.is_empty()
+        !self.0.lock().stale.is_empty()
     }
 
     /// Files whose pages are to be dropped now.
     pub fn due(&self, now: Instant) -> Vec<InodeId> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let mut due: Vec<InodeId> =
             table.stale.iter().filter(|(_, due)| **due <= now).map(|(inode, _)| *inode).collect();
         due.retain(|inode| table.begin_drop_if_idle(*inode, now));
@@ -213,18 +212,18 @@ impl Pages {
 
     /// Records a finished drop.
     pub fn dropped(&self, inode: InodeId) {
-        lock(&self.0).files.entry(inode).and_modify(|file| file.dropping = file.dropping.saturating_sub(1));
+        self.0.lock().files.entry(inode).and_modify(|file| file.dropping = file.dropping.saturating_sub(1));
     }
 
     /// Takes the files that may have pages. The caller drops those before another host may write.
     pub fn take_all(&self) -> Vec<InodeId> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         table.files.iter_mut().filter_map(|(inode, file)| std::mem::take(&mut file.filled).then_some(*inode)).collect()
     }
 
     /// Removes an inode that the kernel has forgotten.
     pub fn forgotten(&self, inode: InodeId) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         table.stale.remove(&inode);
         table.files.remove(&inode);
     }

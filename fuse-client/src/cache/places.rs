@@ -6,10 +6,9 @@
 //! Invariant: a directory has at most one place, and a place at most one directory.
 
 use crate::device::kernel::this_thread;
-use crate::sync::lock;
 use holdfast_types::{FileName, InodeId};
+use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The least time between two checks of the working directories. A check reads one link for each process.
@@ -68,7 +67,7 @@ pub struct Places(Mutex<Table>);
 impl Places {
     /// Records that the kernel has a directory under this name.
     pub fn put(&self, directory: InodeId, parent: InodeId, name: &FileName) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if table.places.get(&directory).is_none_or(|place| (place.0, &place.1) != (parent, name)) {
             table.put(directory, (parent, name.clone()));
         }
@@ -76,12 +75,12 @@ impl Places {
 
     /// Records that a name is absent, or is not a directory's. The kernel drops it from a directory that had it.
     pub fn holds_no_directory(&self, parent: InodeId, name: &FileName) {
-        lock(&self.0).vacate(&(parent, name.clone()));
+        self.0.lock().vacate(&(parent, name.clone()));
     }
 
     /// Records a rename, in which the kernel moves its own entries. Returns whether a directory has moved.
     pub fn renamed(&self, from: Place, to: Place, is_exchange: bool) -> bool {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let (source, target) = (table.vacate(&from), table.vacate(&to));
         source.into_iter().for_each(|directory| table.put(directory, to.clone()));
         target.filter(|_| is_exchange).into_iter().for_each(|directory| table.put(directory, from.clone()));
@@ -90,19 +89,19 @@ impl Places {
 
     /// Removes a directory whose place is no longer known, or that the kernel has forgotten.
     pub fn remove(&self, directory: InodeId) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         table.remove(directory);
         table.arrivals.remove(&directory);
     }
 
     /// Whether the parent under which the kernel has a directory is recorded.
     pub fn knows(&self, directory: InodeId) -> bool {
-        lock(&self.0).parents.contains_key(&directory)
+        self.0.lock().parents.contains_key(&directory)
     }
 
     /// Records that a thread's lookup has found a directory in a new parent. Returns false if the thread is a walker.
     pub fn arrives(&self, directory: InodeId, parent: InodeId, thread: u32) -> bool {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let is_program = !table.walkers.contains(&thread);
         if is_program {
             table.arrivals.entry(parent).or_default().push(directory);
@@ -112,12 +111,12 @@ impl Places {
 
     /// The directories that have arrived in this one, and that no walk has confirmed yet.
     pub fn arrivals(&self, parent: InodeId) -> Vec<InodeId> {
-        lock(&self.0).arrivals.get(&parent).cloned().unwrap_or_default()
+        self.0.lock().arrivals.get(&parent).cloned().unwrap_or_default()
     }
 
     /// Records the end of the walk to a directory that had arrived in `parent`.
     pub fn confirm(&self, directory: InodeId, parent: InodeId) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let Some(arrivals) = table.arrivals.get_mut(&parent) else { return };
         arrivals.retain(|arrival| *arrival != directory);
         if arrivals.is_empty() {
@@ -128,50 +127,50 @@ impl Places {
     /// Runs `walk` on this thread, whose requests must wait for no other walk.
     pub fn walking<T>(&self, walk: impl FnOnce() -> T) -> T {
         let thread = this_thread();
-        lock(&self.0).walkers.insert(thread);
+        self.0.lock().walkers.insert(thread);
         let result = walk();
-        lock(&self.0).walkers.remove(&thread);
+        self.0.lock().walkers.remove(&thread);
         result
     }
 
     /// Whether a thread is in [`Self::walking`].
     pub fn is_walker(&self, thread: u32) -> bool {
-        lock(&self.0).walkers.contains(&thread)
+        self.0.lock().walkers.contains(&thread)
     }
 
     /// Whether a path walk must not pass a directory with this parent before the mount's own walk.
     pub fn needs_walk(&self, directory: InodeId, parent: InodeId) -> bool {
-        self.has_other_parent(directory, parent) || lock(&self.0).arrivals.contains_key(&directory)
+        self.has_other_parent(directory, parent) || self.0.lock().arrivals.contains_key(&directory)
     }
 
     /// The place of a directory. It is unknown for one that the kernel has from a previous worker.
     pub fn of(&self, directory: InodeId) -> Option<Place> {
-        lock(&self.0).places.get(&directory).cloned()
+        self.0.lock().places.get(&directory).cloned()
     }
 
     /// The directory that the kernel has at a place.
     pub fn at(&self, place: &Place) -> Option<InodeId> {
-        lock(&self.0).directories.get(place).copied()
+        self.0.lock().directories.get(place).copied()
     }
 
     /// Whether the kernel is known to have a directory below another parent than this.
     pub fn has_other_parent(&self, directory: InodeId, parent: InodeId) -> bool {
-        lock(&self.0).parents.get(&directory).is_some_and(|known| *known != parent)
+        self.0.lock().parents.get(&directory).is_some_and(|known| *known != parent)
     }
 
     /// Records that another host can now move some directory without a recall. Returns whether checks were off.
     pub fn doubt(&self, now: Instant) -> bool {
-        lock(&self.0).doubted_until.replace(now + DOUBT_LASTS).is_none()
+        self.0.lock().doubted_until.replace(now + DOUBT_LASTS).is_none()
     }
 
     /// Whether a check is due now or later.
     pub fn is_in_doubt(&self) -> bool {
-        lock(&self.0).doubted_until.is_some()
+        self.0.lock().doubted_until.is_some()
     }
 
     /// Whether the caller must check the working directories now, and call [`Self::end_check`] afterwards.
     pub fn begin_check(&self, now: Instant) -> bool {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let Some(until) = table.doubted_until else { return false };
         if table.is_checking || table.checked.is_some_and(|checked| now < checked + CHECK_INTERVAL) {
             return false;
@@ -186,7 +185,7 @@ impl Places {
 
     /// Records the end of a check.
     pub fn end_check(&self) {
-        lock(&self.0).is_checking = false;
+        self.0.lock().is_checking = false;
     }
 }
 

@@ -18,11 +18,10 @@
 use super::callers::{APPLY_TIME_MAX, Delivery, is_seeking};
 use super::pages::permissions;
 use crate::device::KernelCache;
-use crate::sync::lock;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
+use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
-use std::sync::Mutex;
 use std::time::Instant;
 
 /// A file's table of callers is swept when it has this many.
@@ -180,7 +179,7 @@ pub struct Readers(Mutex<Table>);
 impl Readers {
     /// Records such a descriptor. One that the previous worker opened comes without attributes.
     pub fn opened(&self, handle: u64, inode: InodeId, file: Option<&Attributes>) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         table.handles.insert(handle, inode);
         let new = || File {
             descriptors: 0,
@@ -198,7 +197,7 @@ impl Readers {
 
     /// Records that a descriptor of any kind was closed.
     pub fn closed(&self, handle: u64) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if let Some(inode) = table.handles.remove(&handle) {
             table.files.entry(inode).and_modify(|file| file.descriptors -= 1);
             table.remove_if_unused(inode);
@@ -207,39 +206,39 @@ impl Readers {
 
     /// Whether a file has such a descriptor.
     pub fn has(&self, inode: InodeId) -> bool {
-        lock(&self.0).files.contains_key(&inode)
+        self.0.lock().files.contains_key(&inode)
     }
 
     /// Whether these attributes would raise the size under such a descriptor.
     pub fn grows(&self, attributes: &Attributes) -> bool {
-        lock(&self.0).files.get(&attributes.inode).is_some_and(|file| attributes.size > file.size_max)
+        self.0.lock().files.get(&attributes.inode).is_some_and(|file| attributes.size > file.size_max)
     }
 
     /// Records that the kernel may raise its size, after a write or a reply.
     pub fn extends(&self, inode: InodeId, size: u64) {
-        lock(&self.0).files.entry(inode).and_modify(|file| file.size_max = file.size_max.max(size));
+        self.0.lock().files.entry(inode).and_modify(|file| file.size_max = file.size_max.max(size));
     }
 
     /// Records the start or the end of a local write, which makes the kernel ignore the replies in flight.
     pub fn writes(&self, inode: InodeId) {
-        lock(&self.0).files.entry(inode).and_modify(|file| _ = file.callers.insert(WRITER, Instant::now()));
+        self.0.lock().files.entry(inode).and_modify(|file| _ = file.callers.insert(WRITER, Instant::now()));
     }
 
     /// Makes the next read drop the pages, whatever the attributes say.
     pub fn doubt(&self, inode: InodeId) {
-        lock(&self.0).files.entry(inode).and_modify(|file| file.version = None);
+        self.0.lock().files.entry(inode).and_modify(|file| file.version = None);
     }
 
     /// Records a `SETATTR` reply, which the kernel never ignores.
     pub fn resized(&self, inode: InodeId, size: u64) {
-        lock(&self.0).files.entry(inode).and_modify(|file| file.size_max = size);
+        self.0.lock().files.entry(inode).and_modify(|file| file.size_max = size);
     }
 
     /// Replies now, or queues the reply. Returns whether the caller must start a thread for [`Self::work`].
     ///
     /// `current` means that a lease covers the file's pages and none is stale.
     pub fn reply(&self, asked: Asked, attributes: Attributes, current: bool, tell: Tell) -> bool {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let reads = table.reads(asked);
         if let Some(file) = table.files.get_mut(&attributes.inode) {
             let is_free = file.queue.is_none() && file.awaited.is_none();
@@ -265,7 +264,7 @@ impl Readers {
         while let Some((asked, attributes, tell)) = self.next(inode) {
             let awaited = self.with(inode, |file| file.awaited.take());
             awaited.filter(|reply| reply.thread != asked.thread).into_iter().for_each(wait);
-            let reads = lock(&self.0).reads(asked);
+            let reads = self.0.lock().reads(asked);
             let mut step = self.with(inode, |file| file.plan(asked, reads, &attributes));
             if step == Step::Cut && is_seeking(asked.thread) {
                 // It reads no page, and needs the reply.
@@ -288,7 +287,7 @@ impl Readers {
     }
 
     fn next(&self, inode: InodeId) -> Option<(Asked, Attributes, Tell)> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let queue = &mut table.files.get_mut(&inode)?.queue;
         let next = queue.as_mut()?.pop_front();
         if next.is_none() {
@@ -299,6 +298,6 @@ impl Readers {
     }
 
     fn with<T>(&self, inode: InodeId, change: impl FnOnce(&mut File) -> T) -> T {
-        change(lock(&self.0).files.get_mut(&inode).expect("a file stays while it has a queue"))
+        change(self.0.lock().files.get_mut(&inode).expect("a file stays while it has a queue"))
     }
 }

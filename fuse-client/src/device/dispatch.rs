@@ -53,8 +53,8 @@ impl Dispatcher {
             }
             Ok(request) => self.service.serve(request, reply),
         };
-        // A panic drops the reply, which sends EIO. It may also poison a lock of the shared service. That is ignored
-        // (see `sync`), because the locks guard counters and tables that are valid at every step.
+        // A panic drops the reply, which sends EIO. Other requests go on, because the shared service's locks guard
+        // counters and tables that are valid at every step.
         if catch_unwind(AssertUnwindSafe(serve)).is_err() {
             tracing::error!(unique = header.unique, opcode = header.opcode, "a request panicked and was answered EIO");
         }

@@ -187,15 +187,15 @@ fn directory_entries_fill_but_never_exceed_the_buffer() {
 
 #[test]
 fn a_dropped_reply_sends_an_error_unless_none_is_expected() {
-    struct Kept(std::sync::Mutex<Vec<(u64, Option<i32>)>>);
+    struct Kept(parking_lot::Mutex<Vec<(u64, Option<i32>)>>);
     impl Sink for Kept {
         fn send(&self, unique: u64, result: Result<Answer, rustix::io::Errno>) {
-            self.0.lock().expect("no panic").push((unique, result.err().map(rustix::io::Errno::raw_os_error)));
+            self.0.lock().push((unique, result.err().map(rustix::io::Errno::raw_os_error)));
         }
     }
-    let kept = std::sync::Arc::new(Kept(std::sync::Mutex::default()));
+    let kept = std::sync::Arc::new(Kept(parking_lot::Mutex::default()));
     drop(Reply::new(1, 0, kept.clone()));
     Reply::new(2, 0, kept.clone()).unneeded();
     Reply::new(3, 0, kept.clone()).done();
-    assert_eq!(*kept.0.lock().expect("no panic"), [(1, Some(libc::EIO)), (3, None)]);
+    assert_eq!(*kept.0.lock(), [(1, Some(libc::EIO)), (3, None)]);
 }

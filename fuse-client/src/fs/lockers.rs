@@ -1,13 +1,13 @@
 //! The lock owners that may hold locks, and the handle through which each one locked.
 
 use crate::journal::Store;
-use crate::sync::lock as locked;
 use holdfast_client::memory::{Key, Kind, Memory};
 use holdfast_types::InodeId;
 use holdfast_wire::lock::{Lock, LockSpace};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 /// The range that covers a whole file.
 pub(super) const ALL: (u64, u64) = (0, i64::MAX as u64);
@@ -33,7 +33,7 @@ impl Lockers {
 
     /// Restores the owners that the previous worker recorded.
     pub(super) fn restore(&self, memory: &Memory) {
-        let mut lockers = locked(&self.owners);
+        let mut lockers = self.owners.lock();
         for (Key(_, inode, handle), value) in memory.of(Kind::Locker) {
             let owners: Vec<(LockSpace, u64)> = value.read().unwrap_or_default();
             lockers.extend(owners.into_iter().map(|(space, owner)| (InodeId(*inode), space, owner, *handle)));
@@ -42,31 +42,31 @@ impl Lockers {
 
     /// The files and handles through which locks were requested.
     pub(super) fn handles(&self) -> BTreeSet<(InodeId, u64)> {
-        locked(&self.owners).iter().map(|(inode, _, _, handle)| (*inode, *handle)).collect()
+        self.owners.lock().iter().map(|(inode, _, _, handle)| (*inode, *handle)).collect()
     }
 
     /// Whether locks were requested through a handle.
     pub(super) fn has_locked_through(&self, inode: InodeId, handle: u64) -> bool {
-        locked(&self.owners).range(of_file(inode)).any(|(.., through)| *through == handle)
+        self.owners.lock().range(of_file(inode)).any(|(.., through)| *through == handle)
     }
 
     pub(super) fn defer(&self, inode: InodeId, handle: u64) {
-        locked(&self.deferred).insert((inode, handle));
+        self.deferred.lock().insert((inode, handle));
     }
 
     /// The released handles of a file whose unlocks are not sent yet.
     pub(super) fn deferred(&self, inode: InodeId) -> Vec<u64> {
-        locked(&self.deferred).range((inode, 0)..=(inode, u64::MAX)).map(|(_, handle)| *handle).collect()
+        self.deferred.lock().range((inode, 0)..=(inode, u64::MAX)).map(|(_, handle)| *handle).collect()
     }
 
     /// Returns whether the caller must send the unlocks of a released handle.
     pub(super) fn take_deferred(&self, inode: InodeId, handle: u64) -> bool {
-        locked(&self.deferred).remove(&(inode, handle))
+        self.deferred.lock().remove(&(inode, handle))
     }
 
     /// Writes the current owners for these handles of a file to the recovery journal.
     pub(super) fn note(&self, inode: InodeId, handles: impl IntoIterator<Item = u64>) {
-        let lockers = locked(&self.owners);
+        let lockers = self.owners.lock();
         handles.into_iter().for_each(|handle| self.note_one(&lockers, inode, handle));
     }
 
@@ -79,7 +79,7 @@ impl Lockers {
     }
 
     pub(super) fn asked(&self, inode: InodeId, lock: &Lock, handle: u64) {
-        let mut lockers = locked(&self.owners);
+        let mut lockers = self.owners.lock();
         if lockers.insert((inode, lock.space, lock.owner, handle)) {
             self.note_one(&lockers, inode, handle);
         }
@@ -88,7 +88,7 @@ impl Lockers {
     /// Handles a process closing a descriptor. If it may hold byte-range locks, returns the unlock request and the
     /// handles that it locked through. The caller must [note](Self::note) them after the unlock.
     pub(super) fn closed(&self, inode: InodeId, owner: u64) -> Option<(Lock, Vec<u64>)> {
-        let found = take(&mut locked(&self.owners), of_owner(inode, LockSpace::Range, owner), |_| true);
+        let found = take(&mut self.owners.lock(), of_owner(inode, LockSpace::Range, owner), |_| true);
         let handles: Vec<u64> = found.into_iter().map(|(.., handle)| handle).collect();
         (!handles.is_empty()).then(|| (unlock(LockSpace::Range, owner), handles))
     }
@@ -96,7 +96,7 @@ impl Lockers {
     /// Handles the release of an open file. Returns the unlock requests for all locks taken through the handle, which
     /// the caller must note afterwards.
     pub(super) fn released(&self, inode: InodeId, handle: u64) -> Vec<Lock> {
-        let mut lockers = locked(&self.owners);
+        let mut lockers = self.owners.lock();
         let found = take(&mut lockers, of_file(inode), |(.., through)| *through == handle);
         // RELEASE arrives late, so the kernel may already have reused the owner number for another open file.
         let goes = |space, owner| lockers.range(of_owner(inode, space, owner)).next().is_none();

@@ -2,13 +2,12 @@
 //!
 //! Invariant: a pin ends within [`RETRY_LASTS`] and one sweep, so it delays no purge and no open policy for long.
 
-use crate::sync::lock;
 use bytes::Bytes;
 use holdfast_client::HandleId;
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::Attributes;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -69,18 +68,18 @@ impl Retries {
     /// Records that a thread is about to get `ESTALE`.
     pub fn begin(&self, thread: u32) {
         let pins_left = if thread == 0 { HIDDEN_PINS_MAX } else { PINS_MAX };
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.retries.insert(thread, Retry { pins_left, until: Instant::now() + RETRY_LASTS });
         self.is_used.store(true, Ordering::Release);
     }
 
     /// Whether a thread's request may belong to a retry, which must not fail in the same way.
     pub fn is_retrying(&self, thread: u32) -> bool {
-        self.is_used() && lock(&self.table).retries.get(&thread).is_some_and(|retry| retry.pins_left > 0)
+        self.is_used() && self.table.lock().retries.get(&thread).is_some_and(|retry| retry.pins_left > 0)
     }
 
     pub fn pin(&self, thread: u32, attributes: Attributes, hold: Hold) {
-        let (mut table, until) = (lock(&self.table), Instant::now() + RETRY_LASTS);
+        let (mut table, until) = (self.table.lock(), Instant::now() + RETRY_LASTS);
         if let Some(retry) = table.retries.get_mut(&thread) {
             *retry = Retry { pins_left: retry.pins_left.saturating_sub(1), until };
         }
@@ -90,7 +89,7 @@ impl Retries {
 
     /// The attributes and the target of a pinned symbolic link.
     pub fn link(&self, inode: InodeId) -> Option<(Attributes, Bytes)> {
-        lock(&self.table).pins.iter().find_map(|pin| match &pin.hold {
+        self.table.lock().pins.iter().find_map(|pin| match &pin.hold {
             Hold::Target(target) if pin.attributes.inode == inode => Some((pin.attributes.clone(), target.clone())),
             Hold::Target(_) | Hold::Open(_) => None,
         })
@@ -101,14 +100,14 @@ impl Retries {
         if !self.is_used() || thread == 0 {
             return Vec::new();
         }
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.retries.remove(&thread);
         table.unpin(|pin| pin.thread == thread)
     }
 
     /// Removes what has timed out. Returns the handles to release.
     pub fn sweep(&self, now: Instant) -> Vec<HandleId> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.retries.retain(|_, retry| retry.until > now);
         let handles = table.unpin(|pin| pin.until <= now);
         self.is_used.store(!table.retries.is_empty() || !table.pins.is_empty(), Ordering::Release);

@@ -5,14 +5,14 @@
 //! * The requests with `O_APPEND` for one file are written one at a time, in the order of their arrival.
 
 use crate::journal::Store;
-use crate::sync::lock;
 use holdfast_client::memory::{Key, Kind};
 use holdfast_types::InodeId;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 /// Who has sent a write request, and for which offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ pub(super) struct Turn(Arc<Mutex<Table>>, InodeId);
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         match table.turns.get_mut(&self.1).and_then(VecDeque::pop_front) {
             Some(next) => {
                 drop(table);
@@ -110,7 +110,7 @@ pub(super) struct SplitCalls {
 impl SplitCalls {
     /// Records calls in the recovery journal from now on, and takes over those that are there. Returns their files.
     pub fn remember(&self, store: &Arc<Store>) -> Vec<InodeId> {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         for (key, value) in store.memory().all_of(Kind::Mount, Key::SPLIT_APPENDS.1) {
             table.calls.extend(value.read().ok().map(|call| (InodeId(key.2), call)));
         }
@@ -120,7 +120,7 @@ impl SplitCalls {
 
     /// Runs an append once the earlier ones to its file are written.
     pub fn in_turn(&self, inode: InodeId, append: impl FnOnce(Turn) + Send + 'static) {
-        match lock(&self.table).turns.entry(inode) {
+        match self.table.lock().turns.entry(inode) {
             Entry::Occupied(mut waiting) => return waiting.get_mut().push_back(Box::new(append)),
             Entry::Vacant(free) => _ = free.insert(VecDeque::new()),
         }
@@ -129,7 +129,7 @@ impl SplitCalls {
 
     /// The call that a request may belong to, as it was before that request.
     pub fn continued_by(&self, inode: InodeId, origin: Origin, request: u64) -> Option<SplitCall> {
-        let (call, piece) = *lock(&self.table).calls.get(&inode)?;
+        let (call, piece) = *self.table.lock().calls.get(&inode)?;
         if piece.request == request {
             // The previous worker has not replied.
             return Some(call);
@@ -140,24 +140,24 @@ impl SplitCalls {
 
     /// Whether a file's latest call has pieces left.
     pub fn is_unfinished(&self, inode: InodeId) -> bool {
-        lock(&self.table).calls.get(&inode).is_some_and(|(call, piece)| piece.end < call.end)
+        self.table.lock().calls.get(&inode).is_some_and(|(call, piece)| piece.end < call.end)
     }
 
     /// Forgets a file's latest call. While it is recorded, the next worker knows that no other call is in progress.
     pub fn forget(&self, inode: InodeId) {
-        lock(&self.table).remove(inode);
+        self.table.lock().remove(inode);
     }
 
     /// Records a piece that is about to be written or acknowledged.
     pub fn record(&self, inode: InodeId, call: SplitCall, piece: Piece) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         table.calls.insert(inode, (call, piece));
         table.store.iter().for_each(|store| store.put(key(inode), &(call, piece)));
     }
 
     /// Ends the call of a handle that was closed, or whose write has failed.
     pub fn end(&self, inode: InodeId, handle: u64) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         if table.calls.get(&inode).is_some_and(|(call, _)| call.handle == handle) {
             table.remove(inode);
         }

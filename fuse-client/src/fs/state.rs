@@ -14,10 +14,11 @@ use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Expired, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind};
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// How a volume is mounted, as far as the operations depend on it.

@@ -9,10 +9,9 @@
 //!
 //! A request may make several calls in sequence. Its state is kept until the last one ends.
 
-use crate::sync::lock;
 use holdfast_client::CallId;
+use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -117,7 +116,7 @@ pub struct Waiting {
 impl Waiting {
     /// Registers the start of a request's next call. Returns true if an earlier signal cancels it at once.
     pub fn begin(&self, unique: u64, pid: u32, patience: Patience) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let early = !state.early.is_empty() && state.early.remove(&unique);
         let begun = Instant::now();
         let fresh = Request {
@@ -146,12 +145,12 @@ impl Waiting {
 
     /// Records the call's id. A request's calls are sequential, so the highest id is the current call.
     pub fn started(&self, unique: u64, call: CallId) {
-        lock(&self.state).change(unique, |request| request.call = request.call.max(Some(call)));
+        self.state.lock().change(unique, |request| request.call = request.call.max(Some(call)));
     }
 
     /// Registers that a call's completion has run: the request is answered, or waits for its next call.
     pub fn end(&self, unique: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let request = state.change(unique, |request| request.calls -= 1);
         if request.is_some_and(|request| request.calls == 0)
             && let Some(request) = state.requests.remove(&unique)
@@ -162,23 +161,23 @@ impl Waiting {
 
     /// Whether a request that has begun should stop waiting now.
     pub fn is_over(&self, unique: u64) -> bool {
-        let request = lock(&self.state).requests.get(&unique).copied();
+        let request = self.state.lock().requests.get(&unique).copied();
         request.is_some_and(|request| request.is_over())
     }
 
     /// The number of waiting requests.
     pub fn count(&self) -> usize {
-        lock(&self.state).requests.len()
+        self.state.lock().requests.len()
     }
 
     /// Whether the sweep must check any request.
     pub fn is_watching(&self) -> bool {
-        lock(&self.state).watched > 0
+        self.state.lock().watched > 0
     }
 
     /// Records a signal. Returns the call to cancel at once, if any.
     pub fn interrupted(&self, unique: u64) -> Option<CallId> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let request = state.change(unique, |request| {
             request.interrupted.get_or_insert_with(Instant::now);
         });
@@ -199,7 +198,7 @@ impl Waiting {
     /// threads then skip.
     pub fn overdue(&self) -> Vec<CallId> {
         let watched: Vec<u64> = {
-            let state = lock(&self.state);
+            let state = self.state.lock();
             if state.watched == 0 {
                 return Vec::new();
             }
@@ -211,13 +210,13 @@ impl Waiting {
     /// Returns a request's call if it is overdue.
     fn inspect(&self, unique: u64) -> Option<CallId> {
         let request = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             let request = state.requests.get_mut(&unique).filter(|request| !request.is_inspected)?;
             request.is_inspected = true;
             *request
         };
         let is_over = request.is_over();
-        lock(&self.state).change(unique, |request| request.is_inspected = false);
+        self.state.lock().change(unique, |request| request.is_inspected = false);
         request.call.filter(|_| is_over)
     }
 }
@@ -330,7 +329,7 @@ mod tests {
         waiting.started(1, CallId(6));
         assert_eq!(waiting.overdue(), [CallId(6)]);
         waiting.end(1);
-        let state = lock(&waiting.state);
+        let state = waiting.state.lock();
         assert_eq!((state.requests.len(), state.watched), (0, 0));
     }
 
@@ -342,7 +341,7 @@ mod tests {
             waiting.started(unique, CallId(unique));
             waiting.interrupted(unique);
         }
-        lock(&waiting.state).change(1, |request| request.is_inspected = true);
+        waiting.state.lock().change(1, |request| request.is_inspected = true);
         assert_eq!(waiting.overdue(), [CallId(2)]);
     }
 
@@ -361,7 +360,7 @@ mod tests {
         assert!(!waiting.begin(1, 0, Patience::Short));
         waiting.started(1, CallId(5));
         assert!(waiting.overdue().is_empty());
-        lock(&waiting.state).change(1, |request| request.begun -= SHORT);
+        waiting.state.lock().change(1, |request| request.begun -= SHORT);
         assert_eq!(waiting.overdue(), [CallId(5)]);
         assert!(!waiting.begin(1, 0, Patience::Long), "what follows has time");
         waiting.end(1);
@@ -377,6 +376,6 @@ mod tests {
         waiting.end(1);
         waiting.started(1, CallId(6));
         waiting.started(1, CallId(5)); // the outer call's id becomes known after the inner one's
-        assert_eq!(lock(&waiting.state).requests[&1].call, Some(CallId(6)));
+        assert_eq!(waiting.state.lock().requests[&1].call, Some(CallId(6)));
     }
 }

@@ -12,7 +12,6 @@ use super::{FileSystem, Volume};
 use crate::attrs::deleted_file;
 use crate::device::{Answer, NewAttributes, Reply};
 use crate::errno;
-use crate::sync::lock;
 use bytes::Bytes;
 use holdfast_client::{Call, Expired, LostFile, Reply as Answered};
 use holdfast_types::{InodeId, Timestamp};
@@ -145,7 +144,7 @@ impl<V: Volume> FileSystem<V> {
 
     /// Saves pages that the kernel wrote back after the session ended.
     pub(super) fn came_too_late(&self, inode: InodeId, offset: u64, data: Bytes) {
-        if let Some(late) = &mut *lock(&self.late) {
+        if let Some(late) = &mut *self.late.lock() {
             late.push((inode, offset, data));
         }
     }
@@ -155,7 +154,7 @@ impl<V: Volume> FileSystem<V> {
         if self.writes_back() {
             self.launder();
         }
-        let (late, mut bytes) = (lock(&self.late).take(), 0);
+        let (late, mut bytes) = (self.late.lock().take(), 0);
         for (inode, offset, data) in late.into_iter().flatten() {
             let at = lost.iter().rposition(|file| file.inode == inode).unwrap_or_else(|| {
                 lost.push(LostFile { inode, path: None, size: 0, published: 0, pieces: Vec::new() });

@@ -7,15 +7,15 @@
 use super::log::{Log, LogError};
 use crate::device::{BUFFER_BYTES, Origin, RequestLog, THREADS, Unanswered, decode, is_answered};
 use crate::memfd::{Arena, Region, Window};
-use crate::sync::lock;
 use bytes::Bytes;
 use holdfast_client::RecoveryJournal;
 use holdfast_client::memory::{Change, Key, Kind, Memory, Value};
+use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::HashSet;
 use std::fs::File;
 use std::ops::DerefMut;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// A mount's recovery state.
 #[derive(Debug)]
@@ -77,17 +77,17 @@ impl Store {
 
     /// A copy of all live records.
     pub fn memory(&self) -> Memory {
-        lock(&self.state).memory.clone()
+        self.state.lock().memory.clone()
     }
 
     /// Writes a record of the FUSE layer.
     pub fn put<T: Serialize + ?Sized>(&self, key: Key, message: &T) {
-        lock(&self.state).change(vec![Change::Put(key, Value::of(message, Vec::new()))]);
+        self.state.lock().change(vec![Change::Put(key, Value::of(message, Vec::new()))]);
     }
 
     /// Removes a record, if it exists.
     pub fn remove(&self, key: Key) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.memory.get(key).is_some() {
             state.change(vec![Change::Remove(key)]);
         }
@@ -95,7 +95,7 @@ impl Store {
 
     /// Removes all records of a kind.
     pub fn forget_all(&self, kind: Kind) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let changes: Vec<Change> = state.memory.of(kind).map(|(key, _)| Change::Remove(*key)).collect();
         if !changes.is_empty() {
             state.change(changes);
@@ -104,7 +104,7 @@ impl Store {
 
     /// Returns the memory of dead records, if the journal has not changed since the last call.
     pub fn trim(&self) {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         if !state.broken
             && let Err(error) = state.log.trim(&state.memory)
         {
@@ -122,7 +122,7 @@ impl Store {
                 left.push(Unanswered { origin: Origin::Thread(thread), bytes: buffer[..length].to_vec() });
             }
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         for (_, value) in state.memory.of(Kind::Request).filter(|(key, _)| key.2 == 0) {
             let Ok((thread, request)) = value.read::<(usize, Bytes)>() else { continue };
             left.push(Unanswered {
@@ -171,7 +171,7 @@ impl State {
 
 impl RecoveryJournal for Store {
     fn remember(&self, changes: Vec<Change>) {
-        lock(&self.state).change(changes);
+        self.state.lock().change(changes);
     }
 }
 
@@ -182,7 +182,7 @@ impl RequestLog for Store {
 
     fn served(&self, thread: usize, request: &[u8], data: Option<Bytes>) {
         let unique = decode::header(request).map_or(0, |header| header.unique);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.again.remove(&unique);
         if !state.answered.remove(&unique) {
             let value = Value::of(&(thread, Bytes::copy_from_slice(request)), data.into_iter().collect());
@@ -191,7 +191,7 @@ impl RequestLog for Store {
     }
 
     fn answered(&self, unique: u64) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.memory.get(Key(Kind::Request, unique, 0)).is_none() || state.again.contains(&unique) {
             state.answered.insert(unique);
         }
@@ -199,14 +199,14 @@ impl RequestLog for Store {
     }
 
     fn answered_in_ring(&self, unique: u64) {
-        lock(&self.state).forget(unique);
+        self.state.lock().forget(unique);
     }
 }
 
 impl Store {
     /// Removes the records of the previous worker's requests that the kernel no longer waits for.
     pub fn are_over(&self, uniques: impl IntoIterator<Item = u64>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         uniques.into_iter().for_each(|unique| state.forget(unique));
     }
 }

@@ -10,9 +10,10 @@ use holdfast_fuse_client::fs::{Done, Volume};
 use holdfast_types::SessionId;
 use holdfast_wire::lock::Lock;
 use holdfast_wire::namespace::Attributes;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use tree::Tree;
 
@@ -83,58 +84,58 @@ impl Memory {
     }
 
     pub fn set_pace(&self, pace: Pace) {
-        self.state.lock().unwrap().pace = pace;
+        self.state.lock().pace = pace;
     }
 
     pub fn set_ttl(&self, ttl: Duration) {
-        self.state.lock().unwrap().ttl = ttl;
+        self.state.lock().ttl = ttl;
     }
 
     pub fn set_leased(&self, leased: Duration) {
-        self.state.lock().unwrap().leased = leased;
+        self.state.lock().leased = leased;
     }
 
     /// Answers the held calls.
     pub fn release(&self) {
-        let held = std::mem::take(&mut self.state.lock().unwrap().held);
+        let held = std::mem::take(&mut self.state.lock().held);
         for (call, done) in held.into_values() {
-            let result = self.state.lock().unwrap().tree.serve(call);
+            let result = self.state.lock().tree.serve(call);
             done(result);
         }
     }
 
     pub fn held(&self) -> usize {
-        self.state.lock().unwrap().held.len()
+        self.state.lock().held.len()
     }
 
     /// Takes the names of the calls made since the last take.
     pub fn take_calls(&self) -> Vec<&'static str> {
-        std::mem::take(&mut self.state.lock().unwrap().calls)
+        std::mem::take(&mut self.state.lock().calls)
     }
 
     pub fn invalidated(&self) -> Vec<u64> {
-        self.state.lock().unwrap().invalidated.clone()
+        self.state.lock().invalidated.clone()
     }
 
     /// Serves a call as another host would make it.
     pub fn elsewhere(&self, call: Call) -> Result<Reply, ClientError> {
-        self.state.lock().unwrap().tree.serve(call)
+        self.state.lock().tree.serve(call)
     }
 
     /// The number of held locks.
     pub fn locks(&self) -> usize {
-        self.state.lock().unwrap().tree.locks().count()
+        self.state.lock().tree.locks().count()
     }
 
     /// The number of open handles.
     pub fn open_handles(&self) -> usize {
-        self.state.lock().unwrap().tree.open_handles()
+        self.state.lock().tree.open_handles()
     }
 }
 
 impl Volume for Memory {
     fn call(&self, call: Call, done: Done) -> CallId {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         let id = CallId(state.next);
         state.next += 1;
         state.calls.push(name(&call));
@@ -170,7 +171,7 @@ impl Volume for Memory {
     }
 
     fn cancel(&self, id: CallId) {
-        let held = self.state.lock().unwrap().held.remove(&id);
+        let held = self.state.lock().held.remove(&id);
         if let Some((_, done)) = held {
             done(Err(ClientError::Interrupted));
         }
@@ -181,15 +182,15 @@ impl Volume for Memory {
     }
 
     fn cache_ttl(&self) -> Duration {
-        self.state.lock().unwrap().ttl
+        self.state.lock().ttl
     }
 
     fn leased_for(&self, _: &Attributes) -> Duration {
-        self.state.lock().unwrap().leased
+        self.state.lock().leased
     }
 
     fn invalidated(&self, event: u64) {
-        self.state.lock().unwrap().invalidated.push(event);
+        self.state.lock().invalidated.push(event);
     }
 }
 

@@ -20,10 +20,11 @@ use holdfast_wire::metadata::{MetadataError, Request};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use kube::api::PostParams;
 use kube::{Api, Client, ResourceExt};
+use parking_lot::Mutex;
 use std::fmt::Display;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 const CLUSTER_FILE: &str = "cluster.toml";
@@ -60,7 +61,7 @@ struct Waiting(Mutex<String>);
 impl Waiting {
     fn set(&self, reason: impl Display) {
         let reason = reason.to_string();
-        if std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), reason.clone()) != reason {
+        if std::mem::replace(&mut *self.0.lock(), reason.clone()) != reason {
             tracing::info!(reason, "this node has no credential yet");
         }
     }
@@ -72,7 +73,7 @@ impl Health for Waiting {
     }
 
     fn ready(&self) -> Result<(), String> {
-        Err(format!("this node has no credential yet: {}", self.0.lock().unwrap_or_else(PoisonError::into_inner)))
+        Err(format!("this node has no credential yet: {}", self.0.lock()))
     }
 }
 

@@ -7,7 +7,8 @@ use holdfast_metadata_core::{fsck, invariants};
 use holdfast_store::Table;
 use holdfast_types::{FileName, InodeId, ShardId, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, TableCheck};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A check is abandoned if it is not polled for this long.
@@ -34,10 +35,6 @@ pub struct Checks {
     last: Arc<Mutex<Option<Arc<Mutex<Shared>>>>>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Checks {
     /// Creates the checker for these tables.
     pub fn new(tables: [Arc<dyn Table>; 2]) -> Self {
@@ -46,10 +43,10 @@ impl Checks {
 
     /// Starts a check.
     pub fn begin(&self) -> AdminAnswer {
-        let mut last = lock(&self.last);
+        let mut last = self.last.lock();
         let mut number = 1;
         if let Some(shared) = &*last {
-            let shared = lock(shared);
+            let shared = shared.lock();
             if !shared.progress.done && shared.asked.elapsed() < ASKED_WITHIN {
                 return AdminAnswer::Refused("another check is running on this server; wait until it finishes".into());
             }
@@ -85,9 +82,9 @@ impl Checks {
 
     /// Returns a check's progress.
     pub fn poll(&self, check: u64) -> AdminAnswer {
-        match &*lock(&self.last) {
-            Some(shared) if lock(shared).progress.check == check => {
-                let mut shared = lock(shared);
+        match &*self.last.lock() {
+            Some(shared) if shared.lock().progress.check == check => {
+                let mut shared = shared.lock();
                 shared.asked = Instant::now();
                 AdminAnswer::Check(shared.progress.clone())
             }
@@ -103,14 +100,14 @@ struct Watcher<'a>(&'a Mutex<Shared>);
 
 impl fsck::Watch for Watcher<'_> {
     fn looked_at(&mut self, inodes: u64, entries: u64) -> bool {
-        let mut shared = lock(self.0);
+        let mut shared = self.0.lock();
         shared.progress.inodes.0 += inodes;
         shared.progress.entries += entries;
         shared.asked.elapsed() < ASKED_WITHIN
     }
 
     fn found(&mut self, what: String) {
-        let progress = &mut lock(self.0).progress;
+        let progress = &mut self.0.lock().progress;
         progress.findings_total += 1;
         if progress.findings.len() < FINDINGS_MAX {
             progress.findings.push(what);
@@ -123,10 +120,10 @@ fn run(tables: &[Arc<dyn Table>; 2], shared: &Mutex<Shared>) {
     let mut watcher = Watcher(shared);
     let result = invariants::check(ShardId::CLUSTER, &*cluster).and_then(|found| {
         found.into_iter().for_each(|what| fsck::Watch::found(&mut watcher, format!("cluster: {what}")));
-        lock(shared).progress.inodes.1 = fsck::inodes_expected(&*volumes)?;
+        shared.lock().progress.inodes.1 = fsck::inodes_expected(&*volumes)?;
         fsck::check_volumes(&*volumes, &mut watcher)
     });
-    let mut shared = lock(shared);
+    let mut shared = shared.lock();
     shared.progress.failed = match result {
         Ok(true) => None,
         Ok(false) => Some("the check was abandoned: its client stopped polling".into()),

@@ -9,8 +9,9 @@ use holdfast_telemetry::metrics::{Collector, DescriptorEncoder, MetricType, Regi
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::health::{Finding, State, VolumeUse};
 use holdfast_wire::scheduler::{StandbyStatus, TaskStatus};
+use parking_lot::Mutex;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use strum::VariantArray;
 
 /// The most volumes that get series, by ascending id. Each has up to five.
@@ -41,13 +42,13 @@ impl ClusterMetrics {
 
     /// Replaces the leader's assessment and this server's own findings.
     pub fn set(&self, overview: Option<Arc<Overview>>, own: Vec<Finding>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Known { overview, own };
+        *self.0.lock() = Known { overview, own };
     }
 }
 
 impl Collector for ClusterMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let Known { overview, own } = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let Known { overview, own } = self.0.lock().clone();
         let all = match overview.as_deref() {
             Some(Overview { seen, findings }) => {
                 let state = State::of(findings);

@@ -14,8 +14,9 @@ use holdfast_wire::health::{Finding, Severity};
 use holdfast_wire::metadata::{MetadataError, Request};
 use holdfast_wire::namespace::{Mutation, Query};
 use holdfast_wire::traffic::{Tally, Traffic};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use strum::VariantNames;
 
@@ -261,7 +262,7 @@ impl Metrics {
         }
         self.halted.set(i64::from(status.halted.is_some()));
         self.heard_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
-        *self.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+        *self.status.lock() = Some(status);
     }
 
     /// Records the cluster's health as its leader sees it, and what this server finds itself.
@@ -329,7 +330,7 @@ impl holdfast_telemetry::http::Health for Metrics {
     }
 
     fn ready(&self) -> Result<(), String> {
-        let status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
+        let status = self.status.lock();
         let status = status.as_ref().ok_or("starting")?;
         if let Some(reason) = &status.halted {
             return Err(format!("halted: {reason}; replace this server"));

@@ -7,8 +7,8 @@ use holdfast_types::SessionId;
 use holdfast_wire::build::Build;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::upgrade::MountBuild;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A session that has not renewed here for this long may be forgotten. Many times the interval between renewals.
@@ -31,7 +31,7 @@ struct Seen {
 
 impl Mounts {
     fn sessions(&self) -> MutexGuard<'_, BTreeMap<SessionId, Seen>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// A session has attached or renewed over a connection.

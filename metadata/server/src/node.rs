@@ -32,10 +32,11 @@ use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::referral::Referral;
 use holdfast_wire::{codec, compat};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::SystemTime;
 use tokio::sync::watch;
 
@@ -250,11 +251,11 @@ impl Node {
     }
 
     fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inbox.lock()
     }
 
     fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machine.lock()
     }
 
     /// Submits the ticks that no arrival has brought in time. Runs until it is aborted.

@@ -17,8 +17,9 @@ use holdfast_store::{KeyRange, Table, View};
 use holdfast_types::{LogIndex, ShardId};
 use holdfast_wire::admin::{AdminAnswer, HeldTable};
 use holdfast_wire::peer::SNAPSHOT_PART_BYTES_MAX;
+use parking_lot::{Mutex, MutexGuard};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Snapshots are released after this long without a request.
@@ -46,7 +47,7 @@ impl Snapshots {
     }
 
     fn held(&self) -> MutexGuard<'_, (u64, Option<Held>)> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 
     /// Takes a snapshot of shard 1. Must be called within a tokio runtime, which releases it if it stays idle.

@@ -15,9 +15,10 @@ use crate::pace::{Pace, Turn};
 use crate::scrub::{Budgets, Due, ScrubTurn};
 use crate::slice::{Slice, Slices};
 use holdfast_types::{GroupId, Instant, NodeId};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 #[derive(Debug, Default)]
 struct State {
@@ -98,7 +99,7 @@ impl SharedLimits {
         match &mut self.node {
             Node::Own(state) => call(state),
             Node::Shared(shared) => {
-                let mut state = shared.state.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut state = shared.state.lock();
                 state.pace.open_requests = shared.open_requests.load(Ordering::Relaxed);
                 let result = call(&mut state);
                 shared.is_at_work.store(state.pace.is_at_work(), Ordering::Relaxed);
@@ -191,7 +192,7 @@ impl SharedLimits {
     pub(crate) fn most_under_way(&self) -> usize {
         match &self.node {
             Node::Own(state) => state.pace.most_under_way(),
-            Node::Shared(shared) => shared.state.lock().expect("no slice has panicked").pace.most_under_way(),
+            Node::Shared(shared) => shared.state.lock().pace.most_under_way(),
         }
     }
 

@@ -5,7 +5,8 @@ use crate::control::Control;
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::credential::{AuditReport, Caller};
 use holdfast_wire::refusals::Refusals;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 
 /// The reason in the event of a refused chunk request.
 pub(crate) const CHUNK_REFUSED: &str = "permission denied: a chunk request needs a session of its sender's credential, \
@@ -23,7 +24,7 @@ impl Audit {
     }
 
     fn refusals(&self) -> MutexGuard<'_, Refusals> {
-        self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.refusals.lock()
     }
 
     /// Reports a refusal, unless the caller has had too many.

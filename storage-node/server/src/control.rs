@@ -12,9 +12,10 @@ use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::referral::Referral;
 use holdfast_wire::{codec, compat};
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 /// Pause after a server that is not the leader and knows none, or cannot be reached.
@@ -56,7 +57,7 @@ impl Control {
 
     /// Replaces the server list. Servers that are already known keep their current address.
     pub fn learn(&self, found: &BTreeMap<ServerId, String>) {
-        let mut servers = self.servers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut servers = self.servers.write();
         let same = servers.len() == found.len() && servers.iter().all(|(id, _)| found.contains_key(id));
         if found.is_empty() {
             return;
@@ -84,7 +85,7 @@ impl Control {
 
     /// Adds a server that a follower has named as the leader. The next map replaces the whole list.
     fn follow(&self, Referral { leader, address }: &Referral) {
-        let mut servers = self.servers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut servers = self.servers.write();
         if servers.iter().any(|(id, _)| id == leader) {
             return;
         }
@@ -99,7 +100,7 @@ impl Control {
     }
 
     fn known(&self) -> Vec<Known> {
-        self.servers.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.servers.read().clone()
     }
 
     /// The connections to the metadata servers.

@@ -5,8 +5,8 @@
 use crate::chunk_store::{BlockKey, Reader};
 use crate::kept;
 use holdfast_journal::Disk;
+use parking_lot::{Mutex, MutexGuard};
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The dot keeps it out of the disk's own list of files.
 const NAME: &str = ".damaged";
@@ -31,7 +31,7 @@ impl<D: Disk> DamageFile<D> {
     }
 
     fn saved(&self) -> MutexGuard<'_, Vec<BlockKey>> {
-        self.saved.lock().unwrap_or_else(PoisonError::into_inner)
+        self.saved.lock()
     }
 
     /// Whether a flush would write anything.

@@ -17,7 +17,7 @@ use crate::chunk_store::{CheckpointJob, ChunkStore, DamageTotals, PunchJob, Read
 use crate::clock::now;
 use crate::medium::Medium;
 use crate::metrics::{Metrics, add};
-use crate::status::{Vitals, lock};
+use crate::status::Vitals;
 use holdfast_storage_core::Input;
 use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
@@ -283,7 +283,7 @@ impl Writer {
                 span.during(begun..begun + took).number("holdfast.disk", id.0.into());
                 span.number("holdfast.batch.changes", ops.len() as u64).number("holdfast.batch.bytes", bytes as u64);
             }
-            lock(&vitals.writes).add_sized(now(), took, bytes);
+            vitals.writes.lock().add_sized(now(), took, bytes);
             let failures = results.iter().filter(|result| result.is_err()).count();
             add(&metrics.counters.batches, 1);
             add(&metrics.counters.changes, (ops.len() - failures) as u64);
@@ -357,9 +357,9 @@ impl Writer {
 
     /// Measures an idle disk that was slow when last used.
     fn probe(&mut self) {
-        let write = lock(&self.vitals.writes).wants_probe(now());
+        let write = self.vitals.writes.lock().wants_probe(now());
         let read = {
-            let reads = lock(&self.vitals.reads);
+            let reads = self.vitals.reads.lock();
             // A read in flight is measurement enough. If it hangs, a probe would hang this thread too.
             reads.under_way.is_empty() && reads.gauge.wants_probe(now())
         };
@@ -371,12 +371,12 @@ impl Writer {
         let begun = std::time::Instant::now();
         let wrote = if write { self.store.probe_write() } else { Ok(false) };
         if wrote == Ok(true) {
-            lock(&self.vitals.writes).add(now(), begun.elapsed());
+            self.vitals.writes.lock().add(now(), begun.elapsed());
         }
         let begun = std::time::Instant::now();
         let found = wrote.and_then(|_| if read { self.store.probe_read() } else { Ok(false) });
         if found == Ok(true) {
-            lock(&self.vitals.reads).gauge.add(now(), begun.elapsed());
+            self.vitals.reads.lock().gauge.add(now(), begun.elapsed());
         }
         self.vitals.busy_since.store(0, Ordering::Relaxed);
         if found.is_err() {

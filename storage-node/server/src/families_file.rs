@@ -12,9 +12,10 @@ use holdfast_types::MapVersion;
 use holdfast_wire::family::Family;
 use holdfast_wire::inventory::KnownFamilies;
 use holdfast_wire::map::MapUpdate;
+use parking_lot::{Mutex, MutexGuard};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -60,7 +61,7 @@ impl FamiliesFile {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The families that were last read or taken.
@@ -86,7 +87,7 @@ impl FamiliesFile {
     }
 
     fn write(&self, copy: &FileCopy) {
-        let _writing = copy.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = copy.writing.lock();
         copy.is_queued.store(false, Ordering::Release);
         let known = self.newest();
         match kept::replace(&copy.directory, NAME, &kept::seal(MAGIC, &known)) {

@@ -16,8 +16,9 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{DiskDamage, DiskReports};
 use holdfast_wire::metadata::{DiskState, Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::reach::PathTimes;
+use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, watch};
 
@@ -76,7 +77,7 @@ pub(crate) enum Contact {
 
 impl Beat {
     fn round_trip(&self) -> MutexGuard<'_, Gauge> {
-        self.round_trip.lock().unwrap_or_else(PoisonError::into_inner)
+        self.round_trip.lock()
     }
 
     fn message(&self) -> Heartbeat {
@@ -162,7 +163,7 @@ impl Beat {
                 self.metrics.leader_heard();
                 let now = now();
                 self.round_trip().add(now, now.since(sent_at));
-                *self.failing.lock().unwrap_or_else(PoisonError::into_inner) = Failing::default();
+                *self.failing.lock() = Failing::default();
                 self.contact.send_if_modified(|contact| std::mem::replace(contact, Contact::Heard) != Contact::Heard);
                 if let Ok(Some(watermark)) = extensions.get() {
                     self.watermark_file.take(watermark);
@@ -182,7 +183,7 @@ impl Beat {
     }
 
     fn failed(&self, error: MetadataError) {
-        let mut failing = self.failing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failing = self.failing.lock();
         let Failing { since, logged, refused_since } = &mut *failing;
         let since = since.get_or_insert_with(Instant::now);
         let is_refusal = matches!(error, MetadataError::Invalid { .. });

@@ -20,7 +20,8 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, DamagedChunk};
 use holdfast_wire::codec;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::permission::DENIED;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use parking_lot::Mutex;
+use std::sync::{Arc, OnceLock, Weak};
 
 /// The most chunks listed in one answer.
 const CHUNKS_MAX: u32 = 1000;
@@ -102,7 +103,7 @@ impl Inspector {
             _ => {
                 let inspector = Arc::clone(self);
                 self.runtime.spawn_blocking(move || {
-                    let _turn = inspector.turn.lock().unwrap_or_else(PoisonError::into_inner);
+                    let _turn = inspector.turn.lock();
                     if !respond.cancelled() {
                         send(&inspector.answer(&request), respond);
                     }

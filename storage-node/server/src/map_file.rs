@@ -11,8 +11,9 @@
 use crate::kept;
 use holdfast_types::{MapVersion, prng};
 use holdfast_wire::map::ClusterMap;
+use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -57,7 +58,7 @@ impl MapFile {
     /// Queues a map for writing if its relevant parts have changed.
     pub fn take(&self, map: &ClusterMap) {
         let sum = sum(map);
-        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.pending.lock();
         if map.version != MapVersion(0) && pending.sum != sum {
             *pending = Pending { sum, map: Some(Arc::new(map.clone())), left: None };
             self.news.notify_one();
@@ -82,8 +83,8 @@ impl MapFile {
 
     /// Writes the queued map. Returns whether nothing is left to retry.
     pub fn write_pending(&self) -> bool {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-        let pending = || self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock();
+        let pending = || self.pending.lock();
         let (map, left) = {
             let mut pending = pending();
             (pending.map.take(), pending.left.take())

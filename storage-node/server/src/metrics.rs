@@ -9,9 +9,10 @@ use holdfast_telemetry::slow::SlowLog;
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::group::ScrubResult;
 use holdfast_wire::traffic::{Tally, Traffic};
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 use strum::VariantNames;
 
@@ -177,16 +178,16 @@ impl Metrics {
 
     /// Publishes the status of the assembled node to the health checks.
     pub(crate) fn stands(&self, shared_status: Arc<SharedStatus>) {
-        *self.shared_status.write().unwrap_or_else(PoisonError::into_inner) = Some(shared_status);
+        *self.shared_status.write() = Some(shared_status);
     }
 
     fn shared_status(&self) -> Option<Arc<SharedStatus>> {
-        self.shared_status.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared_status.read().clone()
     }
 
     /// The node's disks are closed before they are reopened.
     pub(crate) fn disks_closed(&self) {
-        *self.shared_status.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.shared_status.write() = None;
         for gauge in self.disks.values() {
             gauge.set(0);
         }

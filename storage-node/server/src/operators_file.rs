@@ -6,8 +6,9 @@
 use crate::kept;
 use holdfast_wire::codec;
 use holdfast_wire::credential::Operators;
+use parking_lot::Mutex;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The dot keeps it out of the disk's own list of files.
 const NAME: &str = ".operators";
@@ -29,12 +30,12 @@ impl OperatorsFile {
 
     /// The list that was last read or taken.
     pub fn newest(&self) -> Operators {
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.newest.lock().clone()
     }
 
     /// Starts to write the list, if it has changed.
     pub fn take(self: &Arc<Self>, operators: &Operators, runtime: &tokio::runtime::Handle) {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         if *newest != *operators {
             newest.clone_from(operators);
             let file = Arc::clone(self);
@@ -43,7 +44,7 @@ impl OperatorsFile {
     }
 
     fn write(&self) {
-        let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = self.writing.lock();
         let content = codec::encode(&self.newest());
         for directory in &self.directories {
             if let Err(error) = kept::replace(directory, NAME, &content) {

@@ -16,15 +16,15 @@
 use crate::clock::now;
 use crate::inlet::Inlet;
 use crate::shell::{Shell, say_catching_up};
-use crate::status::lock;
 use holdfast_rpc::{Cork, TraceContext};
 use holdfast_storage_core::{Effect, Input, Route, Slices, StorageCore, combine};
 use holdfast_wire::admin::{GroupScrub, HeldByNode};
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
+use parking_lot::Mutex;
 use std::cell::Cell;
 use std::collections::VecDeque;
-use std::sync::{Mutex, Weak};
+use std::sync::Weak;
 use tokio::sync::watch;
 
 /// Approximate limit on the inputs of one slice that one caller handles. They take less time than a sync.
@@ -100,12 +100,12 @@ impl Drop for Work<'_> {
 impl Slice {
     /// Queues inputs without running them.
     fn push(&self, inputs: impl IntoIterator<Item = Queued>) {
-        lock(&self.inbox).extend(inputs);
+        self.inbox.lock().extend(inputs);
     }
 
     /// Queues inputs. Returns whether the caller has become the worker.
     fn claim(&self, inputs: impl IntoIterator<Item = Queued>) -> bool {
-        let mut inbox = lock(&self.inbox);
+        let mut inbox = self.inbox.lock();
         inbox.extend(inputs);
         let is_claimed = !inbox.closed && !inbox.busy && !inbox.inputs.is_empty();
         inbox.busy |= is_claimed;
@@ -167,7 +167,7 @@ impl Owner {
                 }
                 Route::All => {
                     let copies = vec![queued; self.slices.len()];
-                    let _order = lock(&self.broadcast);
+                    let _order = self.broadcast.lock();
                     self.slices.iter().zip(copies).for_each(|(slice, copy)| slice.push([copy]));
                     touched = u32::MAX;
                 }
@@ -198,11 +198,11 @@ impl Owner {
         let _cork = Cork::insert();
         let mut work = Work::begin(self);
         let slice = &self.slices[index];
-        let mut machine = lock(&slice.machine);
+        let mut machine = slice.machine.lock();
         let (mut batch, mut done) = (VecDeque::new(), 0);
         loop {
             {
-                let mut inbox = lock(&slice.inbox);
+                let mut inbox = slice.inbox.lock();
                 std::mem::swap(&mut batch, &mut inbox.inputs);
                 if batch.is_empty() {
                     inbox.busy = false;
@@ -231,12 +231,12 @@ impl Owner {
     /// Looks at the first slice's core between two inputs, for what follows from the map alone. Its map is at least as
     /// new as the one that the node has acknowledged.
     pub fn look<T>(&self, at: impl FnOnce(&StorageCore) -> T) -> T {
-        at(&lock(&self.slices[0].machine).core)
+        at(&self.slices[0].machine.lock().core)
     }
 
     /// Looks at each core in turn.
     fn look_at_all<T>(&self, at: impl Fn(&StorageCore) -> T) -> Vec<T> {
-        self.slices.iter().map(|slice| at(&lock(&slice.machine).core)).collect()
+        self.slices.iter().map(|slice| at(&slice.machine.lock().core)).collect()
     }
 
     /// The node's evidence, for a heartbeat.
@@ -270,13 +270,13 @@ impl Owner {
     }
 
     fn close_inboxes(&self) {
-        self.slices.iter().for_each(|slice| lock(&slice.inbox).closed = true);
+        self.slices.iter().for_each(|slice| slice.inbox.lock().closed = true);
     }
 
     /// Stops accepting inputs and releases the shells' resources, so that the node can shut down.
     pub fn close(&self) {
         self.close_inboxes();
-        self.slices.iter().for_each(|slice| lock(&slice.machine).shell.close());
+        self.slices.iter().for_each(|slice| slice.machine.lock().shell.close());
     }
 }
 

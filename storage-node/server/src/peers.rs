@@ -14,9 +14,10 @@ use holdfast_wire::codec;
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::map::ClusterMap;
+use parking_lot::{RwLock, RwLockWriteGuard};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// The most bytes queued for one node. Each group bounds what it sends; this bounds the sum over all groups.
@@ -85,7 +86,7 @@ impl Peers {
     }
 
     fn table(&self) -> RwLockWriteGuard<'_, Table> {
-        self.table.write().unwrap_or_else(PoisonError::into_inner)
+        self.table.write()
     }
 
     /// Updates the node addresses from the map, and abandons streams to outdated ones.
@@ -108,7 +109,7 @@ impl Peers {
     /// Queues a message for a node. The first message for a node starts connecting to it. Messages are dropped while
     /// the connection is down.
     pub fn send(&self, to: NodeId, message: &GroupMessage, payload: bytes::Bytes, header: TraceContext) {
-        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.read();
         let Some(stream) = table.streams.get(&to) else {
             drop(table);
             return self.open(to);

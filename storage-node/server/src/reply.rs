@@ -7,7 +7,8 @@ use holdfast_rpc::{Delay, Link, Responder};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::codec;
 use holdfast_wire::envelope::EnvelopeAnswer;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 
 /// Answers one request.
 pub(crate) enum Reply {
@@ -69,7 +70,7 @@ impl Reply {
 
 impl Collector {
     fn state(&self) -> MutexGuard<'_, Collected> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Records an answer. With the last one, returns the response and where it goes.

@@ -3,9 +3,9 @@
 use crate::reply::Reply;
 use holdfast_rpc::Link;
 use holdfast_types::SessionId;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 /// Where an answer goes, when the request arrived, and the session if this was its first request on the connection.
@@ -22,11 +22,11 @@ pub(crate) struct Requests {
 
 impl Requests {
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, Waiting>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     fn links(&self) -> MutexGuard<'_, BTreeMap<SessionId, Vec<Link>>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+        self.links.lock()
     }
 
     /// Registers a request, and returns its id.

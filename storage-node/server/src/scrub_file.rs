@@ -8,11 +8,11 @@ use crate::kept;
 use holdfast_storage_core::Scrubbed;
 use holdfast_types::{DiskId, GroupId};
 use holdfast_wire::group::ScrubResult;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The dot keeps it out of the disk's own list of files.
@@ -62,7 +62,7 @@ impl ScrubFile {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// The stored records, for starting the core.

@@ -10,7 +10,7 @@ use crate::operators_file::OperatorsFile;
 use crate::peers::Peers;
 use crate::requests::Requests;
 use crate::scrub_file::ScrubFile;
-use crate::status::{SharedStatus, lock};
+use crate::status::SharedStatus;
 use crate::timings::{Answered, RequestTimings};
 use holdfast_storage_core::combine::Acknowledgements;
 use holdfast_storage_core::local::LocalError;
@@ -21,9 +21,10 @@ use holdfast_wire::credential::Operators;
 use holdfast_wire::group::ScrubResult;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Deadline of a request from the core to the leader. The core retries.
@@ -65,7 +66,7 @@ impl Shell {
 
     /// Publishes the core's new map, unless another slice was first.
     pub fn map_changed(&mut self, map: &ClusterMap, operators: &Operators) {
-        let _publishing = lock(&self.publishing);
+        let _publishing = self.publishing.lock();
         if map.version <= self.map_version() {
             return;
         }
@@ -103,7 +104,7 @@ impl Shell {
                 fetch_map(&self.control, &self.shared_status, Weak::clone(&self.owner), &self.fetching, &self.runtime)
             }
             Effect::Acknowledged(version) => {
-                if let Some(version) = lock(&self.acknowledgements).note(self.slice, version) {
+                if let Some(version) = self.acknowledgements.lock().note(self.slice, version) {
                     self.shared_status.acknowledged.fetch_max(version.0, Ordering::Relaxed);
                     self.shared_status.news.notify_one();
                 }

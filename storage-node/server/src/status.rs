@@ -5,9 +5,10 @@ use crate::failure::Failure;
 use crate::families_file::FamiliesFile;
 use holdfast_storage_core::latency::{Gauge, micros};
 use holdfast_types::{DiskId, GroupId, Incarnation, Instant};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -95,10 +96,6 @@ impl Reads {
     }
 }
 
-pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Vitals {
     /// The status of a disk that did not open.
     pub fn failed() -> Self {
@@ -108,8 +105,8 @@ impl Vitals {
     /// Recent read and write latency in microseconds, for heartbeats.
     pub fn speed(&self) -> (Option<u32>, Option<u32>) {
         let (now, oldest) = (now(), self.oldest());
-        let reads = lock(&self.reads).reading(now);
-        (reads.map(micros), lock(&self.writes).reading(now, oldest).map(micros))
+        let reads = self.reads.lock().reading(now);
+        (reads.map(micros), self.writes.lock().reading(now, oldest).map(micros))
     }
 
     /// Age of the oldest unfinished change. Reads do not count: a hung read demotes a primary, but evicts no replica.

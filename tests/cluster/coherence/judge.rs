@@ -3,8 +3,8 @@
 
 use holdfast_sim::check::{Model, Verdict, linearizable_by_key};
 use holdfast_sim::{CallId, History, WorldTime};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 /// Independent objects, each checked separately.
@@ -107,7 +107,7 @@ impl Record {
     }
 
     fn history(&self) -> MutexGuard<'_, History<(Object, Asked), Answer>> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock()
     }
 
     fn now(&self) -> WorldTime {
@@ -128,7 +128,7 @@ impl Record {
     /// # Errors
     /// Describes the calls that have no valid order.
     pub(super) fn judge(self) -> Result<(), String> {
-        let history = self.history.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let history = self.history.into_inner();
         match linearizable_by_key(&Disk, &history, |(object, _)| *object) {
             Verdict::Linearizable => Ok(()),
             Verdict::Violation(text) => Err(text),

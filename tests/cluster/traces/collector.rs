@@ -5,11 +5,12 @@ use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest
 use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
+use parking_lot::Mutex;
 use prost::Message;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
@@ -40,7 +41,7 @@ impl Store {
             let attributes = process.resource.unwrap_or_default().attributes;
             let service = text(&attributes, "service.name").unwrap_or_default();
             let spans = process.scope_spans.into_iter().flat_map(|scope| scope.spans);
-            self.0.lock().expect("whole").extend(spans.map(|span| Received { service: service.into(), span }));
+            self.0.lock().extend(spans.map(|span| Received { service: service.into(), span }));
         }
     }
 
@@ -130,6 +131,6 @@ impl Collector {
     }
 
     pub fn spans(&self) -> Vec<Received> {
-        self.store.0.lock().expect("whole").clone()
+        self.store.0.lock().clone()
     }
 }

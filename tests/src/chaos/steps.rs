@@ -6,12 +6,13 @@
 //! * The data is bounded, so a run can last indefinitely: the growing file is truncated periodically, old files are
 //!   removed, and one file stays unchanged throughout.
 
+use parking_lot::Mutex;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use holdfast_types::limits::CHUNK_BYTES;
@@ -143,12 +144,12 @@ impl Truth {
 
     /// Records a violation.
     pub(super) fn say(&self, text: String) {
-        self.wrong.lock().unwrap_or_else(PoisonError::into_inner).push(text);
+        self.wrong.lock().push(text);
     }
 
     /// All violations so far.
     pub(super) fn wrong(&self) -> Vec<String> {
-        self.wrong.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.wrong.lock().clone()
     }
 
     /// The number of the growing file's first write, and how many writes it holds.

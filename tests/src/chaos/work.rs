@@ -2,11 +2,12 @@
 //! sees against what was acknowledged before it looked (`steps.rs`). A call may fail only where the plan allows: during
 //! a power cut, or for lack of space.
 
+use parking_lot::Mutex;
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -92,7 +93,7 @@ impl Work {
                 let went = power != seen(&truth.power);
                 match result {
                     Ok(()) => {
-                        lock(&gaps).on_step(Instant::now());
+                        gaps.lock().on_step(Instant::now());
                         counter.fetch_add(1, Ordering::SeqCst);
                         std::thread::sleep(pause);
                     }
@@ -120,12 +121,12 @@ impl Work {
 
     /// Measures the stalls from now on.
     pub(super) fn forget_stalls(&self) {
-        self.workers.iter().for_each(|worker| *lock(&worker.stall) = Stall::since(Instant::now()));
+        self.workers.iter().for_each(|worker| *worker.stall.lock() = Stall::since(Instant::now()));
     }
 
     /// Each worker's stall since then.
     pub(super) fn stalls(&self) -> Vec<(&'static str, Duration)> {
-        self.workers.iter().map(|worker| (worker.name, lock(&worker.stall).until(Instant::now()))).collect()
+        self.workers.iter().map(|worker| (worker.name, worker.stall.lock().until(Instant::now()))).collect()
     }
 
     /// Sets whether steps may be refused for lack of space.
@@ -183,10 +184,6 @@ impl Work {
         }
         Done { truth: self.truth, steps }
     }
-}
-
-fn lock(stall: &Mutex<Stall>) -> MutexGuard<'_, Stall> {
-    stall.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Done {

@@ -9,9 +9,10 @@ use super::traffic::History;
 use crate::admin::common::ask_map;
 use crate::admin::{deleted, holders, sessions, status, volume};
 use holdfast_client::{Cluster, ClusterFile};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The paths whose holders are cached. Each open page shows one.
 const PATHS_MAX: usize = 16;
@@ -82,7 +83,7 @@ fn brief(mut report: status::Report) -> anyhow::Result<serde_json::Value> {
 
 impl Feeds {
     fn of_path(&self, query: &str) -> Arc<Feed> {
-        let mut feeds = self.holders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut feeds = self.holders.lock();
         if let Some((_, feed)) = feeds.iter().find(|(known, _)| known == query) {
             return Arc::clone(feed);
         }

@@ -6,8 +6,9 @@
 
 use crate::error::format_chain;
 use anyhow::Result;
+use parking_lot::Mutex;
 use serde::Serialize;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -55,20 +56,20 @@ impl Feed {
     /// Runs `query` unless another one is recent or still runs, and returns [`Reading::json`].
     pub async fn read<T: Serialize>(&self, query: impl Future<Output = Result<T>> + Send + 'static) -> String {
         let (started, mut running) = {
-            let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut latest = self.latest.lock();
             latest.take_if(|(started, running)| started.elapsed() >= FRESH && running.has_changed().is_err());
             latest.get_or_insert_with(|| (Instant::now(), self.start(query))).clone()
         };
         // Either way the reading says how old it is.
         let _ = tokio::time::timeout_at(started + PATIENCE, running.changed()).await;
-        self.reading.lock().unwrap_or_else(PoisonError::into_inner).json()
+        self.reading.lock().json()
     }
 
     fn start<T: Serialize>(&self, query: impl Future<Output = Result<T>> + Send + 'static) -> watch::Receiver<()> {
         let (reading, (ended, running)) = (Arc::clone(&self.reading), watch::channel(()));
         tokio::spawn(async move {
             let new = Reading::of(query.await);
-            let mut reading = reading.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut reading = reading.lock();
             *reading = Reading { value: new.value.or_else(|| reading.value.take()), error: new.error };
             drop(ended);
         });

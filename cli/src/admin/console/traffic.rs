@@ -8,9 +8,10 @@ use holdfast_client::{Cluster, Member};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::level::Level;
 use holdfast_wire::traffic::{Tally, Traffic};
+use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -65,7 +66,7 @@ pub struct Window {
 impl History {
     /// The samples of the last `seconds`.
     pub fn window(&self, seconds: u32) -> Window {
-        let (now_ms, samples) = (now_ms(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now_ms, samples) = (now_ms(), self.0.lock());
         let recent = samples.iter().filter(|sample| sample.at_ms + u64::from(seconds) * 1000 >= now_ms);
         Window { now_ms, interval_ms: INTERVAL.as_millis() as u64, samples: recent.cloned().collect() }
     }
@@ -89,7 +90,7 @@ impl History {
             let now = ask_all(cluster, &members, &before).await;
             let sample = Sample { at_ms: now_ms(), ..Sample::between(&before, &now, members.len()) };
             before = now;
-            let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut samples = self.0.lock();
             if samples.len() == SAMPLES_MAX {
                 samples.pop_front();
             }

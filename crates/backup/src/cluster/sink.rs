@@ -10,9 +10,9 @@ use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::acl;
 use holdfast_wire::namespace::{NamespaceError, NewNode, RenameMode, SetAttributes, SetTime, XattrMode};
 use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub struct VolumeSink {
     client: Client,
@@ -26,7 +26,7 @@ impl VolumeSink {
     }
 
     fn handles(&self) -> MutexGuard<'_, HashMap<InodeId, HandleId>> {
-        self.handles.lock().unwrap_or_else(PoisonError::into_inner)
+        self.handles.lock()
     }
 }
 

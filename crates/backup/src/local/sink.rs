@@ -14,6 +14,7 @@ use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::acl;
 use holdfast_wire::namespace::NewNode;
 use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, RenameFlags, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
 use std::collections::HashMap;
@@ -23,8 +24,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const ROOT: InodeId = InodeId(0);
 const COPY: &str = "copy";
@@ -122,7 +123,7 @@ struct DirectorySink {
 
 impl DirectorySink {
     fn inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<Made>>> {
-        self.inodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inodes.lock()
     }
 
     fn add(&self, made: Made) -> InodeId {

@@ -1,10 +1,10 @@
 //! Values that are appended, and read by their position.
 
 use super::space::Space;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const LENGTH_BYTES: u64 = 4;
 
@@ -22,7 +22,7 @@ impl<T> Default for Log<T> {
 
 impl<T: Serialize + DeserializeOwned> Log<T> {
     fn lock(&self) -> MutexGuard<'_, (Space, u64)> {
-        self.space.lock().unwrap_or_else(PoisonError::into_inner)
+        self.space.lock()
     }
 
     /// The position of the next value. The first has 0.

@@ -9,7 +9,7 @@ use super::space::Space;
 use crate::format::{Id, random};
 use holdfast_types::InodeId;
 use holdfast_types::prng::mix;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 const SLOTS_MIN: u64 = 64;
 const SLOT_BYTES_MAX: usize = 1 + 32 + 8;
@@ -73,7 +73,7 @@ impl<const K: usize> Table<K> {
 
 impl<const K: usize> Map<K> {
     fn lock(&self) -> MutexGuard<'_, Table<K>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn get(&self, key: &[u8; K]) -> Option<u64> {

@@ -7,8 +7,9 @@ use crate::format::{CONFIGS, seeded};
 use crate::{ABANDON_AFTER, Backup, BackupId, Error, Keep, Live, Origin, Result, VolumeKey};
 use holdfast_types::prng::Prng;
 use holdfast_types::{ClusterId, VolumeId};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 const NAME: &str = "db";
@@ -40,14 +41,14 @@ fn promise(promised: &mut BTreeMap<VolumeKey, VolumeId>, origin: &Origin) {
 /// Restores a backup, and checks it against its snapshot.
 async fn restore(process: &Process, known: &Mutex<Known>, id: BackupId) -> Result<Backup> {
     let (volume, restored) = process.restore(id, false).await?;
-    let snapshot = &known.lock().unwrap().snapshots[restored.backup.origin.snapshot.0 as usize];
+    let snapshot = &known.lock().snapshots[restored.backup.origin.snapshot.0 as usize];
     assert!(volume.contents() == snapshot.contents(), "backup {id} differs from its snapshot");
     Ok(restored.backup)
 }
 
 impl Life {
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap()
+        self.known.lock()
     }
 
     async fn start_backup(&mut self) -> Running<Result<()>> {
@@ -59,14 +60,14 @@ impl Life {
         let file = volume.file(&self.prng.below(4).to_string(), &noise(self.prng.below(12), 3000));
         let (mut snapshot, known) = (volume.clone(), Arc::clone(&self.known));
         snapshot.touch(file).is_damaged = self.prng.chance(1, 5);
-        let number = VolumeId(known.lock().unwrap().snapshots.len() as u64);
-        known.lock().unwrap().snapshots.push(volume.clone());
+        let number = VolumeId(known.lock().snapshots.len() as u64);
+        known.lock().snapshots.push(volume.clone());
         let (cluster, source) = (key.cluster, key.id);
         let origin =
             Origin { cluster, source, family: source, snapshot: number, volume: NAME.into(), ..Origin::default() };
         let back_up = |process: Process| async move {
             let backup = process.back_up_as(&snapshot, &origin).await?.backup;
-            let mut known = known.lock().unwrap();
+            let mut known = known.lock();
             known.acknowledged.push(backup.id);
             if !backup.is_partial() {
                 promise(&mut known.promised, &origin);

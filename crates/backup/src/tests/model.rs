@@ -11,9 +11,10 @@ use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::early::kind_of;
 use holdfast_wire::namespace::NewNode;
 use holdfast_wire::open::{OpenPolicy, OpenRule};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 pub const ROOT: InodeId = InodeId(1);
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -303,26 +304,26 @@ impl Sink for Mutex<Volume> {
     }
 
     fn make<'a>(&'a self, parent: InodeId, name: &'a FileName, entry: &'a Entry) -> Answer<'a, InodeId> {
-        ready(self.lock().unwrap().add(parent, name.clone(), entry.node.clone()))
+        ready(self.lock().add(parent, name.clone(), entry.node.clone()))
     }
 
     fn write(&self, inode: InodeId, offset: u64, data: Bytes) -> Answer<'_, ()> {
-        self.lock().unwrap().change(inode).write(offset, &data);
+        self.lock().change(inode).write(offset, &data);
         ready(())
     }
 
     fn close(&self, inode: InodeId, extend_to: Option<u64>) -> Answer<'_, ()> {
-        extend_to.into_iter().for_each(|size| self.lock().unwrap().change(inode).size = size);
+        extend_to.into_iter().for_each(|size| self.lock().change(inode).size = size);
         ready(())
     }
 
     fn set_xattr(&self, inode: InodeId, name: Bytes, value: Bytes) -> Answer<'_, ()> {
-        self.lock().unwrap().change(inode).xattrs.insert(name, value);
+        self.lock().change(inode).xattrs.insert(name, value);
         ready(())
     }
 
     fn finish<'a>(&'a self, inode: InodeId, entry: &'a Entry, atime: Timestamp) -> Answer<'a, ()> {
-        let mut volume = self.lock().unwrap();
+        let mut volume = self.lock();
         let node = volume.change(inode);
         (node.owner, node.atime, node.mtime, node.open) =
             ((entry.mode, entry.uid, entry.gid), atime, entry.mtime, entry.open);
@@ -330,7 +331,7 @@ impl Sink for Mutex<Volume> {
     }
 
     fn link(&self, inode: InodeId, parent: InodeId, name: FileName) -> Answer<'_, ()> {
-        self.lock().unwrap().add_name(parent, name, inode);
+        self.lock().add_name(parent, name, inode);
         ready(())
     }
 }

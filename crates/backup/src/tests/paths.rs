@@ -9,8 +9,9 @@ use crate::walk::Walk;
 use crate::{Control, Error};
 use holdfast_types::prng::Prng;
 use holdfast_wire::namespace::NewNode;
+use parking_lot::Mutex;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 #[tokio::test]
 async fn each_path_is_copied_exactly_wherever_its_hard_links_are() {
@@ -30,7 +31,7 @@ async fn each_path_is_copied_exactly_wherever_its_hard_links_are() {
             let walk = Walk::of_path(source.clone(), &selection.path, name("copy")).await.unwrap().unwrap();
             let copied = Arc::new(Mutex::new(Volume::new()));
             crate::copy::copy(source, walk, copied.clone(), &Control::default()).await.unwrap();
-            for copy in [&restored, &copied.lock().unwrap()] {
+            for copy in [&restored, &copied.lock()] {
                 let (paths, expected) = (copy.paths(), volume.contents_of(inode));
                 assert!(copy.contents_of(paths[1].1) == expected, "seed {seed}: {:?}", selection.path);
                 assert_eq!(paths.len(), expected.len() + 1);

@@ -1,10 +1,11 @@
 //! The habits of real S3 servers, on a mock on loopback that holds only the configuration.
 
 use crate::{Error, Options, Repository, Result};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Takes a request's number and its head in lower case. Returns a status and a code to refuse it with. The status 0
 /// closes the connection instead.
@@ -38,12 +39,12 @@ async fn start(habit: Habit) -> (Result<()>, Vec<String>) {
     let (endpoint, seen) = (Some(format!("http://{}", listener.local_addr().unwrap())), Arc::clone(&heads));
     std::thread::spawn(move || {
         let mut objects = BTreeMap::new();
-        listener.incoming().for_each(|stream| serve(stream.unwrap(), &mut objects, &mut seen.lock().unwrap(), habit));
+        listener.incoming().for_each(|stream| serve(stream.unwrap(), &mut objects, &mut seen.lock(), habit));
     });
     let variables = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name.into(), "dummy".into())).into();
     let options = Options { create: true, endpoint, variables, ..Options::default() };
     let opened = Repository::open("s3://bucket", &options).await.map(drop);
-    (opened, heads.lock().unwrap().clone())
+    (opened, heads.lock().clone())
 }
 
 #[tokio::test]

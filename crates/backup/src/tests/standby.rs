@@ -14,9 +14,10 @@ use holdfast_client::ClientError;
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::namespace::NewNode;
+use parking_lot::Mutex;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
 
 /// The time that a change gives an inode.
 const NOW: Timestamp = Timestamp { seconds: 77, nanos: 0 };
@@ -32,7 +33,7 @@ struct Mounted {
 impl Mounted {
     fn call<'a, T: Send + 'a>(&self, work: impl FnOnce(&mut Volume) -> T) -> Answer<'a, T> {
         match self.calls.fetch_add(1, SeqCst) < self.calls_max {
-            true => ready(work(&mut self.volume.lock().unwrap())),
+            true => ready(work(&mut self.volume.lock())),
             false => std::future::ready(Err(ClientError::TimedOut.into())).boxed(),
         }
     }
@@ -176,7 +177,7 @@ impl Follower {
         let spare = name(&format!("spare-{}", self.turns));
         let rows =
             apply(&reader, &manifest, (Arc::clone(&mounted) as Arc<dyn Editor>, &inventory), &spare, &control).await;
-        self.volume = mounted.volume.lock().unwrap().clone();
+        self.volume = mounted.volume.lock().clone();
         self.inventory = Some(rows?.encode().flatten().collect());
         Ok((mounted.calls.load(SeqCst), mounted.bytes.load(SeqCst)))
     }

@@ -10,10 +10,11 @@ use crate::{Control, Created, Keep, Options, Prune, Pruned, Restored, Verified};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -72,7 +73,7 @@ impl World {
     }
 
     pub fn trouble(&self) -> MutexGuard<'_, Trouble> {
-        self.trouble.lock().unwrap()
+        self.trouble.lock()
     }
 
     /// Lets the delayed writes arrive.
@@ -81,7 +82,7 @@ impl World {
     }
 
     pub fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Bytes>> {
-        self.objects.lock().unwrap()
+        self.objects.lock()
     }
 
     pub fn bytes(&self) -> usize {
@@ -142,7 +143,7 @@ impl Process {
         let (manifest, sink) = (self.bucket.manifest(id).await?, Arc::new(Mutex::new(Volume::new())));
         let restored =
             crate::restore::restore(&self.bucket, &manifest, only, sink.clone(), salvage, &Control::default()).await?;
-        let volume = sink.lock().unwrap().clone();
+        let volume = sink.lock().clone();
         Ok((volume, restored))
     }
 

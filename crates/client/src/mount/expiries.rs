@@ -1,7 +1,7 @@
 //! Tracks kernel cache invalidations in flight, so that sends on other threads can wait for them.
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::BTreeSet;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 #[derive(Default)]
 pub(super) struct Expiries {
@@ -12,7 +12,7 @@ pub(super) struct Expiries {
 
 impl Expiries {
     fn lock(&self) -> MutexGuard<'_, (u64, BTreeSet<u64>)> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 
     pub(super) fn begin(&self) -> u64 {
@@ -30,9 +30,9 @@ impl Expiries {
 
     /// Blocks until every invalidation begun so far has ended.
     pub(super) fn wait(&self) {
-        let open = self.lock();
+        let mut open = self.lock();
         let newest = open.0;
         let earlier = |open: &mut (u64, BTreeSet<u64>)| open.1.first().is_some_and(|number| *number <= newest);
-        drop(self.ended.wait_while(open, earlier).unwrap_or_else(PoisonError::into_inner));
+        self.ended.wait_while(&mut open, earlier);
     }
 }

@@ -8,8 +8,8 @@ use holdfast_client_core::{Config, Memory};
 use holdfast_types::{MapVersion, ServerId};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::map::ClusterMap;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 /// The version of the map whose servers this worker has recorded.
 #[derive(Default)]
@@ -18,7 +18,7 @@ pub(super) struct RecordedServers(Mutex<MapVersion>);
 impl RecordedServers {
     /// Records a map's servers, unless those of a newer map are recorded.
     pub fn record(&self, map: &ClusterMap, journal: &dyn RecoveryJournal) {
-        let mut recorded = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recorded = self.0.lock();
         if map.version > *recorded && !map.servers.is_empty() {
             *recorded = map.version;
             journal.remember(vec![Change::Put(Key::METADATA_SERVERS, Value::of(&map.servers, Vec::new()))]);

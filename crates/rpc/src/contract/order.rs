@@ -3,7 +3,8 @@
 use super::{ECHO, HOLD, LONG, Recorder, Way, World, contract, echo, text, until};
 use crate::{CastError, PeerOptions};
 use bytes::Bytes;
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 contract!(
     requests_of_a_lane_arrive_in_order,
@@ -39,7 +40,7 @@ async fn answers_come_in_any_order(way: Way) {
     for n in 0..10 {
         let order = order.clone();
         peer.call_then(HOLD, text(&n.to_string()), Bytes::new(), LONG, move |answer| {
-            order.lock().expect("sane").push(answer.expect("answered").message);
+            order.lock().push(answer.expect("answered").message);
         });
     }
     until("all are held", || world.recorder.see(|seen| seen.held.len()) == 10).await;
@@ -48,9 +49,9 @@ async fn answers_come_in_any_order(way: Way) {
     let answer =
         move || held.into_iter().rev().for_each(|(request, respond)| respond.send(request.message, Bytes::new()));
     std::thread::spawn(answer).join().expect("answered");
-    until("all are answered", || order.lock().expect("sane").len() == 10).await;
+    until("all are answered", || order.lock().len() == 10).await;
     let expected: Vec<_> = (0..10).rev().map(|n| text(&n.to_string())).collect();
-    assert_eq!(*order.lock().expect("sane"), expected);
+    assert_eq!(*order.lock(), expected);
 }
 
 async fn one_way_messages_arrive_in_order(way: Way) {

@@ -8,9 +8,10 @@ use crate::{Cork, Request, RpcError, ServerOptions, TraceContext};
 use bytes::Bytes;
 use holdfast_types::limits::PAYLOAD_BYTES_MAX;
 use holdfast_types::prng::Prng;
+use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::io::AsyncWrite;
@@ -127,7 +128,7 @@ struct Script {
 
 impl Socket {
     fn script(&self) -> MutexGuard<'_, Script> {
-        self.0.lock().expect("no test panics in here")
+        self.0.lock()
     }
 
     fn allow(&self, room: usize) {

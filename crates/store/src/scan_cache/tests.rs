@@ -2,9 +2,9 @@ use super::*;
 use crate::table::{KEY_BYTES_MAX, Pair};
 use crate::{MemoryTable, Table};
 use holdfast_types::prng::Prng;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// A cached table that never compacts, and counts the entries that an LSM tree's scans would step over.
@@ -39,7 +39,7 @@ impl View for CountedView {
 impl CountedPairs {
     fn charge(&self, passed: KeyRange) {
         if !passed.is_empty() {
-            let steps = self.2.versions.lock().unwrap().range(passed.into_bounds()).map(|(_, count)| count).sum();
+            let steps = self.2.versions.lock().range(passed.into_bounds()).map(|(_, count)| count).sum();
             self.2.steps.fetch_add(steps, Ordering::Relaxed);
         }
     }
@@ -75,7 +75,7 @@ impl Counted {
     }
 
     fn set(&self, key: Bytes, value: Option<u64>) {
-        *self.work.versions.lock().unwrap().entry(key.clone()).or_default() += 1;
+        *self.work.versions.lock().entry(key.clone()).or_default() += 1;
         let mut batch = Batch::new();
         match value {
             Some(value) => batch.put(key, value.to_be_bytes().to_vec()),

@@ -15,8 +15,9 @@ use holdfast_wire::authority::{
     Invitation, Phase, Report, Secret, Signing, Trust, Validity,
 };
 use holdfast_wire::level::Level;
+use parking_lot::{Mutex, MutexGuard};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -75,7 +76,7 @@ impl Keeper {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn is_enabled(&self) -> bool {

@@ -18,7 +18,6 @@ use holdfast_store::Table;
 use holdfast_types::checksum::crc32;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId};
-use std::sync::PoisonError;
 
 /// Blocks per read (256 KiB), which bounds how long other readers of the disk wait.
 const RUN_BLOCKS: u32 = 64;
@@ -74,7 +73,7 @@ impl<D: Disk> Reader<D> {
             at += run.max(1);
         }
         found.hash = *hash.finalize().as_bytes();
-        self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).only(group, chunk, &found.bad);
+        self.shared.damage.lock().only(group, chunk, &found.bad);
         self.find_shared_damage(group, chunk, found.bad.iter().map(|(block, _)| *block))?;
         let sums = self.reported_sums(self.shared.table.as_ref(), group, chunk, &row)?;
         found.digest = row.digest(&sums);
@@ -91,7 +90,7 @@ impl<D: Disk> Reader<D> {
 
     /// Rereads a block with the writer locked out. Returns its bytes, or the expected checksum if it is damaged.
     fn check_again(&self, group: GroupId, chunk: ChunkKey, block: u32) -> Result<Result<Vec<u8>, u32>, Miss> {
-        let _held_off = self.shared.placing.read().unwrap_or_else(PoisonError::into_inner);
+        let _held_off = self.shared.placing.read();
         let zeros = || vec![0; BLOCK];
         let row = chunk_row(self.shared.table.as_ref(), group, &chunk)?;
         let Some(row) = row.filter(|row| block < row.blocks()) else { return Ok(Ok(zeros())) };
@@ -103,7 +102,7 @@ impl<D: Disk> Reader<D> {
         if there && crc32(bytes) == sum {
             return Ok(Ok(bytes.to_vec()));
         }
-        self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).add(group, chunk, block);
+        self.shared.damage.lock().add(group, chunk, block);
         Ok(Err(sum))
     }
 
@@ -111,7 +110,7 @@ impl<D: Disk> Reader<D> {
     pub fn recheck(&self, blocks: impl IntoIterator<Item = BlockKey>) {
         for (group, chunk, block) in blocks {
             if self.check_again(group, chunk, block).is_ok_and(|read| read.is_ok()) {
-                self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).remove((group, chunk, block));
+                self.shared.damage.lock().remove((group, chunk, block));
             }
         }
     }
@@ -129,8 +128,7 @@ impl<D: Disk> Reader<D> {
         let range = versions::index_range(group, KeyRange::versions(chunk));
         for found in versions::rows(self.shared.table.snapshot().as_ref(), range, None) {
             let (version, _) = found?;
-            let is_new =
-                |key: &BlockKey| !self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).contains(*key);
+            let is_new = |key: &BlockKey| !self.shared.damage.lock().contains(*key);
             self.recheck(blocks.clone().map(|block| (group, version, block)).filter(is_new));
         }
         Ok(())
@@ -138,14 +136,14 @@ impl<D: Disk> Reader<D> {
 
     /// See [`LocalCommand::DamagedChunks`].
     pub(super) fn damaged_chunks(&self, group: GroupId) -> LocalOutcome {
-        let chunks = self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).chunks(group);
+        let chunks = self.shared.damage.lock().chunks(group);
         LocalOutcome::DamagedChunks { chunks }
     }
 
     /// The first blocks that are known to be damaged, and one block of each further chunk that has any.
     pub fn damaged_in_every_chunk(&self, limit: usize) -> Vec<BlockKey> {
         let mut kept: Vec<BlockKey> = Vec::new();
-        for key @ (group, chunk, _) in self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for key @ (group, chunk, _) in self.shared.damage.lock().iter() {
             if kept.len() < limit || kept.last().is_none_or(|last| (last.0, last.1) != (group, chunk)) {
                 kept.push(key);
             }
@@ -155,7 +153,7 @@ impl<D: Disk> Reader<D> {
 
     /// The first blocks that are known to be damaged.
     pub fn damaged(&self, limit: usize) -> Vec<BlockKey> {
-        self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).iter().take(limit).collect()
+        self.shared.damage.lock().iter().take(limit).collect()
     }
 
     /// See [`LocalCommand::Blocks`].

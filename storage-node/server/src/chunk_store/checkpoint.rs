@@ -8,7 +8,7 @@ use super::{ChunkStore, Shared, cause};
 use holdfast_journal::{Disk, Position};
 use holdfast_storage_core::local::LocalError;
 use holdfast_store::{Batch, Table};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 /// 1 MiB, by eye. Less waits for the next regular checkpoint.
 const FREED_BLOCKS_MIN: u64 = 256;
@@ -28,7 +28,7 @@ impl<D: Disk> CheckpointJob<D> {
     /// # Errors
     /// [`LocalError::Failed`]: the store has failed.
     pub fn run(&self) -> Result<(), LocalError> {
-        let mut last = self.shared.checkpoint.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.shared.checkpoint.lock();
         self.shared.check()?;
         let files: Vec<&D::File> = self.files.iter().map(Arc::as_ref).collect();
         let synced = self.shared.disk.sync_many(&files);

@@ -13,9 +13,10 @@ use super::space::{FreeSpace, Run};
 use super::warmth::Warmth;
 use holdfast_journal::disk::{Disk, DiskFile, Write};
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
+use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 /// Open extent files, shared by the writer and all readers.
 pub(crate) struct Files<F> {
@@ -31,7 +32,7 @@ impl<F: DiskFile> Files<F> {
 
     /// The file, if it exists.
     pub fn get(&self, id: u32) -> Option<Arc<F>> {
-        self.by_id.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.by_id.read().get(&id).cloned()
     }
 
     /// The file, which should exist.
@@ -294,7 +295,7 @@ impl<D: Disk> Extents<D> {
                     Err(error) if error.kind() == ErrorKind::StorageFull => return Ok(false),
                     created => Arc::new(created?),
                 };
-                self.files.by_id.write().unwrap_or_else(PoisonError::into_inner).insert(id, Arc::clone(&file));
+                self.files.by_id.write().insert(id, Arc::clone(&file));
                 self.sizes.insert(id, 0);
                 file
             }

@@ -82,8 +82,8 @@ use probe::is_of_device;
 use shared::{Shared, group_bit};
 use stage::Writer;
 use staged::{StageError, Staged};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 /// A batch is reported before it is placed if it has at most these bytes of records and these rows. Reads then wait for
 /// it, which takes a fraction of a millisecond.
@@ -165,7 +165,7 @@ impl<D: Disk> ChunkStore<D> {
 
     /// Why the store failed, if it did.
     pub fn fault(&self) -> Option<String> {
-        self.shared.fault.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.fault.lock().clone()
     }
 
     /// Writes the probe block durably. Returns false if that failed for a reason other than the disk.
@@ -289,7 +289,7 @@ impl<D: Disk> ChunkStore<D> {
             Ok(()) => Ok(()),
             Err(StageError::NoSpace) => Err(LocalError::NoSpace),
             Err(StageError::BadBlock(found)) => {
-                self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).add(op.group, found.0, found.1);
+                self.shared.damage.lock().add(op.group, found.0, found.1);
                 Err(LocalError::BadBlock)
             }
             Err(StageError::OtherBase) => Err(LocalError::BadBlock),
@@ -321,7 +321,7 @@ impl<D: Disk> ChunkStore<D> {
 
     /// Updates the list of damaged blocks after a change.
     fn track_damage(&self, op: &LocalOp) {
-        let mut damage = self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut damage = self.shared.damage.lock();
         let doubts = damage.doubts(op);
         damage.heal(op);
         drop(damage);
@@ -357,10 +357,10 @@ impl<D: Disk> ChunkStore<D> {
         self.journal.sync().map_err(|error| self.fail_with("journal", &error))?;
 
         let shared = Arc::clone(&self.shared);
-        let _placing = shared.placing.write().unwrap_or_else(PoisonError::into_inner);
+        let _placing = shared.placing.write();
         let is_small = staged.bytes <= EARLY_BYTES_MAX && staged.rows.len() <= EARLY_ROWS_MAX;
         // Reads also see the list of damaged blocks, which changes only after this call.
-        let is_sound = || shared.damage.lock().unwrap_or_else(PoisonError::into_inner).count() == 0;
+        let is_sound = || shared.damage.lock().count() == 0;
         if let Some((group_bits, report)) = early.filter(|_| is_small && is_sound()) {
             shared.unplaced.store(group_bits, Ordering::SeqCst);
             report();

@@ -24,7 +24,7 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, ChunkKey, GroupId, OpNumber, Sequence, SessionId};
 use holdfast_wire::chunk::{ALLOCATED_RANGES_MAX, ByteRange};
 use holdfast_wire::family::Ancestry;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 /// A version that was found: the snapshot of the index to read it in, if it needs one, and its key and row.
 type Located = (Option<Arc<dyn View>>, ChunkKey, ChunkRow);
@@ -129,12 +129,12 @@ impl<D: Disk> Later<D> {
             return Ok(outcome);
         }
         let (Self { reader, plan, path }, group) = (self, self.plan.wanted.group);
-        let _held_off = reader.shared.placing.read().unwrap_or_else(PoisonError::into_inner);
+        let _held_off = reader.shared.placing.read();
         // The writer is locked out, so the version stays the same from here on.
         let chunk = reader.or_fail(reader.find(group, (plan.wanted.chunk, path.as_ref())))?.1;
         let again = reader.read_held_off(Wanted { chunk, ..plan.wanted });
         if let Err(Miss::Block(block)) = again {
-            reader.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).add(group, chunk, block);
+            reader.shared.damage.lock().add(group, chunk, block);
             if path.is_some() {
                 return Ok(LocalOutcome::Damaged { chunk });
             }
@@ -221,12 +221,12 @@ impl<D: Disk> Reader<D> {
 
     /// Damage that was found and repaired since the store was opened.
     pub fn damage_totals(&self) -> super::DamageTotals {
-        self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).totals()
+        self.shared.damage.lock().totals()
     }
 
     /// How many blocks are known to be damaged.
     pub fn blocks_damaged(&self) -> usize {
-        self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).count()
+        self.shared.damage.lock().count()
     }
 
     pub(super) fn or_fail<T>(&self, result: Result<T, Miss>) -> Result<T, LocalError> {
@@ -407,7 +407,7 @@ impl<D: Disk> Reader<D> {
             0..row.blocks().max(u32::from(chunk.born.0 > 0 || !row.reserved.is_empty())),
         )?;
         let mut sums: Vec<u32> = stored.into_iter().map(|sum| sum.unwrap_or(ZERO_SUM)).collect();
-        self.shared.damage.lock().unwrap_or_else(PoisonError::into_inner).report(group, chunk, &mut sums);
+        self.shared.damage.lock().report(group, chunk, &mut sums);
         Ok(sums)
     }
 

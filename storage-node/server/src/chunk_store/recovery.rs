@@ -27,9 +27,10 @@ use holdfast_storage_core::local::KeyRange;
 use holdfast_store::{Batch, Table};
 use holdfast_types::prng::mix;
 use holdfast_types::{GroupId, Incarnation, OpNumber};
+use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 
 const JOURNAL_NAME: &str = "journal";
 /// The most that a disk keeps in unused read buffers: enough for the read-ahead of two mounts.

@@ -7,8 +7,9 @@
 
 use bytes::Bytes;
 use holdfast_store::{Batch, KeyRange, Pairs, Replacement, StoreError, Table, View};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The memory that a row takes beyond its key and value, roughly.
 const ROW_OVERHEAD_BYTES: usize = 192;
@@ -82,7 +83,7 @@ impl RowCache {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -187,13 +188,13 @@ mod tests {
         let writer: Arc<Mutex<Option<Arc<RowCache>>>> = Arc::default();
         let waiting = Arc::clone(&writer);
         let table = Hooked(MemoryTable::new(), move || {
-            if let Some(cache) = waiting.lock().expect("no panic").take() {
+            if let Some(cache) = waiting.lock().take() {
                 put(cache.as_ref(), b"c", 2);
             }
         });
         put(&table, b"c", 1);
         let cache = Arc::new(RowCache::new(Arc::new(table), 1 << 20));
-        *writer.lock().expect("no panic") = Some(Arc::clone(&cache));
+        *writer.lock() = Some(Arc::clone(&cache));
         let last_byte = || cache.get(b"c").expect("read").expect("present")[3];
         assert_eq!([last_byte(), last_byte()], [1, 2]);
     }

@@ -7,9 +7,10 @@ use super::row_cache::RowCache;
 use holdfast_journal::{Buffers, Disk};
 use holdfast_storage_core::local::LocalError;
 use holdfast_types::{ChunkKey, GroupId};
+use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 
 /// After read errors on this many distinct blocks in a row, the store reads the probe block to tell a bad region from a
 /// dead disk.
@@ -53,7 +54,7 @@ impl<D: Disk> Shared<D> {
     /// Like [`Self::check`], but first waits until every reported change of these groups is visible.
     pub(super) fn wait_until_placed(&self, group_bits: u64) -> Result<(), LocalError> {
         if !self.is_placed(group_bits) {
-            let _held_off = self.placing.read().unwrap_or_else(PoisonError::into_inner);
+            let _held_off = self.placing.read();
             if !self.is_placed(group_bits) {
                 return Err(self.fail("the writer ended before it had applied a durable change".into()));
             }
@@ -63,7 +64,7 @@ impl<D: Disk> Shared<D> {
 
     /// Fails the store permanently. The first reason is kept.
     pub(super) fn fail(&self, reason: String) -> LocalError {
-        self.fault.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(reason);
+        self.fault.lock().get_or_insert(reason);
         self.failed.store(true, Ordering::Release);
         LocalError::Failed
     }
@@ -71,7 +72,7 @@ impl<D: Disk> Shared<D> {
     /// Records a successful read.
     pub(super) fn read_well(&self) {
         if self.refuses.swap(false, Ordering::Relaxed) {
-            self.refused.lock().unwrap_or_else(PoisonError::into_inner).clear();
+            self.refused.lock().clear();
         }
     }
 
@@ -82,7 +83,7 @@ impl<D: Disk> Shared<D> {
             return None;
         }
         {
-            let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut refused = self.refused.lock();
             self.refuses.store(true, Ordering::Relaxed);
             refused.insert(block);
             if refused.len() < REFUSED_MAX {

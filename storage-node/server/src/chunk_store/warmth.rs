@@ -4,9 +4,9 @@
 //! a resync, from evicting other data. The blocks are then *warm*, and later reads go through the page cache. So do
 //! reads of blocks that were written through it. A wrong guess costs time, never correctness.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Blocks per bit: 128 KiB.
 const GRANULE_BLOCKS: u32 = 32;
@@ -58,7 +58,7 @@ impl Warmth {
     }
 
     fn words(&self) -> MutexGuard<'_, BTreeMap<(u32, u32), u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

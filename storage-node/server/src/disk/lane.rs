@@ -18,7 +18,6 @@ use crate::chunk_store::{Attempt, Later};
 use crate::clock::now;
 use crate::medium::Medium;
 use crate::metrics::add;
-use crate::status::lock;
 use holdfast_journal::{Buffer, ReadId, ReadRing};
 use holdfast_storage_core::Input;
 use holdfast_types::Instant;
@@ -146,13 +145,13 @@ impl Lane {
 
     fn start_all(&mut self, jobs: Vec<ReadJob>, done: &mut Vec<Input>) {
         let begun = now();
-        let oldest = lock(&self.context.vitals.reads).oldest(begun).max(self.context.vitals.oldest());
+        let oldest = self.context.vitals.reads.lock().oldest(begun).max(self.context.vitals.oldest());
         if oldest >= self.context.slow || begun < self.paused_until {
             return jobs.into_iter().for_each(|job| self.pool.give(job, None));
         }
         self.watchdog.arm();
         // If the round hangs, heartbeats report a hung read.
-        lock(&self.context.vitals.reads).begin(begun);
+        self.context.vitals.reads.lock().begin(begun);
         for job in jobs {
             match self.context.reader.attempt_without_waiting(&job.command) {
                 Some(Attempt::Done(result)) => {
@@ -163,7 +162,7 @@ impl Lane {
                 None => self.pool.give(job, None),
             }
         }
-        lock(&self.context.vitals.reads).end(begun);
+        self.context.vitals.reads.lock().end(begun);
         if now().since(begun) >= self.context.slow {
             self.paused_until = now() + PAUSE;
         }
@@ -174,7 +173,7 @@ impl Lane {
         let Some(id) = self.ring.as_mut().and_then(|ring| later.start_on(ring)) else {
             return self.pool.give(job, Some(later));
         };
-        lock(&self.context.vitals.reads).begin(since);
+        self.context.vitals.reads.lock().begin(since);
         self.bytes_in_flight += later.bytes();
         self.in_flight.insert(id, InFlight { job, later, since, queued_bytes: self.bytes_in_flight });
     }
@@ -198,7 +197,7 @@ impl Lane {
     fn completed(&mut self, id: ReadId, buffer: Option<Buffer>) -> Option<Input> {
         let InFlight { job, later, since, queued_bytes } = self.in_flight.remove(&id)?;
         self.bytes_in_flight -= later.bytes();
-        let (at, mut reads) = (now(), lock(&self.context.vitals.reads));
+        let (at, mut reads) = (now(), self.context.vitals.reads.lock());
         reads.end(since);
         if buffer.is_some() {
             reads.gauge.add_sized(at, at.since(since), queued_bytes);

@@ -6,12 +6,12 @@ use super::reads::{ReadContext, ReadJob};
 use crate::chunk_store::{Attempt, Later, Reader};
 use crate::clock::now;
 use crate::medium::Medium;
-use crate::status::lock;
 use holdfast_storage_core::local::LocalOutcome;
 use holdfast_types::DiskId;
+use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 
 /// Enough to keep a disk and two cores busy.
@@ -49,22 +49,23 @@ impl ReadPool {
 
     /// Queues a job, and wakes at most one thread.
     pub fn give(&self, job: ReadJob, later: Option<Later<Medium>>) {
-        lock(&self.0.state).jobs.push_back((job, later));
+        self.0.state.lock().jobs.push_back((job, later));
         self.0.changed.notify_one();
     }
 }
 
 impl Drop for ReadPool {
     fn drop(&mut self) {
-        lock(&self.0.state).is_closed = true;
+        self.0.state.lock().is_closed = true;
         self.0.changed.notify_all();
     }
 }
 
 impl Queue {
     fn wait(&self) -> Option<Queued> {
-        let state = self.changed.wait_while(lock(&self.state), |state| state.jobs.is_empty() && !state.is_closed);
-        state.unwrap_or_else(PoisonError::into_inner).jobs.pop_front()
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, |state| state.jobs.is_empty() && !state.is_closed);
+        state.jobs.pop_front()
     }
 }
 
@@ -73,7 +74,7 @@ fn serve(queue: &Queue, context: &ReadContext) {
         let (mut round, mut next) = (ReadRound::default(), Some(first));
         while let Some(queued) = next {
             round.take(queued, context);
-            next = if round.wants_more(context) { lock(&queue.state).jobs.pop_front() } else { None };
+            next = if round.wants_more(context) { queue.state.lock().jobs.pop_front() } else { None };
         }
         round.carry_out(context);
     }
@@ -105,10 +106,10 @@ impl ReadRound {
 
     fn carry_out(self, context: &ReadContext) {
         let (since, begun) = (now(), std::time::Instant::now());
-        self.jobs.iter().for_each(|_| lock(&context.vitals.reads).begin(since));
+        self.jobs.iter().for_each(|_| context.vitals.reads.lock().begin(since));
         let mut bytes = 0;
         Reader::serve_later(self.later, &mut |index, result| {
-            let mut reads = lock(&context.vitals.reads);
+            let mut reads = context.vitals.reads.lock();
             reads.end(since);
             if let Ok(LocalOutcome::Data { bytes: read, .. }) = &result {
                 bytes += read.len();

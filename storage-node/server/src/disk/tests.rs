@@ -15,9 +15,9 @@ use holdfast_types::{
     ChunkIndex, ChunkKey, ClusterId, Epoch, Generation, GroupId, InodeId, NodeId, OpCount, OpNumber, Sequence,
     SessionId, SnapshotNumber, VolumeId,
 };
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::RwLock;
 
 /// Only a failing test waits this long.
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
@@ -142,14 +142,14 @@ fn every_read_completes_once_with_its_own_bytes_cached_or_not() {
 fn a_hung_read_counts_as_read_latency_and_not_as_a_hung_change() {
     let vitals = Vitals::default();
     let (first, second) = (Instant(now().0 - 3_000_000_000), Instant(now().0 - 700_000_000));
-    [first, second, second].into_iter().for_each(|at| lock(&vitals.reads).begin(at));
+    [first, second, second].into_iter().for_each(|at| vitals.reads.lock().begin(at));
     assert!(vitals.speed().0.expect("known") >= 3_000_000);
-    lock(&vitals.reads).end(first);
-    lock(&vitals.reads).end(second);
+    vitals.reads.lock().end(first);
+    vitals.reads.lock().end(second);
     let left = vitals.speed().0.expect("one of two is left");
     assert!((700_000..3_000_000).contains(&left), "{left}");
     assert_eq!((vitals.speed().1, vitals.oldest()), (None, Duration::ZERO));
-    lock(&vitals.reads).end(second);
+    vitals.reads.lock().end(second);
     assert_eq!(vitals.speed().0, None);
 }
 
@@ -164,7 +164,7 @@ fn a_hung_index_holds_up_neither_another_disk_nor_cached_reads() {
     running.disks[1].start(Ticket(0), read(1, 4096), Default::default());
     next();
 
-    let hung = hang.write().expect("no panic");
+    let hung = hang.write();
     (2..20).for_each(|n| running.disks[1].start(Ticket(100 + n), read(n, 4096), Default::default()));
     running.disks[1].start(Ticket(99), read(1, 4096), Default::default());
     assert!(matches!(next(), Input::LocalDone { ticket: Ticket(99), result: Ok(_) }), "its row is cached");
@@ -180,7 +180,7 @@ fn timers_fire_while_a_lane_blocks_its_worker() {
     // This caches the row, so the lane answers the next read itself.
     running.all(vec![read(1, 4096)]);
     let (disk, (fired, timer)) = (running.disks.remove(0), channel());
-    let blocked = running.reporting.write().expect("no panic");
+    let blocked = running.reporting.write();
     running.runtime.spawn(async move {
         // The worker that polls the timers continues here, and then runs the lane.
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -6,11 +6,12 @@
 //! A job that is `Ready` must exist, and one that is `Done` must never be seen again. A power cut may end the other two
 //! either way.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -51,7 +52,7 @@ impl Queue {
     }
 
     fn jobs(&self) -> MutexGuard<'_, Vec<Job>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The producer on the first mount, and a consumer on each.

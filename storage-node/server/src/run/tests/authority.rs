@@ -7,7 +7,8 @@ use holdfast_types::{Epoch, GroupId, LogIndex, MapVersion, MemberId, NodeId, Ses
 use holdfast_wire::codec;
 use holdfast_wire::map::{ClusterMap, DiskRecord, MapUpdate, NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{Answer, Envelope, Heartbeat, MetadataError, Request, Response};
-use std::sync::{Arc, Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub(super) struct FakeMetadata {
@@ -43,7 +44,7 @@ impl FakeMetadata {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic under this lock")
+        self.state.lock()
     }
 
     /// The map's version, the view of a group, and where its primary is.
@@ -203,7 +204,7 @@ impl Handler for Service {
         let Ok(envelope) = codec::decode::<Envelope>(&incoming.message) else {
             return respond.refuse(Refusal::Unsupported);
         };
-        let result = self.0.lock().expect("no panic under this lock").answer(envelope.request);
+        let result = self.0.lock().answer(envelope.request);
         let answer = Answer { term: Term(1), applied: LogIndex(1), result, leased: None, delegated: None };
         respond.send(codec::encode(&answer), bytes::Bytes::new());
     }
