@@ -58,6 +58,12 @@ pub enum Error {
     /// The previous worker's recovery journal is unusable.
     #[error(transparent)]
     Earlier(#[from] LogError),
+    /// Release 0.2.0 started the mount, and its requests arrive over io_uring.
+    #[error(
+        "cannot take over this mount: it uses FUSE over io_uring, which this release does not support. The previous \
+         program keeps serving it. To upgrade it, unmount the volume and mount it again"
+    )]
+    UsesIoUring,
     /// No worker could resume the mount.
     #[error("no worker could resume the mount, so it was unmounted: {kept}")]
     GivenUp {

@@ -1,8 +1,6 @@
 //! Answers a mount's health checks.
 
 use crate::activity::{Recorder, Source};
-use crate::device::Session;
-use crate::device::ring::Rings;
 use holdfast_client::{Client, MountOptions};
 use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::{Gauge, Registry};
@@ -16,26 +14,20 @@ pub(crate) struct MountHealth {
     client: Mutex<Option<Client>>,
     /// Why the session is over, and where lost writes are quarantined.
     over: Mutex<Option<String>>,
-    queues: Gauge,
 }
 
 impl MountHealth {
     pub fn new(options: &MountOptions, registry: &mut Registry) -> Self {
-        let queues = Gauge::default();
-        let help = "The io_uring queues that carry the kernel's requests; 0 if /dev/fuse does";
-        registry.register("holdfast_client_io_uring_queues", help, queues.clone());
+        // Release 0.2.0 exports this metric.
+        let help = "Always 0: a mount reads the kernel's requests from /dev/fuse";
+        registry.register("holdfast_client_io_uring_queues", help, Gauge::default());
         let activity = Source {
             volume: options.volume.clone(),
             recorder: Arc::new(Recorder::new(options.traces.clone())),
             metrics: options.metrics.clone(),
             waits: options.waits.subscribe(),
         };
-        Self { activity: Arc::new(activity), client: Mutex::default(), over: Mutex::default(), queues }
-    }
-
-    /// Reports the session's transport.
-    pub(crate) fn uses(&self, session: &Session) {
-        self.queues.set(session.rings().map_or(0, Rings::count) as i64);
+        Self { activity: Arc::new(activity), client: Mutex::default(), over: Mutex::default() }
     }
 
     pub(crate) fn serves(&self, client: Client) {

@@ -2,7 +2,7 @@
 
 use crate::activity::{Observer, Recorder};
 use crate::barrier::Barriers;
-use crate::device::{Caching, Channel, Keep, Notifier, Session, SessionError};
+use crate::device::{Caching, Keep, Notifier, RequestLog, Session, SessionError};
 use crate::error::Error;
 use crate::fs::{Server, Shared, View, Volume};
 use crate::gate;
@@ -64,7 +64,7 @@ impl Mounted {
             _ => Caching::Shared,
         };
         let arena = surviving.map(|surviving| surviving.store.arena().clone()).or_else(|| new_arena(options));
-        let served = negotiate(channel, caching, options, surviving).and_then(|mut session| {
+        let served = Session::negotiate(channel, caching).and_then(|mut session| {
             let may_lose = !options.read_only && !options.flush_on_close;
             if let Some(warning) = mount.durability_warning(session.negotiated()).filter(|_| may_lose) {
                 tracing::warn!("{warning}");
@@ -72,14 +72,14 @@ impl Mounted {
             fs.set_kernel(Notifier::new(&session, root)).map_err(SessionError::Thread)?;
             let service =
                 barriers.guard(Observer { service: gate::guard(Server(fs.clone()), mount.point(), options), recorder });
-            let Some(surviving) = surviving else {
-                session.serve(service, keep(arena.as_ref()), move || signal.notify_one())?;
-                return Ok(session);
-            };
-            surviving.begin(&mut session, &mount)?;
-            fs.remember(&surviving.store);
-            let (keep, request_log) = (keep_in(surviving.store.arena()), Some(surviving.store.clone() as _));
-            session.serve_all(service, keep, request_log, (Vec::new(), || {}), move || signal.notify_one())?;
+            let mut request_log: Option<Arc<dyn RequestLog>> = None;
+            if let Some(surviving) = surviving {
+                surviving.begin(&mut session, &mount)?;
+                fs.remember(&surviving.store);
+                request_log = Some(surviving.store.clone());
+            }
+            let servers = session.servers(service, keep(arena.as_ref()), request_log)?;
+            session.serve(servers, move || signal.notify_one())?;
             Ok(session)
         });
         match served {
@@ -111,14 +111,13 @@ impl Mounted {
         let (signal, barriers) = (ended.clone(), Arc::<Barriers>::default());
         fs.set_kernel(Notifier::new(&session, root))?;
         fs.take_over(&store);
-        let replaying = fs.clone();
-        let called = move || {
-            replaying.await_inspections();
-            called();
-        };
-        let (keep, request_log) = (keep_in(store.arena()), Some(store.clone() as _));
-        let service = barriers.guard(Observer { service: gate::guard(Server(fs), mount.point(), options), recorder });
-        session.serve_all(service, keep, request_log, (left, called), move || signal.notify_one())?;
+        let service =
+            barriers.guard(Observer { service: gate::guard(Server(fs.clone()), mount.point(), options), recorder });
+        let servers = session.servers(service, keep(Some(store.arena())), Some(store.clone()))?;
+        servers.replay(left);
+        fs.await_inspections();
+        called();
+        session.serve(servers, move || signal.notify_one())?;
         Ok(Self { mount, root, session, ended, barriers, arena: Some(store.arena().clone()), store: Some(store) })
     }
 
@@ -138,19 +137,6 @@ impl Mounted {
     }
 }
 
-/// Rings need a supervisor. The gate blocks a serving thread, which would stop all requests from its CPU.
-fn negotiate(
-    channel: Channel,
-    caching: Caching,
-    options: &Options,
-    surviving: Option<&Surviving>,
-) -> Result<Session, SessionError> {
-    match surviving {
-        Some(surviving) if options.io_uring && !options.gate => surviving.negotiate(channel, caching),
-        _ => Session::negotiate(channel, caching),
-    }
-}
-
 fn view(mount: &Mount, root: InodeId, options: &Options) -> View {
     View {
         root,
@@ -164,15 +150,10 @@ pub(crate) fn write_buffer(options: &Options) -> u64 {
     options.write_buffer_bytes.unwrap_or(WRITE_BUFFER_BYTES)
 }
 
-fn keep_in(arena: &Arc<Arena>) -> Keep {
-    let arena = arena.clone();
-    Arc::new(move |data| arena.keep(data))
-}
-
 /// Chooses the memory that holds write data until it is flushed.
 fn keep(arena: Option<&Arc<Arena>>) -> Keep {
-    match arena {
-        Some(arena) => keep_in(arena),
+    match arena.cloned() {
+        Some(arena) => Arc::new(move |data| arena.keep(data)),
         None => Arc::new(Bytes::copy_from_slice),
     }
 }

@@ -57,7 +57,7 @@ pub struct Options {
     pub flush_on_close: bool,
     /// The mount is `fuseblk` if it can be, so that `sync` and `umount` wait.
     pub fuseblk: bool,
-    /// Requests arrive over io_uring if they can.
+    /// The option `io_uring` of release 0.2.0 was given. It has no effect.
     pub io_uring: bool,
     /// No other mount of the volume is allowed while this one exists.
     pub exclusive: bool,
@@ -170,7 +170,7 @@ pub enum OptionError {
     },
 }
 
-/// The options that have an effect, with their syntax.
+/// Holdfast's options, with their syntax.
 pub const KNOWN: &[&str] = &[
     "ro",
     "rw",

@@ -24,7 +24,7 @@ use crate::mount::{self, Mount, MountError};
 use crate::mounted::{Mounted, write_buffer};
 use crate::snapshot;
 use crate::supervisor::Keeper;
-use crate::survival::{Earlier, Surviving, reporting};
+use crate::survival::{Earlier, Surviving, decline_io_uring, reporting};
 use crate::upkeep::{Reserves, sweep};
 use holdfast_client::{Client, Expired, Metrics, MountOptions, Notice, Notices};
 use holdfast_telemetry::http;
@@ -92,6 +92,7 @@ async fn mount_or_go_on(
     ready: impl FnOnce(&Path, Option<SocketAddr>) + Send,
 ) -> Result<(), Error> {
     if let Some(keeper) = &keeper {
+        decline_io_uring(keeper)?;
         match Earlier::find(keeper) {
             Ok(Some(earlier)) => return go_on(config, stopped, (earlier, &**keeper), ready).await,
             Ok(None) => {}
@@ -102,6 +103,9 @@ async fn mount_or_go_on(
                 return Err(error.into());
             }
         }
+    }
+    if config.options.io_uring {
+        tracing::warn!("the mount option io_uring has no effect: this mount uses /dev/fuse");
     }
     let point = config.mount_point.clone();
     apart(move || mount::prepare(&point)).await??;
@@ -133,7 +137,6 @@ async fn mount_or_go_on(
     });
     let served = match begun.await.flatten() {
         Ok(mounted) => {
-            health.uses(&mounted.session);
             if let (Some(keeper), Some(device)) = (&keeper, mounted.mount.device()) {
                 start_watchdog(keeper.pid(), device.to_owned()).await;
             }
@@ -202,7 +205,6 @@ async fn go_on(
         ((fs.clone(), health.activity.recorder.clone()), client.clone(), config.options.clone());
     // If this fails, the session stays open and the next worker can try again.
     let mounted = apart(move || Mounted::resume(earlier, &given, served, move || calls.all_called())).await??;
-    health.uses(&mounted.session);
     if client.is_attached() && client.cache_ttl().is_zero() {
         // The client also requests this invalidation, but may have done so before the kernel was connected.
         fs.expire(&Expired::All);

@@ -2,8 +2,7 @@
 //! replaces the worker if it exits while the mount exists.
 //!
 //! The supervisor holds the worker's `/dev/fuse` and shared-memory descriptors, so the kernel does not notice a
-//! restart. It treats them as opaque, so an upgrade does not need to restart the supervisor. With FUSE over
-//! io_uring it also relays the requests (`rings`).
+//! restart. It treats them as opaque, so an upgrade does not need to restart the supervisor.
 //!
 //! ```text
 //! worker ──exits, no descriptors held──▶ the mount has ended, with the worker's exit status
@@ -20,10 +19,8 @@
 //!   mounting again repairs it.
 
 mod keeper;
-mod rings;
 
 pub use keeper::Keeper;
-pub(crate) use rings::PreparedRings;
 
 use crate::device::is_cut_off;
 use keeper::{Begin, Held, Said, receive, send_failure, send_kept};
@@ -254,9 +251,6 @@ fn start(program: &Program, arguments: &[OsString], held: &Held, begin: &Begin) 
     let (ours, theirs) =
         rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     send_kept(ours.as_fd(), held.iter().map(|(name, descriptor)| (name.as_str(), descriptor.as_fd())))?;
-    if held.is_empty() {
-        rings::offer(ours.as_fd())?;
-    }
     begin.say(ours.as_fd())?;
     program.tell_failure(&ours);
     let mut command = program.command();

@@ -31,7 +31,7 @@ sync, async                  Whether each write is durable when its call returns
 dirsync                      Each namespace change is durable when its call returns. Default: off.
 flush_on_close               Closing a file that is open for writing waits as fsync does; implies dirsync. Default: off.
 nofuseblk                    Mount as plain fuse.holdfast, which sync and umount may not wait for. Default: off.
-io_uring                     Use FUSE over io_uring if the kernel offers it. Default: off.
+io_uring                     Accepted, and has no effect.
 exclusive, noexclusive       Whether to refuse other mounts of the volume. Default: noexclusive.
 writeback_cache              The kernel buffers writes too; implies exclusive. Default: off.
 instance=NAME, generation=N  Fence and take over from mounts of NAME with a lower generation. Default: no instance.

@@ -1,10 +1,8 @@
 //! What `/proc` tells about the thread that sent a request. Where it tells nothing, the mount waits instead.
 //!
 //! The kernel applies a reply in the calling thread, once that thread runs again, and does not report it. Sending the
-//! reply makes the thread runnable. So a thread that is found asleep afterwards has applied the reply. Over io_uring, the
-//! sending ends only with [`KernelCache::await_replies`].
+//! reply makes the thread runnable. So a thread that is found asleep afterwards has applied the reply.
 
-use crate::device::KernelCache;
 use std::io::ErrorKind;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,14 +66,13 @@ impl Delivery {
     }
 
     /// Whether the kernel has applied the reply.
-    pub fn is_applied(self, kernel: &dyn KernelCache) -> bool {
-        kernel.await_replies();
+    pub fn is_applied(self) -> bool {
         self.at.elapsed() >= APPLY_TIME_MAX || (self.thread != 0 && sleeps(self.thread))
     }
 
     /// Blocks until it has, for at most [`APPLY_TIME_MAX`].
-    pub fn wait(self, kernel: &dyn KernelCache) {
-        while !self.is_applied(kernel) {
+    pub fn wait(self) {
+        while !self.is_applied() {
             std::thread::sleep(POLL);
         }
     }

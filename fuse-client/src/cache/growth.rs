@@ -194,7 +194,7 @@ impl Raiser<'_> {
     /// Raises the kernel's size of a file to at least `size`.
     pub fn raise(&self, inode: InodeId, size: u64, cause: Cause) {
         if let Some(reply) = self.growth.take_new_permissions(inode) {
-            reply.wait(self.kernel);
+            reply.wait();
         }
         if self.pages.may_have(inode) {
             self.pages.begin_drop(inode);

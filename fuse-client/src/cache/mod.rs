@@ -321,7 +321,7 @@ impl Cache {
         let Some(kernel) = self.kernel() else { return };
         while !kernel.forget_attributes(inode) {
             let Some(lookup) = self.known.last_lookup(inode) else { return };
-            if lookup.is_applied(kernel) {
+            if lookup.is_applied() {
                 kernel.forget_attributes(inode);
                 return;
             }
@@ -477,7 +477,7 @@ impl Cache {
         if self.readers.reply(asked, attributes, current, Box::new(tell)) {
             let cache = self.clone();
             threads.start(move |kernel| {
-                cache.readers.work(inode, kernel, |size| {
+                cache.readers.work(inode, |size| {
                     cache.pages.begin_drop(inode);
                     kernel.forget_inode(inode);
                     size.into_iter().for_each(|size| kernel.raise_size(inode, size));

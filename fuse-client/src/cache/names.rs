@@ -289,7 +289,9 @@ impl Names {
             }
             drop(table);
             for (name, cached) in stale.into_iter().filter(|(_, cached)| cached.until > Instant::now()) {
-                cached.revalidated.into_iter().for_each(|reply| reply.wait(kernel));
+                if let Some(reply) = cached.revalidated {
+                    reply.wait();
+                }
                 kernel.forget_name(directory, &name);
             }
         };

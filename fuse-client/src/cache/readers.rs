@@ -17,7 +17,6 @@
 
 use super::callers::{APPLY_TIME_MAX, Delivery, is_seeking};
 use super::pages::permissions;
-use crate::device::KernelCache;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
 use parking_lot::Mutex;
@@ -259,11 +258,14 @@ impl Readers {
     }
 
     /// Answers a file's queued requests. `refresh` drops the pages, and raises the size if it gets one. Blocks.
-    pub fn work(&self, inode: InodeId, kernel: &dyn KernelCache, refresh: impl Fn(Option<u64>)) {
-        let wait = |reply: Delivery| reply.wait(kernel);
+    pub fn work(&self, inode: InodeId, refresh: impl Fn(Option<u64>)) {
         while let Some((asked, attributes, tell)) = self.next(inode) {
             let awaited = self.with(inode, |file| file.awaited.take());
-            awaited.filter(|reply| reply.thread != asked.thread).into_iter().for_each(wait);
+            if let Some(reply) = awaited
+                && reply.thread != asked.thread
+            {
+                reply.wait();
+            }
             let reads = self.0.lock().reads(asked);
             let mut step = self.with(inode, |file| file.plan(asked, reads, &attributes));
             if step == Step::Cut && is_seeking(asked.thread) {
@@ -272,7 +274,10 @@ impl Readers {
             }
             if step == Step::Cut {
                 // Let their reads end: a short one that the drop overtakes would be padded with zeros.
-                self.with(inode, |file| file.rivals(asked).collect::<Vec<_>>()).into_iter().for_each(wait);
+                let rivals: Vec<Delivery> = self.with(inode, |file| file.rivals(asked).collect());
+                for reply in rivals {
+                    reply.wait();
+                }
             }
             if matches!(step, Step::Refresh | Step::Cut) {
                 // Raising the size, even in vain, would make the kernel ignore the short reads that follow the drop.

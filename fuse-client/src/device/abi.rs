@@ -51,14 +51,8 @@ pub mod init {
         DO_READDIRPLUS = 1 << 13, READDIRPLUS_AUTO = 1 << 14, ASYNC_DIO = 1 << 15, WRITEBACK_CACHE = 1 << 16, PARALLEL_DIROPS = 1 << 18,
         POSIX_ACL = 1 << 20,
         MAX_PAGES = 1 << 22, CACHE_SYMLINKS = 1 << 23, HANDLE_KILLPRIV_V2 = 1 << 28, SETXATTR_EXT = 1 << 29, INIT_EXT = 1 << 30,
-        HAS_EXPIRE_ONLY = 1 << 35, DIRECT_IO_ALLOW_MMAP = 1 << 36, ALLOW_IDMAP = 1 << 40, OVER_IO_URING = 1 << 41,
-        HAS_SYNCFS = 1 << 43,
+        HAS_EXPIRE_ONLY = 1 << 35, DIRECT_IO_ALLOW_MMAP = 1 << 36, ALLOW_IDMAP = 1 << 40, HAS_SYNCFS = 1 << 43,
     );
-}
-
-/// The io_uring commands of `/dev/fuse`.
-pub mod ring {
-    numbers!(u32: REGISTER = 1, COMMIT_AND_FETCH = 2);
 }
 
 /// Which attributes a SETATTR carries.
@@ -99,7 +93,5 @@ pub const NOTIFY_INVAL_INODE: i32 = 2;
 pub const NOTIFY_INVAL_ENTRY: i32 = 3;
 /// Stores data in the page cache, and raises the size to its end.
 pub const NOTIFY_STORE: i32 = 4;
-/// Asks for cached data, which the kernel sends as a `NOTIFY_REPLY`.
-pub const NOTIFY_RETRIEVE: i32 = 5;
 /// INVAL_ENTRY: expire the name instead of dropping it.
 pub const EXPIRE_ONLY: u32 = 1;

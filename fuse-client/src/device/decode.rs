@@ -216,18 +216,6 @@ fn file_operation<'a>(
     })
 }
 
-/// Decodes a write whose data has arrived separately.
-///
-/// # Errors
-/// [`Malformed`] if `head` is too short, or names another length.
-pub fn write(head: &[u8], data: Bytes) -> Result<Request<'static>, Malformed> {
-    let malformed = Malformed { unique: 0, opcode: op::WRITE, length: head.len() + data.len() };
-    let Header { unique, inode, caller, .. } = header(head).ok_or(malformed)?;
-    let mut body = Cursor(&head[abi::IN_HEADER_BYTES..]);
-    let operation = write_operation(&mut body, |_, size| (size == data.len()).then_some(data));
-    Ok(Request { unique, inode, caller, operation: operation.ok_or(Malformed { unique, ..malformed })? })
-}
-
 /// Whether a request is a program's write through a descriptor that has `O_APPEND`.
 pub fn is_append(bytes: &[u8]) -> bool {
     let body = bytes.get(abi::IN_HEADER_BYTES..).filter(|_| header(bytes).is_some_and(|head| head.opcode == op::WRITE));

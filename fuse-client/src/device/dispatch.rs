@@ -1,7 +1,7 @@
-//! Passes one request to the [`Service`], whichever way it has arrived.
+//! Passes one request to the [`Service`].
 
 use super::Service;
-use super::decode::{self, Header, Malformed};
+use super::decode;
 use super::protocol::{Operation, Request};
 use super::reply::{Reply, Sink};
 use bytes::Bytes;
@@ -30,19 +30,8 @@ impl Dispatcher {
         };
         let mut written = None;
         let mut payload = |data: &[u8]| written.insert((self.keep)(data)).clone();
-        self.dispatch(&header, sink, || decode::request(bytes, self.long_xattrs, &mut payload));
-        written
-    }
-
-    /// Serves the request that `decode` returns.
-    pub fn dispatch<'a>(
-        &self,
-        header: &Header,
-        sink: Arc<dyn Sink>,
-        decode: impl FnOnce() -> Result<Request<'a>, Malformed>,
-    ) {
         let reply = Reply::new(header.unique, header.caller.pid, sink);
-        let serve = || match decode() {
+        let serve = || match decode::request(bytes, self.long_xattrs, &mut payload) {
             Err(malformed) => {
                 tracing::error!(%malformed, "malformed request");
                 reply.error(Errno::IO);
@@ -58,5 +47,6 @@ impl Dispatcher {
         if catch_unwind(AssertUnwindSafe(serve)).is_err() {
             tracing::error!(unique = header.unique, opcode = header.opcode, "a request panicked and was answered EIO");
         }
+        written
     }
 }

@@ -8,7 +8,6 @@ use crate::attrs;
 use bytes::Bytes;
 use holdfast_wire::lock::{HeldLock, LockKind};
 use holdfast_wire::namespace::{Attributes, VolumeUsage};
-use rustix::io::Errno;
 use std::time::Duration;
 
 /// The buffer of a message being encoded.
@@ -143,21 +142,6 @@ pub struct Encoded {
     pub body: Vec<u8>,
     /// Further bytes, sent after the body without being copied.
     pub data: Vec<Bytes>,
-}
-
-/// Encodes a reply: its error field and its body.
-pub fn result(result: Result<Answer, Errno>) -> (i32, Encoded) {
-    match result {
-        Ok(success) => (0, answer(success)),
-        Err(errno) => (-errno.raw_os_error(), Encoded::default()),
-    }
-}
-
-/// The body of a `NOTIFY_RETRIEVE` for no bytes of a file. The kernel's request will have the id `unique`.
-pub fn retrieve(unique: u64, node: u64) -> Vec<u8> {
-    let mut w = Writer::default();
-    w.u64(unique).u64(node).u64(0).u32(0).u32(0);
-    w.0
 }
 
 /// Encodes the body of a reply.

@@ -3,7 +3,7 @@
 //! * `abi`: constants. `protocol`: requests and replies as values. `decode`, `encode`: their wire form.
 //! * `transport`: the trait that carries messages. `channel`: its implementation on `/dev/fuse`.
 //! * `session`: negotiation and the serving threads. `reply`: the obligation to reply. `notify`: notifications.
-//! * `ring`: FUSE over io_uring. `dispatch`: the step from either source of requests to the [`Service`].
+//! * `dispatch`: the step from a request's bytes to the [`Service`].
 //! * `arrivals`: the order of appends. `kernel`: system calls that need `unsafe`. `idmap`: the id mappings of mounts.
 //!
 //! We read the descriptor ourselves because `fuser` 0.18 has these problems:
@@ -23,7 +23,7 @@
 //!   system that lacks them.
 //! * `POLL`: the kernel reports files as always ready.
 //! * `BMAP`: sent only to `fuseblk` mounts. `FIBMAP` returns 0, and swap files are refused.
-//! * `NOTIFY_REPLY`: the reply to `NOTIFY_RETRIEVE`, which only the relay of `ring` sends and answers.
+//! * `NOTIFY_REPLY`: the reply to `NOTIFY_RETRIEVE`, which we never send.
 //! * `SETUPMAPPING`, `REMOVEMAPPING`: only for memory shared with a virtual machine (virtiofs).
 //! * `CUSE_INIT`: only for character devices.
 //!
@@ -48,7 +48,6 @@ pub(crate) mod kernel;
 mod notify;
 pub mod protocol;
 mod reply;
-pub(crate) mod ring;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -61,9 +60,8 @@ pub use encode::{Answer, DirectoryBuffer};
 pub use notify::{KernelCache, Notifier};
 pub use protocol::{Caller, Entry, Listed, NewAttributes, OpenHints, Operation, Request};
 pub use reply::{Reply, Sink};
-pub use ring::SlotId;
 pub use session::{
-    BUFFER_BYTES, Caching, Negotiated, Origin, RequestLog, Session, SessionError, THREADS, Unanswered, is_answered,
+    BUFFER_BYTES, Caching, Negotiated, RequestLog, Servers, Session, SessionError, THREADS, Unanswered, is_answered,
 };
 pub use transport::Transport;
 

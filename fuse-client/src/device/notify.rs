@@ -6,7 +6,6 @@
 use super::Channel;
 use super::abi::{self, NOTIFY_INVAL_ENTRY, NOTIFY_INVAL_INODE, NOTIFY_STORE};
 use super::encode;
-use super::ring::Rings;
 use super::session::{Negotiated, Session};
 use super::transport::Transport;
 use holdfast_types::InodeId;
@@ -41,8 +40,6 @@ pub trait KernelCache: Send + Sync + 'static {
     fn expires_names(&self) -> bool {
         true
     }
-    /// Waits until the kernel has received all replies that were sent so far, and has woken their callers.
-    fn await_replies(&self) {}
     /// Forces a new lookup before the next use of a name, if [`Self::expires_names`]. May block.
     fn forget_name(&self, parent: InodeId, name: &[u8]);
     /// Removes a name at once, and detaches what is mounted there. May block.
@@ -53,7 +50,6 @@ pub trait KernelCache: Send + Sync + 'static {
 #[derive(Debug)]
 pub struct Notifier<T = Channel> {
     channel: Arc<T>,
-    rings: Option<Rings>,
     negotiated: Negotiated,
     /// The directory that the kernel knows as node 1.
     root: InodeId,
@@ -62,14 +58,14 @@ pub struct Notifier<T = Channel> {
 // Not derived, because a derive would require `T: Clone`, and clones share the transport.
 impl<T> Clone for Notifier<T> {
     fn clone(&self) -> Self {
-        Self { channel: self.channel.clone(), rings: self.rings.clone(), negotiated: self.negotiated, root: self.root }
+        Self { channel: self.channel.clone(), negotiated: self.negotiated, root: self.root }
     }
 }
 
 impl<T: Transport> Notifier<T> {
     /// For a session's mount.
     pub fn new(session: &Session<T>, root: InodeId) -> Self {
-        Self { channel: session.channel(), rings: session.rings().cloned(), negotiated: session.negotiated(), root }
+        Self { channel: session.channel(), negotiated: session.negotiated(), root }
     }
 
     fn node(&self, inode: InodeId) -> u64 {
@@ -78,7 +74,6 @@ impl<T: Transport> Notifier<T> {
 
     /// Returns false if the kernel does not have the inode or name.
     fn notify(&self, code: i32, body: &[u8]) -> Result<bool, Errno> {
-        self.await_replies();
         match self.channel.send_message(0, code, body, &[]) {
             Err(Errno::NOENT) => Ok(false),
             // The connection is closed.
@@ -118,7 +113,6 @@ impl<T: Transport> KernelCache for Notifier<T> {
         let Some(last) = size.checked_sub(1) else { return };
         let body = encode::store_byte(self.node(inode), last);
         let message = [&encode::header(0, NOTIFY_STORE, body.len() + 1)[..], &body].concat();
-        self.await_replies();
         match self.channel.send_with_unreadable_byte(&message) {
             Ok(()) | Err(Errno::FAULT) => {}
             Err(errno) => tracing::debug!(%inode, %errno, "kernel did not raise a file's size"),
@@ -144,10 +138,6 @@ impl<T: Transport> KernelCache for Notifier<T> {
 
     fn expires_names(&self) -> bool {
         self.negotiated.has(abi::init::HAS_EXPIRE_ONLY)
-    }
-
-    fn await_replies(&self) {
-        self.rings.iter().for_each(Rings::await_replies);
     }
 
     fn forget_name(&self, parent: InodeId, name: &[u8]) {

@@ -5,7 +5,6 @@ use super::arrivals::Arrivals;
 use super::dispatch::{Dispatcher, Keep};
 use super::encode::{Answer, InitAnswer};
 use super::reply::Sink;
-use super::ring::{self, Rings, SlotId};
 use super::transport::Transport;
 use super::{Channel, Service, decode, encode};
 use bytes::Bytes;
@@ -105,24 +104,13 @@ pub trait RequestLog: Send + Sync + 'static {
     fn served(&self, thread: usize, request: &[u8], data: Option<Bytes>);
     /// A request was answered.
     fn answered(&self, unique: u64);
-    /// A request was answered for which `served` is not called, because a ring held it.
-    fn answered_in_ring(&self, unique: u64);
-}
-
-/// Where a request has arrived, and its reply must go.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// The `/dev/fuse` descriptor of this serving thread.
-    Thread(usize),
-    /// An io_uring queue.
-    Ring(SlotId),
 }
 
 /// A request that the previous worker left unanswered.
 #[derive(Clone, Debug)]
 pub struct Unanswered {
-    /// Where it has arrived.
-    pub origin: Origin,
+    /// The serving thread that read it. The reply must use that thread's descriptor.
+    pub thread: usize,
     /// The raw request.
     pub bytes: Vec<u8>,
 }
@@ -153,9 +141,21 @@ struct Serving<T> {
     sink: Arc<dyn Sink>,
     thread: usize,
     dispatcher: Dispatcher,
-    /// `None` if requests also arrive in rings, or the kernel sends the pieces of a write one at a time.
+    /// `None` if the kernel sends the pieces of a write one at a time.
     arrivals: Option<Arc<Arrivals>>,
     request_log: Option<Arc<dyn RequestLog>>,
+}
+
+/// The state of all serving threads, before they start.
+pub struct Servers<T = Channel>(Vec<Serving<T>>);
+
+impl<T: Transport> Servers<T> {
+    /// Serves the requests of the previous worker, on this thread.
+    pub fn replay(&self, left: Vec<Unanswered>) {
+        for request in left {
+            self.0[request.thread % THREADS].serve_one(&request.bytes);
+        }
+    }
 }
 
 /// Why a FUSE session cannot start or continue.
@@ -186,7 +186,6 @@ pub struct Session<T = Channel> {
     threads: Vec<JoinHandle<()>>,
     /// One per serving thread, once serving has started.
     channels: Vec<Arc<T>>,
-    rings: Option<Rings>,
     negotiated: Negotiated,
 }
 
@@ -196,16 +195,6 @@ impl<T: Transport> Session<T> {
     /// # Errors
     /// [`SessionError`] if the negotiation fails.
     pub fn negotiate(channel: T, caching: Caching) -> Result<Self, SessionError> {
-        Self::negotiate_rings(channel, caching, |_| false)
-    }
-
-    /// Like [`Self::negotiate`]. If the kernel offers io_uring, `prepare` says whether to accept. The kernel then holds
-    /// all requests until the queues are registered.
-    pub(crate) fn negotiate_rings(
-        channel: T,
-        caching: Caching,
-        prepare: impl FnOnce(&T) -> bool,
-    ) -> Result<Self, SessionError> {
         let mut buffer = vec![0; BUFFER_BYTES];
         let length = channel.receive(&mut buffer)?.ok_or(SessionError::NoInit)?;
         let bytes = &buffer[..length];
@@ -216,15 +205,7 @@ impl<T: Transport> Session<T> {
             let _ = channel.send_message(header.unique, -Errno::PROTO.raw_os_error(), &[], &[]);
             return Err(SessionError::Protocol { major: asked.major, minor: asked.minor });
         }
-        let mut flags = asked.offered & wanted(caching, holdfast_mounts::sees_all_processes());
-        if asked.offered & init::OVER_IO_URING != 0 && prepare(&channel) {
-            flags |= init::OVER_IO_URING;
-            if caching == Caching::Shared {
-                // The queues lose the order of an append's pieces (`arrivals`). Only an exclusive mount can place them
-                // by their offsets.
-                flags &= !init::ASYNC_DIO;
-            }
-        }
+        let flags = asked.offered & wanted(caching, holdfast_mounts::sees_all_processes());
         let negotiated = Negotiated { minor: asked.minor, flags };
         let answer = InitAnswer {
             flags: negotiated.flags,
@@ -238,29 +219,13 @@ impl<T: Transport> Session<T> {
             flags = format_args!("{:#x}", negotiated.flags),
             "negotiated with the kernel"
         );
-        Ok(Self { threads: Vec::new(), channels: vec![Arc::new(channel)], rings: None, negotiated })
+        Ok(Self { threads: Vec::new(), channels: vec![Arc::new(channel)], negotiated })
     }
 
     /// Resumes the session that a previous worker negotiated. `channels` must not be empty.
     pub fn resume(channels: Vec<T>, negotiated: Negotiated) -> Self {
         assert!(!channels.is_empty(), "a mount has a channel");
-        Self { threads: Vec::new(), channels: channels.into_iter().map(Arc::new).collect(), rings: None, negotiated }
-    }
-
-    /// The same session, which also serves these queues.
-    pub(crate) fn with_rings(self, rings: Option<Rings>) -> Self {
-        Self { rings, ..self }
-    }
-
-    /// The io_uring queues, if requests arrive there.
-    pub(crate) fn rings(&self) -> Option<&Rings> {
-        self.rings.as_ref()
-    }
-
-    /// The requests that the previous worker has left in the rings.
-    pub(crate) fn left_in_rings(&self) -> Vec<Unanswered> {
-        let left = self.rings.iter().flat_map(ring::left);
-        left.map(|(slot, bytes)| Unanswered { origin: Origin::Ring(slot), bytes }).collect()
+        Self { threads: Vec::new(), channels: channels.into_iter().map(Arc::new).collect(), negotiated }
     }
 
     /// Whether the kernel still waits for the reply to a request that a serving thread has read from its descriptor.
@@ -269,20 +234,16 @@ impl<T: Transport> Session<T> {
     /// interrupted, `EAGAIN` makes the kernel send the interrupt again.
     pub(crate) fn is_left(&self, left: &Unanswered) -> bool {
         const INTERRUPTION: u64 = 1;
-        let Origin::Thread(thread) = left.origin else { return false };
         let ask = |channel: &Arc<T>| {
             channel.send_message(left.unique() | INTERRUPTION, -Errno::AGAIN.raw_os_error(), &[], &[])
         };
         // EINVAL: the request is pending and was not interrupted.
-        matches!(self.channels.get(thread).map(ask), Some(Ok(()) | Err(Errno::INVAL)))
+        matches!(self.channels.get(left.thread).map(ask), Some(Ok(()) | Err(Errno::INVAL)))
     }
 
     /// Fails a request of the previous worker.
     pub(crate) fn fail(&self, left: &Unanswered, errno: Errno) {
-        match left.origin {
-            Origin::Thread(thread) => Sink::send(&*self.channels[thread], left.unique(), Err(errno)),
-            Origin::Ring(slot) => self.rings.iter().for_each(|rings| ring::fail(rings, slot, errno)),
-        }
+        Sink::send(&*self.channels[left.thread], left.unique(), Err(errno));
     }
 
     /// Returns one channel per thread, in thread order, and creates those that are missing.
@@ -306,72 +267,55 @@ impl<T: Transport> Session<T> {
         self.channels[0].clone()
     }
 
-    /// Starts the threads that serve requests until the unmount. `keep` copies a write's data so that it outlives the
-    /// request. Each thread that reads `/dev/fuse` calls `ended` once when it exits.
+    /// Prepares to serve requests. `keep` copies a write's data so that it outlives the request.
+    ///
+    /// # Errors
+    /// If the descriptor cannot be cloned.
+    pub fn servers(
+        &mut self,
+        service: Arc<dyn Service>,
+        keep: Keep,
+        request_log: Option<Arc<dyn RequestLog>>,
+    ) -> Result<Servers<T>, SessionError> {
+        let dispatcher = Dispatcher { service, keep, long_xattrs: self.negotiated.has(init::SETXATTR_EXT) };
+        let arrivals = self.negotiated.has(init::ASYNC_DIO).then(Arc::<Arrivals>::default);
+        let mut servers = Vec::new();
+        for (thread, channel) in self.channels()?.iter().enumerate() {
+            let sink: Arc<dyn Sink> = match &request_log {
+                Some(request_log) => {
+                    Arc::new(LoggedSink { channel: channel.clone(), request_log: request_log.clone() })
+                }
+                None => channel.clone(),
+            };
+            servers.push(Serving {
+                channel: channel.clone(),
+                sink,
+                thread,
+                dispatcher: dispatcher.clone(),
+                arrivals: arrivals.clone(),
+                request_log: request_log.clone(),
+            });
+        }
+        Ok(Servers(servers))
+    }
+
+    /// Starts the threads that serve requests until the unmount. Each calls `ended` once when it exits.
     ///
     /// # Errors
     /// [`SessionError`] if a thread cannot be started.
     pub fn serve(
         &mut self,
-        service: Arc<dyn Service>,
-        keep: Keep,
+        servers: Servers<T>,
         ended: impl Fn() + Clone + Send + 'static,
     ) -> Result<(), SessionError> {
-        self.serve_all(service, keep, None, (Vec::new(), || {}), ended)
-    }
-
-    /// Like [`Self::serve`], with a request log. First serves the requests `left` by the previous worker, then calls
-    /// `begun`.
-    ///
-    /// # Errors
-    /// [`SessionError`] if a thread cannot be started.
-    pub fn serve_all(
-        &mut self,
-        service: Arc<dyn Service>,
-        keep: Keep,
-        request_log: Option<Arc<dyn RequestLog>>,
-        (left, begun): (Vec<Unanswered>, impl FnOnce()),
-        ended: impl Fn() + Clone + Send + 'static,
-    ) -> Result<(), SessionError> {
-        let dispatcher = Dispatcher { service, keep, long_xattrs: self.negotiated.has(init::SETXATTR_EXT) };
-        let arrivals = (self.rings.is_none() && self.negotiated.has(init::ASYNC_DIO)).then(Arc::<Arrivals>::default);
-        let serving = |(thread, channel): (usize, &Arc<T>)| Serving {
-            channel: channel.clone(),
-            sink: match &request_log {
-                Some(request_log) => {
-                    Arc::new(LoggedSink { channel: channel.clone(), request_log: request_log.clone() })
-                }
-                None => channel.clone(),
-            },
-            thread,
-            dispatcher: dispatcher.clone(),
-            arrivals: arrivals.clone(),
-            request_log: request_log.clone(),
-        };
-        let all: Vec<Serving<T>> = self.channels()?.iter().enumerate().map(serving).collect();
-        let answered: Arc<dyn Fn(u64) + Send + Sync> =
-            Arc::new(move |unique| request_log.iter().for_each(|log| log.answered_in_ring(unique)));
-        let mut queues =
-            self.rings.as_ref().map_or_else(Vec::new, |rings| ring::Server::all(rings, &dispatcher, &answered));
-        for left in left {
-            match left.origin {
-                Origin::Thread(thread) => all[thread % THREADS].serve_one(&left.bytes),
-                Origin::Ring(slot) => queues.iter_mut().for_each(|queue| queue.resume(slot)),
-            }
-        }
-        begun();
-        for serving in all {
+        for serving in servers.0 {
             let ended = ended.clone();
-            self.spawn(format!("fuse-{}", serving.thread), move || {
+            let thread = std::thread::Builder::new().name(format!("fuse-{}", serving.thread)).spawn(move || {
                 serving.serve();
                 ended();
-            })?;
+            });
+            self.threads.push(thread.map_err(SessionError::Thread)?);
         }
-        queues.into_iter().try_for_each(|queue| self.spawn(format!("fuse-cpu-{}", queue.cpu()), move || queue.serve()))
-    }
-
-    fn spawn(&mut self, name: String, serve: impl FnOnce() + Send + 'static) -> Result<(), SessionError> {
-        self.threads.push(std::thread::Builder::new().name(name).spawn(serve).map_err(SessionError::Thread)?);
         Ok(())
     }
 

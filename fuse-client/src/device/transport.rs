@@ -62,7 +62,10 @@ const PIECES_MAX: usize = 512;
 
 impl<T: Transport> Sink for T {
     fn send(&self, unique: u64, result: Result<Answer, Errno>) {
-        let (error, Encoded { body, data }) = encode::result(result);
+        let (error, Encoded { body, data }) = match result {
+            Ok(answer) => (0, encode::answer(answer)),
+            Err(errno) => (-errno.raw_os_error(), Encoded::default()),
+        };
         match self.send_message(unique, error, &body, &data) {
             Ok(()) => {}
             // The caller was killed or the mount is gone, so the reply is not needed.

@@ -5,7 +5,7 @@
 //! the worker's private memory.
 
 use super::log::{Log, LogError};
-use crate::device::{BUFFER_BYTES, Origin, RequestLog, THREADS, Unanswered, decode, is_answered};
+use crate::device::{BUFFER_BYTES, RequestLog, THREADS, Unanswered, decode, is_answered};
 use crate::memfd::{Arena, Region, Window};
 use bytes::Bytes;
 use holdfast_client::RecoveryJournal;
@@ -119,16 +119,13 @@ impl Store {
             let buffer = self.window(thread);
             let length = u32::from_ne_bytes([buffer[0], buffer[1], buffer[2], buffer[3]]) as usize;
             if length <= buffer.len() && is_answered(&buffer[..length]) {
-                left.push(Unanswered { origin: Origin::Thread(thread), bytes: buffer[..length].to_vec() });
+                left.push(Unanswered { thread, bytes: buffer[..length].to_vec() });
             }
         }
         let mut state = self.state.lock();
         for (_, value) in state.memory.of(Kind::Request).filter(|(key, _)| key.2 == 0) {
             let Ok((thread, request)) = value.read::<(usize, Bytes)>() else { continue };
-            left.push(Unanswered {
-                origin: Origin::Thread(thread),
-                bytes: [request.to_vec(), value.data.concat()].concat(),
-            });
+            left.push(Unanswered { thread, bytes: [request.to_vec(), value.data.concat()].concat() });
         }
         left.sort_by_key(Unanswered::unique);
         left.dedup_by_key(|left| left.unique());
@@ -196,10 +193,6 @@ impl RequestLog for Store {
             state.answered.insert(unique);
         }
         state.forget(unique);
-    }
-
-    fn answered_in_ring(&self, unique: u64) {
-        self.state.lock().forget(unique);
     }
 }
 

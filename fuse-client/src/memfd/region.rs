@@ -2,7 +2,6 @@
 //!
 //! Invariants:
 //! * Bytes are copied in and out. Only a [`Window`] refers into the mapping, and windows never overlap a copied range.
-//!   A user of [`Region::address`] has a region and rules of its own.
 //! * The file is sealed against shrinking, so no access to the mapping can fault.
 
 #![allow(unsafe_code)]
@@ -76,12 +75,6 @@ impl Region {
             at.checked_add(length).is_some_and(|end| end <= self.map.len()),
             "{length} bytes at {at} are outside the region"
         );
-    }
-
-    /// The address of a range, for memory that another process or the kernel uses at the same time.
-    pub fn address(&self, at: usize, length: usize) -> *mut u8 {
-        self.check(at, length);
-        self.map.as_mut_ptr().wrapping_add(at)
     }
 
     /// Copies bytes out.

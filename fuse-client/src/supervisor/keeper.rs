@@ -23,7 +23,7 @@ const OVER: &str = "over";
 /// An upgrade has failed, for the reason that follows.
 const FAILED: &str = "failed ";
 /// Longest text, in bytes.
-pub(super) const TEXT_BYTES_MAX: usize = 256;
+const TEXT_BYTES_MAX: usize = 256;
 /// The most descriptors in one message.
 const DESCRIPTORS_MAX: usize = 16;
 
@@ -40,7 +40,7 @@ pub(super) enum Said {
 }
 
 /// Sends a text, and descriptors with it.
-pub(super) fn send(socket: BorrowedFd<'_>, text: &str, descriptors: &[BorrowedFd<'_>]) -> Result<(), Errno> {
+fn send(socket: BorrowedFd<'_>, text: &str, descriptors: &[BorrowedFd<'_>]) -> Result<(), Errno> {
     assert!(text.len() <= TEXT_BYTES_MAX && !text.is_empty(), "{text:?} is empty or too long");
     assert!(descriptors.len() <= DESCRIPTORS_MAX, "{} descriptors", descriptors.len());
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
@@ -192,6 +192,11 @@ impl Keeper {
             Ok(Some(Said::Text(text))) => text.strip_prefix(FAILED).map(str::to_owned),
             Ok(Some(Said::Keep(_)) | None) | Err(_) => None,
         }
+    }
+
+    /// Whether an earlier worker handed over a descriptor under this name.
+    pub(crate) fn holds(&self, name: &str) -> bool {
+        self.held.contains_key(name)
     }
 
     /// Duplicates the descriptor that an earlier worker handed over under this name.

@@ -1,13 +1,11 @@
 //! Hands a mount to the next worker, and takes it over from the previous one.
 
-use crate::device::ring::Rings;
-use crate::device::{
-    Caching, Channel, Negotiated, Operation, Request, Session, SessionError, Unanswered, decode, is_cut_off,
-};
+use crate::device::{Channel, Negotiated, Operation, Request, Session, SessionError, Unanswered, decode, is_cut_off};
+use crate::error::Error;
 use crate::handles::{self, Handles};
 use crate::journal::{LogError, Store};
 use crate::mount::{self, Mount};
-use crate::supervisor::{Keeper, NAMESPACE_OF, PreparedRings};
+use crate::supervisor::{Keeper, NAMESPACE_OF};
 use bytes::Bytes;
 use holdfast_client::Reopened;
 use holdfast_client::memory::{Key, Kind};
@@ -24,14 +22,14 @@ use std::sync::Arc;
 /// Names under which descriptors are held.
 const RECORD: &str = "record";
 const BUFFER: &str = "buffer";
+/// Only a worker of release 0.2.0 hands this over: the memory of its io_uring queues.
 const RINGS: &str = "rings";
 /// A request that was in flight during this many worker crashes may be their cause, and is failed.
 const FAULTS_MAX: u32 = 3;
 
-/// The name of a serving thread's descriptor. With rings it is one that release 0.1.0 does not find, so that its worker
-/// exits instead of serving no request.
-fn device_name(thread: usize, has_rings: bool) -> String {
-    format!("{}device-{thread}", if has_rings { "ring-" } else { "" })
+/// The name of a serving thread's descriptor.
+fn device_name(thread: usize) -> String {
+    format!("device-{thread}")
 }
 
 /// The mount's record in the recovery journal.
@@ -56,22 +54,6 @@ pub struct Surviving {
 }
 
 impl Surviving {
-    /// Negotiates with the kernel, and uses io_uring if the kernel, this host and the supervisor allow it.
-    ///
-    /// # Errors
-    /// As [`Session::negotiate`].
-    pub fn negotiate(&self, channel: Channel, caching: Caching) -> Result<Session, SessionError> {
-        let mut prepared = None;
-        let session = Session::negotiate_rings(channel, caching, |channel| {
-            prepared.insert(PreparedRings::new(&self.keeper, channel)).is_ok()
-        })?;
-        let rings = prepared
-            .unwrap_or_else(|| Err(std::io::Error::other("it needs Linux 6.14 with fuse.enable_uring=1")))
-            .and_then(PreparedRings::start)
-            .inspect_err(|reason| tracing::warn!(%reason, "cannot use FUSE over io_uring; this mount uses /dev/fuse"));
-        Ok(session.with_rings(rings.ok()))
-    }
-
     /// Makes the mount resumable. Call this before serving any request.
     ///
     /// # Errors
@@ -93,16 +75,20 @@ impl Surviving {
 
 /// Gives the supervisor all descriptors that the next worker needs.
 fn hand_over(keeper: &Keeper, store: &Store, session: &mut Session, mount: &Mount) -> Result<(), SessionError> {
-    let rings = session.rings().cloned();
     let channels = session.channels()?;
-    let names: Vec<String> = (0..channels.len()).map(|thread| device_name(thread, rings.is_some())).collect();
+    let names: Vec<String> = (0..channels.len()).map(device_name).collect();
     let devices = names.iter().map(String::as_str).zip(channels.iter().map(|channel| channel.descriptor()));
     let files = [RECORD, BUFFER].into_iter().zip(store.files().map(|file| file.as_fd()));
-    let rings = rings.as_ref().map(|rings| (RINGS, rings.file().as_fd()));
     // The namespace must go in the same message as the devices: see `mount::namespace`.
     let name = mount.block_device().map(|device| format!("{NAMESPACE_OF}{device}"));
     let namespace = name.as_deref().and_then(|name| Some((name, mount::namespace().ok()?)));
-    Ok(keeper.keep(files.chain(rings).chain(devices).chain(namespace))?)
+    Ok(keeper.keep(files.chain(devices).chain(namespace))?)
+}
+
+/// Declines a mount whose requests arrive in io_uring queues, because this worker would never read them. The supervisor
+/// then goes back to the previous program.
+pub(crate) fn decline_io_uring(keeper: &Keeper) -> Result<(), Error> {
+    if keeper.holds(RINGS) { Err(Error::UsesIoUring) } else { Ok(()) }
 }
 
 /// A mount whose worker has exited, ready to resume.
@@ -128,7 +114,6 @@ pub struct Found {
     /// The mount.
     pub mount: Mount,
     channels: Vec<Channel>,
-    rings: Option<File>,
     negotiated: Negotiated,
     telemetry: Option<String>,
 }
@@ -140,8 +125,8 @@ impl Found {
     /// [`LogError`] if the recovery journal cannot be read.
     pub fn by(keeper: &Keeper) -> Result<Option<Self>, LogError> {
         let (Some(record), Some(buffer)) = (keeper.get(RECORD)?, keeper.get(BUFFER)?) else { return Ok(None) };
-        let (mut channels, rings) = (Vec::new(), keeper.get(RINGS)?.map(File::from));
-        while let Some(device) = keeper.get(&device_name(channels.len(), rings.is_some()))? {
+        let mut channels = Vec::new();
+        while let Some(device) = keeper.get(&device_name(channels.len()))? {
             channels.push(Channel::new(device));
         }
         let store = Store::adopt(File::from(record), File::from(buffer))?;
@@ -149,7 +134,7 @@ impl Found {
         let note = memory.get(Key::MOUNT).filter(|_| !channels.is_empty()).ok_or(LogError::Damaged { at: 0 })?;
         let MountNote { point, by_helper, device, minor, flags, telemetry } = note.read()?;
         let mount = Mount::again(PathBuf::from(OsString::from_vec(point)), by_helper, device);
-        Ok(Some(Self { store, mount, channels, rings, negotiated: Negotiated { minor, flags }, telemetry }))
+        Ok(Some(Self { store, mount, channels, negotiated: Negotiated { minor, flags }, telemetry }))
     }
 
     /// Whether the file system is still mounted.
@@ -190,17 +175,13 @@ impl Earlier {
     /// # Errors
     /// [`LogError`] if the recovery journal cannot be read.
     pub fn find(keeper: &Keeper) -> Result<Option<Self>, LogError> {
-        let Some(Found { store, mount, channels, rings, negotiated, telemetry }) = Found::by(keeper)? else {
+        let Some(Found { store, mount, channels, negotiated, telemetry }) = Found::by(keeper)? else {
             return Ok(None);
         };
         let memory = store.memory();
-        let mut session = Session::resume(channels, negotiated).with_rings(rings.map(Rings::adopt).transpose()?);
+        let mut session = Session::resume(channels, negotiated);
         let (mut left, over): (Vec<Unanswered>, Vec<Unanswered>) =
             store.left().into_iter().partition(|left| session.is_left(left));
-        if !is_cut_off(session.channel().descriptor()) {
-            left.extend(session.left_in_rings());
-            left.sort_by_key(Unanswered::unique);
-        }
         let suspects = suspects(&store, &left, keeper.failed());
         if !suspects.is_empty() {
             tracing::error!(

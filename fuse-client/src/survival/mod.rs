@@ -6,5 +6,6 @@
 mod earlier;
 mod report;
 
+pub(crate) use earlier::decline_io_uring;
 pub use earlier::{Earlier, Found, Surviving};
 pub(crate) use report::reporting;

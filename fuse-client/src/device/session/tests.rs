@@ -117,7 +117,8 @@ fn a_panicking_request_gets_eio_and_affects_no_other() {
     let (unique, error, body) = kernel.answer();
     assert_eq!((unique, error, body.len()), (2, 0, 64));
     let (ended, ends) = std::sync::mpsc::channel();
-    session.serve(Arc::new(Odd), keep(), move || ended.send(()).expect("received")).expect("threads");
+    let servers = session.servers(Arc::new(Odd), keep(), None).expect("channels");
+    session.serve(servers, move || ended.send(()).expect("received")).expect("threads");
     // Repeat often enough to notice if each panic cost a thread.
     for round in 0..2 * THREADS as u64 {
         let unique = 100 + 10 * round;
@@ -150,7 +151,8 @@ fn unsupported_and_malformed_requests_get_errors_and_serving_continues() {
     kernel.ask(&hello(7, 31, 0));
     let mut session = Session::negotiate(ours, Caching::Shared).expect("agreement");
     kernel.answer();
-    session.serve(Arc::new(Odd), keep(), || {}).expect("threads");
+    let servers = session.servers(Arc::new(Odd), keep(), None).expect("channels");
+    session.serve(servers, || {}).expect("threads");
     // Unsupported opcodes, and ones that do not exist yet.
     for opcode in abi::op::UNSERVED.into_iter().chain([abi::op::GREATEST + 1, 4242]) {
         kernel.ask(&request(opcode, 1, &[0; 100]));
@@ -192,19 +194,6 @@ fn only_features_of_both_sides_are_negotiated() {
         (init::FLOCK_LOCKS | init::SETXATTR_EXT) as u32
     );
     assert_eq!(session.negotiated(), Negotiated { minor: 45, flags: init::FLOCK_LOCKS | init::SETXATTR_EXT });
-}
-
-#[test]
-fn io_uring_is_accepted_only_if_offered_and_prepared() {
-    for (is_offered, is_prepared) in [(false, true), (true, false), (true, true)] {
-        let (ours, kernel) = connected();
-        let mut hello = hello(7, 45, init::INIT_EXT as u32);
-        let high = if is_offered { (init::OVER_IO_URING >> 32) as u32 } else { 0 };
-        hello[abi::IN_HEADER_BYTES + 16..][..4].copy_from_slice(&high.to_ne_bytes());
-        kernel.ask(&hello);
-        let session = Session::negotiate_rings(ours, Caching::Shared, |_| is_prepared).expect("agreement");
-        assert_eq!(session.negotiated().has(init::OVER_IO_URING), is_offered && is_prepared);
-    }
 }
 
 #[test]
