@@ -50,7 +50,7 @@ impl Aftermath {
             }
         };
         self.health.is_over(reason.to_owned());
-        let lost_bytes = lost_bytes + fs.add_dirty_pages(&mut files);
+        let lost_bytes = lost_bytes + fs.write_back().add_dirty_pages(&mut files);
         tracing::error!(reason, lost_bytes, "session is over: {calls}");
         if lost_bytes == 0 {
             return;
@@ -119,7 +119,8 @@ pub fn give_up(volume: &str, options: &Options, keeper: &Keeper) -> Result<(), E
     let memory = found.store.memory();
     let files = memory.lost();
     let bytes: u64 = files.iter().map(LostFile::bytes).sum();
-    let (changes, mut where_to) = (memory.changes_lost(), String::new());
+    let changes = memory.changes_lost();
+    let mut where_to = String::new();
     if !files.is_empty() {
         let ended = Ended {
             volume,

@@ -87,7 +87,9 @@ impl Barriers {
             if overdue || (waits && is_over()) {
                 let mut state = self.state.lock();
                 state.overdue_at = overdue.then(Instant::now);
-                state.syncs.drain().for_each(|(_, reply)| reply.error(Errno::IO));
+                for (_, reply) in state.syncs.drain() {
+                    reply.error(Errno::IO);
+                }
             }
         }
     }
@@ -110,7 +112,8 @@ struct Guarded<S> {
 
 impl<S: Service> Guarded<S> {
     fn sync(&self, request: Request<'_>, reply: Reply) {
-        let (unique, pid) = (reply.unique(), reply.pid());
+        let unique = reply.unique();
+        let pid = reply.pid();
         if pid != 0 && pid == self.barriers.writeback_helper.load(Ordering::SeqCst) {
             return reply.done();
         }

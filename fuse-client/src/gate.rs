@@ -51,8 +51,13 @@ impl<S: Service> Service for Gated<S> {
         if self.is_open.load(Ordering::Acquire) || is_exempt(&request.operation) {
             return self.service.serve(request, reply);
         }
-        let (name, generation, thread) = (self.name.clone(), self.generation, request.caller.pid);
-        match self.verdict(&Question { name, generation, thread, changes: !is_read(&request.operation) }) {
+        let question = Question {
+            name: self.name.clone(),
+            generation: self.generation,
+            thread: request.caller.pid,
+            changes: !is_read(&request.operation),
+        };
+        match self.verdict(&question) {
             Verdict::Pass => {
                 let uncached = Reply::new(reply.unique(), reply.pid(), Arc::new(Uncached(Mutex::new(Some(reply)))));
                 self.service.serve(request, uncached);
@@ -93,7 +98,8 @@ impl<S> Gated<S> {
         let mut stream = self.gates.connect()?;
         stream.set_read_timeout(Some(POLL))?;
         stream.write_all(question.line().as_bytes())?;
-        let (mut reader, mut line) = (BufReader::new(stream), String::new());
+        let mut reader = BufReader::new(stream);
+        let mut line = String::new();
         loop {
             match reader.read_line(&mut line) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock && waits() => {}

@@ -19,8 +19,9 @@ pub(crate) struct MountHealth {
 impl MountHealth {
     pub fn new(options: &MountOptions, registry: &mut Registry) -> Self {
         // Release 0.2.0 exports this metric.
+        let queues: Gauge = Gauge::default();
         let help = "Always 0: a mount reads the kernel's requests from /dev/fuse";
-        registry.register("holdfast_client_io_uring_queues", help, Gauge::default());
+        registry.register("holdfast_client_io_uring_queues", help, queues);
         let activity = Source {
             volume: options.volume.clone(),
             recorder: Arc::new(Recorder::new(options.traces.clone())),

@@ -72,9 +72,11 @@ pub fn keep(quarantine: &Path, ended: &Ended<'_>, lost: &[LostFile]) -> io::Resu
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     // The pid avoids a collision with a worker that was killed during this step in the same second.
-    let (volume, pid) = (harmless(ended.volume.as_bytes()), std::process::id());
+    let pid = std::process::id();
+    let volume = harmless(ended.volume.as_bytes());
     let name = format!("{volume}-{}-{now}-{pid}", ended.session);
-    let (made, folder) = (quarantine.join(format!("{name}.partial")), quarantine.join(name));
+    let made = quarantine.join(format!("{name}.partial"));
+    let folder = quarantine.join(name);
     std::fs::DirBuilder::new().mode(0o700).create(&made)?;
     let mut text = format!(
         "Writes to volume {} (session {}, mounted at {}) that had not reached the cluster when the session ended:\n{}\n\n\

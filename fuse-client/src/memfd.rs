@@ -319,7 +319,8 @@ mod tests {
         assert_eq!(resident(), 4 * (64 << 10));
         assert!(kept.iter().all(|(seed, bytes)| *bytes == pattern(*seed, 64 << 10)));
         drop(kept);
-        (0..2).for_each(|_| arena.trim());
+        arena.trim();
+        arena.trim();
         assert_eq!(resident(), 0);
     }
 

@@ -4,7 +4,7 @@ use crate::activity::{Observer, Recorder};
 use crate::barrier::Barriers;
 use crate::device::{Caching, Keep, Notifier, RequestLog, Session, SessionError};
 use crate::error::Error;
-use crate::fs::{Server, Shared, View, Volume};
+use crate::fs::{FileSystem, Shared, View, Volume};
 use crate::gate;
 use crate::journal::Store;
 use crate::memfd::Arena;
@@ -41,23 +41,25 @@ impl Mounted {
     /// [`Error::Mount`] or [`Error::Session`]. Nothing stays mounted after an error.
     pub fn start<V: Volume>(point: &Path, volume: &str, options: &Options, fs: Shared<V>) -> Result<Self, Error> {
         // The caller flushes its volume itself.
-        Self::start_surviving(point, (volume, InodeId::ROOT), options, (fs, Arc::default()), None)
+        Self::start_surviving(point, volume, InodeId::ROOT, options, &fs, Arc::default(), None)
             .inspect(|mounted| mounted.barriers.release())
     }
 
     /// Like [`Self::start`], but with `surviving` another worker can resume the mount.
     pub(crate) fn start_surviving<V: Volume>(
         point: &Path,
-        (volume, root): (&str, InodeId),
+        volume: &str,
+        root: InodeId,
         options: &Options,
-        (fs, recorder): (Shared<V>, Arc<Recorder>),
+        fs: &FileSystem<V>,
+        recorder: Arc<Recorder>,
         surviving: Option<&Surviving>,
     ) -> Result<Self, Error> {
         let (mount, channel) = Mount::new(point, volume, options)?;
-        fs.set_view(view(&mount, root, options));
-        fs.set_mount_point(mount.point());
+        fs.set_view(view(&mount, root, options), mount.point());
         let ended = Arc::new(Notify::new());
-        let (signal, barriers) = (ended.clone(), Arc::<Barriers>::default());
+        let signal = ended.clone();
+        let barriers = Arc::<Barriers>::default();
         let caching = match options {
             Options { writeback_cache: true, .. } => Caching::WriteBack,
             Options { exclusive: true, .. } => Caching::Exclusive,
@@ -71,7 +73,7 @@ impl Mounted {
             }
             fs.set_kernel(Notifier::new(&session, root)).map_err(SessionError::Thread)?;
             let service =
-                barriers.guard(Observer { service: gate::guard(Server(fs.clone()), mount.point(), options), recorder });
+                barriers.guard(Observer { service: gate::guard(fs.server(), mount.point(), options), recorder });
             let mut request_log: Option<Arc<dyn RequestLog>> = None;
             if let Some(surviving) = surviving {
                 surviving.begin(&mut session, &mount)?;
@@ -100,19 +102,19 @@ impl Mounted {
     pub(crate) fn resume<V: Volume>(
         earlier: Earlier,
         options: &Options,
-        (fs, recorder): (Shared<V>, Arc<Recorder>),
+        fs: &FileSystem<V>,
+        recorder: Arc<Recorder>,
         called: impl FnOnce(),
     ) -> Result<Self, Error> {
         let Earlier { store, mount, mut session, left, .. } = earlier;
         let root = crate::subdir::recorded(&store)?;
-        fs.set_view(view(&mount, root, options));
-        fs.set_mount_point(mount.point());
+        fs.set_view(view(&mount, root, options), mount.point());
         let ended = Arc::new(Notify::new());
-        let (signal, barriers) = (ended.clone(), Arc::<Barriers>::default());
+        let signal = ended.clone();
+        let barriers = Arc::<Barriers>::default();
         fs.set_kernel(Notifier::new(&session, root))?;
         fs.take_over(&store);
-        let service =
-            barriers.guard(Observer { service: gate::guard(Server(fs.clone()), mount.point(), options), recorder });
+        let service = barriers.guard(Observer { service: gate::guard(fs.server(), mount.point(), options), recorder });
         let servers = session.servers(service, keep(Some(store.arena())), Some(store.clone()))?;
         servers.replay(left);
         fs.await_inspections();

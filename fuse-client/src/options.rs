@@ -293,12 +293,18 @@ impl Options {
                 self.labels.insert(name.into(), label(name, value.unwrap_or(""))?);
             }
             ("dirsync", None) => self.dirsync = true,
-            ("flush_on_close", None) => (self.flush_on_close, self.dirsync) = (true, true),
+            ("flush_on_close", None) => {
+                self.flush_on_close = true;
+                self.dirsync = true;
+            }
             ("nofuseblk", None) => self.fuseblk = false,
             ("io_uring", None) => self.io_uring = true,
             ("exclusive", None) => self.exclusive = true,
             ("noexclusive", None) => self.exclusive = false,
-            ("writeback_cache", None) => (self.writeback_cache, self.exclusive) = (true, true),
+            ("writeback_cache", None) => {
+                self.writeback_cache = true;
+                self.exclusive = true;
+            }
             // `strictatime` acts as `relatime`, because it would cost a replicated change for every read.
             ("relatime" | "atime" | "strictatime", None) => self.relatime = true,
             ("soft", value) => self.soft = Some(duration(name, value.unwrap_or(""))?),

@@ -32,7 +32,9 @@ pub(crate) fn run(job: impl FnOnce() + Send + 'static) {
     } else if let Err(error) = std::thread::Builder::new().name("inspect".into()).spawn(work) {
         tracing::warn!(%error, "cannot start a thread");
         let job = QUEUE.lock().jobs.pop_back();
-        job.into_iter().for_each(|job| job());
+        if let Some(job) = job {
+            job();
+        }
     }
 }
 

@@ -94,7 +94,7 @@ async fn mount_or_go_on(
     if let Some(keeper) = &keeper {
         decline_io_uring(keeper)?;
         match Earlier::find(keeper) {
-            Ok(Some(earlier)) => return go_on(config, stopped, (earlier, &**keeper), ready).await,
+            Ok(Some(earlier)) => return go_on(config, stopped, earlier, keeper, ready).await,
             Ok(None) => {}
             Err(error) => {
                 if matches!(error, LogError::Abandoned) {
@@ -130,11 +130,15 @@ async fn mount_or_go_on(
     });
     let fs = FileSystem::new(client.clone());
     invalidator.set(&fs);
-    let mounting = (config.mount_point.clone(), config.volume.clone(), config.options.clone());
-    let served = (fs.clone(), health.activity.recorder.clone());
-    let begun = apart(move || {
-        Mounted::start_surviving(&mounting.0, (&mounting.1, root?), &mounting.2, served, surviving.as_ref())
-    });
+    let begun = {
+        let config = config.clone();
+        let fs = fs.clone();
+        let recorder = health.activity.recorder.clone();
+        apart(move || {
+            let Config { mount_point, volume, options, .. } = &config;
+            Mounted::start_surviving(mount_point, volume, root?, options, &fs, recorder, surviving.as_ref())
+        })
+    };
     let served = match begun.await.flatten() {
         Ok(mounted) => {
             if let (Some(keeper), Some(device)) = (&keeper, mounted.mount.device()) {
@@ -166,12 +170,16 @@ async fn connect(
         // A refusal ends its journal.
         let store =
             is_supervised.then(|| Store::new(write_buffer(&config.options))).transpose().map_err(LogError::Io)?;
-        store.iter().filter(|_| is_snapshot).for_each(|store| snapshot::record(store));
+        if is_snapshot && let Some(store) = &store {
+            snapshot::record(store);
+        }
         options.journal = store.clone().map(|store| store as _);
         match Client::connect(&config.cluster, options.clone()).await {
             Ok((client, notices)) => return Ok((client, notices, store)),
             Err(error) if !options.read_only && snapshot::is_cause(&error) => {
-                (is_snapshot, options.read_only, config.options.read_only) = (true, true, true);
+                is_snapshot = true;
+                options.read_only = true;
+                config.options.read_only = true;
             }
             Err(source) => return Err(Error::Attach { volume: config.volume.clone(), source }),
         }
@@ -182,7 +190,8 @@ async fn connect(
 async fn go_on(
     mut config: Config,
     stopped: watch::Receiver<bool>,
-    (earlier, keeper): (Earlier, &Keeper),
+    earlier: Earlier,
+    keeper: &Keeper,
     ready: impl FnOnce(&Path, Option<SocketAddr>) + Send,
 ) -> Result<(), Error> {
     let begun = std::time::Instant::now();
@@ -192,7 +201,8 @@ async fn go_on(
     let health = Arc::new(MountHealth::new(&options, &mut registry));
     // Reuse the previous address if it is still free, so that scrapers notice nothing.
     let address = earlier.telemetry.clone().unwrap_or_else(|| http::OFF.into());
-    let (requests, files) = (earlier.left.len(), earlier.handles.len());
+    let requests = earlier.left.len();
+    let files = earlier.handles.len();
     let root = crate::subdir::recorded(&earlier.store)?;
     let kernel = Notifier::new(&earlier.session, root);
     block_inherited_names(&earlier.store, &kernel);
@@ -201,10 +211,14 @@ async fn go_on(
     health.serves(client.clone());
     let fs = FileSystem::new(client.clone());
     invalidator.set(&fs);
-    let (served, calls, given) =
-        ((fs.clone(), health.activity.recorder.clone()), client.clone(), config.options.clone());
+    let mounted = {
+        let options = config.options.clone();
+        let fs = fs.clone();
+        let recorder = health.activity.recorder.clone();
+        apart(move || Mounted::resume(earlier, &options, &fs, recorder, || fs.volume().all_called()))
+    };
     // If this fails, the session stays open and the next worker can try again.
-    let mounted = apart(move || Mounted::resume(earlier, &given, served, move || calls.all_called())).await??;
+    let mounted = mounted.await??;
     if client.is_attached() && client.cache_ttl().is_zero() {
         // The client also requests this invalidation, but may have done so before the kernel was connected.
         fs.expire(&Expired::All);
@@ -236,7 +250,9 @@ async fn end(
     if let Ok(Served { heed, aftermath, .. }) = served.as_mut() {
         if !client.is_over() {
             // If anything is still unsent, the cluster is not accepting it. This is the last chance to quarantine it.
-            let (lost, changes, aftermath) = (client.unflushed(), client.changes_left(), aftermath.clone());
+            let lost = client.unflushed();
+            let changes = client.changes_left();
+            let aftermath = aftermath.clone();
             if !lost.is_empty() || changes > 0 {
                 let reason = "the mount ended before the cluster accepted the writes";
                 let kept = apart(move || aftermath.keep_all(reason, &lost, changes)).await?;
@@ -312,9 +328,11 @@ async fn serve(
     });
     let (write_back, events) = mpsc::unbounded_channel();
     let heed = tokio::spawn(heed(fs.clone(), notices, mounted.notifier(), write_back, aftermath.clone()));
-    let (barriers, period) = (mounted.barriers.clone(), config.options.delay_of_each_cache());
+    let barriers = mounted.barriers.clone();
+    let period = config.options.delay_of_each_cache();
     let sync = tokio::spawn(crate::syncfs::every(period, events, fs.clone(), mounted.mount.clone(), barriers.clone()));
-    let (client, mount) = (fs.volume().clone(), mounted.mount.clone());
+    let client = fs.volume().clone();
+    let mount = mounted.mount.clone();
     let watch = tokio::spawn(barriers.clone().watch(move || client.is_over(), move || mount.is_detached()));
     let sweep = tokio::spawn(sweep(fs.clone()));
     let read_cache = config.options.cache_bytes.is_none().then(|| fs.volume().clone());
@@ -340,7 +358,8 @@ async fn disconnected(mounted: Mounted, fs: &Shared<Client>, mut stopped: watch:
         () = ended.notified() => tracing::info!("unmounted"),
         // Another volume may be mounted in its place by now.
         _ = stopped.wait_for(|stop| *stop), if !is_cut_off(mounted.session.channel().descriptor()) => {
-            let (mount, fs) = (mounted.mount.clone(), fs.clone());
+            let mount = mounted.mount.clone();
+            let fs = fs.clone();
             // Unmounting writes back dirty mapped pages, so it may wait for the cluster.
             match timeout(FLUSH_DEADLINE, apart(move || take_down(&mount, &fs))).await {
                 Ok(result) => {
@@ -366,7 +385,7 @@ fn take_down(mount: &Mount, fs: &Shared<Client>) -> Result<(), MountError> {
         match mount.unmount() {
             Err(MountError::InUse { point }) if begun.elapsed() >= BUSY_PATIENCE => {
                 tracing::warn!(point = %point.display(), "the mount is still in use; unmounting by force, so calls on open files will fail");
-                fs.stop_writers();
+                fs.write_back().stop_writers();
                 return mount.unmount_by_force();
             }
             Err(MountError::InUse { .. }) => std::thread::sleep(Duration::from_millis(50)),
@@ -412,14 +431,11 @@ async fn heed<V: Volume>(
         match notice {
             Notice::StopCaching { event } => stop_caching(&fs, invalidator.clone(), event).await,
             // The receiver is gone only when the session is about to end.
-            Notice::WriteBack { event } if fs.writes_back() => _ = write_back.send(event),
+            Notice::WriteBack { event } if fs.write_back().is_enabled() => _ = write_back.send(event),
             Notice::WriteBack { event } => fs.volume().written_back(event),
             Notice::WriteBackMappings { inode } => {
                 let fs = fs.clone();
-                crate::pool::run(move || {
-                    fs.await_write_calls(inode);
-                    fs.write_back_mappings(inode);
-                });
+                crate::pool::run(move || fs.write_back_mappings(inode));
             }
             Notice::Grown { event, files } => fs.raise_sizes(event, files),
             Notice::StartCaching => {
@@ -438,7 +454,8 @@ async fn heed<V: Volume>(
             Notice::Resumed { session, previous, reason } => {
                 aftermath.session.store(session.0, Ordering::SeqCst);
                 // The old session's timeouts have passed, and its pages are marked stale. This drops what is left.
-                let ((inodes, names), invalidator) = (fs.stop_caching(), invalidator.clone());
+                let (inodes, names) = fs.stop_caching();
+                let invalidator = invalidator.clone();
                 if let Err(error) = apart(move || invalidator.run(inodes, names)).await {
                     tracing::error!(%error, "invalidation failed");
                 }

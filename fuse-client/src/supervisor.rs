@@ -113,7 +113,8 @@ impl Program {
     fn reject(&mut self, how: &str) {
         tracing::error!("the new program {how}; the previous program continues to serve the mount");
         self.newer.pop();
-        (self.on_trial, self.failure) = (false, Some(format!("the new program {how}")));
+        self.on_trial = false;
+        self.failure = Some(format!("the new program {how}"));
     }
 
     /// Tells a worker why the last upgrade failed, if it did.
@@ -181,9 +182,11 @@ pub async fn supervise(arguments: Vec<OsString>) -> std::io::Result<u8> {
     let mut program = Program { path: std::env::current_exe()?, newer: Vec::new(), on_trial: false, failure: None };
     let mut held = Held::new();
     let mut begin = Begin { supervisor: std::process::id(), ..Begin::default() };
-    let (mut ends_soon, mut ending) = (0u32, None);
+    let mut ends_soon = 0u32;
+    let mut ending = None;
     loop {
-        let (begun, killed) = (Instant::now(), killed_for_memory());
+        let begun = Instant::now();
+        let killed = killed_for_memory();
         let (end, upgraded, how) = match start(&program, &arguments, &held, &begin) {
             Ok((mut worker, socket)) => {
                 let (status, upgraded) = signals.wait(&mut worker, &socket, &mut program, &mut begin).await?;
@@ -225,9 +228,9 @@ pub async fn supervise(arguments: Vec<OsString>) -> std::io::Result<u8> {
             begin.gives_up = ending.get_or_insert_with(Instant::now).elapsed() >= ENDS_PATIENCE;
         }
         if ends_soon.is_multiple_of(ENDS_WITHOUT_PAUSE) && ends_soon > 0 {
-            let (ends, pid) = (ends_soon, begin.supervisor);
+            let pid = begin.supervisor;
             tracing::error!(
-                ends,
+                ends = ends_soon,
                 "workers of the mount exit as soon as they start (see their errors above), so calls wait. Fix the \
                  cause and the next worker resumes; `kill -USR2 {pid}` reloads the program from its path, \
                  `kill {pid}` ends the mount"
@@ -317,8 +320,10 @@ impl Signals {
         program: &mut Program,
         begin: &mut Begin,
     ) -> std::io::Result<(ExitStatus, bool)> {
-        let (begun, mut upgraded) = (Instant::now(), false);
-        let (mut look, mut ended) = (tokio::time::interval(LOOK), false);
+        let begun = Instant::now();
+        let mut upgraded = false;
+        let mut look = tokio::time::interval(LOOK);
+        let mut ended = false;
         loop {
             let told = tokio::select! {
                 status = worker.wait() => return Ok((status?, upgraded)),
@@ -405,7 +410,9 @@ mod tests {
     fn a_failed_upgrade_rolls_back_to_the_previous_program() {
         let path = std::env::current_exe().expect("a test runs");
         let mut program = Program { path, newer: Vec::new(), on_trial: false, failure: None };
-        (0..3).for_each(|_| program.upgrade(true).expect("it is there"));
+        for _ in 0..3 {
+            program.upgrade(true).expect("it is there");
+        }
         program.judge(End::Unable, true, "ended");
         assert_eq!(program.newer.len(), 0, "none of them had worked");
         for _ in 0..3 {
@@ -424,7 +431,9 @@ mod tests {
         program.judge(End::Fault, true, "ended");
         assert_eq!(program.newer.len(), 2, "and so had this one");
         program.newer.clear();
-        (0..2).for_each(|_| program.upgrade(false).expect("it is there"));
+        for _ in 0..2 {
+            program.upgrade(false).expect("it is there");
+        }
         program.judge(End::Unable, true, "ended");
         assert_eq!(program.newer.len(), 1, "and one whose only worker served until the next upgrade");
     }

@@ -68,12 +68,12 @@ pub(crate) async fn every<V: Volume>(
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let said = std::sync::Once::new();
-    while fs.writes_back() && !fs.volume().is_over() {
+    while fs.write_back().is_enabled() && !fs.volume().is_over() {
         let event = tokio::select! {
             Some(event) = snapshots.recv() => Some(event),
             _ = ticks.tick() => None,
         };
-        let is_started = !fs.may_have_dirty_pages() || run_helper(&mount, &barriers).await;
+        let is_started = !fs.write_back().may_have_dirty_pages() || run_helper(&mount, &barriers).await;
         if !is_started {
             said.call_once(|| {
                 tracing::warn!(
@@ -84,12 +84,14 @@ pub(crate) async fn every<V: Volume>(
         // The helper's write-back does not wait, and skips files while the connection is congested.
         if !is_started || event.is_some() {
             let fs = fs.clone();
-            if let Err(error) = apart(move || fs.launder()).await {
+            if let Err(error) = apart(move || fs.write_back().launder()).await {
                 tracing::warn!(%error, "the kernel may keep dirty pages for longer than writeback_delay");
                 continue;
             }
         }
-        event.into_iter().for_each(|event| fs.volume().written_back(event));
+        if let Some(event) = event {
+            fs.volume().written_back(event);
+        }
     }
 }
 

@@ -183,7 +183,8 @@ pub fn writes_finished(thread: u32) -> Option<u64> {
 
 /// The parts of `segments` that hold the bytes from `start` to `end` of their concatenation.
 fn cut(segments: &[Segment], start: u64, end: u64) -> Vec<Segment> {
-    let (mut parts, mut position) = (Vec::new(), 0u64);
+    let mut parts = Vec::new();
+    let mut position = 0u64;
     for segment in segments {
         let next = position.saturating_add(segment.length);
         let (from, to) = (start.max(position), end.min(next));

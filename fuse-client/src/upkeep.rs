@@ -58,8 +58,16 @@ impl Reserves {
 
     fn trim_once(&self, round: u64) {
         // First, because cached data may lie in the write buffer's memory.
-        self.read_cache.iter().filter(|_| round.is_multiple_of(CACHE_TRIM_EVERY)).for_each(Client::trim_read_cache);
-        self.journal.iter().for_each(|journal| journal.trim());
-        self.write_buffer.iter().for_each(|arena| arena.trim());
+        if round.is_multiple_of(CACHE_TRIM_EVERY)
+            && let Some(client) = &self.read_cache
+        {
+            client.trim_read_cache();
+        }
+        if let Some(journal) = &self.journal {
+            journal.trim();
+        }
+        if let Some(arena) = &self.write_buffer {
+            arena.trim();
+        }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! [`holdfast_client::Client`] is the production implementation. Tests use an in-memory volume.
 
-use holdfast_client::{Call, CallId, Client, ClientError, PageLease, Privileges, Reply};
+use holdfast_client::{Call, CallId, Client, ClientError, HandleId, PageLease, Privileges, Reply};
 use holdfast_types::{FileName, InodeId, SessionId};
 use holdfast_wire::namespace::Attributes;
 use std::time::Duration;
@@ -18,6 +18,15 @@ pub trait Volume: Send + Sync + 'static {
     /// Like [`Volume::call`], for a kernel request. A worker that resumes the request repeats its calls under this id.
     fn call_for(&self, _request: u64, call: Call, done: Done) -> CallId {
         self.call(call, done)
+    }
+    /// Releases a handle in the background.
+    fn release_handle(&self, handle: HandleId) {
+        let done = |result: Result<Reply, ClientError>| {
+            if let Err(error) = result {
+                tracing::debug!(%error, "release failed");
+            }
+        };
+        self.call(Call::Release { handle }, Box::new(done));
     }
     /// Cancels a call. Unless it has already completed, it completes now as interrupted.
     fn cancel(&self, id: CallId);

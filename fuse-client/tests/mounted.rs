@@ -168,10 +168,16 @@ fn two_appenders_never_overwrite_each_other() {
         let threads: Vec<_> = (0..4u8)
             .map(|n| {
                 let mut file = open();
-                std::thread::spawn(move || (0..200).for_each(|_| file.write_all(&[b'a' + n; 10]).unwrap()))
+                std::thread::spawn(move || {
+                    for _ in 0..200 {
+                        file.write_all(&[b'a' + n; 10]).unwrap();
+                    }
+                })
             })
             .collect();
-        threads.into_iter().for_each(|thread| thread.join().unwrap());
+        for thread in threads {
+            thread.join().unwrap();
+        }
         let log = fs::read(here.path("log")).unwrap();
         assert_eq!(log.len(), 8000);
         assert!(log.chunks(10).all(|chunk| chunk.iter().all(|byte| *byte == chunk[0])));
@@ -341,7 +347,9 @@ fn real_programs_work() {
                      --iodepth=8 --fsync=50 --output=/dev/null"
                 ));
             };
-            ["psync", "mmap", "libaio"].into_iter().for_each(run);
+            for engine in ["psync", "mmap", "libaio"] {
+                run(engine);
+            }
         }
     });
 }

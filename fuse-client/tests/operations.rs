@@ -32,7 +32,7 @@ impl Sink for Answers {
 struct Asker {
     volume: Memory,
     fs: Shared<Memory>,
-    server: Server<Memory>,
+    server: Server,
     sink: Arc<Answers>,
     answers: mpsc::Receiver<(u64, Result<Answer, Errno>)>,
     next: u64,
@@ -44,7 +44,7 @@ impl Asker {
         let volume = Memory::new(pace, ttl);
         let fs = FileSystem::new(volume.clone());
         let (sender, answers) = mpsc::channel();
-        let server = Server(fs.clone());
+        let server = fs.server();
         Self { volume, fs, server, sink: Arc::new(Answers(Mutex::new(sender))), answers, next: 2, uid: 10 }
     }
 

@@ -8,8 +8,12 @@ use std::collections::BTreeMap;
 const AROUND: &[&str] = &["tests/", "benches/", "xtask/"];
 
 /// Types that only route inputs to the modules that own the state, each with its crate.
-const ROUTERS: &[(&str, &str)] =
-    &[("ClientCore", "crates/client-core/"), ("MetadataCore", "metadata/core/"), ("VolumesContext", "metadata/core/")];
+const ROUTERS: &[(&str, &str)] = &[
+    ("ClientCore", "crates/client-core/"),
+    ("MetadataCore", "metadata/core/"),
+    ("VolumesContext", "metadata/core/"),
+    ("FileSystem", "fuse-client/"),
+];
 
 #[test]
 fn modules_have_no_import_cycles() {
@@ -36,6 +40,7 @@ fn each_core_is_implemented_in_one_file() {
     let mut offences = Vec::new();
     for (router, folder) in ROUTERS {
         let extends = |line: &str| {
+            let line = line.replace("<V: Volume>", "").replace("<V>", "");
             let target = line.trim().strip_prefix("impl ").and_then(|rest| rest.strip_suffix(" {"));
             let target = target.map(|target| target.trim_end_matches("<'_>"));
             target.is_some_and(|target| !target.contains(' ') && target.rsplit("::").next() == Some(router))

@@ -2,6 +2,7 @@
 
 use super::recorder::Recorder;
 use super::window::Sample;
+use crate::cache::Name;
 use crate::device::{Answer, Operation, Reply, Request, Service, Sink};
 use holdfast_telemetry::trace::{Kind, Span};
 use holdfast_types::InodeId;
@@ -30,7 +31,7 @@ pub(crate) struct Observer<S> {
 enum Lesson {
     Name(Box<[u8]>),
     Listing,
-    Rename { name: Box<[u8]>, to: (InodeId, Box<[u8]>), is_exchange: bool },
+    Rename { name: Box<[u8]>, to: Name, is_exchange: bool },
     Open,
 }
 
@@ -99,9 +100,11 @@ impl<S: Service> Service for Observer<S> {
             Release { .. } => self.recorder.paths().released(request.inode),
             _ => {}
         }
-        let (unique, inode, operation) = (request.unique, request.inode, <&str>::from(&request.operation));
+        let Request { unique, inode, .. } = request;
+        let operation = <&str>::from(&request.operation);
         let mut span = Span::root(Kind::Server, format_args!("fuse.{operation}"));
-        let (lesson, begun) = (Lesson::of(&request.operation), self.recorder.is_watched().then(Instant::now));
+        let lesson = Lesson::of(&request.operation);
+        let begun = self.recorder.is_watched().then(Instant::now);
         if span.is_sampled() {
             span.number("holdfast.inode", inode.0).number("holdfast.caller.pid", request.caller.pid.into());
             self.recorder.traces().begin(unique, span.context());
@@ -140,8 +143,9 @@ impl Sink for ObservedSink {
         let errno = result.as_ref().err().copied();
         let failure = errno.filter(|errno| FAILURES.contains(errno));
         if let Some(begun) = begun {
-            let (file, is_hit, failed) =
-                (is_file_work.then_some(inode), DISPATCHING.get() == unique, failure.is_some());
+            let file = is_file_work.then_some(inode);
+            let is_hit = DISPATCHING.get() == unique;
+            let failed = failure.is_some();
             let took = begun.elapsed();
             self.recorder.count(&Sample { operation, file, took, read_bytes, written_bytes, is_hit, failed });
         }

@@ -3,6 +3,7 @@
 //! Invariant: the table holds the open files with their directories, and at most three times [`GROWTH`] other names. It
 //! does not follow `FORGET`, so that a short-lived file still has its name when it is reported.
 
+use crate::cache::Name;
 use holdfast_types::InodeId;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -60,7 +61,7 @@ impl Paths {
         }
     }
 
-    pub fn renamed(&mut self, from: (InodeId, Box<[u8]>), to: (InodeId, Box<[u8]>), is_exchange: bool) {
+    pub fn renamed(&mut self, from: Name, to: Name, is_exchange: bool) {
         let [moved, other] =
             [&from, &to].map(|(parent, name)| self.key(*parent, name)).map(|key| self.by_key.remove(&key));
         for (inode, (parent, name)) in [(moved, to), (other.filter(|_| is_exchange), from)] {
@@ -112,7 +113,9 @@ impl Paths {
             for chunk in link.name.utf8_chunks() {
                 path.push_str(chunk.valid());
                 // Writing to a string does not fail.
-                chunk.invalid().iter().for_each(|byte| write!(path, "\\x{byte:02x}").unwrap_or_default());
+                for byte in chunk.invalid() {
+                    let _ = write!(path, "\\x{byte:02x}");
+                }
             }
         }
         Some(path)

@@ -37,7 +37,9 @@ impl Recorder {
     }
 
     pub(super) fn count(&self, sample: &Sample) {
-        self.windows.lock().values_mut().for_each(|window| window.add(sample));
+        for window in self.windows.lock().values_mut() {
+            window.add(sample);
+        }
     }
 
     /// Counts requests until the result is dropped.

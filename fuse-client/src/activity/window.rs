@@ -62,12 +62,11 @@ impl Window {
 
     /// Reports the counters, with the `files` busiest files but without their paths.
     pub fn report(self, files: usize) -> Report {
-        let finish = |(name, (report, took)): (&str, (OperationReport, Duration))| OperationReport {
-            operation: name.into(),
-            mean_us: took.as_micros() as u64 / report.requests,
-            ..report
-        };
-        let mut operations: Vec<_> = self.operations.into_iter().map(finish).collect();
+        let mut operations = Vec::new();
+        for (name, (report, took)) in self.operations {
+            let mean_us = took.as_micros() as u64 / report.requests;
+            operations.push(OperationReport { operation: name.into(), mean_us, ..report });
+        }
         operations.sort_by_key(|operation| Reverse(operation.requests));
         let files = busiest(self.files.into_iter(), files).into_iter().map(|(_, file)| file).collect();
         Report { seconds: self.begun.elapsed().as_secs_f64(), operations, files: Some(files), ..self.totals }
@@ -100,7 +99,9 @@ mod tests {
         };
         let mut window = Window::new();
         window.add(&write(5000, 1 << 20, 10_010));
-        (10_001..20_000).for_each(|inode| window.add(&write(inode, 1, 10)));
+        for inode in 10_001..20_000 {
+            window.add(&write(inode, 1, 10));
+        }
         assert!(window.files.len() <= FILES_MAX);
         let report = window.report(2);
         assert_eq!((report.requests, report.cache_hits, report.written_bytes), (10_000, 9999, (1 << 20) + 9999));

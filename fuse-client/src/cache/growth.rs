@@ -10,7 +10,7 @@
 
 use super::callers::{APPLY_TIME_MAX, Delivery, POLL};
 use super::inodes::Known;
-use super::pages::{Pages, permissions};
+use super::pages::{Pages, Permissions, permissions};
 use super::readers::Readers;
 use crate::device::KernelCache;
 use holdfast_client::GrownFile;
@@ -28,7 +28,7 @@ const POSTPONEMENT: Duration = Duration::from_millis(500);
 struct File {
     descriptors: u32,
     /// The mode and owner in the last attribute reply.
-    permissions: Option<(u16, u32, u32)>,
+    permissions: Option<Permissions>,
     /// The last reply that changed those, until it is known to be applied.
     new_permissions: Option<Delivery>,
     /// The size in the last attribute reply, and when that was sent.
@@ -112,7 +112,9 @@ impl Growth {
     /// Records the size in a reply to `SETATTR`, which outdates all earlier ones.
     pub fn resized(&self, inode: InodeId) {
         if let Some(file) = self.0.lock().files.get_mut(&inode) {
-            (file.replied, file.raised, file.resized) = (None, None, Some(Instant::now()));
+            file.replied = None;
+            file.raised = None;
+            file.resized = Some(Instant::now());
         }
     }
 
@@ -172,12 +174,9 @@ impl Raiser<'_> {
             // A read from the page cache asks for the size, so a reader of pages rarely needs to lose them.
             if !has_writers && (self.readers.has(inode) || self.pages.may_have(inode)) {
                 self.growth.postpone(inode, size);
-                continue;
+            } else {
+                self.raise_after_requests(inode, size, deadline);
             }
-            while self.pages.has_requests(inode) && Instant::now() < deadline {
-                std::thread::sleep(POLL);
-            }
-            self.raise(inode, size, Cause::Growth);
         }
     }
 
@@ -185,10 +184,27 @@ impl Raiser<'_> {
     /// kernel's size.
     pub fn catch_up(&self, postponed: &[(InodeId, u64)]) {
         for (inode, size) in postponed.iter().copied() {
-            self.announce(&[GrownFile { inode, size, has_writers: true }]);
+            self.raise_after_requests(inode, size, Instant::now() + REQUESTS_WAIT_MAX);
             // Another host may have truncated the file since.
             self.kernel.forget_attributes(inode);
         }
+    }
+
+    /// Drops the pages of files. That makes the kernel ignore the attribute replies in flight, so their sizes are
+    /// raised afterwards.
+    pub fn drop_pages(&self, files: &[InodeId]) {
+        let deadline = Instant::now() + REQUESTS_WAIT_MAX;
+        for inode in files {
+            self.raise_after_requests(*inode, 0, deadline);
+        }
+    }
+
+    /// Raises a size once the file has no request in flight, or at the deadline.
+    fn raise_after_requests(&self, inode: InodeId, size: u64, deadline: Instant) {
+        while self.pages.has_requests(inode) && Instant::now() < deadline {
+            std::thread::sleep(POLL);
+        }
+        self.raise(inode, size, Cause::Growth);
     }
 
     /// Raises the kernel's size of a file to at least `size`.

@@ -262,7 +262,9 @@ impl Known {
     /// Records that another host deleted an inode. Returns its last attributes unless it is a file or a link.
     pub fn gone_elsewhere(&self, inode: InodeId) -> Option<Attributes> {
         let last = self.inodes.lock().get_mut(&inode).and_then(|known| known.last.take());
-        last.into_iter().for_each(|last| self.gone(Box::new(Attributes { links: 0, ..*last })));
+        if let Some(last) = last {
+            self.gone(Box::new(Attributes { links: 0, ..*last }));
+        }
         self.last_of(inode)
     }
 

@@ -89,7 +89,9 @@ impl Invalidator {
             return std::thread::sleep(UNEXPIRABLE_NAME_TIMEOUT + TIMEOUT_MARGIN);
         }
         let limit = TIMEOUT_MAX + TIMEOUT_MARGIN;
-        let (work, run_out, (done, finished)) = (self.0.clone(), Instant::now() + limit, mpsc::channel::<()>());
+        let run_out = Instant::now() + limit;
+        let work = self.0.clone();
+        let (done, finished) = mpsc::channel::<()>();
         // Use a separate thread: a rename holds its directory's lock while it waits for a write, and that write may
         // need one of the shared threads.
         let thread = std::thread::Builder::new().name("inval-names".into()).spawn(move || {

@@ -39,7 +39,7 @@ use crate::volume::Volume;
 use callers::{Callers, Delivery, POLL};
 use directories::Directories;
 use growth::{Cause, Growth, Raiser};
-use holdfast_client::{Expired, PageLease};
+use holdfast_client::{Expired, GrownFile, PageLease};
 use holdfast_types::limits::LEASE_TTL;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind};
@@ -100,7 +100,9 @@ pub struct Changing(Arc<Cache>, InodeId);
 
 impl Drop for Changing {
     fn drop(&mut self) {
-        self.0.names.end_change(self.1).into_iter().for_each(|request| request());
+        for request in self.0.names.end_change(self.1) {
+            request();
+        }
     }
 }
 
@@ -186,7 +188,9 @@ impl Cache {
 
     /// Records names in the recovery journal from now on, and treats those that are already there as stale.
     pub fn remember(&self, store: &Arc<Store>) {
-        self.names.remember(store.clone()).into_iter().for_each(|directory| self.invalidate_attributes(directory));
+        for directory in self.names.remember(store.clone()) {
+            self.invalidate_attributes(directory);
+        }
     }
 
     /// Takes over the previous worker's open files, given as handle and inode.
@@ -253,38 +257,54 @@ impl Cache {
         // Wait for replies that are being sent.
         drop(self.stopped.write());
         match expired {
-            Expired::Inodes(inodes) => inodes.iter().for_each(|inode| self.expire_attributes(*inode)),
+            Expired::Inodes(inodes) => {
+                for inode in inodes {
+                    self.expire_attributes(*inode);
+                }
+            }
             Expired::Entries(entries) => self.expire_entries(entries),
             // Attributes from a previous worker are refreshed by the next lookup, and here for open files. An open
             // directory may show its old attributes until that worker's lease expires.
             Expired::All => {
                 let directories = self.names.recall_all();
                 let inodes = [self.known.expire_all(), paged, directories].concat();
-                inodes.into_iter().for_each(|inode| self.invalidate_attributes(inode));
+                for inode in inodes {
+                    self.invalidate_attributes(inode);
+                }
                 self.drop_listings(self.directories.take_all(), Instant::now() + GRACE);
             }
         }
     }
 
     fn expire_entries(self: &Arc<Self>, entries: &[(InodeId, Option<FileName>)]) {
-        let (deadline, mut stale, mut listed) = (Instant::now() + GRACE, Vec::new(), Vec::new());
+        let deadline = Instant::now() + GRACE;
+        let mut stale = Vec::new();
+        let mut listed = Vec::new();
         for (directory, name) in entries {
-            stale.extend(
-                self.names.recall(*directory, name.as_ref().map(FileName::as_bytes), deadline).then_some(*directory),
-            );
-            listed.extend(self.directories.take(*directory).then_some(*directory));
+            if self.names.recall(*directory, name.as_ref().map(FileName::as_bytes), deadline) {
+                stale.push(*directory);
+            }
+            if self.directories.take(*directory) {
+                listed.push(*directory);
+            }
         }
         if stale.is_empty() && listed.is_empty() {
             return;
         }
         let eager = &stale[..stale.len().min(EAGER_DIRECTORIES_MAX)];
-        eager.iter().for_each(|directory| self.expire_names(*directory));
+        for directory in eager {
+            self.expire_names(*directory);
+        }
         self.drop_listings(listed, deadline);
         self.names.wait(eager, deadline);
-        stale.iter().for_each(|directory| self.names.hold_from_now(*directory));
+        for directory in &stale {
+            self.names.hold_from_now(*directory);
+        }
         // Wait for replies that were given a timeout before the names became stale.
         drop(self.stopped.write());
-        stale.into_iter().for_each(|directory| self.invalidate_attributes(directory));
+        for directory in stale {
+            self.invalidate_attributes(directory);
+        }
     }
 
     /// Starts expiring a directory's stale names, on a thread of its own because the directory's lock may be held for
@@ -292,7 +312,11 @@ impl Cache {
     fn expire_names(self: &Arc<Self>, directory: InodeId) {
         if self.names.begin_expiry(directory) {
             let cache = self.clone();
-            let expire = move || cache.kernel().into_iter().for_each(|kernel| cache.names.expire(directory, kernel));
+            let expire = move || {
+                if let Some(kernel) = cache.kernel() {
+                    cache.names.expire(directory, kernel);
+                }
+            };
             if std::thread::Builder::new().name("inval-names".into()).spawn(expire).is_err() {
                 self.names.abandon_expiry(directory);
             }
@@ -304,7 +328,9 @@ impl Cache {
         let Some(threads) = self.threads().filter(|_| !directories.is_empty()) else { return };
         let (done, finished) = mpsc::channel::<()>();
         threads.start(move |kernel| {
-            directories.into_iter().for_each(|directory| kernel.forget_inode(directory));
+            for directory in directories {
+                kernel.forget_inode(directory);
+            }
             drop(done);
         });
         let _ = finished.recv_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -333,8 +359,12 @@ impl Cache {
     /// this a few times a second.
     pub fn sweep(self: &Arc<Self>, volume: &dyn Volume) {
         let now = Instant::now();
-        self.pages.due(now).into_iter().for_each(|inode| self.drop_pages(volume, inode));
-        self.names.sweep(now).into_iter().for_each(|request| request());
+        for inode in self.pages.due(now) {
+            self.drop_pages(volume, inode);
+        }
+        for request in self.names.sweep(now) {
+            request();
+        }
         let sizes = self.growth.take_due(now);
         if !sizes.is_empty() && !volume.is_over() {
             self.with_raiser(move |raiser| raiser.catch_up(&sizes), || ());
@@ -373,15 +403,15 @@ impl Cache {
     }
 
     /// Records that a local call is about to change a name. Keep the guard until the reply is sent.
-    pub fn changes(self: &Arc<Self>, parent: InodeId, name: &FileName) -> Option<Changing> {
-        self.directories.changes(parent);
-        self.names.begin_change(parent, name.as_bytes()).then(|| Changing(self.clone(), parent))
+    pub fn changes(self: &Arc<Self>, place: &Place) -> Option<Changing> {
+        self.directories.changes(place.parent);
+        self.names.begin_change(place.parent, place.name.as_bytes()).then(|| Changing(self.clone(), place.parent))
     }
 
     /// Expires a name whose creation failed for the caller and may still take effect. The kernel caches it as absent.
-    pub fn name_in_doubt(&self, parent: InodeId, name: &FileName) {
-        if self.names.recall(parent, Some(name.as_bytes()), Instant::now()) {
-            self.invalidate_attributes(parent);
+    pub fn name_in_doubt(&self, place: &Place) {
+        if self.names.recall(place.parent, Some(place.name.as_bytes()), Instant::now()) {
+            self.invalidate_attributes(place.parent);
         }
     }
 
@@ -480,7 +510,9 @@ impl Cache {
                 cache.readers.work(inode, |size| {
                     cache.pages.begin_drop(inode);
                     kernel.forget_inode(inode);
-                    size.into_iter().for_each(|size| kernel.raise_size(inode, size));
+                    if let Some(size) = size {
+                        kernel.raise_size(inode, size);
+                    }
                     cache.pages.dropped(inode);
                 });
             });
@@ -504,10 +536,9 @@ impl Cache {
 
     /// Makes the kernel drop the pages of open files. It writes dirty ones back first, so this may wait for the cluster.
     pub fn drop_now(&self, files: &[InodeId]) {
-        let Some(raiser) = self.raiser(Instant::now()) else { return };
-        // A drop makes the kernel ignore the attribute replies in flight. An announcement makes up for that.
-        let unchanged = |inode: &InodeId| holdfast_client::GrownFile { inode: *inode, size: 0, has_writers: true };
-        raiser.announce(&Vec::from_iter(files.iter().map(unchanged)));
+        if let Some(raiser) = self.raiser(Instant::now()) {
+            raiser.drop_pages(files);
+        }
     }
 
     /// Whether attributes may be sent without [`Self::after_pages`].
@@ -530,6 +561,18 @@ impl Cache {
         self.growth.resized(attributes.inode);
     }
 
+    /// Gives the kernel the sizes that other hosts have committed, and then calls `then`.
+    pub fn announce_sizes(self: &Arc<Self>, files: Vec<GrownFile>, then: impl FnOnce() + Send + 'static) {
+        let cache = self.clone();
+        let announced = move || {
+            then();
+            if cache.needs_sweep() {
+                cache.gone_stale.notify_one();
+            }
+        };
+        self.with_raiser(move |raiser| raiser.announce(&files), announced);
+    }
+
     fn raiser(&self, learned: Instant) -> Option<Raiser<'_>> {
         let Self { growth, known, pages, readers, .. } = self;
         Some(Raiser { kernel: self.kernel()?, growth, known, pages, readers, learned })
@@ -537,7 +580,7 @@ impl Cache {
 
     /// Raises sizes on a thread that may block in the kernel, and calls `then` afterwards. A writer waits for that, so
     /// the job does not queue behind the drops of other files.
-    pub fn with_raiser(
+    fn with_raiser(
         self: &Arc<Self>,
         raise: impl FnOnce(&Raiser<'_>) + Send + 'static,
         then: impl FnOnce() + Send + 'static,
@@ -545,7 +588,8 @@ impl Cache {
         if self.kernel().is_none() {
             return then();
         }
-        let (cache, learned) = (self.clone(), Instant::now());
+        let learned = Instant::now();
+        let cache = self.clone();
         crate::pool::run(move || {
             if let Some(raiser) = cache.raiser(learned) {
                 raise(&raiser);
@@ -568,7 +612,8 @@ impl Cache {
     pub fn after_direct_write(
         &self,
         inode: InodeId,
-        (offset, length): (u64, Option<u64>),
+        offset: u64,
+        length: Option<u64>,
         answer: impl FnOnce() + Send + 'static,
     ) {
         let end = length.map_or(u64::MAX, |length| offset + length);
@@ -601,9 +646,9 @@ impl Pass<'_> {
     /// `looked_up_by` is the caller of a reply that counts as a lookup.
     pub fn attributes(&self, attributes: &Attributes, may_cache: bool, looked_up_by: Option<u32>) -> Duration {
         let Cache { callers, known, names, pages, places, readers, .. } = &**self.cache;
-        looked_up_by.into_iter().for_each(|thread| callers.saw(thread));
         let inode = attributes.inode;
-        if looked_up_by.is_some() {
+        if let Some(thread) = looked_up_by {
+            callers.saw(thread);
             self.cache.detect_inherited(inode);
         }
         // The kernel must ask again before each read of stale pages, before each path walk past stale names or to a
@@ -625,17 +670,11 @@ impl Pass<'_> {
 
     /// Records a name that is about to be sent for `inode`, or as absent, and returns its timeout. `revalidated_by` is
     /// the caller of a lookup that may not hold the directory's lock.
-    pub fn name(
-        &self,
-        parent: InodeId,
-        name: &FileName,
-        inode: Option<InodeId>,
-        revalidated_by: Option<u32>,
-    ) -> Duration {
+    pub fn name(&self, place: &Place, inode: Option<InodeId>, revalidated_by: Option<u32>) -> Duration {
         let (valid, under) = match (self.is_alone(), self.cache.kernel().map(|kernel| kernel.expires_names())) {
             (true, Some(false)) => (self.alone.min(UNEXPIRABLE_NAME_TIMEOUT), Under::Volume),
             (true, _) => (self.alone, Under::Volume),
-            (false, Some(true)) => match self.volume.leased_name(parent, name) {
+            (false, Some(true)) => match self.volume.leased_name(place.parent, &place.name) {
                 Some((known, left)) if known == inode => {
                     let most = if self.cache.callers.are_visible() { LEASE_TTL } else { BLIND_TIMEOUT };
                     (left.min(most), Under::Directory)
@@ -645,21 +684,22 @@ impl Pass<'_> {
             (false, _) => return Duration::ZERO,
         };
         let delivery = revalidated_by.map(Delivery::to);
-        let may_cache = !valid.is_zero() && self.cache.names.told((parent, name.as_bytes()), valid, under, delivery);
+        let may_cache =
+            !valid.is_zero() && self.cache.names.told(place.parent, place.name.as_bytes(), valid, under, delivery);
         if may_cache { valid } else { Duration::ZERO }
     }
 
     /// Records a rename that is about to be answered. The kernel moves a cached name together with its timeout.
-    pub fn renamed(&self, from: (InodeId, &FileName), to: (InodeId, &FileName)) {
-        if from.0 != to.0 {
+    pub fn renamed(&self, from: &Place, to: &Place) {
+        if from.parent != to.parent {
             self.cache.directories.renames_across();
         }
         if self.is_alone() {
-            return self.cache.names.moved_alone((to.0, to.1.as_bytes()), TIMEOUT_MAX);
+            return self.cache.names.moved_alone(to.parent, to.name.as_bytes(), TIMEOUT_MAX);
         }
-        let leased = self.volume.leased_name(to.0, to.1).is_some();
-        if self.cache.names.moved((from.0, from.1.as_bytes()), (to.0, to.1.as_bytes()), leased) {
-            self.cache.invalidate_attributes(to.0);
+        let leased = self.volume.leased_name(to.parent, &to.name).is_some();
+        if self.cache.names.moved(from, to, leased) {
+            self.cache.invalidate_attributes(to.parent);
         }
     }
 
@@ -675,7 +715,8 @@ impl Pass<'_> {
     /// can join, and on a shared volume all descriptors that can write do: `fcntl` can make any of them append.
     pub fn open(&self, handle: u64, file: &Attributes, flags: u32, keep: bool) -> OpenHints {
         let Cache { callers, pages, readers, .. } = &**self.cache;
-        let (access, writes_back) = (flags.cast_signed() & libc::O_ACCMODE, self.cache.writes_back());
+        let access = flags.cast_signed() & libc::O_ACCMODE;
+        let writes_back = self.cache.writes_back();
         let appends = access != libc::O_RDONLY && flags.cast_signed() & libc::O_APPEND != 0;
         // Before Linux 6.6 `mmap(MAP_SHARED)` of a direct file fails. A write-only descriptor cannot be mapped in any
         // case.
@@ -683,11 +724,10 @@ impl Pass<'_> {
             access == libc::O_WRONLY || self.cache.kernel().is_none_or(|kernel| kernel.maps_direct_files());
         // Otherwise the kernel sends the pieces of such a call at once, and no signal ends its wait for them.
         let wants_direct = flags.cast_signed() & libc::O_DIRECT != 0 && may_bypass;
-        let (direct, keep_pages) = if writes_back || self.is_alone() {
-            (
-                (appends || wants_direct) && !writes_back && !self.volume.is_exclusive(),
-                (pages.opened(file.inode) && keep) || writes_back,
-            )
+        let hints = if writes_back || self.is_alone() {
+            let direct = (appends || wants_direct) && !writes_back && !self.volume.is_exclusive();
+            let keep_pages = (pages.opened(file.inode) && keep) || writes_back;
+            OpenHints { direct, keep_pages, cache_listing: false }
         } else {
             let is_unshared = match self.volume.page_lease(file.inode) {
                 // Under the volume lease, this pass has found that caching has stopped.
@@ -699,12 +739,13 @@ impl Pass<'_> {
             let may_cache =
                 is_unshared && access == libc::O_RDONLY && (callers.are_visible() || file.mode & 0o222 == 0);
             let direct = appends || wants_direct || (may_bypass && !may_cache);
-            (direct, is_unshared && keep && pages.knows(file.inode) && pages.opened(file.inode))
+            let keep_pages = is_unshared && keep && pages.knows(file.inode) && pages.opened(file.inode);
+            OpenHints { direct, keep_pages, cache_listing: false }
         };
-        if !direct && access != libc::O_WRONLY {
+        if !hints.direct && access != libc::O_WRONLY {
             readers.opened(handle, file.inode, Some(file));
         }
         self.cache.growth.opened(handle, file.inode, Some(file));
-        OpenHints { direct, keep_pages, cache_listing: false }
+        hints
     }
 }

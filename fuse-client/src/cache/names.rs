@@ -19,6 +19,7 @@
 use super::callers::{Delivery, is_past_path_walk};
 use super::invalidate::{Name, TIMEOUT_MARGIN};
 use super::name_log::NameLog;
+use super::places::Place;
 use crate::device::KernelCache;
 use crate::journal::Store;
 use holdfast_types::InodeId;
@@ -106,7 +107,8 @@ impl Table {
     fn barrier(&mut self, directory: InodeId, from: Instant, until: Instant) -> &mut Barrier {
         let new = Barrier { stale: Vec::new(), expiring: false, changes: 0, from, until, held: Vec::new() };
         let barrier = self.barriers.entry(directory).or_insert(new);
-        (barrier.from, barrier.until) = (barrier.from.min(from), barrier.until.max(until));
+        barrier.from = barrier.from.min(from);
+        barrier.until = barrier.until.max(until);
         barrier
     }
 
@@ -154,7 +156,8 @@ impl Names {
     /// Records names in the recovery journal from now on. Returns the directories in which the previous worker left
     /// cached names. Those names are stale.
     pub fn remember(&self, store: Arc<Store>) -> Vec<InodeId> {
-        let (mut table, now) = (self.table.lock(), Instant::now());
+        let mut table = self.table.lock();
+        let now = Instant::now();
         let cached = Cached { until: now + LEASE_TTL + TIMEOUT_MARGIN, under: Under::Directory, revalidated: None };
         for (parent, name) in table.log.open(store, now) {
             table.insert(parent, &name, cached);
@@ -164,8 +167,9 @@ impl Names {
     }
 
     /// Records a name that is about to be sent with the timeout `valid`. Returns false if the reply must use timeout 0.
-    pub fn told(&self, (parent, name): (InodeId, &[u8]), valid: Duration, under: Under, to: Option<Delivery>) -> bool {
-        let (mut table, now) = (self.table.lock(), Instant::now());
+    pub fn told(&self, parent: InodeId, name: &[u8], valid: Duration, under: Under, to: Option<Delivery>) -> bool {
+        let mut table = self.table.lock();
+        let now = Instant::now();
         let may_cache = table.has_room(now)
             && (under == Under::Volume || (!table.contended.contains_key(&parent) && table.log.add(parent, name, now)));
         if may_cache {
@@ -176,26 +180,29 @@ impl Names {
 
     /// Records that a rename is about to move a cached name, with its timeout, to a name that has a lease or not.
     /// Returns whether the new name is stale. The caller then invalidates the attributes of its directory.
-    pub fn moved(&self, from: (InodeId, &[u8]), (parent, name): (InodeId, &[u8]), leased: bool) -> bool {
-        let (mut table, now) = (self.table.lock(), Instant::now());
-        let source = table.cached.get(&from.0).and_then(|names| names.get(from.1)).copied();
-        let stale = table.barriers.get(&from.0).filter(|barrier| barrier.expiring || !barrier.stale.is_empty());
+    pub fn moved(&self, from: &Place, to: &Place, leased: bool) -> bool {
+        let mut table = self.table.lock();
+        let now = Instant::now();
+        let source = table.cached.get(&from.parent).and_then(|names| names.get(from.name.as_bytes())).copied();
+        let stale = table.barriers.get(&from.parent).filter(|barrier| barrier.expiring || !barrier.stale.is_empty());
         let stale = stale.map(|barrier| Cached { until: barrier.until, under: Under::Directory, revalidated: None });
         let source = source.into_iter().chain(stale).filter(|source| source.until > now);
         let Some(source) = source.max_by_key(|source| source.until) else { return false };
         table.count += 1;
-        table.insert(parent, name, source);
-        if table.log.add(parent, name, now) && leased {
+        let name = to.name.as_bytes();
+        table.insert(to.parent, name, source);
+        if table.log.add(to.parent, name, now) && leased {
             return false;
         }
         // Each further rename between the two would raise a barrier while the next one waits for the lock.
-        table.contended.insert(from.0, now + CONTENDED);
-        table.make_stale(parent, Some(name), now)
+        table.contended.insert(from.parent, now + CONTENDED);
+        table.make_stale(to.parent, Some(name), now)
     }
 
     /// Records a name that the kernel may cache under the volume lease, whether or not the table is full.
-    pub fn moved_alone(&self, (parent, name): (InodeId, &[u8]), valid: Duration) {
-        let (mut table, now) = (self.table.lock(), Instant::now());
+    pub fn moved_alone(&self, parent: InodeId, name: &[u8], valid: Duration) {
+        let mut table = self.table.lock();
+        let now = Instant::now();
         table.has_room(now);
         table.insert(
             parent,
@@ -223,7 +230,8 @@ impl Names {
     /// Raises the barrier if a local call is about to change a name that is cached under a directory's lease. If it
     /// returns true, the caller must [`Self::end_change`] after the reply.
     pub fn begin_change(&self, directory: InodeId, name: &[u8]) -> bool {
-        let (mut table, now) = (self.table.lock(), Instant::now());
+        let mut table = self.table.lock();
+        let now = Instant::now();
         let cached = table.cached.get(&directory).and_then(|names| names.get(name)).copied();
         let Some(cached) = cached.filter(|cached| cached.under == Under::Directory && cached.until > now) else {
             return false;
@@ -241,7 +249,8 @@ impl Names {
 
     /// Makes all names stale. Returns their directories.
     pub fn recall_all(&self) -> Vec<InodeId> {
-        let (mut table, now) = (self.table.lock(), Instant::now());
+        let mut table = self.table.lock();
+        let now = Instant::now();
         let mut directories: Vec<InodeId> = table.cached.keys().copied().collect();
         directories.retain(|directory| table.make_stale(*directory, None, now));
         directories
@@ -296,7 +305,9 @@ impl Names {
             }
         };
         self.expired.notify_all();
-        held.into_iter().for_each(|request| request());
+        for request in held {
+            request();
+        }
     }
 
     /// Blocks until no thread is expiring names of these directories, or until the deadline.
@@ -309,7 +320,8 @@ impl Names {
 
     /// Removes what has timed out. Returns the requests that no longer need to wait.
     pub fn sweep(&self, now: Instant) -> Vec<Held> {
-        let (mut table, mut held) = (self.table.lock(), Vec::new());
+        let mut table = self.table.lock();
+        let mut held = Vec::new();
         table.contended.retain(|_, until| *until > now);
         table.log.sweep(now);
         table.barriers.retain(|_, barrier| {
@@ -330,7 +342,8 @@ impl Names {
 
     /// Takes the names that the kernel may have cached. The caller must expire them.
     pub fn take_cached(&self) -> Vec<Name> {
-        let (cached, now) = (std::mem::take(&mut self.table.lock().cached), Instant::now());
+        let cached = std::mem::take(&mut self.table.lock().cached);
+        let now = Instant::now();
         let all = cached.into_iter().flat_map(|(parent, names)| names.into_iter().map(move |name| (parent, name)));
         all.filter(|(_, (_, cached))| cached.until > now).map(|(parent, (name, _))| (parent, name)).collect()
     }
@@ -357,8 +370,12 @@ mod tests {
         }
     }
 
+    fn place(parent: InodeId, name: &[u8]) -> Place {
+        Place { parent, name: holdfast_types::FileName::new(name).expect("a name") }
+    }
+
     fn tell(names: &Names, parent: InodeId, name: &[u8]) -> bool {
-        names.told((parent, name), TTL, Under::Directory, None)
+        names.told(parent, name, TTL, Under::Directory, None)
     }
 
     #[test]
@@ -395,16 +412,16 @@ mod tests {
     #[test]
     fn a_rename_carries_a_cached_name_into_another_directory() {
         let names = Names::default();
-        assert!(!names.moved((A, b"x"), (B, b"x"), false), "it was not cached");
-        assert!(tell(&names, A, b"x") && !names.moved((A, b"x"), (B, b"y"), true));
-        assert!(names.moved((B, b"y"), (A, b"z"), false) && names.has_stale(A));
+        assert!(!names.moved(&place(A, b"x"), &place(B, b"x"), false), "it was not cached");
+        assert!(tell(&names, A, b"x") && !names.moved(&place(A, b"x"), &place(B, b"y"), true));
+        assert!(names.moved(&place(B, b"y"), &place(A, b"z"), false) && names.has_stale(A));
     }
 
     #[test]
     fn the_next_worker_finds_the_names_until_they_have_timed_out() {
         let (store, names) = (Store::new(1 << 20).expect("memory"), Names::default());
         assert!(names.remember(store.clone()).is_empty());
-        assert!(tell(&names, A, b"x") && names.told((B, b"x"), TTL, Under::Volume, None));
+        assert!(tell(&names, A, b"x") && names.told(B, b"x", TTL, Under::Volume, None));
         let next = Names::default();
         assert_eq!(next.remember(store.clone()), [A]);
         next.sweep(Instant::now() + TTL);

@@ -27,16 +27,31 @@ const TAKEN_UP: Duration = Duration::from_millis(100);
 /// sent.
 #[derive(Clone, Copy)]
 struct Told {
-    compared: (u64, Timestamp),
+    size: u64,
+    mtime: Timestamp,
     at: Instant,
     /// The ctime, mode and owner last sent.
     ctime: Timestamp,
-    permissions: (u16, u32, u32),
+    permissions: Permissions,
+}
+
+impl Told {
+    /// Whether the kernel sees no change of the data in these attributes.
+    fn looks_unchanged(&self, file: &Attributes) -> bool {
+        self.size == file.size && self.mtime == file.mtime
+    }
 }
 
 /// What a permission check reads of a reply. A drop before the reply would make the kernel ignore a change of it.
-pub fn permissions(file: &Attributes) -> (u16, u32, u32) {
-    (file.mode, file.uid, file.gid)
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Permissions {
+    mode: u16,
+    uid: u32,
+    gid: u32,
+}
+
+pub fn permissions(file: &Attributes) -> Permissions {
+    Permissions { mode: file.mode, uid: file.uid, gid: file.gid }
 }
 
 #[derive(Default)]
@@ -73,7 +88,8 @@ impl Table {
     fn begin_drop(&mut self, inode: InodeId) {
         self.stale.remove(&inode);
         let file = self.files.entry(inode).or_default();
-        (file.filled, file.dropping) = (false, file.dropping + 1);
+        file.filled = false;
+        file.dropping += 1;
     }
 
     /// Begins a drop of stale pages, unless the file is in use.
@@ -103,7 +119,8 @@ impl Pages {
     pub fn inherited(&self, inode: InodeId) {
         let mut table = self.0.lock();
         let file = table.files.entry(inode).or_default();
-        (file.filled, file.filled_to) = (true, u64::MAX);
+        file.filled = true;
+        file.filled_to = u64::MAX;
     }
 
     /// Records a direct write from `start` to `end`. Returns whether the caller must drop pages with the old data.
@@ -164,8 +181,11 @@ impl Pages {
     /// Whether stale pages would survive these attributes, because a writer has put the size and mtime back.
     pub fn hides_change(&self, attributes: &Attributes) -> bool {
         let table = self.0.lock();
-        let shown = ((attributes.size, attributes.mtime), permissions(attributes));
-        let hides = |told: Told| told.ctime != attributes.ctime && (told.compared, told.permissions) == shown;
+        let hides = |told: Told| {
+            told.ctime != attributes.ctime
+                && told.looks_unchanged(attributes)
+                && told.permissions == permissions(attributes)
+        };
         table.files.get(&attributes.inode).and_then(|file| file.told).is_some_and(hides)
             && table.in_doubt(attributes.inode)
     }
@@ -177,10 +197,11 @@ impl Pages {
 
     /// Records attributes that are about to be sent. Returns whether the file may have stale pages.
     pub fn told(&self, attributes: &Attributes, now: Instant) -> bool {
-        let (mut table, compared) = (self.0.lock(), (attributes.size, attributes.mtime));
+        let mut table = self.0.lock();
         let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
-        let at = file.told.filter(|told| told.compared == compared).map_or(now, |told| told.at);
-        file.told = Some(Told { compared, at, ctime: attributes.ctime, permissions: permissions(attributes) });
+        let at = file.told.filter(|told| told.looks_unchanged(attributes)).map_or(now, |told| told.at);
+        let Attributes { size, mtime, ctime, .. } = *attributes;
+        file.told = Some(Told { size, mtime, at, ctime, permissions: permissions(attributes) });
         table.in_doubt(attributes.inode)
     }
 

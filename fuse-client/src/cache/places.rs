@@ -6,6 +6,7 @@
 //! Invariant: a directory has at most one place, and a place at most one directory.
 
 use crate::device::kernel::this_thread;
+use holdfast_client::Call;
 use holdfast_types::{FileName, InodeId};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
@@ -17,8 +18,19 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// the `chdir` that it serves.
 const DOUBT_LASTS: Duration = Duration::from_millis(1500);
 
-/// A parent and a name in it.
-pub type Place = (InodeId, FileName);
+/// A name in a directory.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Place {
+    pub parent: InodeId,
+    pub name: FileName,
+}
+
+impl Place {
+    /// The call that looks the name up.
+    pub fn lookup(&self) -> Call {
+        Call::Lookup { parent: self.parent, name: self.name.clone() }
+    }
+}
 
 #[derive(Default)]
 struct Table {
@@ -54,7 +66,7 @@ impl Table {
     fn put(&mut self, directory: InodeId, place: Place) {
         self.remove(directory);
         self.vacate(&place);
-        self.parents.insert(directory, place.0);
+        self.parents.insert(directory, place.parent);
         self.directories.insert(place.clone(), directory);
         self.places.insert(directory, place);
     }
@@ -66,24 +78,29 @@ pub struct Places(Mutex<Table>);
 
 impl Places {
     /// Records that the kernel has a directory under this name.
-    pub fn put(&self, directory: InodeId, parent: InodeId, name: &FileName) {
+    pub fn put(&self, directory: InodeId, place: &Place) {
         let mut table = self.0.lock();
-        if table.places.get(&directory).is_none_or(|place| (place.0, &place.1) != (parent, name)) {
-            table.put(directory, (parent, name.clone()));
+        if table.places.get(&directory) != Some(place) {
+            table.put(directory, place.clone());
         }
     }
 
     /// Records that a name is absent, or is not a directory's. The kernel drops it from a directory that had it.
-    pub fn holds_no_directory(&self, parent: InodeId, name: &FileName) {
-        self.0.lock().vacate(&(parent, name.clone()));
+    pub fn holds_no_directory(&self, place: &Place) {
+        self.0.lock().vacate(place);
     }
 
     /// Records a rename, in which the kernel moves its own entries. Returns whether a directory has moved.
-    pub fn renamed(&self, from: Place, to: Place, is_exchange: bool) -> bool {
+    pub fn renamed(&self, from: &Place, to: &Place, is_exchange: bool) -> bool {
         let mut table = self.0.lock();
-        let (source, target) = (table.vacate(&from), table.vacate(&to));
-        source.into_iter().for_each(|directory| table.put(directory, to.clone()));
-        target.filter(|_| is_exchange).into_iter().for_each(|directory| table.put(directory, from.clone()));
+        let source = table.vacate(from);
+        let target = table.vacate(to);
+        if let Some(directory) = source {
+            table.put(directory, to.clone());
+        }
+        if is_exchange && let Some(directory) = target {
+            table.put(directory, from.clone());
+        }
         source.or(target).is_some()
     }
 
@@ -197,21 +214,21 @@ mod tests {
     const B: InodeId = InodeId(8);
 
     fn place(parent: u64, name: &str) -> Place {
-        (InodeId(parent), FileName::new(name.as_bytes()).expect("a name"))
+        Place { parent: InodeId(parent), name: FileName::new(name.as_bytes()).expect("a name") }
     }
 
     #[test]
     fn places_follow_local_renames() {
         let (places, x, y) = (Places::default(), place(2, "x"), place(3, "y"));
-        places.put(A, x.0, &x.1);
-        places.put(B, y.0, &y.1);
-        places.renamed(x.clone(), y.clone(), true);
+        places.put(A, &x);
+        places.put(B, &y);
+        places.renamed(&x, &y, true);
         assert_eq!([places.of(A), places.of(B)], [Some(y.clone()), Some(x.clone())]);
-        places.renamed(x.clone(), y.clone(), false);
+        places.renamed(&x, &y, false);
         assert_eq!([places.of(A), places.of(B)], [None, Some(y.clone())]);
-        assert!(places.has_other_parent(B, x.0) && !places.has_other_parent(B, y.0));
-        places.holds_no_directory(y.0, &y.1);
-        assert!(places.of(B).is_none() && places.has_other_parent(B, x.0));
+        assert!(places.has_other_parent(B, x.parent) && !places.has_other_parent(B, y.parent));
+        places.holds_no_directory(&y);
+        assert!(places.of(B).is_none() && places.has_other_parent(B, x.parent));
     }
 
     #[test]

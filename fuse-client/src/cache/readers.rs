@@ -16,7 +16,7 @@
 //! Invariant: one thread at a time works on a file, and replies in the order of arrival.
 
 use super::callers::{APPLY_TIME_MAX, Delivery, is_seeking};
-use super::pages::permissions;
+use super::pages::{Permissions, permissions};
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
 use parking_lot::Mutex;
@@ -89,7 +89,7 @@ struct File {
     /// The kernel's size is at most this.
     size_max: u64,
     /// The mode and owner in the last reply that the kernel could apply.
-    permissions: Option<(u16, u32, u32)>,
+    permissions: Option<Permissions>,
     /// No page is older than this version.
     version: Option<Version>,
     /// The latest version that a request has brought, and when.
@@ -139,8 +139,14 @@ impl File {
         let now = Instant::now();
         match step {
             Step::Nothing => self.permissions = Some(permissions(file)),
-            Step::Trust => (self.permissions, self.size_max) = (Some(permissions(file)), file.size),
-            Step::Refresh | Step::Cut => (self.version, self.dropped) = (Some(Version::of(file)), now),
+            Step::Trust => {
+                self.permissions = Some(permissions(file));
+                self.size_max = file.size;
+            }
+            Step::Refresh | Step::Cut => {
+                self.version = Some(Version::of(file));
+                self.dropped = now;
+            }
         }
         self.size_max = self.size_max.max(file.size);
         if self.latest.is_none_or(|(latest, at)| asked.at > at || file.ctime > latest.ctime) {
@@ -242,7 +248,8 @@ impl Readers {
         if let Some(file) = table.files.get_mut(&attributes.inode) {
             let is_free = file.queue.is_none() && file.awaited.is_none();
             if is_free && current && attributes.size <= file.size_max {
-                (file.size_max, file.version) = (attributes.size, Some(Version::of(&attributes)));
+                file.size_max = attributes.size;
+                file.version = Some(Version::of(&attributes));
                 file.permissions = Some(permissions(&attributes));
             } else if is_free && file.plan(asked, reads, &attributes) == Step::Nothing {
                 file.replies(asked, &attributes, Step::Nothing);

@@ -115,8 +115,7 @@ pub fn request<'a>(
         op::SETXATTR => set_xattr(&mut body, long_xattrs),
         opcode => operation(opcode, &mut body, payload),
     };
-    let (unique, opcode, length) = (header.unique, header.opcode, bytes.len());
-    let operation = operation.ok_or(Malformed { unique, opcode, length })?;
+    let operation = operation.ok_or(Malformed { unique: header.unique, opcode: header.opcode, length: bytes.len() })?;
     Ok(Request { unique: header.unique, inode: header.inode, caller: header.caller, operation })
 }
 

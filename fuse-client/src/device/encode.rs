@@ -259,7 +259,8 @@ impl DirectoryBuffer {
 
     /// The names and inodes that were added.
     pub fn names(&self) -> impl Iterator<Item = (&[u8], holdfast_types::InodeId)> {
-        let (mut rest, start) = (self.bytes.0.as_slice(), if self.plus { ENTRY_BYTES } else { 0 });
+        let start = if self.plus { ENTRY_BYTES } else { 0 };
+        let mut rest = self.bytes.0.as_slice();
         std::iter::from_fn(move || {
             let (dirent, after) = rest.get(start..)?.split_first_chunk::<DIRENT_BYTES>()?;
             let inode = u64::from_ne_bytes(*dirent.first_chunk()?);

@@ -45,9 +45,12 @@ pub type Mappings = [String; 2];
 /// The mappings of the mounts of a device that a thread can see. Empty if the kernel does not tell.
 pub fn of_mounts(thread: u32, device: Dev) -> Vec<Mappings> {
     let Some(namespace) = namespace_of(thread) else { return Vec::new() };
-    let (mut found, mut after, mut reply) = (Vec::new(), 0, vec![0; REPLY_BYTES]);
+    let mut found = Vec::new();
+    let mut after = 0;
+    let mut reply = vec![0; REPLY_BYTES];
     loop {
-        let (request, mut mounts) = (MountRequest::new(namespace, LSMT_ROOT, after), [0u64; PAGE]);
+        let request = MountRequest::new(namespace, LSMT_ROOT, after);
+        let mut mounts = [0u64; PAGE];
         // SAFETY: the call reads a `mnt_id_req` and writes at most `PAGE` ids; both outlive it.
         let count = unsafe { libc::syscall(SYS_LISTMOUNT, &raw const request, mounts.as_mut_ptr(), PAGE, 0) };
         let mounts = &mounts[..usize::try_from(count).unwrap_or(0)];
@@ -58,7 +61,8 @@ pub fn of_mounts(thread: u32, device: Dev) -> Vec<Mappings> {
 }
 
 fn namespace_of(thread: u32) -> Option<u64> {
-    let (file, mut id) = (std::fs::File::open(format!("/proc/{thread}/ns/mnt")).ok()?, 0u64);
+    let file = std::fs::File::open(format!("/proc/{thread}/ns/mnt")).ok()?;
+    let mut id = 0u64;
     // SAFETY: the request writes one `u64`, and `id` outlives the call.
     (unsafe { libc::ioctl(file.as_raw_fd(), NS_GET_MNTNS_ID, &raw mut id) } == 0).then_some(id)
 }

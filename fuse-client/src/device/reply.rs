@@ -30,7 +30,8 @@ impl Reply {
     /// The same reply, which also knows the user and group of its request.
     #[must_use]
     pub fn to(mut self, Caller { uid, gid, .. }: Caller) -> Self {
-        (self.caller.uid, self.caller.gid) = (uid, gid);
+        self.caller.uid = uid;
+        self.caller.gid = gid;
         self
     }
 

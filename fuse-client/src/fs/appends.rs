@@ -12,19 +12,21 @@
 //! | is any other | where the system call says. The first piece of an append takes the others along, from the caller's memory |
 //!
 //! The third row would let another host append between two pieces. So a recall first waits for the calls in progress
-//! ([`FileSystem::await_write_calls`]), and the row does not apply meanwhile.
+//! ([`Appends::await_write_calls`]), and the row does not apply meanwhile.
 //!
 //! Invariant: no piece is acknowledged before its bytes are written.
 
-use super::split::{Piece, SplitCall};
-use super::state::unexpected;
-use super::writes::Write;
-use super::{FileSystem, Volume};
-use crate::device::{NewAttributes, Reply};
+use super::common::Common;
+use super::split::{Piece, SplitCall, SplitCalls};
+use super::write_request::Write;
+use crate::cache::Cache;
+use crate::device::NewAttributes;
+use crate::handles::Handles;
+use crate::journal::Store;
 use crate::pool;
 use crate::system_call::{SystemCall, WriteCall, writes_finished};
+use crate::volume::Volume;
 use bytes::Bytes;
-use holdfast_client::{Call, Reply as Answered};
 use holdfast_types::InodeId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,83 +36,140 @@ const PIECE_BYTES_MIN: usize = 256;
 /// The most bytes that are appended as a whole. It is half of what the recovery journal holds beyond the write buffer.
 const WHOLE_BYTES_MAX: u64 = 32 << 20;
 
-impl<V: Volume> FileSystem<V> {
-    /// Writes the data of a program's request where it belongs.
-    pub(super) fn place(self: &Arc<Self>, reply: Reply, write: Write) {
-        let (inode, offset, has_flag) = (write.inode, write.offset, write.has_append_flag);
-        if self.split_calls.continued_by(inode, write.origin(), reply.unique()).is_none() {
-            let size = self.cache.known().kernel_size(inode);
-            if !has_flag && !size.may_be(offset) {
-                return self.store(reply, write, false);
-            }
-            if has_flag && is_last_piece(&write) && size.is_largest(offset) {
-                return self.store(reply, write, true);
-            }
-            if self.volume.buffered_length(inode) == Some(offset) {
-                return self.store_unseen(reply, write);
-            }
+/// Where the data of a write goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Placement {
+    /// To the offset in the request.
+    AtOffset,
+    /// To the end of the file.
+    AtEnd,
+    /// Nowhere: an earlier piece has taken it along.
+    AlreadyWritten,
+}
+
+impl Placement {
+    fn by_flag(write: &Write) -> Self {
+        if write.has_append_flag { Self::AtEnd } else { Self::AtOffset }
+    }
+}
+
+/// Places writes, and tracks the system calls that they belong to.
+pub(super) struct Appends {
+    volume: Arc<dyn Volume>,
+    cache: Arc<Cache>,
+    handles: Arc<Handles>,
+    split_calls: SplitCalls,
+}
+
+impl Appends {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self {
+            volume: common.volume.clone(),
+            cache: common.cache.clone(),
+            handles: common.handles.clone(),
+            split_calls: SplitCalls::default(),
+        })
+    }
+
+    /// Calls `then` with the place of a write, whose data may have been replaced by the whole append.
+    pub fn place(self: &Arc<Self>, write: Write, then: impl FnOnce(Write, Placement) + Send + 'static) {
+        if write.from_cache || self.volume.is_exclusive() {
+            // The kernel's offsets are exact. The pieces of a direct append arrive in any order.
+            let placement = if write.is_direct() { Placement::AtOffset } else { Placement::by_flag(&write) };
+            then(write, placement);
+        } else if write.has_append_flag {
+            let this = self.clone();
+            self.split_calls
+                .in_turn(write.inode, move |turn| this.place_shared(Write { turn: Some(turn), ..write }, then));
+        } else {
+            self.place_shared(write, then);
         }
-        if write.caller.pid == 0 {
-            return self.store(reply, write, has_flag);
+    }
+
+    /// Places a program's write on a volume that other hosts can join.
+    fn place_shared(self: &Arc<Self>, mut write: Write, then: impl FnOnce(Write, Placement) + Send + 'static) {
+        if let Some(placement) = self.place_by_request(&write) {
+            return then(write, placement);
         }
-        let (fs, inspection) = (self.clone(), self.split_calls.begin_inspection());
+        let inspection = self.split_calls.begin_inspection();
+        let this = self.clone();
         pool::run(move || {
-            fs.place_by_call(reply, write);
+            let placement = this.place_by_call(&mut write);
+            then(write, placement);
             drop(inspection);
         });
     }
 
-    /// Writes a request by its own flags, without knowing whether its call goes on.
-    fn store_unseen(self: &Arc<Self>, reply: Reply, write: Write) {
-        let end = write.offset + write.data.len() as u64;
-        self.split_calls.forget(write.inode);
-        self.cache.known().set_open_end(write.inode, (!is_last_piece(&write)).then_some(end));
-        let append = write.has_append_flag;
-        self.store(reply, write, append);
+    /// Returns `None` if the place depends on what `/proc` shows.
+    fn place_by_request(&self, write: &Write) -> Option<Placement> {
+        let Write { inode, offset, has_append_flag, .. } = *write;
+        if self.split_calls.continued_by(inode, write.origin(), write.unique).is_none() {
+            let size = self.cache.known().kernel_size(inode);
+            if !has_append_flag && !size.may_be(offset) {
+                return Some(Placement::AtOffset);
+            }
+            if has_append_flag && is_last_piece(write) && size.is_largest(offset) {
+                return Some(Placement::AtEnd);
+            }
+            if self.volume.buffered_length(inode) == Some(offset) {
+                return Some(self.place_unseen(write));
+            }
+        }
+        (write.caller.pid == 0).then(|| Placement::by_flag(write))
     }
 
-    /// Like [`Self::place`], by what `/proc` shows. Blocks.
-    fn place_by_call(self: &Arc<Self>, reply: Reply, write: Write) {
-        let (inode, thread, has_flag) = (write.inode, write.caller.pid, write.has_append_flag);
-        let earlier = self.split_calls.continued_by(inode, write.origin(), reply.unique());
+    /// Places a request by its own flags, without knowing whether its call goes on.
+    fn place_unseen(&self, write: &Write) -> Placement {
+        let end = write.offset + write.data.len() as u64;
+        self.split_calls.forget(write.inode);
+        self.cache.known().set_open_end(write.inode, (!is_last_piece(write)).then_some(end));
+        Placement::by_flag(write)
+    }
+
+    /// Places a request by its system call. Blocks.
+    fn place_by_call(&self, write: &mut Write) -> Placement {
+        let Write { inode, has_append_flag, .. } = *write;
+        let thread = write.caller.pid;
+        let earlier = self.split_calls.continued_by(inode, write.origin(), write.unique);
         if let Some(split) = earlier.filter(|split| split.writes_finished == writes_finished(thread)) {
-            return self.append_piece(reply, write, split, None);
+            return self.place_piece(write, split, None);
         }
         let Some(call) = WriteCall::of(thread, inode) else {
             tracing::debug!(%inode, thread, "cannot read the system call of a write");
             let end = write.offset + write.data.len() as u64;
             let is_appending =
                 self.split_calls.is_unfinished(inode) || self.cache.known().has_open_end_above(inode, end);
-            if !has_flag && is_appending {
+            if !has_append_flag && is_appending {
                 // An asynchronous overwrite holds no lock, so it can arrive between the pieces of another call.
-                return self.store(reply, write, false);
+                return Placement::AtOffset;
             }
-            return self.store_unseen(reply, write);
+            return self.place_unseen(write);
         };
-        if !call.appends(has_flag) {
+        if !call.appends(has_append_flag) {
             if self.volume.buffered_length(inode) == Some(call.kernel_size) {
                 // This spares the overwrites that follow their inspection.
                 self.cache.known().set_size(inode, call.kernel_size);
             }
-            return self.store(reply, write, false);
+            return Placement::AtOffset;
         }
         let may_be_later_piece = self.cache.known().take_open_end(inode, write.offset);
-        if !has_flag && !may_be_later_piece && write.offset < call.kernel_size && !call.starts_with(&write.data) {
+        if !has_append_flag && !may_be_later_piece && write.offset < call.kernel_size && !call.starts_with(&write.data)
+        {
             // An asynchronous overwrite, whose thread has gone on to an append.
-            return self.store(reply, write, false);
+            return Placement::AtOffset;
         }
         if call.length() <= write.data.len() as u64 {
-            return self.store(reply, write, true);
+            return Placement::AtEnd;
         }
         // A cached write keeps a page of the file locked, so a fault on the caller's mapping of it would deadlock.
         let may_copy = !may_be_later_piece && (write.is_direct() || !call.may_map_its_file());
         let end = write.offset.saturating_add(call.length()).min(call.offset_limit());
         let split = SplitCall::new(write.origin(), end, writes_finished(thread), may_copy);
-        self.append_piece(reply, write, split, Some(call));
+        self.place_piece(write, split, Some(call))
     }
 
-    /// Appends what is new in a piece together with what follows it, or only acknowledges it. Blocks.
-    fn append_piece(self: &Arc<Self>, reply: Reply, mut write: Write, mut split: SplitCall, call: Option<WriteCall>) {
+    /// Replaces the data of a piece by what is new in it, together with what follows it. Blocks.
+    fn place_piece(&self, write: &mut Write, mut split: SplitCall, call: Option<WriteCall>) -> Placement {
         let end = write.offset + write.data.len() as u64;
         let mut data = write.data.slice((split.written_to.clamp(write.offset, end) - write.offset) as usize..);
         if !data.is_empty()
@@ -127,13 +186,13 @@ impl<V: Volume> FileSystem<V> {
                 split.end = split.written_to + data.len() as u64;
             }
         }
-        let piece = Piece { request: reply.unique(), end, written_to: split.written_to + data.len() as u64 };
+        let piece = Piece { request: write.unique, end, written_to: split.written_to + data.len() as u64 };
         self.split_calls.record(write.inode, split, piece);
         if data.is_empty() {
-            return self.acknowledge(reply, write);
+            return Placement::AlreadyWritten;
         }
         write.data = data;
-        self.store(reply, write, true);
+        Placement::AtEnd
     }
 
     /// Blocks until no system call is between two pieces of a write to a file whose lease is being recalled.
@@ -147,7 +206,9 @@ impl<V: Volume> FileSystem<V> {
 
     /// Like [`Self::await_write_calls`], for the lease of the volume.
     pub fn await_all_write_calls(&self) {
-        self.handles.open_for_writing().into_iter().for_each(|inode| self.await_write_calls(inode));
+        for inode in self.handles.open_for_writing() {
+            self.await_write_calls(inode);
+        }
     }
 
     /// Blocks until the writes that wait for an inspection have made their calls, or for a second.
@@ -158,19 +219,31 @@ impl<V: Volume> FileSystem<V> {
         }
     }
 
-    /// Calls `then`, unless this is the truncation with which the kernel undoes a failed write.
+    /// Ends the call of a handle that was closed.
+    pub fn closed(&self, inode: InodeId, handle: u64) {
+        self.split_calls.end(inode, handle);
+    }
+
+    /// Records a write that is about to fail.
+    pub fn failed(&self, write: &Write) {
+        if !write.from_cache && !self.volume.is_exclusive() {
+            self.split_calls.end(write.inode, write.handle);
+            self.handles.set_failed_write(write.handle, write.caller.pid, write.offset);
+        }
+    }
+
+    /// Tells `then` whether a thread's SETATTR is the truncation with which the kernel undoes a failed write.
     ///
     /// If an asynchronous or `O_DIRECT` write beyond the kernel's size fails, the kernel truncates the file to that size
     /// (`fuse_do_truncate`). That would remove what other hosts have appended.
-    pub(super) fn unless_undoing_write(
-        self: &Arc<Self>,
-        reply: Reply,
+    pub fn detect_undo(
+        &self,
         inode: InodeId,
         new: &NewAttributes,
-        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+        thread: u32,
+        then: impl FnOnce(bool) + Send + 'static,
     ) {
-        let (Some(size), Some(handle)) = (new.size, new.handle) else { return then(self, reply) };
-        let thread = reply.pid();
+        let NewAttributes { size: Some(size), handle: Some(handle), .. } = *new else { return then(false) };
         let kernel_size = self.cache.known().kernel_size(inode);
         let is_kernel_size = kernel_size.may_be(size);
         let failed_at = self.handles.take_failed_write(handle, thread);
@@ -178,19 +251,17 @@ impl<V: Volume> FileSystem<V> {
         // A write from unmapped memory fails without a request.
         let may_undo = failed_at.is_some() || (is_kernel_size && self.volume.buffered_length(inode) != Some(size));
         if !may_undo || self.volume.is_exclusive() {
-            return then(self, reply);
+            return then(false);
         }
-        let fs = self.clone();
-        pool::run(move || {
-            let is_undoing = SystemCall::of(thread).map_or(matches_failure && is_kernel_size, submits_writes);
-            if !is_undoing {
-                return then(&fs, reply);
-            }
-            fs.ask(reply, Call::GetAttributes { inode }, |fs, reply, answered| match answered {
-                Answered::Attributes(attributes) => fs.answer_set_attributes(reply, attributes),
-                _ => unexpected(reply),
-            });
-        });
+        pool::run(move || then(SystemCall::of(thread).map_or(matches_failure && is_kernel_size, submits_writes)));
+    }
+
+    /// Starts recording split appends in the recovery journal, and takes over those that are there.
+    pub fn remember(&self, store: &Arc<Store>) {
+        for inode in self.split_calls.remember(store) {
+            // The record tells whether the latest write's call goes on.
+            self.cache.known().set_open_end(inode, None);
+        }
     }
 }
 

@@ -4,11 +4,13 @@
 //! metadata service. Positions stay valid as entries are added and removed, and no listed entry is older than its
 //! pass. The only state between requests is the bound on the pass (`listings`).
 
-use super::state::unexpected;
-use super::{FileSystem, Volume};
+use super::calls::{Calls, unexpected};
+use super::common::Common;
+use super::replies::{Naming, Replies};
+use crate::cache::{Cache, Place};
 use crate::device::{Answer, DirectoryBuffer, Listed, Reply};
 use crate::errno;
-use crate::listings::Listing;
+use crate::listings::{Listing, Listings};
 use holdfast_client::{Call, ClientError, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{DirectoryEntry, FileKind};
@@ -35,30 +37,52 @@ pub(super) struct DirectoryRead {
     pub plus: bool,
 }
 
-impl<V: Volume> FileSystem<V> {
-    pub(super) fn open_directory(&self, reply: Reply, inode: InodeId) {
+/// Serves the requests on open directories.
+pub(super) struct Directories {
+    cache: Arc<Cache>,
+    calls: Arc<Calls>,
+    replies: Arc<Replies>,
+    listings: Listings,
+}
+
+impl Directories {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self {
+            cache: common.cache.clone(),
+            calls: common.calls.clone(),
+            replies: Replies::new(common),
+            listings: Listings::default(),
+        })
+    }
+
+    pub fn open(&self, reply: Reply, inode: InodeId) {
         let hints = self.cache.open_directory(inode);
         // Request ids are never reused, even across a worker restart.
         let handle = if hints.cache_listing { reply.unique() | CACHES } else { reply.unique() };
         reply.finish(Ok(Answer::Opened(handle, hints)));
     }
 
-    pub(super) fn release_directory(&self, reply: Reply, handle: u64) {
+    pub fn release(&self, reply: Reply, handle: u64) {
         self.listings.remove(handle);
         reply.done();
     }
 
-    pub(super) fn read_directory(self: &Arc<Self>, reply: Reply, read: DirectoryRead) {
+    pub fn fsync(&self, reply: Reply, inode: InodeId, data_only: bool) {
+        self.calls.ask_done(reply, Call::Fsync { inode, handle: None, data_only });
+    }
+
+    pub fn read(self: &Arc<Self>, reply: Reply, read: DirectoryRead) {
         // Position 0 begins a new pass: rewinddir(3).
         if let Some(listing) = self.listings.get(read.handle).filter(|_| read.offset != 0) {
             return self.list(reply, read, listing);
         }
-        self.ask_all(reply, Call::GetAttributes { inode: read.inode }, move |fs, reply, result| match result {
+        let this = self.clone();
+        self.calls.ask_all(reply, Call::GetAttributes { inode: read.inode }, move |reply, result| match result {
             Ok(Answered::Attributes(directory)) => {
                 if read.handle & CACHES != 0 && read.offset == 0 {
-                    fs.pass().lists(&directory);
+                    this.replies.pass().lists(&directory);
                 }
-                fs.list(reply, read, Listing::new(read.offset, directory.size));
+                this.list(reply, read, Listing::new(read.offset, directory.size));
             }
             Ok(_) => unexpected(reply),
             Err(error) => reply.error(errno_of_listing(&error)),
@@ -74,9 +98,10 @@ impl<V: Volume> FileSystem<V> {
         let after = if offset <= AFTER_PARENT { 0 } else { offset };
         let limit = buffer.capacity().min(ENTRIES_MAX);
         let call = Call::ReadDirectory { inode, after, limit, plus };
-        self.ask_all(reply, call, move |fs, reply, result| match result {
+        let this = self.clone();
+        self.calls.ask_all(reply, call, move |reply, result| match result {
             Ok(Answered::Directory { entries, parent, .. }) => {
-                fs.answer_directory(reply, buffer, (read, listing), parent, entries);
+                this.answer_directory(reply, buffer, read, listing, parent, entries);
             }
             Ok(_) => unexpected(reply),
             Err(error) => reply.error(errno_of_listing(&error)),
@@ -87,7 +112,8 @@ impl<V: Volume> FileSystem<V> {
         &self,
         reply: Reply,
         mut buffer: DirectoryBuffer,
-        (read, mut listing): (DirectoryRead, Listing),
+        read: DirectoryRead,
+        mut listing: Listing,
         parent: InodeId,
         entries: Vec<DirectoryEntry>,
     ) {
@@ -99,21 +125,25 @@ impl<V: Volume> FileSystem<V> {
                 return self.send_entries(reply, read, buffer, false);
             }
         }
-        let (pass, mut is_end) = (self.pass(), offset >= AFTER_PARENT);
+        let pass = self.replies.pass();
+        let mut is_end = offset >= AFTER_PARENT;
         for entry in entries {
             let Some(further) = listing.with(entry.cookie) else { break };
-            let name = entry.name.as_bytes();
+            let place = Place { parent: inode, name: entry.name };
+            let name = place.name.as_bytes();
             let attributes = entry.attributes.filter(|file| buffer.is_plus() && self.cache.may_skip_pages(file));
-            let looked_up = attributes.map(|file| self.entry(&pass, (reply.pid(), false), (inode, &entry.name), file));
+            let looked_up =
+                attributes.map(|file| self.replies.entry(&pass, reply.pid(), Naming::UnderLock, &place, file));
             let listed =
                 Listed { name, inode: entry.inode, kind: entry.kind, cookie: entry.cookie, entry: looked_up.as_ref() };
             if !buffer.add(&listed) {
                 if looked_up.is_some() {
-                    self.forgotten(entry.inode, 1);
+                    self.replies.forgotten(entry.inode, 1);
                 }
                 break;
             }
-            (listing, is_end) = (further, false);
+            listing = further;
+            is_end = false;
         }
         self.listings.put(handle, listing);
         self.send_entries(reply, read, buffer, is_end);

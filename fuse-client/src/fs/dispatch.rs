@@ -1,112 +1,155 @@
-//! Routes each request to its operation.
+//! Routes each request to the part that serves it.
 
-use super::attributes::acl_of;
-use super::{Shared, Volume, directories, writes};
+use super::allocations::{Allocate, Allocations};
+use super::appends::Appends;
+use super::calls::Calls;
+use super::common::Common;
+use super::directories::{Directories, DirectoryRead};
+use super::files::{Files, Read};
+use super::getattr::AttributeReads;
+use super::locks::Locks;
+use super::names::{Creation, Names, Rename};
+use super::opens::Opens;
+use super::replies::Replies;
+use super::setattr::AttributeChanges;
+use super::view::MountView;
+use super::write_back::WriteBack;
+use super::writes::{WriteRequest, Writes};
+use super::xattrs::Xattrs;
 use crate::device::{Operation, Reply, Request, Service};
-use holdfast_client::Call;
+use holdfast_client::HandleId;
 use rustix::io::Errno;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
-/// Adapts a shared file system to [`Service`].
-pub struct Server<V>(pub Shared<V>);
+/// The [`Service`] of a file system.
+pub struct Server {
+    view: Arc<MountView>,
+    calls: Arc<Calls>,
+    replies: Arc<Replies>,
+    names: Arc<Names>,
+    directories: Arc<Directories>,
+    getattr: Arc<AttributeReads>,
+    setattr: Arc<AttributeChanges>,
+    xattrs: Arc<Xattrs>,
+    opens: Arc<Opens>,
+    files: Arc<Files>,
+    writes: Arc<Writes>,
+    allocations: Arc<Allocations>,
+    locks: Arc<Locks>,
+    write_back: Arc<WriteBack>,
+}
 
-impl<V: Volume> Service for Server<V> {
+impl Server {
+    pub(super) fn new(
+        common: &Common,
+        locks: &Arc<Locks>,
+        appends: &Arc<Appends>,
+        write_back: &Arc<WriteBack>,
+    ) -> Self {
+        Self {
+            view: common.view.clone(),
+            calls: common.calls.clone(),
+            replies: Replies::new(common),
+            names: Names::new(common),
+            directories: Directories::new(common),
+            getattr: AttributeReads::new(common),
+            setattr: AttributeChanges::new(common, appends),
+            xattrs: Xattrs::new(common),
+            opens: Opens::new(common),
+            files: Files::new(common, locks, appends),
+            writes: Writes::new(common, appends, write_back),
+            allocations: Allocations::new(common),
+            locks: locks.clone(),
+            write_back: write_back.clone(),
+        }
+    }
+}
+
+impl Service for Server {
     fn serve(&self, request: Request<'_>, reply: Reply) {
-        let fs = &self.0;
-        let (inode, caller) = (fs.inode_of(request.inode), request.caller);
+        let inode = self.view.inode_of(request.inode);
+        let caller = request.caller;
         let reply = reply.to(caller);
         match request.operation {
             Operation::Forget { count } => {
-                fs.forgotten(request.inode, count);
+                self.replies.forgotten(request.inode, count);
                 reply.unneeded();
             }
             Operation::BatchForget(forgotten) => {
                 for (inode, count) in forgotten {
-                    fs.forgotten(inode, count);
+                    self.replies.forgotten(inode, count);
                 }
                 reply.unneeded();
             }
             Operation::Interrupt { unique } => {
-                fs.interrupted(unique);
+                self.calls.interrupted(unique);
                 reply.unneeded();
             }
-            Operation::Lookup { name } => fs.lookup(reply, inode, name),
-            Operation::Symlink { name, target } => fs.symlink(reply, caller, inode, name, target),
+
+            Operation::Lookup { name } => self.names.lookup(reply, inode, name),
+            Operation::Symlink { name, target } => self.names.symlink(reply, caller, inode, name, target),
             Operation::MakeNode { name, mode, umask, rdev } => {
-                fs.make_node(reply, caller, inode, name, (mode, umask), rdev);
+                self.names.make_node(reply, Creation { caller, parent: inode, mode, umask }, name, rdev);
             }
             Operation::MakeDirectory { name, mode, umask } => {
-                fs.make_directory(reply, caller, inode, name, (mode, umask));
+                self.names.make_directory(reply, Creation { caller, parent: inode, mode, umask }, name);
             }
-            Operation::Link { inode: existing, name } => fs.link(reply, existing, inode, name),
-            Operation::Unlink { name } => fs.unlink(reply, inode, name),
-            Operation::RemoveDirectory { name } => fs.remove_directory(reply, inode, name),
+            Operation::Link { inode: existing, name } => self.names.link(reply, existing, inode, name),
+            Operation::Unlink { name } => self.names.unlink(reply, inode, name),
+            Operation::RemoveDirectory { name } => self.names.remove_directory(reply, inode, name),
             Operation::Rename { name, to_parent, to_name, flags } => {
-                fs.rename(reply, caller, (inode, name), (fs.inode_of(to_parent), to_name), flags);
+                let to_parent = self.view.inode_of(to_parent);
+                let rename = Rename { caller, from_parent: inode, from_name: name, to_parent, to_name, flags };
+                self.names.rename(reply, rename);
             }
-            Operation::ReadLink => fs.read_link(reply, inode),
-            Operation::GetAttributes { handle: Some(_) } if fs.cut_off.load(Ordering::SeqCst) => {
-                reply.error(Errno::NOTCONN)
+            Operation::ReadLink => self.names.read_link(reply, inode),
+
+            Operation::GetAttributes { handle: Some(_) } if self.write_back.is_cut_off() => reply.error(Errno::NOTCONN),
+            Operation::GetAttributes { handle } => self.getattr.get(reply, inode, handle),
+            Operation::GetAllAttributes => self.getattr.get_all(reply, inode),
+            Operation::StatFs => self.getattr.stat_volume(reply),
+            Operation::SetAttributes(new) => self.setattr.set(reply, caller, inode, new),
+            Operation::SetXattr { name, value, flags, clear_set_group_id } => {
+                self.xattrs.set(reply, inode, name, value, flags, clear_set_group_id);
             }
-            Operation::GetAttributes { handle } => {
-                let next = fs.clone();
-                fs.cache.after_names(inode, reply.pid(), move || next.get_attributes(reply, inode, handle));
-            }
-            Operation::SetAttributes(new) => fs.set_attributes(reply, caller, inode, &new),
-            Operation::StatFs => fs.stat_volume(reply),
-            Operation::SyncAll => fs.sync_all(reply),
-            Operation::SetXattr { name, value, flags, clear_set_group_id } => match acl_of(name) {
-                Some(default) => fs.set_acl(reply, inode, default, Some(value), clear_set_group_id),
-                None => fs.set_xattr(reply, inode, name, value, flags),
-            },
-            Operation::GetXattr { name, size } => fs.get_xattr(reply, inode, name, size),
-            Operation::ListXattrs { size } => fs.list_xattrs(reply, caller, inode, size),
-            Operation::RemoveXattr { name } => match acl_of(name) {
-                Some(default) => fs.set_acl(reply, inode, default, None, false),
-                None => fs.remove_xattr(reply, inode, name),
-            },
-            Operation::Open { flags } => fs.open(reply, inode, flags),
+            Operation::GetXattr { name, size } => self.xattrs.get(reply, inode, name, size),
+            Operation::ListXattrs { size } => self.xattrs.list(reply, caller, inode, size),
+            Operation::RemoveXattr { name } => self.xattrs.remove(reply, inode, name),
+
             Operation::Create { name, mode, umask, flags } => {
-                fs.create(reply, caller, inode, name, (mode, umask), flags);
+                self.opens.create(reply, Creation { caller, parent: inode, mode, umask }, name, flags);
             }
             Operation::CreateUnnamed { mode, umask, flags } => {
-                fs.create_unnamed(reply, caller, inode, (mode, umask), flags);
+                self.opens.create_unnamed(reply, Creation { caller, parent: inode, mode, umask }, flags);
             }
-            Operation::GetAllAttributes => fs.get_all_attributes(reply, inode),
-            Operation::Read { handle, offset, size, fills, .. } => fs.read(
-                reply,
-                inode,
-                handle,
-                offset,
-                size,
-                fills.then(|| fs.cache.fill(&fs.volume, inode, offset, size.into())),
-            ),
+            Operation::Open { flags } => self.opens.open(reply, inode, flags),
             Operation::Write { handle, offset, data, flags, from_cache, kill_set_ids, fills } => {
-                if from_cache {
-                    fs.report_stores(inode, offset, data.len());
-                }
-                let fill = fills.then(|| fs.cache.fill(&fs.volume, inode, offset, data.len() as u64));
-                let request =
-                    writes::Request { inode, caller, handle, flags, offset, data, from_cache, kill_set_ids, fill };
-                fs.write(reply, request);
+                let write =
+                    WriteRequest { inode, caller, handle, flags, offset, data, from_cache, kill_set_ids, fills };
+                self.writes.write(reply, write);
             }
-            Operation::Flush { handle, owner } => fs.flush(reply, inode, handle, owner),
-            Operation::Release { handle } => fs.release(reply, inode, handle),
-            Operation::TestLock { lock } => fs.test_lock(reply, inode, lock),
-            Operation::SetLock { handle, lock, wait } => fs.set_lock(reply, inode, handle, lock, wait),
-            Operation::Fsync { handle, data_only } => fs.fsync(reply, inode, handle, data_only),
-            Operation::FsyncDirectory { data_only, .. } => {
-                fs.ask_done(reply, Call::Fsync { inode, handle: None, data_only })
-            }
-            Operation::Seek { handle, offset, whence } => fs.seek(reply, inode, handle, offset, whence),
             Operation::Allocate { handle, offset, length, mode } => {
-                fs.allocate(reply, caller, (inode, handle), (offset, length), mode);
+                let handle = HandleId(handle);
+                self.allocations.allocate(reply, Allocate { inode, caller, handle, offset, length, mode });
             }
-            Operation::OpenDirectory { .. } => fs.open_directory(reply, inode),
+            Operation::Read { handle, offset, size, fills, .. } => {
+                self.files.read(reply, Read { inode, handle, offset, size, fills });
+            }
+            Operation::Seek { handle, offset, whence } => self.files.seek(reply, inode, handle, offset, whence),
+            Operation::Fsync { handle, data_only } => self.files.fsync(reply, inode, handle, data_only),
+            Operation::Flush { handle, owner } => self.files.flush(reply, inode, handle, owner),
+            Operation::Release { handle } => self.files.release(reply, inode, handle),
+            Operation::TestLock { lock } => self.locks.test(reply, inode, lock),
+            Operation::SetLock { handle, lock, wait } => self.locks.set(reply, inode, handle, lock, wait),
+
+            Operation::OpenDirectory { .. } => self.directories.open(reply, inode),
             Operation::ReadDirectory { handle, offset, size, plus } => {
-                fs.read_directory(reply, directories::DirectoryRead { inode, handle, offset, size, plus });
+                self.directories.read(reply, DirectoryRead { inode, handle, offset, size, plus });
             }
-            Operation::ReleaseDirectory { handle } => fs.release_directory(reply, handle),
+            Operation::FsyncDirectory { data_only, .. } => self.directories.fsync(reply, inode, data_only),
+            Operation::ReleaseDirectory { handle } => self.directories.release(reply, handle),
+
+            Operation::SyncAll => self.write_back.sync_all(reply),
             Operation::Destroy => reply.done(),
             // The kernel checks permissions itself, and stops sending an operation that gets `ENOSYS`.
             Operation::Access { .. } | Operation::Unknown(_) => reply.error(Errno::NOSYS),

@@ -1,6 +1,6 @@
 //! Passes the client's invalidations on to the kernel's caches.
 
-use super::FileSystem;
+use super::file_system::{FileSystem, Shared};
 use holdfast_client::{CacheInvalidator, Client, Expired};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -11,7 +11,7 @@ pub struct KernelInvalidator(OnceLock<Weak<FileSystem<Client>>>);
 
 impl KernelInvalidator {
     /// Sets the file system whose kernel cache is invalidated.
-    pub fn set(&self, fs: &super::Shared<Client>) {
+    pub fn set(&self, fs: &Shared<Client>) {
         if self.0.set(Arc::downgrade(fs)).is_err() {
             tracing::error!("a client serves one file system");
         }

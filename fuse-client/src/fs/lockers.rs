@@ -9,11 +9,18 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
-/// The range that covers a whole file.
-pub(super) const ALL: (u64, u64) = (0, i64::MAX as u64);
+/// The end of a lock that covers a whole file.
+pub(super) const FILE_END: u64 = i64::MAX as u64;
 
-/// The file, lock space, owner, and the handle that the lock was requested through.
-type Locker = (InodeId, LockSpace, u64, u64);
+/// An owner that may hold locks of a file. Range queries rely on the order of the fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Locker {
+    inode: InodeId,
+    space: LockSpace,
+    owner: u64,
+    /// The handle that the lock was requested through.
+    handle: u64,
+}
 
 /// The owners that may hold locks.
 #[derive(Debug, Default)]
@@ -36,18 +43,23 @@ impl Lockers {
         let mut lockers = self.owners.lock();
         for (Key(_, inode, handle), value) in memory.of(Kind::Locker) {
             let owners: Vec<(LockSpace, u64)> = value.read().unwrap_or_default();
-            lockers.extend(owners.into_iter().map(|(space, owner)| (InodeId(*inode), space, owner, *handle)));
+            lockers.extend(owners.into_iter().map(|(space, owner)| Locker {
+                inode: InodeId(*inode),
+                space,
+                owner,
+                handle: *handle,
+            }));
         }
     }
 
     /// The files and handles through which locks were requested.
     pub(super) fn handles(&self) -> BTreeSet<(InodeId, u64)> {
-        self.owners.lock().iter().map(|(inode, _, _, handle)| (*inode, *handle)).collect()
+        self.owners.lock().iter().map(|locker| (locker.inode, locker.handle)).collect()
     }
 
     /// Whether locks were requested through a handle.
     pub(super) fn has_locked_through(&self, inode: InodeId, handle: u64) -> bool {
-        self.owners.lock().range(of_file(inode)).any(|(.., through)| *through == handle)
+        self.owners.lock().range(of_file(inode)).any(|locker| locker.handle == handle)
     }
 
     pub(super) fn defer(&self, inode: InodeId, handle: u64) {
@@ -67,20 +79,22 @@ impl Lockers {
     /// Writes the current owners for these handles of a file to the recovery journal.
     pub(super) fn note(&self, inode: InodeId, handles: impl IntoIterator<Item = u64>) {
         let lockers = self.owners.lock();
-        handles.into_iter().for_each(|handle| self.note_one(&lockers, inode, handle));
+        for handle in handles {
+            self.note_one(&lockers, inode, handle);
+        }
     }
 
     fn note_one(&self, lockers: &BTreeSet<Locker>, inode: InodeId, handle: u64) {
         let Some(store) = self.store.get() else { return };
-        let through = lockers.range(of_file(inode)).filter(|(.., through)| *through == handle);
-        let owners: Vec<(LockSpace, u64)> = through.map(|(_, space, owner, _)| (*space, *owner)).collect();
+        let through = lockers.range(of_file(inode)).filter(|locker| locker.handle == handle);
+        let owners: Vec<(LockSpace, u64)> = through.map(|locker| (locker.space, locker.owner)).collect();
         let key = Key(Kind::Locker, inode.0, handle);
         if owners.is_empty() { store.remove(key) } else { store.put(key, &owners) }
     }
 
     pub(super) fn asked(&self, inode: InodeId, lock: &Lock, handle: u64) {
         let mut lockers = self.owners.lock();
-        if lockers.insert((inode, lock.space, lock.owner, handle)) {
+        if lockers.insert(Locker { inode, space: lock.space, owner: lock.owner, handle }) {
             self.note_one(&lockers, inode, handle);
         }
     }
@@ -89,7 +103,7 @@ impl Lockers {
     /// handles that it locked through. The caller must [note](Self::note) them after the unlock.
     pub(super) fn closed(&self, inode: InodeId, owner: u64) -> Option<(Lock, Vec<u64>)> {
         let found = take(&mut self.owners.lock(), of_owner(inode, LockSpace::Range, owner), |_| true);
-        let handles: Vec<u64> = found.into_iter().map(|(.., handle)| handle).collect();
+        let handles: Vec<u64> = found.into_iter().map(|locker| locker.handle).collect();
         (!handles.is_empty()).then(|| (unlock(LockSpace::Range, owner), handles))
     }
 
@@ -97,22 +111,23 @@ impl Lockers {
     /// the caller must note afterwards.
     pub(super) fn released(&self, inode: InodeId, handle: u64) -> Vec<Lock> {
         let mut lockers = self.owners.lock();
-        let found = take(&mut lockers, of_file(inode), |(.., through)| *through == handle);
+        let found = take(&mut lockers, of_file(inode), |locker| locker.handle == handle);
         // RELEASE arrives late, so the kernel may already have reused the owner number for another open file.
         let goes = |space, owner| lockers.range(of_owner(inode, space, owner)).next().is_none();
-        let gone = found.into_iter().filter(|(_, space, owner, _)| goes(*space, *owner));
-        gone.map(|(_, space, owner, _)| unlock(space, owner)).collect()
+        let gone = found.into_iter().filter(|locker| goes(locker.space, locker.owner));
+        gone.map(|locker| unlock(locker.space, locker.owner)).collect()
     }
 }
 
 /// The key range of a file's lockers.
 fn of_file(inode: InodeId) -> RangeInclusive<Locker> {
-    (inode, LockSpace::Range, 0, 0)..=(inode, LockSpace::Whole, u64::MAX, u64::MAX)
+    let first = Locker { inode, space: LockSpace::Range, owner: 0, handle: 0 };
+    first..=Locker { inode, space: LockSpace::Whole, owner: u64::MAX, handle: u64::MAX }
 }
 
 /// The key range of one owner, over all handles.
 fn of_owner(inode: InodeId, space: LockSpace, owner: u64) -> RangeInclusive<Locker> {
-    (inode, space, owner, 0)..=(inode, space, owner, u64::MAX)
+    Locker { inode, space, owner, handle: 0 }..=Locker { inode, space, owner, handle: u64::MAX }
 }
 
 fn take(
@@ -128,7 +143,7 @@ fn take(
 }
 
 fn unlock(space: LockSpace, owner: u64) -> Lock {
-    Lock { space, owner, pid: 0, start: ALL.0, end: ALL.1, kind: None }
+    Lock { space, owner, pid: 0, start: 0, end: FILE_END, kind: None }
 }
 
 #[cfg(test)]

@@ -2,7 +2,17 @@
 //!
 //! It can be tested without FUSE: requests and replies are values (`device`), and [`Volume`] is a trait.
 //!
-//! `state` defines [`FileSystem`], `dispatch` routes requests, and the other modules implement the operations.
+//! [`FileSystem`] builds the parts and routes the events of the whole mount, and [`Server`] routes the requests. Each
+//! part is a type with private fields. A step that may wait takes the next step as a closure.
+//!
+//! | parts | job |
+//! | --- | --- |
+//! | `names`, `directories`, `getattr`, `setattr`, `xattrs` | requests on names and attributes |
+//! | `opens`, `writes`, `allocations`, `files` | requests on open files |
+//! | `locks`, `appends`, `write_back` | lock owners, appends in progress, the kernel's dirty pages |
+//! | `replaced`, `races`, `moves`, `owners`, `mappings`, `wal_index` | what another host can change during a call |
+//! | `replies`, `access_time`, `privileges` | steps that many requests share |
+//! | `calls`, `waiting`, `squash`, `retries` | calls to the volume, their cancellation, and `ESTALE` |
 //!
 //! Invariants:
 //! * No operation blocks. It is answered from memory before `serve` returns, or when a call completes.
@@ -12,35 +22,45 @@
 //!   expect `EINTR` from `mkdir`.
 
 mod access_time;
+mod allocations;
 mod appends;
-mod attributes;
+mod calls;
+mod common;
 mod directories;
 mod dispatch;
+mod file_system;
 mod files;
+mod getattr;
 mod invalidator;
 mod lockers;
 mod locks;
 mod mappings;
 mod moves;
 mod names;
+mod open_flags;
+mod opens;
 mod owners;
 mod privileges;
 mod races;
 mod replaced;
+mod replies;
 mod retries;
+mod setattr;
 mod split;
 mod squash;
-mod state;
-mod survival;
+mod view;
 mod waiting;
 mod wal_index;
 mod write_back;
+mod write_request;
 mod writes;
+mod xattrs;
 
 pub use crate::cache::TIMEOUT_MAX;
 pub use crate::volume::{Done, Volume};
 pub use dispatch::Server;
+pub use file_system::{FileSystem, Shared};
 pub use invalidator::KernelInvalidator;
-pub use state::{FileSystem, Shared, View};
+pub use view::View;
 pub use waiting::INTERRUPT_PATIENCE;
 pub(crate) use waiting::is_being_killed;

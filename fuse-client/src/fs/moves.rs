@@ -10,11 +10,13 @@
 //! * `getcwd(2)` sends no request. So while a name has no lease, the mount checks the places of the working
 //!   directories that it sees in `/proc`. One that was removed loses its name.
 
-use super::replaced::is_gone;
-use super::{FileSystem, Volume};
-use crate::cache::{Place, is_past_path_walk};
+use super::common::Common;
+use super::retries::is_gone;
+use super::view::MountView;
+use crate::cache::{Cache, Place, is_past_path_walk};
 use crate::device::kernel;
 use crate::pool;
+use crate::volume::Volume;
 use holdfast_client::{Call, ClientError, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, FileKind};
@@ -47,25 +49,40 @@ struct Step {
     has_moved: bool,
 }
 
-impl<V: Volume> FileSystem<V> {
+/// Corrects the places of the kernel's directories.
+pub(super) struct Moves {
+    volume: Arc<dyn Volume>,
+    view: Arc<MountView>,
+    cache: Arc<Cache>,
+}
+
+impl Moves {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self { volume: common.volume.clone(), view: common.view.clone(), cache: common.cache.clone() })
+    }
+
     /// Records a lookup that is about to show the kernel a directory in another parent than it may have.
-    pub(super) fn note_arrival(&self, found: &Attributes, parent: InodeId, thread: u32) {
+    pub fn note_arrival(&self, found: &Attributes, parent: InodeId, thread: u32) {
         if found.kind != FileKind::Directory {
             return;
         }
-        let (directory, places) = (found.inode, self.cache.places());
+        let directory = found.inode;
+        let places = self.cache.places();
         self.cache.detect_inherited(directory);
         let may_move = match places.knows(directory) {
             true => places.has_other_parent(directory, parent),
             false => self.cache.known().kind(directory).is_some(),
         };
-        if may_move && places.arrives(directory, parent, thread) {
-            self.cache.kernel().into_iter().for_each(|kernel| _ = kernel.forget_attributes(parent));
+        if may_move
+            && places.arrives(directory, parent, thread)
+            && let Some(kernel) = self.cache.kernel()
+        {
+            kernel.forget_attributes(parent);
         }
     }
 
     /// Whether the mount must walk before it sends these attributes to a thread.
-    pub(super) fn needs_walk(&self, attributes: &Attributes, thread: u32) -> bool {
+    pub fn needs_walk(&self, attributes: &Attributes, thread: u32) -> bool {
         let places = self.cache.places();
         attributes.kind == FileKind::Directory
             && attributes.links > 0
@@ -74,67 +91,63 @@ impl<V: Volume> FileSystem<V> {
     }
 
     /// Moves a directory and those that have arrived in it, then calls `then`. `thread` waits for its attributes.
-    pub(super) fn follow_then(
-        self: &Arc<Self>,
-        attributes: &Attributes,
-        thread: u32,
-        then: impl FnOnce(&Arc<Self>) + Send + 'static,
-    ) {
-        let (fs, directory, parent) = (self.clone(), attributes.inode, attributes.parent);
+    pub fn follow_then(self: &Arc<Self>, attributes: &Attributes, thread: u32, then: impl FnOnce() + Send + 'static) {
+        let Attributes { inode: directory, parent, .. } = *attributes;
+        let this = self.clone();
         pool::run(move || {
             // Such a caller follows no `..` any more, and may hold locks.
             if is_past_path_walk(thread) {
-                return then(&fs);
+                return then();
             }
-            let (walker, (done, finished)) = (fs.clone(), mpsc::channel::<()>());
+            let (done, finished) = mpsc::channel::<()>();
             pool::run(move || {
-                let places = walker.cache.places();
+                let places = this.cache.places();
                 if places.has_other_parent(directory, parent) {
-                    walker.follow(directory, true);
+                    this.follow(directory, true);
                 }
                 for arrival in places.arrivals(directory) {
-                    walker.follow(arrival, true);
+                    this.follow(arrival, true);
                     places.confirm(arrival, directory);
                 }
                 drop(done);
             });
             let _ = finished.recv_timeout(WALK_PATIENCE);
-            then(&fs);
+            then();
         });
     }
 
     /// Starts a check of the working directories, if one is due.
-    pub(super) fn sweep_places(self: &Arc<Self>) {
+    pub fn sweep(self: &Arc<Self>) {
         if !self.cache.places().begin_check(Instant::now()) {
             return;
         }
-        let fs = self.clone();
+        let this = self.clone();
         pool::run(move || {
-            for directory in fs.view().device.map(working_directories).unwrap_or_default() {
-                if !fs.is_pinned_by_leases(directory) {
-                    fs.follow(directory, false);
+            for directory in this.view.get().device.map(working_directories).unwrap_or_default() {
+                if !this.is_pinned_by_leases(directory) {
+                    this.follow(directory, false);
                 }
             }
-            fs.cache.places().end_check();
+            this.cache.places().end_check();
         });
     }
 
     /// Whether leases show that a directory and all above it are where the kernel has them.
     fn is_pinned_by_leases(&self, mut directory: InodeId) -> bool {
         for _ in 0..DEPTH_MAX {
-            if directory == self.view().root {
+            if directory == self.view.get().root {
                 return true;
             }
             match self.cache.places().of(directory) {
-                Some(place) if self.is_leased_at(directory, &place) => directory = place.0,
+                Some(place) if self.is_leased_at(directory, &place) => directory = place.parent,
                 _ => return false,
             }
         }
         false
     }
 
-    fn is_leased_at(&self, directory: InodeId, (parent, name): &Place) -> bool {
-        self.volume.leased_name(*parent, name).is_some_and(|(found, _)| found == Some(directory))
+    fn is_leased_at(&self, directory: InodeId, place: &Place) -> bool {
+        self.volume.leased_name(place.parent, &place.name).is_some_and(|(found, _)| found == Some(directory))
     }
 
     /// Brings a directory and all above it to their places in the kernel. Blocks.
@@ -162,7 +175,9 @@ impl<V: Volume> FileSystem<V> {
         let is_followed = !must_walk || self.walk(path, directory);
         // Without a walk the places are recorded already, and a local rename may have changed them since.
         if must_walk && is_followed {
-            path.iter().for_each(|step| self.cache.places().put(step.directory, step.place.0, &step.place.1));
+            for step in path {
+                self.cache.places().put(step.directory, &step.place);
+            }
         }
         if self.volume.cache_ttl().is_zero() && path.iter().any(is_unleased) {
             self.cache.doubt_places();
@@ -181,21 +196,21 @@ impl<V: Volume> FileSystem<V> {
     /// Makes the kernel drop the name of a removed directory.
     fn drop_name(&self, directory: InodeId) {
         let Some(place) = self.cache.places().of(directory) else { return };
-        if let Some(mut path) = self.path_to(place.0) {
+        if let Some(mut path) = self.path_to(place.parent) {
             // A notification could hit a new directory of that name.
             path.push(Step { directory, place: place.clone(), has_moved: true });
             self.walk(&path, directory);
         }
         // The parent may also have gone during the walk.
-        if let Some(kernel) = self.cache.kernel().filter(|_| self.is_removed(place.0)) {
-            kernel.drop_name(place.0, place.1.as_bytes());
+        if let Some(kernel) = self.cache.kernel().filter(|_| self.is_removed(place.parent)) {
+            kernel.drop_name(place.parent, place.name.as_bytes());
         }
     }
 
     /// The steps from the mounted directory down to this one.
     fn path_to(&self, mut directory: InodeId) -> Option<Vec<Step>> {
         let mut path = Vec::new();
-        while directory != self.view().root {
+        while directory != self.view.get().root {
             if directory == InodeId::ROOT || path.len() == DEPTH_MAX {
                 return None;
             }
@@ -203,15 +218,15 @@ impl<V: Volume> FileSystem<V> {
                 Some(place) => Step { directory, place, has_moved: false },
                 None => Step { directory, place: self.find(directory)?, has_moved: true },
             };
-            directory = step.place.0;
+            directory = step.place.parent;
             path.push(step);
         }
         path.reverse();
         Some(path)
     }
 
-    fn is_at(&self, directory: InodeId, (parent, name): &Place) -> bool {
-        let found = self.call_blocking(Call::Lookup { parent: *parent, name: name.clone() });
+    fn is_at(&self, directory: InodeId, place: &Place) -> bool {
+        let found = self.call_blocking(place.lookup());
         matches!(found, Some(Answered::Attributes(found)) if found.inode == directory)
     }
 
@@ -227,7 +242,7 @@ impl<V: Volume> FileSystem<V> {
             let call = Call::ReadDirectory { inode: parent, after, limit: ENTRIES_AT_ONCE, plus: false };
             let Answered::Directory { entries, end, .. } = self.call_blocking(call)? else { return None };
             if let Some(entry) = entries.iter().find(|entry| entry.inode == directory) {
-                return Some((parent, entry.name.clone()));
+                return Some(Place { parent, name: entry.name.clone() });
             }
             after = entries.last().filter(|_| !end)?.cookie;
         }
@@ -246,8 +261,9 @@ impl<V: Volume> FileSystem<V> {
 
     /// Looks a path up through the kernel. Returns whether it led to `directory`.
     fn walk(&self, path: &[Step], directory: InodeId) -> bool {
-        let (Some(point), Some(device)) = (self.mount_point.get(), self.view().device) else { return false };
-        let names: Vec<&FileName> = path.iter().map(|step| &step.place.1).collect();
+        let Some(point) = self.view.point() else { return false };
+        let Some(device) = self.view.get().device else { return false };
+        let names: Vec<&FileName> = path.iter().map(|step| &step.place.name).collect();
         for _ in 0..WALKS_MAX {
             match kernel::without_descriptors(|| self.cache.places().walking(|| open_path(point, device, &names))) {
                 Ok(Err(Errno::STALE)) => std::thread::sleep(WALK_PAUSE),

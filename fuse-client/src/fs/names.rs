@@ -1,122 +1,163 @@
 //! Operations on names: lookup, creation, removal, renaming.
 
-use super::state::{is_wal_index, name_of, unexpected};
-use super::{FileSystem, Volume};
-use crate::cache::Asked;
+use super::calls::{Calls, Outcome, unexpected};
+use super::common::Common;
+use super::moves::Moves;
+use super::owners::OwnerChecks;
+use super::races::RenameRaces;
+use super::replaced::ReplacedNames;
+use super::replies::{Naming, Replies};
+use super::retries::Retries;
+use super::wal_index::is_wal_index;
+use crate::cache::{Asked, Cache, Place};
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
+use crate::volume::Volume;
 use bytes::Bytes;
-use holdfast_client::{Call, ClientError, Reply as Answered};
+use holdfast_client::{Call, ClientError, OpenMode, Reply as Answered};
 use holdfast_types::{FileName, InodeId};
-use holdfast_wire::namespace::{NamespaceError, NewNode, RenameMode};
+use holdfast_wire::namespace::{Attributes, NamespaceError, NewNode, RenameMode};
 use rustix::io::Errno;
 use std::sync::Arc;
 
-impl<V: Volume> FileSystem<V> {
-    pub(super) fn lookup(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
-        let Some((name, reply)) = name_of(name, reply) else { return };
+/// The arguments that all requests for a new inode have.
+#[derive(Clone, Copy)]
+pub(super) struct Creation {
+    pub caller: Caller,
+    pub parent: InodeId,
+    pub mode: u32,
+    pub umask: u32,
+}
+
+impl Creation {
+    /// The call that creates the inode under a name, and opens it if `open` is set.
+    pub fn call(self, name: FileName, node: NewNode, open: Option<OpenMode>) -> Call {
+        Call::Create {
+            parent: self.parent,
+            name,
+            node,
+            mode: permissions(self.mode),
+            umask: permissions(self.umask),
+            uid: self.caller.uid,
+            gid: self.caller.gid,
+            // Always exclusive: if another host created the file meanwhile, the kernel has not checked its permissions.
+            exclusive: true,
+            open,
+        }
+    }
+}
+
+/// The arguments of RENAME.
+pub(super) struct Rename<'a> {
+    pub caller: Caller,
+    pub from_parent: InodeId,
+    pub from_name: &'a [u8],
+    pub to_parent: InodeId,
+    pub to_name: &'a [u8],
+    pub flags: u32,
+}
+
+/// Serves the requests that find, add, remove or move a name.
+pub(super) struct Names {
+    volume: Arc<dyn Volume>,
+    cache: Arc<Cache>,
+    retries: Arc<Retries>,
+    calls: Arc<Calls>,
+    replies: Arc<Replies>,
+    replaced: Arc<ReplacedNames>,
+    races: Arc<RenameRaces>,
+    moves: Arc<Moves>,
+    owners: Arc<OwnerChecks>,
+}
+
+impl Names {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self {
+            volume: common.volume.clone(),
+            cache: common.cache.clone(),
+            retries: common.retries.clone(),
+            calls: common.calls.clone(),
+            replies: Replies::new(common),
+            replaced: ReplacedNames::new(common),
+            races: RenameRaces::new(common),
+            moves: Moves::new(common),
+            owners: OwnerChecks::new(common),
+        })
+    }
+
+    pub fn lookup(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
+        let Some((place, reply)) = place_of(parent, name, reply) else { return };
         let asked = Asked::by(reply.pid(), None);
-        self.look_up(reply, parent, name.clone(), move |fs, reply, result| match result {
-            Ok(Answered::Attributes(attributes)) => {
-                fs.note_arrival(&attributes, parent, reply.pid());
-                fs.unless_rename_restarts(reply, (parent, name), attributes, move |fs, reply, name, attributes| {
-                    fs.after_pages(asked, attributes, move |fs, attributes| {
-                        fs.answer_entry(reply, true, (parent, &name), attributes);
-                    });
-                });
-            }
+        let this = self.clone();
+        self.replaced.look_up(reply, place.clone(), move |reply, result| match result {
+            Ok(Answered::Attributes(attributes)) => this.found(reply, asked, place, attributes),
             Ok(_) => unexpected(reply),
             Err(ClientError::Namespace(NamespaceError::NotFound)) => {
                 // No lookup of a rename follows an absent name.
-                fs.cache.aliases().end_restart(reply.pid());
-                let pass = fs.pass();
-                // Absent names are cached too: compilers and shells look for the same ones again and again.
-                let valid = pass.name(parent, &name, None, None);
-                fs.cache.places().holds_no_directory(parent, &name);
-                reply.finish(if valid.is_zero() { Err(Errno::NOENT) } else { Ok(Answer::Absent(valid)) });
+                this.retries.end_restart(reply.pid());
+                this.replies.answer_absent(reply, &place);
             }
             Err(error) => reply.error(errno::of_client(&error)),
+        });
+    }
+
+    fn found(&self, reply: Reply, asked: Asked, place: Place, attributes: Attributes) {
+        self.moves.note_arrival(&attributes, place.parent, reply.pid());
+        let replies = self.replies.clone();
+        self.races.unless_rename_restarts(reply, place, attributes.inode, move |reply, place| {
+            replies.clone().after_pages(asked, attributes, move |attributes| {
+                replies.answer_entry(reply, Naming::Lookup, &place, attributes);
+            });
         });
     }
 
     /// Starts a call that adds a name. `then` gets the name back, and the result.
-    pub(super) fn ask_to_add(
-        self: &Arc<Self>,
+    pub fn ask_to_add(
+        &self,
         reply: Reply,
-        (parent, name): (InodeId, FileName),
+        place: Place,
         call: Call,
-        then: impl FnOnce(&Arc<Self>, Reply, FileName, Result<Answered, ClientError>) + Send + 'static,
+        then: impl FnOnce(Reply, Place, Outcome) + Send + 'static,
     ) {
-        let changing = self.cache.changes(parent, &name);
-        self.ask_all(reply, call, move |fs, reply, result| {
+        let changing = self.cache.changes(&place);
+        let cache = self.cache.clone();
+        self.calls.ask_all(reply, call, move |reply, result| {
             if matches!(result, Err(ClientError::Interrupted | ClientError::TimedOut)) {
-                fs.cache.name_in_doubt(parent, &name);
+                cache.name_in_doubt(&place);
             }
-            then(fs, reply, name, result);
+            then(reply, place, result);
             drop(changing);
         });
     }
 
-    fn add(self: &Arc<Self>, reply: Reply, parent: InodeId, name: FileName, call: Call) {
-        self.ask_to_add(reply, (parent, name), call, move |fs, reply, name, result| match result {
+    fn add(&self, reply: Reply, place: Place, call: Call) {
+        let replies = self.replies.clone();
+        self.ask_to_add(reply, place, call, move |reply, place, result| match result {
             Ok(Answered::Created { attributes, .. } | Answered::Attributes(attributes)) => {
-                fs.answer_entry(reply, false, (parent, &name), attributes);
+                replies.answer_entry(reply, Naming::UnderLock, &place, attributes);
             }
             Ok(_) => unexpected(reply),
             Err(error) => reply.error(errno::of_client(&error)),
         });
     }
 
-    fn make(
-        self: &Arc<Self>,
-        reply: Reply,
-        caller: Caller,
-        parent: InodeId,
-        name: &[u8],
-        (mode, umask): (u32, u32),
-        node: NewNode,
-    ) {
-        let Some((name, reply)) = name_of(name, reply) else { return };
-        let call = Call::Create {
-            parent,
-            name: name.clone(),
-            node,
-            mode: permissions(mode),
-            umask: permissions(umask),
-            uid: caller.uid,
-            gid: caller.gid,
-            exclusive: true,
-            open: None,
-        };
-        self.add(reply, parent, name, call);
+    fn make(&self, reply: Reply, creation: Creation, name: &[u8], node: NewNode) {
+        let Some((place, reply)) = place_of(creation.parent, name, reply) else { return };
+        let call = creation.call(place.name.clone(), node, None);
+        self.add(reply, place, call);
     }
 
-    pub(super) fn symlink(self: &Arc<Self>, reply: Reply, caller: Caller, parent: InodeId, name: &[u8], target: &[u8]) {
-        let node = NewNode::Symlink(Bytes::copy_from_slice(target));
-        self.make(reply, caller, parent, name, (0o777, 0), node);
+    pub fn symlink(&self, reply: Reply, caller: Caller, parent: InodeId, name: &[u8], target: &[u8]) {
+        let creation = Creation { caller, parent, mode: 0o777, umask: 0 };
+        self.make(reply, creation, name, NewNode::Symlink(Bytes::copy_from_slice(target)));
     }
 
-    pub(super) fn make_directory(
-        self: &Arc<Self>,
-        reply: Reply,
-        caller: Caller,
-        parent: InodeId,
-        name: &[u8],
-        mode: (u32, u32),
-    ) {
-        self.make(reply, caller, parent, name, mode, NewNode::Directory);
+    pub fn make_directory(&self, reply: Reply, creation: Creation, name: &[u8]) {
+        self.make(reply, creation, name, NewNode::Directory);
     }
 
-    pub(super) fn make_node(
-        self: &Arc<Self>,
-        reply: Reply,
-        caller: Caller,
-        parent: InodeId,
-        name: &[u8],
-        mode: (u32, u32),
-        rdev: u32,
-    ) {
-        let node = match mode.0 & libc::S_IFMT {
+    pub fn make_node(&self, reply: Reply, creation: Creation, name: &[u8], rdev: u32) {
+        let node = match creation.mode & libc::S_IFMT {
             0 | libc::S_IFREG => NewNode::File,
             libc::S_IFIFO => NewNode::Fifo,
             libc::S_IFSOCK => NewNode::Socket,
@@ -124,58 +165,63 @@ impl<V: Volume> FileSystem<V> {
             libc::S_IFBLK => NewNode::BlockDevice(rdev),
             _ => return reply.error(Errno::INVAL),
         };
-        self.make(reply, caller, parent, name, mode, node);
+        self.make(reply, creation, name, node);
     }
 
-    pub(super) fn link(self: &Arc<Self>, reply: Reply, inode: InodeId, parent: InodeId, name: &[u8]) {
-        let Some((name, reply)) = name_of(name, reply) else { return };
-        let call = Call::Link { inode, parent, name: name.clone() };
-        self.add(reply, parent, name, call);
+    pub fn link(&self, reply: Reply, inode: InodeId, parent: InodeId, name: &[u8]) {
+        let Some((place, reply)) = place_of(parent, name, reply) else { return };
+        let call = Call::Link { inode, parent, name: place.name.clone() };
+        self.add(reply, place, call);
     }
 
-    pub(super) fn unlink(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
-        let Some((name, reply)) = name_of(name, reply) else { return };
-        self.remove(reply, parent, &name.clone(), Call::Unlink { parent, name });
+    pub fn unlink(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
+        let Some((place, reply)) = place_of(parent, name, reply) else { return };
+        self.remove(reply, &place, Call::Unlink { parent, name: place.name.clone() });
     }
 
-    pub(super) fn remove_directory(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
-        let Some((name, reply)) = name_of(name, reply) else { return };
-        let found = self.victim(parent, &name, reply.pid());
-        self.remove(reply, parent, &name.clone(), Call::RemoveDirectory { parent, name, found });
+    pub fn remove_directory(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &[u8]) {
+        let Some((place, reply)) = place_of(parent, name, reply) else { return };
+        let found = self.replaced.victim(&place, reply.pid());
+        self.remove(reply, &place, Call::RemoveDirectory { parent, name: place.name.clone(), found });
     }
 
-    fn remove(self: &Arc<Self>, reply: Reply, parent: InodeId, name: &FileName, call: Call) {
-        let changing = self.cache.changes(parent, name);
-        self.if_removal_was_checked(reply, parent, name, move |fs, reply| {
-            fs.ask(reply, call, |fs, reply, answered| {
-                fs.removed(answered, reply.pid());
-                reply.done();
-                drop(changing);
-            });
+    fn remove(self: &Arc<Self>, reply: Reply, place: &Place, call: Call) {
+        let changing = self.cache.changes(place);
+        let this = self.clone();
+        self.ask_to_remove(reply, place, call, move |reply, answered| {
+            this.removed(answered, reply.pid());
+            reply.done();
+            drop(changing);
         });
+    }
+
+    /// Starts a call that removes a name, unless the kernel has allowed that because of a former owner.
+    fn ask_to_remove(
+        &self,
+        reply: Reply,
+        place: &Place,
+        call: Call,
+        then: impl FnOnce(Reply, Answered) + Send + 'static,
+    ) {
+        let calls = self.calls.clone();
+        self.owners.if_removal_was_checked(reply, place, move |reply| calls.ask(reply, call, then));
     }
 
     /// Keeps the attributes of a removed inode, which may still be open or be a working directory. Ends the
     /// thread's retry.
-    fn removed(self: &Arc<Self>, answered: Answered, thread: u32) {
-        self.end_retry(thread);
+    fn removed(&self, answered: Answered, thread: u32) {
+        self.retries.end(thread);
         if let Answered::Removed(Some(gone)) = answered {
             self.cache.known().gone(gone);
         }
     }
 
-    pub(super) fn rename(
-        self: &Arc<Self>,
-        reply: Reply,
-        caller: Caller,
-        from: (InodeId, &[u8]),
-        to: (InodeId, &[u8]),
-        flags: u32,
-    ) {
-        let Some((from_name, reply)) = name_of(from.1, reply) else { return };
-        let Some((to_name, reply)) = name_of(to.1, reply) else { return };
+    pub fn rename(self: &Arc<Self>, reply: Reply, rename: Rename<'_>) {
+        let Rename { caller, from_parent, from_name, to_parent, to_name, flags } = rename;
+        let Some((from, reply)) = place_of(from_parent, from_name, reply) else { return };
+        let Some((to, reply)) = place_of(to_parent, to_name, reply) else { return };
         let mode = match flags {
-            0 => self.victim(to.0, &to_name, reply.pid()).map_or(RenameMode::Replace, RenameMode::ReplaceFound),
+            0 => self.replaced.victim(&to, reply.pid()).map_or(RenameMode::Replace, RenameMode::ReplaceFound),
             libc::RENAME_NOREPLACE => RenameMode::NoReplace,
             libc::RENAME_EXCHANGE => RenameMode::Exchange,
             _ if flags & !libc::RENAME_NOREPLACE == libc::RENAME_WHITEOUT => {
@@ -183,47 +229,56 @@ impl<V: Volume> FileSystem<V> {
             }
             _ => return reply.error(Errno::INVAL),
         };
-        self.cache.aliases().end_restart(reply.pid());
-        let (source, target) = ((from.0, from_name.clone()), (to.0, to_name.clone()));
-        let places = (source.clone(), target.clone(), mode == RenameMode::Exchange);
-        let back = (mode == RenameMode::Exchange).then(|| (target.clone(), source.clone()));
-        let moves: Vec<_> = [(source, target)].into_iter().chain(back).collect();
-        let changing = [self.cache.changes(from.0, &from_name), self.cache.changes(to.0, &to_name)];
-        let (parent, source_name) = (from.0, from_name.clone());
-        let call = Call::Rename { from_parent: from.0, from_name, to_parent: to.0, to_name, mode };
-        let renamed = move |fs: &Arc<Self>, reply: Reply, answered| {
-            let _changing = changing;
-            fs.removed(answered, reply.pid());
-            let (from, to, is_exchange) = places;
-            fs.cache.aliases().renamed((from.0, &from.1), (to.0, &to.1), is_exchange);
-            // No recall follows if the new name has no lease.
-            if fs.cache.places().renamed(from, to, is_exchange) && fs.volume.cache_ttl().is_zero() {
-                fs.cache.doubt_places();
-            }
-            let pass = fs.pass();
-            moves.iter().for_each(|(from, to)| pass.renamed((from.0, &from.1), (to.0, &to.1)));
-            let Some((_, (parent, name))) = moves.into_iter().find(|(_, (_, name))| is_wal_index(name.as_bytes()))
-            else {
-                return reply.done();
-            };
-            drop(pass);
-            // The kernel will open the file by its new name without a lookup.
-            fs.ask_all(reply, Call::Lookup { parent, name }, |fs, reply, found| {
-                if let Ok(Answered::Attributes(attributes)) = found {
-                    fs.cache.known().set_wal_index(attributes.inode);
-                }
-                reply.done();
-            });
-        };
-        // The kernel always looks the target of a rename up again.
-        self.if_removal_was_checked(reply, parent, &source_name, move |fs, reply| fs.ask(reply, call, renamed));
+        self.retries.end_restart(reply.pid());
+        let is_exchange = mode == RenameMode::Exchange;
+        let changing = [self.cache.changes(&from), self.cache.changes(&to)];
+        let call =
+            Call::Rename { from_parent, from_name: from.name.clone(), to_parent, to_name: to.name.clone(), mode };
+        let this = self.clone();
+        // Only the source needs the check. The kernel always looks the target of a rename up again.
+        self.ask_to_remove(reply, &from.clone(), call, move |reply, answered| {
+            this.removed(answered, reply.pid());
+            this.renamed(reply, &from, &to, is_exchange);
+            drop(changing);
+        });
     }
 
-    pub(super) fn read_link(self: &Arc<Self>, reply: Reply, inode: InodeId) {
-        self.ask_all(reply, Call::ReadLink { inode }, move |fs, reply, result| match result {
+    /// Records that the kernel moves its own entries, and replies.
+    fn renamed(&self, reply: Reply, from: &Place, to: &Place, is_exchange: bool) {
+        self.cache.aliases().renamed(from, to, is_exchange);
+        // No recall follows if the new name has no lease.
+        if self.cache.places().renamed(from, to, is_exchange) && self.volume.cache_ttl().is_zero() {
+            self.cache.doubt_places();
+        }
+        let pass = self.replies.pass();
+        pass.renamed(from, to);
+        if is_exchange {
+            pass.renamed(to, from);
+        }
+        let wal_index = if is_wal_index(&to.name) {
+            to
+        } else if is_exchange && is_wal_index(&from.name) {
+            from
+        } else {
+            return reply.done();
+        };
+        drop(pass);
+        // The kernel will open the file by its new name without a lookup.
+        let cache = self.cache.clone();
+        self.calls.ask_all(reply, wal_index.lookup(), move |reply, found| {
+            if let Ok(Answered::Attributes(attributes)) = found {
+                cache.known().set_wal_index(attributes.inode);
+            }
+            reply.done();
+        });
+    }
+
+    pub fn read_link(&self, reply: Reply, inode: InodeId) {
+        let retries = self.retries.clone();
+        self.calls.ask_all(reply, Call::ReadLink { inode }, move |reply, result| match result {
             Ok(Answered::Bytes(target)) => reply.finish(Ok(Answer::Data(vec![target]))),
             Ok(_) => unexpected(reply),
-            Err(error) => match fs.retries.link(inode) {
+            Err(error) => match retries.link(inode) {
                 Some((_, target)) => reply.finish(Ok(Answer::Data(vec![target]))),
                 None => reply.error(errno::of_client(&error)),
             },
@@ -234,4 +289,15 @@ impl<V: Volume> FileSystem<V> {
 /// Permission bits of a mode.
 pub(super) fn permissions(mode: u32) -> u16 {
     (mode & 0o7777) as u16
+}
+
+/// Validates a name from the kernel, and fails the request if it is invalid.
+pub(super) fn place_of(parent: InodeId, name: &[u8], reply: Reply) -> Option<(Place, Reply)> {
+    match FileName::new(name) {
+        Ok(name) => Some((Place { parent, name }, reply)),
+        Err(error) => {
+            reply.error(errno::of_name(error));
+            None
+        }
+    }
 }

@@ -4,11 +4,15 @@
 //! an inode (`setattr_prepare`, `set_posix_acl`), or may remove it from a sticky directory (`check_sticky`). A former
 //! owner could then take a file back.
 
-use super::{FileSystem, Volume};
+use super::calls::Calls;
+use super::common::Common;
+use super::view::MountView;
+use crate::cache::{Cache, Place};
 use crate::credentials::{Capability, Credentials};
 use crate::device::{NewAttributes, Reply};
+use crate::volume::Volume;
 use holdfast_client::{Call, Reply as Answered};
-use holdfast_types::{FileName, InodeId};
+use holdfast_types::InodeId;
 use holdfast_wire::namespace::SetTime;
 use rustix::io::Errno;
 use std::sync::Arc;
@@ -37,47 +41,65 @@ impl Right {
     }
 }
 
-impl<V: Volume> FileSystem<V> {
+/// Checks a caller against the current owner.
+pub(super) struct OwnerChecks {
+    volume: Arc<dyn Volume>,
+    view: Arc<MountView>,
+    cache: Arc<Cache>,
+    calls: Arc<Calls>,
+}
+
+impl OwnerChecks {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self {
+            volume: common.volume.clone(),
+            view: common.view.clone(),
+            cache: common.cache.clone(),
+            calls: common.calls.clone(),
+        })
+    }
+
     /// Calls `then` unless the kernel has granted a right because of a former owner.
-    pub(super) fn if_still_owner(
+    pub fn if_still_owner(
         self: &Arc<Self>,
         reply: Reply,
         inode: InodeId,
         right: Right,
-        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+        then: impl FnOnce(Reply) + Send + 'static,
     ) {
         if right == Right::Permitted || self.volume.is_exclusive() {
-            return then(self, reply);
+            return then(reply);
         }
-        self.ask_all(reply, Call::GetAttributes { inode }, move |fs, reply, result| match result {
-            Ok(Answered::Attributes(now)) if fs.cache.known().may_have_other_owner(&now) => {
+        let this = self.clone();
+        self.calls.ask_all(reply, Call::GetAttributes { inode }, move |reply, result| match result {
+            Ok(Answered::Attributes(now)) if this.cache.known().may_have_other_owner(&now) => {
                 let caller = Credentials::of(reply.caller());
-                let is_allowed = caller.acts_as_owner(now.uid, fs.view().device)
+                let is_allowed = caller.acts_as_owner(now.uid, this.view.get().device)
                     || (right == Right::OwnerOrChown && caller.has(Capability::ChangeOwner));
-                if is_allowed { then(fs, reply) } else { reply.error(Errno::PERM) }
+                if is_allowed { then(reply) } else { reply.error(Errno::PERM) }
             }
             // The change itself reports an error.
-            _ => then(fs, reply),
+            _ => then(reply),
         });
     }
 
     /// Calls `then` unless the name is in a sticky directory and has changed its owner. The kernel then repeats the call.
-    pub(super) fn if_removal_was_checked(
+    pub fn if_removal_was_checked(
         self: &Arc<Self>,
         reply: Reply,
-        parent: InodeId,
-        name: &FileName,
-        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+        place: &Place,
+        then: impl FnOnce(Reply) + Send + 'static,
     ) {
-        if !self.cache.known().is_sticky(parent) || self.volume.is_exclusive() {
-            return then(self, reply);
+        if !self.cache.known().is_sticky(place.parent) || self.volume.is_exclusive() {
+            return then(reply);
         }
-        self.ask_all(reply, Call::Lookup { parent, name: name.clone() }, move |fs, reply, result| match result {
-            Ok(Answered::Attributes(now)) if fs.cache.known().take_other_owner(&now) => {
+        let this = self.clone();
+        self.calls.ask_all(reply, place.lookup(), move |reply, result| match result {
+            Ok(Answered::Attributes(now)) if this.cache.known().take_other_owner(&now) => {
                 // The retry looks the name up again, which refreshes the owner.
                 reply.error(Errno::STALE);
             }
-            _ => then(fs, reply),
+            _ => then(reply),
         });
     }
 }

@@ -7,13 +7,16 @@
 //!
 //! A write to a file without privileges costs no extra call, because the client caches that fact.
 
-use super::state::unexpected;
-use super::{FileSystem, Volume};
+use super::calls::Calls;
+use super::common::Common;
+use super::view::MountView;
+use crate::cache::Cache;
 use crate::credentials::{Capability, Credentials};
 use crate::device::{Caller, Reply};
 use crate::errno;
+use crate::volume::Volume;
 use bytes::Bytes;
-use holdfast_client::{CAPABILITY_XATTR, Call, ClientError, Privileges, Reply as Answered};
+use holdfast_client::{CAPABILITY_XATTR, Call, ClientError, Privileges};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{Attributes, NamespaceError, ONLY_CLEARS_SET_IDS, SetAttributes, without_set_ids};
 use rustix::fs::Dev;
@@ -55,109 +58,126 @@ impl Changer {
     }
 }
 
+/// What is known before a write about the privileges that it removes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DataChange {
+    pub changer: Changer,
+    /// The client's cached state. `None` if it has none, or the write removes nothing.
+    pub seen: Option<Privileges>,
+}
+
 /// The privileges that these attributes show.
 pub(super) fn privileges_of(file: &Attributes) -> Privileges {
     Privileges { mode: file.mode, gid: file.gid, capability: file.xattrs, current: true }
 }
 
-impl<V: Volume> FileSystem<V> {
+/// Makes the calls that remove privileges.
+pub(super) struct PrivilegeRemover {
+    volume: Arc<dyn Volume>,
+    view: Arc<MountView>,
+    cache: Arc<Cache>,
+    calls: Arc<Calls>,
+}
+
+impl PrivilegeRemover {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self {
+            volume: common.volume.clone(),
+            view: common.view.clone(),
+            cache: common.cache.clone(),
+            calls: common.calls.clone(),
+        })
+    }
+
     /// `keeps_set_ids` is whether the caller has `CAP_FSETID`, if the request says so.
-    pub(super) fn changer(&self, caller: Caller, keeps_set_ids: Option<bool>) -> Changer {
-        Changer { caller, keeps_set_ids, device: self.view().device }
+    pub fn changer(&self, caller: Caller, keeps_set_ids: Option<bool>) -> Changer {
+        Changer { caller, keeps_set_ids, device: self.view.get().device }
     }
 
     /// Calls `then` with the current privileges of an inode.
-    pub(super) fn with_privileges(
-        self: &Arc<Self>,
-        reply: Reply,
-        inode: InodeId,
-        then: impl FnOnce(&Arc<Self>, Reply, Privileges) + Send + 'static,
-    ) {
+    pub fn with_current(&self, reply: Reply, inode: InodeId, then: impl FnOnce(Reply, Privileges) + Send + 'static) {
         if let Some(file) = self.volume.privileges(inode).filter(|file| file.current) {
-            return then(self, reply, file);
+            return then(reply, file);
         }
-        self.ask(reply, Call::GetAttributes { inode }, |fs, reply, answered| match answered {
-            Answered::Attributes(attributes) => then(fs, reply, privileges_of(&attributes)),
-            _ => unexpected(reply),
-        });
+        self.calls.ask_attributes(reply, inode, |reply, attributes| then(reply, privileges_of(&attributes)));
     }
 
     /// Clears the privileges that a data change removes, then calls `then`.
-    pub(super) fn drop_privileges(
+    pub fn drop_privileges(
         self: &Arc<Self>,
         reply: Reply,
         inode: InodeId,
         changer: Changer,
-        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+        then: impl FnOnce(Reply) + Send + 'static,
     ) {
-        self.with_privileges(reply, inode, move |fs, reply, file| {
+        let this = self.clone();
+        self.with_current(reply, inode, move |reply, file| {
             let Some(set) = changer.clearing(file) else {
-                return fs.drop_capability(reply, inode, file.capability, then);
+                return this.drop_capability(reply, inode, file.capability, then);
             };
-            fs.ask(reply, Call::SetAttributes { inode, set }, move |fs, reply, _| {
+            let calls = this.calls.clone();
+            calls.ask(reply, Call::SetAttributes { inode, set }, move |reply, _| {
                 // The reply to this request does not carry the mode.
-                fs.cache.invalidate_attributes(inode);
-                fs.drop_capability(reply, inode, file.capability, then);
+                this.cache.invalidate_attributes(inode);
+                this.drop_capability(reply, inode, file.capability, then);
             });
         });
     }
 
     /// Removes the capabilities of a file that `may_have` some, then calls `then`.
-    pub(super) fn drop_capability(
-        self: &Arc<Self>,
+    pub fn drop_capability(
+        &self,
         reply: Reply,
         inode: InodeId,
         may_have: bool,
-        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+        then: impl FnOnce(Reply) + Send + 'static,
     ) {
         if !may_have {
-            return then(self, reply);
+            return then(reply);
         }
         let name = || Bytes::from_static(CAPABILITY_XATTR);
-        let finish = |fs: &Arc<Self>, reply: Reply, result| match result {
-            Ok(_) | Err(ClientError::Namespace(NamespaceError::NoAttribute)) => then(fs, reply),
+        let finish = |reply: Reply, result| match result {
+            Ok(_) | Err(ClientError::Namespace(NamespaceError::NoAttribute)) => then(reply),
             Err(error) => reply.error(errno::of_client(&error)),
         };
+        let calls = self.calls.clone();
         // The client caches the attribute's absence, whereas a removal always costs a Raft proposal.
-        self.ask_all(reply, Call::GetXattr { inode, name: name() }, move |fs, reply, found| match found {
-            Ok(_) => fs.ask_all(reply, Call::RemoveXattr { inode, name: name() }, finish),
-            Err(_) => finish(fs, reply, found),
+        self.calls.ask_all(reply, Call::GetXattr { inode, name: name() }, move |reply, found| match found {
+            Ok(_) => calls.ask_all(reply, Call::RemoveXattr { inode, name: name() }, finish),
+            Err(_) => finish(reply, found),
         });
     }
 
-    /// Before a write, clears what the write's own `clear_set_ids` does not. `seen` is the client's cached state.
-    pub(super) fn before_write(
+    /// Before a write, clears what the write's own `clear_set_ids` does not.
+    pub fn before_write(
         self: &Arc<Self>,
         reply: Reply,
         inode: InodeId,
-        (changer, seen): (Changer, Option<Privileges>),
-        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+        change: DataChange,
+        then: impl FnOnce(Reply) + Send + 'static,
     ) {
-        match seen {
-            Some(file) if changer.mode_for_outsider(file).is_some() => {
-                self.drop_privileges(reply, inode, changer, then)
-            }
-            _ => self.drop_capability(reply, inode, seen.is_some_and(|file| file.capability), then),
+        let Some(seen) = change.seen else { return then(reply) };
+        if change.changer.mode_for_outsider(seen).is_some() {
+            self.drop_privileges(reply, inode, change.changer, then);
+        } else {
+            self.drop_capability(reply, inode, seen.capability, then);
         }
     }
 
-    /// After a write, clears privileges that another host added since `seen`. The write refreshed the client's cache.
-    pub(super) fn after_write(
+    /// After a write, clears privileges that another host added meanwhile. The write refreshed the client's cache.
+    pub fn after_write(
         self: &Arc<Self>,
         reply: Reply,
         inode: InodeId,
-        (changer, seen): (Changer, Option<Privileges>),
-        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
+        change: DataChange,
+        then: impl FnOnce(Reply) + Send + 'static,
     ) {
-        let both = seen.filter(|seen| !seen.current).and_then(|seen| Some((seen, self.volume.privileges(inode)?)));
-        match both {
-            Some((_, now)) if changer.clearing(now).is_some() => self.drop_privileges(reply, inode, changer, then),
-            _ => self.drop_capability(
-                reply,
-                inode,
-                both.is_some_and(|(seen, now)| now.capability && !seen.capability),
-                then,
-            ),
+        let Some(seen) = change.seen.filter(|seen| !seen.current) else { return then(reply) };
+        let Some(now) = self.volume.privileges(inode) else { return then(reply) };
+        if change.changer.clearing(now).is_some() {
+            self.drop_privileges(reply, inode, change.changer, then);
+        } else {
+            self.drop_capability(reply, inode, now.capability && !seen.capability, then);
         }
     }
 }

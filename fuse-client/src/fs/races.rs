@@ -5,50 +5,57 @@
 //! `rename(2)` is an inode that the kernel has under another name, the mount replies `ESTALE`. The kernel then looks
 //! both names up again.
 
-use super::{FileSystem, Volume};
-use crate::cache::is_revalidating;
+use super::common::Common;
+use super::retries::Retries;
+use crate::cache::{Cache, Place, is_revalidating};
 use crate::device::Reply;
 use crate::pool;
 use crate::system_call::rename_target;
-use holdfast_types::{FileName, InodeId};
-use holdfast_wire::namespace::Attributes;
+use crate::volume::Volume;
+use holdfast_types::InodeId;
 use rustix::io::Errno;
 use std::sync::Arc;
 use std::time::Instant;
 
-impl<V: Volume> FileSystem<V> {
-    /// Restarts the rename whose lookup has found an inode, or calls `then` to answer the lookup.
-    pub(super) fn unless_rename_restarts(
-        self: &Arc<Self>,
-        reply: Reply,
-        (parent, name): (InodeId, FileName),
-        found: Attributes,
-        then: impl FnOnce(&Arc<Self>, Reply, FileName, Attributes) + Send + 'static,
-    ) {
-        let (thread, aliases) = (reply.pid(), self.cache.aliases());
-        let may_race = thread != 0 && self.volume.cache_ttl().is_zero();
-        if !(may_race && aliases.has_other(found.inode, parent, &name) && self.may_retry(thread)) {
-            aliases.put(found.inode, parent, &name);
-            return then(self, reply, name, found);
-        }
-        let fs = self.clone();
-        pool::run(move || {
-            let is_target = rename_target(thread).is_some_and(|target| target == name.as_bytes());
-            // The kernel would ignore the error of a revalidation. If the inode differs, a lookup follows.
-            if is_target && is_revalidating(thread) {
-                return then(&fs, reply, name, found);
-            }
-            fs.cache.aliases().put(found.inode, parent, &name);
-            if !is_target {
-                return then(&fs, reply, name, found);
-            }
-            fs.cache.aliases().restart(thread, Instant::now());
-            reply.error(Errno::STALE);
-        });
+/// Finds the lookups that belong to such a rename.
+pub(super) struct RenameRaces {
+    volume: Arc<dyn Volume>,
+    cache: Arc<Cache>,
+    retries: Arc<Retries>,
+}
+
+impl RenameRaces {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self { volume: common.volume.clone(), cache: common.cache.clone(), retries: common.retries.clone() })
     }
 
-    /// Whether the kernel would still repeat a thread's call after `ESTALE`.
-    pub(super) fn may_retry(&self, thread: u32) -> bool {
-        !self.retries.is_retrying(thread) && !self.cache.aliases().is_restarted(thread)
+    /// Restarts the rename whose lookup has found an inode, or calls `then` to answer the lookup.
+    pub fn unless_rename_restarts(
+        self: &Arc<Self>,
+        reply: Reply,
+        place: Place,
+        found: InodeId,
+        then: impl FnOnce(Reply, Place) + Send + 'static,
+    ) {
+        let thread = reply.pid();
+        let may_race = thread != 0 && self.volume.cache_ttl().is_zero();
+        if !(may_race && self.cache.aliases().has_other(found, &place) && self.retries.may_retry(thread)) {
+            self.cache.aliases().put(found, &place);
+            return then(reply, place);
+        }
+        let this = self.clone();
+        pool::run(move || {
+            let is_target = rename_target(thread).is_some_and(|target| target == place.name.as_bytes());
+            // The kernel would ignore the error of a revalidation. If the inode differs, a lookup follows.
+            if is_target && is_revalidating(thread) {
+                return then(reply, place);
+            }
+            this.cache.aliases().put(found, &place);
+            if !is_target {
+                return then(reply, place);
+            }
+            this.retries.restart_rename(thread, Instant::now());
+            reply.error(Errno::STALE);
+        });
     }
 }

@@ -9,16 +9,18 @@
 //! After an `rmdir`, or a rename over a directory, the kernel marks the directory that it had looked up as dead
 //! (`S_DEAD`). If another host has moved that one away meanwhile, the call must fail and be repeated instead.
 
-use super::retries::Hold;
-use super::state::unexpected;
+use super::calls::{Calls, Outcome, Then, unexpected};
+use super::common::Common;
+use super::retries::{Hold, Retries, is_gone};
 use super::waiting::Patience;
-use super::{FileSystem, Volume};
 use crate::attrs::deleted_file;
+use crate::cache::{Cache, Place};
 use crate::device::{Answer, Caller, Reply};
 use crate::system_call::is_linking;
+use crate::volume::Volume;
 use crate::{errno, pool};
 use holdfast_client::{Call, ClientError, HandleId, OpenMode, Reply as Answered};
-use holdfast_types::{FileName, InodeId, Timestamp};
+use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind, NamespaceError, SetAttributes};
 use rustix::io::Errno;
 use std::sync::Arc;
@@ -30,162 +32,110 @@ const TRIES_MAX: u32 = 100;
 /// The mode of a file that everyone may link to.
 pub(super) const LINKABLE: u16 = 0o666;
 
-/// What a call gives if its inode no longer exists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum IfGone {
-    /// `ENOENT`, as on a local file system.
-    NotFound,
-    /// `ESTALE`, and the kernel retries.
-    Retry,
-    /// `ESTALE`, which reaches the program: the call names no path.
-    Stale,
-}
-
 /// An `open(2)` with `O_CREAT` and without `O_EXCL`.
 pub(super) struct OpenOrCreate {
     pub caller: Caller,
-    pub parent: InodeId,
-    pub name: FileName,
+    pub place: Place,
     /// The exclusive create.
     pub create: Call,
     pub flags: u32,
     pub mode: OpenMode,
 }
 
-type Found = Result<Answered, ClientError>;
-type Then<V> = Box<dyn FnOnce(&Arc<FileSystem<V>>, Reply, Found) + Send>;
-
-pub(super) fn is_gone(error: &ClientError) -> bool {
-    matches!(error, ClientError::Stale | ClientError::Namespace(NamespaceError::Stale))
+/// The steps of a request that meets a removed or replaced name.
+pub(super) struct ReplacedNames {
+    volume: Arc<dyn Volume>,
+    cache: Arc<Cache>,
+    retries: Arc<Retries>,
+    calls: Arc<Calls>,
 }
 
-impl<V: Volume> FileSystem<V> {
-    pub(super) fn if_gone(&self, call: &Call, thread: u32) -> IfGone {
-        match call {
-            Call::Lookup { .. }
-            | Call::Create { .. }
-            | Call::CreateUnnamed { .. }
-            | Call::Unlink { .. }
-            | Call::RemoveDirectory { .. }
-            | Call::Rename { .. } => IfGone::NotFound,
-            // The retry has pinned the file, so it is the directory that is gone.
-            Call::Link { .. } if self.retries.is_retrying(thread) => IfGone::NotFound,
-            Call::Link { .. }
-            | Call::Open { .. }
-            | Call::ReadLink { .. }
-            | Call::GetAttributes { .. }
-            | Call::SetAttributes { .. }
-            | Call::GetXattr { .. }
-            | Call::ListXattrs { .. }
-            | Call::SetXattr { .. }
-            | Call::RemoveXattr { .. }
-            | Call::SetAcl { .. } => IfGone::Retry,
-            _ => IfGone::Stale,
-        }
-    }
-
-    /// Applies `if_gone` to the result of a call.
-    pub(super) fn unless_gone(&self, if_gone: IfGone, thread: u32, result: Found) -> Found {
-        match (&result, if_gone) {
-            (Err(error), IfGone::NotFound) if is_gone(error) => return Err(NamespaceError::NotFound.into()),
-            (Err(ClientError::Namespace(NamespaceError::Moved)), _) => self.expect_retry(thread),
-            (Err(error), IfGone::Retry) if is_gone(error) => self.expect_retry(thread),
-            _ => {}
-        }
-        result
-    }
-
-    /// Records that a thread is about to get `ESTALE`.
-    pub(super) fn expect_retry(&self, thread: u32) {
-        self.retries.begin(thread);
-        self.cache.gone_stale.notify_one();
-    }
-
-    /// Ends a thread's retry, and releases what was pinned for it.
-    pub(super) fn end_retry(self: &Arc<Self>, thread: u32) {
-        self.retries.end(thread).into_iter().for_each(|handle| self.release_handle(handle));
+impl ReplacedNames {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self {
+            volume: common.volume.clone(),
+            cache: common.cache.clone(),
+            retries: common.retries.clone(),
+            calls: common.calls.clone(),
+        })
     }
 
     /// The directory that the kernel will mark as dead if this name is removed, unless that needs no check or the
     /// kernel would not repeat the call.
-    pub(super) fn victim(&self, parent: InodeId, name: &FileName, thread: u32) -> Option<InodeId> {
-        if self.volume.is_exclusive() || !self.may_retry(thread) {
+    pub fn victim(&self, place: &Place, thread: u32) -> Option<InodeId> {
+        if self.volume.is_exclusive() || !self.retries.may_retry(thread) {
             return None;
         }
-        self.cache.places().at(&(parent, name.clone()))
+        self.cache.places().at(place)
     }
 
     /// Looks a name up. In a retry, the file or symbolic link that it finds stays usable.
-    pub(super) fn look_up(
-        self: &Arc<Self>,
-        reply: Reply,
-        parent: InodeId,
-        name: FileName,
-        then: impl FnOnce(&Arc<Self>, Reply, Found) + Send + 'static,
-    ) {
+    pub fn look_up(self: &Arc<Self>, reply: Reply, place: Place, then: impl FnOnce(Reply, Outcome) + Send + 'static) {
         if self.retries.is_retrying(reply.pid()) {
-            self.look_up_and_pin(reply, parent, name, TRIES_MAX, Box::new(then));
+            self.look_up_and_pin(reply, place, TRIES_MAX, Box::new(then));
         } else {
-            self.ask_all(reply, Call::Lookup { parent, name }, then);
+            self.calls.ask_all(reply, place.lookup(), then);
         }
     }
 
-    fn look_up_and_pin(self: &Arc<Self>, reply: Reply, parent: InodeId, name: FileName, tries: u32, then: Then<V>) {
-        self.ask_all(reply, Call::Lookup { parent, name: name.clone() }, move |fs, reply, found| {
-            let Ok(Answered::Attributes(attributes)) = found else { return then(fs, reply, found) };
-            let inode = attributes.inode;
-            let call = match attributes.kind {
-                FileKind::File => Call::Open { inode, mode: OpenMode { keep_atime: true, ..OpenMode::default() } },
-                FileKind::Symlink => Call::ReadLink { inode },
-                _ => return then(fs, reply, Ok(Answered::Attributes(attributes))),
+    fn look_up_and_pin(self: &Arc<Self>, reply: Reply, place: Place, tries: u32, then: Then) {
+        let this = self.clone();
+        self.calls.ask_all(reply, place.lookup(), move |reply, found| match found {
+            Ok(Answered::Attributes(attributes)) => this.pin(reply, place, attributes, tries, then),
+            other => then(reply, other),
+        });
+    }
+
+    fn pin(self: &Arc<Self>, reply: Reply, place: Place, attributes: Attributes, tries: u32, then: Then) {
+        let inode = attributes.inode;
+        let call = match attributes.kind {
+            FileKind::File => Call::Open { inode, mode: OpenMode { keep_atime: true, ..OpenMode::default() } },
+            FileKind::Symlink => Call::ReadLink { inode },
+            _ => return then(reply, Ok(Answered::Attributes(attributes))),
+        };
+        let this = self.clone();
+        // The caller gets no access by this, so root squash does not apply.
+        self.calls.start(reply, call, Patience::Long, move |reply, held| {
+            let hold = match held {
+                Ok(Answered::Opened { handle, .. }) => Some(Hold::Open(handle)),
+                Ok(Answered::Bytes(target)) => Some(Hold::Target(target)),
+                Err(error) if is_gone(&error) && tries > 0 => {
+                    return this.look_up_and_pin(reply, place, tries - 1, then);
+                }
+                // An open policy may refuse the open. The caller's own request reports that.
+                Ok(_) | Err(_) => None,
             };
-            // The caller gets no access by this, so root squash does not apply.
-            fs.start(reply, call, Patience::Long, move |fs, reply, held| {
-                let hold = match held {
-                    Ok(Answered::Opened { handle, .. }) => Some(Hold::Open(handle)),
-                    Ok(Answered::Bytes(target)) => Some(Hold::Target(target)),
-                    Err(error) if is_gone(&error) && tries > 0 => {
-                        return fs.look_up_and_pin(reply, parent, name, tries - 1, then);
-                    }
-                    // An open policy may refuse the open. The caller's own request reports that.
-                    Ok(_) | Err(_) => None,
-                };
-                hold.into_iter().for_each(|hold| fs.retries.pin(reply.pid(), attributes.clone(), hold));
-                then(fs, reply, Ok(Answered::Attributes(attributes)));
-            });
+            if let Some(hold) = hold {
+                this.retries.pin(reply.pid(), attributes.clone(), hold);
+            }
+            then(reply, Ok(Answered::Attributes(attributes)));
         });
     }
 
     /// The last attributes of an inode for which a call has failed, if it is gone and a program may still use it.
-    pub(super) fn last_of_removed(&self, inode: InodeId, error: &ClientError) -> Option<Attributes> {
+    pub fn last_of_removed(&self, inode: InodeId, error: &ClientError) -> Option<Attributes> {
         let pinned = || self.retries.link(inode).map(|(attributes, _)| attributes);
         is_gone(error).then(|| self.cache.known().gone_elsewhere(inode).or_else(pinned)).flatten()
     }
 
     /// Fails a request for attributes, unless it is the permission check of a `link(2)` whose file is gone.
-    pub(super) fn fail_attributes(self: &Arc<Self>, reply: Reply, inode: InodeId, error: &ClientError) {
+    pub fn fail_attributes(&self, reply: Reply, inode: InodeId, error: &ClientError) {
         let linkable = Attributes { mode: LINKABLE, links: 1, ..deleted_file(inode, Timestamp::default()) };
         self.fail_check(reply, inode, error, Ok(Answer::Attributes(linkable, Duration::ZERO)));
     }
 
     /// Fails a request that may be part of a permission check. In a `link(2)`, the kernel would turn `ESTALE` into
     /// `EPERM` without a retry (`may_linkat`). That call gets `pass` instead, and then `ESTALE` from the link itself.
-    pub(super) fn fail_check(
-        self: &Arc<Self>,
-        reply: Reply,
-        inode: InodeId,
-        error: &ClientError,
-        pass: Result<Answer, Errno>,
-    ) {
+    pub fn fail_check(&self, reply: Reply, inode: InodeId, error: &ClientError, pass: Result<Answer, Errno>) {
         if !is_gone(error) || self.cache.known().kind(inode) != Some(FileKind::File) {
             return reply.error(errno::of_client(error));
         }
-        let fs = self.clone();
+        let retries = self.retries.clone();
         pool::run(move || {
             if !is_linking(reply.pid()) {
                 return reply.error(Errno::STALE);
             }
-            fs.end_retry(reply.pid());
+            retries.end(reply.pid());
             reply.finish(pass);
         });
     }
@@ -194,57 +144,67 @@ impl<V: Volume> FileSystem<V> {
     ///
     /// The kernel has not checked the permissions of that file, so it should repeat the call. If it already has, the
     /// mount opens the file itself.
-    pub(super) fn open_existing(self: &Arc<Self>, reply: Reply, open: OpenOrCreate, then: Then<V>) {
+    pub fn open_existing(self: &Arc<Self>, reply: Reply, open: OpenOrCreate, then: Then) {
         let tries = if self.retries.is_retrying(reply.pid()) { TRIES_MAX } else { 0 };
         self.try_existing(reply, open, tries, then);
     }
 
-    fn try_existing(self: &Arc<Self>, reply: Reply, open: OpenOrCreate, tries: u32, then: Then<V>) {
+    fn try_existing(self: &Arc<Self>, reply: Reply, open: OpenOrCreate, tries: u32, then: Then) {
         let Some(tries) = tries.checked_sub(1) else { return self.leave_to_kernel(reply) };
-        let lookup = Call::Lookup { parent: open.parent, name: open.name.clone() };
-        self.ask_all(reply, lookup, move |fs, reply, found| match found {
-            Ok(Answered::Attributes(file)) => {
-                fs.ask(reply, Call::GetAttributes { inode: open.parent }, move |fs, reply, parent| match parent {
-                    Answered::Attributes(parent) if surely_may_open(&open, &parent, &file) => {
-                        fs.open_found(reply, open, file.inode, tries, then);
-                    }
-                    _ => fs.leave_to_kernel(reply),
-                });
-            }
+        let this = self.clone();
+        self.calls.ask_all(reply, open.place.lookup(), move |reply, found| match found {
+            Ok(Answered::Attributes(file)) => this.check_found(reply, open, file, tries, then),
             Ok(_) => unexpected(reply),
-            Err(ClientError::Namespace(NamespaceError::NotFound)) => {
-                fs.ask_all(reply, open.create.clone(), move |fs, reply, created| match created {
-                    Err(ClientError::Namespace(NamespaceError::Exists)) => fs.try_existing(reply, open, tries, then),
-                    created => then(fs, reply, created),
-                });
-            }
-            Err(error) => then(fs, reply, Err(error)),
+            Err(ClientError::Namespace(NamespaceError::NotFound)) => this.create_again(reply, open, tries, then),
+            Err(error) => then(reply, Err(error)),
         });
     }
 
-    fn open_found(self: &Arc<Self>, reply: Reply, open: OpenOrCreate, inode: InodeId, tries: u32, then: Then<V>) {
-        self.ask_all(reply, Call::Open { inode, mode: open.mode }, move |fs, reply, opened| match opened {
+    fn create_again(self: &Arc<Self>, reply: Reply, open: OpenOrCreate, tries: u32, then: Then) {
+        let this = self.clone();
+        self.calls.ask_all(reply, open.create.clone(), move |reply, created| match created {
+            Err(ClientError::Namespace(NamespaceError::Exists)) => this.try_existing(reply, open, tries, then),
+            created => then(reply, created),
+        });
+    }
+
+    fn check_found(self: &Arc<Self>, reply: Reply, open: OpenOrCreate, file: Attributes, tries: u32, then: Then) {
+        let this = self.clone();
+        self.calls.ask(reply, Call::GetAttributes { inode: open.place.parent }, move |reply, parent| match parent {
+            Answered::Attributes(parent) if surely_may_open(&open, &parent, &file) => {
+                this.open_found(reply, open, file.inode, tries, then);
+            }
+            _ => this.leave_to_kernel(reply),
+        });
+    }
+
+    fn open_found(self: &Arc<Self>, reply: Reply, open: OpenOrCreate, inode: InodeId, tries: u32, then: Then) {
+        let this = self.clone();
+        self.calls.ask_all(reply, Call::Open { inode, mode: open.mode }, move |reply, opened| match opened {
             Ok(Answered::Opened { handle, attributes, .. }) if open.flags.cast_signed() & libc::O_TRUNC == 0 => {
-                then(fs, reply, Ok(existing(attributes, handle)));
+                then(reply, Ok(existing(attributes, handle)));
             }
             // The kernel does not truncate a file that it believes to be new.
-            Ok(Answered::Opened { handle, .. }) => {
-                let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
-                fs.ask_all(reply, Call::SetAttributes { inode, set }, move |fs, reply, truncated| match truncated {
-                    Ok(Answered::Attributes(attributes)) => then(fs, reply, Ok(existing(attributes, handle))),
-                    failed => {
-                        fs.release_handle(handle);
-                        then(fs, reply, failed);
-                    }
-                });
+            Ok(Answered::Opened { handle, .. }) => this.truncate_found(reply, inode, handle, then),
+            Err(error) if is_gone(&error) => this.try_existing(reply, open, tries, then),
+            failed => then(reply, failed),
+        });
+    }
+
+    fn truncate_found(&self, reply: Reply, inode: InodeId, handle: HandleId, then: Then) {
+        let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
+        let volume = self.volume.clone();
+        self.calls.ask_all(reply, Call::SetAttributes { inode, set }, move |reply, truncated| match truncated {
+            Ok(Answered::Attributes(attributes)) => then(reply, Ok(existing(attributes, handle))),
+            failed => {
+                volume.release_handle(handle);
+                then(reply, failed);
             }
-            Err(error) if is_gone(&error) => fs.try_existing(reply, open, tries, then),
-            failed => then(fs, reply, failed),
         });
     }
 
     fn leave_to_kernel(&self, reply: Reply) {
-        self.expect_retry(reply.pid());
+        self.retries.begin(reply.pid());
         reply.error(Errno::STALE);
     }
 }

@@ -2,12 +2,15 @@
 //!
 //! Invariant: a pin ends within [`RETRY_LASTS`] and one sweep, so it delays no purge and no open policy for long.
 
+use crate::cache::Cache;
+use crate::volume::Volume;
 use bytes::Bytes;
-use holdfast_client::HandleId;
+use holdfast_client::{Call, ClientError, HandleId, Reply as Answered};
 use holdfast_types::InodeId;
-use holdfast_wire::namespace::Attributes;
+use holdfast_wire::namespace::{Attributes, NamespaceError};
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -17,6 +20,23 @@ const RETRY_LASTS: Duration = Duration::from_secs(2);
 const PINS_MAX: u32 = 12;
 /// The same for all callers outside the mount's PID namespace together, which the mount cannot tell apart.
 const HIDDEN_PINS_MAX: u32 = 256;
+/// The longest that a restarted rename is assumed to take. An estimate that covers a throttled control group.
+const RESTART_LASTS: Duration = Duration::from_secs(2);
+
+/// What a call gives if its inode no longer exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IfGone {
+    /// `ENOENT`, as on a local file system.
+    NotFound,
+    /// `ESTALE`, and the kernel retries.
+    Retry,
+    /// `ESTALE`, which reaches the program: the call names no path.
+    Stale,
+}
+
+pub(super) fn is_gone(error: &ClientError) -> bool {
+    matches!(error, ClientError::Stale | ClientError::Namespace(NamespaceError::Stale))
+}
 
 /// What keeps an inode usable after another host has removed it.
 #[derive(Clone, Debug)]
@@ -53,16 +73,71 @@ impl Table {
     }
 }
 
-#[derive(Default)]
 pub(super) struct Retries {
+    volume: Arc<dyn Volume>,
+    cache: Arc<Cache>,
     table: Mutex<Table>,
     /// Whether the table has anything. It nearly never has, so lookups and opens skip its lock.
     is_used: AtomicBool,
+    /// The threads whose `rename(2)` was restarted (see `races`), and until when each counts as such.
+    restarted: Mutex<HashMap<u32, Instant>>,
 }
 
 impl Retries {
+    pub fn new(volume: &Arc<dyn Volume>, cache: &Arc<Cache>) -> Arc<Self> {
+        Arc::new(Self {
+            volume: volume.clone(),
+            cache: cache.clone(),
+            table: Mutex::default(),
+            is_used: AtomicBool::new(false),
+            restarted: Mutex::default(),
+        })
+    }
+
+    /// Whether a retry or a pin waits for [`Self::sweep`].
     pub fn is_used(&self) -> bool {
         self.is_used.load(Ordering::Acquire)
+    }
+
+    /// Decides, before a call starts, what it gives if its inode is gone.
+    pub fn if_gone(&self, call: &Call, thread: u32) -> IfGone {
+        match call {
+            Call::Lookup { .. }
+            | Call::Create { .. }
+            | Call::CreateUnnamed { .. }
+            | Call::Unlink { .. }
+            | Call::RemoveDirectory { .. }
+            | Call::Rename { .. } => IfGone::NotFound,
+            // The retry has pinned the file, so it is the directory that is gone.
+            Call::Link { .. } if self.is_retrying(thread) => IfGone::NotFound,
+            Call::Link { .. }
+            | Call::Open { .. }
+            | Call::ReadLink { .. }
+            | Call::GetAttributes { .. }
+            | Call::SetAttributes { .. }
+            | Call::GetXattr { .. }
+            | Call::ListXattrs { .. }
+            | Call::SetXattr { .. }
+            | Call::RemoveXattr { .. }
+            | Call::SetAcl { .. } => IfGone::Retry,
+            _ => IfGone::Stale,
+        }
+    }
+
+    /// Applies `if_gone` to the result of a call.
+    pub fn unless_gone(
+        &self,
+        if_gone: IfGone,
+        thread: u32,
+        result: Result<Answered, ClientError>,
+    ) -> Result<Answered, ClientError> {
+        match (&result, if_gone) {
+            (Err(error), IfGone::NotFound) if is_gone(error) => return Err(NamespaceError::NotFound.into()),
+            (Err(ClientError::Namespace(NamespaceError::Moved)), _) => self.begin(thread),
+            (Err(error), IfGone::Retry) if is_gone(error) => self.begin(thread),
+            _ => {}
+        }
+        result
     }
 
     /// Records that a thread is about to get `ESTALE`.
@@ -71,6 +146,8 @@ impl Retries {
         let mut table = self.table.lock();
         table.retries.insert(thread, Retry { pins_left, until: Instant::now() + RETRY_LASTS });
         self.is_used.store(true, Ordering::Release);
+        drop(table);
+        self.cache.gone_stale.notify_one();
     }
 
     /// Whether a thread's request may belong to a retry, which must not fail in the same way.
@@ -78,8 +155,14 @@ impl Retries {
         self.is_used() && self.table.lock().retries.get(&thread).is_some_and(|retry| retry.pins_left > 0)
     }
 
+    /// Whether the kernel would still repeat a thread's call after `ESTALE`.
+    pub fn may_retry(&self, thread: u32) -> bool {
+        !self.is_retrying(thread) && !self.is_restarted(thread)
+    }
+
     pub fn pin(&self, thread: u32, attributes: Attributes, hold: Hold) {
-        let (mut table, until) = (self.table.lock(), Instant::now() + RETRY_LASTS);
+        let mut table = self.table.lock();
+        let until = Instant::now() + RETRY_LASTS;
         if let Some(retry) = table.retries.get_mut(&thread) {
             *retry = Retry { pins_left: retry.pins_left.saturating_sub(1), until };
         }
@@ -95,8 +178,13 @@ impl Retries {
         })
     }
 
-    /// Ends the retry of a thread whose call has succeeded. Returns the handles to release.
-    pub fn end(&self, thread: u32) -> Vec<HandleId> {
+    /// Ends the retry of a thread whose call has succeeded, and releases what was pinned for it.
+    pub fn end(&self, thread: u32) {
+        self.release(self.end_without_release(thread));
+    }
+
+    /// Like [`Self::end`], but returns the pinned handles. The caller must [release](Self::release) them.
+    pub fn end_without_release(&self, thread: u32) -> Vec<HandleId> {
         if !self.is_used() || thread == 0 {
             return Vec::new();
         }
@@ -105,12 +193,36 @@ impl Retries {
         table.unpin(|pin| pin.thread == thread)
     }
 
-    /// Removes what has timed out. Returns the handles to release.
-    pub fn sweep(&self, now: Instant) -> Vec<HandleId> {
+    pub fn release(&self, pinned: Vec<HandleId>) {
+        for handle in pinned {
+            self.volume.release_handle(handle);
+        }
+    }
+
+    /// Removes the retries and releases the pins that have timed out.
+    pub fn sweep(&self, now: Instant) {
         let mut table = self.table.lock();
         table.retries.retain(|_, retry| retry.until > now);
-        let handles = table.unpin(|pin| pin.until <= now);
+        let pinned = table.unpin(|pin| pin.until <= now);
         self.is_used.store(!table.retries.is_empty() || !table.pins.is_empty(), Ordering::Release);
-        handles
+        drop(table);
+        self.release(pinned);
+    }
+
+    /// Records that a thread's rename is about to get `ESTALE`.
+    pub fn restart_rename(&self, thread: u32, now: Instant) {
+        let mut restarted = self.restarted.lock();
+        restarted.retain(|_, until| *until > now);
+        restarted.insert(thread, now + RESTART_LASTS);
+    }
+
+    /// Whether a thread may be repeating its rename, which the kernel does only once.
+    fn is_restarted(&self, thread: u32) -> bool {
+        self.restarted.lock().get(&thread).is_some_and(|until| *until > Instant::now())
+    }
+
+    /// Records that a thread's rename has ended.
+    pub fn end_restart(&self, thread: u32) {
+        self.restarted.lock().remove(&thread);
     }
 }

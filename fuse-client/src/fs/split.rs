@@ -66,8 +66,10 @@ struct Table {
 
 impl Table {
     fn remove(&mut self, inode: InodeId) {
-        if self.calls.remove(&inode).is_some() {
-            self.store.iter().for_each(|store| store.remove(key(inode)));
+        if self.calls.remove(&inode).is_some()
+            && let Some(store) = &self.store
+        {
+            store.remove(key(inode));
         }
     }
 }
@@ -77,17 +79,20 @@ fn key(inode: InodeId) -> Key {
 }
 
 /// The right to append to a file. Dropping it starts the next append.
-pub(super) struct Turn(Arc<Mutex<Table>>, InodeId);
+pub(super) struct Turn {
+    table: Arc<Mutex<Table>>,
+    inode: InodeId,
+}
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let mut table = self.0.lock();
-        match table.turns.get_mut(&self.1).and_then(VecDeque::pop_front) {
+        let mut table = self.table.lock();
+        match table.turns.get_mut(&self.inode).and_then(VecDeque::pop_front) {
             Some(next) => {
                 drop(table);
-                next(Self(self.0.clone(), self.1));
+                next(Self { table: self.table.clone(), inode: self.inode });
             }
-            None => drop(table.turns.remove(&self.1)),
+            None => drop(table.turns.remove(&self.inode)),
         }
     }
 }
@@ -124,7 +129,7 @@ impl SplitCalls {
             Entry::Occupied(mut waiting) => return waiting.get_mut().push_back(Box::new(append)),
             Entry::Vacant(free) => _ = free.insert(VecDeque::new()),
         }
-        append(Turn(self.table.clone(), inode));
+        append(Turn { table: self.table.clone(), inode });
     }
 
     /// The call that a request may belong to, as it was before that request.
@@ -152,7 +157,9 @@ impl SplitCalls {
     pub fn record(&self, inode: InodeId, call: SplitCall, piece: Piece) {
         let mut table = self.table.lock();
         table.calls.insert(inode, (call, piece));
-        table.store.iter().for_each(|store| store.put(key(inode), &(call, piece)));
+        if let Some(store) = &table.store {
+            store.put(key(inode), &(call, piece));
+        }
     }
 
     /// Ends the call of a handle that was closed, or whose write has failed.

@@ -4,16 +4,13 @@
 //! Invariant: every other caller is held to the metadata service's rules ([`holdfast_wire::squash`]), so the service
 //! refuses no change that the mount has answered under a lease.
 
-use super::waiting::Patience;
-use super::{FileSystem, Volume};
 use crate::credentials::Credentials;
-use crate::device::{Caller, Reply};
-use holdfast_client::{Call, ClientError, Reply as Answered};
+use crate::device::Caller;
+use holdfast_client::Call;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Attributes, RenameMode, SetAttributes};
 use holdfast_wire::squash::{NOBODY, Owned, may_create, squashed};
 use rustix::io::Errno;
-use std::sync::Arc;
 
 const READ: u16 = 4;
 const WRITE: u16 = 2;
@@ -33,43 +30,71 @@ enum Need {
     Entry(FileName),
 }
 
-type Then<V> = Box<dyn FnOnce(&Arc<FileSystem<V>>, Reply, Result<Answered, ClientError>) + Send>;
-
-/// A call that waits for its checks.
-struct Guarded<V> {
-    call: Call,
-    patience: Patience,
-    is_root: bool,
-    needs: Vec<(InodeId, Need)>,
-    then: Then<V>,
+/// One check of one inode.
+pub(super) struct Check {
+    inode: InodeId,
+    need: Need,
 }
 
-impl<V: Volume> FileSystem<V> {
-    /// Starts a call if its caller may make it, with `nobody` as the owner of what root creates.
-    pub(super) fn ask_squashed(self: &Arc<Self>, reply: Reply, mut call: Call, patience: Patience, then: Then<V>) {
-        if let Call::Create { uid, gid, .. }
-        | Call::CreateUnnamed { uid, gid, .. }
-        | Call::Rename { mode: RenameMode::Whiteout { uid, gid, .. }, .. } = &mut call
-        {
-            (*uid, *gid) = (squashed(*uid), squashed(*gid));
+impl Check {
+    /// The call that fetches the attributes to check.
+    pub fn question(&self) -> Call {
+        match &self.need {
+            Need::Entry(name) => Call::Lookup { parent: self.inode, name: name.clone() },
+            Need::Bits(_) | Need::Owner | Need::Change(_) | Need::Remove(_) => {
+                Call::GetAttributes { inode: self.inode }
+            }
         }
-        if matches!(&call, Call::Create { node, .. } if !may_create(node)) {
-            return reply.error(Errno::PERM);
-        }
-        let (mut needs, caller) = (needs(&call), reply.caller());
-        if self.cache.places().is_walker(caller.pid) {
-            // The mount's own lookups show nothing to any program.
-            needs.clear();
-        }
-        let is_root = caller.uid == 0
-            || (caller.uid == Caller::UNKNOWN_ID && !needs.is_empty() && Credentials::of(caller).may_be_root());
-        // The kernel has checked the others, and the service has no rule about reading.
-        needs.retain(|(_, need)| is_root || !matches!(need, Need::Bits(READ | SEARCH)));
-        check(self, reply, Guarded { call, patience, is_root, needs, then });
     }
 }
 
-fn needs(call: &Call) -> Vec<(InodeId, Need)> {
+/// The checks that a call has yet to pass.
+pub(super) struct Checks {
+    is_root: bool,
+    left: Vec<Check>,
+}
+
+impl Checks {
+    /// Lists the checks of a call, and makes `nobody` the owner of what root creates. `is_walker`: the mount itself
+    /// is the caller.
+    pub fn of(call: &mut Call, caller: Caller, is_walker: bool) -> Result<Self, Errno> {
+        if let Call::Create { uid, gid, .. }
+        | Call::CreateUnnamed { uid, gid, .. }
+        | Call::Rename { mode: RenameMode::Whiteout { uid, gid, .. }, .. } = call
+        {
+            *uid = squashed(*uid);
+            *gid = squashed(*gid);
+        }
+        if matches!(&*call, Call::Create { node, .. } if !may_create(node)) {
+            return Err(Errno::PERM);
+        }
+        // The mount's own lookups show nothing to any program.
+        let mut left = if is_walker { Vec::new() } else { checks(call) };
+        let is_root = caller.uid == 0
+            || (caller.uid == Caller::UNKNOWN_ID && !left.is_empty() && Credentials::of(caller).may_be_root());
+        // The kernel has checked the others, and the service has no rule about reading.
+        left.retain(|check| is_root || !matches!(check.need, Need::Bits(READ | SEARCH)));
+        Ok(Self { is_root, left })
+    }
+
+    pub fn take_next(&mut self) -> Option<Check> {
+        self.left.pop()
+    }
+
+    /// Decides a check by the answer to its question. A removal from a sticky directory adds another check.
+    pub fn decide(&mut self, check: Check, attributes: &Attributes) -> Result<(), Errno> {
+        let Attributes { uid, gid, mode, .. } = *attributes;
+        let file = Owned { uid, gid, mode };
+        allows(file, &check.need, self.is_root)?;
+        let is_sticky = if self.is_root { mode & 0o1000 != 0 && uid != NOBODY } else { file.guards_root() };
+        if is_sticky && let Need::Remove(name) = check.need {
+            self.left.push(Check { inode: check.inode, need: Need::Entry(name) });
+        }
+        Ok(())
+    }
+}
+
+fn checks(call: &Call) -> Vec<Check> {
     let (inode, need) = match call {
         Call::Lookup { parent, .. } => (parent, Need::Bits(SEARCH)),
         Call::Open { inode, mode } => (inode, Need::Bits(if mode.write { WRITE } else { READ })),
@@ -86,40 +111,14 @@ fn needs(call: &Call) -> Vec<(InodeId, Need)> {
             (parent, Need::Remove(name.clone()))
         }
         Call::Rename { from_parent, from_name, to_parent, to_name, .. } => {
-            return vec![(*from_parent, Need::Remove(from_name.clone())), (*to_parent, Need::Remove(to_name.clone()))];
+            return vec![
+                Check { inode: *from_parent, need: Need::Remove(from_name.clone()) },
+                Check { inode: *to_parent, need: Need::Remove(to_name.clone()) },
+            ];
         }
         _ => return Vec::new(),
     };
-    vec![(*inode, need)]
-}
-
-/// Checks the next need, and starts the call after the last.
-fn check<V: Volume>(fs: &Arc<FileSystem<V>>, reply: Reply, mut guarded: Guarded<V>) {
-    let Some((inode, need)) = guarded.needs.pop() else {
-        return fs.start(reply, guarded.call, guarded.patience, guarded.then);
-    };
-    let question = match &need {
-        Need::Entry(name) => Call::Lookup { parent: inode, name: name.clone() },
-        Need::Bits(_) | Need::Owner | Need::Change(_) | Need::Remove(_) => Call::GetAttributes { inode },
-    };
-    fs.start(reply, question, guarded.patience, move |fs, reply, answered| {
-        match answered {
-            Ok(Answered::Attributes(Attributes { uid, gid, mode, .. })) => {
-                let file = Owned { uid, gid, mode };
-                if let Err(errno) = allows(file, &need, guarded.is_root) {
-                    return reply.error(errno);
-                }
-                let is_sticky = if guarded.is_root { mode & 0o1000 != 0 && uid != NOBODY } else { file.guards_root() };
-                if let (Need::Remove(name), true) = (need, is_sticky) {
-                    guarded.needs.push((inode, Need::Entry(name)));
-                }
-            }
-            // The inode or name is gone, which the call itself reports or does not mind.
-            Ok(_) | Err(ClientError::Namespace(_) | ClientError::Stale) => {}
-            Err(error) => return (guarded.then)(fs, reply, Err(error)),
-        }
-        check(fs, reply, guarded);
-    });
+    vec![Check { inode: *inode, need }]
 }
 
 fn allows(file: Owned, need: &Need, is_root: bool) -> Result<(), Errno> {

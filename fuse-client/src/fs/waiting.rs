@@ -131,7 +131,8 @@ impl Waiting {
         state.requests.entry(unique).or_insert(fresh);
         let request = state.change(unique, |request| {
             request.calls += 1;
-            (request.patience, request.begun) = (patience, begun);
+            request.patience = patience;
+            request.begun = begun;
             if early {
                 request.interrupted = Some(begun);
             }

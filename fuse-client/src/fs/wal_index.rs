@@ -6,15 +6,22 @@
 //! unless `shared` was set on that file. The metadata service then refuses the second host with `EBUSY`, for reading
 //! too.
 
-use super::{FileSystem, Volume};
+use super::calls::Calls;
+use super::common::Common;
 use crate::device::Reply;
 use crate::errno;
+use crate::volume::Volume;
 use bytes::Bytes;
 use holdfast_client::{Call, ClientError, HandleId, Reply as Answered};
-use holdfast_types::InodeId;
+use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{NamespaceError, XattrMode};
 use holdfast_wire::open::{OPEN_XATTR, OpenRule};
 use std::sync::Arc;
+
+/// Whether SQLite would use a file of this name as a WAL index.
+pub(super) fn is_wal_index(name: &FileName) -> bool {
+    name.as_bytes().ends_with(b"-shm")
+}
 
 /// The call that makes a file exclusive.
 fn make_exclusive(inode: InodeId, mode: XattrMode) -> Call {
@@ -22,47 +29,49 @@ fn make_exclusive(inode: InodeId, mode: XattrMode) -> Call {
     Call::SetXattr { inode, name: Bytes::from_static(OPEN_XATTR), value, mode }
 }
 
-impl<V: Volume> FileSystem<V> {
+/// Sets the open policy of WAL indexes.
+pub(super) struct WalIndexes {
+    volume: Arc<dyn Volume>,
+    calls: Arc<Calls>,
+}
+
+impl WalIndexes {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self { volume: common.volume.clone(), calls: common.calls.clone() })
+    }
+
     /// Makes an index that was just created and opened as `handle` exclusive, then calls `then`.
-    pub(super) fn guard_new_wal_index(
-        self: &Arc<Self>,
-        reply: Reply,
-        inode: InodeId,
-        handle: HandleId,
-        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
-    ) {
+    pub fn guard_new(&self, reply: Reply, inode: InodeId, handle: HandleId, then: impl FnOnce(Reply) + Send + 'static) {
         let call = make_exclusive(inode, XattrMode::Set);
         if !self.volume.cache_ttl().is_zero() {
             // The volume's only mount need not wait for the commit. A host that arrives before the commit sets the rule
             // itself before it opens the file.
             self.volume.call(call, Box::new(drop));
-            return then(self, reply);
+            return then(reply);
         }
-        self.ask_all(reply, call, move |fs, reply, result| match result {
-            Ok(_) => then(fs, reply),
+        let volume = self.volume.clone();
+        self.calls.ask_all(reply, call, move |reply, result| match result {
+            Ok(_) => then(reply),
             Err(error) => {
-                fs.release_handle(handle);
+                volume.release_handle(handle);
                 reply.error(errno::of_client(&error));
             }
         });
     }
 
     /// Makes an existing index exclusive, unless `shared` was set on it; then calls `then`.
-    pub(super) fn guard_wal_index(
-        self: &Arc<Self>,
-        reply: Reply,
-        inode: InodeId,
-        then: impl FnOnce(&Arc<Self>, Reply) + Send + 'static,
-    ) {
-        self.ask(reply, Call::GetXattr { inode, name: Bytes::from_static(OPEN_XATTR) }, move |fs, reply, answered| {
+    pub fn guard_existing(&self, reply: Reply, inode: InodeId, then: impl FnOnce(Reply) + Send + 'static) {
+        let calls = self.calls.clone();
+        let call = Call::GetXattr { inode, name: Bytes::from_static(OPEN_XATTR) };
+        self.calls.ask(reply, call, move |reply, answered| {
             let is = |rule: OpenRule| matches!(&answered, Answered::Bytes(value) if *value == rule.to_string());
             if is(OpenRule::Exclusive) {
-                return then(fs, reply);
+                return then(reply);
             }
             // `single-writer` is not enough, because SQLite opens the index read-only if it cannot write to it.
             let mode = if is(OpenRule::SingleWriter) { XattrMode::Set } else { XattrMode::Create };
-            fs.ask_all(reply, make_exclusive(inode, mode), |fs, reply, result| match result {
-                Ok(_) | Err(ClientError::Namespace(NamespaceError::Exists)) => then(fs, reply),
+            calls.ask_all(reply, make_exclusive(inode, mode), |reply, result| match result {
+                Ok(_) | Err(ClientError::Namespace(NamespaceError::Exists)) => then(reply),
                 Err(error) => reply.error(errno::of_client(&error)),
             });
         });

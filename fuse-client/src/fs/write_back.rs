@@ -4,31 +4,58 @@
 //! that are open for writing have dirty pages. `write(2)` still refreshes expired attributes, which is where a zombie
 //! gets its error.
 
-use super::attributes::is_empty;
-use super::replaced::is_gone;
-use super::state::{Ended, unexpected};
-use super::waiting::Patience;
-use super::{FileSystem, Volume};
-use crate::attrs::deleted_file;
-use crate::device::{Answer, NewAttributes, Reply};
-use crate::errno;
+use super::calls::{Calls, Wait};
+use super::common::Common;
+use crate::cache::Cache;
+use crate::device::Reply;
+use crate::handles::Handles;
+use crate::volume::Volume;
 use bytes::Bytes;
-use holdfast_client::{Call, Expired, LostFile, Reply as Answered};
-use holdfast_types::{InodeId, Timestamp};
-use holdfast_wire::namespace::{Attributes, FileKind, SetAttributes, SetTime};
+use holdfast_client::{Call, Expired, LostFile};
+use holdfast_types::InodeId;
+use parking_lot::Mutex;
 use rustix::io::Errno;
-use rustix::time::{ClockId, clock_gettime};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 /// How often a sync that waits for dirty pages looks for a signal.
 const SIGNAL_CHECK: Duration = Duration::from_millis(100);
 
-impl<V: Volume> FileSystem<V> {
+/// Pages that the kernel wrote back after the session ended.
+struct LatePages {
+    inode: InodeId,
+    offset: u64,
+    data: Bytes,
+}
+
+/// Collects the kernel's dirty pages, for a sync or at the end of the mount.
+pub(crate) struct WriteBack {
+    volume: Arc<dyn Volume>,
+    cache: Arc<Cache>,
+    handles: Arc<Handles>,
+    calls: Arc<Calls>,
+    /// `None` once taken for the quarantine.
+    late: Mutex<Option<Vec<LatePages>>>,
+    /// A forced unmount is imminent.
+    cut_off: AtomicBool,
+}
+
+impl WriteBack {
+    pub(super) fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self {
+            volume: common.volume.clone(),
+            cache: common.cache.clone(),
+            handles: common.handles.clone(),
+            calls: common.calls.clone(),
+            late: Mutex::new(Some(Vec::new())),
+            cut_off: AtomicBool::new(false),
+        })
+    }
+
     /// Whether the kernel's write-back cache is enabled.
-    pub fn writes_back(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.cache.writes_back()
     }
 
@@ -40,7 +67,9 @@ impl<V: Volume> FileSystem<V> {
     /// Makes the kernel write back and drop those pages one by one. Slow, but needs no path into the mount. Blocks.
     pub fn launder(&self) {
         if let Some(kernel) = self.cache.kernel() {
-            self.handles.mappable().into_iter().for_each(|inode| kernel.forget_inode(inode));
+            for inode in self.handles.mappable() {
+                kernel.forget_inode(inode);
+            }
         }
     }
 
@@ -49,113 +78,68 @@ impl<V: Volume> FileSystem<V> {
     pub(super) fn sync_all(self: &Arc<Self>, reply: Reply) {
         // After the session's end the sync fails anyway, and a mapping whose pages were dropped would raise SIGBUS.
         if !self.may_have_dirty_pages() || self.volume.is_over() {
-            return self.ask_done(reply, Call::SyncAll);
+            return self.calls.ask_done(reply, Call::SyncAll);
         }
-        self.waiting.begin(reply.unique(), reply.pid(), Patience::Long);
-        let request = Ended { fs: self.clone(), unique: reply.unique() };
+        let wait = self.calls.begin_wait(&reply);
+        let this = self.clone();
         // If a thread cannot start, the dropped reply fails the sync.
         let _ = std::thread::Builder::new().name("sync".into()).spawn(move || {
-            let request = request;
-            match request.fs.launder_for(request.unique) {
-                Ok(()) => request.fs.ask_done(reply, Call::SyncAll),
+            match this.launder_for(&wait) {
+                Ok(()) => this.calls.ask_done(reply, Call::SyncAll),
                 Err(errno) => reply.error(errno),
             }
+            drop(wait);
         });
     }
 
     /// Launders on a thread of its own, which a read can block for a whole outage. A signal ends the request's wait.
-    fn launder_for(self: &Arc<Self>, unique: u64) -> Result<(), Errno> {
-        let (fs, (done, finished)) = (self.clone(), mpsc::channel());
+    fn launder_for(self: &Arc<Self>, wait: &Wait) -> Result<(), Errno> {
+        let (done, finished) = mpsc::channel();
+        let this = self.clone();
         let _ = std::thread::Builder::new().name("launder".into()).spawn(move || {
-            fs.launder();
+            this.launder();
             done.send(())
         });
         loop {
             match finished.recv_timeout(SIGNAL_CHECK) {
                 Ok(()) => return Ok(()),
                 Err(RecvTimeoutError::Disconnected) => return Err(Errno::IO),
-                Err(RecvTimeoutError::Timeout) if self.waiting.is_over(unique) => return Err(Errno::INTR),
+                Err(RecvTimeoutError::Timeout) if wait.is_over() => return Err(Errno::INTR),
                 Err(RecvTimeoutError::Timeout) => {}
             }
         }
     }
 
     /// Prepares a forced unmount: makes further writes fail, and has the kernel write back its dirty pages. Blocks.
-    pub fn stop_writers(self: &Arc<Self>) {
-        if self.writes_back() {
+    pub fn stop_writers(&self) {
+        if self.is_enabled() {
             self.cut_off.store(true, Ordering::SeqCst);
-            self.stop_caching();
-            self.expire(&Expired::All);
+            self.cache.stop();
+            self.cache.expire(&*self.volume, &Expired::All);
             self.launder();
         }
     }
 
-    /// Caps the ctime in a lookup reply at the kernel's coarse clock. The kernel stamps later changes with that clock,
-    /// which is up to a tick behind ours, so without the cap the ctime could go backwards.
-    pub(super) fn by_kernel_clock(&self, mut attributes: Attributes) -> Attributes {
-        if self.writes_back() && attributes.kind == FileKind::File {
-            let now = clock_gettime(ClockId::RealtimeCoarse);
-            attributes.ctime = attributes.ctime.min(Timestamp { seconds: now.tv_sec, nanos: now.tv_nsec as u32 });
-        }
-        attributes
-    }
-
-    /// Serves a SETATTR that only writes back the kernel's cached times. For any other, returns the reply unused.
-    pub(super) fn take_times(self: &Arc<Self>, reply: Reply, inode: InodeId, new: &NewAttributes) -> Option<Reply> {
-        let alone = self.writes_back() && is_empty(&NewAttributes { mtime: None, ..*new });
-        let Some(SetTime::At(mtime)) = new.mtime.filter(|_| alone) else { return Some(reply) };
-        if let Some(last) = self.cache.known().last_of(inode) {
-            // The kernel sends this after each `unlink`.
-            self.answer_attributes(reply, last);
-        } else if new.handle.is_some() {
-            // The kernel sends this before each `fsync`, which would otherwise take two round trips. A SETATTR from
-            // futimens(3) names no handle, so it does not get here.
-            let is_changed_later = new.ctime.is_some_and(|ctime| ctime > mtime);
-            self.ask(reply, Call::SetWriteTime { inode, mtime }, move |fs, reply, _| {
-                if !is_changed_later {
-                    return fs.get_attributes(reply, inode, None);
-                }
-                // The kernel has stamped a change, such as a link, after the service did. An empty change moves the
-                // service's ctime past the kernel's.
-                let touch = Call::SetAttributes { inode, set: SetAttributes::default() };
-                fs.ask_all(reply, touch, move |fs, reply, _| fs.get_attributes(reply, inode, None));
-            });
-        } else if self.cache.known().kind(inode) == Some(FileKind::File) {
-            self.set_time_unless_gone(reply, inode, mtime);
-        } else {
-            return Some(reply);
-        }
-        None
-    }
-
-    /// A file that was removed while it was open may be deleted before the kernel writes its times back. The kernel
-    /// would report an error of that at the next `syncfs`.
-    fn set_time_unless_gone(self: &Arc<Self>, reply: Reply, inode: InodeId, mtime: Timestamp) {
-        let set = SetAttributes { mtime: Some(SetTime::At(mtime)), ..SetAttributes::default() };
-        self.ask_all(reply, Call::SetAttributes { inode, set }, move |fs, reply, result| match result {
-            Ok(Answered::Attributes(attributes)) => fs.answer_set_attributes(reply, attributes),
-            Ok(_) => unexpected(reply),
-            Err(error) if is_gone(&error) => {
-                reply.finish(Ok(Answer::Attributes(deleted_file(inode, mtime), Duration::ZERO)));
-            }
-            Err(error) => reply.error(errno::of_client(&error)),
-        });
+    /// Whether [`Self::stop_writers`] was called.
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.cut_off.load(Ordering::SeqCst)
     }
 
     /// Saves pages that the kernel wrote back after the session ended.
     pub(super) fn came_too_late(&self, inode: InodeId, offset: u64, data: Bytes) {
         if let Some(late) = &mut *self.late.lock() {
-            late.push((inode, offset, data));
+            late.push(LatePages { inode, offset, data });
         }
     }
 
     /// After the session has ended, adds the kernel's dirty pages to `lost`. Returns the bytes added. Blocks.
     pub fn add_dirty_pages(&self, lost: &mut Vec<LostFile>) -> u64 {
-        if self.writes_back() {
+        if self.is_enabled() {
             self.launder();
         }
-        let (late, mut bytes) = (self.late.lock().take(), 0);
-        for (inode, offset, data) in late.into_iter().flatten() {
+        let late = self.late.lock().take().unwrap_or_default();
+        let mut bytes = 0;
+        for LatePages { inode, offset, data } in late {
             let at = lost.iter().rposition(|file| file.inode == inode).unwrap_or_else(|| {
                 lost.push(LostFile { inode, path: None, size: 0, published: 0, pieces: Vec::new() });
                 lost.len() - 1

@@ -1,13 +1,28 @@
-//! Write requests: stores their data, clears privileges, syncs if the call asks for that, and replies.
+//! Write requests. A write takes these steps, each of which may wait, in the order of this file:
+//!
+//! 1. `appends` decides whether the data goes to the request's offset or to the end of the file.
+//! 2. The write gets a client handle that writes there.
+//! 3. The file loses the privileges that the write itself does not clear.
+//! 4. The client takes the data. It decides whether to buffer it.
+//! 5. The file loses the privileges that another host has added meanwhile.
+//! 6. The data is synced, if the call asks for more than its handle gives.
+//! 7. The kernel drops the cached pages that a direct write has replaced.
+//! 8. The mount replies.
 
-use super::files::open_mode;
-use super::split::{Origin, Turn};
-use super::state::unexpected;
-use super::{FileSystem, Volume};
-use crate::cache::Busy;
+use super::appends::{Appends, Placement};
+use super::calls::{Calls, unexpected};
+use super::common::Common;
+use super::mappings::Mappings;
+use super::open_flags::{open_mode, open_mode_on};
+use super::privileges::{DataChange, PrivilegeRemover};
+use super::view::MountView;
+use super::write_back::WriteBack;
+use super::write_request::Write;
+use crate::cache::Cache;
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
-use crate::handles::ForWrite;
+use crate::handles::{ForWrite, Handles};
+use crate::volume::Volume;
 use bytes::Bytes;
 use holdfast_client::{Call, ClientError, Durability, HandleId, Reply as Answered};
 use holdfast_types::InodeId;
@@ -15,8 +30,8 @@ use holdfast_types::limits::FILE_BYTES_MAX;
 use rustix::io::Errno;
 use std::sync::Arc;
 
-/// The fields of a write request.
-pub(super) struct Request {
+/// The arguments of WRITE.
+pub(super) struct WriteRequest {
     pub inode: InodeId,
     pub caller: Caller,
     pub handle: u64,
@@ -25,75 +40,90 @@ pub(super) struct Request {
     pub data: Bytes,
     pub from_cache: bool,
     pub kill_set_ids: bool,
-    pub fill: Option<Busy>,
+    pub fills: bool,
 }
 
-/// A write on its way to the volume.
-pub(super) struct Write {
-    pub inode: InodeId,
-    pub caller: Caller,
-    pub handle: u64,
-    /// Where the kernel believes the data to go.
-    pub offset: u64,
-    /// What to store. For a piece of an append that can be more or less than the request has (see `appends`).
-    pub data: Bytes,
-    /// The descriptor has `O_APPEND`.
-    pub has_append_flag: bool,
-    /// The bytes in the request.
-    length: u32,
-    /// What a sync after the write must make durable.
-    sync: Durability,
-    from_cache: bool,
-    kill_set_ids: bool,
-    fill: Option<Busy>,
-    turn: Option<Turn>,
+/// The client handle of a write.
+#[derive(Clone, Copy)]
+struct Target {
+    handle: HandleId,
+    /// It writes at the end of the file.
+    appends: bool,
 }
 
-impl Write {
-    /// Whether the write bypasses the kernel's page cache.
-    pub fn is_direct(&self) -> bool {
-        !self.from_cache && self.fill.is_none()
-    }
-
-    pub fn origin(&self) -> Origin {
-        Origin { handle: self.handle, thread: self.caller.pid, offset: self.offset }
-    }
-
-    /// The end that the kernel assumes.
-    fn end(&self) -> u64 {
-        self.offset.saturating_add(self.length.into())
-    }
+/// A write whose data the client has taken.
+struct Stored {
+    write: Write,
+    target: Target,
+    /// Where the first byte went.
+    at: u64,
+    length: u64,
 }
 
-impl<V: Volume> FileSystem<V> {
-    pub(super) fn write(self: &Arc<Self>, reply: Reply, request: Request) {
-        let Request { inode, caller, handle, flags, offset, data, from_cache, kill_set_ids, fill } = request;
+/// Serves WRITE.
+pub(super) struct Writes {
+    volume: Arc<dyn Volume>,
+    view: Arc<MountView>,
+    cache: Arc<Cache>,
+    handles: Arc<Handles>,
+    calls: Arc<Calls>,
+    privileges: Arc<PrivilegeRemover>,
+    mappings: Arc<Mappings>,
+    appends: Arc<Appends>,
+    write_back: Arc<WriteBack>,
+}
+
+impl Writes {
+    pub fn new(common: &Common, appends: &Arc<Appends>, write_back: &Arc<WriteBack>) -> Arc<Self> {
+        Arc::new(Self {
+            volume: common.volume.clone(),
+            view: common.view.clone(),
+            cache: common.cache.clone(),
+            handles: common.handles.clone(),
+            calls: common.calls.clone(),
+            privileges: PrivilegeRemover::new(common),
+            mappings: Mappings::new(common),
+            appends: appends.clone(),
+            write_back: write_back.clone(),
+        })
+    }
+
+    pub fn write(self: &Arc<Self>, reply: Reply, request: WriteRequest) {
+        let write = self.accept(reply.unique(), request);
+        let this = self.clone();
+        self.appends.place(write, move |write, placement| match placement {
+            Placement::AtOffset => this.choose_handle(reply, write, false),
+            Placement::AtEnd => this.choose_handle(reply, write, true),
+            Placement::AlreadyWritten => this.acknowledge(reply, write),
+        });
+    }
+
+    /// Records that a request has arrived.
+    fn accept(&self, unique: u64, request: WriteRequest) -> Write {
+        let WriteRequest { inode, caller, handle, flags, offset, data, from_cache, kill_set_ids, fills } = request;
+        if from_cache {
+            self.mappings.report_stores(inode, offset, data.len());
+        }
+        let fill = fills.then(|| self.cache.fill(&*self.volume, inode, offset, data.len() as u64));
+        let mode = open_mode_on(self.view.get(), self.cache.writes_back(), flags);
         let mut write = Write {
+            unique,
             inode,
             caller,
             handle,
             offset,
             length: data.len() as u32,
             data,
-            has_append_flag: self.open_mode(flags).append && !from_cache,
+            has_append_flag: mode.append && !from_cache,
             sync: Durability::Buffered,
             from_cache,
-            kill_set_ids,
+            clears_set_ids: kill_set_ids && !from_cache,
             fill,
             turn: None,
         };
         write.sync = self.sync_after(flags, &write);
         self.handles.set_writer(handle, if from_cache { 0 } else { caller.pid });
-        if from_cache || self.volume.is_exclusive() {
-            // The kernel's offsets are exact. The pieces of a direct append arrive in any order.
-            let append = write.has_append_flag && !write.is_direct();
-            self.store(reply, write, append);
-        } else if write.has_append_flag {
-            let fs = self.clone();
-            self.split_calls.in_turn(inode, move |turn| fs.place(reply, Write { turn: Some(turn), ..write }));
-        } else {
-            self.place(reply, write);
-        }
+        write
     }
 
     /// What a sync after this write must make durable. `RWF_DSYNC` and `RWF_SYNC` ask for more than the handle gives.
@@ -108,109 +138,131 @@ impl<V: Volume> FileSystem<V> {
         }
     }
 
-    /// Writes at the end of the file or at the write's offset, and replies.
-    pub(super) fn store(self: &Arc<Self>, reply: Reply, write: Write, append: bool) {
-        if !append && write.end() > FILE_BYTES_MAX {
-            return self.fail_write(reply, &write, Errno::FBIG);
+    fn choose_handle(self: &Arc<Self>, reply: Reply, write: Write, appends: bool) {
+        if !appends && write.end() > FILE_BYTES_MAX {
+            return self.fail(reply, write, Errno::FBIG);
         }
-        match self.handles.for_write(write.handle, append) {
-            ForWrite::Ready(handle) => self.write_through(reply, handle, append, write),
+        match self.handles.for_write(write.handle, appends) {
+            ForWrite::Ready(handle) => self.remove_privileges(reply, write, Target { handle, appends }),
             ForWrite::Unknown => reply.error(Errno::BADF),
-            ForWrite::Open(inode, mode) => self.ask(reply, Call::Open { inode, mode }, move |fs, reply, answered| {
-                let Answered::Opened { handle: made, .. } = answered else { return unexpected(reply) };
-                let (usable, surplus) = fs.handles.set_other(write.handle, made);
-                if let Some(surplus) = surplus {
-                    fs.release_handle(surplus);
-                }
-                match usable {
-                    Some(handle) => fs.write_through(reply, handle, append, write),
-                    None => reply.error(Errno::BADF),
-                }
-            }),
+            ForWrite::Open(inode, mode) => {
+                let this = self.clone();
+                self.calls.ask(reply, Call::Open { inode, mode }, move |reply, answered| {
+                    let Answered::Opened { handle: made, .. } = answered else { return unexpected(reply) };
+                    let (usable, surplus) = this.handles.set_other(write.handle, made);
+                    if let Some(surplus) = surplus {
+                        this.volume.release_handle(surplus);
+                    }
+                    match usable {
+                        Some(handle) => this.remove_privileges(reply, write, Target { handle, appends }),
+                        None => reply.error(Errno::BADF),
+                    }
+                });
+            }
         }
     }
 
-    fn write_through(self: &Arc<Self>, reply: Reply, handle: HandleId, append: bool, write: Write) {
-        let Write { inode, caller, offset, from_cache, sync, .. } = write;
+    fn remove_privileges(self: &Arc<Self>, reply: Reply, write: Write, target: Target) {
+        let inode = write.inode;
         self.cache.writes(inode, 0);
-        let data = write.data.clone();
-        let clear_set_ids = write.kill_set_ids && !from_cache;
         // Writing back a page clears no privileges: `write(2)` has already done so, and a store to a mapping never
         // does.
-        let seen = if from_cache { None } else { self.volume.privileges(inode) };
-        let change = (self.changer(caller, Some(!clear_set_ids)), seen);
-        let written = move |fs: &Arc<Self>, reply: Reply, result| {
-            if from_cache && matches!(result, Err(ClientError::SessionOver { .. })) {
-                // The application's write of these cached pages has already succeeded.
-                fs.came_too_late(inode, offset, write.data.clone());
-            }
-            let (at, length) = match result {
-                Ok(Answered::Written { offset, length }) => (offset, length),
-                Ok(_) => return unexpected(reply),
-                Err(error) => {
-                    if from_cache && error.is_out_of_space() {
-                        fs.handles.set_pages_refused(inode, errno::of_client(&error));
-                    }
-                    return fs.fail_write(reply, &write, errno::of_client(&error));
-                }
-            };
-            if clear_set_ids {
-                fs.set_ids_cleared(inode);
-            }
-            let finish = move |fs: &Arc<Self>, reply: Reply, synced: Result<(), Errno>| {
-                let (is_direct, replier) = (write.is_direct(), fs.clone());
-                let answer = move || match synced {
-                    Ok(()) => replier.acknowledge(reply, write),
-                    Err(errno) => replier.fail_write(reply, &write, errno),
-                };
-                // An append may land at a different offset than the kernel assumed.
-                let range = if append { (at.min(offset), None) } else { (at, Some(length.into())) };
-                match is_direct {
-                    true if append && at > offset => {
-                        fs.cache.after_misplaced_append(inode, at + u64::from(length), answer)
-                    }
-                    true => fs.cache.after_direct_write(inode, range, answer),
-                    false => answer(),
-                }
-            };
-            fs.after_write(reply, inode, change, move |fs, reply| fs.sync_then(reply, (inode, handle), sync, finish));
+        let seen = if write.from_cache { None } else { self.volume.privileges(inode) };
+        let change = DataChange { changer: self.privileges.changer(write.caller, Some(!write.clears_set_ids)), seen };
+        let this = self.clone();
+        self.privileges.before_write(reply, inode, change, move |reply| this.store(reply, write, target, change));
+    }
+
+    fn store(self: &Arc<Self>, reply: Reply, write: Write, target: Target, change: DataChange) {
+        let call = Call::Write {
+            handle: target.handle,
+            offset: write.offset,
+            data: write.data.clone(),
+            clear_set_ids: write.clears_set_ids,
         };
-        self.before_write(reply, inode, change, move |fs, reply| {
-            fs.ask_all(reply, Call::Write { handle, offset, data, clear_set_ids }, written);
+        let this = self.clone();
+        self.calls.ask_all(reply, call, move |reply, result| match result {
+            Ok(Answered::Written { offset, length }) => {
+                let stored = Stored { write, target, at: offset, length: length.into() };
+                this.recheck_privileges(reply, stored, change);
+            }
+            Ok(_) => unexpected(reply),
+            Err(error) => this.refused(reply, write, &error),
         });
     }
 
-    fn sync_then(
-        self: &Arc<Self>,
-        reply: Reply,
-        (inode, handle): (InodeId, HandleId),
-        sync: Durability,
-        then: impl FnOnce(&Arc<Self>, Reply, Result<(), Errno>) + Send + 'static,
-    ) {
-        if sync == Durability::Buffered {
-            return then(self, reply, Ok(()));
+    fn recheck_privileges(self: &Arc<Self>, reply: Reply, stored: Stored, change: DataChange) {
+        let inode = stored.write.inode;
+        // A WRITE reply carries no mode.
+        if stored.write.clears_set_ids && self.cache.known().set_ids_cleared(inode) {
+            self.cache.invalidate_attributes(inode);
         }
-        let call = Call::Fsync { inode, handle: Some(handle), data_only: sync == Durability::Data };
-        self.ask_all(reply, call, |fs, reply, result| {
-            then(fs, reply, result.map(drop).map_err(|error| errno::of_client(&error)))
+        let this = self.clone();
+        self.privileges.after_write(reply, inode, change, move |reply| this.sync(reply, stored));
+    }
+
+    fn sync(self: &Arc<Self>, reply: Reply, stored: Stored) {
+        let Write { inode, sync, .. } = stored.write;
+        if sync == Durability::Buffered {
+            return self.update_kernel(reply, stored, Ok(()));
+        }
+        let call = Call::Fsync { inode, handle: Some(stored.target.handle), data_only: sync == Durability::Data };
+        let this = self.clone();
+        self.calls.ask_all(reply, call, move |reply, result| {
+            let synced = result.map(drop).map_err(|error| errno::of_client(&error));
+            this.update_kernel(reply, stored, synced);
         });
+    }
+
+    /// Drops the replaced pages, and replies. The file has changed even if the sync has failed.
+    fn update_kernel(self: &Arc<Self>, reply: Reply, stored: Stored, synced: Result<(), Errno>) {
+        let Stored { write, target, at, length } = stored;
+        let Write { inode, offset, .. } = write;
+        let is_direct = write.is_direct();
+        let this = self.clone();
+        let answer = move || match synced {
+            Ok(()) => this.acknowledge(reply, write),
+            Err(errno) => this.fail(reply, write, errno),
+        };
+        if !is_direct {
+            answer();
+        } else if !target.appends {
+            self.cache.after_direct_write(inode, at, Some(length), answer);
+        } else if at <= offset {
+            self.cache.after_direct_write(inode, at, None, answer);
+        } else {
+            // The append has landed above the offset that the kernel assumed.
+            self.cache.after_misplaced_append(inode, at + length, answer);
+        }
     }
 
     /// Replies that all bytes of the request are written.
-    pub(super) fn acknowledge(&self, reply: Reply, write: Write) {
+    fn acknowledge(&self, reply: Reply, write: Write) {
         self.cache.writes(write.inode, write.end());
         if !write.from_cache {
             self.cache.known().written_to(write.inode, write.end());
         }
         reply.finish(Ok(Answer::Written(write.length)));
-        drop((write.fill, write.turn));
+        drop(write.fill);
+        drop(write.turn);
     }
 
-    fn fail_write(&self, reply: Reply, write: &Write, errno: Errno) {
-        if !write.from_cache && !self.volume.is_exclusive() {
-            self.split_calls.end(write.inode, write.handle);
-            self.handles.set_failed_write(write.handle, write.caller.pid, write.offset);
+    /// Fails a write that the client has not taken. If its pages were cached, the program's call has already
+    /// succeeded, so the loss is recorded.
+    fn refused(&self, reply: Reply, write: Write, error: &ClientError) {
+        let errno = errno::of_client(error);
+        if write.from_cache && matches!(error, ClientError::SessionOver { .. }) {
+            self.write_back.came_too_late(write.inode, write.offset, write.data.clone());
         }
+        if write.from_cache && error.is_out_of_space() {
+            self.handles.set_pages_refused(write.inode, errno);
+        }
+        self.fail(reply, write, errno);
+    }
+
+    fn fail(&self, reply: Reply, write: Write, errno: Errno) {
+        self.appends.failed(&write);
         reply.error(errno);
+        drop(write);
     }
 }

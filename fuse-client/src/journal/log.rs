@@ -140,7 +140,9 @@ impl Log {
                     Written::Forget(kind, first) => {
                         let range = memory.range(Key(kind, first, 0)..=Key(kind, first, u64::MAX));
                         let keys: Vec<Key> = range.map(|(key, _)| *key).collect();
-                        keys.iter().for_each(|key| drop(memory.remove(key)));
+                        for key in keys {
+                            memory.remove(&key);
+                        }
                     }
                     Written::Clear => memory.retain(|key, _| key.is_above()),
                 }
@@ -249,19 +251,23 @@ impl Log {
 
     /// Compacts the live records into the other half, and makes that one active.
     fn copy(&mut self, memory: &Memory) -> std::io::Result<()> {
-        let before = (self.half, self.at);
-        (self.half, self.at) = (1 - self.half, 0);
+        let old_half = self.half;
+        let old_at = self.at;
+        self.half = 1 - old_half;
+        self.at = 0;
         self.region.clear(self.place(), self.length)?;
         for (key, value) in memory.iter() {
             let written = [self.written(&Change::Put(*key, value.clone()))];
             if let Err(error) = self.put(&codec::encode(&written[..])) {
-                (self.half, self.at) = before;
+                self.half = old_half;
+                self.at = old_at;
                 return Err(error);
             }
         }
         self.region.store(HALF, self.half as u64);
-        (self.limit, self.compacted) = (self.at * 2 + GROWTH_MIN, self.at);
-        let unused = self.start + before.0 * self.length;
+        self.limit = self.at * 2 + GROWTH_MIN;
+        self.compacted = self.at;
+        let unused = self.start + old_half * self.length;
         self.region.clear(unused, self.length)
     }
 }
@@ -330,7 +336,9 @@ mod tests {
             }
             log.append(&changes, &memory).expect("room");
             halves += usize::from(before != log.half);
-            changes.into_iter().for_each(|change| memory.apply(change));
+            for change in changes {
+                memory.apply(change);
+            }
             if round % 50 == 0 {
                 assert!(same(&adopted(&region, &arena), &memory), "round {round}");
             }
@@ -364,7 +372,9 @@ mod tests {
         next.append(&[], &memory).expect("room");
         assert!(same(&adopted(&region, &arena), &memory), "what is left of the longer one is no entry");
         region.write(at, &entry);
-        second.into_iter().for_each(|change| memory.apply(change));
+        for change in second {
+            memory.apply(change);
+        }
         assert!(same(&adopted(&region, &arena), &memory));
     }
 

@@ -55,7 +55,8 @@ impl Store {
     /// # Errors
     /// [`LogError`] if it cannot be read.
     pub fn adopt(record: File, buffer: File) -> Result<Arc<Self>, LogError> {
-        let (region, arena) = (Arc::new(Region::adopt(record)?), Arena::adopt(buffer)?);
+        let region = Arc::new(Region::adopt(record)?);
+        let arena = Arena::adopt(buffer)?;
         let (log, memory) = Log::adopt(region.clone(), arena.clone(), THREADS * BUFFER_BYTES)?;
         Ok(Self::over(region, arena, log, memory))
     }
@@ -200,6 +201,8 @@ impl Store {
     /// Removes the records of the previous worker's requests that the kernel no longer waits for.
     pub fn are_over(&self, uniques: impl IntoIterator<Item = u64>) {
         let mut state = self.state.lock();
-        uniques.into_iter().for_each(|unique| state.forget(unique));
+        for unique in uniques {
+            state.forget(unique);
+        }
     }
 }

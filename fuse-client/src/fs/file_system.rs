@@ -1,0 +1,193 @@
+//! The file system of a mount: builds its parts, and routes to them what concerns the whole mount. That is the
+//! client's notices, the periodic sweeps, and the takeover from a previous worker.
+
+use super::appends::Appends;
+use super::common::Common;
+use super::dispatch::Server;
+use super::locks::Locks;
+use super::mappings::Mappings;
+use super::moves::Moves;
+use super::view::View;
+use super::write_back::WriteBack;
+use crate::cache::Name;
+use crate::device::KernelCache;
+use crate::journal::Store;
+use crate::volume::Volume;
+use holdfast_client::{Expired, GrownFile, HandleId};
+use holdfast_types::InodeId;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// The file system of one mounted volume.
+pub struct FileSystem<V> {
+    volume: Arc<V>,
+    common: Common,
+    locks: Arc<Locks>,
+    appends: Arc<Appends>,
+    write_back: Arc<WriteBack>,
+    mappings: Arc<Mappings>,
+    moves: Arc<Moves>,
+}
+
+/// A file system that several tasks use.
+pub type Shared<V> = Arc<FileSystem<V>>;
+
+impl<V: Volume> FileSystem<V> {
+    /// The file system of a volume.
+    pub fn new(volume: V) -> Shared<V> {
+        let volume = Arc::new(volume);
+        let common = Common::new(volume.clone());
+        Arc::new(Self {
+            volume,
+            locks: Locks::new(&common),
+            appends: Appends::new(&common),
+            write_back: WriteBack::new(&common),
+            mappings: Mappings::new(&common),
+            moves: Moves::new(&common),
+            common,
+        })
+    }
+
+    /// Builds the service for the kernel's requests. A mount has one.
+    pub fn server(&self) -> Server {
+        Server::new(&self.common, &self.locks, &self.appends, &self.write_back)
+    }
+
+    /// The volume.
+    pub fn volume(&self) -> &V {
+        &self.volume
+    }
+
+    /// The kernel's dirty pages.
+    pub(crate) fn write_back(&self) -> &WriteBack {
+        &self.write_back
+    }
+
+    /// Says how and where the volume is mounted. Call this once, before serving. Tests may run without it.
+    pub fn set_view(&self, view: View, point: &Path) {
+        self.common.view.set(view, point);
+        self.common.cache.known().mounted(view.root);
+    }
+
+    /// Sets the kernel cache to invalidate. Tests may run without one.
+    ///
+    /// # Errors
+    /// If a thread cannot be started.
+    pub fn set_kernel(&self, kernel: impl KernelCache) -> std::io::Result<()> {
+        self.common.cache.set_kernel(kernel)
+    }
+
+    /// Inodes that the kernel knows, and open files: for metrics.
+    pub fn counts(&self) -> (usize, usize) {
+        (self.common.cache.known().inode_count(), self.common.handles.count())
+    }
+
+    /// The number of requests that are waiting for a call.
+    pub fn waiting_count(&self) -> usize {
+        self.common.calls.count()
+    }
+
+    // ---- the client's notices ----
+
+    /// Stops caching under the volume lease. Returns the inodes and names that the caller must invalidate.
+    pub fn stop_caching(&self) -> (Vec<InodeId>, Vec<Name>) {
+        self.common.cache.stop()
+    }
+
+    /// Allows caching under the volume lease again.
+    pub fn start_caching(&self) {
+        self.common.cache.start();
+    }
+
+    /// Invalidates what has expired in the kernel, including any in replies that are being sent concurrently.
+    pub fn expire(&self, expired: &Expired) {
+        self.common.cache.expire(self.volume(), expired);
+    }
+
+    /// Blocks until no system call is between two pieces of a write, before the volume lease is released.
+    pub fn await_all_write_calls(&self) {
+        self.appends.await_all_write_calls();
+    }
+
+    /// Answers `Notice::WriteBackMappings`, once the file's write calls have returned. Blocks.
+    pub fn write_back_mappings(&self, inode: InodeId) {
+        self.appends.await_write_calls(inode);
+        self.mappings.write_back(inode);
+    }
+
+    /// Gives the kernel the sizes that other hosts have committed, and then answers the notice with this event.
+    pub fn raise_sizes(&self, event: u64, files: Vec<GrownFile>) {
+        let volume = self.volume.clone();
+        self.common.cache.announce_sizes(files, move || volume.raised(event));
+    }
+
+    /// Forgets which inodes were deleted, after directory operations were dropped with a session.
+    pub fn forget_deletions(&self) {
+        self.common.cache.known().forget_deletions();
+    }
+
+    // ---- sweeps ----
+
+    /// Drops the stale pages, names and pins that are due, and checks places. Call this a few times a second.
+    pub fn sweep_cache(&self) {
+        self.common.cache.sweep(self.volume());
+        self.moves.sweep();
+        self.common.retries.sweep(Instant::now());
+    }
+
+    /// Cancels waiting calls that are overdue: the caller is being killed, was asked to terminate or was interrupted
+    /// long ago, or the call has a short deadline. Call this a few times a second.
+    pub fn sweep_interrupted(&self) {
+        self.common.calls.cancel_overdue();
+    }
+
+    /// Whether the two sweeps have something urgent to watch.
+    pub fn needs_sweep(&self) -> bool {
+        self.common.calls.is_watching() || self.common.cache.needs_sweep() || self.common.retries.is_used()
+    }
+
+    /// Waits until [`Self::needs_sweep`] may have become true.
+    pub async fn sweep_requested(&self) {
+        tokio::select! {
+            () = self.common.calls.watch_begun() => {}
+            () = self.common.cache.gone_stale.notified() => {}
+        }
+    }
+
+    // ---- worker restarts ----
+
+    /// Starts recording open files, lock owners, split appends and cached names in the recovery journal.
+    pub fn remember(&self, store: &Arc<Store>) {
+        self.common.handles.remember(store.clone());
+        self.locks.remember(store.clone());
+        self.appends.remember(store);
+        self.common.cache.remember(store);
+    }
+
+    /// Restores the state of the previous worker.
+    pub fn take_over(&self, store: &Arc<Store>) {
+        let memory = store.memory();
+        let open = self.common.handles.restore(&memory);
+        self.locks.restore(&memory);
+        // A second client handle of an open file has no number in the kernel.
+        let files = open.iter().filter(|open| self.common.handles.mode(open.handle.0).is_some());
+        self.common.cache.take_over(files.map(|open| (open.handle.0, open.inode)));
+        self.remember(store);
+        self.locks.unlock_orphans(|handle| open.iter().any(|open| open.handle == HandleId(handle)));
+    }
+
+    /// Blocks until the replayed writes have made their calls, or for a second.
+    pub fn await_inspections(&self) {
+        self.appends.await_inspections();
+    }
+
+    /// When the previous worker's replies expire from the kernel's cache, or `None` if they already have.
+    ///
+    /// Under the volume lease, that worker let the kernel cache names and attributes without journalling them. Until
+    /// they expire, this worker must not report the kernel's cache as empty. Pages need no such wait: they belong to
+    /// open files, which are journalled.
+    pub fn told_before(&self) -> Option<Instant> {
+        self.common.cache.told_before()
+    }
+}

@@ -1,0 +1,145 @@
+//! Builds the replies that carry attributes or names, and records what the kernel may cache of them.
+//!
+//! Invariant: such a reply is built and sent under a [`Pass`], which chooses its timeouts.
+
+use super::access_time::AccessTimes;
+use super::common::Common;
+use super::wal_index::is_wal_index;
+use crate::cache::{Asked, Cache, Pass, Place};
+use crate::device::{Answer, Entry, Reply};
+use crate::handles::Handles;
+use crate::volume::Volume;
+use holdfast_types::{InodeId, Timestamp};
+use holdfast_wire::namespace::{Attributes, FileKind};
+use rustix::io::Errno;
+use rustix::time::{ClockId, clock_gettime};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The request whose reply gives the kernel a name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Naming {
+    /// A lookup. It may revalidate a cached name, without the directory's lock.
+    Lookup,
+    /// A creation or a listing, whose caller holds the directory's lock.
+    UnderLock,
+}
+
+/// Sends attributes and names to the kernel.
+pub(super) struct Replies {
+    volume: Arc<dyn Volume>,
+    cache: Arc<Cache>,
+    handles: Arc<Handles>,
+    access_times: Arc<AccessTimes>,
+}
+
+impl Replies {
+    pub fn new(common: &Common) -> Arc<Self> {
+        Arc::new(Self {
+            volume: common.volume.clone(),
+            cache: common.cache.clone(),
+            handles: common.handles.clone(),
+            access_times: AccessTimes::new(common),
+        })
+    }
+
+    /// Begins a reply.
+    pub fn pass(&self) -> Pass<'_> {
+        self.cache.pass(&*self.volume)
+    }
+
+    /// Builds and records a reply that names an inode, for `thread`. The caller sends it.
+    pub fn entry(&self, pass: &Pass<'_>, thread: u32, naming: Naming, place: &Place, attributes: Attributes) -> Entry {
+        let inode = attributes.inode;
+        let revalidated_by = match naming {
+            Naming::Lookup => self.cache.known().is_known(inode).then_some(thread),
+            Naming::UnderLock => {
+                // A lookup has recorded the name already (see `races`).
+                self.cache.aliases().put(inode, place);
+                None
+            }
+        };
+        let is_directory = attributes.kind == FileKind::Directory;
+        if is_directory {
+            self.cache.places().put(inode, place);
+        } else {
+            self.cache.places().holds_no_directory(place);
+        }
+        let may_cache = !self.access_times.awaits_cached_read(&attributes);
+        let attributes_valid = pass.attributes(&attributes, may_cache, Some(thread));
+        if attributes.kind == FileKind::File && is_wal_index(&place.name) {
+            self.cache.known().set_wal_index(inode);
+        }
+        let name_valid = pass.name(place, Some(inode), revalidated_by);
+        if is_directory && name_valid.is_zero() {
+            self.cache.doubt_places();
+        }
+        Entry { attributes: self.by_kernel_clock(attributes), name_valid, attributes_valid }
+    }
+
+    /// Like [`Self::entry`], for a new file without a name.
+    pub fn unnamed_entry(&self, pass: &Pass<'_>, thread: u32, attributes: Attributes) -> Entry {
+        let attributes_valid = pass.attributes(&attributes, true, Some(thread));
+        Entry { attributes: self.by_kernel_clock(attributes), name_valid: Duration::ZERO, attributes_valid }
+    }
+
+    pub fn answer_entry(&self, reply: Reply, naming: Naming, place: &Place, attributes: Attributes) {
+        let pass = self.pass();
+        let entry = self.entry(&pass, reply.pid(), naming, place, attributes);
+        reply.finish(Ok(Answer::Entry(entry)));
+    }
+
+    /// Answers a lookup that has found nothing. Absent names are cached too: compilers and shells look for the same
+    /// ones again and again.
+    pub fn answer_absent(&self, reply: Reply, place: &Place) {
+        let pass = self.pass();
+        let valid = pass.name(place, None, None);
+        self.cache.places().holds_no_directory(place);
+        reply.finish(if valid.is_zero() { Err(Errno::NOENT) } else { Ok(Answer::Absent(valid)) });
+    }
+
+    pub fn answer_attributes(&self, reply: Reply, attributes: Attributes) {
+        let pass = self.pass();
+        let valid = self.record_attributes(&pass, &attributes);
+        reply.finish(Ok(Answer::Attributes(attributes, valid)));
+    }
+
+    /// Answers `statx(2)`.
+    pub fn answer_all_attributes(&self, reply: Reply, attributes: Attributes) {
+        let pass = self.pass();
+        let valid = self.record_attributes(&pass, &attributes);
+        reply.finish(Ok(Answer::AllAttributes(attributes, valid)));
+    }
+
+    /// Answers `SETATTR`. The kernel never ignores that reply.
+    pub fn answer_set_attributes(&self, reply: Reply, attributes: Attributes) {
+        self.cache.resized(&attributes);
+        self.cache.known().set_owner(&attributes);
+        self.answer_attributes(reply, attributes);
+    }
+
+    /// Records attributes that are about to be sent. Returns their cache timeout.
+    fn record_attributes(&self, pass: &Pass<'_>, attributes: &Attributes) -> Duration {
+        pass.attributes(attributes, !self.access_times.awaits_cached_read(attributes), None)
+    }
+
+    /// Calls `tell` to send attributes, once the kernel has no older pages for `read(2)`.
+    pub fn after_pages(&self, asked: Asked, attributes: Attributes, tell: impl FnOnce(Attributes) + Send + 'static) {
+        self.cache.after_pages(&*self.volume, asked, attributes, tell);
+    }
+
+    /// Subtracts entries that the kernel has forgotten, or that were not sent after all.
+    pub fn forgotten(&self, inode: InodeId, count: u64) {
+        self.cache.forgotten(inode, count, || self.handles.is_open(inode));
+    }
+
+    /// Caps the ctime in a lookup reply at the kernel's coarse clock. The kernel stamps later changes with that clock,
+    /// which is up to a tick behind ours, so without the cap the ctime could go backwards.
+    fn by_kernel_clock(&self, mut attributes: Attributes) -> Attributes {
+        if self.cache.writes_back() && attributes.kind == FileKind::File {
+            let now = clock_gettime(ClockId::RealtimeCoarse);
+            attributes.ctime = attributes.ctime.min(Timestamp { seconds: now.tv_sec, nanos: now.tv_nsec as u32 });
+        }
+        attributes
+    }
+}

@@ -1,0 +1,48 @@
+//! How the volume is mounted. It is known only after the file system is built.
+
+use holdfast_types::InodeId;
+use rustix::fs::Dev;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+/// How a volume is mounted, as far as the operations depend on it.
+#[derive(Clone, Copy, Debug)]
+pub struct View {
+    /// The directory that the kernel knows as node 1.
+    pub root: InodeId,
+    /// The mount's device number.
+    pub device: Option<Dev>,
+    /// Every file is opened as with `O_SYNC`.
+    pub synchronous: bool,
+    /// Root counts as `nobody`.
+    pub root_squash: bool,
+}
+
+/// The view and the mount point. Tests may run without either.
+#[derive(Default)]
+pub(super) struct MountView {
+    view: OnceLock<View>,
+    point: OnceLock<PathBuf>,
+}
+
+impl MountView {
+    /// Only the first call has an effect.
+    pub fn set(&self, view: View, point: &Path) {
+        self.view.get_or_init(|| view);
+        self.point.get_or_init(|| point.to_path_buf());
+    }
+
+    pub fn get(&self) -> View {
+        let plain = View { root: InodeId::ROOT, device: None, synchronous: false, root_squash: false };
+        self.view.get().copied().unwrap_or(plain)
+    }
+
+    pub fn point(&self) -> Option<&Path> {
+        self.point.get().map(PathBuf::as_path)
+    }
+
+    /// The inode that the kernel means by a node id.
+    pub fn inode_of(&self, node: InodeId) -> InodeId {
+        if node == InodeId::ROOT { self.get().root } else { node }
+    }
+}
