@@ -6,7 +6,6 @@
 use crate::args::Mount;
 use crate::{role, runtime, signals};
 use anyhow::{Context, Result, bail};
-use holdfast_client::WAITING;
 use holdfast_fuse_client::{Keeper, protection};
 use holdfast_types::escape;
 use holdfast_volume::ZONE_VARIABLE;
@@ -17,8 +16,10 @@ use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, ExitCode, Stdio};
-use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::sync::Arc;
+
+/// The first word of the line that says that the mount is usable.
+const READY: &str = "ready";
 
 /// Mounts and serves until umount(8), SIGINT or SIGTERM. `arguments` are those of this program.
 pub fn foreground(arguments: &[OsString]) -> Result<ExitCode> {
@@ -73,7 +74,7 @@ async fn serve(mount: Mount, keeper: Arc<Keeper>) -> Result<ExitCode> {
         // A closed stdout is no reason to stop.
         let _ = writeln!(
             output,
-            "ready mount={} volume={volume}{}",
+            "{READY} mount={} volume={volume}{}",
             escape::line(&at.to_string_lossy()),
             role::telemetry_field(telemetry)
         )
@@ -106,48 +107,41 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
     command.args(mount.exclusive.then_some("--exclusive"));
     // A name that looks like a flag needs the separator.
     command.args(mount.volume.starts_with('-').then_some("--")).arg(&mount.volume).arg(point);
+    command.env(holdfast_telemetry::NOTICES_VARIABLE, "1");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(errors);
     // Use a new process group, so that Ctrl-C at the terminal does not reach the mount.
     command.process_group(0);
     let mut child = command.spawn().context("cannot start the mount's process")?;
     let output = child.stdout.take().context("cannot read the output of the mount's process")?;
-    let (line, log_text) = wait_ready(output, logged)?;
-    if line.is_empty() {
+    let Some(line) = wait_ready(output)? else {
         let status = child.wait()?;
-        bail!("the mount did not start ({status}): {}", log_text.lines().last().unwrap_or("its log is empty").trim());
-    }
-    // Repeat the log's warning on the terminal, because the user is unlikely to read the log.
-    for warning in log_text.lines().filter(|line| line.contains(holdfast_fuse_client::mount::FLUSH_ADVICE)) {
-        let _ = writeln!(std::io::stderr(), "{warning}");
-    }
+        bail!("the mount did not start ({status}): {}", last_line(logged));
+    };
     if verbose {
-        print!("{line}");
+        println!("{line}");
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Waits for the mount's `ready` line, and shows meanwhile what the mount is waiting for. Returns the line, which is
-/// empty if the mount has exited, and the log so far.
-fn wait_ready(output: ChildStdout, mut log: File) -> Result<(String, String)> {
-    let (sender, ready) = mpsc::channel();
-    std::thread::Builder::new().spawn(move || {
-        let mut line = String::new();
-        sender.send(BufReader::new(output).read_line(&mut line).map(|_| line))
-    })?;
-    let (mut logged, mut shown) = (Vec::new(), 0);
-    loop {
-        let line = ready.recv_timeout(Duration::from_millis(250));
-        // An unreadable log costs only these messages.
-        let _ = log.read_to_end(&mut logged);
-        if let Ok(line) = line {
-            return Ok((line?, String::from_utf8_lossy(&logged).into_owned()));
+/// Waits for the mount's `ready` line. Returns `None` if the mount has exited. The lines before it are notices, such as
+/// what the mount is waiting for. They go to the terminal, because the user is unlikely to read the log.
+fn wait_ready(output: ChildStdout) -> Result<Option<String>> {
+    for line in BufReader::new(output).lines() {
+        let line = line?;
+        if line.split(' ').next() == Some(READY) {
+            return Ok(Some(line));
         }
-        let whole = logged.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        for wait in String::from_utf8_lossy(&logged[shown..whole]).lines().filter(|line| line.contains(WAITING)) {
-            let _ = writeln!(std::io::stderr(), "{wait}");
-        }
-        shown = whole;
+        let _ = writeln!(std::io::stderr(), "{line}");
     }
+    Ok(None)
+}
+
+/// The last line of a log, where a mount that has failed says why.
+fn last_line(mut log: File) -> String {
+    let mut text = Vec::new();
+    // An unreadable log costs only this message.
+    let _ = log.read_to_end(&mut text);
+    String::from_utf8_lossy(&text).lines().last().unwrap_or("its log is empty").trim().to_owned()
 }
 
 /// Where a background mount writes its log.

@@ -69,7 +69,7 @@ impl Mounted {
         let served = Session::negotiate(channel, caching).and_then(|mut session| {
             let may_lose = !options.read_only && !options.flush_on_close;
             if let Some(warning) = mount.durability_warning(session.negotiated()).filter(|_| may_lose) {
-                tracing::warn!("{warning}");
+                tracing::warn!(notice = tracing::field::Empty, "{warning}");
             }
             fs.set_kernel(Notifier::new(&session, root)).map_err(SessionError::Thread)?;
             let service =

@@ -42,4 +42,4 @@ pub use schedules::Schedules;
 pub use snapshots::Snapshots;
 pub use traces::RequestTraces;
 pub use transport::Member;
-pub use waits::{WAITING, Wait};
+pub use waits::Wait;

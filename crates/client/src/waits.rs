@@ -14,9 +14,7 @@ use std::ops::Range;
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-
-/// The message of the log line about a wait.
-pub const WAITING: &str = "waiting for the cluster";
+use tracing::field::Empty;
 
 /// Shorter waits are not reported. An election takes about half of this.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -254,9 +252,9 @@ pub(crate) async fn report(waits: Weak<Waits>, published: watch::Sender<Vec<Wait
             Some(seconds) if logged.as_ref().is_none_or(is_due) => {
                 // It is normal that a mount starts before its cluster.
                 if waits.state().has_attached {
-                    tracing::warn!(waits_for = what, seconds, "{WAITING}");
+                    tracing::warn!(notice = Empty, waits_for = what, seconds, "waiting for the cluster");
                 } else {
-                    tracing::info!(waits_for = what, seconds, "{WAITING}");
+                    tracing::info!(notice = Empty, waits_for = what, seconds, "waiting for the cluster");
                 }
                 logged = Some((what, now));
             }

@@ -3,6 +3,9 @@
 //!
 //! `HOLDFAST_LOG` sets the log filter, in `tracing-subscriber` syntax (`info,holdfast_rpc=debug`).
 //! `HOLDFAST_LOG_FORMAT=json` writes one JSON object per line instead of text.
+//!
+//! A *notice* is an event for the user who waits for this process to start. It is marked by an empty field:
+//! `warn!(notice = tracing::field::Empty, ...)`.
 
 pub mod build;
 pub mod http;
@@ -13,6 +16,7 @@ pub mod trace;
 
 use std::io::Write;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -20,6 +24,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 pub const FILTER_VARIABLE: &str = "HOLDFAST_LOG";
 /// The environment variable that sets the log format.
 pub const FORMAT_VARIABLE: &str = "HOLDFAST_LOG_FORMAT";
+/// Set by a parent that reads this process's standard output. The log lines of notices are then also written there.
+pub const NOTICES_VARIABLE: &str = "HOLDFAST_NOTICES_TO_STDOUT";
 
 /// The default filter: `info` for Holdfast, `warn` for its noisier dependencies.
 const FILTER_DEFAULT: &str =
@@ -90,10 +96,15 @@ pub fn init(role: Option<&str>) -> Result<(), TelemetryError> {
     let settings = Settings::new(variable(FILTER_VARIABLE).as_deref(), variable(FORMAT_VARIABLE).as_deref())?;
     let registry = tracing_subscriber::registry().with(settings.filter);
     let lines = tracing_subscriber::fmt::layer();
+    let copies_notices = variable(NOTICES_VARIABLE).is_some();
+    let is_copied = move |event: &tracing::Metadata<'_>| copies_notices && event.fields().field("notice").is_some();
     if settings.json {
-        registry.with(lines.with_writer(std::io::stderr).json()).try_init()?;
+        let notices = std::io::stdout.with_filter(is_copied);
+        registry.with(lines.with_writer(std::io::stderr.and(notices)).json()).try_init()?;
     } else {
-        registry.with(lines.with_writer(|| OneLine(std::io::stderr())).with_ansi(false)).try_init()?;
+        let log = || OneLine(std::io::stderr());
+        let notices = (|| OneLine(std::io::stdout())).with_filter(is_copied);
+        registry.with(lines.with_writer(log.and(notices)).with_ansi(false)).try_init()?;
     }
     if let Some(role) = role {
         tracing::info!(

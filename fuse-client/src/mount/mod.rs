@@ -38,7 +38,7 @@ const RELEASE_PATIENCE: Duration = Duration::from_secs(2);
 const READ_AHEAD_KIB: u32 = 1024;
 
 /// The advice that ends the warning about a mount on which `sync` or `umount` does not wait.
-pub const FLUSH_ADVICE: &str = "Use fsync or `holdfast sync`, or mount with -o flush_on_close";
+const FLUSH_ADVICE: &str = "Use fsync or `holdfast sync`, or mount with -o flush_on_close";
 
 /// Why a remount failed.
 #[derive(Debug, thiserror::Error)]
