@@ -346,7 +346,7 @@ async fn run_restore(
     };
     let (volumes, inodes) = survey.totals();
     let list: restore::Lister<'_> = &mut |member, group, range| nodes.list(member, group, range);
-    let outcome = restore::restore(&config, (from, &head), survey, plan, can_list.then_some(list), &mut |bytes| {
+    let outcome = restore::restore(&config, from, &head, survey, plan, can_list.then_some(list), &mut |bytes| {
         written.at(0, bytes >> 10, length)
     })?;
     written.end();

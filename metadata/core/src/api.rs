@@ -504,11 +504,19 @@ pub enum Effect {
         index: LogIndex,
         /// The error text.
         reason: String,
+        /// What the operator has to do depends on it.
+        cause: HaltCause,
     },
 }
 
-/// The command in the reason of a [`Effect::Halt`] that the operator must run against the halted server.
-pub const DIVERGED_REMEDY: &str = "holdfast admin metadata backup --unconfirmed";
+/// Why a shard has halted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HaltCause {
+    /// A bug, or a failure of the disk.
+    Fault,
+    /// The leader contradicts entries that are committed here. The operator may want to back them up.
+    Diverged,
+}
 
 /// This server's event counts, for metrics and for the simulator's coverage checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

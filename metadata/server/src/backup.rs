@@ -314,7 +314,9 @@ impl<R: Read> Reader<R> {
         }
         let word =
             |from: usize| u32::from_le_bytes([header[from], header[from + 1], header[from + 2], header[from + 3]]);
-        let (number, length, sum) = (word(4), word(8), word(12));
+        let number = word(4);
+        let length = word(8);
+        let sum = word(12);
         if u64::from(length) > RECORD_BYTES_MAX {
             return Err(damaged("it exceeds the maximum record length"));
         }
@@ -345,7 +347,8 @@ fn decode_rows(payload: &[u8]) -> Option<(u8, Vec<Row>)> {
     for _ in 0..u32::from_le_bytes(*count) {
         let (key, after) = rest.split_first_chunk::<2>()?;
         let (value, after) = after.split_first_chunk::<4>()?;
-        let (key, value) = (usize::from(u16::from_le_bytes(*key)), u32::from_le_bytes(*value) as usize);
+        let key = usize::from(u16::from_le_bytes(*key));
+        let value = u32::from_le_bytes(*value) as usize;
         if after.len() < key.checked_add(value)? {
             return None;
         }

@@ -54,7 +54,8 @@ impl Checks {
         }
         let progress = TableCheck { check: number, ..TableCheck::default() };
         let shared = Arc::new(Mutex::new(Shared { progress: progress.clone(), asked: Instant::now() }));
-        let (tables, of_thread) = (self.tables.clone(), Arc::clone(&shared));
+        let tables = self.tables.clone();
+        let of_thread = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("check".into()).spawn(move || run(&tables, &of_thread));
         match thread {
             Ok(_) => {
@@ -119,7 +120,9 @@ fn run(tables: &[Arc<dyn Table>; 2], shared: &Mutex<Shared>) {
     let [cluster, volumes] = tables.each_ref().map(|table| table.snapshot());
     let mut watcher = Watcher(shared);
     let result = invariants::check(ShardId::CLUSTER, &*cluster).and_then(|found| {
-        found.into_iter().for_each(|what| fsck::Watch::found(&mut watcher, format!("cluster: {what}")));
+        for what in found {
+            fsck::Watch::found(&mut watcher, format!("cluster: {what}"));
+        }
         shared.lock().progress.inodes.1 = fsck::inodes_expected(&*volumes)?;
         fsck::check_volumes(&*volumes, &mut watcher)
     });
@@ -150,7 +153,8 @@ mod tests {
 
     #[test]
     fn check_reports_findings_and_can_be_repeated() {
-        let (cluster, volumes) = (MemoryTable::new(), MemoryTable::new());
+        let cluster = MemoryTable::new();
+        let volumes = MemoryTable::new();
         let checks = Checks::new([Arc::new(cluster), Arc::new(volumes.clone())]);
         let first = ended(&checks);
         assert_eq!((first.failed, first.findings), (None, Vec::new()));

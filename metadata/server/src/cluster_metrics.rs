@@ -142,7 +142,9 @@ fn members(seen: &Observation) -> Vec<Gauges> {
 }
 
 fn disks(seen: &Observation) -> Vec<Gauges> {
-    let (mut capacity, mut free, mut used) = (Vec::new(), Vec::new(), Vec::new());
+    let mut capacity = Vec::new();
+    let mut free = Vec::new();
+    let mut used = Vec::new();
     for node in seen.status.storage.iter().filter(|node| node.alive) {
         for disk in node.disks.iter().filter(|disk| !disk.failed) {
             let Some(facts) = seen.disks.get(&(node.id, disk.id)) else { continue };

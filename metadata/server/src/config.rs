@@ -176,7 +176,8 @@ impl Checked for Config {
             return nonsense("replicas", format!("{} is not in 1..={}", self.replicas, limits::REPLICAS_MAX));
         }
         if self.storage_expected < self.replicas {
-            let (nodes, replicas) = (self.storage_expected, self.replicas);
+            let nodes = self.storage_expected;
+            let replicas = self.replicas;
             return nonsense("storage-expected", format!("{nodes} nodes cannot hold {replicas} replicas"));
         }
         if self.out_after.0 < Duration::from_secs(1) {

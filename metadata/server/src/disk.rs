@@ -232,16 +232,20 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
         return Err(DiskError::Lost { path: path.clone(), id: config.id });
     }
     if let Some(incarnation) = known {
-        SHARDS.into_iter().try_for_each(|shard| check_parts(config, shard, incarnation))?;
+        for shard in SHARDS {
+            check_parts(config, shard, incarnation)?;
+        }
     }
     let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
     let mut shards = [open_shard(config, ShardId::CLUSTER, syncing)?, open_shard(config, ShardId::VOLUMES, syncing)?];
     let birth = match (known, start) {
         (Some(incarnation), _) => same_incarnation(config, incarnation, &shards)?,
-        (None, Some(start)) => be_born(config, start, &mut shards)?,
+        (None, Some((start, trust))) => be_born(config, start, trust, &mut shards)?,
         (None, None) => unreachable!("refused above"),
     };
-    SHARDS.into_iter().try_for_each(|shard| claim_table(config, shard, birth.incarnation)).map_err(io)?;
+    for shard in SHARDS {
+        claim_table(config, shard, birth.incarnation).map_err(io)?;
+    }
     make_private(path);
     match std::fs::remove_file(path.join(START)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io(error)),
@@ -265,7 +269,8 @@ fn is_intact(owner: &str) -> bool {
 
 /// Refuses a missing log and a foreign table before opening them changes anything.
 fn check_parts(config: &Config, shard: ShardId, incarnation: u64) -> Result<(), DiskError> {
-    let (log, table) = (shard_path(config, shard).join("log"), shard_path(config, shard).join("table"));
+    let log = shard_path(config, shard).join("log");
+    let table = shard_path(config, shard).join("table");
     let missing = match std::fs::read_dir(&log) {
         Ok(mut entries) => entries.next().is_none(),
         Err(error) => error.kind() == std::io::ErrorKind::NotFound,
@@ -283,7 +288,8 @@ fn check_parts(config: &Config, shard: ShardId, incarnation: u64) -> Result<(), 
 
 /// Writes a table's OWNER file. New tables, restored tables and tables of release 0.1 have none.
 fn claim_table(config: &Config, shard: ShardId, incarnation: u64) -> std::io::Result<()> {
-    let (table, text) = (shard_path(config, shard).join("table"), owner(shard, incarnation));
+    let table = shard_path(config, shard).join("table");
+    let text = owner(shard, incarnation);
     if std::fs::read(table.join(OWNER)).is_ok_and(|found| found == text.as_bytes()) {
         return Ok(());
     }
@@ -329,7 +335,7 @@ fn same_incarnation(config: &Config, incarnation: u64, shards: &[Shard; 2]) -> R
 }
 
 /// Performs the first start. It can be repeated after a crash before IDENTITY, because no message was sent yet.
-fn be_born(config: &Config, (start, trust): (Start, Trust), shards: &mut [Shard; 2]) -> Result<Birth, DiskError> {
+fn be_born(config: &Config, start: Start, trust: Trust, shards: &mut [Shard; 2]) -> Result<Birth, DiskError> {
     let path = &config.data;
     let io = |source| DiskError::Io { path: path.clone(), source };
     let founders = match start {
@@ -344,7 +350,9 @@ fn be_born(config: &Config, (start, trust): (Start, Trust), shards: &mut [Shard;
         }
         opened.log.begin(birth.clone()).map_err(|source| DiskError::Log { shard, path: path.clone(), source })?;
     }
-    SHARDS.into_iter().try_for_each(|shard| claim_table(config, shard, birth.incarnation)).map_err(io)?;
+    for shard in SHARDS {
+        claim_table(config, shard, birth.incarnation).map_err(io)?;
+    }
     history::write(path, &History { trust, ..History::default() }).map_err(io)?;
     write_identity(path, &format!("{}{:016x}\n", expected(config, OLDEST), birth.incarnation)).map_err(io)?;
     Ok(birth)
@@ -389,7 +397,8 @@ pub(crate) fn open_shard(config: &Config, shard: ShardId, syncing: Syncing) -> R
     let id = config.cluster_id().0 ^ (u128::from(config.id) << 32) ^ u128::from(shard.0);
     let journal = JournalConfig { segment_bytes: 16 << 20, ..JournalConfig::new("raft", id) };
     let damaged = |what, path: &Path, error: &dyn std::error::Error| {
-        let (path, reason) = (path.to_owned(), with_causes(error));
+        let path = path.to_owned();
+        let reason = with_causes(error);
         DiskError::Damaged { what, shard, path, reason, id: config.id }
     };
     let (log, recovered) = LogStore::open(disk, &journal).map_err(|source| match &source {

@@ -7,13 +7,21 @@
 //! ```
 
 use holdfast_journal::shortage::{RestartBackoff, Shortage, ShortageWatch, has_descriptors};
-use holdfast_metadata_core::api::DIVERGED_REMEDY;
+use holdfast_metadata_core::api::HaltCause;
 use std::time::{Duration, Instant};
 
 /// How long a shortage must have been over before the server restarts.
 const RESOURCES_LAST: Duration = Duration::from_secs(1);
 /// How long a halted server stays, so that `admin status` and one scrape of its metrics can show the cause.
 const EXIT_AFTER: Duration = Duration::from_secs(15);
+
+/// The halt of a shard.
+#[derive(Clone, Debug)]
+pub(crate) struct Halt {
+    pub cause: HaltCause,
+    /// The error text. Only [`ShortageWatch`] reads it, because the tables' library reports its faults as text.
+    pub reason: String,
+}
 
 /// Why the server cannot continue as it is.
 #[derive(Debug, PartialEq, Eq)]
@@ -52,16 +60,17 @@ impl Failures {
         self.recovered = None;
     }
 
-    /// Takes the reasons of all halts so far, and whether disk space is low. Called periodically.
-    pub fn look(&mut self, now: Instant, halts: &[String], is_full: bool) -> Option<Verdict> {
+    /// Takes all halts so far, and whether disk space is low. Called periodically.
+    pub fn look(&mut self, now: Instant, halts: &[Halt], is_full: bool) -> Option<Verdict> {
         self.watch.look();
         let new = &halts[self.causes.len()..];
-        self.causes.extend(new.iter().map(|reason| self.watch.explain(reason, is_full)));
-        if halts.is_empty() || halts.iter().any(|reason| reason.contains(DIVERGED_REMEDY)) {
+        self.causes.extend(new.iter().map(|halt| self.watch.explain(&halt.reason, is_full)));
+        if halts.is_empty() || halts.iter().any(|halt| halt.cause == HaltCause::Diverged) {
             return None;
         }
         if let Some(at) = self.causes.iter().position(Option::is_none) {
-            return (now >= *self.broken.get_or_insert(now) + EXIT_AFTER).then(|| Verdict::Exit(halts[at].clone()));
+            return (now >= *self.broken.get_or_insert(now) + EXIT_AFTER)
+                .then(|| Verdict::Exit(halts[at].reason.clone()));
         }
         let lasts = (is_full && self.lacked_space()) || !has_descriptors();
         self.recovered = (!lasts).then(|| self.recovered.unwrap_or(now));
@@ -73,18 +82,24 @@ impl Failures {
 mod tests {
     use super::*;
 
-    fn verdict(halts: &[&str], is_full: bool) -> Option<Verdict> {
-        let (mut failures, now) = (Failures::default(), Instant::now());
-        let halts: Vec<String> = halts.iter().map(ToString::to_string).collect();
-        assert_eq!(failures.look(now, &halts, is_full), None);
-        failures.look(now + EXIT_AFTER, &halts, is_full)
+    fn fault(reason: &str) -> Halt {
+        Halt { cause: HaltCause::Fault, reason: reason.into() }
+    }
+
+    fn verdict(halts: &[Halt], is_full: bool) -> Option<Verdict> {
+        let mut failures = Failures::default();
+        let now = Instant::now();
+        assert_eq!(failures.look(now, halts, is_full), None);
+        failures.look(now + EXIT_AFTER, halts, is_full)
     }
 
     #[test]
     fn an_earlier_restart_and_a_failed_trial_write_delay_a_restart() {
-        let (mut backoff, start) = (RestartBackoff::default(), Instant::now());
+        let mut backoff = RestartBackoff::default();
+        let start = Instant::now();
         backoff.restarted(start);
-        let (mut failures, halts) = (Failures::new(backoff), ["over quota (os error 122)".to_owned()]);
+        let mut failures = Failures::new(backoff);
+        let halts = [fault("over quota (os error 122)")];
         let at = |failures: &mut Failures, waits: u32| failures.look(start + RESOURCES_LAST * waits, &halts, false);
         assert_eq!([0, 1, 2].map(|waits| at(&mut failures, waits)), [None, None, Some(Verdict::Restart)]);
         assert!(failures.lacked_space());
@@ -94,12 +109,13 @@ mod tests {
 
     #[test]
     fn a_server_restarts_only_if_every_halt_was_a_shortage_that_has_ended() {
-        let (descriptors, space) = ("cannot create raft.000002 (os error 24)", "no room (os error 28)");
+        let descriptors = "cannot create raft.000002 (os error 24)";
+        let space = "no room (os error 28)";
         let sync = "cannot sync raft.000001 (os error 5)";
         assert_eq!(verdict(&[], false), None);
-        assert_eq!(verdict(&[descriptors, space], false), Some(Verdict::Restart));
-        assert_eq!(verdict(&[space], true), None);
-        assert_eq!(verdict(&[descriptors, sync], false), Some(Verdict::Exit(sync.into())));
-        assert_eq!(verdict(&[DIVERGED_REMEDY], false), None);
+        assert_eq!(verdict(&[fault(descriptors), fault(space)], false), Some(Verdict::Restart));
+        assert_eq!(verdict(&[fault(space)], true), None);
+        assert_eq!(verdict(&[fault(descriptors), fault(sync)], false), Some(Verdict::Exit(sync.into())));
+        assert_eq!(verdict(&[Halt { cause: HaltCause::Diverged, reason: sync.into() }], false), None);
     }
 }

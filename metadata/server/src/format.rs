@@ -50,7 +50,8 @@ pub(crate) fn migrate(data: &Path, level: Level) -> std::io::Result<()> {
 /// Keeps the format of a directory at the level that its server has applied, until the server ends.
 pub(crate) async fn follow(data: PathBuf, mut levels: watch::Receiver<Level>) {
     loop {
-        let (path, level) = (data.clone(), *levels.borrow_and_update());
+        let path = data.clone();
+        let level = *levels.borrow_and_update();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || migrate(&path, level)).await {
             tracing::warn!(%error, data = %data.display(), "cannot record the feature level in IDENTITY; retrying");
             tokio::time::sleep(RETRY).await;

@@ -49,7 +49,8 @@ pub(crate) async fn follow(
     mandates: watch::Sender<Option<Mandate>>,
 ) {
     let directory = data.join(DIRECTORY);
-    let (mut held, mut warned) = (None::<(CredentialId, Granted)>, None);
+    let mut held = None::<(CredentialId, Granted)>;
+    let mut warned = None;
     while overviews.changed().await.is_ok() {
         let overview = overviews.borrow_and_update().clone();
         let wanted = overview.as_ref().and_then(|overview| overview.seen.scheduler);
@@ -59,12 +60,15 @@ pub(crate) async fn follow(
         let servers: BTreeMap<ServerId, String> = present.map(|server| (server.id, server.address.clone())).collect();
         if held.is_some() {
             mandates.send_if_modified(|mandate| {
-                mandate.iter_mut().for_each(|mandate| mandate.servers.clone_from(&servers));
+                if let Some(mandate) = mandate {
+                    mandate.servers.clone_from(&servers);
+                }
                 false
             });
             continue;
         }
-        let (keeper, at) = (Arc::clone(&keeper), directory.clone());
+        let keeper = Arc::clone(&keeper);
+        let at = directory.clone();
         match tokio::task::spawn_blocking(move || write(&keeper, id, &at))
             .await
             .unwrap_or_else(|error| Err(error.to_string()))

@@ -237,7 +237,8 @@ impl Metrics {
         match report {
             Report::Recalled { what, took } => self.recalls.observe(what.name(), *took, false),
             Report::Resumed { previous, session, client } => {
-                let (host, mount) = (&client.host, &client.mount_point);
+                let host = &client.host;
+                let mount = &client.mount_point;
                 tracing::info!(session = session.0, previous = previous.0, ?host, ?mount, "mount resumed");
             }
             Report::Admission(text) => tracing::warn!("{text}"),
@@ -375,7 +376,8 @@ mod tests {
     #[test]
     fn takeovers_and_recalls_are_counted_by_kind() {
         let (metrics, registry) = metrics();
-        let (client, took) = (ClientRecord::default(), Duration::from_millis(70));
+        let client = ClientRecord::default();
+        let took = Duration::from_millis(70);
         let takeover = Takeover {
             volume: VolumeId(1),
             session: SessionId(7),

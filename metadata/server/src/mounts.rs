@@ -7,7 +7,7 @@ use holdfast_types::SessionId;
 use holdfast_wire::build::Build;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::upgrade::MountBuild;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -30,13 +30,10 @@ struct Seen {
 }
 
 impl Mounts {
-    fn sessions(&self) -> MutexGuard<'_, BTreeMap<SessionId, Seen>> {
-        self.0.lock()
-    }
-
     /// A session has attached or renewed over a connection.
     pub fn renewed(&self, session: SessionId, link: u64, build: Build) {
-        let (mut sessions, at) = (self.sessions(), Instant::now());
+        let mut sessions = self.0.lock();
+        let at = Instant::now();
         match sessions.get_mut(&session).filter(|seen| seen.link == link) {
             Some(seen) => seen.at = at,
             None => {
@@ -51,7 +48,9 @@ impl Mounts {
         if holdfast_wire::codec::encode(report).len() > REPORT_BYTES_MAX {
             return;
         }
-        self.sessions().values_mut().filter(|seen| seen.link == link).for_each(|seen| seen.report = report.clone());
+        for seen in self.0.lock().values_mut().filter(|seen| seen.link == link) {
+            seen.report = report.clone();
+        }
     }
 
     /// All recorded sessions.
@@ -60,6 +59,6 @@ impl Mounts {
             let age_ms = seen.at.elapsed().as_millis() as u64;
             (*session, MountBuild { build: seen.build, age_ms, report: seen.report.clone() })
         };
-        self.sessions().iter().map(entry).collect()
+        self.0.lock().iter().map(entry).collect()
     }
 }

@@ -9,16 +9,18 @@
 //!   connection task to its socket.
 //! * The loop blocks only on the tables. Effects are queued for threads, sockets and tasks, so an effect can submit the
 //!   next arrival at once without taking a lock twice.
-//! * While the server is quiet, the messages of deferred ticks wait for the timer or for another message, so that they
+//! * While the server is idle, the messages of deferred ticks wait for the timer or for another message, so that they
 //!   share a packet. To Raft that is a network delay.
 //! * A panic in the loop leaves the core's state unknown. The node is then dead, and the server stops.
 
+use crate::compat;
+use crate::failure::Halt;
+use crate::idle::{Activity, Part, Plan};
 use crate::log_writer::Job;
 use crate::metrics::Metrics;
 use crate::mounts::Mounts;
 use crate::pace::{Pace, Timer};
 use crate::peers::{ChunkJob, Peers};
-use crate::quiet::{Activity, Part, Plan};
 use crate::rebuild_log::RebuildLog;
 use crate::timings::{Answered, RequestTimings, Trigger};
 use holdfast_metadata_core::health::Overview;
@@ -27,12 +29,12 @@ use holdfast_rpc::{Link, Peer, Responder, TraceContext};
 use holdfast_types::{LogIndex, ServerId, ShardId, Timestamp};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerStatus};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest};
+use holdfast_wire::codec;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::referral::Referral;
-use holdfast_wire::{codec, compat};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::mpsc::Sender;
@@ -140,8 +142,8 @@ pub struct Node {
     follows: watch::Sender<bool>,
     /// The feature level that the core has applied.
     level: watch::Sender<Level>,
-    halts: watch::Receiver<Vec<String>>,
-    quiet: watch::Sender<bool>,
+    halts: watch::Receiver<Vec<Halt>>,
+    idle: watch::Sender<bool>,
     timer: Timer,
     me: Weak<Node>,
     runtime: tokio::runtime::Handle,
@@ -173,8 +175,8 @@ struct Machine {
     timings: RequestTimings,
     rebuilds: RebuildLog,
     mounts: Arc<Mounts>,
-    /// The reason of each halt so far.
-    halts: watch::Sender<Vec<String>>,
+    /// The halts so far.
+    halts: watch::Sender<Vec<Halt>>,
     /// Why the cluster has expelled this server, if it has.
     expelled: Option<Expelled>,
 }
@@ -197,7 +199,7 @@ struct Work<'a> {
 impl Drop for Work<'_> {
     fn drop(&mut self) {
         if !self.done {
-            self.node.inbox().closed = true;
+            self.node.inbox.lock().closed = true;
             self.node.dead.send_replace(true);
         }
     }
@@ -240,7 +242,7 @@ impl Node {
             follows: watch::channel(false).0,
             level,
             halts,
-            quiet: watch::channel(false).0,
+            idle: watch::channel(false).0,
             timer,
             me: Weak::clone(me),
             runtime: tokio::runtime::Handle::current(),
@@ -248,14 +250,6 @@ impl Node {
         let first = inlet.0.set(Arc::downgrade(&node));
         assert!(first.is_ok(), "an inlet is connected to one node only");
         node
-    }
-
-    fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.inbox.lock()
-    }
-
-    fn machine(&self) -> MutexGuard<'_, Machine> {
-        self.machine.lock()
     }
 
     /// Submits the ticks that no arrival has brought in time. Runs until it is aborted.
@@ -270,7 +264,7 @@ impl Node {
     /// earlier arrivals, so a peer that sent in time never counts as silent because this server was late.
     fn submit(&self, arrival: Option<Arrival>) {
         {
-            let mut inbox = self.inbox();
+            let mut inbox = self.inbox.lock();
             if inbox.closed {
                 return;
             }
@@ -286,12 +280,15 @@ impl Node {
     /// Runs the loop until the inbox is empty, or hands it to a task after this caller's share.
     fn work(&self) {
         let mut work = Work { node: self, done: false };
-        let mut machine = self.machine();
-        let (mut batch, mut done) = (VecDeque::new(), 0);
+        let mut machine = self.machine.lock();
+        let mut batch = VecDeque::new();
+        let mut done = 0;
         loop {
             {
-                let mut inbox = self.inbox();
-                inbox.pace.wake_at(machine.activity.wake_tick()).into_iter().for_each(|at| self.timer.set(at));
+                let mut inbox = self.inbox.lock();
+                if let Some(at) = inbox.pace.wake_at(machine.activity.wake_tick()) {
+                    self.timer.set(at);
+                }
                 std::mem::swap(&mut batch, &mut inbox.arrivals);
                 if batch.is_empty() {
                     inbox.busy = false;
@@ -307,9 +304,11 @@ impl Node {
                 }
             }
             done += batch.len();
-            batch.drain(..).for_each(|arrival| machine.take(arrival));
-            let is_quiet = machine.finish_batch();
-            self.quiet.send_if_modified(|known| std::mem::replace(known, is_quiet) != is_quiet);
+            for arrival in batch.drain(..) {
+                machine.take(arrival);
+            }
+            let is_idle = machine.finish_batch();
+            self.idle.send_if_modified(|known| std::mem::replace(known, is_idle) != is_idle);
             let follows =
                 [ShardId::CLUSTER, ShardId::VOLUMES].iter().all(|shard| machine.core.other_leader(*shard).is_some());
             self.follows.send_if_modified(|known| std::mem::replace(known, follows) != follows);
@@ -324,12 +323,12 @@ impl Node {
 
     /// Why the cluster has expelled this server, if it has.
     pub fn expelled(&self) -> Option<Expelled> {
-        self.machine().expelled.clone()
+        self.machine.lock().expelled.clone()
     }
 
     /// The history that records a clean stop, if there is one to write. Call this after closing the node.
     pub fn history_at_stop(&self) -> Option<History> {
-        self.machine().core.history_at_stop()
+        self.machine.lock().core.history_at_stop()
     }
 
     /// Transfers this server's leaderships. Returns once other servers lead both shards; the caller sets the timeout.
@@ -342,32 +341,32 @@ impl Node {
 
     /// Shard 0's leader, as far as this server knows.
     pub fn leader(&self) -> Option<ServerId> {
-        self.machine().core.shards()[0].leader
+        self.machine.lock().core.shards()[0].leader
     }
 
     /// The connections to the other metadata servers.
     pub fn members(&self) -> Vec<(ServerId, Peer)> {
-        self.machine().workers.as_ref().map(|workers| workers.peers.members()).unwrap_or_default()
+        self.machine.lock().workers.as_ref().map(|workers| workers.peers.members()).unwrap_or_default()
     }
 
     /// The cluster map that the core has applied.
     pub fn map(&self) -> holdfast_wire::map::ClusterMap {
-        self.machine().core.map()
+        self.machine.lock().core.map()
     }
 
     /// The last assessment of the cluster, if this server leads shard 0.
     pub fn overview(&self) -> watch::Receiver<Option<Arc<Overview>>> {
-        self.machine().overview.subscribe()
+        self.machine.lock().overview.subscribe()
     }
 
     /// Whether the server has had no work for some seconds.
-    pub fn quiet(&self) -> watch::Receiver<bool> {
-        self.quiet.subscribe()
+    pub fn idle(&self) -> watch::Receiver<bool> {
+        self.idle.subscribe()
     }
 
     /// The builds of the mounts that renew here.
     pub fn mounts(&self) -> Arc<Mounts> {
-        Arc::clone(&self.machine().mounts)
+        Arc::clone(&self.machine.lock().mounts)
     }
 
     /// The feature level that the core has applied.
@@ -375,8 +374,8 @@ impl Node {
         self.level.subscribe()
     }
 
-    /// The reason of each halt so far, in order.
-    pub fn halts(&self) -> watch::Receiver<Vec<String>> {
+    /// The halts so far, in order.
+    pub(crate) fn halts(&self) -> watch::Receiver<Vec<Halt>> {
         self.halts.clone()
     }
 
@@ -388,11 +387,11 @@ impl Node {
     /// Stops accepting arrivals, drops pending requests, and lets threads and connections end.
     pub fn close(&self) {
         {
-            let mut inbox = self.inbox();
+            let mut inbox = self.inbox.lock();
             inbox.closed = true;
             inbox.arrivals.clear();
         }
-        let mut machine = self.machine();
+        let mut machine = self.machine.lock();
         machine.workers = None;
         machine.waiting.clear();
     }
@@ -460,7 +459,9 @@ impl Machine {
 
     fn tick(&mut self, ticks: u32) {
         self.drop_cancelled();
-        (0..ticks).for_each(|_| self.step(Trigger::Other, Input::Tick { wall: wall() }));
+        for _ in 0..ticks {
+            self.step(Trigger::Other, Input::Tick { wall: wall() });
+        }
         self.activity.ticked(ticks);
         if self.timings.has_waiting_caller() {
             self.activity.works();
@@ -487,7 +488,7 @@ impl Machine {
         }
     }
 
-    /// Starts the effects of a batch of arrivals, and chooses the timer's tick. Returns whether the server is quiet.
+    /// Starts the effects of a batch of arrivals, and chooses the timer's tick. Returns whether the server is idle.
     fn finish_batch(&mut self) -> bool {
         let parts = [ShardId::CLUSTER, ShardId::VOLUMES].map(|shard| match self.core.other_leader(shard) {
             Some(leader) => Part::Follows(shard, leader),
@@ -513,7 +514,9 @@ impl Machine {
         let Some(workers) = &mut self.workers else { return };
         let _cork = holdfast_rpc::Cork::insert();
         if !holds {
-            self.held.drain(..).for_each(|(to, message)| workers.peers.send(to, &message, TraceContext::default()));
+            for (to, message) in self.held.drain(..) {
+                workers.peers.send(to, &message, TraceContext::default());
+            }
         }
         let mut chunks = Vec::new();
         for (effect, header) in effects {
@@ -532,15 +535,20 @@ impl Machine {
                 Effect::Send { to, message } if holds => self.held.push((to, message)),
                 Effect::Send { to, message } => workers.peers.send(to, &message, header),
                 Effect::Answer { request, answer } => {
-                    let (answered, error) = (self.timings.answered(request, &answer), answer.result.as_ref().err());
+                    let answered = self.timings.answered(request, &answer);
+                    let error = answer.result.as_ref().err();
                     if let Some(respond) = self.waiting.remove(&request) {
                         let delay = answered.as_ref().map(Answered::delay);
-                        let message = encode_for(&respond, &answer);
+                        let message = compat::encode_answer(&respond.link().build(), &answer);
                         let payload = referral_for(&respond, &answer, &workers.peers).unwrap_or_default();
                         respond.send_timed(message, payload, delay);
                     }
-                    error.into_iter().for_each(|error| self.metrics.refused(error));
-                    answered.into_iter().for_each(|answered| answered.record(error, &self.metrics));
+                    if let Some(error) = error {
+                        self.metrics.refused(error);
+                    }
+                    if let Some(answered) = answered {
+                        answered.record(error, &self.metrics);
+                    }
                 }
                 Effect::Chunk { job, member, address, request, .. } => {
                     chunks.push(ChunkJob::new(job, member.node, address, request));
@@ -549,9 +557,9 @@ impl Machine {
                 Effect::Servers { servers, gone } => workers.peers.update(&servers, gone),
                 Effect::Stop { reason } => self.expelled = Some(Expelled::ForGood(reason)),
                 Effect::Superseded { reason } => self.expelled = Some(Expelled::Superseded(reason)),
-                Effect::Halt { shard, index, reason } => {
+                Effect::Halt { shard, index, reason, cause } => {
                     tracing::error!(%shard, %index, reason, "shard halted on this server; the other servers continue");
-                    self.halts.send_modify(|halts| halts.push(reason));
+                    self.halts.send_modify(|halts| halts.push(Halt { cause, reason }));
                 }
             }
         }
@@ -559,17 +567,9 @@ impl Machine {
     }
 }
 
-/// Encodes an answer in a form that the caller's build can decode.
-fn encode_for(caller: &Responder, answer: &Answer) -> bytes::Bytes {
-    match compat::result_for(&caller.link().build(), &answer.result) {
-        Some(result) => codec::encode(&Answer { result, ..answer.clone() }),
-        None => codec::encode(answer),
-    }
-}
-
 /// The payload that tells a caller where the leader is, if the answer names one.
 fn referral_for(caller: &Responder, answer: &Answer, peers: &Peers) -> Option<bytes::Bytes> {
-    let leader = Referral::subject(answer).filter(|_| caller.link().build().speaks(Level::V3))?;
+    let leader = Referral::subject(answer).filter(|_| compat::takes_referrals(&caller.link().build()))?;
     Some(codec::encode(&peers.referral_to(leader)?))
 }
 

@@ -1,4 +1,4 @@
-//! Decides when the core gets its ticks. A quiet server takes several at once, because waking up is most of its cost.
+//! Decides when the core gets its ticks. An idle server takes several at once, because waking up is most of its cost.
 //!
 //! A tick is *due* every [`TICK`]. The timer fires at the tick that the loop has asked for, and the ticks before that one
 //! wait for the timer or for an arrival.

@@ -1,5 +1,6 @@
 //! Connections to the other metadata servers, and to storage nodes for chunk deletes and truncations.
 
+use crate::compat;
 use bytes::Bytes;
 use holdfast_metadata_core::{ChunkFailure, Input};
 use holdfast_rpc::chunks::{self, Caller, Outgoing};
@@ -11,7 +12,6 @@ use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::codec;
 use holdfast_wire::envelope::{self, Enclosed};
 use holdfast_wire::kind::Kind;
-use holdfast_wire::level::Level;
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::referral::Referral;
 use std::collections::BTreeMap;
@@ -77,7 +77,9 @@ impl Peers {
             deliver,
             runtime: tokio::runtime::Handle::current(),
         };
-        servers.into_iter().try_for_each(|(id, address)| peers.add(id, &address, true))?;
+        for (id, address) in servers {
+            peers.add(id, &address, true)?;
+        }
         Ok(peers)
     }
 
@@ -145,11 +147,7 @@ impl Peers {
         {
             tracing::debug!(%to, error, "a removed metadata server is unreachable");
         }
-        // Do not queue a history report for a peer that may turn out to run release 0.1.
-        let understands = |peer: &&Peer| {
-            !matches!(message, PeerMessage::History(_)) || peer.build().is_some_and(|build| build.speaks(Level::V2))
-        };
-        if let Some(peer) = self.servers.get(&to).filter(understands)
+        if let Some(peer) = self.servers.get(&to).filter(|peer| compat::may_send(peer.build(), message))
             && let Err(error) = peer.cast_traced(Kind::Peer as u16, codec::encode(message), Bytes::new(), header)
         {
             tracing::trace!(%to, %error, "message to peer dropped");
@@ -168,7 +166,11 @@ impl Peers {
             });
             match peer {
                 Ok(peer) => chunks::send(&peer, call),
-                Err(reason) => call.for_each(|one| one.caller.fail(reason.clone())),
+                Err(reason) => {
+                    for one in call {
+                        one.caller.fail(reason.clone());
+                    }
+                }
             }
         }
     }
@@ -228,6 +230,8 @@ impl Caller for JobCaller {
     }
 
     fn failed(callers: Vec<Self>, error: RpcError) {
-        callers.into_iter().for_each(|caller| caller.fail(error.to_string()));
+        for caller in callers {
+            caller.fail(error.to_string());
+        }
     }
 }

@@ -90,7 +90,8 @@ impl RebuildLog {
             return None;
         }
         running.pause = if left == running.left { (running.pause * 2).min(EACH_AT_REST) } else { EACH };
-        (running.told, running.left) = (now, left);
+        running.told = now;
+        running.left = left;
         Some(News::GoesOn)
     }
 }
@@ -101,7 +102,8 @@ mod tests {
 
     /// Polls once per second. `left` gives the copies remaining at that second.
     fn said(seconds: u64, left: impl Fn(u64) -> u64) -> Vec<(u64, News)> {
-        let (begun, mut log) = (Instant::now(), RebuildLog::default());
+        let begun = Instant::now();
+        let mut log = RebuildLog::default();
         let look =
             |second| Some((second, log.news(begun + Duration::from_secs(second), left(second), 7 * left(second))?));
         (0..seconds).filter_map(look).collect()

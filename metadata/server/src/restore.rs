@@ -146,15 +146,16 @@ const OURS: [&str; 4] = ["shard-0", "shard-1", "IDENTITY", "IDENTITY.new"];
 /// [`RestoreError`]. If anything was written, the directory contains RESTORING and no server starts from it.
 pub fn restore(
     config: &Config,
-    (path, head): (&Path, &Head),
+    path: &Path,
+    head: &Head,
     survey: Survey,
     plan: impl FnOnce(&mut Plan),
     list: Option<Lister<'_>>,
     progress: Progress<'_>,
 ) -> Result<Outcome, RestoreError> {
     if head.cluster != config.cluster_id() {
-        let (found, expected) = (head.cluster, config.cluster_id());
-        return Err(RestoreError::Foreign { path: path.into(), found, expected });
+        let expected = config.cluster_id();
+        return Err(RestoreError::Foreign { path: path.into(), found: head.cluster, expected });
     }
     check_directory(config)?;
     let data = &config.data;
@@ -173,7 +174,7 @@ pub fn restore(
     plan(&mut decided);
     let mut restoration = survey.plan(&decided).map_err(|source| RestoreError::Core { path: path.into(), source })?;
     begin(data).map_err(io)?;
-    write(config, path, (&mut restoration, list), decided.incarnation, progress)?;
+    write(config, path, &mut restoration, list, decided.incarnation, progress)?;
     let format = head.rows_format.max(crate::format::of_level(restoration.level()));
     let identity = format!("{}{:016x}\n", disk::expected(config, format), decided.incarnation);
     crate::format::write_identity(data, &identity).map_err(io)?;
@@ -204,7 +205,8 @@ fn begin(data: &Path) -> std::io::Result<()> {
 fn write(
     config: &Config,
     path: &Path,
-    (restoration, list): (&mut Restoration, Option<Lister<'_>>),
+    restoration: &mut Restoration,
+    list: Option<Lister<'_>>,
     incarnation: u64,
     progress: Progress<'_>,
 ) -> Result<(), RestoreError> {

@@ -5,6 +5,7 @@ use crate::check::Checks;
 use crate::config::Config;
 use crate::disk::{self, DiskError, Shard};
 use crate::failure::Verdict;
+use crate::free_space;
 use crate::history;
 use crate::log_store::Birth;
 use crate::log_writer;
@@ -13,7 +14,6 @@ use crate::metrics::Metrics;
 use crate::node::{Arrival, Expelled, Inlet, Node, Workers, now};
 use crate::pace::Timer;
 use crate::peers::Peers;
-use crate::room;
 use crate::service::{Parts, Service};
 use crate::snapshots::Snapshots;
 use holdfast_journal::shortage::{RestartBackoff, Shortage, has_descriptors};
@@ -166,7 +166,8 @@ async fn run_lives(
 ) -> Result<(), Error> {
     let mut ready = Some(ready);
     holdfast_journal::shortage::record_table_errors();
-    let (mut again, mut backoff) = (None, RestartBackoff::default());
+    let mut again = None;
+    let mut backoff = RestartBackoff::default();
     loop {
         let say = |listening| {
             if let Some(ready) = ready.take() {
@@ -230,7 +231,7 @@ async fn run_once(
     let endpoint = http::serve(&config.telemetry_address, registry, metrics.clone()).await?;
     let checks = Checks::new(shards.each_ref().map(|shard| Arc::clone(&shard.table)));
     let snapshots = Snapshots::new(shards.each_ref().map(|shard| Arc::clone(&shard.table)));
-    let (node, inlet, threads) = assemble(&config, &identity, (&birth, shards), &metrics)?;
+    let (node, inlet, threads) = assemble(&config, &identity, &birth, shards, &metrics)?;
     let address: Address = config.listens_on().parse()?;
     tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), inlet.clone()));
     let keeper = Keeper::new(&config, &renewal, &node);
@@ -254,17 +255,19 @@ async fn run_once(
     };
     let telemetry = endpoint.as_ref().map(http::Endpoint::address);
     ready(Listening { address: server.local_address().to_string(), telemetry });
-    let (mut tasks, health) = (tokio::task::JoinSet::new(), inlet.clone());
+    let mut tasks = tokio::task::JoinSet::new();
+    let health = inlet.clone();
     tasks.spawn(Arc::clone(&node).keep_time());
     tasks.spawn(crate::format::follow(config.data.clone(), node.level()));
     tasks.spawn(mandate::follow(config.data.clone(), node.overview(), Arc::clone(&keeper), mandates));
     tasks.spawn(keeper.run(renewal, move |seen| health.send(Arrival::Input(Input::Certificates(Box::new(seen))))));
     let mut dead = node.dead();
-    let (mut died, mut verdict) = (false, None);
+    let mut died = false;
+    let mut verdict = None;
     tokio::select! {
         _ = shutdown.wait_for(|stop| *stop) => {}
         _ = dead.wait_for(|dead| *dead) => died = true,
-        found = room::watch(config.data.clone(), inlet, node.halts(), node.quiet(), backoff) => verdict = Some(found),
+        found = free_space::watch(config.data.clone(), inlet, node.halts(), node.idle(), backoff) => verdict = Some(found),
     }
     if !died {
         // Hand over leadership, so that clients continue with the next leader at once instead of waiting for an
@@ -326,10 +329,12 @@ type Assembled = (Arc<Node>, Inlet, Vec<JoinHandle<()>>);
 fn assemble(
     config: &Config,
     identity: &Identity,
-    (birth, opened): (&Birth, [Shard; 2]),
+    birth: &Birth,
+    opened: [Shard; 2],
     metrics: &Arc<Metrics>,
 ) -> Result<Assembled, Error> {
-    let (inlet, timer) = (Inlet::default(), Timer::new().map_err(Error::Timer)?);
+    let inlet = Inlet::default();
+    let timer = Timer::new().map_err(Error::Timer)?;
     let [cluster, volumes] = opened;
     let tables = [cluster.table.clone(), volumes.table.clone()];
     let recovered = |shard: &Shard| RecoveredShard {

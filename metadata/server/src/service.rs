@@ -4,6 +4,7 @@
 
 use crate::authority::Keeper;
 use crate::check::Checks;
+use crate::compat;
 use crate::metrics::Metrics;
 use crate::mounts::Mounts;
 use crate::node::{self, Arrival, Desk, Inlet};
@@ -52,7 +53,8 @@ impl Parts {
 
     /// Answers outside the loop, because signing takes a millisecond and a change waits for the disk.
     fn ask_keeper(&self, from: Caller, request: AuthorityRequest, respond: Responder) {
-        let (keeper, inlet) = (Arc::clone(&self.keeper), self.inlet.clone());
+        let keeper = Arc::clone(&self.keeper);
+        let inlet = self.inlet.clone();
         self.runtime.spawn(async move {
             let (answer, audit) = keeper.answer(&respond.link(), request).await;
             if let Some((code, subject, message)) = audit {
@@ -77,11 +79,15 @@ impl Desk for Parts {
     }
 
     fn serve(&self, core: &MetadataCore, from: Caller, request: AdminRequest, respond: Responder) {
+        if let Some(reason) = compat::refusal(&respond.link().build(), &request, core) {
+            return respond.send(codec::encode(&AdminAnswer::Refused(reason.into())), bytes::Bytes::new());
+        }
         let _runtime = self.runtime.enter();
         let answer = match request {
             AdminRequest::ServerStatus => AdminAnswer::Server(node::status(core)),
             AdminRequest::UpgradeStatus => {
-                let (level, mounts) = (core.level(), self.mounts.list());
+                let level = core.level();
+                let mounts = self.mounts.list();
                 AdminAnswer::Upgrade(ServerUpgrade { level, mounts, extensions: Extensions::default() })
             }
             AdminRequest::ReportMount(report) => {
@@ -112,11 +118,6 @@ impl Desk for Parts {
             AdminRequest::BackupRows { backup, shard, after } => {
                 let snapshots = self.snapshots.clone();
                 return self.in_the_background(respond, move || snapshots.rows(backup, shard, after));
-            }
-            AdminRequest::ListFiles { .. }
-                if !respond.link().build().speaks(Level::V2) && core.map().added.is_some() =>
-            {
-                AdminAnswer::Refused(holdfast_wire::compat::OLD_FSCK.into())
             }
             AdminRequest::ListFiles { after, limit } => {
                 let checks = self.checks.clone();
@@ -150,7 +151,8 @@ impl Handler for Service {
     fn connected(&self, from: &PeerIdentity, link: &Link) {
         self.0.keeper.connected(link);
         if matches!(from.role, Role::Metadata | Role::Storage) {
-            let (build, level) = (link.build(), *self.0.level.borrow());
+            let build = link.build();
+            let level = *self.0.level.borrow();
             if !build.speaks(level) {
                 tracing::error!(%from, %build, %level, "peer is too old for the cluster's feature level and is ignored; upgrade it");
             }
@@ -162,7 +164,8 @@ impl Handler for Service {
         let arrival = match Kind::from_u16(request.kind) {
             Some(Kind::Metadata) => match codec::decode::<Envelope>(&request.message) {
                 Ok(envelope) => {
-                    let (envelope, arrived) = (Box::new(envelope), std::time::Instant::now());
+                    let envelope = Box::new(envelope);
+                    let arrived = std::time::Instant::now();
                     let Incoming { deadline, trace, .. } = request;
                     Arrival::Request { from: from.caller(), envelope, arrived, deadline, respond, trace }
                 }

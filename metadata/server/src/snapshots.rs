@@ -17,7 +17,7 @@ use holdfast_store::{KeyRange, Table, View};
 use holdfast_types::{LogIndex, ShardId};
 use holdfast_wire::admin::{AdminAnswer, HeldTable};
 use holdfast_wire::peer::SNAPSHOT_PART_BYTES_MAX;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,36 +32,40 @@ struct Held {
     views: [Option<Arc<dyn View>>; 2],
 }
 
+/// The backups of one server.
+#[derive(Default)]
+struct Backups {
+    /// The number of the newest one.
+    begun: u64,
+    running: Option<Held>,
+}
+
 /// The table snapshots that a server holds for backups.
 #[derive(Clone)]
 pub struct Snapshots {
     tables: [Arc<dyn Table>; 2],
-    held: Arc<Mutex<(u64, Option<Held>)>>,
+    backups: Arc<Mutex<Backups>>,
     asked_within: Duration,
 }
 
 impl Snapshots {
     /// Creates the holder for these tables.
     pub fn new(tables: [Arc<dyn Table>; 2]) -> Self {
-        Self { tables, held: Arc::default(), asked_within: ASKED_WITHIN }
-    }
-
-    fn held(&self) -> MutexGuard<'_, (u64, Option<Held>)> {
-        self.held.lock()
+        Self { tables, backups: Arc::default(), asked_within: ASKED_WITHIN }
     }
 
     /// Takes a snapshot of shard 1. Must be called within a tokio runtime, which releases it if it stays idle.
     pub fn begin(&self, at_least: LogIndex) -> AdminAnswer {
         let (answer, view) = self.look(ShardId::VOLUMES, at_least);
         let Some(view) = view else { return answer };
-        let mut held = self.held();
-        if held.1.as_ref().is_some_and(|held| held.asked.elapsed() < self.asked_within) {
+        let mut backups = self.backups.lock();
+        if backups.running.as_ref().is_some_and(|held| held.asked.elapsed() < self.asked_within) {
             return AdminAnswer::Refused("another backup is running on this server; wait until it finishes".into());
         }
-        held.0 += 1;
-        let number = held.0;
-        held.1 = Some(Held { number, asked: Instant::now(), views: [None, Some(view)] });
-        drop(held);
+        backups.begun += 1;
+        let number = backups.begun;
+        backups.running = Some(Held { number, asked: Instant::now(), views: [None, Some(view)] });
+        drop(backups);
         tokio::spawn(self.clone().let_go_in_time(number));
         numbered(answer, number)
     }
@@ -69,8 +73,8 @@ impl Snapshots {
     /// Adds a snapshot of shard 0.
     pub fn join(&self, number: u64, at_least: LogIndex) -> AdminAnswer {
         let (answer, view) = self.look(ShardId::CLUSTER, at_least);
-        let mut held = self.held();
-        let Some(held) = held.1.as_mut().filter(|held| held.number == number) else { return unknown() };
+        let mut backups = self.backups.lock();
+        let Some(held) = backups.running.as_mut().filter(|held| held.number == number) else { return unknown() };
         held.asked = Instant::now();
         // A retry replaces the snapshot with a newer one. No rows are sent before both are held.
         held.views[0] = view.or(held.views[0].take());
@@ -80,8 +84,8 @@ impl Snapshots {
     /// Rows after a key. Reads the disk.
     pub fn rows(&self, number: u64, shard: ShardId, after: Bytes) -> AdminAnswer {
         let view = {
-            let mut held = self.held();
-            let Some(held) = held.1.as_mut().filter(|held| held.number == number) else { return unknown() };
+            let mut backups = self.backups.lock();
+            let Some(held) = backups.running.as_mut().filter(|held| held.number == number) else { return unknown() };
             held.asked = Instant::now();
             if held.views.iter().any(Option::is_none) {
                 return AdminAnswer::Refused("the backup has not captured both tables yet".into());
@@ -90,7 +94,8 @@ impl Snapshots {
         };
         let Some(view) = view else { return AdminAnswer::Refused(format!("there is no {shard}")) };
         let start = if after.is_empty() { Bound::Unbounded } else { Bound::Excluded(after) };
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         for pair in view.range(KeyRange { start, end: Bound::Unbounded }) {
             let (key, value) = match pair {
                 Ok(pair) => pair,
@@ -107,9 +112,9 @@ impl Snapshots {
 
     /// Releases the snapshots.
     pub fn end(&self, number: u64) -> AdminAnswer {
-        let mut held = self.held();
-        if held.1.as_ref().is_some_and(|held| held.number == number) {
-            held.1 = None;
+        let mut backups = self.backups.lock();
+        if backups.running.as_ref().is_some_and(|held| held.number == number) {
+            backups.running = None;
         }
         AdminAnswer::Held(HeldTable { backup: number, ..HeldTable::default() })
     }
@@ -133,10 +138,13 @@ impl Snapshots {
     async fn let_go_in_time(self, number: u64) {
         loop {
             tokio::time::sleep(self.asked_within).await;
-            let mut held = self.held();
-            match &held.1 {
+            let mut backups = self.backups.lock();
+            match &backups.running {
                 Some(one) if one.number == number && one.asked.elapsed() < self.asked_within => {}
-                Some(one) if one.number == number => return held.1 = None,
+                Some(one) if one.number == number => {
+                    backups.running = None;
+                    return;
+                }
                 Some(_) | None => return,
             }
         }
@@ -192,7 +200,8 @@ mod tests {
 
     #[tokio::test]
     async fn held_snapshot_is_stable_and_a_lagging_one_is_refused() {
-        let (cluster, volumes) = (table(5, 1), table(7, 3000));
+        let cluster = table(5, 1);
+        let volumes = table(7, 3000);
         let snapshots = Snapshots::new([Arc::new(cluster.clone()), Arc::new(volumes.clone())]);
         assert_eq!(snapshots.begin(LogIndex(8)), AdminAnswer::Behind { applied: LogIndex(7) });
         let AdminAnswer::Held(held) = snapshots.begin(LogIndex(7)) else { panic!("far enough") };
@@ -219,7 +228,7 @@ mod tests {
         let mut snapshots = Snapshots::new([Arc::new(table(5, 1)), Arc::new(table(7, 1))]);
         snapshots.asked_within = Duration::from_millis(1);
         let AdminAnswer::Held(held) = snapshots.begin(LogIndex(7)) else { panic!("far enough") };
-        while snapshots.held().1.is_some() {
+        while snapshots.backups.lock().running.is_some() {
             tokio::task::yield_now().await;
         }
         assert!(matches!(snapshots.join(held.backup, LogIndex(0)), AdminAnswer::Refused(_)));

@@ -15,6 +15,7 @@ use holdfast_rpc::{Delay, PeerIdentity, Role, Stage};
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::{LogIndex, ServerId, ShardId};
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
+use holdfast_wire::namespace::Query;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 use std::time::{Duration, Instant};
@@ -41,6 +42,7 @@ struct InFlight {
     is_mutation: bool,
     is_query: bool,
     is_routine: bool,
+    waits_by_design: bool,
     /// Its command went to the log in the step that took it.
     proposed_at_once: bool,
     arrived: Instant,
@@ -50,11 +52,26 @@ struct InFlight {
     span: Span,
 }
 
-impl InFlight {
-    fn waits_by_design(&self) -> bool {
-        let fences = matches!(self.name, "fence_session" | "revoke_credential" | "publish_volume");
-        fences || matches!(self.name, "renew" | "get_map" | "get_map_v2" | "attach") || self.name.starts_with("await_")
-    }
+/// Whether the server holds a request until some event, so that a long wait is no fault.
+fn waits_by_design(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::FenceSession { .. }
+            | Request::RevokeCredential { .. }
+            | Request::AwaitRevocation { .. }
+            | Request::PublishVolume { .. }
+            | Request::Attach { .. }
+            | Request::Renew { .. }
+            | Request::GetMap { .. }
+            | Request::GetMapV2 { .. }
+            | Request::Query(
+                Query::AwaitTrim { .. }
+                    | Query::AwaitOpen { .. }
+                    | Query::AwaitLock { .. }
+                    | Query::AwaitAccess { .. }
+                    | Query::AwaitGrowth { .. }
+            )
+    )
 }
 
 /// A write of entries to the log.
@@ -105,7 +122,8 @@ impl RequestTimings {
             shard: envelope.shard,
             is_mutation: matches!(envelope.request, Request::Mutate(_)),
             is_query: matches!(envelope.request, Request::Query(_)),
-            is_routine: crate::quiet::is_routine(&envelope.request),
+            is_routine: crate::idle::is_routine(&envelope.request),
+            waits_by_design: waits_by_design(&envelope.request),
             proposed_at_once: false,
             arrived,
             taken: Instant::now(),
@@ -122,9 +140,13 @@ impl RequestTimings {
         let Some(write) = recent.take_while(|write| write.ticket >= ticket).find(|write| write.ticket == ticket) else {
             return Trigger::Other;
         };
-        let (now, span) = (Instant::now(), std::mem::take(&mut write.span));
-        sync.iter().for_each(|sync| span.part("disk_sync", sync.clone()));
-        (write.durable, write.sync) = (Some(now), sync);
+        let now = Instant::now();
+        let span = std::mem::take(&mut write.span);
+        if let Some(sync) = &sync {
+            span.part("disk_sync", sync.clone());
+        }
+        write.durable = Some(now);
+        write.sync = sync;
         Trigger::Logged(now - write.begun)
     }
 
@@ -186,7 +208,8 @@ impl RequestTimings {
     /// Splits the time of a request that is being answered into its stages.
     pub fn answered(&mut self, request: u64, answer: &Answer) -> Option<Answered> {
         let request = self.requests.remove(&request)?;
-        let (now, taken) = (Instant::now(), request.taken);
+        let now = Instant::now();
+        let taken = request.taken;
         let writes = self.writes.get(&request.shard).filter(|_| request.is_mutation).into_iter();
         let write = (writes.flat_map(|writes| writes.iter().rev()))
             .take_while(|write| *write.entries.end() >= answer.applied)
@@ -247,7 +270,7 @@ impl Answered {
         let delay = Delay { server: self.me, stage, took, total };
         match self.request.released_by {
             _ if stage != Stage::Commit => delay,
-            _ if self.request.waits_by_design() => Delay { stage: Stage::Held, ..delay },
+            _ if self.request.waits_by_design => Delay { stage: Stage::Held, ..delay },
             // The time after the peer's message went into applying, here.
             Some((peer, reported, at)) if length(&(at..self.commit.end)) * 2 < took => {
                 delay.caused_by(identity(peer), reported)
@@ -264,7 +287,7 @@ impl Answered {
             error.filter(|error| matches!(error, MetadataError::Unavailable { .. } | MetadataError::Backpressure));
         metrics.request(self.request.name, delay.total, failure.is_some());
         let is_served = failure.is_none() && !matches!(error, Some(MetadataError::NotLeader { .. }));
-        if is_served && (self.request.is_mutation || self.request.is_query) && !self.request.waits_by_design() {
+        if is_served && (self.request.is_mutation || self.request.is_query) && !self.request.waits_by_design {
             metrics.served(delay.total);
         }
         let mut span = std::mem::take(&mut self.request.span);
@@ -272,12 +295,14 @@ impl Answered {
             metrics.stage(stage.name(), length(&times));
             span.part(stage.name(), times);
         }
-        self.sync.iter().for_each(|sync| span.part("disk_sync", sync.clone()));
+        if let Some(sync) = &self.sync {
+            span.part("disk_sync", sync.clone());
+        }
         span.during(self.request.arrived..self.commit.end);
         if let Some(failure) = failure {
             span.fail(failure);
         }
-        if !self.request.waits_by_design()
+        if !self.request.waits_by_design
             && let Some(suppressed) = metrics.slow_log().wants(delay.total)
         {
             let ms = |times: &Range<Instant>| length(times).as_millis() as u64;
@@ -317,7 +342,8 @@ mod tests {
 
     /// Runs an unlink whose stages take these numbers of seconds. Server 3 completes its quorum.
     fn unlink(held: u32, log: u32, commit: u32, reported: Option<Delay>) -> Answered {
-        let (mut timings, now) = (RequestTimings::new(ServerId(1)), Instant::now());
+        let mut timings = RequestTimings::new(ServerId(1));
+        let now = Instant::now();
         let name = FileName::new(b"f").expect("a name");
         let unlink = Request::Mutate(Mutation::Unlink { parent: InodeId::ROOT, name, open: None });
         let taken = now - SECOND * (held + log + commit);
@@ -332,7 +358,8 @@ mod tests {
         assert_eq!(header == trace, held == 0, "the proposal's messages carry its trace");
         assert!(matches!(timings.logged(ShardId::VOLUMES, 2, None), Trigger::Logged(_)));
         let write = &mut timings.writes.get_mut(&ShardId::VOLUMES).expect("written")[0];
-        (write.begun, write.durable) = (taken + SECOND * held, Some(now - SECOND * commit));
+        write.begun = taken + SECOND * held;
+        write.durable = Some(now - SECOND * commit);
         let from_peer = Trigger::Peer(ServerId(3), reported.map(Delay::encode).unwrap_or_default());
         timings.stepped(from_peer, now, &[Effect::Answer { request: 7, answer: answer() }]);
         let answered = timings.answered(7, &answer()).expect("in flight");

@@ -9,6 +9,15 @@ use holdfast_wire::map::ClusterMap;
 use holdfast_wire::permission::{DENIED, lacks_role};
 use std::collections::BTreeMap;
 
+/// Why a caller may not make a request about the node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NotPermitted {
+    /// Its credential is revoked, or lacks the role. Holds the message for the caller.
+    Denied(String),
+    /// The node cannot tell yet.
+    NoMap,
+}
+
 /// What the node knows about credentials.
 #[derive(Debug, Default)]
 pub(crate) struct Access {
@@ -45,10 +54,11 @@ impl Access {
     }
 
     /// Checks a request about the node itself. `version` is the map's.
-    pub(crate) fn permit(&self, from: Caller, request: &AdminRequest, version: MapVersion) -> Result<(), String> {
+    pub(crate) fn permit(&self, from: Caller, request: &AdminRequest, version: MapVersion) -> Result<(), NotPermitted> {
         let role = match from {
             _ if self.is_revoked(from) => {
-                return Err(format!("{DENIED}: credential {:?} was revoked", from.certificate_name()));
+                let reason = format!("{DENIED}: credential {:?} was revoked", from.certificate_name());
+                return Err(NotPermitted::Denied(reason));
             }
             Caller::Admin => Some(Role::Administrator),
             Caller::Issued(id) => self.operators.issued.get(&id).copied(),
@@ -60,9 +70,9 @@ impl Access {
         // The creation of an operator raises the map's version. A node without a map cannot tell.
         let is_new = role.is_none() && version == MapVersion(0) && matches!(from, Caller::Issued(_));
         Err(if is_new {
-            "the node has no cluster map yet; try again".into()
+            NotPermitted::NoMap
         } else {
-            lacks_role(request.action(), request.roles())
+            NotPermitted::Denied(lacks_role(request.action(), request.roles()))
         })
     }
 }

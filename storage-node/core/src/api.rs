@@ -258,6 +258,8 @@ pub enum Effect {
         ticket: Ticket,
         /// What to do.
         command: LocalCommand,
+        /// The request that waits for it, if one does.
+        request: Option<u64>,
     },
     /// A message to another node, sent in order. Without a connection the shell drops it, connects, and reports
     /// [`Input::PeerConnected`].
@@ -268,6 +270,8 @@ pub enum Effect {
         message: GroupMessage,
         /// Its payload.
         payload: Bytes,
+        /// The request whose change it carries, if there is one.
+        request: Option<u64>,
     },
     /// The answer to a request.
     Answer {
@@ -277,6 +281,8 @@ pub enum Effect {
         answer: ChunkAnswer,
         /// Bytes of a read.
         payload: Bytes,
+        /// For a change, the node of a member that has still not acknowledged it.
+        lagging: Option<NodeId>,
     },
     /// A `Promote`, `Evict` or `ReportGone` request for the metadata leader. The reply is an [`Input::ViewAnswer`].
     AskView {

@@ -91,11 +91,16 @@ mod tests {
 
     #[test]
     fn a_set_matches_one_flag_for_each_block() {
-        let (mut prng, mut set, mut flags) = (Prng::new(3), BlockSet::default(), [false; 40]);
+        let mut prng = Prng::new(3);
+        let mut set = BlockSet::default();
+        let mut flags = [false; 40];
         for _ in 0..2000 {
-            let (start, is_added) = (prng.below(32) as u32, prng.chance(1, 2));
+            let start = prng.below(32) as u32;
+            let is_added = prng.chance(1, 2);
             let blocks = start..start + prng.below(8) as u32;
-            blocks.clone().for_each(|block| flags[block as usize] = is_added);
+            for block in blocks.clone() {
+                flags[block as usize] = is_added;
+            }
             if is_added {
                 set.insert(blocks)
             } else {

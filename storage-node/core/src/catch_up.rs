@@ -13,7 +13,7 @@ const MUCH: u64 = 64 << 20;
 /// Interval between reports, however little is copied.
 const EVERY: Duration = Duration::from_secs(60);
 /// A resync ends after this long with no group left. When groups move, the next ones are assigned within seconds.
-const QUIET: Duration = Duration::from_secs(10);
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// How often the remaining groups are counted.
 const LOOK: Duration = Duration::from_secs(1);
 
@@ -91,7 +91,7 @@ impl Resyncs {
             if groups_left > 0 {
                 progress.seen = now;
             }
-            let ended = now.since(progress.seen) >= QUIET;
+            let ended = now.since(progress.seen) >= IDLE_AFTER;
             let moment = match progress.said {
                 Some(_) if ended => Some(Moment::Ended),
                 Some(said) => (now.since(said) >= EVERY).then_some(Moment::GoesOn),
@@ -110,7 +110,9 @@ impl Resyncs {
 
 impl ResyncProgress {
     fn at(&self, node: NodeId, moment: Moment, groups_left: u64) -> CatchUp {
-        let (bytes, groups, took) = (self.bytes, self.groups, self.seen.since(self.began));
+        let bytes = self.bytes;
+        let groups = self.groups;
+        let took = self.seen.since(self.began);
         let left = (groups > 0).then(|| {
             let part = groups_left as f64 / groups as f64;
             ((bytes as f64 * part) as u64, took.mul_f64(part))
@@ -145,7 +147,9 @@ mod tests {
             news.extend(resync_progress.look(at(second), |_| left).into_iter().map(|news| (second, news)));
         }
         let moments: Vec<_> = news.iter().map(|(second, news)| (*second, news.moment)).collect();
-        let (begun, on, ended) = (Moment::Begun, Moment::GoesOn, Moment::Ended);
+        let begun = Moment::Begun;
+        let on = Moment::GoesOn;
+        let ended = Moment::Ended;
         assert_eq!(moments, [(13, begun), (73, on), (133, on), (170, ended)]);
         assert_eq!(news[0].1.left, None, "no group is done yet");
         let (bytes, time) = news[2].1.left.expect("six are done");

@@ -74,14 +74,16 @@ pub(crate) fn to_wire(change: &Change) -> (GroupChange, Bytes) {
         Change::DeleteChunk { chunk } => GroupChange::DeleteChunk { chunk },
         Change::DeleteVolume { volume } => GroupChange::DeleteVolume { volume },
         Change::Copy { chunk, length, ref runs, ref lost, ref contenders } => {
-            let ((runs, payload), contenders) = (runs_to_wire(runs, lost), contenders.list().to_vec());
+            let (runs, payload) = runs_to_wire(runs, lost);
+            let contenders = contenders.list().to_vec();
             return (GroupChange::Copy { chunk, length, runs, contenders }, payload);
         }
         Change::Fork { chunk, from, moves_reservation } => GroupChange::Fork { chunk, from, moves_reservation },
         Change::Allocate { chunk, offset, length } => GroupChange::Allocate { chunk, offset, length },
         Change::Reserve { chunk, ref blocks } => GroupChange::Reserve { chunk, blocks: blocks.ranges().to_vec() },
         Change::Replace { chunk, length, ref shared, ref runs, ref lost, ref contenders } => {
-            let ((runs, payload), contenders) = (runs_to_wire(runs, lost), contenders.list().to_vec());
+            let (runs, payload) = runs_to_wire(runs, lost);
+            let contenders = contenders.list().to_vec();
             return (GroupChange::Replace { chunk, length, shared: shared.clone(), runs, contenders }, payload);
         }
         Change::Mark => GroupChange::Mark,
@@ -92,7 +94,9 @@ pub(crate) fn to_wire(change: &Change) -> (GroupChange, Bytes) {
 
 fn runs_to_wire(runs: &[Run], lost: &[BadBlock]) -> (Vec<CopyRun>, Bytes) {
     let mut payload = BytesMut::with_capacity(runs.iter().map(|run| run.bytes.len()).sum());
-    runs.iter().for_each(|run| payload.extend_from_slice(&run.bytes));
+    for run in runs {
+        payload.extend_from_slice(&run.bytes);
+    }
     let run = |run: &Run| CopyRun { offset: run.offset, length: run.bytes.len() as u32, sums: run.sums.clone() };
     let empty = |&(block, sum): &BadBlock| CopyRun { offset: block * BLOCK_BYTES as u32, length: 0, sums: vec![sum] };
     (runs.iter().map(run).chain(lost.iter().map(empty)).collect(), payload.freeze())

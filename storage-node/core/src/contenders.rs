@@ -73,7 +73,9 @@ impl Contenders {
     /// Records that the sole writer made the file durable up to `end`. Any earlier sole writer has ended or has
     /// committed its size.
     fn came_to(&mut self, session: SessionId, end: u32) {
-        self.0.iter_mut().filter(|known| known.session != session).for_each(|known| known.end = 0);
+        for known in self.0.iter_mut().filter(|known| known.session != session) {
+            known.end = 0;
+        }
         self.0.retain(|known| known.last.0 > 0 || known.session == session);
         let at = self.0.iter().position(|known| known.session == session);
         let known = at.map_or(Contender { session, last: Sequence(0), cut: Sequence(0), end }, |at| self.0.remove(at));
@@ -148,9 +150,13 @@ mod tests {
     fn recording_the_last_change_again_has_no_effect() {
         let mut contenders = Contenders::default();
         let all = [origin(1, 5), origin(2, 1), origin(3, 9), origin(1, 6)];
-        all.iter().for_each(|origin| contenders.note(*origin, 0));
+        for origin in all.iter() {
+            contenders.note(*origin, 0);
+        }
         let once = contenders.clone();
-        all[1..].iter().for_each(|origin| contenders.note(*origin, 0));
+        for origin in all[1..].iter() {
+            contenders.note(*origin, 0);
+        }
         assert_eq!(contenders, once);
     }
 
@@ -189,7 +195,9 @@ mod tests {
         assert_eq!(chunk.list().len(), 2, "nothing is left of who never contended, and is over");
         let once = chunk.clone();
         for from in 0..all.len() {
-            all[from..].iter().for_each(|change| change(&mut chunk));
+            for change in all[from..].iter() {
+                change(&mut chunk);
+            }
             assert_eq!(chunk.summed().collect::<Vec<_>>(), once.summed().collect::<Vec<_>>(), "made again from {from}");
         }
         chunk.note(alone(4, 1), 9);
@@ -212,7 +220,9 @@ mod tests {
     #[test]
     fn a_full_list_drops_the_oldest_and_reports_unknown() {
         let mut contenders = Contenders::default();
-        (0..=CONTENDERS_MAX as u64).for_each(|session| contenders.note(origin(session + 1, 1), 0));
+        for session in 0..=CONTENDERS_MAX as u64 {
+            contenders.note(origin(session + 1, 1), 0);
+        }
         assert_eq!(contenders.list().len(), CONTENDERS_MAX);
         assert_eq!(contenders.made(SessionId(1), Sequence(1)), Made::Unknown);
         assert_eq!(contenders.made(SessionId(2), Sequence(1)), Made::Stands);

@@ -2,11 +2,9 @@
 //!
 //! The cost of [`check`] is proportional to the pending work.
 
-use crate::group::base::{Base, Tag};
-use crate::group::pipeline::Pipeline;
 use crate::group::{Group, Role};
 use crate::node::StorageCore;
-use holdfast_types::{ChunkKey, Epoch, GroupId, InjectedBug, MemberId, OpCount, OpNumber};
+use holdfast_types::{ChunkKey, Epoch, GroupId, InjectedBug, MemberId, OpNumber};
 use std::collections::BTreeMap;
 
 /// Asserts the invariants of one core between two steps.
@@ -43,64 +41,12 @@ fn check_group(core: &StorageCore, id: GroupId, group: &Group) {
         Role::Primary(primary) => {
             assert!(base.view.in_sync.contains(&base.me) && base.view.primary == base.me, "{id}: not its primary");
             assert!(
-                core.node_state.active.contains(&id) || primary.is_serving() && primary.pipeline.ops.is_empty(),
+                core.node_state.active.contains(&id) || primary.is_serving() && !primary.pipeline.has_pending(),
                 "{id}: would sleep with work pending"
             );
             assert!(primary.repairs.holds_are_counted(), "{id}: a chunk is held exactly while it is copied");
-            check_pipeline(core, base, &primary.pipeline);
-            if primary.is_serving() {
-                check_serving(base, &primary.pipeline);
-            }
+            primary.pipeline.check(base, &core.node_state);
         }
-    }
-}
-
-/// What holds of a pipeline in every phase.
-fn check_pipeline(core: &StorageCore, base: &Base, pipeline: &Pipeline) {
-    let id = base.group;
-    let window: usize = pipeline.ops.values().map(|op| op.change.bytes()).sum();
-    assert_eq!(pipeline.window_bytes, window, "{id}: the window is counted");
-    for (count, op) in &pipeline.ops {
-        assert_eq!(op.number, base.number(*count), "{id}: an operation has a number of another epoch");
-        assert!(op.number <= base.last, "{id}: {} was not given to the disk", op.number);
-        assert!(op.request.is_none_or(|request| core.node_state.owes(request)), "{id}: {count} is answered early");
-    }
-    for (key, count) in &pipeline.index {
-        let is_pending = pipeline.ops.get(count).is_some_and(|op| op.origin.key() == *key);
-        assert!(is_pending, "{id}: a retry of {key:?} would join {count}, which is not its operation");
-    }
-    for (member, stream) in &pipeline.streams {
-        assert!(base.view.has(*member) && *member != base.me, "{id}: a stream to {member}, which is no member");
-        assert!(stream.acked_count < pipeline.next_count, "{id}: {member} holds an operation without a number");
-        stream.check();
-    }
-    assert!(pipeline.promoting.keys().all(|member| base.view.syncing.contains(member)), "{id}: promotes a stranger");
-}
-
-/// The invariants in the header of `group/pipeline.rs`.
-fn check_serving(base: &Base, pipeline: &Pipeline) {
-    let (id, committed) = (base.group, pipeline.committed);
-    assert!(committed.max(pipeline.hold) < pipeline.next_count, "{id}: committed or held without a number");
-    // A new epoch renumbers the pending operations, so the counts just above `committed` may be unused.
-    let first = pipeline.ops.keys().next().copied().unwrap_or(committed.next());
-    assert!(first > committed, "{id}: {first} is committed and still pending");
-    let from_first = (first.0..pipeline.next_count.0).map(OpCount);
-    assert!(pipeline.ops.keys().copied().eq(from_first), "{id}: a count from {first} on is not pending");
-    assert!(base.settled <= base.number(committed), "{id}: settled beyond committed");
-    assert!(pipeline.fences.iter().all(|(_, count)| *count > committed), "{id}: a fence waits for a committed count");
-    let applying = base.tags().filter_map(|tag| if let Tag::Own(count) = tag { Some(count) } else { None });
-    let unwritten = pipeline.ops.iter().filter(|(_, op)| !op.local_done).map(|(count, _)| *count);
-    assert!(unwritten.eq(applying), "{id}: the disk has other operations in flight than the pipeline waits for");
-    for (member, stream) in &pipeline.streams {
-        let lacked = pipeline.ops.keys().copied().filter(|count| *count > stream.acked_count);
-        assert!(
-            stream.counts().filter(|count| *count > committed).eq(lacked),
-            "{id}: {member} would miss an operation"
-        );
-    }
-    for member in Pipeline::others(base).chain(pipeline.promoting.keys().copied()) {
-        let held = pipeline.streams.get(&member).map(|stream| stream.acked_count);
-        assert!(held >= Some(committed), "{id}: {committed} is committed, but {member} counts and holds {held:?}");
     }
 }
 
@@ -141,7 +87,8 @@ pub fn one_primary<'a>(cores: impl Iterator<Item = &'a StorageCore>) -> Result<(
     let mut serving: BTreeMap<(GroupId, Epoch), MemberId> = BTreeMap::new();
     for (id, group) in cores.flat_map(|core| &core.replicas.current) {
         let Role::Primary(primary) = &group.role else { continue };
-        let (epoch, member) = (group.base.view.epoch, group.base.me);
+        let epoch = group.base.view.epoch;
+        let member = group.base.me;
         if primary.is_serving()
             && let Some(other) = serving.insert((*id, epoch), member)
         {
@@ -161,7 +108,8 @@ pub fn replicas_equal(group: GroupId, held: Vec<(MemberId, BTreeMap<ChunkKey, Ve
     let Some((first, want)) = members.next() else { return Ok(()) };
     for (member, have) in members {
         for chunk in want.keys().chain(have.keys()) {
-            let (a, b) = (want.get(chunk), have.get(chunk));
+            let a = want.get(chunk);
+            let b = have.get(chunk);
             if a != b {
                 let length = |content: Option<&Vec<u8>>| content.map_or(0, Vec::len);
                 return Err(format!(

@@ -87,15 +87,21 @@ mod tests {
         let mut gauge = Gauge::default();
         assert_eq!(gauge.reading(at(0), Duration::ZERO), None);
         // A thousand operations of a millisecond, and one of half a second.
-        (0..1000).for_each(|n| gauge.add(at(n), MS));
+        for n in 0..1000 {
+            gauge.add(at(n), MS);
+        }
         gauge.add(at(1000), 500 * MS);
         let spike = gauge.reading(at(1300), Duration::ZERO).unwrap();
         assert!(spike > 200 * MS, "{spike:?}");
-        (1300..2600).for_each(|n| gauge.add(at(n), MS));
+        for n in 1300..2600 {
+            gauge.add(at(n), MS);
+        }
         let after = gauge.reading(at(2600), Duration::ZERO).unwrap();
         assert!(after < 20 * MS, "{after:?}");
         // Three slow ones are enough.
-        [2900, 3200, 3500].into_iter().for_each(|n| gauge.add(at(n), 300 * MS));
+        for n in [2900, 3200, 3500] {
+            gauge.add(at(n), 300 * MS);
+        }
         let slow = gauge.reading(at(3800), Duration::ZERO).unwrap();
         assert!(slow > 200 * MS, "{slow:?}");
     }

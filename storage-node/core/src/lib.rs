@@ -7,6 +7,7 @@
 mod access;
 pub mod api;
 pub mod blocks;
+mod capabilities;
 mod catch_up;
 mod change;
 pub mod combine;
@@ -31,7 +32,9 @@ mod span;
 #[cfg(test)]
 mod tests;
 
+pub use access::NotPermitted;
 pub use api::{Config, Counters, Effect, Input, Limits, Scrubbed};
+pub use capabilities::Capabilities;
 pub use catch_up::{CatchUp, Moment};
 pub use lineage::Lineage;
 pub use node::StorageCore;

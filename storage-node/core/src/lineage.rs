@@ -42,7 +42,8 @@ impl Lineage {
     ) -> NodeEvidence {
         let of_disk = |&(disk, incarnation): &(DiskId, Incarnation)| {
             let me = MemberId { node, disk, incarnation };
-            let (mut named, mut groups) = (BTreeSet::new(), Vec::new());
+            let mut named = BTreeSet::new();
+            let mut groups = Vec::new();
             for (group, view) in map.groups().filter(|(_, view)| !view.in_sync.contains(&me)) {
                 let listed = view.members().find(|member| (member.node, member.disk) == (node, disk));
                 named.extend(listed.map(|member| member.incarnation));
@@ -68,7 +69,8 @@ mod tests {
 
     #[test]
     fn an_incarnation_that_the_map_names_is_reported_after_any_number_of_restarts() {
-        let (node, disk) = (NodeId(1), DiskId(1));
+        let node = NodeId(1);
+        let disk = DiskId(1);
         let view = |node, record| {
             let member = MemberId { node: NodeId(node), disk, incarnation: Incarnation(record) };
             View { epoch: Epoch(1), primary: member, in_sync: vec![member], syncing: Vec::new() }

@@ -5,7 +5,7 @@
 //! * A change is atomic, also across a crash (the write-ahead rule).
 //!
 //! ## Commands
-//! Each `Effect::Local { disk, ticket, command }` gets exactly one `Input::LocalDone { ticket, result }`.
+//! Each `Effect::Local { disk, ticket, command, .. }` gets exactly one `Input::LocalDone { ticket, result }`.
 //! * Many commands of a group may be in flight. Its `Apply`s take effect in submission order. Other commands may run at
 //!   any point between them, but each sees every `Apply` that was reported done before its submission.
 //! * `Apply` is reported once it is durable. Changes are positional: applying one again leaves the same content.

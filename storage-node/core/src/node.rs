@@ -5,7 +5,9 @@
 //! * The slice acknowledges a map once it has no pending operation of any session that has ended as of that map.
 //! * Every handler of a group runs under [`Group::guard`].
 
+use crate::access::NotPermitted;
 use crate::api::{Config, Counters, Effect, Input};
+use crate::capabilities::Capabilities;
 use crate::catch_up::CatchUp;
 use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
@@ -23,7 +25,6 @@ use holdfast_wire::credential::{Caller, MapAccess, Operators};
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
 use holdfast_wire::group::{GroupBody, GroupMessage};
-use holdfast_wire::level::Level;
 use holdfast_wire::map::{ClusterMap, MapUpdate, View};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::collections::BTreeMap;
@@ -37,6 +38,7 @@ const SLEPT: Duration = Duration::from_secs(1);
 pub struct StorageCore {
     pub(crate) config: Config,
     pub(crate) map: ClusterMap,
+    capabilities: Capabilities,
     pub(crate) replicas: Replicas,
     pub(crate) node_state: NodeState,
     acknowledged: MapVersion,
@@ -73,6 +75,7 @@ impl StorageCore {
         Self {
             config,
             map: ClusterMap::default(),
+            capabilities: Capabilities::default(),
             replicas: Replicas::new(groups),
             node_state: NodeState::new(slice, shared, scrubs),
             acknowledged: MapVersion(0),
@@ -90,6 +93,11 @@ impl StorageCore {
         &self.map
     }
 
+    /// What the current map's feature level allows.
+    pub fn capabilities(&self) -> Capabilities {
+        self.capabilities
+    }
+
     /// Starts from the operators that the node stored in an earlier run. The first map replaces them.
     pub fn recall_operators(&mut self, operators: Operators) {
         self.node_state.access.recall(operators);
@@ -103,8 +111,8 @@ impl StorageCore {
     /// Decides whether a caller may make a request about this node.
     ///
     /// # Errors
-    /// The text of the refusal.
-    pub fn permit(&self, from: Caller, request: &AdminRequest) -> Result<(), String> {
+    /// [`NotPermitted`]
+    pub fn permit(&self, from: Caller, request: &AdminRequest) -> Result<(), NotPermitted> {
         self.node_state.access.permit(from, request, self.map.version)
     }
 
@@ -113,10 +121,11 @@ impl StorageCore {
         self.acknowledged
     }
 
-    /// What keeps this slice from acknowledging its map. `None` below feature level 3, and while a replica is halted.
+    /// What keeps this slice from acknowledging its map. `None` while a replica is halted, or if the leader may not
+    /// understand it.
     pub fn open_fences(&self) -> Option<OpenFences> {
         let volumes = self.node_state.fences.keys().map(|fence| fence.volume).collect();
-        let is_known = self.map.level() >= Level::V3 && self.node_state.halted.is_empty();
+        let is_known = self.capabilities.open_fences && self.node_state.halted.is_empty();
         is_known.then_some(OpenFences { map: self.map.version, volumes })
     }
 
@@ -167,7 +176,8 @@ impl StorageCore {
 
     /// Resync progress reports of the whole node that are due for the log. Call this on every tick.
     pub fn catching_up(&mut self, now: Instant) -> Vec<CatchUp> {
-        let (me, map) = (self.config.node, &self.map);
+        let me = self.config.node;
+        let map = &self.map;
         let lacks = |view: &View, node: NodeId| view.syncing.iter().any(|member| member.node == node);
         let left = |node| map.groups().filter(|(_, view)| view.primary.node == me && lacks(view, node)).count() as u64;
         self.node_state.shared.progress(|progress| progress.look(now, left))
@@ -188,7 +198,8 @@ impl StorageCore {
             Input::Map(update) => self.update(now, update, None, effects),
             Input::MapWithAccess(update, access) => self.update(now, update, Some(*access), effects),
             Input::Request { id, from, request, payload, deadline } => {
-                self.request(now, (id, from), request, &payload, deadline, effects);
+                let (replicas, mut ctx) = self.split(now, effects);
+                route_request(replicas, &mut ctx, id, from, request, &payload, deadline);
             }
             Input::Cancelled { id } => {
                 let (replicas, mut ctx) = self.split(now, effects);
@@ -242,7 +253,14 @@ impl StorageCore {
     }
 
     fn split<'a>(&'a mut self, now: Instant, effects: &'a mut Vec<Effect>) -> (&'a mut Replicas, Ctx<'a>) {
-        let ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
+        let ctx = Ctx {
+            now,
+            config: &self.config,
+            map: &self.map,
+            capabilities: self.capabilities,
+            node_state: &mut self.node_state,
+            effects,
+        };
         (&mut self.replicas, ctx)
     }
 
@@ -287,7 +305,8 @@ impl StorageCore {
     }
 
     fn update(&mut self, now: Instant, update: MapUpdate, mut access: Option<MapAccess>, effects: &mut Vec<Effect>) {
-        let (sessions_before, is_full) = (self.map.sessions.clone(), matches!(update, MapUpdate::Full(_)));
+        let sessions_before = self.map.sessions.clone();
+        let is_full = matches!(update, MapUpdate::Full(_));
         match update {
             MapUpdate::Unchanged => return,
             MapUpdate::Full(map) if map.version <= self.map.version || self.config.lineage.predates(&map) => return,
@@ -301,6 +320,7 @@ impl StorageCore {
                 }
             }
         }
+        self.capabilities = Capabilities::of(self.map.level());
         if let Some(access) = &mut access {
             self.node_state.families.update(is_full, std::mem::take(&mut access.families));
         }
@@ -316,29 +336,6 @@ impl StorageCore {
         replicas.enter_views(&mut ctx);
         if !ended.is_empty() {
             replicas.with_each(&mut ctx, |group, ctx| group.sessions_ended(ctx, &ended));
-        }
-    }
-
-    fn request(
-        &mut self,
-        now: Instant,
-        (id, from): (u64, Caller),
-        request: ChunkRequest,
-        payload: &Bytes,
-        deadline: Instant,
-        effects: &mut Vec<Effect>,
-    ) {
-        let (replicas, mut ctx) = self.split(now, effects);
-        ctx.node_state.asked(id, request.group, request.session != SessionId::SERVICE);
-        if let Err(refusal) = request::check(&mut ctx, from, &request, payload) {
-            return ctx.refuse(id, refusal);
-        }
-        match replicas.current.get_mut(&request.group) {
-            Some(group) => group.guard(&mut ctx, |group, ctx| group.request(ctx, id, request, payload, deadline)),
-            None => {
-                let (asked, version) = (request.epoch, ctx.map.version);
-                ctx.refuse(id, Refusal::WrongEpoch { asked, current: 0.into(), version });
-            }
         }
     }
 
@@ -365,7 +362,7 @@ impl StorageCore {
                 settled: OpNumber::default(),
                 body: GroupBody::Stale,
             };
-            ctx.send(reply, Bytes::new());
+            ctx.send(reply, Bytes::new(), None);
         }
         if let Some(group) = replicas.of(message.group).min_by_key(|group| group.base.me.disk != message.to.disk) {
             group.guard(&mut ctx, |group, ctx| group.peer(ctx, message, payload));
@@ -450,10 +447,33 @@ impl StorageCore {
     }
 }
 
+/// Checks a request against the map, and gives it to its group.
+fn route_request(
+    replicas: &mut Replicas,
+    ctx: &mut Ctx<'_>,
+    id: u64,
+    from: Caller,
+    request: ChunkRequest,
+    payload: &Bytes,
+    deadline: Instant,
+) {
+    ctx.node_state.asked(id, request.group, request.session != SessionId::SERVICE);
+    if let Err(refusal) = request::check(ctx, from, &request, payload) {
+        return ctx.refuse(id, refusal);
+    }
+    match replicas.current.get_mut(&request.group) {
+        Some(group) => group.guard(ctx, |group, ctx| group.request(ctx, id, request, payload, deadline)),
+        None => {
+            ctx.refuse(id, Refusal::WrongEpoch { asked: request.epoch, current: 0.into(), version: ctx.map.version })
+        }
+    }
+}
+
 /// Starts the next due scrub if none is running on the node.
 fn scrub_next(replicas: &mut Replicas, ctx: &mut Ctx<'_>) {
     let groups = &replicas.current;
-    let (now, rate) = (ctx.now, ctx.config.limits.scrub_rate);
+    let now = ctx.now;
+    let rate = ctx.config.limits.scrub_rate;
     ctx.node_state.shared.scrub_budgets(|budgets| budgets.refill(now, rate));
     let runs = |group: &GroupId| groups.get(group).is_some_and(|group| group.scrub().1.is_some());
     if ctx.node_state.scrubs.running().as_ref().is_some_and(runs) {

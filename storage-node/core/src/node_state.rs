@@ -2,6 +2,7 @@
 
 use crate::access::Access;
 use crate::api::{Config, Counters, Effect};
+use crate::capabilities::Capabilities;
 use crate::families::Families;
 use crate::local::{LocalCommand, Ticket};
 use crate::scrub::Scrubs;
@@ -113,33 +114,47 @@ pub(crate) struct Ctx<'a> {
     pub(crate) now: Instant,
     pub(crate) config: &'a Config,
     pub(crate) map: &'a ClusterMap,
+    pub(crate) capabilities: Capabilities,
     pub(crate) node_state: &'a mut NodeState,
     pub(crate) effects: &'a mut Vec<Effect>,
 }
 
 impl Ctx<'_> {
     /// Gives a command to a disk.
-    pub(crate) fn local(&mut self, group: GroupId, disk: DiskId, command: LocalCommand) -> Ticket {
+    pub(crate) fn local(
+        &mut self,
+        group: GroupId,
+        disk: DiskId,
+        command: LocalCommand,
+        request: Option<u64>,
+    ) -> Ticket {
         self.node_state.next_ticket += 1;
         let ticket = Ticket(self.node_state.slice.id(self.node_state.next_ticket));
         self.node_state.owners.insert(ticket, (group, disk));
-        self.effects.push(Effect::Local { disk, ticket, command });
+        self.effects.push(Effect::Local { disk, ticket, command, request });
         ticket
     }
 
     /// Sends a message to another member.
-    pub(crate) fn send(&mut self, message: GroupMessage, payload: Bytes) {
+    pub(crate) fn send(&mut self, message: GroupMessage, payload: Bytes, request: Option<u64>) {
         if message.to.node == self.config.node && message.to.disk != message.from.disk {
             self.node_state.between_disks.push_back((message, payload));
         } else {
-            self.effects.push(Effect::SendPeer { to: message.to.node, message, payload });
+            self.effects.push(Effect::SendPeer { to: message.to.node, message, payload, request });
         }
     }
 
     /// Answers a request, once; a request that was cancelled or answered before gets nothing.
     pub(crate) fn answer(&mut self, id: u64, answer: ChunkAnswer, payload: Bytes) {
         if self.node_state.answered(id).is_some() {
-            self.effects.push(Effect::Answer { id, answer, payload });
+            self.effects.push(Effect::Answer { id, answer, payload, lagging: None });
+        }
+    }
+
+    /// Like [`Self::answer`], for a numbered change. A member on the `lagging` node has not acknowledged it.
+    pub(crate) fn answer_change(&mut self, id: u64, answer: ChunkAnswer, lagging: Option<NodeId>) {
+        if self.node_state.answered(id).is_some() {
+            self.effects.push(Effect::Answer { id, answer, payload: Bytes::new(), lagging });
         }
     }
 

@@ -103,8 +103,15 @@ struct Target {
 impl Target {
     fn new(limits: &Limits, now: Instant) -> Self {
         let window = first_window(limits);
-        let (paced, urgent) = (Counter::default(), Counter::default());
-        Self { paced, urgent, window, fell: now, time: SAVED_MAX, works: false, worked: now }
+        Self {
+            paced: Counter::default(),
+            urgent: Counter::default(),
+            window,
+            fell: now,
+            time: SAVED_MAX,
+            works: false,
+            worked: now,
+        }
     }
 
     fn bytes(&self) -> usize {
@@ -266,7 +273,8 @@ impl Pace {
         if now.since(target.worked) >= OUTDATED {
             target.window = target.window.min(first_window(limits));
         }
-        (target.works, target.worked) = (true, now);
+        target.works = true;
+        target.worked = now;
         let mut permit = Permit { turn, bytes: 0, counter: Arc::clone(target.counter(turn.urgent)) };
         self.measured(&mut permit, length, limits);
         permit
@@ -325,7 +333,8 @@ impl Pace {
     /// queues. It gets no more until another group's copy arrives there or `member_patience` has passed.
     pub(crate) fn gave_up(&mut self, member: MemberId, now: Instant, limits: &Limits) {
         let target = self.target(member.node, limits);
-        (target.window, target.fell) = (CHUNK.min(limits.copy_bytes), now);
+        target.window = CHUNK.min(limits.copy_bytes);
+        target.fell = now;
         self.resting.insert(member, now + limits.member_patience);
     }
 
@@ -367,7 +376,9 @@ mod tests {
 
     #[test]
     fn groups_take_turns_within_a_nodes_in_flight_limit() {
-        let (limits, mut pace, mut under_way) = (Limits::default(), Pace::default(), VecDeque::new());
+        let limits = Limits::default();
+        let mut pace = Pace::default();
+        let mut under_way = VecDeque::new();
         for group in [1, 2, 1, 1] {
             pace.want(turn(group, 7));
         }
@@ -391,7 +402,9 @@ mod tests {
     fn a_copy_frees_its_slot_however_it_ends() {
         let limits = Limits { copy_bytes: 1, ..Limits::default() };
         let mut pace = Pace::default();
-        (1..4).for_each(|group| pace.want(turn(group, 7)));
+        for group in 1..4 {
+            pace.want(turn(group, 7));
+        }
         pace.pass(at(0), &limits);
         let first = pace.next(&limits).map(|turn| pace.permit(turn, CHUNK, &limits));
         assert!(first.is_some() && pace.next(&limits).is_none(), "one at a time");
@@ -407,7 +420,9 @@ mod tests {
     /// Simulates 10 s of copies that take 50 ms each. Returns the milliseconds with a copy in flight, and the copies
     /// started. `waits` says when a client request is open.
     fn ten_seconds(limits: &Limits, waits: impl Fn(u64) -> bool) -> (u64, usize) {
-        let (mut pace, mut begun, mut worked) = (Pace::default(), 0, 0);
+        let mut pace = Pace::default();
+        let mut begun = 0;
+        let mut worked = 0;
         let mut under_way: Vec<(u64, Permit)> = Vec::new();
         pace.want(turn(1, 7));
         for ms in 0..10_000 {
@@ -453,7 +468,9 @@ mod tests {
 
     #[test]
     fn a_slow_node_gets_fewer_copies_in_flight() {
-        let (limits, mut pace, mut under_way) = (Limits::default(), Pace::default(), VecDeque::new());
+        let limits = Limits::default();
+        let mut pace = Pace::default();
+        let mut under_way = VecDeque::new();
         pace.want(turn(1, 7));
         pace.pass(at(0), &limits);
         assert_eq!(begin(&mut pace, &limits, &mut under_way).len(), 2);
@@ -468,8 +485,11 @@ mod tests {
     #[test]
     fn urgent_copies_bypass_other_copies_and_the_rate_limit() {
         let limits = Limits { rebuild_rate: 1 << 20, ..Limits::default() };
-        let (mut pace, mut under_way) = (Pace::default(), VecDeque::new());
-        (1..4).for_each(|group| pace.want(turn(group, 7)));
+        let mut pace = Pace::default();
+        let mut under_way = VecDeque::new();
+        for group in 1..4 {
+            pace.want(turn(group, 7));
+        }
         pace.pass(at(0), &limits);
         assert_eq!(begin(&mut pace, &limits, &mut under_way), [1], "the rate is used up for seconds");
         pace.want(urgent(9, 7));
@@ -483,10 +503,13 @@ mod tests {
     fn urgent_copies_from_several_nodes_adapt_to_the_disks_speed() {
         let limits = Limits::default();
         let mut nodes: Vec<Pace> = (0..4).map(|_| Pace::default()).collect();
-        nodes.iter_mut().for_each(|pace| pace.want(urgent(1, 7)));
+        for pace in nodes.iter_mut() {
+            pace.want(urgent(1, 7));
+        }
         // Copies queued at the disk: source node, start time and remaining bytes.
         let mut disk: VecDeque<(usize, u64, usize, Permit)> = VecDeque::new();
-        let (mut longest, mut idle) = (0, 0);
+        let mut longest = 0;
+        let mut idle = 0;
         for ms in 0..20_000 {
             let mut writes = 100_000;
             while writes > 0
@@ -516,7 +539,8 @@ mod tests {
 
     #[test]
     fn a_stalled_disk_gets_no_copies_until_one_completes_or_time_passes() {
-        let (limits, mut pace) = (Limits::default(), Pace::default());
+        let limits = Limits::default();
+        let mut pace = Pace::default();
         for group in 1..=4 {
             pace.want(urgent(group, 7));
         }
@@ -540,9 +564,12 @@ mod tests {
 
     #[test]
     fn a_hung_disk_blocks_only_its_own_copies() {
-        let (limits, mut pace) = (Limits { copy_bytes: 1, ..Limits::default() }, Pace::default());
+        let limits = Limits { copy_bytes: 1, ..Limits::default() };
+        let mut pace = Pace::default();
         let healthy = Turn { from: DiskId(1), ..turn(3, 7) };
-        [turn(1, 7), turn(2, 7), healthy].into_iter().for_each(|turn| pace.want(turn));
+        for turn in [turn(1, 7), turn(2, 7), healthy] {
+            pace.want(turn);
+        }
         pace.pass(at(0), &limits);
         let mut first = pace.next(&limits).map(|turn| pace.permit(turn, CHUNK, &limits)).expect("the first");
         assert_eq!(pace.next(&limits), None, "one at a time");

@@ -48,7 +48,9 @@ pub(crate) fn fits(readers: &Readers, head: Layer, versions: &[Version], cover: 
 
 /// Removes a chunk from the members whose path contains `layer`. With `keeps_contenders`, `layer` is a volume's.
 pub(crate) fn erase(readers: &Readers, layer: Layer, keeps_contenders: bool, versions: &[Version]) -> Vec<Change> {
-    let (layers, path, chunk) = (layers(versions), readers.family().ancestry(layer), versions[0].chunk);
+    let layers = layers(versions);
+    let path = readers.family().ancestry(layer);
+    let chunk = versions[0].chunk;
     let own = path.resolve(&layers).and_then(|own| find(versions, own));
     if let Some(own) = own.filter(|own| keeps_contenders && !own.is_tombstone()) {
         let (born, fork) = writable(readers, layer, versions);
@@ -89,7 +91,8 @@ pub(crate) fn collect(readers: &Readers, versions: &[Version]) -> Vec<Change> {
 
 /// What each member alone holds of the listed chunks, and whether they include garbage.
 pub(crate) fn survey(readers: &Readers, listed: &[Version]) -> (Held, bool) {
-    let (mut held, mut has_garbage) = (Held::new(), false);
+    let mut held = Held::new();
+    let mut has_garbage = false;
     for versions in by_chunk(listed) {
         has_garbage = has_garbage || !collect(readers, versions).is_empty();
         let mut sole: BTreeMap<Layer, Option<VolumeId>> = BTreeMap::new();
@@ -142,8 +145,12 @@ mod tests {
     /// The volume writes to layer 2. Snapshots 10 and 11 end at layers 0 and 1.
     fn family(without: &[u64]) -> Readers {
         let mut family = Family::of(VOLUME);
-        [10, 11].into_iter().for_each(|id| _ = family.seal(VOLUME, VolumeId(id)).unwrap());
-        without.iter().for_each(|id| family.remove(VolumeId(*id)));
+        for id in [10, 11] {
+            family.seal(VOLUME, VolumeId(id)).unwrap();
+        }
+        for id in without.iter() {
+            family.remove(VolumeId(*id));
+        }
         Readers::new(family)
     }
 
@@ -174,7 +181,8 @@ mod tests {
 
     #[test]
     fn a_purge_leaves_only_what_earlier_snapshots_read() {
-        let (readers, versions) = (family(&[]), stored(&[(0, 1), (1, 2), (2, 3)]));
+        let readers = family(&[]);
+        let versions = stored(&[(0, 1), (1, 2), (2, 3)]);
         let changes = erase(&readers, Layer(1), false, &versions);
         assert!(matches!(changes[0], Change::Replace { chunk, length: 0, .. } if chunk == key(1)));
         assert_eq!(changes[1..], [Change::DeleteChunk { chunk: key(2) }]);
@@ -193,8 +201,11 @@ mod tests {
     fn the_last_purge_of_a_file_also_removes_the_tombstone_of_a_clone() {
         let mut cloned = family(&[]).family().clone();
         cloned.branch_from(VolumeId(10), VolumeId(12)).unwrap();
-        [10, 11].into_iter().for_each(|id| cloned.remove(VolumeId(id)));
-        let (clone, readers) = (cloned.layer(VolumeId(12)).unwrap().0, Readers::new(cloned));
+        for id in [10, 11] {
+            cloned.remove(VolumeId(id));
+        }
+        let clone = cloned.layer(VolumeId(12)).unwrap().0;
+        let readers = Readers::new(cloned);
         let purge = |layers: &[(u64, u32)]| erase(&readers, Layer(2), false, &stored(layers));
         assert_eq!(purge(&[(0, 1), (clone, 0)]), [Change::DeleteChunk { chunk: key(0) }], "it still hides a version");
         assert_eq!(purge(&[(clone, 0)]), [Change::DeleteChunk { chunk: key(clone) }]);

@@ -42,12 +42,15 @@ impl Replicas {
 
     /// Runs a handler of every current replica.
     pub(crate) fn with_each(&mut self, ctx: &mut Ctx<'_>, handle: impl Fn(&mut Group, &mut Ctx<'_>)) {
-        self.current.values_mut().for_each(|group| group.guard(ctx, &handle));
+        for group in self.current.values_mut() {
+            group.guard(ctx, &handle);
+        }
     }
 
     /// Every group enters the epoch of its view.
     pub(crate) fn enter_views(&mut self, ctx: &mut Ctx<'_>) {
-        let (slice, map) = (ctx.node_state.slice, ctx.map);
+        let slice = ctx.node_state.slice;
+        let map = ctx.map;
         for (id, view) in map.groups().filter(|(id, _)| slice.owns(*id)) {
             let me = listed(ctx.config, view).filter(|me| !self.failed.contains(&me.disk));
             self.place(ctx, id, me);
@@ -80,8 +83,11 @@ impl Replicas {
         let former = self.former.get_mut(&id).and_then(|disks| disks.remove(&me.disk));
         // A group may return on another disk of this node. That ends its work on the first disk.
         if let Some(old) = self.current.insert(id, former.unwrap_or_else(|| start(me, None))) {
-            let (disk, last, settled) = (old.base.me.disk, old.base.last, old.base.settled);
-            self.stored.insert((disk, id), GroupState { group: id, last, settled, complete: true });
+            let disk = old.base.me.disk;
+            self.stored.insert(
+                (disk, id),
+                GroupState { group: id, last: old.base.last, settled: old.base.settled, complete: true },
+            );
             self.former.entry(id).or_default().insert(disk, old);
         }
         if let Some(age) = ctx.node_state.scrubs.meet(id, ctx.config.limits.scrub_every, ctx.config.seed, ctx.now) {
@@ -106,11 +112,14 @@ impl Replicas {
 
     /// What the primaries hold of the slice's totals: the bytes of their changes, and the fences that wait for them.
     pub(crate) fn totals(&self) -> (usize, BTreeMap<Fence, usize>) {
-        let (mut bytes, mut fences) = (0, BTreeMap::new());
+        let mut bytes = 0;
+        let mut fences = BTreeMap::new();
         for group in self.current.values() {
             let Role::Primary(primary) = &group.role else { continue };
-            bytes += primary.pipeline.window_bytes + primary.admission.waiting_bytes();
-            primary.pipeline.fences.iter().for_each(|(fence, _)| *fences.entry(*fence).or_default() += 1);
+            bytes += primary.pipeline.window_bytes() + primary.queue.waiting_bytes();
+            for fence in primary.pipeline.open_fences() {
+                *fences.entry(fence).or_default() += 1;
+            }
         }
         (bytes, fences)
     }

@@ -80,7 +80,9 @@ impl Scrubs {
     /// Makes all groups due now.
     pub(crate) fn all_due(&mut self, now: Instant) {
         self.asked = Some(now);
-        self.groups.values_mut().for_each(|schedule| schedule.due = schedule.due.min(now));
+        for schedule in self.groups.values_mut() {
+            schedule.due = schedule.due.min(now);
+        }
     }
 
     /// The most overdue group among those that `may` allows.
@@ -173,7 +175,8 @@ impl Budgets {
     /// Adds the time since the last refill. A slice may bring an earlier `now` than the one before it.
     pub(crate) fn refill(&mut self, now: Instant, bytes_per_second: u64) {
         let share = |time: Duration| (bytes_per_second as f64 * time.as_secs_f64()) as i64;
-        let (more, most) = (share(now.since(self.refilled)), share(BURST));
+        let more = share(now.since(self.refilled));
+        let most = share(BURST);
         self.refilled = self.refilled.max(now);
         for budget in self.disks.values_mut() {
             let bytes = budget.bytes.saturating_add(more).min(most);
@@ -261,7 +264,8 @@ mod tests {
 
     #[test]
     fn readers_share_a_disks_rate_evenly_although_one_always_asks_first() {
-        let (disk, mut budgets) = (DiskId(1), Budgets::new(at(0)));
+        let disk = DiskId(1);
+        let mut budgets = Budgets::new(at(0));
         let mut readers = [(BudgetWait::default(), 0), (BudgetWait::default(), 0)];
         for tick in 1..=2_000 {
             // The second reader's slice has read the clock earlier.

@@ -5,7 +5,7 @@ use crate::control::Control;
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::credential::{AuditReport, Caller};
 use holdfast_wire::refusals::Refusals;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// The reason in the event of a refused chunk request.
@@ -23,21 +23,19 @@ impl Audit {
         Self { control, refusals: Mutex::default() }
     }
 
-    fn refusals(&self) -> MutexGuard<'_, Refusals> {
-        self.refusals.lock()
-    }
-
     /// Reports a refusal, unless the caller has had too many.
     pub fn refused(&self, caller: Caller, reason: &str) {
-        if self.refusals().admit(now(), caller, reason) {
+        if self.refusals.lock().admit(now(), caller, reason) {
             self.report_refusal(caller, reason.into(), 0);
         }
     }
 
     /// Reports how many refusals were left out, when that is due.
     pub fn tick(&self) {
-        let due = self.refusals().take_summaries(now());
-        due.into_iter().for_each(|(caller, reason, omitted)| self.report_refusal(caller, reason, omitted));
+        let due = self.refusals.lock().take_summaries(now());
+        for (caller, reason, omitted) in due {
+            self.report_refusal(caller, reason, omitted);
+        }
     }
 
     fn report_refusal(&self, caller: Caller, reason: String, omitted: u64) {

@@ -1,17 +1,16 @@
 //! The client of shard 0: finds its leader and sticks with it. The server list follows the map once there is one.
 
+use crate::compat;
 use crate::config::MetadataServer;
 use crate::servers_file::ServersFile;
 use bytes::Bytes;
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role, Transport};
 use holdfast_types::{LogIndex, ServerId, ShardId};
 use holdfast_wire::admin::AdminRequest;
-use holdfast_wire::build::Build;
+use holdfast_wire::codec;
 use holdfast_wire::kind::Kind;
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::referral::Referral;
-use holdfast_wire::{codec, compat};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,7 +43,8 @@ impl Control {
         let servers = file.with(servers);
         let known = servers.iter().map(|server| connect(identity, ServerId(server.id), &server.address));
         let known = known.collect::<Result<Vec<Known>, _>>()?;
-        let (identity, runtime) = (identity.clone(), tokio::runtime::Handle::current());
+        let identity = identity.clone();
+        let runtime = tokio::runtime::Handle::current();
         Ok(Self {
             servers: RwLock::new(known),
             identity,
@@ -75,7 +75,8 @@ impl Control {
             Ok(known) => {
                 *servers = known;
                 let one = |(id, address): (&ServerId, &String)| MetadataServer { id: id.0, address: address.clone() };
-                let (file, list) = (Arc::clone(&self.file), found.iter().map(one).collect());
+                let file = Arc::clone(&self.file);
+                let list = found.iter().map(one).collect();
                 // A hung disk must not block the caller.
                 self.runtime.spawn_blocking(move || file.keep(list));
             }
@@ -127,9 +128,7 @@ impl Control {
                 self.leader.store(at, Ordering::Relaxed);
                 return Err(MetadataError::Unavailable { reason });
             }
-            // The server's build is unknown before the first hello. An older server then refuses the request, and is
-            // asked again on its next turn.
-            let request = compat::request_for(&servers[at].1.build().unwrap_or(Build::THIS), request.clone());
+            let request = compat::request_for(&servers[at].1, request.clone());
             let message = codec::encode(&Envelope::outside(ShardId::CLUSTER, request));
             let call = servers[at].1.call(Kind::Metadata as u16, message, Bytes::new(), left.min(patience));
             let next = match call.await {
@@ -167,7 +166,7 @@ impl Control {
     /// Sends a report to each connected server that understands it, without waiting for answers.
     pub fn tell(&self, report: &AdminRequest) {
         for (_, peer) in self.known() {
-            if peer.build().is_some_and(|build| build.speaks(Level::V2)) {
+            if compat::takes_reports(&peer) {
                 peer.call_then(Kind::Admin as u16, codec::encode(report), Bytes::new(), REPORT_DEADLINE, drop);
             }
         }
@@ -176,7 +175,7 @@ impl Control {
     /// Like `tell`, but waits for the answers, so that the process can exit afterwards.
     pub async fn tell_and_wait(&self, report: &AdminRequest) {
         for (_, peer) in self.known() {
-            if peer.build().is_some_and(|build| build.speaks(Level::V2))
+            if compat::takes_reports(&peer)
                 && let Err(error) =
                     peer.call(Kind::Admin as u16, codec::encode(report), Bytes::new(), REPORT_DEADLINE).await
             {

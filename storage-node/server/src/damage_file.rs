@@ -5,7 +5,7 @@
 use crate::chunk_store::{BlockKey, Reader};
 use crate::kept;
 use holdfast_journal::Disk;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::path::PathBuf;
 
 /// The dot keeps it out of the disk's own list of files.
@@ -30,19 +30,15 @@ impl<D: Disk> DamageFile<D> {
         Self { directory, reader, saved: Mutex::new(saved) }
     }
 
-    fn saved(&self) -> MutexGuard<'_, Vec<BlockKey>> {
-        self.saved.lock()
-    }
-
     /// Whether a flush would write anything.
     pub fn has_changed(&self) -> bool {
-        *self.saved() != self.reader.damaged_in_every_chunk(BLOCKS_MAX)
+        *self.saved.lock() != self.reader.damaged_in_every_chunk(BLOCKS_MAX)
     }
 
     /// Atomically rewrites the file if the list has changed.
     pub fn flush(&self) {
         let damaged = self.reader.damaged_in_every_chunk(BLOCKS_MAX);
-        if std::mem::replace(&mut *self.saved(), damaged.clone()) != damaged
+        if std::mem::replace(&mut *self.saved.lock(), damaged.clone()) != damaged
             && let Err(error) = kept::replace(&self.directory, NAME, &kept::seal(MAGIC, &damaged))
         {
             tracing::warn!(directory = %self.directory.display(), %error, "cannot save the list of damaged blocks");

@@ -2,13 +2,13 @@
 //!
 //! * One writer thread applies changes in order. Those that arrive during a sync form the next batch. It reports to the
 //!   core itself, so the reply needs no further hand-over.
-//! * Reads never wait for a sync, and see every change that was reported done. They run on the event loop ([`lane`]) if
-//!   they can, and otherwise on reader threads ([`pool`]).
+//! * Reads never wait for a sync, and see every change that was reported done. They run on the event loop
+//!   ([`read_task`]) if they can, and otherwise on reader threads ([`pool`]).
 //! * A checkpoint's slow part runs on its own thread, and so does the punching of holes. The writer thread begins and
 //!   ends them.
 
-mod lane;
 mod pool;
+mod read_task;
 mod reads;
 
 pub(crate) use reads::Report;
@@ -23,8 +23,8 @@ use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutco
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, Incarnation, Instant};
-use lane::{Lane, Watchdog};
 use pool::ReadPool;
+use read_task::{ReadTask, Watchdog};
 use reads::{ReadContext, ReadJob};
 use std::io;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ pub(crate) struct Disk {
     pub vitals: Arc<Vitals>,
     changes: Sender<Job>,
     reader: Reader<Medium>,
-    lane: Option<UnboundedSender<ReadJob>>,
+    read_task: Option<UnboundedSender<ReadJob>>,
     pool: Arc<ReadPool>,
     checks: Sender<ReadJob>,
 }
@@ -93,10 +93,10 @@ impl Disk {
             LocalCommand::Apply(op) => return drop(self.changes.send(Job::Apply(ticket, op, trace))),
             command => ReadJob { ticket, command, given: std::time::Instant::now() },
         };
-        match &self.lane {
+        match &self.read_task {
             _ if matches!(job.command, LocalCommand::Check { .. }) => drop(self.checks.send(job)),
-            Some(lane) if job.length().is_some() => {
-                lane.send(job).unwrap_or_else(|unsent| self.pool.give(unsent.0, None))
+            Some(read_task) if job.length().is_some() => {
+                read_task.send(job).unwrap_or_else(|unsent| self.pool.give(unsent.0, None))
             }
             _ => self.pool.give(job, None),
         }
@@ -111,7 +111,8 @@ pub(crate) fn start(
     slow: Duration,
 ) -> io::Result<(Vec<Disk>, Threads)> {
     let watchdog = Watchdog::start(tokio::runtime::Handle::current())?;
-    let (mut disks, mut threads) = (Vec::new(), Threads { disks: Vec::new(), readers: Vec::new() });
+    let mut disks = Vec::new();
+    let mut threads = Threads { disks: Vec::new(), readers: Vec::new() };
     for (id, store) in stores {
         let (changes, queue) = channel();
         let vitals = Arc::new(Vitals::default());
@@ -122,7 +123,8 @@ pub(crate) fn start(
             vitals.stored.store(space.stored, Ordering::Relaxed);
         }
         vitals.damaged.store(store.reader().blocks_damaged() as u64, Ordering::Relaxed);
-        let (report, metrics) = (Arc::clone(report), Arc::clone(metrics));
+        let report = Arc::clone(report);
+        let metrics = Arc::clone(metrics);
         let context = ReadContext {
             reader: store.reader(),
             vitals: Arc::clone(&vitals),
@@ -131,7 +133,7 @@ pub(crate) fn start(
             slow,
         };
         let pool = Arc::new(ReadPool::start(id, &context, &mut threads.readers)?);
-        let lane = Lane::start(context.clone(), Arc::clone(&pool), watchdog.clone());
+        let read_task = ReadTask::start(context.clone(), Arc::clone(&pool), watchdog.clone());
         let (checks, check_queue) = channel();
         let scrubber = std::thread::Builder::new().name(format!("scrub-{}", id.0));
         threads.readers.push(scrubber.spawn(move || serve_checks(check_queue, &context))?);
@@ -141,7 +143,7 @@ pub(crate) fn start(
             vitals: Arc::clone(&vitals),
             changes: changes.clone(),
             reader: store.reader(),
-            lane,
+            read_task,
             pool,
             checks,
         });
@@ -221,10 +223,14 @@ struct Writer {
 
 impl Writer {
     fn run(mut self, queue: &Receiver<Job>) {
-        let (mut chores_at, mut unmeasured) = (now(), 0);
+        let mut chores_at = now();
+        let mut unmeasured = 0;
         loop {
             let mut stop = false;
-            let (mut tickets, mut ops, mut bytes, mut space) = (Vec::new(), Vec::new(), 0, 0);
+            let mut tickets = Vec::new();
+            let mut ops = Vec::new();
+            let mut bytes = 0;
+            let mut space = 0;
             let mut next = match queue.recv_timeout(CHORES) {
                 Ok(job) => Some(job),
                 Err(RecvTimeoutError::Timeout) => None,
@@ -274,7 +280,10 @@ impl Writer {
     fn apply(&mut self, tickets: &[(Ticket, TraceContext)], ops: &[LocalOp], bytes: usize) {
         self.vitals.busy_since.store(now().0, Ordering::Relaxed);
         let begun = std::time::Instant::now();
-        let (id, vitals, metrics, report) = (self.id, self.vitals.clone(), self.metrics.clone(), self.report.clone());
+        let id = self.id;
+        let vitals = self.vitals.clone();
+        let metrics = self.metrics.clone();
+        let report = self.report.clone();
         let end = |results: Vec<Result<(), LocalError>>| {
             let took = begun.elapsed();
             metrics.stage("batch", took);
@@ -322,7 +331,8 @@ impl Writer {
         self.vitals.repaired.store(now.repaired, Ordering::Relaxed);
         let before = std::mem::replace(&mut self.damage, now);
         if now != before {
-            let (found, repaired) = (now.found - before.found, now.repaired - before.repaired);
+            let found = now.found - before.found;
+            let repaired = now.repaired - before.repaired;
             add(&self.metrics.counters.blocks_damaged, found);
             add(&self.metrics.counters.blocks_repaired, repaired);
             tracing::warn!(disk = %self.id, found, repaired, "damaged blocks found; check the disk if this recurs");

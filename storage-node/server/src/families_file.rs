@@ -12,7 +12,7 @@ use holdfast_types::MapVersion;
 use holdfast_wire::family::Family;
 use holdfast_wire::inventory::KnownFamilies;
 use holdfast_wire::map::MapUpdate;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -60,19 +60,15 @@ impl FamiliesFile {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// The families that were last read or taken.
     pub fn newest(&self) -> KnownFamilies {
-        self.state().known.clone()
+        self.state.lock().known.clone()
     }
 
     /// Follows an update of the map. Returns when the cores may act on it.
     pub async fn take(self: &Arc<Self>, update: &MapUpdate, changed: &[Family]) {
         let (version, deadline) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.known.follow(update, changed) {
                 state.due = (state.known.version, Instant::now() + PATIENCE);
                 for at in (0..self.copies.len()).filter(|at| !self.copies[*at].is_queued.swap(true, Ordering::AcqRel)) {

@@ -16,7 +16,7 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{DiskDamage, DiskReports};
 use holdfast_wire::metadata::{DiskState, Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::reach::PathTimes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ const MAP_WAIT: Duration = Duration::from_secs(5);
 const MAP_PAUSE: Duration = Duration::from_millis(100);
 
 /// Heartbeats may fail this long without a warning: enough for an election, or for a predecessor to time out.
-const FAILING_QUIET: Duration = Duration::from_secs(5);
+const FAILING_GRACE: Duration = Duration::from_secs(5);
 /// Interval at which the warning repeats.
 const FAILING_AGAIN: Duration = Duration::from_secs(30);
 
@@ -71,15 +71,11 @@ pub(crate) enum Contact {
     Waiting,
     /// It has answered a heartbeat, and has not refused the process since.
     Heard,
-    /// The leader has refused the process for all of [`FAILING_QUIET`]. Holds its reason.
+    /// The leader has refused the process for all of [`FAILING_GRACE`]. Holds its reason.
     Refused(String),
 }
 
 impl Beat {
-    fn round_trip(&self) -> MutexGuard<'_, Gauge> {
-        self.round_trip.lock()
-    }
-
     fn message(&self) -> Heartbeat {
         let state = |(id, incarnation, vitals): &(_, _, Arc<Vitals>)| {
             let (read_us, write_us) = vitals.speed();
@@ -106,7 +102,7 @@ impl Beat {
             disks: self.shared_status.disks.iter().chain(&missing).map(state).collect(),
             acknowledged: MapVersion(self.shared_status.acknowledged.load(Ordering::Relaxed)),
             leaving: self.shared_status.leaving.load(Ordering::Relaxed),
-            round_trip_us: self.round_trip().reading(now(), Duration::ZERO).map(micros),
+            round_trip_us: self.round_trip.lock().reading(now(), Duration::ZERO).map(micros),
         }
     }
 
@@ -162,7 +158,7 @@ impl Beat {
             Ok(Response::HeardV2 { version, extensions, .. }) => {
                 self.metrics.leader_heard();
                 let now = now();
-                self.round_trip().add(now, now.since(sent_at));
+                self.round_trip.lock().add(now, now.since(sent_at));
                 *self.failing.lock() = Failing::default();
                 self.contact.send_if_modified(|contact| std::mem::replace(contact, Contact::Heard) != Contact::Heard);
                 if let Ok(Some(watermark)) = extensions.get() {
@@ -188,7 +184,7 @@ impl Beat {
         let since = since.get_or_insert_with(Instant::now);
         let is_refusal = matches!(error, MetadataError::Invalid { .. });
         *refused_since = is_refusal.then(|| refused_since.unwrap_or_else(Instant::now));
-        if since.elapsed() < FAILING_QUIET {
+        if since.elapsed() < FAILING_GRACE {
             return tracing::debug!(%error, "heartbeat not answered");
         }
         if logged.is_none_or(|logged| logged.elapsed() >= FAILING_AGAIN) {
@@ -196,7 +192,7 @@ impl Beat {
             tracing::warn!(%error, seconds = since.elapsed().as_secs(), "heartbeats to the metadata leader keep failing");
         }
         if let MetadataError::Invalid { reason } = error
-            && refused_since.is_some_and(|since| since.elapsed() >= FAILING_QUIET)
+            && refused_since.is_some_and(|since| since.elapsed() >= FAILING_GRACE)
         {
             self.contact.send_replace(Contact::Refused(reason));
         }

@@ -13,13 +13,12 @@ use crate::medium::Medium;
 use crate::metrics::Metrics;
 use crate::owner::Owner;
 use holdfast_rpc::Responder;
-use holdfast_storage_core::Input;
 use holdfast_storage_core::local::{KeyRange, LocalCommand, LocalError, LocalOutcome, Version};
+use holdfast_storage_core::{Input, NotPermitted};
 use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, OpNumber};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, DamagedChunk};
 use holdfast_wire::codec;
 use holdfast_wire::credential::Caller;
-use holdfast_wire::permission::DENIED;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -49,7 +48,8 @@ impl Inspector {
         node: NodeId,
         disks: &[Disk],
         owner: Arc<OnceLock<Weak<Owner>>>,
-        (map_file, families): (Arc<MapFile>, Arc<FamiliesFile>),
+        map_file: Arc<MapFile>,
+        families: Arc<FamiliesFile>,
         metrics: Arc<Metrics>,
         audit: Arc<Audit>,
     ) -> Self {
@@ -88,10 +88,14 @@ impl Inspector {
                 if is_for_storage(&request) { "the node is starting or stopping; try again" } else { ELSEWHERE };
             return send(&AdminAnswer::Refused(reason.into()), respond);
         };
-        if let Err(reason) = owner.look(|core| core.permit(from, &request)) {
-            if reason.starts_with(DENIED) {
-                self.audit.refused(from, &reason);
-            }
+        if let Err(refusal) = owner.look(|core| core.permit(from, &request)) {
+            let reason = match refusal {
+                NotPermitted::Denied(reason) => {
+                    self.audit.refused(from, &reason);
+                    reason
+                }
+                NotPermitted::NoMap => "the node has no cluster map yet; try again".into(),
+            };
             return send(&AdminAnswer::Refused(reason), respond);
         }
         if request == AdminRequest::ScrubNow {
@@ -209,7 +213,8 @@ fn list(
     let LocalCommand::List { group, .. } = *command else { unreachable!("called with a listing") };
     let mut facts = Vec::with_capacity(chunks.len());
     for summary in chunks {
-        let (chunk, length) = (summary.chunk, summary.length);
+        let chunk = summary.chunk;
+        let length = summary.length;
         let damaged = match verify.then(|| reader.serve(&LocalCommand::Read { group, chunk, offset: 0, length })) {
             None | Some(Ok(_)) => false,
             Some(Err(LocalError::BadBlock)) => true,

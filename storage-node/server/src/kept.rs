@@ -13,7 +13,8 @@ use std::path::Path;
 /// # Errors
 /// What the file system reports.
 pub(crate) fn replace(directory: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let (path, partial) = (directory.join(name), directory.join(format!("{name}.new")));
+    let path = directory.join(name);
+    let partial = directory.join(format!("{name}.new"));
     let mut file = File::create(&partial)?;
     file.write_all(content)?;
     file.sync_all()?;

@@ -11,6 +11,7 @@ pub mod config;
 mod audit;
 mod blank;
 mod clock;
+mod compat;
 mod control;
 mod damage_file;
 mod disk;

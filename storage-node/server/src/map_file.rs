@@ -104,7 +104,8 @@ impl MapFile {
         let written = failed.is_empty();
         let mut pending = pending();
         if !written && pending.map.is_none() {
-            (pending.map, pending.left) = (Some(map), Some(failed));
+            pending.map = Some(map);
+            pending.left = Some(failed);
         }
         written
     }

@@ -99,7 +99,8 @@ impl Metrics {
             .into();
         registry.register("holdfast_storage_disks", "Disks in use, by I/O backend", by_backend);
         metrics::start_time(registry, "holdfast_storage_start_time", "Start time of this node since the Unix epoch");
-        let (bytes_copied, groups_copied) = (Counter::default(), Gauge::default());
+        let bytes_copied = Counter::default();
+        let groups_copied = Gauge::default();
         registry.register(
             "holdfast_storage_rebuild_bytes_copied",
             "Bytes copied as primary to other members for a rebuild, resync or repair",
@@ -272,7 +273,7 @@ impl Drop for CoreTotals {
     /// The metrics outlive the cores when the node restarts in-process.
     fn drop(&mut self) {
         self.waiting(0);
-        self.copied((self.copied, 0));
+        self.copied(self.copied, 0);
     }
 }
 
@@ -288,7 +289,8 @@ impl CoreTotals {
 
     /// Updates the metrics from the core's counters.
     pub fn counted(&mut self, now: holdfast_storage_core::Counters) {
-        let (counters, before) = (&self.metrics.counters, std::mem::replace(&mut self.counted, now));
+        let counters = &self.metrics.counters;
+        let before = std::mem::replace(&mut self.counted, now);
         raise(&counters.reconciliations, before.reconciliations, now.reconciliations);
         raise(&counters.reconciled_copies, before.reconciled_copies, now.reconciled_copies);
         raise(&counters.resyncs_interrupted, before.resyncs_interrupted, now.resyncs_interrupted);
@@ -298,7 +300,7 @@ impl CoreTotals {
     }
 
     /// Records the bytes copied to other members so far, and the number of groups that are resyncing.
-    pub fn copied(&mut self, (bytes, groups): (u64, usize)) {
+    pub fn copied(&mut self, bytes: u64, groups: usize) {
         raise(&self.metrics.bytes_copied, std::mem::replace(&mut self.copied, bytes), bytes);
         shift(&self.metrics.groups_copied, &mut self.groups_copied, groups);
     }
@@ -334,7 +336,7 @@ mod tests {
         let mut slices = vec![CoreTotals::new(Arc::clone(&metrics)), CoreTotals::new(Arc::clone(&metrics))];
         for (slice, count) in [(0, 5), (1, 2), (0, 7)] {
             slices[slice].waiting(count);
-            slices[slice].copied((count as u64, count));
+            slices[slice].copied(count as u64, count);
             slices[slice].counted(holdfast_storage_core::Counters { member_reads: count as u64, ..Default::default() });
         }
         let gauges = || [metrics.waiting.get(), metrics.groups_copied.get()];

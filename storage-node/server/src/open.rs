@@ -28,7 +28,8 @@ pub(crate) fn open_disks(
     needed: &BTreeSet<DiskId>,
     refused: &BTreeMap<DiskId, String>,
 ) -> Result<Vec<(DiskId, Store)>, Error> {
-    let (mut stores, mut failed) = (Vec::new(), None);
+    let mut stores = Vec::new();
+    let mut failed = None;
     for disk in &config.disks {
         let backend = choose_backend(disk)?;
         let opened = match refused.get(&disk.disk_id()) {
@@ -60,7 +61,8 @@ pub(crate) fn open_disks(
 fn choose_backend(disk: &DiskConfig) -> Result<IoBackend, Error> {
     let Chosen { backend, refusal } =
         io_backend::choose(disk.io).map_err(|source| Error::Io { id: disk.id, source })?;
-    let (disk, name) = (disk.id, backend.name());
+    let disk = disk.id;
+    let name = backend.name();
     match refusal {
         None => tracing::info!(disk, io = name, "disk is read and written by {name}"),
         Some(reason) => tracing::info!(disk, io = name, %reason, "disk is read and written by {name}, not by io_uring"),

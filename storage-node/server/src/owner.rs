@@ -168,7 +168,9 @@ impl Owner {
                 Route::All => {
                     let copies = vec![queued; self.slices.len()];
                     let _order = self.broadcast.lock();
-                    self.slices.iter().zip(copies).for_each(|(slice, copy)| slice.push([copy]));
+                    for (slice, copy) in self.slices.iter().zip(copies) {
+                        slice.push([copy]);
+                    }
                     touched = u32::MAX;
                 }
             }
@@ -199,7 +201,8 @@ impl Owner {
         let mut work = Work::begin(self);
         let slice = &self.slices[index];
         let mut machine = slice.machine.lock();
-        let (mut batch, mut done) = (VecDeque::new(), 0);
+        let mut batch = VecDeque::new();
+        let mut done = 0;
         loop {
             {
                 let mut inbox = slice.inbox.lock();
@@ -270,13 +273,17 @@ impl Owner {
     }
 
     fn close_inboxes(&self) {
-        self.slices.iter().for_each(|slice| slice.inbox.lock().closed = true);
+        for slice in &self.slices {
+            slice.inbox.lock().closed = true;
+        }
     }
 
     /// Stops accepting inputs and releases the shells' resources, so that the node can shut down.
     pub fn close(&self) {
         self.close_inboxes();
-        self.slices.iter().for_each(|slice| slice.machine.lock().shell.close());
+        for slice in &self.slices {
+            slice.machine.lock().shell.close();
+        }
     }
 }
 
@@ -299,11 +306,14 @@ impl Machine {
                 self.shell.map_changed(self.core.map(), self.core.operators());
             }
             if ticks {
-                self.core.catching_up(now()).iter().for_each(say_catching_up);
+                for news in self.core.catching_up(now()) {
+                    say_catching_up(&news);
+                }
             }
         }
         self.shell.totals.waiting(self.shell.timings.waiting());
-        self.shell.totals.copied(self.core.copied());
+        let (bytes, groups) = self.core.copied();
+        self.shell.totals.copied(bytes, groups);
         self.shell.totals.counted(self.core.counters());
     }
 }

@@ -5,7 +5,6 @@ use crate::owner::Owner;
 use holdfast_rpc::{Identity, PROBE_PAUSE, Prober};
 use holdfast_types::NodeId;
 use holdfast_wire::admin::AdminRequest;
-use holdfast_wire::level::Level;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::reach::PathTimes;
 use std::sync::Arc;
@@ -22,7 +21,7 @@ pub(crate) async fn run(identity: Identity, owner: Arc<Owner>, control: Arc<Cont
         tokio::time::sleep_until(holdfast_rpc::next_beat(PROBE_PAUSE)).await;
         let report = prober.round(owner.look(|core| targets(core.map(), me))).await;
         control.tell(&AdminRequest::ReportPaths(report));
-        if owner.look(|core| core.map().level() >= Level::V3) {
+        if owner.look(|core| core.capabilities().path_times) {
             times.send_replace(prober.times());
         }
     }

@@ -14,7 +14,7 @@ use holdfast_wire::codec;
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::map::ClusterMap;
-use parking_lot::{RwLock, RwLockWriteGuard};
+use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -85,13 +85,9 @@ impl Peers {
         Self { identity, transport, table: RwLock::default(), owner, runtime }
     }
 
-    fn table(&self) -> RwLockWriteGuard<'_, Table> {
-        self.table.write()
-    }
-
     /// Updates the node addresses from the map, and abandons streams to outdated ones.
     pub fn learn(&self, map: &ClusterMap) {
-        let mut table = self.table();
+        let mut table = self.table.write();
         table.addresses = map.nodes.values().map(|node| (node.id, node.address.clone())).collect();
         let moved = |node: &NodeId, stream: &Stream| table.addresses.get(node) != Some(&stream.address);
         let gone: Vec<NodeId> = table.streams.iter().filter(|(n, s)| moved(n, s)).map(|(n, _)| *n).collect();
@@ -130,7 +126,7 @@ impl Peers {
 
     /// Starts to connect, unless another slice has just done so.
     fn open(&self, to: NodeId) {
-        let mut table = self.table();
+        let mut table = self.table.write();
         let Some(address) = table.addresses.get(&to).filter(|_| !table.streams.contains_key(&to)).cloned() else {
             return;
         };
@@ -156,7 +152,7 @@ impl Peers {
 
     /// Ends all streams.
     pub fn close(&self) {
-        let streams = std::mem::take(&mut self.table().streams);
+        let streams = std::mem::take(&mut self.table.write().streams);
         for stream in streams.into_values() {
             stream.retired.store(true, Ordering::Release);
         }

@@ -7,7 +7,7 @@ use holdfast_rpc::{Delay, Link, Responder};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::codec;
 use holdfast_wire::envelope::EnvelopeAnswer;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// Answers one request.
@@ -50,7 +50,7 @@ impl Reply {
     pub fn cancelled(&self) -> bool {
         match self {
             Self::Alone(respond) => respond.cancelled(),
-            Self::Enclosed(collector, _) => collector.state().respond.as_ref().is_none_or(Responder::cancelled),
+            Self::Enclosed(collector, _) => collector.state.lock().respond.as_ref().is_none_or(Responder::cancelled),
         }
     }
 
@@ -69,13 +69,9 @@ impl Reply {
 }
 
 impl Collector {
-    fn state(&self) -> MutexGuard<'_, Collected> {
-        self.state.lock()
-    }
-
     /// Records an answer. With the last one, returns the response and where it goes.
     fn add(&self, position: usize, answer: &ChunkAnswer) -> Option<(Responder, EnvelopeAnswer)> {
-        let Collected { respond, answers } = &mut *self.state();
+        let Collected { respond, answers } = &mut *self.state.lock();
         answers[position] = Some(answer.clone());
         let respond = respond.take_if(|_| answers.iter().all(Option::is_some))?;
         Some((respond, EnvelopeAnswer { answers: answers.drain(..).flatten().collect() }))

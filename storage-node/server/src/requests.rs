@@ -3,13 +3,18 @@
 use crate::reply::Reply;
 use holdfast_rpc::Link;
 use holdfast_types::SessionId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// Where an answer goes, when the request arrived, and the session if this was its first request on the connection.
-type Waiting = (Reply, Instant, Option<SessionId>);
+/// A request that the core has not answered.
+struct Waiting {
+    respond: Reply,
+    arrived: Instant,
+    /// Its session, if this was the session's first request on the connection.
+    first: Option<SessionId>,
+}
 
 /// Requests that wait for their answer, and the connections of sessions.
 #[derive(Default)]
@@ -21,28 +26,20 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<u64, Waiting>> {
-        self.waiting.lock()
-    }
-
-    fn links(&self) -> MutexGuard<'_, BTreeMap<SessionId, Vec<Link>>> {
-        self.links.lock()
-    }
-
     /// Registers a request, and returns its id.
     pub fn enter(&self, session: SessionId, arrived: Instant, respond: Reply) -> u64 {
         let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         let mut first = None;
         if session != SessionId::SERVICE {
             let link = respond.link();
-            let mut links = self.links();
+            let mut links = self.links.lock();
             let known = links.entry(session).or_default();
             if !known.contains(&link) {
                 known.push(link);
                 first = Some(session);
             }
         }
-        self.waiting().insert(id, (respond, arrived, first));
+        self.waiting.lock().insert(id, Waiting { respond, arrived, first });
         id
     }
 
@@ -50,9 +47,10 @@ impl Requests {
     ///
     /// Unless its session was `admitted`, the request leaves no trace, so made-up sessions cannot fill the table.
     pub fn take(&self, id: u64, admitted: bool) -> Option<(Reply, Instant)> {
-        let (respond, arrived, first) = self.waiting().remove(&id)?;
+        let Waiting { respond, arrived, first } = self.waiting.lock().remove(&id)?;
         if let Some(session) = first.filter(|_| !admitted) {
-            let (link, mut links) = (respond.link(), self.links());
+            let link = respond.link();
+            let mut links = self.links.lock();
             let known = links.entry(session).or_default();
             known.retain(|other| *other != link);
             if known.is_empty() {
@@ -64,9 +62,9 @@ impl Requests {
 
     /// Removes and returns the requests that their callers have cancelled.
     pub fn take_cancelled(&self) -> Vec<u64> {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         let left: Vec<u64> =
-            waiting.iter().filter(|(_, (respond, ..))| respond.cancelled()).map(|(id, _)| *id).collect();
+            waiting.iter().filter(|(_, request)| request.respond.cancelled()).map(|(id, _)| *id).collect();
         for id in &left {
             waiting.remove(id);
         }
@@ -75,14 +73,14 @@ impl Requests {
 
     /// The session is over: its connections are dropped.
     pub fn end_session(&self, session: SessionId) {
-        for link in self.links().remove(&session).unwrap_or_default() {
+        for link in self.links.lock().remove(&session).unwrap_or_default() {
             link.close();
         }
     }
 
     /// Forgets a connection that has closed.
     pub fn forget_link(&self, link: &Link) {
-        self.links().retain(|_, links| {
+        self.links.lock().retain(|_, links| {
             links.retain(|known| known != link);
             !links.is_empty()
         });

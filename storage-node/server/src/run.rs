@@ -100,7 +100,7 @@ pub fn run<'a>(
 }
 
 async fn run_lives(
-    config: Config,
+    mut config: Config,
     shutdown: watch::Receiver<bool>,
     ready: impl FnOnce(Listening) + Send,
 ) -> Result<(), Error> {
@@ -108,8 +108,9 @@ async fn run_lives(
     let metrics = Arc::new(Metrics::register(&mut registry, config.slow_operation.0));
     let endpoint = http::serve(&config.telemetry_address, registry, metrics.clone()).await?;
     let telemetry = endpoint.as_ref().map(http::Endpoint::address);
-    let (mut config, mut ready, mut again) = (config, Some(ready), None);
-    let (mut opened, mut broken) = (BTreeSet::new(), BTreeMap::new());
+    let mut ready = Some(ready);
+    let mut again = None;
+    let mut disks = KnownDisks::default();
     holdfast_journal::shortage::record_table_errors();
     let mut backoff = RestartBackoff::default();
     loop {
@@ -118,10 +119,11 @@ async fn run_lives(
         }
         // The node has just closed these disks, so a failure to open one is transient.
         let is_patient = again.is_some_and(|since: Instant| since.elapsed() < OPEN_AGAIN);
-        let needed = if is_patient { opened.clone() } else { BTreeSet::new() };
+        let needed = if is_patient { disks.opened.clone() } else { BTreeSet::new() };
         let address = Arc::new(OnceLock::new());
         let say = {
-            let (address, ready) = (Arc::clone(&address), &mut ready);
+            let address = Arc::clone(&address);
+            let ready = &mut ready;
             move |listening: String| {
                 let _ = address.set(listening.clone());
                 if let Some(ready) = ready.take() {
@@ -129,11 +131,11 @@ async fn run_lives(
                 }
             }
         };
-        match run_once(&config, &metrics, (&needed, &broken, &mut opened), backoff, shutdown.clone(), say).await {
+        match run_once(&config, &metrics, needed, &mut disks, backoff, shutdown.clone(), say).await {
             Ok(Ended::Asked) => return Ok(()),
             Ok(Ended::Restart { lasting }) => {
-                opened.retain(|disk| !lasting.contains_key(disk));
-                broken.extend(lasting);
+                disks.opened.retain(|disk| !lasting.contains_key(disk));
+                disks.broken.extend(lasting);
                 backoff.restarted(Instant::now());
                 again = Some(Instant::now());
             }
@@ -170,12 +172,21 @@ enum Ended {
     Restart { lasting: BTreeMap<DiskId, String> },
 }
 
-/// Runs the node once. The `needed` disks must open, the `broken` ones stay closed, and `opened` is set to
-/// those that opened.
+/// What the runs of the node in this process have found.
+#[derive(Default)]
+struct KnownDisks {
+    /// The disks that the last run opened.
+    opened: BTreeSet<DiskId>,
+    /// The disks that have failed for good and stay closed, with the reasons.
+    broken: BTreeMap<DiskId, String>,
+}
+
+/// Runs the node once. The `needed` disks must open.
 async fn run_once(
     config: &Config,
     metrics: &Arc<Metrics>,
-    (needed, broken, opened): (&BTreeSet<DiskId>, &BTreeMap<DiskId, String>, &mut BTreeSet<DiskId>),
+    needed: BTreeSet<DiskId>,
+    KnownDisks { opened, broken }: &mut KnownDisks,
     backoff: RestartBackoff,
     shutdown: watch::Receiver<bool>,
     ready: impl FnOnce(String) + Send,
@@ -187,7 +198,8 @@ async fn run_once(
     let missing = empty.chain(broken.keys().map(|id| (*id, Missing::Broken))).collect();
     refused.extend(broken.clone());
     let stores = {
-        let (config, metrics, needed) = (config.clone(), Arc::clone(metrics), needed.clone());
+        let config = config.clone();
+        let metrics = Arc::clone(metrics);
         // Opening replays journals and may take a while: not on the runtime's threads.
         tokio::task::spawn_blocking(move || open_disks(&config, &metrics, &needed, &refused))
             .await
@@ -196,7 +208,7 @@ async fn run_once(
     *opened = stores.iter().map(|(disk, _)| *disk).collect();
     let open = config.disks.iter().filter(|disk| opened.contains(&disk.disk_id()));
     renewal.keep_in(open.map(|disk| disk.path.join(RENEWED)).collect());
-    let node = Node::assemble(config, &identity, (stores, missing), Arc::clone(metrics))?;
+    let node = Node::assemble(config, &identity, stores, missing, Arc::clone(metrics))?;
     let address: Address = config.listens_on().parse()?;
     let service = Service {
         owner: Arc::clone(&node.owner),
@@ -265,7 +277,8 @@ impl Node {
     fn assemble(
         config: &Config,
         identity: &Identity,
-        (stores, missing): (Vec<(DiskId, Store)>, BTreeMap<DiskId, Missing>),
+        stores: Vec<(DiskId, Store)>,
+        missing: BTreeMap<DiskId, Missing>,
         metrics: Arc<Metrics>,
     ) -> Result<Self, Error> {
         let incarnations = stores.iter().map(|(id, store)| (*id, store.incarnation())).collect();
@@ -293,9 +306,16 @@ impl Node {
         let families = Arc::new(FamiliesFile::open(directories.clone()));
         let control = Arc::new(Control::new(identity, &config.metadata, ServersFile::new(directories))?);
         let audit = Arc::new(Audit::new(Arc::clone(&control)));
-        let files = (map_file.clone(), families.clone());
-        let inspector =
-            Arc::new(Inspector::new(config.node_id(), &disks, late.clone(), files, metrics.clone(), audit.clone()));
+
+        let inspector = Arc::new(Inspector::new(
+            config.node_id(),
+            &disks,
+            late.clone(),
+            map_file.clone(),
+            families.clone(),
+            metrics.clone(),
+            audit.clone(),
+        ));
         let shared_status = Arc::new(SharedStatus {
             families,
             map_version: AtomicU64::new(0),
@@ -321,9 +341,12 @@ impl Node {
         };
         let slices = config.slices();
         let mut cores = StorageCore::sliced(&core_config, &groups, slices, now());
-        cores.iter_mut().for_each(|core| core.recall_operators(operators_file.newest()));
+        for core in &mut cores {
+            core.recall_operators(operators_file.newest());
+        }
         let disks: BTreeMap<_, _> = disks.into_iter().map(|disk| (disk.id, Arc::new(disk))).collect();
-        let (acknowledgements, publishing) = (Arc::new(Mutex::new(Acknowledgements::new(slices))), Arc::default());
+        let acknowledgements = Arc::new(Mutex::new(Acknowledgements::new(slices)));
+        let publishing = Arc::default();
         let owner = Arc::new_cyclic(|owner: &std::sync::Weak<Owner>| {
             let peers = Arc::new(Peers::new(identity.clone(), Transport::Tls, owner.clone()));
             let shell = |slice| Shell {
@@ -469,7 +492,9 @@ impl Node {
         let joined = tokio::task::spawn_blocking(move || {
             map_file.write_pending();
             scrubs.flush();
-            damage.iter().for_each(DamageFile::flush);
+            for file in damage.iter() {
+                file.flush();
+            }
             drop(damage);
             threads.join();
         });
@@ -508,10 +533,13 @@ async fn keep_records(scrubs: Arc<ScrubFile>, damage: Arc<[DamageFile<Medium>]>)
         if !scrubs.has_changed() && !damage.iter().any(DamageFile::has_changed) {
             continue;
         }
-        let (scrubs, damage) = (Arc::clone(&scrubs), Arc::clone(&damage));
+        let scrubs = Arc::clone(&scrubs);
+        let damage = Arc::clone(&damage);
         let flush = move || {
             scrubs.flush();
-            damage.iter().for_each(DamageFile::flush);
+            for file in damage.iter() {
+                file.flush();
+            }
         };
         // A hung disk must not block the runtime. A panic is already logged.
         let _ = tokio::task::spawn_blocking(flush).await;
@@ -519,7 +547,8 @@ async fn keep_records(scrubs: Arc<ScrubFile>, damage: Arc<[DamageFile<Medium>]>)
 }
 
 async fn tick(owner: Arc<Owner>, requests: Arc<Requests>, audit: Arc<Audit>) {
-    let (mut active, mut slow) = (owner.active(), tokio::time::Instant::now());
+    let mut active = owner.active();
+    let mut slow = tokio::time::Instant::now();
     loop {
         owner.submit([Input::Tick]);
         if tokio::time::Instant::now() >= slow {

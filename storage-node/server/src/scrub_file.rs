@@ -8,7 +8,7 @@ use crate::kept;
 use holdfast_storage_core::Scrubbed;
 use holdfast_types::{DiskId, GroupId};
 use holdfast_wire::group::ScrubResult;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -61,10 +61,6 @@ impl ScrubFile {
         Self { directories, state: Mutex::new(State { rows, ..State::default() }) }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// The stored records, for starting the core.
     pub fn kept(&self) -> Vec<Scrubbed> {
         let now = civil_seconds();
@@ -73,29 +69,30 @@ impl ScrubFile {
             let age = Duration::from_secs(now.saturating_sub(row.at));
             Scrubbed { disk, group, age, result: row.result }
         };
-        self.state().rows.iter().map(one).collect()
+        self.state.lock().rows.iter().map(one).collect()
     }
 
     /// Records a scrub for the next flush.
     pub fn note(&self, scrubbed: &Scrubbed) {
         let Scrubbed { disk, group, age, result } = *scrubbed;
         let at = civil_seconds().saturating_sub(age.as_secs());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.rows.insert((disk, group), Row { group: group.0, at, result });
         state.changed.insert(disk);
     }
 
     /// Whether a flush would write anything.
     pub fn has_changed(&self) -> bool {
-        !self.state().changed.is_empty()
+        !self.state.lock().changed.is_empty()
     }
 
     /// Atomically rewrites the files that have changed.
     pub fn flush(&self) {
-        let changed = std::mem::take(&mut self.state().changed);
+        let changed = std::mem::take(&mut self.state.lock().changed);
         for disk in changed {
             let Some(directory) = self.directories.get(&disk) else { continue };
-            let scrubs = self.state().rows.iter().filter(|((of, _), _)| *of == disk).map(|(_, row)| *row).collect();
+            let scrubs =
+                self.state.lock().rows.iter().filter(|((of, _), _)| *of == disk).map(|(_, row)| *row).collect();
             let written = toml::to_string(&Kept { scrubs }).map_err(io::Error::other);
             if let Err(error) = written.and_then(|text| kept::replace(directory, NAME, text.as_bytes())) {
                 tracing::warn!(directory = %directory.display(), %error, "cannot save the scrub times in this directory");
@@ -126,7 +123,8 @@ mod tests {
         let file = ScrubFile::open(disks());
         assert_eq!(file.kept(), []);
         let result = Some(ScrubResult { chunks: 3, bytes: 5, bad: 2, repaired: 1, different: 1, equalized: 0 });
-        let (hour, disk) = (Duration::from_secs(3600), DiskId(0));
+        let hour = Duration::from_secs(3600);
+        let disk = DiskId(0);
         file.note(&Scrubbed { disk, group: GroupId(7), age: hour, result: None });
         file.note(&Scrubbed { disk, group: GroupId(9), age: Duration::ZERO, result });
         file.flush();

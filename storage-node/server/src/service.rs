@@ -36,10 +36,12 @@ impl Service {
         };
         add(&self.metrics.counters.envelopes, 1);
         add(&self.metrics.counters.enveloped_requests, opened.len() as u64);
-        let (arrived, deadline) = (Instant::now(), from_runtime(incoming.deadline));
+        let arrived = Instant::now();
+        let deadline = from_runtime(incoming.deadline);
         let mut inputs = Vec::with_capacity(opened.len());
         for (reply, (enclosed, payload)) in Reply::of_envelope(respond, opened.len()).zip(opened) {
-            let (trace, request) = (enclosed.trace(), enclosed.request);
+            let trace = enclosed.trace();
+            let request = enclosed.request;
             let id = self.requests.enter(request.session, arrived, reply);
             let input = Input::Request { id, from: from.caller(), request, payload, deadline };
             if trace == TraceContext::default() {

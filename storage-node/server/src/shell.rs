@@ -88,17 +88,17 @@ impl Shell {
     /// Starts one effect.
     pub fn start(&mut self, effect: Effect) {
         match effect {
-            Effect::Local { disk, ticket, command } => {
-                let trace = self.timings.given(ticket, &command);
+            Effect::Local { disk, ticket, command, request } => {
+                let trace = self.timings.given(ticket, &command, request);
                 match self.disks.get(&disk) {
                     Some(disk) => disk.start(ticket, command, trace),
                     None => self.tell(Input::LocalDone { ticket, result: Err(LocalError::Failed) }),
                 }
             }
-            Effect::SendPeer { to, message, payload } => {
-                self.peers.send(to, &message, payload, self.timings.sent(to, &message))
+            Effect::SendPeer { to, message, payload, request } => {
+                self.peers.send(to, &message, payload, self.timings.sent(&message, request))
             }
-            Effect::Answer { id, answer, payload } => self.answer(id, &answer, payload),
+            Effect::Answer { id, answer, payload, lagging } => self.answer(id, &answer, payload, lagging),
             Effect::AskView { token, request } => self.ask(token, request),
             Effect::FetchMap { .. } => {
                 fetch_map(&self.control, &self.shared_status, Weak::clone(&self.owner), &self.fetching, &self.runtime)
@@ -132,14 +132,15 @@ impl Shell {
         }
     }
 
-    fn answer(&mut self, id: u64, answer: &ChunkAnswer, payload: bytes::Bytes) {
+    fn answer(&mut self, id: u64, answer: &ChunkAnswer, payload: bytes::Bytes, lagging: Option<NodeId>) {
         let refusal = if let ChunkAnswer::Refused(refusal) = answer { Some(refusal) } else { None };
         let is_admitted = !matches!(
             refusal,
             Some(Refusal::Forbidden | Refusal::SessionEnded | Refusal::OldMap { .. } | Refusal::NotServing { .. })
         );
-        let (caller, bytes) = (self.requests.take(id, is_admitted), payload.len());
-        let answered = self.timings.answered(id, caller.as_ref().map(|(_, arrived)| *arrived));
+        let caller = self.requests.take(id, is_admitted);
+        let bytes = payload.len();
+        let answered = self.timings.answered(id, caller.as_ref().map(|(_, arrived)| *arrived), lagging);
         if let Some((respond, _)) = caller {
             if refusal == Some(&Refusal::Forbidden) {
                 self.audit.refused(respond.link().peer().caller(), CHUNK_REFUSED);
@@ -161,7 +162,8 @@ impl Shell {
     }
 
     fn ask(&self, token: u64, request: Request) {
-        let (control, owner) = (Arc::clone(&self.control), Weak::clone(&self.owner));
+        let control = Arc::clone(&self.control);
+        let owner = Weak::clone(&self.owner);
         self.runtime.spawn(async move {
             let result = control.ask(request, ASK_DEADLINE, ASK_PATIENCE).await;
             if let Some(owner) = owner.upgrade() {
@@ -179,7 +181,8 @@ impl Shell {
 
 /// Logs a finished scrub. Every in-sync member's node does so.
 fn say_scrubbed(noted: &Scrubbed, result: &ScrubResult) {
-    let (group, disk) = (noted.group.0, noted.disk.0);
+    let group = noted.group.0;
+    let disk = noted.disk.0;
     let ScrubResult { chunks, bytes, bad, repaired, different, equalized } = *result;
     if result.is_clean() {
         tracing::info!(group, disk, chunks, bytes, bad, repaired, different, equalized, "scrub ended");
@@ -195,7 +198,8 @@ pub(crate) fn say_catching_up(news: &CatchUp) {
     let seconds = took.as_secs_f64().ceil() as u64;
     match moment {
         Moment::Begun | Moment::GoesOn => {
-            let (bytes_left, seconds_left) = (left.map(|left| left.0), left.map(|left| left.1.as_secs()));
+            let bytes_left = left.map(|left| left.0);
+            let seconds_left = left.map(|left| left.1.as_secs());
             let what = if moment == Moment::Begun { "catching up a node" } else { "still catching up a node" };
             tracing::info!(%node, bytes, groups, groups_left, bytes_left, seconds_left, seconds, "{what}");
         }
@@ -214,7 +218,8 @@ pub(crate) fn fetch_map(
     if fetching.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (control, shared_status) = (Arc::clone(control), Arc::clone(shared_status));
+    let control = Arc::clone(control);
+    let shared_status = Arc::clone(shared_status);
     let fetching = Arc::clone(fetching);
     runtime.spawn(async move {
         let have = MapVersion(shared_status.map_version.load(Ordering::Relaxed));

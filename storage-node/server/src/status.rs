@@ -104,7 +104,8 @@ impl Vitals {
 
     /// Recent read and write latency in microseconds, for heartbeats.
     pub fn speed(&self) -> (Option<u32>, Option<u32>) {
-        let (now, oldest) = (now(), self.oldest());
+        let now = now();
+        let oldest = self.oldest();
         let reads = self.reads.lock().reading(now);
         (reads.map(micros), self.writes.lock().reading(now, oldest).map(micros))
     }

@@ -4,37 +4,30 @@
 //! arrival ──queue──▶ in the core ──turn──▶ given to the disk ──disk──▶ durable here ──members──▶ committed, answered
 //! ```
 //!
-//! The core knows nothing of this. A change is recognized by its origin, and a read by the step that takes it.
+//! The core's effects name the request that each disk command and message serves, and the member that an answered
+//! change still waits for. This module adds the clock and the trace fields of frames.
 
 use crate::metrics::Metrics;
 use holdfast_rpc::{Delay, PeerIdentity, Role, Stage};
 use holdfast_storage_core::Input;
 use holdfast_storage_core::local::{LocalCommand, Ticket};
 use holdfast_telemetry::trace::{self, Kind, Span, TraceContext};
-use holdfast_types::{GroupId, NodeId, Sequence, SessionId};
+use holdfast_types::{GroupId, NodeId};
 use holdfast_wire::chunk::Refusal;
-use holdfast_wire::group::{GroupBody, GroupMessage};
+use holdfast_wire::group::{GroupBody, GroupMessage, Origin};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
-
-/// Identifies a change and its retries.
-type Key = (SessionId, Sequence);
-/// A stream, and a position in it.
-type Place = (u64, u64);
 
 /// A request in the core.
 struct InFlight {
     name: &'static str,
     group: GroupId,
-    change: Option<Key>,
     /// The length of its payload.
     bytes: usize,
     taken: Instant,
     to_disk: Option<Instant>,
     local: Option<Instant>,
-    /// The members that were sent the change.
-    sent: Vec<(NodeId, Place)>,
     span: Span,
 }
 
@@ -49,9 +42,8 @@ struct OnDisk {
 /// The input that is being stepped.
 #[derive(Default)]
 enum Step {
-    Request(u64),
     /// A change from the primary.
-    Operation(Key, Span),
+    Operation(Origin, Span),
     /// Another message, with its sender's report.
     Peer(NodeId, Option<Delay>),
     /// A disk has finished a command after this time.
@@ -64,10 +56,7 @@ enum Step {
 pub(crate) struct RequestTimings {
     me: PeerIdentity,
     requests: BTreeMap<u64, InFlight>,
-    changes: BTreeMap<Key, u64>,
     tickets: BTreeMap<Ticket, OnDisk>,
-    /// What each member last reported as durable. One entry per group and node.
-    durable: BTreeMap<(GroupId, NodeId), Place>,
     step: Step,
 }
 
@@ -77,14 +66,7 @@ fn identity(node: NodeId) -> PeerIdentity {
 
 impl RequestTimings {
     pub fn new(me: NodeId) -> Self {
-        Self {
-            me: identity(me),
-            requests: BTreeMap::new(),
-            changes: BTreeMap::new(),
-            tickets: BTreeMap::new(),
-            durable: BTreeMap::new(),
-            step: Step::Other,
-        }
+        Self { me: identity(me), requests: BTreeMap::new(), tickets: BTreeMap::new(), step: Step::Other }
     }
 
     /// The number of requests in the core.
@@ -96,33 +78,32 @@ impl RequestTimings {
     pub fn steps(&mut self, input: &Input, header: TraceContext) {
         self.step = match input {
             Input::Request { id, request, payload, .. } => {
-                let (name, group) = ((&request.op).into(), request.group);
+                let name = (&request.op).into();
+                let group = request.group;
                 let mut span = self.span(header, name, group);
                 span.number("holdfast.session", request.session.0).number("holdfast.bytes", payload.len() as u64);
-                let change = request.op.is_change().then_some((request.session, request.sequence));
-                self.changes.extend(change.map(|key| (key, *id)));
-                let (bytes, taken, sent) = (payload.len(), Instant::now(), Vec::new());
-                self.requests.insert(
-                    *id,
-                    InFlight { name, group, change, bytes, taken, to_disk: None, local: None, sent, span },
-                );
-                Step::Request(*id)
+                let request = InFlight {
+                    name,
+                    group,
+                    bytes: payload.len(),
+                    taken: Instant::now(),
+                    to_disk: None,
+                    local: None,
+                    span,
+                };
+                self.requests.insert(*id, request);
+                Step::Other
             }
             Input::Cancelled { id } => {
-                if let Some(mut request) = self.remove(*id) {
+                if let Some(mut request) = self.requests.remove(id) {
                     request.span.fail("cancelled by the caller");
                 }
                 Step::Other
             }
             Input::Peer { message: GroupMessage { group, body: GroupBody::Operation { origin, .. }, .. }, .. } => {
-                Step::Operation(origin.key(), self.span(header, "replicate", *group))
+                Step::Operation(*origin, self.span(header, "replicate", *group))
             }
-            Input::Peer { from, message, .. } => {
-                if let GroupBody::Persisted { stream, durable, .. } = message.body {
-                    self.durable.insert((message.group, *from), (stream, durable));
-                }
-                Step::Peer(*from, Delay::decode(header))
-            }
+            Input::Peer { from, .. } => Step::Peer(*from, Delay::decode(header)),
             Input::LocalDone { ticket, .. } => self.tickets.remove(ticket).map_or(Step::Other, |command| {
                 let now = Instant::now();
                 if let Some(request) = command.request.and_then(|id| self.requests.get_mut(&id)) {
@@ -140,26 +121,16 @@ impl RequestTimings {
         span
     }
 
-    fn remove(&mut self, id: u64) -> Option<InFlight> {
-        let request = self.requests.remove(&id)?;
-        // A retry may have taken the key over.
-        if let Some(key) = request.change.filter(|key| self.changes.get(key) == Some(&id)) {
-            self.changes.remove(&key);
-        }
-        Some(request)
-    }
-
-    /// The core gives a command to a disk. Returns the trace that the disk's work belongs to.
-    pub fn given(&mut self, ticket: Ticket, command: &LocalCommand) -> TraceContext {
-        let (request, span) = match (command, &mut self.step) {
-            (LocalCommand::Apply(op), Step::Operation(key, span)) if op.origin.key() == *key => {
-                (None, std::mem::take(span))
-            }
-            (LocalCommand::Apply(op), _) => (self.changes.get(&op.origin.key()).copied(), Span::default()),
-            (_, Step::Request(id)) => (Some(*id), Span::default()),
+    /// The core gives a disk a command that `request` waits for. Returns the trace that the disk's work belongs to.
+    pub fn given(&mut self, ticket: Ticket, command: &LocalCommand, request: Option<u64>) -> TraceContext {
+        let span = match (command, &mut self.step) {
+            (LocalCommand::Apply(op), Step::Operation(origin, span)) if op.origin == *origin => std::mem::take(span),
+            (LocalCommand::Apply(_), _) => Span::default(),
+            _ if request.is_some() => Span::default(),
             _ => return TraceContext::default(),
         };
-        let (given, mut context) = (Instant::now(), span.context());
+        let given = Instant::now();
+        let mut context = span.context();
         if let Some(request) = request.and_then(|id| self.requests.get_mut(&id)) {
             request.to_disk.get_or_insert(given);
             context = request.span.context();
@@ -168,36 +139,28 @@ impl RequestTimings {
         context
     }
 
-    /// The core sends a message. Returns the trace fields for its frame.
-    pub fn sent(&mut self, to: NodeId, message: &GroupMessage) -> TraceContext {
+    /// The core sends a message, with the change of `request`. Returns the trace fields for its frame.
+    pub fn sent(&self, message: &GroupMessage, request: Option<u64>) -> TraceContext {
+        if let Some(request) = request.and_then(|id| self.requests.get(&id)) {
+            return request.span.context();
+        }
         match (&message.body, &self.step) {
-            (GroupBody::Operation { stream, position, origin, .. }, _) => {
-                let request = self.changes.get(&origin.key()).and_then(|id| self.requests.get_mut(id));
-                request.map_or_else(TraceContext::default, |request| {
-                    request.sent.retain(|(node, _)| *node != to);
-                    request.sent.push((to, (*stream, *position)));
-                    request.span.context()
-                })
-            }
             (GroupBody::Persisted { .. }, Step::Local(took)) => Delay::of(self.me, Stage::Disk, *took).encode(),
             _ => TraceContext::default(),
         }
     }
 
-    /// Splits the time of a request that is being answered into its stages.
-    pub fn answered(&mut self, id: u64, arrived: Option<Instant>) -> Option<Answered> {
-        let (request, arrived, now) = (self.remove(id)?, arrived?, Instant::now());
-        let lags = |(node, (stream, position)): &&(NodeId, Place)| {
-            self.durable
-                .get(&(request.group, *node))
-                .is_none_or(|durable| durable.0 != *stream || durable.1 < *position)
-        };
+    /// Splits the time of a request that is being answered into its stages. `lagging` comes from the core's answer.
+    pub fn answered(&mut self, id: u64, arrived: Option<Instant>, lagging: Option<NodeId>) -> Option<Answered> {
+        let request = self.requests.remove(&id)?;
+        let arrived = arrived?;
+        let now = Instant::now();
         // Without a member's message, the wait ended with a timeout or a new view.
         let member = match self.step {
             Step::Peer(from, reported) => Some((identity(from), reported)),
-            _ => request.sent.iter().find(lags).map(|(node, _)| (identity(*node), None)),
+            _ => lagging.map(|node| (identity(node), None)),
         };
-        // A retry, or a read that had to wait, has no command of its own. The step shows what it waited for.
+        // A retry, or a request refused in the queue, has no command of its own. The step shows what it waited for.
         let unseen = match self.step {
             Step::Peer(..) => Stage::Members,
             Step::Local(took) if took * 2 >= now - request.taken => Stage::Disk,
@@ -281,9 +244,11 @@ mod tests {
     use bytes::Bytes;
     use holdfast_storage_core::local::{Change, LocalOp, LocalOutcome};
     use holdfast_telemetry::metrics::{Registry, text};
-    use holdfast_types::{DiskId, Epoch, Incarnation, MapVersion, MemberId, OpNumber, SnapshotNumber, Term, VolumeId};
+    use holdfast_types::{
+        DiskId, Epoch, Incarnation, MapVersion, MemberId, OpNumber, Sequence, SessionId, SnapshotNumber, Term, VolumeId,
+    };
     use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
-    use holdfast_wire::group::{GroupChange, Origin};
+    use holdfast_wire::group::GroupChange;
 
     const GROUP: GroupId = GroupId(1);
     const TRACE: TraceContext = TraceContext { trace: 3, span: 4 };
@@ -291,8 +256,15 @@ mod tests {
 
     fn message(body: GroupBody) -> GroupMessage {
         let member = MemberId { node: NodeId(1), disk: DiskId(1), incarnation: Incarnation(1) };
-        let (epoch, map, settled) = (Epoch(1), MapVersion(1), OpNumber::default());
-        GroupMessage { group: GROUP, epoch, from: member, to: member, map, settled, body }
+        GroupMessage {
+            group: GROUP,
+            epoch: Epoch(1),
+            from: member,
+            to: member,
+            map: MapVersion(1),
+            settled: OpNumber::default(),
+            body,
+        }
     }
 
     fn acknowledgement(from: u64) -> Input {
@@ -302,7 +274,9 @@ mod tests {
 
     /// A primary whose change has long been durable on its disk and on node 2, and waits for node 3.
     fn waiting_for_a_member() -> RequestTimings {
-        let (mut timings, volume, number) = (RequestTimings::new(NodeId(1)), VolumeId(1), OpNumber::default());
+        let mut timings = RequestTimings::new(NodeId(1));
+        let volume = VolumeId(1);
+        let number = OpNumber::default();
         let origin = Origin { session: SessionId(1), sequence: Sequence(6), contended: false, ends: false };
         let request = ChunkRequest {
             session: origin.session,
@@ -332,23 +306,25 @@ mod tests {
         // Its turn comes in a later step.
         timings.steps(&Input::Tick, TraceContext::default());
         let op = LocalOp { group: GROUP, number, settled: number, origin, change: Change::DeleteVolume { volume } };
-        assert_eq!(timings.given(Ticket(9), &LocalCommand::Apply(op)), TRACE);
+        assert_eq!(timings.given(Ticket(9), &LocalCommand::Apply(op), Some(5)), TRACE);
         let change = GroupChange::DeleteVolume { volume };
         let operation = message(GroupBody::Operation { stream: 1, position: 9, number, origin, change });
-        assert_eq!([2, 3].map(|node| timings.sent(NodeId(node), &operation)), [TRACE; 2]);
+        assert_eq!(timings.sent(&operation, Some(5)), TRACE);
         timings
             .steps(&Input::LocalDone { ticket: Ticket(9), result: Ok(LocalOutcome::Applied) }, TraceContext::default());
         timings.steps(&acknowledgement(2), TraceContext::default());
         let request = timings.requests.get_mut(&5).expect("in flight");
         request.taken -= LONG;
-        (request.to_disk, request.local) = (Some(request.taken), request.local.map(|local| local - LONG));
+        request.to_disk = Some(request.taken);
+        request.local = request.local.map(|local| local - LONG);
         timings
     }
 
     fn answer(mut timings: RequestTimings, last: &Input, header: TraceContext) -> Answered {
         timings.steps(last, header);
-        let answered = timings.answered(5, Some(timings.requests[&5].taken)).expect("in flight");
-        assert!(timings.requests.is_empty() && timings.changes.is_empty() && timings.tickets.is_empty());
+        let lagging = matches!(last, Input::Tick).then_some(NodeId(3));
+        let answered = timings.answered(5, Some(timings.requests[&5].taken), lagging).expect("in flight");
+        assert!(timings.requests.is_empty() && timings.tickets.is_empty());
         answered
     }
 

@@ -56,7 +56,8 @@ impl WatermarkFile {
 
     /// Writes changed watermarks forever.
     pub async fn run(self: Arc<Self>) {
-        let (mut newest, mut stored) = (self.newest.subscribe(), self.found);
+        let mut newest = self.newest.subscribe();
+        let mut stored = self.found;
         for directory in self.directories.iter().cycle() {
             let changed = newest.wait_for(|newest| *newest != stored).await.map(|newest| *newest);
             let Ok(Some(watermark)) = changed else { return };

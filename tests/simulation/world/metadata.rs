@@ -342,7 +342,7 @@ impl Sim {
                 let reason = format!("{} halted: {reason}", self.servers[at].id);
                 self.fail(reason);
             }
-            Effect::Halt { shard, index, reason } => {
+            Effect::Halt { shard, index, reason, .. } => {
                 let reason = format!("{} halts {shard} at {index}: {reason}", self.servers[at].id);
                 self.fail(reason);
             }

@@ -286,7 +286,7 @@ impl Sim {
                 self.start_disk(at);
             }
             Effect::Local { ticket, command, .. } => self.read_later(at, ticket, command),
-            Effect::SendPeer { to, message, payload } => {
+            Effect::SendPeer { to, message, payload, .. } => {
                 let (compares, group) = (matches!(message.body, GroupBody::Compare { .. }), message.group);
                 let to = to.0 as usize - 1;
                 match process.peers.get(&to) {
@@ -302,7 +302,7 @@ impl Sim {
                     self.comparing(group);
                 }
             }
-            Effect::Answer { id, answer, payload } => {
+            Effect::Answer { id, answer, payload, .. } => {
                 if let Some(request) = process.requests.remove(&id) {
                     let Unanswered { asker, call, group, .. } = request;
                     self.check_answer(&request, &answer);

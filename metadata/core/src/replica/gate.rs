@@ -9,7 +9,6 @@
 //! * Committed entries are never replaced: a leader whose log contradicts them is reported.
 
 use super::log::LogStore;
-use crate::api::DIVERGED_REMEDY;
 use holdfast_types::{LogIndex, ServerId, Term};
 use holdfast_wire::history::ShardHistory;
 use raft::eraftpb::{Message, MessageType};
@@ -147,7 +146,7 @@ fn contradiction(raft: &Raft<LogStore>, append: &Message) -> Option<LogIndex> {
 pub(super) fn diverged(me: ServerId, leader: ServerId) -> String {
     format!(
         "this server holds committed changes that the leader, metadata server {}, has lost through a rolled-back directory. To keep a \
-         copy of them, run `{DIVERGED_REMEDY} {} FILE` before you replace this server",
+         copy of them, run `holdfast admin metadata backup --unconfirmed {} FILE` before you replace this server",
         leader.0, me.0
     )
 }

@@ -17,7 +17,7 @@ mod snapshot;
 mod succession;
 mod transfer;
 
-use crate::api::{Config, Counters, Effect, HardState, LogRecord, RecoveredShard, StartError};
+use crate::api::{Config, Counters, Effect, HaltCause, HardState, LogRecord, RecoveredShard, StartError};
 use crate::command::{Command, Proposal};
 use crate::error::Fail;
 use crate::machine::Machine;
@@ -112,6 +112,7 @@ pub(crate) struct Replica<M> {
     /// When each server was last heard, in ticks.
     heard: BTreeMap<u64, u64>,
     halted: Option<(LogIndex, String)>,
+    halt_cause: HaltCause,
     halt_told: bool,
 }
 
@@ -156,6 +157,7 @@ impl<M: Machine> Replica<M> {
             ticks: 0,
             heard: BTreeMap::new(),
             halted: None,
+            halt_cause: HaltCause::Fault,
             halt_told: false,
         };
         replica.draw_election();
@@ -276,7 +278,10 @@ impl<M: Machine> Replica<M> {
             // An error means that raft ignores the message.
             Verdict::Deliver => drop(self.node.step(message)),
             Verdict::Drop => {}
-            Verdict::Diverged(index) => self.halt(index, gate::diverged(self.config.id, from)),
+            Verdict::Diverged(index) => {
+                self.halt_cause = HaltCause::Diverged;
+                self.halt(index, gate::diverged(self.config.id, from));
+            }
         }
         self.draw_election();
     }
@@ -331,7 +336,7 @@ impl<M: Machine> Replica<M> {
         let Some((index, reason)) = self.halted.clone() else { return };
         if !self.halt_told {
             self.halt_told = true;
-            effects.push(Effect::Halt { shard: self.shard, index, reason });
+            effects.push(Effect::Halt { shard: self.shard, index, reason, cause: self.halt_cause });
         }
         self.lose_leadership(events, counters);
     }

@@ -2,6 +2,7 @@
 
 use super::sightings::Sightings;
 use super::store;
+use crate::compat;
 use crate::config::Config;
 use crate::node::{Node, now};
 use holdfast_metadata_core::authority::{Custodian, Invitations};
@@ -15,7 +16,7 @@ use holdfast_wire::authority::{
     Invitation, Phase, Report, Secret, Signing, Trust, Validity,
 };
 use holdfast_wire::level::Level;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -75,45 +76,41 @@ impl Keeper {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     fn is_enabled(&self) -> bool {
-        *self.level.borrow() >= Level::V2
+        compat::may_sign(*self.level.borrow())
     }
 
     fn bulletin(&self) -> Option<Bulletin> {
-        self.state().custodian.bulletin(now()).filter(|_| self.is_enabled())
+        self.state.lock().custodian.bulletin(now()).filter(|_| self.is_enabled())
     }
 
     pub fn connected(&self, link: &Link) {
-        self.state().sightings.connected(link);
+        self.state.lock().sightings.connected(link);
     }
 
     pub fn disconnected(&self, link: &Link) {
-        self.state().sightings.disconnected(link);
+        self.state.lock().sightings.disconnected(link);
     }
 
     /// Answers a request that its sender may make, and describes the change that it has caused.
     pub async fn answer(&self, link: &Link, request: Request) -> (Answer, Option<Audit>) {
         let from = Holder::from(link.peer());
         if let Request::Poll(report) | Request::Exchange(_, report) = &request {
-            self.state().sightings.reported(from, Some(link), *report);
+            self.state.lock().sightings.reported(from, Some(link), *report);
         }
-        let is_current = self.state().is_current;
-        let quiet = |answer| Ok((answer, None));
+        let is_current = self.state.lock().is_current;
+        let unaudited = |answer| Ok((answer, None));
         let result = match (request, self.bulletin()) {
-            (Request::Exchange(custody, _), _) => quiet(self.exchange(from, *custody)),
-            _ if !is_current => quiet(Answer::Unavailable),
-            (Request::Survey, bulletin) => quiet(Answer::Survey {
+            (Request::Exchange(custody, _), _) => unaudited(self.exchange(from, *custody)),
+            _ if !is_current => unaudited(Answer::Unavailable),
+            (Request::Survey, bulletin) => unaudited(Answer::Survey {
                 bulletin,
-                sightings: self.state().sightings.all(Holder::Metadata(self.me), link),
+                sightings: self.state.lock().sightings.all(Holder::Metadata(self.me), link),
             }),
             (Request::Import(key), None) => self.import(key).await,
-            (_, None) => quiet(Answer::NoKey),
-            (Request::Import(_), Some(_)) => quiet(Answer::Done),
-            (Request::Poll(_), Some(bulletin)) => quiet(Answer::Bulletin(bulletin)),
+            (_, None) => unaudited(Answer::NoKey),
+            (Request::Import(_), Some(_)) => unaudited(Answer::Done),
+            (Request::Poll(_), Some(bulletin)) => unaudited(Answer::Bulletin(bulletin)),
             (Request::Renew(application), _) => {
                 self.certify(from, &application).map(|new| (Answer::Certified(new), None))
             }
@@ -124,7 +121,7 @@ impl Keeper {
             }),
             (Request::Change { version, change }, _) => self.change(version, change).await,
             (Request::Invite { invitation, lifetime, application }, Some(bulletin)) => {
-                self.invite(invitation, (bulletin.age, lifetime), &application)
+                self.invite(invitation, bulletin.age, lifetime, &application)
             }
             (Request::Join(application), _) => Ok(self.join(link, &application)),
         };
@@ -139,13 +136,13 @@ impl Keeper {
     }
 
     fn certify(&self, holder: Holder, application: &Application) -> Result<Certified, String> {
-        let validity = self.state().custodian.validity(now(), holder, application.wall);
+        let validity = self.state.lock().custodian.validity(now(), holder, application.wall);
         self.sign(holder, application, validity)
     }
 
     fn sign(&self, holder: Holder, application: &Application, validity: Option<Validity>) -> Result<Certified, String> {
         let (certificate, key, roots) = {
-            let custodian = &self.state().custodian;
+            let custodian = &self.state.lock().custodian;
             let ((certificate, key), trust) =
                 custodian.signer(holder).zip(custodian.trust()).ok_or("no signing key")?;
             (certificate.to_owned(), key.clone(), trust.roots())
@@ -158,11 +155,13 @@ impl Keeper {
     fn invite(
         &self,
         invitation: Invitation,
-        (age, seconds): (u64, u64),
+        age: u64,
+        seconds: u64,
         application: &Application,
     ) -> Result<(Answer, Option<Audit>), String> {
-        let (holder, random) = (invitation.holder, ca::random().map_err(|error| error.to_string())?);
-        let bearer = self.state().invitations.add(now(), random as u64, invitation, seconds)?;
+        let holder = invitation.holder;
+        let random = ca::random().map_err(|error| error.to_string())?;
+        let bearer = self.state.lock().invitations.add(now(), random as u64, invitation, seconds)?;
         let validity = Validity { issued: age, lifetime: seconds + BEARER_GRACE, wall: application.wall };
         let audit =
             ("token_created", holder.to_string(), format!("a join token for {holder} was created, for {seconds} s"));
@@ -170,7 +169,7 @@ impl Keeper {
     }
 
     fn join(&self, link: &Link, application: &Application) -> (Answer, Option<Audit>) {
-        let redeemed = self.state().invitations.redeem(now(), link.peer().into(), &application.public_key);
+        let redeemed = self.state.lock().invitations.redeem(now(), link.peer().into(), &application.public_key);
         let joined =
             redeemed.map_err(str::to_owned).and_then(|found| Ok((self.certify(found.holder, application)?, found)));
         match joined {
@@ -184,8 +183,8 @@ impl Keeper {
     }
 
     async fn import(&self, key: Secret) -> Result<(Answer, Option<Audit>), String> {
-        self.level.borrow().require(Level::V2, "signing on the metadata servers").map_err(|error| error.to_string())?;
-        let roots = self.state().roots.clone();
+        compat::require_signing(*self.level.borrow()).map_err(|error| error.to_string())?;
+        let roots = self.state.lock().roots.clone();
         Authority::open(self.cluster, roots.clone(), &key.0).map_err(|error| error.to_string())?;
         self.commit(|_| Ok(Custodian::first(&roots, key))).await?;
         Ok(ca_changed("the metadata servers were given the signing key".into()))
@@ -210,7 +209,7 @@ impl Keeper {
     async fn commit(&self, change: impl FnOnce(&Custodian) -> Result<Signing, String>) -> Result<Trust, String> {
         let mut stored = self.stored.lock().await;
         let (trust, custody) = {
-            let custodian = &self.state().custodian;
+            let custodian = &self.state.lock().custodian;
             let signing = change(custodian)?;
             (signing.trust.clone(), Custody { signing: Some(signing), ..custodian.custody(now()) })
         };
@@ -221,14 +220,14 @@ impl Keeper {
     }
 
     fn merge(&self, custody: Custody) {
-        if self.state().custodian.merge(now(), custody) {
+        if self.state.lock().custodian.merge(now(), custody) {
             self.news.notify_one();
         }
     }
 
     /// What the other metadata servers may have. Call this before looking up who they are.
     fn shareable(&self) -> Custody {
-        let custody = self.state().custodian.custody(now());
+        let custody = self.state.lock().custodian.custody(now());
         let has_leader = self.node.upgrade().is_some_and(|node| node.leader().is_some());
         Custody { signing: custody.signing.filter(|_| has_leader && self.is_enabled()), ..custody }
     }
@@ -248,7 +247,8 @@ impl Keeper {
         let mut report = own.report();
         loop {
             let is_current = self.hear_members(report).await;
-            let (mut pause, mut kept) = (PAUSE_KEYLESS, Ok(()));
+            let mut pause = PAUSE_KEYLESS;
+            let mut kept = Ok(());
             if let Some(bulletin) = self.bulletin() {
                 pause = renewal::pause(&bulletin.trust);
                 kept = self.save().await;
@@ -264,7 +264,7 @@ impl Keeper {
             let before =
                 std::mem::replace(&mut report, Report { saved: own.report().saved && kept.is_ok(), ..own.report() });
             let servers = {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 state.roots = own.roots().into();
                 state.sightings.reported(Holder::Metadata(self.me), None, report);
                 state.sightings.servers()
@@ -292,7 +292,7 @@ impl Keeper {
                 is_current |= leader == Some(id) && !is_behind;
             }
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.custodian.count(now(), is_current && self.is_enabled());
         state.is_current = is_current;
         is_current
@@ -301,7 +301,7 @@ impl Keeper {
     /// Saves the custody if the file is outdated.
     async fn save(&self) -> Result<(), String> {
         let mut stored = self.stored.lock().await;
-        let custody = self.state().custodian.custody(now());
+        let custody = self.state.lock().custodian.custody(now());
         let Some(trust) = custody.signing.as_ref().map(|signing| signing.trust.clone()) else { return Ok(()) };
         let step_ms = (trust.lifetime / SAVES_PER_LIFETIME).max(1) * 1000;
         if stored.as_ref().is_none_or(|(saved, age_ms)| *saved != trust || custody.age_ms >= age_ms + step_ms) {

@@ -18,7 +18,8 @@ pub(crate) const RENEWED: &str = "renewed.pem";
 
 /// Reads what the server has. Whatever is damaged, or older than the server's own certificate, is left to the peers.
 pub(super) fn load(config: &Config, own: &Renewal) -> Custody {
-    let (path, report) = (config.data.join(KEYS), own.report());
+    let path = config.data.join(KEYS);
+    let report = own.report();
     let parse = |bytes: Vec<u8>| {
         let (body, sum) = bytes.split_last_chunk::<4>()?;
         codec::decode::<Custody>(body).ok().filter(|_| crc32fast::hash(body).to_le_bytes() == *sum)

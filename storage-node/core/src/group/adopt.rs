@@ -15,18 +15,17 @@
 use crate::change::within_chunk;
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
-use crate::group::pipeline::{Phase, Pipeline};
+use crate::group::pipeline::Pipeline;
 use crate::group::repair::Repairs;
-use crate::group::verification::Verified;
+use crate::group::verification::{Fetched, Verified};
 use crate::local::{BadBlock, Change, Contenders, LocalOp, Origin, Run};
 use crate::node_state::Ctx;
 use bytes::{Bytes, BytesMut};
 use holdfast_types::checksum::{crc32, piece_sums};
 use holdfast_types::limits::BLOCK_BYTES;
-use holdfast_types::{ChunkKey, Instant, MemberId, OpCount};
+use holdfast_types::{ChunkKey, Instant, MemberId};
 use holdfast_wire::chunk::Refusal;
 use holdfast_wire::group::{Difference, FETCH_BLOCKS_MAX, GroupBody};
-use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Adoption state. One chunk is adopted at a time.
@@ -65,7 +64,7 @@ impl Adoptions {
         verified: &Verified,
     ) -> bool {
         let chunk = verified.chunk;
-        if !matches!(pipeline.phase, Phase::Repairing) {
+        if !pipeline.is_repairing() {
             return false;
         }
         if self.open.is_some() {
@@ -85,15 +84,25 @@ impl Adoptions {
         let accepts_loss = self.refused.contains(&(chunk, from));
         if accepts_loss {
             self.refused.retain(|(refused, _)| *refused != chunk);
-            if ctx.map.level() < Level::V3 {
+            if !ctx.capabilities.lost_blocks {
                 return false;
             }
             // Their silence may last, and another primary may do better.
-            pipeline.steps_down |= !verified.is_lost;
+            if !verified.is_lost {
+                pipeline.step_down();
+            }
         }
-        let (id, blocks, asked_at, since) = (checks.verifications.next_id(), Vec::new(), ctx.now, ctx.now);
-        self.open =
-            Some(Adoption { from, theirs, blocks, accepts_loss, damaged: verified.left.clone(), id, asked_at, since });
+        let id = checks.verifications.next_id();
+        self.open = Some(Adoption {
+            from,
+            theirs,
+            blocks: Vec::new(),
+            accepts_loss,
+            damaged: verified.left.clone(),
+            id,
+            asked_at: ctx.now,
+            since: ctx.now,
+        });
         self.ask(pipeline, base, ctx);
         true
     }
@@ -101,7 +110,8 @@ impl Adoptions {
     /// Requests the next blocks, or applies the chunk once all have arrived.
     fn ask(&mut self, pipeline: &mut Pipeline, base: &mut Base, ctx: &mut Ctx<'_>) {
         let Some(Adoption { from, theirs, blocks, damaged, id, .. }) = &self.open else { return };
-        let (chunk, length) = (theirs.chunk, theirs.length as usize);
+        let chunk = theirs.chunk;
+        let length = theirs.length as usize;
         if length > 0 && blocks.len() < theirs.sums.len() {
             let first = blocks.len();
             let wanted = first..theirs.sums.len().min(first + FETCH_BLOCKS_MAX);
@@ -115,14 +125,11 @@ impl Adoptions {
         } else {
             Change::Copy { chunk, length: theirs.length, runs, lost, contenders }
         };
-        for op in pipeline.ops.values_mut().filter(|op| op.span.touches(chunk)) {
-            op.failed =
-                Some(Refusal::NotServing { reason: "outcome unknown: a block of the chunk was damaged".into() });
-        }
+        let reason = "outcome unknown: a block of the chunk was damaged".into();
+        pipeline.fail_changes_of(chunk, &Refusal::NotServing { reason });
         // This number exceeds every member's settled number, so a new primary would compare the chunk again.
-        let number = base.number(OpCount(pipeline.next_count.0 - 1));
-        let (group, settled) = (base.group, base.settled);
-        let op = LocalOp { group, number, settled, origin: Origin::MEMBERS, change };
+        let number = base.number(pipeline.last_count());
+        let op = LocalOp { group: base.group, number, settled: base.settled, origin: Origin::MEMBERS, change };
         base.apply(ctx, op, Tag::Adopt(chunk));
     }
 
@@ -133,16 +140,18 @@ impl Adoptions {
         base: &mut Base,
         checks: &mut Checks,
         ctx: &mut Ctx<'_>,
-        (from, id): (MemberId, u64),
-        (blocks, mut payload): (&[u32], Bytes),
+        reply: &Fetched,
     ) {
-        let Some(adoption) = self.open.as_mut().filter(|a| (a.from, a.id) == (from, id)) else { return };
-        if payload.len() != blocks.len() * BLOCK_BYTES as usize {
+        let Some(adoption) = self.open.as_mut().filter(|open| open.from == reply.from && open.id == reply.id) else {
+            return;
+        };
+        let mut payload = reply.payload.clone();
+        if payload.len() != reply.blocks.len() * BLOCK_BYTES as usize {
             return;
         }
         let before = adoption.blocks.len();
         let mut fetched: BTreeMap<usize, Bytes> =
-            blocks.iter().map(|block| (*block as usize, payload.split_to(BLOCK_BYTES as usize))).collect();
+            reply.blocks.iter().map(|block| (*block as usize, payload.split_to(BLOCK_BYTES as usize))).collect();
         for (block, sum) in adoption.theirs.sums.iter().enumerate().skip(before).take(FETCH_BLOCKS_MAX) {
             // The member may have repaired a block since it reported the complement of its checksum.
             let bytes = fetched.remove(&block).filter(|bytes| [*sum, !*sum].contains(&crc32(bytes)));
@@ -151,7 +160,9 @@ impl Adoptions {
             }
             adoption.blocks.push(bytes);
         }
-        (adoption.id, adoption.asked_at, adoption.since) = (checks.verifications.next_id(), ctx.now, ctx.now);
+        adoption.id = checks.verifications.next_id();
+        adoption.asked_at = ctx.now;
+        adoption.since = ctx.now;
         self.ask(pipeline, base, ctx);
     }
 
@@ -195,11 +206,15 @@ fn replaces(theirs: &Difference, (block, sum): BadBlock) -> bool {
 /// The runs and the lost blocks of a member's copy. A member reports the complement of a damaged block's checksum, unless
 /// it has yet to find the damage. The checksums of this disk's `damaged` blocks are certain.
 fn assemble(theirs: &Difference, blocks: &[Option<Bytes>], damaged: &[BadBlock]) -> (Vec<Run>, Vec<BadBlock>) {
-    let (mut runs, mut lost, mut first) = (Vec::new(), Vec::new(), 0);
+    let mut runs = Vec::new();
+    let mut lost = Vec::new();
+    let mut first = 0;
     for part in blocks.chunk_by(|one, next| one.is_some() && next.is_some()) {
         let offset = first * BLOCK_BYTES as u32;
         let mut bytes = BytesMut::with_capacity(part.len() * BLOCK_BYTES as usize);
-        part.iter().flatten().for_each(|block| bytes.extend_from_slice(block));
+        for block in part.iter().flatten() {
+            bytes.extend_from_slice(block);
+        }
         bytes.truncate((theirs.length - offset) as usize);
         if bytes.is_empty() {
             let reported = theirs.sums[first as usize];

@@ -114,17 +114,27 @@ impl Base {
 
     /// Gives a command to the disk.
     pub(crate) fn local(&mut self, ctx: &mut Ctx<'_>, command: LocalCommand, tag: Tag) {
-        let ticket = ctx.local(self.group, self.me.disk, command);
+        self.local_for(ctx, None, command, tag);
+    }
+
+    /// Like [`Self::local`], and names the request that waits for the command.
+    pub(crate) fn local_for(&mut self, ctx: &mut Ctx<'_>, request: Option<u64>, command: LocalCommand, tag: Tag) {
+        let ticket = ctx.local(self.group, self.me.disk, command, request);
         self.tickets.insert(ticket, tag);
     }
 
     /// Submits a change to the disk. Numbers never decrease.
-    pub(crate) fn apply(&mut self, ctx: &mut Ctx<'_>, mut op: LocalOp, tag: Tag) {
+    pub(crate) fn apply(&mut self, ctx: &mut Ctx<'_>, op: LocalOp, tag: Tag) {
+        self.apply_for(ctx, None, op, tag);
+    }
+
+    /// Like [`Self::apply`], and names the request that waits for the change.
+    pub(crate) fn apply_for(&mut self, ctx: &mut Ctx<'_>, request: Option<u64>, mut op: LocalOp, tag: Tag) {
         assert!(tag.is_apply(), "{tag:?} is not a change");
         op.number = op.number.max(self.last);
         self.last = op.number;
         self.applying += 1;
-        self.local(ctx, LocalCommand::Apply(op), tag);
+        self.local_for(ctx, request, LocalCommand::Apply(op), tag);
     }
 
     /// Returns the tag of a finished command, or `None` if the command was abandoned.
@@ -164,6 +174,18 @@ impl Base {
 
     /// Sends a message in this epoch.
     pub(crate) fn send(&self, ctx: &mut Ctx<'_>, to: MemberId, body: GroupBody, payload: Bytes) {
+        self.send_for(ctx, None, to, body, payload);
+    }
+
+    /// Like [`Self::send`], and names the request whose change the message carries.
+    pub(crate) fn send_for(
+        &self,
+        ctx: &mut Ctx<'_>,
+        request: Option<u64>,
+        to: MemberId,
+        body: GroupBody,
+        payload: Bytes,
+    ) {
         if ctx.config.bugs.has(InjectedBug::AssertionFails) {
             let drawn = mix(ctx.now.0 ^ mix(ctx.config.seed ^ ctx.effects.len() as u64));
             assert!(!drawn.is_multiple_of(FAILS_ONE_IN), "{:?}", InjectedBug::AssertionFails);
@@ -177,7 +199,12 @@ impl Base {
             settled: self.settled,
             body,
         };
-        ctx.send(message, payload);
+        ctx.send(message, payload, request);
+    }
+
+    /// The members in sync other than this one.
+    pub(crate) fn others_in_sync(&self) -> impl Iterator<Item = MemberId> + '_ {
+        self.view.in_sync.iter().copied().filter(|member| *member != self.me)
     }
 
     /// Combines `count` with the current epoch.

@@ -13,9 +13,16 @@ use std::time::Duration;
 /// How long commits wait for a member that has made nothing durable yet. Its disk may hang.
 const UNPROVEN: Duration = Duration::from_millis(250);
 
-/// The brake for one member. While it is on, it has the counts that were committed, and durable there, at its start.
+/// The brake for one member. It is on while it has a start.
 #[derive(Debug, Default)]
-pub(crate) struct Brake(Option<(OpCount, OpCount)>);
+pub(crate) struct Brake(Option<Start>);
+
+/// The counts that were committed, and durable on the member, when a brake went on.
+#[derive(Clone, Copy, Debug)]
+struct Start {
+    committed: OpCount,
+    durable: OpCount,
+}
 
 impl Brake {
     /// The greatest count that may be committed, if there is a limit. The brake goes on if `is_needed`, and off once it
@@ -28,12 +35,12 @@ impl Brake {
         now: Instant,
     ) -> Option<OpCount> {
         let durable = stream.acked_count;
-        let may_hang = !stream.has_progressed && !stream.is_empty() && now.since(stream.quiet_since) >= UNPROVEN;
+        let may_hang = !stream.has_progressed && !stream.is_empty() && now.since(stream.silent_since) >= UNPROVEN;
         if may_hang || stream.stuck.is_some() || (!is_needed && durable >= committed) {
             self.0 = None;
         } else if is_needed {
-            self.0.get_or_insert((committed, durable));
+            self.0.get_or_insert(Start { committed, durable });
         }
-        self.0.map(|(committed, first)| durable.max(OpCount(committed.0 + (durable.0 - first.0) / 2)))
+        self.0.map(|start| durable.max(OpCount(start.committed.0 + (durable.0 - start.durable.0) / 2)))
     }
 }

@@ -21,6 +21,15 @@ struct ScrubBatch {
     wait: BudgetWait,
 }
 
+/// One member's results for a batch.
+#[derive(Debug)]
+pub(crate) struct CheckedBatch {
+    pub(crate) id: u64,
+    /// The last key that the batch covers.
+    pub(crate) through: ChunkKey,
+    pub(crate) chunks: Vec<CheckedChunk>,
+}
+
 /// The checks in progress. They end with their era.
 #[derive(Debug, Default)]
 pub(crate) struct Checks {
@@ -46,8 +55,15 @@ impl Checks {
             return;
         }
         base.forget(|tag| tag == Tag::ScrubBatchList);
-        let (todo, done, wait) = (VecDeque::new(), Vec::new(), BudgetWait::default());
-        self.scrub_batch = Some(ScrubBatch { id, through: range.last, listed: false, todo, current: None, done, wait });
+        self.scrub_batch = Some(ScrubBatch {
+            id,
+            through: range.last,
+            listed: false,
+            todo: VecDeque::new(),
+            current: None,
+            done: Vec::new(),
+            wait: BudgetWait::default(),
+        });
         let command = LocalCommand::List { group: base.group, range, limit: CHECK_CHUNKS_MAX as u32 };
         base.local(ctx, command, Tag::ScrubBatchList);
     }
@@ -77,23 +93,27 @@ impl Checks {
         let Verified { chunk, bad, bytes, .. } = *verified;
         let left = verified.left.len() as u32;
         if let Some(found) = &verified.found {
-            let (length, digest, hash) = (found.length, found.digest, found.hash);
-            scrub_batch.done.push(CheckedChunk { chunk, length, digest, hash, bad, left, bytes });
+            scrub_batch.done.push(CheckedChunk {
+                chunk,
+                length: found.length,
+                digest: found.digest,
+                hash: found.hash,
+                bad,
+                left,
+                bytes,
+            });
         }
     }
 
     /// Starts the next chunk if the rate limit allows. Returns the results once the batch is complete.
-    pub(crate) fn step_scrub_batch(
-        &mut self,
-        base: &mut Base,
-        ctx: &mut Ctx<'_>,
-    ) -> Option<(u64, ChunkKey, Vec<CheckedChunk>)> {
+    pub(crate) fn step_scrub_batch(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) -> Option<CheckedBatch> {
         let scrub_batch = self.scrub_batch.as_mut()?;
         if !scrub_batch.listed || scrub_batch.current.is_some() {
             return None;
         }
         if scrub_batch.todo.is_empty() {
-            return self.scrub_batch.take().map(|scrub_batch| (scrub_batch.id, scrub_batch.through, scrub_batch.done));
+            let ScrubBatch { id, through, done, .. } = self.scrub_batch.take()?;
+            return Some(CheckedBatch { id, through, chunks: done });
         }
         if ctx.node_state.shared.scrub_budgets(|budgets| budgets.may_read(base.me.disk, &mut scrub_batch.wait)) {
             scrub_batch.current = scrub_batch.todo.pop_front();

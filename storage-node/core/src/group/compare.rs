@@ -11,6 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Most local chunks in one comparison. If there are more, the reply covers only the keys up to the last one listed.
 const LISTED_MAX: usize = 2 * COMPARE_CHUNKS_MAX;
 
+/// Identifies a request for a comparison.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CompareId {
+    pub(crate) stream: u64,
+    /// Its number within the stream.
+    pub(crate) id: u64,
+}
+
 /// A comparison in progress.
 #[derive(Debug)]
 pub(crate) struct Comparison {
@@ -28,7 +36,7 @@ impl Comparison {
     pub(crate) fn start(
         base: &mut Base,
         ctx: &mut Ctx<'_>,
-        (stream, id): (u64, u64),
+        CompareId { stream, id }: CompareId,
         range: KeyRange,
         chunks: &[ChunkDigest],
     ) -> Self {

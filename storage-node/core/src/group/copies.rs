@@ -4,11 +4,11 @@
 //! primary. A lost block is not read: only its checksum travels.
 
 use crate::blocks::ZERO_SUM;
+use crate::capabilities::Capabilities;
 use crate::local::{BadBlock, BlockSet, Change, ChunkSums, Composition, Run};
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::group::Difference;
-use holdfast_wire::level::Level;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -41,7 +41,9 @@ impl Source {
     /// The offset and length of each run to read.
     pub(crate) fn runs(&self, theirs: &Difference, lost: &[BadBlock]) -> Vec<(u32, u32)> {
         let (mut blocks, length) = self.needed(theirs);
-        lost.iter().for_each(|(block, _)| blocks.remove(*block..block + 1));
+        for (block, _) in lost {
+            blocks.remove(*block..block + 1);
+        }
         split(blocks.ranges(), length)
     }
 
@@ -51,7 +53,7 @@ impl Source {
         runs: &BTreeMap<u32, Read>,
         theirs: &Difference,
         lost: &[BadBlock],
-        level: Level,
+        capabilities: Capabilities,
     ) -> Vec<Change> {
         let chunk = theirs.chunk;
         let run =
@@ -66,7 +68,9 @@ impl Source {
         let (mut changes, reserved, keeps_theirs) = match self {
             Self::Version(None) => return vec![Change::DeleteChunk { chunk }],
             Self::Version(Some(Composition { length, shared, contenders, reserved, .. })) => {
-                let (length, shared, contenders) = (*length, shared.clone(), contenders.clone());
+                let length = *length;
+                let shared = shared.clone();
+                let contenders = contenders.clone();
                 (vec![Change::Replace { chunk, length, shared, runs, lost, contenders }], reserved, false)
             }
             Self::Chunk(ours) if ours.length == 0 && ours.contenders.is_empty() => (
@@ -76,8 +80,8 @@ impl Source {
             ),
             Self::Chunk(ours) => (patch(ours, runs, lost, theirs), &ours.reserved, is_present(theirs)),
         };
-        // A difference does not show the member's reservation. Below level 2 there is none.
-        if !reserved.is_empty() || (keeps_theirs && level >= Level::V2) {
+        // A difference does not show the member's reservation.
+        if !reserved.is_empty() || (keeps_theirs && capabilities.reservations) {
             changes.push(Change::Reserve { chunk, blocks: reserved.clone() });
         }
         changes
@@ -117,7 +121,8 @@ fn split(blocks: &[Range<u32>], length: u32) -> Vec<(u32, u32)> {
 /// member interrupted midway may become primary, and must not record a contended change without its bytes. Holes
 /// therefore travel as zeros, and are punched afterwards.
 fn patch(ours: &ChunkSums, runs: Vec<Run>, lost: Vec<BadBlock>, theirs: &Difference) -> Vec<Change> {
-    let (chunk, length) = (theirs.chunk, ours.length);
+    let chunk = theirs.chunk;
+    let length = ours.length;
     let reaches_end = runs.last().is_some_and(|run| run.offset + run.bytes.len() as u32 == length);
     // The block that a cut splits may be the damaged one. Replace it whole, so the cut need not read it.
     let splits_run = theirs.length > length && reaches_end;
@@ -130,8 +135,8 @@ fn patch(ours: &ChunkSums, runs: Vec<Run>, lost: Vec<BadBlock>, theirs: &Differe
         let write = |Run { offset, sums, bytes }| Change::Write { chunk, offset, sums, bytes };
         cut.into_iter().chain(runs.into_iter().map(write)).collect()
     };
-    let (holes, sent) =
-        ((0..length.div_ceil(BLOCK)).collect::<BlockSet>().without(&ours.written), differing(ours, theirs));
+    let holes = (0..length.div_ceil(BLOCK)).collect::<BlockSet>().without(&ours.written);
+    let sent = differing(ours, theirs);
     let filled = holes.ranges().iter().filter(|hole| (hole.start..hole.end).any(|block| sent.contains(block)));
     changes.extend(filled.map(|hole| Change::Zero {
         chunk,
@@ -148,6 +153,7 @@ mod tests {
     use holdfast_types::checksum::crc32;
     use holdfast_types::{Sequence, SessionId};
     use holdfast_wire::group::Contender;
+    use holdfast_wire::level::Level;
 
     /// In the checksums of the local replica.
     const HOLE: u32 = 0;
@@ -176,7 +182,7 @@ mod tests {
             Change::DeleteChunk { .. } => "delete".into(),
             other => panic!("{other:?}"),
         };
-        source.changes(&runs, theirs, &[], level).into_iter().map(describe).collect()
+        source.changes(&runs, theirs, &[], Capabilities::of(level)).into_iter().map(describe).collect()
     }
 
     fn sent(ours: ChunkSums, theirs: &Difference) -> Vec<String> {
@@ -231,7 +237,8 @@ mod tests {
     fn contended_chunks_are_copied_at_once() {
         let contender = Contender { session: SessionId(1), last: Sequence(2), cut: Sequence(0), end: 0 };
         let contended = |ours| ChunkSums { contenders: Contenders::from_list(vec![contender]).expect("one"), ..ours };
-        let (plain, long) = (|| ours(8292, &[1, 2, 3]), theirs(9000, &[9, 2, 3]));
+        let plain = || ours(8292, &[1, 2, 3]);
+        let long = theirs(9000, &[9, 2, 3]);
         let shown = Difference { contenders: vec![contender], ..long.clone() };
         assert_eq!(sent(plain(), &long), ["cut 8292", "write 0+4096"]);
         for (ours, theirs) in [(contended(plain()), &long), (plain(), &shown), (contended(plain()), &shown)] {

@@ -73,8 +73,13 @@ impl Group {
         ctx.node_state.discarded += chunks.len() as u64;
         for found in chunks {
             let change = Change::DeleteChunk { chunk: found.chunk };
-            let (group, number, settled) = (self.base.group, self.base.last, self.base.settled);
-            let op = LocalOp { group, number, settled, origin: Origin::MEMBERS, change };
+            let op = LocalOp {
+                group: self.base.group,
+                number: self.base.last,
+                settled: self.base.settled,
+                origin: Origin::MEMBERS,
+                change,
+            };
             self.base.apply(ctx, op, Tag::Old);
         }
     }

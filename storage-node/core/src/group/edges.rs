@@ -4,15 +4,15 @@
 //! The primary therefore remembers the lost blocks that it has met. That is only a hint: its disk decides, by reading the
 //! block. A write or a punch is then refused. A cut goes on, because the truncation that it completes is committed.
 
-use crate::families::Requester;
+use crate::capabilities::Capabilities;
+use crate::group::asker::Asker;
 use crate::group::base::{Base, Tag};
 use crate::group::verification::Verified;
-use crate::local::{BlockSet, Change, KeyRange, LocalCommand, LocalError, LocalOutcome, Origin};
+use crate::local::{BlockSet, Change, KeyRange, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use holdfast_types::ChunkKey;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::chunk::Refusal;
-use holdfast_wire::level::Level;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -47,7 +47,9 @@ impl LostBlocks {
 
     /// Requires a new verification before any block is given up, because a member may have brought good bytes.
     pub(crate) fn doubt_all(&mut self) {
-        self.0.values_mut().for_each(|loss| loss.is_final = false);
+        for loss in self.0.values_mut() {
+            loss.is_final = false;
+        }
     }
 
     /// The same for the blocks that a change replaces. Damage that is found there later is new.
@@ -96,7 +98,7 @@ impl Edges {
         lost: &LostBlocks,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
-        (origin, requester): (Origin, Requester),
+        asker: Asker,
         change: &Change,
     ) -> Result<bool, Refusal> {
         let first = match *self {
@@ -109,8 +111,8 @@ impl Edges {
         let Some((chunk, block)) = lost.next_split(change, first) else { return Ok(true) };
         *self = Self::Asked(block);
         let command = LocalCommand::Read { group: base.group, chunk, offset: block * BLOCK, length: 1 };
-        let command = requester.through(ctx.map, &ctx.node_state.families, chunk.volume, command);
-        base.local(ctx, command, Tag::Edge(origin.session, origin.sequence, block));
+        let tag = Tag::Edge(asker.origin.session, asker.origin.sequence, block);
+        asker.look_up(base, ctx, chunk.volume, command, tag);
         Ok(false)
     }
 
@@ -118,7 +120,7 @@ impl Edges {
     pub(crate) fn on_read(
         &mut self,
         lost: &LostBlocks,
-        level: Level,
+        capabilities: Capabilities,
         change: &Change,
         block: u32,
         result: &Result<LocalOutcome, LocalError>,
@@ -132,7 +134,7 @@ impl Edges {
             (Err(LocalError::BadBlock), Some((chunk, ..))) => chunk,
             _ => return,
         };
-        let may_cut = matches!(change, Change::Cut { .. }) && level >= Level::V3;
+        let may_cut = matches!(change, Change::Cut { .. }) && capabilities.lost_blocks;
         *self = match lost.0.get(&version).filter(|loss| loss.blocks.contains(block)) {
             // The hint came from a longer version.
             Some(loss) if split_blocks(change, loss.length).all(|split| split != block) => Self::SoundThrough(block),

@@ -77,9 +77,16 @@ impl Group {
             return true;
         }
         halt.asked = Some(ctx.now);
-        let (group, epoch, me) = (self.base.group, self.base.view.epoch, self.base.me);
+        let group = self.base.group;
+        let me = self.base.me;
         if ctx.now.since(halt.since) < RESTART_AFTER {
-            ctx.ask_view(Request::Evict { group, epoch, member: me, reporter: me, silent: Vec::new() });
+            ctx.ask_view(Request::Evict {
+                group,
+                epoch: self.base.view.epoch,
+                member: me,
+                reporter: me,
+                silent: Vec::new(),
+            });
         } else {
             ctx.effects.push(Effect::Restart { group });
         }

@@ -7,7 +7,7 @@
 use crate::change;
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
-use crate::group::compare::Comparison;
+use crate::group::compare::{CompareId, Comparison};
 use crate::group::member_read::MemberReads;
 use crate::group::probes::{PROBE_AFTER, PROBE_ROUND, Probes};
 use crate::group::verification::Verified;
@@ -26,6 +26,15 @@ struct Held {
     number: OpNumber,
     origin: Origin,
     change: Change,
+}
+
+/// An item that was given to the disk.
+#[derive(Debug)]
+struct Given {
+    position: u64,
+    is_durable: bool,
+    /// The chunk that it changes.
+    chunk: Option<ChunkKey>,
 }
 
 /// An item as it arrives.
@@ -58,8 +67,8 @@ pub(crate) struct Member {
     received: u64,
     /// Every position up to here is durable.
     durable: u64,
-    /// Items submitted but not counted in `durable`: position, whether it is durable, and the chunk that it changes.
-    given: VecDeque<(u64, bool, Option<ChunkKey>)>,
+    /// Items submitted but not counted in `durable`.
+    given: VecDeque<Given>,
     held: BTreeMap<u64, Held>,
     /// The disk refused a change: this member cannot go on in this epoch.
     stuck: bool,
@@ -119,8 +128,13 @@ impl Member {
         let patience = limits.member_patience * 3 / 4;
         if due && base.view.in_sync.contains(&base.me) && ctx.now.since(since) >= patience {
             self.reported_at = Some(ctx.now);
-            let (group, epoch, member, reporter) = (base.group, base.view.epoch, base.view.primary, base.me);
-            ctx.ask_view(Request::Evict { group, epoch, member, reporter, silent: Vec::new() });
+            ctx.ask_view(Request::Evict {
+                group: base.group,
+                epoch: base.view.epoch,
+                member: base.view.primary,
+                reporter: base.me,
+                silent: Vec::new(),
+            });
         }
         true
     }
@@ -150,7 +164,8 @@ impl Member {
     pub(crate) fn turn_to(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, stream: u64) {
         if stream > self.stream {
             self.stream = stream;
-            (self.received, self.durable) = (0, 0);
+            self.received = 0;
+            self.durable = 0;
             self.given.clear();
             self.held.clear();
             self.stuck = false;
@@ -175,8 +190,13 @@ impl Member {
         for (chunk, block) in std::mem::take(&mut self.hopeless) {
             let length = BLOCK_BYTES as u32;
             let change = Change::Zero { chunk, offset: block * length, length };
-            let (group, number, settled) = (base.group, base.last, base.settled);
-            let op = LocalOp { group, number, settled, origin: Origin::MEMBERS, change };
+            let op = LocalOp {
+                group: base.group,
+                number: base.last,
+                settled: base.settled,
+                origin: Origin::MEMBERS,
+                change,
+            };
             base.apply(ctx, op, Tag::Old);
         }
     }
@@ -189,7 +209,8 @@ impl Member {
         }
         // Injected bug: a restarted member joins mid-stream as if it were its previous incarnation.
         if ctx.config.bugs.has(InjectedBug::OtherIncarnationAccepted) && self.received == 0 {
-            (self.received, self.durable) = (item.position - 1, item.position - 1);
+            self.received = item.position - 1;
+            self.durable = item.position - 1;
         }
         let Some(change) = item.change else {
             // Damaged in transit: treat it as lost.
@@ -227,11 +248,11 @@ impl Member {
         let bugs = ctx.config.bugs;
         if bugs.has(InjectedBug::CountsReused) && origin.session != SessionId::NONE && number.count <= base.last.count {
             // Injected bug: skip it as a duplicate, although that count belonged to another epoch.
-            self.given.push_back((position, true, None));
+            self.given.push_back(Given { position, is_durable: true, chunk: None });
             return self.count_durable(base, ctx);
         }
         let chunk = change.keys().map(|keys| keys.first);
-        self.given.push_back((position, false, chunk));
+        self.given.push_back(Given { position, is_durable: false, chunk });
         self.reads.on_change(base, number, &change);
         let op = LocalOp { group: base.group, number, settled: base.settled, origin, change };
         base.apply(ctx, op, Tag::Item(position));
@@ -248,14 +269,14 @@ impl Member {
     ) {
         if let Err(error) = result {
             self.stuck = true;
-            let item = self.given.iter().find(|item| item.0 == position);
-            if let (LocalError::BadBlock, Some(chunk)) = (error, item.and_then(|item| item.2)) {
+            let item = self.given.iter().find(|item| item.position == position);
+            if let (LocalError::BadBlock, Some(chunk)) = (error, item.and_then(|item| item.chunk)) {
                 checks.verifications.check(base, ctx, chunk);
             }
             return self.say_persisted(base, ctx, false);
         }
-        if let Some(item) = self.given.iter_mut().find(|item| item.0 == position) {
-            item.1 = true;
+        if let Some(item) = self.given.iter_mut().find(|item| item.position == position) {
+            item.is_durable = true;
         }
         self.count_durable(base, ctx);
     }
@@ -271,7 +292,7 @@ impl Member {
 
     fn count_durable(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let before = self.durable;
-        while let Some((position, true, _)) = self.given.front() {
+        while let Some(Given { position, is_durable: true, .. }) = self.given.front() {
             self.durable = *position;
             self.given.pop_front();
         }
@@ -302,7 +323,9 @@ impl Member {
         let early = ctx.config.bugs.has(InjectedBug::AcknowledgeBeforeDurable);
         let durable = if early { self.received } else { self.durable };
         assert!(durable <= self.received, "{} durable before {} was received", durable, self.received);
-        let (stream, received, stuck) = (self.stream, self.received, self.stuck);
+        let stream = self.stream;
+        let received = self.received;
+        let stuck = self.stuck;
         let low = ctx.node_state.low.contains(&base.me.disk);
         let body = GroupBody::Persisted { stream, durable, received, gap, low, stuck };
         base.send(ctx, base.view.primary, body, Bytes::new());
@@ -349,14 +372,15 @@ impl Member {
         base: &mut Base,
         checks: &mut Checks,
         ctx: &mut Ctx<'_>,
-        (stream, id): (u64, u64),
+        request: CompareId,
         range: KeyRange,
         chunks: &[ChunkDigest],
     ) {
+        let CompareId { stream, id } = request;
         self.join(base, checks, ctx, stream);
         let is_answering = self.comparison.as_ref().is_some_and(|comparison| comparison.answers(id));
         if self.takes(stream) && !base.has(Tag::Old) && !is_answering {
-            self.comparison = Some(Comparison::start(base, ctx, (stream, id), range, chunks));
+            self.comparison = Some(Comparison::start(base, ctx, request, range, chunks));
         }
     }
 
@@ -385,7 +409,7 @@ impl Member {
 
     /// Invariant: submitted items lie between `durable` and `received`, and buffered items lie beyond a gap.
     pub(crate) fn in_order(&self) -> bool {
-        let given = self.given.iter().all(|(at, ..)| *at > self.durable && *at <= self.received);
+        let given = self.given.iter().all(|item| item.position > self.durable && item.position <= self.received);
         let held = self.held.keys().all(|at| *at > self.received + 1);
         self.durable <= self.received && given && held
     }

@@ -19,7 +19,6 @@ use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MapVersion, MemberId, OpNumber, SessionId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
-use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -71,19 +70,20 @@ impl MemberReads {
         let is_alone = skips_round(ctx, request) && self.newest_overlap(base, ctx, &span) <= base.settled;
         let skips = is_alone || ctx.config.bugs.has(InjectedBug::MemberReadUnconfirmed);
         let round = if skips { 0 } else { self.rounds.want() };
-        let (session, map, arrived) = (request.session, ctx.map.version, ctx.now);
+        let session = request.session;
+        let map = ctx.map.version;
+        let arrived = ctx.now;
         self.next += 1;
         self.open.insert(self.next, ReadOp { id, session, chunk, span, round, map, arrived, found: None });
         let command = LocalCommand::Read { group: base.group, chunk, offset, length };
         let requester = Requester { session, layer: request.snapshot };
         let command = requester.through(ctx.map, &ctx.node_state.families, chunk.volume, command);
-        base.local(ctx, command, Tag::Read(self.next));
+        base.local_for(ctx, Some(id), command, Tag::Read(self.next));
         self.start_due_round(base, ctx);
     }
 
     fn may_serve(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
-        // Release 0.1.0 answers no other member's round.
-        ctx.map.level() >= Level::V2
+        ctx.capabilities.member_reads
             && base.view.in_sync.contains(&base.me)
             // Only the primary knows whether a view that takes no writes may answer reads yet.
             && base.view.in_sync.len() >= ctx.map.min_in_sync_of(base.group)
@@ -182,7 +182,8 @@ impl MemberReads {
 
     /// Refuses the reads whose round is overdue, and resends it for the others. Returns whether reads are left.
     pub(crate) fn tick(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
-        let (now, patience) = (ctx.now, ctx.config.limits.resend);
+        let now = ctx.now;
+        let patience = ctx.config.limits.resend;
         self.open.retain(|_, read| {
             let is_late = !self.rounds.is_confirmed(read.round) && now.since(read.arrived) >= patience;
             if is_late {

@@ -9,8 +9,8 @@
 //! * It enters each epoch at most once, in ascending order.
 //! * After a failed assertion it stays outside for the rest of the epoch (`halt.rs`).
 
-pub(crate) mod admit;
 pub(crate) mod adopt;
+mod asker;
 pub(crate) mod base;
 mod brake;
 mod checks;
@@ -25,13 +25,14 @@ pub(crate) mod pipeline;
 pub(crate) mod primary;
 mod probes;
 mod query;
+pub(crate) mod queue;
 pub(crate) mod read;
 pub(crate) mod reconcile;
 pub(crate) mod repair;
-mod room;
 mod rounds;
 mod salvage;
 pub(crate) mod scrub;
+mod space_check;
 pub(crate) mod stream;
 pub(crate) mod verification;
 mod versions;
@@ -42,19 +43,19 @@ use crate::node_state::Ctx;
 use crate::pace::Turn;
 use base::{Base, Tag};
 use bytes::Bytes;
-use checks::Checks;
+use checks::{CheckedBatch, Checks};
+use compare::CompareId;
 use holdfast_types::{DiskId, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId, OpNumber, SessionId, VolumeId};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::group::{GroupBody, GroupMessage, ScrubResult};
 use holdfast_wire::map::View;
 use member::Member;
-use pipeline::Phase;
 use primary::Primary;
 use query::Report;
 use salvage::Release;
 use std::collections::BTreeMap;
 use stream::Ack;
-use verification::Verified;
+use verification::{Fetched, Verified};
 
 /// This disk's role in the group, according to the map.
 #[derive(Debug)]
@@ -140,7 +141,7 @@ impl Group {
                 } else {
                     primary.resign(&self.base, ctx, &refusal);
                     let mut fresh = self.fresh(ctx);
-                    fresh.admission = primary.admission;
+                    fresh.queue = primary.queue;
                     Role::Primary(fresh)
                 }
             }
@@ -187,7 +188,9 @@ impl Group {
         payload: &Bytes,
         deadline: Instant,
     ) {
-        let (asked, current, version) = (request.epoch, self.base.view.epoch, ctx.map.version);
+        let asked = request.epoch;
+        let current = self.base.view.epoch;
+        let version = ctx.map.version;
         match &mut self.role {
             Role::Failed => ctx.refuse(id, Refusal::Io),
             Role::Outside if self.halt.is_some() => ctx.refuse(id, halted()),
@@ -245,18 +248,18 @@ impl Group {
         ctx.node_state.active.insert(self.base.group);
         let body = match (&self.role, body) {
             (Role::Outside, GroupBody::Released) if from == self.base.view.primary => {
-                return self.release = Release::Granted;
+                self.release = Release::Granted;
+                return;
             }
             (Role::Outside | Role::Member(_) | Role::Primary(_), GroupBody::Fetch { id, chunk, blocks }) => {
                 return verification::fetch(&mut self.base, ctx, from, id, chunk, blocks);
             }
             (Role::Member(_) | Role::Primary(_), GroupBody::Fetched { id, chunk, blocks }) => {
+                let fetched = Fetched { from, id, chunk, blocks, payload };
                 if let Role::Primary(primary) = &mut self.role {
-                    let (pipeline, fetched) = (&mut primary.pipeline, (&blocks[..], payload.clone()));
-                    primary.adoptions.fetched(pipeline, &mut self.base, &mut self.checks, ctx, (from, id), fetched);
+                    primary.adoptions.fetched(&mut primary.pipeline, &mut self.base, &mut self.checks, ctx, &fetched);
                 }
-                let verified =
-                    self.checks.verifications.fetched(&mut self.base, ctx, from, (id, chunk), &blocks, payload);
+                let verified = self.checks.verifications.fetched(&mut self.base, ctx, fetched);
                 return self.verified(ctx, verified);
             }
             (Role::Member(_) | Role::Primary(_), GroupBody::Confirm { round }) if from != self.base.view.primary => {
@@ -289,10 +292,11 @@ impl Group {
         if let (Role::Outside, Tag::DiscardList) = (&self.role, tag) {
             return self.discard_listed(ctx, result);
         }
-        let (base, checks) = (&mut self.base, &mut self.checks);
+        let base = &mut self.base;
+        let checks = &mut self.checks;
         match (tag, &self.role) {
             (Tag::Fetch(to, id, chunk), Role::Outside | Role::Member(_) | Role::Primary(_)) => {
-                return verification::answer_fetch(base, ctx, (to, id, chunk), result);
+                return verification::answer_fetch(base, ctx, to, id, chunk, result);
             }
             (_, Role::Outside | Role::Failed) => {}
             (Tag::Check(chunk), _) => {
@@ -340,14 +344,16 @@ impl Group {
 
     /// Advances the current scrub batch, and reports it when it is complete.
     fn step_scrub_batch(&mut self, ctx: &mut Ctx<'_>) {
-        let Some((id, through, chunks)) = self.checks.step_scrub_batch(&mut self.base, ctx) else { return };
-        let (base, checks) = (&mut self.base, &mut self.checks);
+        let Some(batch) = self.checks.step_scrub_batch(&mut self.base, ctx) else { return };
+        let base = &mut self.base;
+        let checks = &mut self.checks;
         match &mut self.role {
             Role::Outside | Role::Failed => {}
             Role::Member(_) => {
+                let CheckedBatch { id, through, chunks } = batch;
                 base.send(ctx, base.view.primary, GroupBody::Checked { id, through, chunks }, Bytes::new());
             }
-            Role::Primary(primary) => primary.member_checked(base, checks, ctx, base.me, (id, through), chunks),
+            Role::Primary(primary) => primary.member_checked(base, checks, ctx, base.me, batch),
         }
     }
 
@@ -404,7 +410,7 @@ impl Group {
                     member.say_here(&self.base, ctx);
                 }
             }
-            Role::Primary(primary) => primary.peer_connected(&self.base, ctx, node),
+            Role::Primary(primary) => primary.pipeline.poll_node(&self.base, ctx, node),
         }
     }
 
@@ -453,7 +459,7 @@ fn to_member(
         GroupBody::Idle { stream, position } => member.idle(base, checks, ctx, stream, position),
         GroupBody::Query { stream } => member.query(base, checks, ctx, stream),
         GroupBody::Compare { stream, id, range, chunks } => {
-            member.compare(base, checks, ctx, (stream, id), range, &chunks)
+            member.compare(base, checks, ctx, CompareId { stream, id }, range, &chunks)
         }
         GroupBody::Confirm { round } => {
             base.send(ctx, base.view.primary, GroupBody::Confirmed { round }, Bytes::new());
@@ -487,16 +493,12 @@ fn to_primary(
     match body {
         GroupBody::Here => {
             primary.here.insert(from);
-            let querying = match &primary.pipeline.phase {
-                Phase::Querying(query) if !query.reports.contains_key(&from) => Some(query.stream),
-                Phase::Querying(_) | Phase::Draining | Phase::Repairing | Phase::Serving => None,
-            };
-            match (querying, primary.pipeline.streams.get_mut(&from)) {
-                (Some(stream), _) if base.view.in_sync.contains(&from) => {
-                    base.send(ctx, from, GroupBody::Query { stream }, Bytes::new());
-                }
-                (_, Some(stream)) => stream.ask(base, ctx),
-                (_, None) => base.send(ctx, from, GroupBody::Idle { stream: 0, position: 0 }, Bytes::new()),
+            let query =
+                primary.pipeline.query().filter(|query| query.awaits(from) && base.view.in_sync.contains(&from));
+            if let Some(query) = query {
+                base.send(ctx, from, GroupBody::Query { stream: query.stream }, Bytes::new());
+            } else if !primary.pipeline.poll_member(base, ctx, from) {
+                base.send(ctx, from, GroupBody::Idle { stream: 0, position: 0 }, Bytes::new());
             }
         }
         GroupBody::Persisted { stream, durable, received, gap, low, stuck } => {
@@ -506,13 +508,13 @@ fn to_primary(
             primary.report(base, ctx, from, stream, Report { last, settled, changed });
         }
         GroupBody::Differences { stream, id, through, chunks } => {
-            if primary.repairs.differences(&primary.pipeline, from, (stream, id), through, chunks) {
+            if primary.repairs.differences(&primary.pipeline, from, CompareId { stream, id }, through, chunks) {
                 primary.step_repair(base, ctx, from);
             }
         }
         GroupBody::Confirmed { round } => primary.reads.confirm(&primary.pipeline, base, ctx, from, round),
         GroupBody::Checked { id, through, chunks } => {
-            primary.member_checked(base, checks, ctx, from, (id, through), chunks)
+            primary.member_checked(base, checks, ctx, from, CheckedBatch { id, through, chunks })
         }
         GroupBody::Leaving => primary.salvage.on_leaving(base, ctx, from),
         GroupBody::Stale

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use holdfast_types::limits::{NODE_SUSPECT_AFTER, NODE_TTL};
 use holdfast_types::{Instant, MemberId};
 use holdfast_wire::group::GroupBody;
-use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Request;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +45,8 @@ impl Probes {
     }
 
     fn report(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
-        if ctx.map.level() < Level::V3 || self.reported_at.is_some_and(|at| ctx.now.since(at) < REPORT_PAUSE) {
+        if !ctx.capabilities.unresponsive_reports || self.reported_at.is_some_and(|at| ctx.now.since(at) < REPORT_PAUSE)
+        {
             return;
         }
         for member in base.view.in_sync.iter().copied() {

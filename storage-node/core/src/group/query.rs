@@ -17,6 +17,17 @@ pub(crate) struct Query {
     pub(crate) since: Instant,
 }
 
+impl Query {
+    pub(crate) fn new(stream: u64, now: Instant) -> Self {
+        Self { stream, reports: BTreeMap::new(), own: None, asked_at: now, since: now }
+    }
+
+    /// Whether a member has not reported yet.
+    pub(crate) fn awaits(&self, member: MemberId) -> bool {
+        !self.reports.contains_key(&member)
+    }
+}
+
 /// A member's answer.
 #[derive(Debug)]
 pub(crate) struct Report {

@@ -9,10 +9,10 @@
 //!
 //! The disk read starts at once, in parallel with both.
 
-use crate::group::admit::{Waiting, Wanted};
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::pipeline::{Pipeline, refusal};
+use crate::group::queue::{Waiting, Wanted};
 use crate::group::rounds::Rounds;
 use crate::group::verification::Verified;
 use crate::local::{BadBlock, KeyRange, LocalCommand, LocalError, LocalOutcome, Made, Version};
@@ -72,13 +72,14 @@ impl Reads {
     /// Starts the disk read of a request, and a round if it needs one.
     pub(crate) fn start(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>, waiting: Waiting) {
         let Wanted::Read { op, alone } = waiting.wanted else { return };
-        let (group, family) = (base.group, op.volume());
+        let group = base.group;
+        let family = op.volume();
         let (command, span) = match op {
             ChunkOp::Read { chunk, offset, length } => {
                 (LocalCommand::Read { group, chunk, offset, length }, Span::bytes(chunk, offset, length))
             }
             ChunkOp::Made { chunk, sequence } => (
-                LocalCommand::Contended { group, chunk, session: waiting.origin.session, sequence },
+                LocalCommand::Contended { group, chunk, session: waiting.asker.origin.session, sequence },
                 Span::Keys(KeyRange::versions(chunk)),
             ),
             ChunkOp::End { volume, inode, generation, from, session } => (
@@ -114,17 +115,25 @@ impl Reads {
         };
         let command = match command {
             LocalCommand::Versions { .. } => command,
-            _ => waiting.requester.through(ctx.map, &ctx.node_state.families, family, command),
+            _ => waiting.asker.requester.through(ctx.map, &ctx.node_state.families, family, command),
         };
         self.next += 1;
         let key = self.next;
         // A session with exclusive access knows what it wrote, and in which epoch.
         let round = if alone { 0 } else { self.rounds.want() };
-        let (id, session, expires) = (waiting.id, waiting.origin.session, waiting.expires);
-        let asked = command.clone();
-        let read = ReadOp { id, session, span, round, command: asked, damaged: None, tries: 0, outcome: None, expires };
+        let read = ReadOp {
+            id: waiting.asker.id,
+            session: waiting.asker.origin.session,
+            span,
+            round,
+            command: command.clone(),
+            damaged: None,
+            tries: 0,
+            outcome: None,
+            expires: waiting.expires,
+        };
         self.open.insert(key, read);
-        base.local(ctx, command, Tag::Read(key));
+        base.local_for(ctx, Some(waiting.asker.id), command, Tag::Read(key));
         if !alone {
             self.start_due_round(pipeline, base, ctx);
         }
@@ -194,7 +203,7 @@ impl Reads {
                 (ChunkAnswer::Surveyed { through, held, has_garbage }, Bytes::new())
             }
             Err(LocalError::BadBlock) | Ok(LocalOutcome::Damaged { .. }) => {
-                pipeline.steps_down = true;
+                pipeline.step_down();
                 (ChunkAnswer::Refused(Refusal::BadBlock), Bytes::new())
             }
             Ok(LocalOutcome::Data { bytes, sums }) => (ChunkAnswer::Data { sums }, bytes),
@@ -210,8 +219,8 @@ impl Reads {
             Err(error) => (ChunkAnswer::Refused(refusal(error)), Bytes::new()),
             Ok(other) => unreachable!("a read ended in {other:?}"),
         };
-        let touching = pipeline.ops.iter().rev().find(|(_, op)| op.span.overlaps(&read.span));
-        read.outcome = Some((answer, bytes, touching.map_or(OpCount(0), |(count, _)| *count)));
+        let after = pipeline.last_overlapping(&read.span).unwrap_or(OpCount(0));
+        read.outcome = Some((answer, bytes, after));
         self.poll(pipeline, base, ctx);
     }
 
@@ -228,7 +237,8 @@ impl Reads {
         let worth_waiting = self.worth_waiting(base, ctx, verified);
         let lost = |span: &Span| {
             let block = |(block, _): &BadBlock| {
-                let (from, length) = (block * BLOCK_BYTES as u32, BLOCK_BYTES as u32);
+                let from = block * BLOCK_BYTES as u32;
+                let length = BLOCK_BYTES as u32;
                 span.overlaps(&Span::bytes(chunk, from, length))
             };
             verified.left.iter().any(block)
@@ -245,7 +255,9 @@ impl Reads {
             let refusal = if worth_waiting { Refusal::NotServing { reason } } else { Refusal::BadBlock };
             read.outcome = Some((ChunkAnswer::Refused(refusal), Bytes::new(), OpCount(0)));
             // No other primary could read a lost block either.
-            pipeline.steps_down |= !verified.is_lost;
+            if !verified.is_lost {
+                pipeline.step_down();
+            }
         }
         self.poll(pipeline, base, ctx);
         worth_waiting
@@ -275,7 +287,7 @@ impl Reads {
         if self.open.is_empty() || !pipeline.is_serving() || pipeline.solo_stopped(base, ctx) {
             return;
         }
-        let committed = pipeline.committed;
+        let committed = pipeline.committed();
         self.open.retain(|_, read| {
             if !self.rounds.is_confirmed(read.round) {
                 return true;

@@ -10,47 +10,36 @@
 
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
-use crate::group::pipeline::Phase;
 use crate::group::primary::Primary;
-use crate::group::query::{Query, Report};
+use crate::group::query::Report;
 use crate::group::repair::Repair;
 use crate::group::stream::StreamOut;
 use crate::local::{KeyRange, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use bytes::Bytes;
-use holdfast_types::{InjectedBug, MemberId, OpCount};
+use holdfast_types::MemberId;
 use holdfast_wire::chunk::Refusal;
 use holdfast_wire::group::GroupBody;
-use std::collections::BTreeMap;
 
 impl Primary {
     /// Starts or restarts reconciliation. Numbered operations keep their numbers and are answered at the end.
     pub(crate) fn reconcile(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>) {
         base.forget(|_| true);
         checks.clear();
-        self.admission.look_up_again();
+        self.queue.look_up_again();
         let reason = Refusal::NotServing { reason: "reconciling".into() };
         self.reads.refuse_all(ctx, &reason);
-        let promoting = std::mem::take(&mut self.pipeline.promoting);
         self.forget_members(base, ctx);
-        if !ctx.config.bugs.has(InjectedBug::PromotionNotCounted) {
-            // The epoch continues, so a requested promotion may still be granted. Reconcile those members too.
-            self.pipeline.promoting = promoting;
-        }
-        self.pipeline.phase = Phase::Draining;
+        self.pipeline.begin_draining(ctx.config.bugs);
         self.drained(base, ctx);
     }
 
     /// Sends the query once the disk has no changes in flight.
     pub(crate) fn drained(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        let Phase::Draining = self.pipeline.phase else { return };
-        if base.applying > 0 {
+        if !self.pipeline.is_draining() || base.applying > 0 {
             return;
         }
-        let stream = self.pipeline.next_stream;
-        self.pipeline.next_stream += 1;
-        let (asked_at, since) = (ctx.now, ctx.now);
-        self.pipeline.phase = Phase::Querying(Query { stream, reports: BTreeMap::new(), own: None, asked_at, since });
+        let stream = self.pipeline.begin_query(ctx.now);
         for member in self.pipeline.counted(base, ctx.config.bugs) {
             base.send(ctx, member, GroupBody::Query { stream }, Bytes::new());
         }
@@ -61,19 +50,19 @@ impl Primary {
     /// Resends the query to members that have not reported.
     pub(crate) fn tick_query(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let counted = self.pipeline.counted(base, ctx.config.bugs);
-        let Phase::Querying(query) = &mut self.pipeline.phase else { return };
+        let Some(query) = self.pipeline.query_mut() else { return };
         if ctx.now.since(query.asked_at) < ctx.config.limits.resend {
             return;
         }
         query.asked_at = ctx.now;
-        for member in counted.into_iter().filter(|member| !query.reports.contains_key(member)) {
+        for member in counted.into_iter().filter(|member| query.awaits(*member)) {
             base.send(ctx, member, GroupBody::Query { stream: query.stream }, Bytes::new());
         }
     }
 
     /// Records the keys that the local disk changed.
     pub(crate) fn own_changes(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, result: Result<LocalOutcome, LocalError>) {
-        let Phase::Querying(query) = &mut self.pipeline.phase else { return };
+        let Some(query) = self.pipeline.query_mut() else { return };
         query.own = Some(match result {
             Ok(LocalOutcome::Changes { changed }) => changed,
             // The list is no longer readable: everything may differ.
@@ -85,7 +74,7 @@ impl Primary {
     /// A member reports.
     pub(crate) fn report(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, stream: u64, report: Report) {
         let counted = self.pipeline.counted(base, ctx.config.bugs).contains(&from);
-        let Phase::Querying(query) = &mut self.pipeline.phase else { return };
+        let Some(query) = self.pipeline.query_mut() else { return };
         if query.stream != stream || !counted {
             return;
         }
@@ -96,27 +85,21 @@ impl Primary {
     /// Starts the repairs when every member has reported.
     fn reported(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         let others: Vec<MemberId> = self.pipeline.counted(base, ctx.config.bugs);
-        let Phase::Querying(query) = &mut self.pipeline.phase else { return };
-        if !others.iter().all(|member| query.reports.contains_key(member)) {
+        let Some(query) = self.pipeline.query_mut() else { return };
+        if others.iter().any(|member| query.awaits(*member)) {
             return;
         }
         let Some(mut ranges) = query.own.take() else { return };
         let stream = query.stream;
-        let mut counts = base.last.count;
+        let mut highest = base.last.count;
         for report in query.reports.values_mut() {
-            counts = counts.max(report.last.count);
+            highest = highest.max(report.last.count);
             base.settled = base.settled.max(report.settled);
             ranges.append(&mut report.changed);
         }
-        if ctx.config.bugs.has(InjectedBug::CountsReused) && self.pipeline.ops.is_empty() {
-            (counts, self.pipeline.next_count) = (base.settled.count, OpCount::default());
-        }
-        self.pipeline.next_count = self.pipeline.next_count.max(counts.next());
-        self.pipeline.committed = OpCount(self.pipeline.next_count.0 - 1);
-        self.pipeline.phase = Phase::Repairing;
+        self.pipeline.begin_repairs(base, ctx, stream, highest);
         let ranges = merged(ranges);
         for member in &others {
-            self.pipeline.streams.insert(*member, StreamOut::new(*member, stream, self.pipeline.committed, ctx.now));
             self.repairs.of.insert(*member, Repair::new(ranges.clone()));
         }
         for member in others {
@@ -127,29 +110,19 @@ impl Primary {
 
     /// Serves once every member is identical and holds that durably.
     pub(crate) fn repaired(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
-        let Phase::Repairing = self.pipeline.phase else { return };
-        let done =
-            self.repairs.of.values().all(Repair::is_done) && self.pipeline.streams.values().all(StreamOut::is_empty);
+        if !self.pipeline.is_repairing() {
+            return;
+        }
+        let done = self.repairs.of.values().all(Repair::is_done) && self.pipeline.streams().all(StreamOut::is_empty);
         if !done {
             return;
         }
         self.repairs.of.clear();
-        self.pipeline.phase = Phase::Serving;
         ctx.node_state.counters.reconciliations += 1;
-        self.pipeline.hold = self.pipeline.committed;
-        base.settled = base.settled.max(base.number(self.pipeline.committed));
-        let too_few = self.pipeline.too_few(base, ctx);
-        for (_, mut op) in std::mem::take(&mut self.pipeline.ops) {
-            if let (Some(Refusal::BadBlock), Some(keys)) = (&op.failed, op.change.keys()) {
-                self.repairs.hold_damaged(keys.first);
-            }
-            let failed = op.failed.take().or_else(|| too_few.clone());
-            self.finish_op(ctx, op, failed);
+        for chunk in self.pipeline.damaged_chunks() {
+            self.repairs.hold_damaged(chunk);
         }
-        // The mark would use up the count that the injected bug assigns twice.
-        if !ctx.config.bugs.has(InjectedBug::CountsReused) {
-            self.pipeline.mark_era(base, ctx);
-        }
+        self.pipeline.begin_serving(base, ctx, |origin| self.queue.acknowledged(origin));
         self.advance(base, ctx);
     }
 }

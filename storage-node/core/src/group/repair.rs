@@ -23,10 +23,11 @@
 use crate::group::base::{Base, Tag};
 use crate::group::brake::Brake;
 use crate::group::checks::Checks;
+use crate::group::compare::CompareId;
 use crate::group::copies::{Read, Source};
-use crate::group::pipeline::{PendingOp, Phase, Pipeline};
+use crate::group::pipeline::Pipeline;
 use crate::group::verification::Verified;
-use crate::local::{BadBlock, Change, ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome, Origin};
+use crate::local::{BadBlock, Change, ChunkSummary, KeyRange, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use crate::pace::{Permit, Turn};
 use bytes::Bytes;
@@ -92,7 +93,8 @@ enum Stage {
 
 impl Copying {
     fn look_up_sums(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
-        let (group, chunk) = (base.group, self.theirs.chunk);
+        let group = base.group;
+        let chunk = self.theirs.chunk;
         self.stage = Stage::Summing;
         let command = if chunk.born.0 == 0 {
             LocalCommand::BlockSums { group, chunk }
@@ -110,13 +112,12 @@ impl Copying {
 impl Repair {
     /// Creates a repair of these ranges, which must be sorted and disjoint.
     pub(crate) fn new(ranges: Vec<KeyRange>) -> Self {
-        let (step, lengths, todo, copying) = (Step::Idle, BTreeMap::new(), VecDeque::new(), BTreeMap::new());
         Self {
             ranges: ranges.into(),
-            step,
-            lengths,
-            todo,
-            copying,
+            step: Step::Idle,
+            lengths: BTreeMap::new(),
+            todo: VecDeque::new(),
+            copying: BTreeMap::new(),
             lost: BTreeMap::new(),
             next_id: 1,
             brake: Brake::default(),
@@ -172,6 +173,13 @@ impl Repair {
     }
 }
 
+/// Identifies the copy of a chunk to a member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CopyId {
+    pub(crate) member: MemberId,
+    pub(crate) chunk: ChunkKey,
+}
+
 /// What became of a copy after a disk command.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CopyProgress {
@@ -200,11 +208,7 @@ impl Repairs {
         self.want_copy(pipeline, base, ctx, member);
         self.poll_copies(pipeline, base, ctx);
         let Some(repair) = self.of.get_mut(&member) else { return false };
-        let in_flight = pipeline.ops.values().filter(|op| !op.local_done && op.failed.is_none());
-        let forking = in_flight.filter_map(|op| match op.change {
-            Change::Fork { chunk, .. } if !ctx.config.bugs.has(InjectedBug::ForkNotCompared) => Some(chunk),
-            _ => None,
-        });
+        let forking = pipeline.forking().filter(|_| !ctx.config.bugs.has(InjectedBug::ForkNotCompared));
         if let Some(range) = repair.begin_listing(forking) {
             let command = LocalCommand::List { group: base.group, range, limit: COMPARE_CHUNKS_MAX as u32 };
             base.local(ctx, command, Tag::RepairList(member));
@@ -215,12 +219,12 @@ impl Repairs {
     /// The greatest count that the members' brakes allow to be committed, if any is on. A brake is needed if its member
     /// lags too far to be sent copies, or lacks only operations.
     pub(crate) fn commit_limit(&mut self, pipeline: &Pipeline, base: &Base, ctx: &Ctx<'_>) -> Option<OpCount> {
-        let is_uncounted = |member| base.view.syncing.contains(member) && !pipeline.promoting.contains_key(member);
+        let is_uncounted = |member| base.view.syncing.contains(member) && !pipeline.is_promoting(*member);
         let limits = self.of.iter_mut().filter(|(member, _)| is_uncounted(*member)).filter_map(|(member, repair)| {
-            let stream = pipeline.streams.get(member)?;
-            let lags = !stream.keeps_up(pipeline.window_bytes, &ctx.config.limits);
+            let stream = pipeline.stream(*member)?;
+            let lags = !stream.keeps_up(pipeline.window_bytes(), &ctx.config.limits);
             let is_needed = lags || (repair.is_done() && stream.copies == 0);
-            repair.brake.limit(stream, pipeline.committed, is_needed, ctx.now)
+            repair.brake.limit(stream, pipeline.committed(), is_needed, ctx.now)
         });
         limits.min()
     }
@@ -249,10 +253,10 @@ impl Repairs {
         member: MemberId,
         result: Result<LocalOutcome, LocalError>,
     ) {
-        let (Some(repair), Some(stream)) = (self.of.get_mut(&member), pipeline.streams.get(&member)) else { return };
+        let (Some(repair), Some(stream)) = (self.of.get_mut(&member), pipeline.stream(member)) else { return };
         let Some(range) = repair.ranges.front() else { return };
         let Ok(LocalOutcome::Chunks { chunks }) = result else {
-            pipeline.steps_down = true;
+            pipeline.step_down();
             repair.step = Step::Idle;
             return;
         };
@@ -278,11 +282,11 @@ impl Repairs {
         &mut self,
         pipeline: &Pipeline,
         from: MemberId,
-        (stream, id): (u64, u64),
+        CompareId { stream, id }: CompareId,
         through: ChunkKey,
         chunks: Vec<Difference>,
     ) -> bool {
-        let known = pipeline.streams.get(&from).is_some_and(|out| out.id == stream);
+        let known = pipeline.stream(from).is_some_and(|out| out.id == stream);
         let Some(repair) = self.of.get_mut(&from).filter(|_| known) else { return false };
         let Step::Asked { question, .. } = &repair.step else { return false };
         let GroupBody::Compare { id: awaited, range: asked, .. } = **question else { return false };
@@ -305,9 +309,9 @@ impl Repairs {
     /// Queues for a turn to copy a chunk to the member, if one is left.
     fn want_copy(&self, pipeline: &Pipeline, base: &Base, ctx: &mut Ctx<'_>, member: MemberId) {
         let limits = &ctx.config.limits;
-        let (Some(repair), Some(stream)) = (self.of.get(&member), pipeline.streams.get(&member)) else { return };
+        let (Some(repair), Some(stream)) = (self.of.get(&member), pipeline.stream(member)) else { return };
         // Copies would push a member that lags behind client writes further back, until it is dropped and restarts.
-        let keeps_up = stream.keeps_up(pipeline.window_bytes, limits);
+        let keeps_up = stream.keeps_up(pipeline.window_bytes(), limits);
         if !repair.todo.is_empty() && repair.copying.len() < limits.copies && keeps_up {
             let urgent = pipeline.is_urgent(base, ctx);
             ctx.node_state
@@ -356,8 +360,7 @@ impl Repairs {
         let group = base.group;
         for (member, repair) in &mut self.of {
             for (chunk, copying) in &mut repair.copying {
-                let under_way = |op: &PendingOp| !op.local_done && op.failed.is_none() && op.span.touches(*chunk);
-                let busy = || !ctx.config.bugs.has(InjectedBug::CopyTooEarly) && pipeline.ops.values().any(under_way);
+                let busy = || !ctx.config.bugs.has(InjectedBug::CopyTooEarly) && pipeline.is_applying(*chunk);
                 if !matches!(copying.stage, Stage::Held) || busy() {
                     continue;
                 }
@@ -377,7 +380,7 @@ impl Repairs {
         pipeline: &mut Pipeline,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
-        (member, chunk): (MemberId, ChunkKey),
+        CopyId { member, chunk }: CopyId,
         result: Result<LocalOutcome, LocalError>,
     ) -> CopyProgress {
         let Some(repair) = self.of.get_mut(&member) else { return CopyProgress::Waiting };
@@ -414,7 +417,8 @@ impl Repairs {
         pipeline: &mut Pipeline,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
-        (member, chunk, from): (MemberId, ChunkKey, u32),
+        CopyId { member, chunk }: CopyId,
+        from: u32,
         result: Result<LocalOutcome, LocalError>,
     ) -> CopyProgress {
         let Some(copying) = self.of.get_mut(&member).and_then(|repair| repair.copying.get_mut(&chunk)) else {
@@ -438,7 +442,7 @@ impl Repairs {
         member: MemberId,
         chunk: ChunkKey,
     ) -> CopyProgress {
-        let (Some(repair), Some(stream)) = (self.of.get_mut(&member), pipeline.streams.get_mut(&member)) else {
+        let Some(repair) = self.of.get_mut(&member).filter(|_| pipeline.stream(member).is_some()) else {
             return CopyProgress::Waiting;
         };
         let Some(copying) = repair.copying.get(&chunk) else { return CopyProgress::Waiting };
@@ -446,29 +450,27 @@ impl Repairs {
         if runs.values().any(|(_, read)| read.is_none()) {
             return CopyProgress::Waiting;
         }
-        // Order the copy after every operation already on this stream.
-        let number = base.number(OpCount(pipeline.next_count.0 - 1));
         let dropped = ctx.config.bugs.has(InjectedBug::RepairDropped) && base.view.in_sync.contains(&member);
         let is_older = ctx.config.bugs.has(InjectedBug::OlderVersionsSkipped)
             && repair.lengths.range(chunk..=KeyRange::versions(chunk).last).count() > 1;
         let mut copies = if dropped || is_older {
             Vec::new()
         } else {
-            source.changes(runs, &copying.theirs, &copying.lost, ctx.map.level())
+            source.changes(runs, &copying.theirs, &copying.lost, ctx.capabilities)
         };
         let deletes = |change: &Change| matches!(change, Change::DeleteChunk { .. });
         if ctx.config.bugs.has(InjectedBug::DeletedKept) {
             copies.retain(|change| !deletes(change));
         }
         ctx.node_state.counters.deletions_caught_up += u64::from(copies.iter().any(deletes));
-        if matches!(pipeline.phase, Phase::Repairing) {
+        if pipeline.is_repairing() {
             ctx.node_state.counters.reconciled_copies += copies.len() as u64;
         }
         let Some(Copying { mut permit, .. }) = repair.copying.remove(&chunk) else { return CopyProgress::Waiting };
         ctx.node_state.shared.pace(|pace| pace.leaves(&mut permit, &ctx.config.limits));
         let permit = Arc::new(permit);
         for change in copies {
-            stream.push(base, ctx, number, Origin::MEMBERS, &change, Some(&permit));
+            pipeline.send_copy(base, ctx, member, &change, &permit);
         }
         self.let_go(chunk);
         CopyProgress::Streamed
@@ -507,7 +509,7 @@ impl Repairs {
     /// Has a chunk that this disk has repaired compared with the members that lacked its blocks too. All versions are
     /// compared, because they may share the blocks.
     pub(crate) fn pass_on(&mut self, pipeline: &Pipeline, verified: &Verified) {
-        for member in verified.lacking.iter().filter(|member| pipeline.streams.contains_key(member)) {
+        for member in verified.lacking.iter().filter(|member| pipeline.stream(**member).is_some()) {
             let repair = self.of.entry(*member).or_insert_with(|| Repair::new(Vec::new()));
             repair.ranges.push_back(KeyRange::versions(verified.chunk));
         }
@@ -516,7 +518,9 @@ impl Repairs {
     /// Abandons a member's repair, and releases the chunks held for it. Returns whether it had one.
     pub(crate) fn abandon(&mut self, member: MemberId) -> bool {
         let Some(repair) = self.of.remove(&member) else { return false };
-        repair.copying.keys().for_each(|chunk| self.let_go(*chunk));
+        for chunk in repair.copying.keys() {
+            self.let_go(*chunk);
+        }
         true
     }
 

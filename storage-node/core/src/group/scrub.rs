@@ -14,7 +14,7 @@
 //! * A run ends with its era. The group is still due, so the next primary starts over.
 
 use crate::group::base::Base;
-use crate::group::checks::Checks;
+use crate::group::checks::{CheckedBatch, Checks};
 use crate::group::pipeline::Pipeline;
 use crate::group::repair::{Repair, Repairs};
 use crate::local::KeyRange;
@@ -106,18 +106,14 @@ impl Scrub {
         if let Some(question) = &mut run.question {
             if ctx.now.since(question.asked_at) >= ctx.config.limits.ask_again {
                 question.asked_at = ctx.now;
-                let (id, range, missing) = (question.id, question.range, question.missing.clone());
-                ask_all(base, checks, ctx, &missing, (id, range));
+                ask_all(base, checks, ctx, &question.missing, question.id, question.range);
             }
             return;
         }
-        if ctx.now < run.not_before
-            || !repairs.of.is_empty()
-            || pipeline.streams.values().any(|stream| stream.copies > 0)
-        {
+        if ctx.now < run.not_before || !repairs.of.is_empty() || pipeline.streams().any(|stream| stream.copies > 0) {
             return;
         }
-        let open = |suspect: &Suspect| pipeline.ops.values().any(|op| op.span.touches(suspect.chunk));
+        let open = |suspect: &Suspect| pipeline.changes(suspect.chunk);
         if run.suspects.front().is_some_and(open) {
             // Operations numbered before the check must be on every member when it is sent.
             run.postpone(ctx.now);
@@ -131,7 +127,7 @@ impl Scrub {
         let id = run.next_id;
         run.next_id += 1;
         let missing: BTreeSet<MemberId> = base.view.in_sync.iter().copied().collect();
-        ask_all(base, checks, ctx, &missing, (id, range));
+        ask_all(base, checks, ctx, &missing, id, range);
         let answers = BTreeMap::new();
         run.question = Some(Question { id, range, asked_at: ctx.now, missing, answers });
     }
@@ -139,7 +135,7 @@ impl Scrub {
     fn end(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let Some(run) = self.run.take() else { return };
         scrubbed(base, ctx, run.result);
-        for member in Pipeline::others(base).collect::<Vec<_>>() {
+        for member in base.others_in_sync() {
             base.send(ctx, member, GroupBody::Scrubbed(run.result), Bytes::new());
         }
     }
@@ -152,9 +148,9 @@ impl Scrub {
         base: &Base,
         ctx: &mut Ctx<'_>,
         from: MemberId,
-        (id, through): (u64, ChunkKey),
-        chunks: Vec<CheckedChunk>,
+        batch: CheckedBatch,
     ) -> Option<Vec<(MemberId, Repair)>> {
+        let CheckedBatch { id, through, chunks } = batch;
         let run = self.run.as_mut()?;
         let question = run.question.as_mut().filter(|question| question.id == id)?;
         let sound = question.range.contains(through)
@@ -171,8 +167,8 @@ impl Scrub {
         let Question { range, answers, .. } = run.question.take()?;
         if run.suspects.is_empty() {
             run.first_look(range, &answers, ctx.now);
-        } else if let Some(standing) = run.look_again(&answers, ctx.now) {
-            return Some(self.settle(pipeline, base, ctx, standing));
+        } else if let Some((chunk, seen)) = run.look_again(&answers, ctx.now) {
+            return Some(self.settle(pipeline, base, ctx, chunk, seen));
         }
         Some(Vec::new())
     }
@@ -183,14 +179,15 @@ impl Scrub {
         pipeline: &mut Pipeline,
         base: &Base,
         ctx: &mut Ctx<'_>,
-        (chunk, seen): (ChunkKey, BTreeMap<MemberId, Facts>),
+        chunk: ChunkKey,
+        seen: BTreeMap<MemberId, Facts>,
     ) -> Vec<(MemberId, Repair)> {
         let mine = seen.get(&base.me).copied().flatten();
         let with_me = seen.values().filter(|facts| **facts == mine).count();
         let most = seen.values().map(|facts| seen.values().filter(|other| *other == facts).count()).max();
         if most.is_some_and(|most| most > with_me) || mine.is_none() {
             // The local copy is most likely the wrong one. Report the finding and let the next primary check again.
-            pipeline.steps_down = true;
+            pipeline.step_down();
             self.end(base, ctx);
             return Vec::new();
         }
@@ -209,8 +206,12 @@ impl Scrub {
 /// Records the result of a finished scrub.
 pub(crate) fn scrubbed(base: &Base, ctx: &mut Ctx<'_>, result: ScrubResult) {
     ctx.node_state.scrubs.ended(base.group, result, ctx.config.limits.scrub_every, ctx.now);
-    let (disk, group, age) = (base.me.disk, base.group, Duration::ZERO);
-    ctx.effects.push(Effect::ScrubNoted(Scrubbed { disk, group, age, result: Some(result) }));
+    ctx.effects.push(Effect::ScrubNoted(Scrubbed {
+        disk: base.me.disk,
+        group: base.group,
+        age: Duration::ZERO,
+        result: Some(result),
+    }));
 }
 
 /// Sends a check to each member, or runs it locally for this one.
@@ -219,7 +220,8 @@ fn ask_all(
     checks: &mut Checks,
     ctx: &mut Ctx<'_>,
     members: &BTreeSet<MemberId>,
-    (id, range): (u64, KeyRange),
+    id: u64,
+    range: KeyRange,
 ) {
     for member in members {
         if *member == base.me {
@@ -279,7 +281,8 @@ impl Run {
         self.count(answers, suspect.chunk);
         let seen = seen(suspect.chunk, answers);
         suspect.looks += 1;
-        let (same, stood) = (!differs(&seen), seen == suspect.seen);
+        let same = !differs(&seen);
+        let stood = seen == suspect.seen;
         if same {
             self.result.equalized += u64::from(suspect.copied);
             return None;

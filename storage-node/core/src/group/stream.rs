@@ -27,17 +27,20 @@ struct Item {
     payload: Bytes,
     /// For a copy to this member, its permit and send time. `None` for a group operation.
     copy: Option<(Arc<Permit>, Instant)>,
+    /// The request that asked for the operation.
+    request: Option<u64>,
 }
 
 impl Item {
-    fn body(&self, stream: u64) -> GroupBody {
-        GroupBody::Operation {
+    fn send(&self, base: &Base, ctx: &mut Ctx<'_>, to: MemberId, stream: u64) {
+        let body = GroupBody::Operation {
             stream,
             position: self.position,
             number: self.number,
             origin: self.origin,
             change: self.change.clone(),
-        }
+        };
+        base.send_for(ctx, self.request, to, body, self.payload.clone());
     }
 }
 
@@ -67,7 +70,7 @@ pub(crate) struct StreamOut {
     /// Every operation up to here is durable there.
     pub(crate) acked_count: OpCount,
     /// Last progress, or when the stream stopped being empty.
-    pub(crate) quiet_since: Instant,
+    pub(crate) silent_since: Instant,
     /// The member has made an item durable.
     pub(crate) has_progressed: bool,
     /// When the member was last polled, or the stream stopped being empty.
@@ -93,7 +96,7 @@ impl StreamOut {
             operation_bytes: 0,
             copies: 0,
             acked_count: held,
-            quiet_since: now,
+            silent_since: now,
             has_progressed: false,
             asked_at: now,
             resent: None,
@@ -109,7 +112,8 @@ impl StreamOut {
 
     /// Asserts the invariants in this file's header, and that the totals match the items.
     pub(crate) fn check(&self) {
-        let (member, first) = (self.member, self.position + 1 - self.items.len() as u64);
+        let member = self.member;
+        let first = self.position + 1 - self.items.len() as u64;
         assert!(self.items.iter().map(|item| item.position).eq(first..=self.position), "{member}: a gap in the stream");
         let bytes: usize = self.items.iter().filter(|item| item.copy.is_none()).map(|item| item.payload.len()).sum();
         assert_eq!(self.operation_bytes, bytes, "{member}: the bytes of operations are counted");
@@ -134,36 +138,51 @@ impl StreamOut {
         }
     }
 
-    /// Appends and sends an item. A part of a copy carries the permit, which is held until all parts are durable.
-    pub(crate) fn push(
+    /// Appends and sends an operation of the group.
+    pub(crate) fn push_operation(
         &mut self,
         base: &Base,
         ctx: &mut Ctx<'_>,
         number: OpNumber,
         origin: Origin,
         change: &Change,
-        copy: Option<&Arc<Permit>>,
+        request: Option<u64>,
     ) {
+        let (change, payload) = change::to_wire(change);
+        self.operation_bytes += payload.len();
+        let item = Item { position: self.position + 1, number, origin, change, payload, copy: None, request };
+        self.push(base, ctx, item);
+    }
+
+    /// Appends and sends a part of a copy. It carries the permit, which is held until all parts are durable.
+    pub(crate) fn push_copy(
+        &mut self,
+        base: &Base,
+        ctx: &mut Ctx<'_>,
+        number: OpNumber,
+        part: &Change,
+        permit: &Arc<Permit>,
+    ) {
+        let (change, payload) = change::to_wire(part);
+        let bytes = payload.len() as u64;
+        self.copies += 1;
+        ctx.node_state.copied_bytes += bytes;
+        if base.view.syncing.contains(&self.member) {
+            ctx.node_state.shared.progress(|progress| progress.copied(self.member.node, bytes, ctx.now));
+        }
+        let copy = Some((Arc::clone(permit), ctx.now));
+        let item =
+            Item { position: self.position + 1, number, origin: Origin::MEMBERS, change, payload, copy, request: None };
+        self.push(base, ctx, item);
+    }
+
+    fn push(&mut self, base: &Base, ctx: &mut Ctx<'_>, item: Item) {
         if self.items.is_empty() {
-            self.quiet_since = ctx.now;
+            self.silent_since = ctx.now;
             self.asked_at = ctx.now;
         }
-        self.position += 1;
-        let (change, payload) = change::to_wire(change);
-        if copy.is_some() {
-            self.copies += 1;
-            ctx.node_state.copied_bytes += payload.len() as u64;
-            if base.view.syncing.contains(&self.member) {
-                ctx.node_state
-                    .shared
-                    .progress(|progress| progress.copied(self.member.node, payload.len() as u64, ctx.now));
-            }
-        } else {
-            self.operation_bytes += payload.len();
-        }
-        let copy = copy.map(|permit| (Arc::clone(permit), ctx.now));
-        let item = Item { position: self.position, number, origin, change, payload, copy };
-        base.send(ctx, self.member, item.body(self.id), item.payload.clone());
+        self.position = item.position;
+        item.send(base, ctx, self.member, self.id);
         self.told = base.settled;
         self.items.push_back(item);
     }
@@ -185,7 +204,7 @@ impl StreamOut {
                 self.operation_bytes -= bytes;
                 self.acked_count = self.acked_count.max(item.number.count);
             }
-            self.quiet_since = ctx.now;
+            self.silent_since = ctx.now;
             self.has_progressed = true;
         }
         if ack.gap {
@@ -203,7 +222,7 @@ impl StreamOut {
         }
         self.resent = Some((ctx.now, self.position));
         for item in self.items.iter().filter(|item| item.position > received) {
-            base.send(ctx, self.member, item.body(self.id), item.payload.clone());
+            item.send(base, ctx, self.member, self.id);
         }
         self.told = base.settled;
     }

@@ -71,6 +71,17 @@ enum Stage {
     },
 }
 
+/// A member's reply to a fetch.
+#[derive(Debug)]
+pub(crate) struct Fetched {
+    pub(crate) from: MemberId,
+    pub(crate) id: u64,
+    pub(crate) chunk: ChunkKey,
+    pub(crate) blocks: Vec<u32>,
+    /// The bytes of those blocks, in order.
+    pub(crate) payload: Bytes,
+}
+
 /// The result of a verification.
 #[derive(Debug)]
 pub(crate) struct Verified {
@@ -121,10 +132,8 @@ impl Verifications {
         if self.is_open(chunk) {
             return;
         }
-        let others = |members: &[MemberId]| members.iter().copied().filter(|member| *member != base.me).collect();
-        let (mut sources, in_sync): (Vec<MemberId>, Vec<MemberId>) =
-            (others(&base.view.syncing), others(&base.view.in_sync));
-        sources.extend(in_sync);
+        let syncing = base.view.syncing.iter().copied().filter(|member| *member != base.me);
+        let sources = syncing.chain(base.others_in_sync()).collect();
         self.open.insert(chunk, Verification { sources, ..Verification::default() });
         self.look(base, ctx, chunk);
     }
@@ -195,15 +204,8 @@ impl Verifications {
     }
 
     /// Handles blocks fetched from a member.
-    pub(crate) fn fetched(
-        &mut self,
-        base: &mut Base,
-        ctx: &mut Ctx<'_>,
-        from: MemberId,
-        (id, chunk): (u64, ChunkKey),
-        blocks: &[u32],
-        mut payload: Bytes,
-    ) -> Option<Verified> {
+    pub(crate) fn fetched(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, fetched: Fetched) -> Option<Verified> {
+        let Fetched { from, id, chunk, blocks, mut payload } = fetched;
         let verification = self.open.get_mut(&chunk)?;
         let Stage::Asking { source, id: asked, .. } = verification.stage else { return None };
         if (source, asked) != (from, id) || payload.len() != blocks.len() * BLOCK_BYTES as usize {
@@ -211,7 +213,7 @@ impl Verifications {
         }
         verification.asked_below = verification.next_blocks().last().map_or(u32::MAX, |last| last + 1);
         let mut good = Vec::with_capacity(blocks.len());
-        for block in blocks {
+        for block in &blocks {
             let bytes = payload.split_to(BLOCK_BYTES as usize);
             let sum = crc32(&bytes);
             if let Some(at) = verification.wanted.iter().position(|wanted| *wanted == (*block, sum)) {
@@ -236,7 +238,9 @@ impl Verifications {
             verification.wanted.clear();
             return self.verified(base, ctx, chunk);
         }
-        let (group, number, settled) = (base.group, base.last, base.settled);
+        let group = base.group;
+        let number = base.last;
+        let settled = base.settled;
         let change = Change::RepairBlocks { chunk, blocks: good };
         let op = LocalOp { group, number, settled, origin: Origin::MEMBERS, change };
         base.apply(ctx, op, Tag::RepairBlocks(chunk));
@@ -270,7 +274,8 @@ impl Verifications {
     /// Resends fetches, and moves on to the next member after a timeout.
     pub(crate) fn tick(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) -> Vec<Verified> {
         let limits = &ctx.config.limits;
-        let (resend, patience) = (limits.resend, limits.ask_again);
+        let resend = limits.resend;
+        let patience = limits.ask_again;
         self.failed.retain(|_, at| ctx.now.since(*at) < patience);
         let mut given_up = Vec::new();
         let mut again = Vec::new();
@@ -305,12 +310,16 @@ pub(crate) fn fetch(base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, id: u64,
 pub(crate) fn answer_fetch(
     base: &Base,
     ctx: &mut Ctx<'_>,
-    (to, id, chunk): (MemberId, u64, ChunkKey),
+    to: MemberId,
+    id: u64,
+    chunk: ChunkKey,
     result: Result<LocalOutcome, LocalError>,
 ) {
     let Ok(LocalOutcome::Blocks { blocks: found }) = result else { return };
     let mut payload = BytesMut::with_capacity(found.len() * BLOCK_BYTES as usize);
-    found.iter().for_each(|(_, bytes)| payload.extend_from_slice(bytes));
+    for (_, bytes) in &found {
+        payload.extend_from_slice(bytes);
+    }
     let blocks = found.into_iter().map(|(block, _)| block).collect();
     base.send(ctx, to, GroupBody::Fetched { id, chunk, blocks }, payload.freeze());
 }

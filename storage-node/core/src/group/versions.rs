@@ -32,6 +32,15 @@ pub(crate) enum Intent {
     Collect,
 }
 
+/// A request's change, and what it means for the family.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Goal<'a> {
+    pub(crate) request: u64,
+    pub(crate) intent: Intent,
+    pub(crate) change: &'a Change,
+    pub(crate) keys: KeyRange,
+}
+
 /// One request's progress.
 #[derive(Debug, Default)]
 pub(crate) struct Planning {
@@ -92,14 +101,17 @@ impl Versions {
         self.writable.clear();
     }
 
-    /// Advances a request whose change is to `keys`. Returns `None` while it waits for the disk or for commits.
+    /// Advances a request. Returns `None` while it waits for the disk or for commits.
     pub(crate) fn step(
         &mut self,
-        (pipeline, base, ctx): (&Pipeline, &mut Base, &mut Ctx<'_>),
+        pipeline: &Pipeline,
+        base: &mut Base,
+        ctx: &mut Ctx<'_>,
         readers: &Readers,
-        (intent, change, keys): (Intent, &Change, KeyRange),
+        goal: Goal<'_>,
         planning: &mut Planning,
     ) -> Option<Step> {
+        let Goal { request, intent, change, keys } = goal;
         if let (Intent::Change(head), Change::Write { chunk, .. }) = (intent, change)
             && let Some(born) = self.writable.get(&chunk.at(head))
         {
@@ -107,7 +119,7 @@ impl Versions {
         }
         let rest = KeyRange { first: planning.cursor.unwrap_or(keys.first), ..keys };
         if matches!(planning.stage, Stage::Due) {
-            self.list(pipeline, base, ctx, rest, planning);
+            self.list(pipeline, base, ctx, request, rest, planning);
         }
         if !matches!(planning.stage, Stage::Listed(..)) {
             return None;
@@ -148,18 +160,19 @@ impl Versions {
         pipeline: &Pipeline,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
+        request: u64,
         range: KeyRange,
         planning: &mut Planning,
     ) {
-        let reshaped = pipeline.ops.values().filter(|op| op.reshapes).filter_map(|op| op.span.keys());
-        let disturbed: Vec<KeyRange> = reshaped.filter(|keys| keys.overlaps(&range)).collect();
+        let disturbed: Vec<KeyRange> = pipeline.reshaped_keys().filter(|keys| keys.overlaps(&range)).collect();
         if disturbed.iter().any(|keys| keys.contains(range.first)) {
             return;
         }
         self.listings += 1;
-        (planning.stage, planning.disturbed) = (Stage::Listing(self.listings), disturbed);
+        planning.stage = Stage::Listing(self.listings);
+        planning.disturbed = disturbed;
         let command = LocalCommand::Versions { group: base.group, range, limit: LISTED_MAX, measures: false };
-        base.local(ctx, command, Tag::Versions(self.listings));
+        base.local_for(ctx, Some(request), command, Tag::Versions(self.listings));
     }
 }
 
@@ -174,13 +187,11 @@ fn page(
     let mut again = disturbed.iter().map(|keys| keys.first).min().filter(|_| intent != Intent::Collect);
     let mut all = Vec::new();
     for versions in plan::by_chunk(listed) {
-        let (key, changes) = (
-            plan::first_key(versions),
-            match intent {
-                Intent::Erase { layer, keeps_contenders } => plan::erase(readers, layer, keeps_contenders, versions),
-                Intent::Change(_) | Intent::Collect => plan::collect(readers, versions),
-            },
-        );
+        let key = plan::first_key(versions);
+        let changes = match intent {
+            Intent::Erase { layer, keeps_contenders } => plan::erase(readers, layer, keeps_contenders, versions),
+            Intent::Change(_) | Intent::Collect => plan::collect(readers, versions),
+        };
         let is_disturbed = disturbed.iter().any(|keys| keys.contains(key));
         let collects = matches!(intent, Intent::Collect | Intent::Erase { keeps_contenders: false, .. });
         let uncovers = collects && versions.len() > 1 && versions.iter().any(Version::is_tombstone);

@@ -2,11 +2,9 @@
 
 use crate::group::base::Base;
 use crate::group::checks::Checks;
-use crate::group::pipeline::{Phase, Pipeline};
 use crate::group::primary::Primary;
 use crate::group::probes::{PROBE_AFTER, Probes};
 use crate::group::repair::Repair;
-use crate::group::stream::StreamOut;
 use crate::local::KeyRange;
 use crate::node_state::Ctx;
 use bytes::Bytes;
@@ -23,9 +21,7 @@ impl Primary {
         }
         self.expire(base, ctx);
         self.tick_query(base, ctx);
-        for stream in self.pipeline.streams.values_mut() {
-            stream.tick(base, ctx);
-        }
+        self.pipeline.tick_streams(base, ctx);
         self.tick_repairs(base, ctx);
         self.repairs.verify_damaged(base, checks, ctx);
         if !self.repairs.of.is_empty() {
@@ -37,9 +33,7 @@ impl Primary {
         self.scrub.tick(&self.pipeline, &self.repairs, base, checks, ctx);
         self.pump(base, ctx);
         self.resyncs(base, ctx);
-        for member in self.pipeline.promoting.keys().copied().collect::<Vec<_>>() {
-            self.ask_promotion(base, ctx, member);
-        }
+        self.pipeline.resend_promotions(base, ctx);
         self.probe(base, ctx);
         self.lose_patience(base, checks, ctx);
         !self.at_rest(base)
@@ -47,28 +41,19 @@ impl Primary {
 
     /// Whether nothing is pending and every member knows the settled number.
     fn at_rest(&self, base: &Base) -> bool {
-        self.pipeline.is_serving()
-            && self.pipeline.ops.is_empty()
-            && self.admission.is_empty()
+        self.pipeline.at_rest(base)
+            && self.queue.is_empty()
             && self.reads.in_flight() == 0
             && self.repairs.of.is_empty()
             && !self.repairs.holds_damaged()
             && self.scrub.result().is_none()
-            && self.pipeline.promoting.is_empty()
             && base.view.syncing.is_empty()
-            && !self.pipeline.steps_down
-            && self.pipeline.streams.values().all(|stream| stream.at_rest(base.settled))
     }
 
     fn excuse(&mut self, now: Instant) {
-        for stream in self.pipeline.streams.values_mut() {
-            stream.quiet_since = now;
-        }
+        self.pipeline.excuse(now);
         for repair in self.repairs.of.values_mut() {
             repair.excuse(now);
-        }
-        if let Phase::Querying(query) = &mut self.pipeline.phase {
-            query.since = now;
         }
         self.reads.excuse(now);
         self.probes = Probes::default();
@@ -80,17 +65,14 @@ impl Primary {
             return;
         }
         let limits = &ctx.config.limits;
-        let (bytes_max, patience) = (limits.syncing_bytes, limits.member_patience);
+        let bytes_max = limits.syncing_bytes;
+        let patience = limits.member_patience;
         for member in base.view.syncing.clone() {
-            if self.pipeline.promoting.contains_key(&member) {
+            if self.pipeline.is_promoting(member) {
                 continue;
             }
-            if self.pipeline.streams.contains_key(&member) {
-                let behind = self
-                    .pipeline
-                    .streams
-                    .get(&member)
-                    .is_some_and(|s| s.operation_bytes > bytes_max || s.stuck.is_some());
+            if let Some(stream) = self.pipeline.stream(member) {
+                let behind = stream.operation_bytes > bytes_max || stream.stuck.is_some();
                 let silent = self.silent_since(member).is_some_and(|since| ctx.now.since(since) >= patience);
                 if behind || silent {
                     self.drop_member(base, ctx, member);
@@ -120,13 +102,7 @@ impl Primary {
 
     /// Opens a stream to a syncing member at the first uncommitted operation, and starts to compare all chunks.
     fn join(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
-        let id = self.pipeline.next_stream;
-        self.pipeline.next_stream += 1;
-        let mut stream = StreamOut::new(member, id, self.pipeline.committed, ctx.now);
-        for op in self.pipeline.ops.values() {
-            stream.push(base, ctx, op.number, op.origin, &op.change, None);
-        }
-        self.pipeline.streams.insert(member, stream);
+        self.pipeline.open_stream(base, ctx, member);
         let same_disk = |known: &MemberId| (known.node, known.disk) == (member.node, member.disk);
         let trusted =
             ctx.config.bugs.has(InjectedBug::OtherIncarnationAccepted) && self.known_before.iter().any(same_disk);
@@ -137,10 +113,7 @@ impl Primary {
     /// Requests a syncing member's promotion once it durably holds all committed operations. From then on, commits wait
     /// for that member too.
     pub(crate) fn maybe_promote(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, member: MemberId) {
-        if !self.pipeline.is_serving()
-            || !base.view.syncing.contains(&member)
-            || self.pipeline.promoting.contains_key(&member)
-        {
+        if !self.pipeline.is_serving() || !base.view.syncing.contains(&member) || self.pipeline.is_promoting(member) {
             return;
         }
         if self.repairs.of.get(&member).is_some_and(|repair| repair.is_done() && repair.end_mark.is_none()) {
@@ -149,45 +122,30 @@ impl Primary {
             let mark = self.pipeline.mark(base, ctx);
             self.repairs.of.entry(member).and_modify(|repair| repair.end_mark = Some(mark));
         }
-        let (Some(stream), Some(repair)) = (self.pipeline.streams.get(&member), self.repairs.of.get(&member)) else {
+        let (Some(stream), Some(repair)) = (self.pipeline.stream(member), self.repairs.of.get(&member)) else {
             return;
         };
         let no_copies = stream.copies == 0 && stream.stuck.is_none();
-        let marked = repair.end_mark.is_some_and(|mark| mark <= self.pipeline.committed);
-        let holds_all = no_copies && marked && stream.acked_count >= self.pipeline.committed;
+        let marked = repair.end_mark.is_some_and(|mark| mark <= self.pipeline.committed());
+        let holds_all = no_copies && marked && stream.acked_count >= self.pipeline.committed();
         if (repair.is_done() && holds_all) || ctx.config.bugs.has(InjectedBug::PromotedEarly) {
             ctx.node_state.counters.promotions += 1;
             ctx.node_state.shared.progress(|progress| progress.caught_up(member.node));
-            self.pipeline.promoting.insert(member, ctx.now - ctx.config.limits.ask_again);
-            self.ask_promotion(base, ctx, member);
-        }
-    }
-
-    /// Sends or resends the promotion request. A timeout or refusal says nothing about an earlier request in flight.
-    fn ask_promotion(&mut self, base: &Base, ctx: &mut Ctx<'_>, member: MemberId) {
-        let Some(asked) = self.pipeline.promoting.get_mut(&member) else { return };
-        if ctx.now.since(*asked) >= ctx.config.limits.ask_again {
-            *asked = ctx.now;
-            ctx.ask_view(Request::Promote { group: base.group, epoch: base.view.epoch, member });
+            self.pipeline.promote(base, ctx, member);
         }
     }
 
     /// Since when a member has owed a reply.
     fn silent_since(&self, member: MemberId) -> Option<Instant> {
-        let stream =
-            self.pipeline.streams.get(&member).filter(|stream| !stream.is_empty()).map(|stream| stream.quiet_since);
+        let pipeline = self.pipeline.owed_since(member);
         let repair = self.repairs.of.get(&member).and_then(Repair::waits_since);
         let round = self.reads.owed_since(member);
-        let query = match &self.pipeline.phase {
-            Phase::Querying(query) if !query.reports.contains_key(&member) => Some(query.since),
-            Phase::Querying(_) | Phase::Draining | Phase::Repairing | Phase::Serving => None,
-        };
-        [stream, repair, round, query].into_iter().flatten().min()
+        [pipeline, repair, round].into_iter().flatten().min()
     }
 
     /// Probes the members while an in-sync one is late.
     fn probe(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
-        let since = Pipeline::others(base).filter_map(|member| self.silent_since(member)).min();
+        let since = base.others_in_sync().filter_map(|member| self.silent_since(member)).min();
         if since.is_some_and(|since| ctx.now.since(since) >= PROBE_AFTER) {
             self.probes.send(base, ctx, base.view.members().filter(|member| *member != base.me));
         } else {
@@ -197,11 +155,12 @@ impl Primary {
 
     /// The `silent` list of a request to evict `member`, from which the leader tells the sides of a partition.
     fn silent_members(&self, base: &Base, ctx: &Ctx<'_>, member: MemberId) -> Vec<MemberId> {
-        let (now, patience) = (ctx.now, ctx.config.limits.member_patience);
+        let now = ctx.now;
+        let patience = ctx.config.limits.member_patience;
         let is_silent = |other: &MemberId| {
             if *other == member {
                 // Listing it may leave this primary as the only member in sync, which a damaged one must not be.
-                return !self.pipeline.steps_down && self.probes.is_unanswered(member, now, patience);
+                return !self.pipeline.is_stepping_down() && self.probes.is_unanswered(member, now, patience);
             }
             // In a partition, several members fall silent at slightly different times.
             let owes = self.silent_since(*other).is_some_and(|since| now.since(since) >= patience / 2);
@@ -216,38 +175,31 @@ impl Primary {
         let patience = ctx.config.limits.member_patience;
         let mut gone: Vec<MemberId> = Vec::new();
         let mut given_up = false;
-        for member in Pipeline::others(base).chain(self.pipeline.promoting.keys().copied()) {
+        for member in base.others_in_sync().chain(self.pipeline.promoting()) {
             let silent = self.silent_since(member).is_some_and(|since| ctx.now.since(since) >= patience);
-            let stuck = self.pipeline.streams.get(&member).and_then(|stream| stream.stuck);
+            let stuck = self.pipeline.stream(member).and_then(|stream| stream.stuck);
             if silent || stuck.is_some() {
                 gone.push(member);
             }
             given_up |= stuck.is_some_and(|since| ctx.now.since(since) >= patience);
         }
-        if self.pipeline.steps_down && base.view.in_sync.len() > 1 {
+        if self.pipeline.is_stepping_down() && base.view.in_sync.len() > 1 {
             gone.push(base.me);
         }
         for member in gone {
             let asked = self.evictions.get(&member);
             if asked.is_none_or(|asked| ctx.now.since(*asked) >= ctx.config.limits.ask_again) {
                 self.evictions.insert(member, ctx.now);
-                let (group, epoch, reporter) = (base.group, base.view.epoch, base.me);
+                let group = base.group;
+                let epoch = base.view.epoch;
+                let reporter = base.me;
                 let silent = self.silent_members(base, ctx, member);
                 ctx.ask_view(Request::Evict { group, epoch, member, reporter, silent });
             }
         }
-        if given_up && self.pipeline.promoting.is_empty() {
+        if given_up && self.pipeline.promoting().next().is_none() {
             // The stuck member was not evicted, so it is needed. It may have space again: reconcile from the start.
             self.reconcile(base, checks, ctx);
-        }
-    }
-
-    /// Polls the members on a node as soon as its connection is open.
-    pub(crate) fn peer_connected(&mut self, base: &Base, ctx: &mut Ctx<'_>, node: holdfast_types::NodeId) {
-        for stream in self.pipeline.streams.values_mut().filter(|stream: &&mut StreamOut| stream.member.node == node) {
-            if !stream.at_rest(base.settled) {
-                stream.ask(base, ctx);
-            }
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Reads of a session with exclusive access to the data.
 
-use super::scenarios::{primary, quiet, raw, written};
+use super::scenarios::{faultless, primary, raw, written};
 use holdfast_types::{InjectedBugs, Term};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 
@@ -8,10 +8,14 @@ use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 /// session has written since.
 #[test]
 fn a_primary_cut_from_its_peers_serves_reads_of_an_exclusive_session() {
-    let mut world = quiet(19, 3, 3, InjectedBugs::default());
+    let mut world = faultless(19, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
-    let (old, epoch, chunk) = (primary(&world), world.authority.map.views[0].epoch, world.clients[0].chunk(0));
-    (0..3).filter(|peer| *peer != old).for_each(|peer| world.cut(old, peer));
+    let old = primary(&world);
+    let epoch = world.authority.map.views[0].epoch;
+    let chunk = world.clients[0].chunk(0);
+    for peer in (0..3).filter(|peer| *peer != old) {
+        world.cut(old, peer);
+    }
     let probes = [Term(0), Term(1)].map(|term| {
         let request = ChunkRequest { term, ..raw(&world, epoch, ChunkOp::Read { chunk, offset: 0, length: 4000 }) };
         world.probe(old, request, bytes::Bytes::new())
@@ -24,9 +28,11 @@ fn a_primary_cut_from_its_peers_serves_reads_of_an_exclusive_session() {
 /// It would not hear that the session was fenced, or its credential revoked.
 #[test]
 fn a_primary_cut_from_the_metadata_service_serves_no_unconfirmed_read() {
-    let mut world = quiet(19, 3, 3, InjectedBugs::default());
+    let mut world = faultless(19, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
-    let (old, epoch, chunk) = (primary(&world), world.authority.map.views[0].epoch, world.clients[0].chunk(0));
+    let old = primary(&world);
+    let epoch = world.authority.map.views[0].epoch;
+    let chunk = world.clients[0].chunk(0);
     world.unled.insert(old);
     world.until("another is primary", 10_000, |w| primary(w) != old);
     // After this write the members know the new view.

@@ -122,7 +122,8 @@ impl Authority {
                     if !live.contains(&view.primary) {
                         view.primary = live[0];
                     }
-                    (view.in_sync, view.syncing) = (live, syncing);
+                    view.in_sync = live;
+                    view.syncing = syncing;
                 });
                 continue;
             }
@@ -156,7 +157,8 @@ impl Authority {
             self.lost_since.remove(&group);
             self.change(now, group, |view| {
                 view.primary = back[now as usize % back.len()];
-                (view.in_sync, view.syncing) = (back, Vec::new());
+                view.in_sync = back;
+                view.syncing = Vec::new();
             });
         }
     }

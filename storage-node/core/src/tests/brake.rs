@@ -30,7 +30,8 @@ impl Flood {
 
     /// 50 ms in which the in-sync members finish all that they have, and the third one `items`. Returns the commits.
     fn round(&mut self, items: u64) -> usize {
-        let (rig, before) = (&mut self.rig, self.written);
+        let rig = &mut self.rig;
+        let before = self.written;
         let done = rig.answers.len();
         self.written = done + DEPTH;
         for sequence in before + 1..=self.written {

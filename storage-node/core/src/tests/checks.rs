@@ -35,8 +35,15 @@ fn map(groups: u32) -> ClusterMap {
 
 fn core(limits: Limits) -> StorageCore {
     let disks = vec![(DISK, Incarnation(4))];
-    let (bugs, scrubbed) = (InjectedBugs::default(), Vec::new());
-    let config = Config { node: NodeId(1), disks, lineage: Default::default(), seed: 0, bugs, limits, scrubbed };
+    let config = Config {
+        node: NodeId(1),
+        disks,
+        lineage: Default::default(),
+        seed: 0,
+        bugs: InjectedBugs::default(),
+        limits,
+        scrubbed: Vec::new(),
+    };
     StorageCore::new(config, Vec::new(), NOW)
 }
 
@@ -136,8 +143,15 @@ fn nothing_is_served_before_the_first_map() {
 #[test]
 fn another_incarnation_of_the_disk_serves_nothing() {
     let disks = vec![(DISK, Incarnation(5))];
-    let (bugs, limits, scrubbed) = (InjectedBugs::default(), Limits::default(), Vec::new());
-    let config = Config { node: NodeId(1), disks, lineage: Default::default(), seed: 0, bugs, limits, scrubbed };
+    let config = Config {
+        node: NodeId(1),
+        disks,
+        lineage: Default::default(),
+        seed: 0,
+        bugs: InjectedBugs::default(),
+        limits: Limits::default(),
+        scrubbed: Vec::new(),
+    };
     let mut core = StorageCore::new(config, Vec::new(), NOW);
     step(&mut core, Input::Map(MapUpdate::Full(Box::new(map(1)))));
     let (op, payload) = write(0, b"x");
@@ -230,10 +244,13 @@ fn the_services_own_session_may_delete_volumes() {
 fn a_late_duplicate_of_a_service_change_is_refused() {
     let mut core = serving(Limits::default());
     let mut asked = request(ChunkOp::Cut { chunk: chunk(), length: 1 });
-    (asked.session, asked.sequence, asked.floor) = (SessionId::SERVICE, Sequence(8), Sequence(8));
+    asked.session = SessionId::SERVICE;
+    asked.sequence = Sequence(8);
+    asked.floor = Sequence(8);
     let effects = ask(&mut core, 1, asked.clone(), Bytes::new());
     finish(&mut core, effects);
-    (asked.sequence, asked.floor) = (Sequence(7), Sequence(7));
+    asked.sequence = Sequence(7);
+    asked.floor = Sequence(7);
     let effects = ask(&mut core, 2, asked, Bytes::new());
     assert_eq!(refusal(&effects), Refusal::StaleSequence);
 }
@@ -243,7 +260,9 @@ fn a_deposed_metadata_leader_cannot_truncate() {
     let mut core = serving(Limits::default());
     let cut = |term: u64, sequence: u64| {
         let mut asked = request(ChunkOp::Cut { chunk: chunk(), length: 1 });
-        (asked.session, asked.sequence, asked.floor) = (SessionId::SERVICE, Sequence(sequence), Sequence(sequence));
+        asked.session = SessionId::SERVICE;
+        asked.sequence = Sequence(sequence);
+        asked.floor = Sequence(sequence);
         asked.term = Term(term);
         asked
     };
@@ -357,7 +376,8 @@ fn a_session_serves_only_its_credential_and_the_service_only_current_servers() {
     use holdfast_types::ServerId;
     use holdfast_wire::credential::{Caller, CredentialId, MapAccess, Operators};
     let mut core = serving(Limits::default());
-    let (own, other) = (CredentialId(1 << 32), CredentialId(1 << 33));
+    let own = CredentialId(1 << 32);
+    let other = CredentialId(1 << 33);
     let newer = ClusterMap { version: MapVersion(10), servers: [(ServerId(2), "m2:1".into())].into(), ..map(1) };
     let operators = Operators { revoked: vec![CredentialId::CLIENT], ..Operators::default() };
     let access = Box::new(MapAccess { owners: vec![(SessionId(3), own)], operators, ..MapAccess::default() });

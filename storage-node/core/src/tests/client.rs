@@ -150,7 +150,8 @@ impl Client {
         let chunk = self.chunk(index);
         let offset = self.prng.below(CHUNK_MAX - 1);
         let length = 1 + self.prng.below((CHUNK_MAX - offset).min(9000));
-        let (offset, length) = (offset as u32, length as u32);
+        let offset = offset as u32;
+        let length = length as u32;
         let group = self.group(chunk);
         let op = match self.prng.below(12) {
             0..=5 => return self.write(now, chunk, offset, length, out),
@@ -187,7 +188,9 @@ impl Client {
         let mut bytes = vec![0; length as usize];
         self.prng.fill(&mut bytes);
         // No zeros, so that written bytes differ from holes.
-        bytes.iter_mut().for_each(|byte| *byte |= 1);
+        for byte in bytes.iter_mut() {
+            *byte |= 1;
+        }
         let sums = piece_sums(offset, &bytes);
         let group = self.group(chunk);
         self.begin(now, group, ChunkOp::Write { chunk, offset, sums }, bytes.into(), out);
@@ -242,8 +245,8 @@ impl Client {
             repeated: false,
             op: open.op.clone(),
         };
-        let (node, attempt, payload) = (view.primary.node, self.next_attempt, open.payload.clone());
-        out.push(Outgoing { node, attempt, request, payload });
+        let payload = open.payload.clone();
+        out.push(Outgoing { node: view.primary.node, attempt: self.next_attempt, request, payload });
     }
 
     /// Handles a reply. If it acknowledges a change, returns what the change touched.
@@ -359,7 +362,9 @@ impl Client {
             content.resize(CHUNK_MAX as usize, 0);
             content
         };
-        let (read, was, is) = (padded(payload), padded(&before), padded(&after));
+        let read = padded(payload);
+        let was = padded(&before);
+        let is = padded(&after);
         assert!(read == was || read == is, "{chunk} is neither as before the last change nor as after it");
         if was == is && before.len() != after.len() {
             self.vague.insert(chunk);
@@ -401,7 +406,8 @@ impl Client {
     pub(crate) fn picture(&self) -> String {
         let open: Vec<_> =
             self.open.values().map(|o| (o.group, &o.op, o.sequence, o.sent_at, o.attempts.len())).collect();
-        let (session, doubts) = (self.session, self.doubts.len());
+        let session = self.session;
+        let doubts = self.doubts.len();
         format!(
             "{session} fencing {:?}, {doubts} doubts, map {}, last {:?}, open {open:?}",
             self.fencing, self.map.version, self.last

@@ -35,7 +35,8 @@ fn replaced(seed: u64) -> (World, usize) {
     world.run(600);
     for index in 0..40 {
         let mut out: Vec<Outgoing> = Vec::new();
-        let (chunk, now) = (world.clients[0].chunk(index), world.now);
+        let chunk = world.clients[0].chunk(index);
+        let now = world.now;
         world.clients[0].write(now, chunk, 0, 5_000, &mut out);
         world.send(0, out);
         world.until("the write is acknowledged", 20_000, |w| w.clients[0].is_idle());

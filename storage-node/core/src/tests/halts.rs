@@ -12,10 +12,12 @@ fn halted(in_sync: &[u64]) -> (Rig, u64) {
     let mut rig = Rig::serving(in_sync, &[]);
     rig.may_halt = true;
     let write = rig.ask(rig.writing(1));
-    in_sync[1..].iter().for_each(|node| rig.acknowledge(*node));
+    for node in in_sync[1..].iter() {
+        rig.acknowledge(*node);
+    }
     rig.end_session();
     let Role::Primary(primary) = &mut rig.core.replicas.current.get_mut(&G).unwrap().role else { panic!() };
-    primary.pipeline.committed = OpCount(9);
+    primary.pipeline.corrupt_committed(OpCount(9));
     rig.sync();
     (rig, write)
 }

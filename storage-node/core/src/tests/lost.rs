@@ -1,6 +1,6 @@
 //! A block that no member can supply is lost. Its group goes on, and a disk that returns with its bytes repairs it.
 
-use super::scenarios::{G, backups, in_sync, primary, quiet, raw, read, written};
+use super::scenarios::{G, backups, faultless, in_sync, primary, raw, read, written};
 use super::store::BLOCK;
 use super::world::World;
 use bytes::Bytes;
@@ -15,11 +15,13 @@ const REFUSED: ChunkAnswer = ChunkAnswer::Refused(Refusal::BadBlock);
 
 /// A group of two loses one member, and the second block rots on the other. Returns the world and the absent node.
 fn rotten(seed: u64, level: Level) -> (World, usize) {
-    let mut world = quiet(seed, 3, 2, InjectedBugs::default());
+    let mut world = faultless(seed, 3, 2, InjectedBugs::default());
     world.authority.map.feature_level = level.0;
     written(&mut world, 0, 0, 20_000);
     world.run(1_000);
-    let (node, absent, chunk) = (primary(&world), backups(&world)[0], world.clients[0].chunk(0));
+    let node = primary(&world);
+    let absent = backups(&world)[0];
+    let chunk = world.clients[0].chunk(0);
     world.crash(absent);
     world.nodes[node].store.damaged.insert((G, chunk, 1));
     world.until("it is taken out", 10_000, |w| in_sync(w) == 1);
@@ -50,7 +52,8 @@ fn read_block(world: &mut World, offset: u32) -> ChunkAnswer {
 }
 
 fn write(world: &mut World, offset: u32, length: usize) -> ChunkAnswer {
-    let (chunk, bytes) = (world.clients[0].chunk(0), vec![7; length]);
+    let chunk = world.clients[0].chunk(0);
+    let bytes = vec![7; length];
     ask(world, ChunkOp::Write { chunk, offset, sums: piece_sums(offset, &bytes) }, bytes.into())
 }
 
@@ -117,11 +120,13 @@ fn no_lost_block_is_sent_below_level_3() {
 #[test]
 fn a_returning_disk_is_asked_for_more_blocks_than_one_fetch_holds() {
     const BLOCKS: u32 = FETCH_BLOCKS_MAX as u32 + 2;
-    let mut world = quiet(5, 3, 2, InjectedBugs::default());
+    let mut world = faultless(5, 3, 2, InjectedBugs::default());
     world.authority.map.feature_level = Level::V3.0;
     written(&mut world, 0, 0, BLOCKS * LOST);
     world.run(1_000);
-    let (node, absent, chunk) = (primary(&world), backups(&world)[0], world.clients[0].chunk(0));
+    let node = primary(&world);
+    let absent = backups(&world)[0];
+    let chunk = world.clients[0].chunk(0);
     world.crash(absent);
     world.nodes[node].store.damaged.extend((0..BLOCKS).map(|block| (G, chunk, block)));
     world.nodes[absent].store.damaged.extend((0..BLOCKS - 1).map(|block| (G, chunk, block)));
@@ -138,7 +143,8 @@ fn a_cut_does_not_give_up_a_block_that_was_lost_once_and_has_a_good_copy_now() {
     assert_eq!(write(&mut world, LOST + 10, 10), REFUSED);
     world.run(1_000);
     assert!(matches!(write(&mut world, LOST, BLOCK), ChunkAnswer::Done { .. }));
-    let (node, chunk) = (primary(&world), world.clients[0].chunk(0));
+    let node = primary(&world);
+    let chunk = world.clients[0].chunk(0);
     world.nodes[node].store.damaged.insert((G, chunk, 1));
     let cut = ChunkOp::Cut { chunk, length: LOST + 10 };
     assert_eq!(ask(&mut world, cut.clone(), Bytes::new()), REFUSED, "the block is repaired first");

@@ -46,7 +46,9 @@ fn a_member_applies_each_sound_item_of_its_primarys_newest_stream_once_and_in_or
 fn a_member_acknowledges_nothing_from_a_refused_item_on() {
     let mut rig = in_sync();
     rig.store.no_space = 1;
-    (1..=2).for_each(|position| write(&mut rig, PRIMARY, (1, position), BYTE));
+    for position in 1..=2 {
+        write(&mut rig, PRIMARY, (1, position), BYTE);
+    }
     rig.sync();
     let acknowledged = rig.last_to(PRIMARY, |body| match body {
         GroupBody::Persisted { durable, stuck, .. } => Some((*durable, *stuck)),

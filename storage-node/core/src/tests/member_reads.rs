@@ -38,8 +38,8 @@ fn in_sync() -> Rig {
 /// The message with the stream's first operation.
 fn write(rig: &Rig, offset: u32) -> GroupMessage {
     let change = GroupChange::Write { chunk: CHUNK, offset, sums: piece_sums(offset, BYTE) };
-    let (stream, number, origin) = (STREAM, number(1), Origin::MEMBERS);
-    rig.message(PRIMARY, GroupBody::Operation { stream, position: 1, number, origin, change })
+    let number = number(1);
+    rig.message(PRIMARY, GroupBody::Operation { stream: STREAM, position: 1, number, origin: Origin::MEMBERS, change })
 }
 
 /// Reads the chunk's first byte, with or without exclusive access, and lets the disk finish.
@@ -62,7 +62,8 @@ fn is_served(rig: &Rig, id: u64) -> Option<bool> {
 #[test]
 fn a_read_waits_for_every_other_member_to_confirm_a_round_that_began_after_it() {
     let mut rig = reconciled(Level::V2, &[PRIMARY, 1], &[3]);
-    let (first, second) = (read(&mut rig, false), read(&mut rig, false));
+    let first = read(&mut rig, false);
+    let second = read(&mut rig, false);
     for (node, served) in [(PRIMARY, [None, None]), (3, [Some(true), None]), (3, [Some(true), None])] {
         confirm(&mut rig, node);
         assert_eq!([first, second].map(|id| is_served(&rig, id)), served);
@@ -82,7 +83,9 @@ fn a_leased_read_needs_no_round_while_the_member_hears_the_leader() {
 
 #[test]
 fn a_member_that_may_lack_acknowledged_writes_refuses() {
-    let (mut next_view, mut reconciling, mut old_map) = (in_sync(), in_sync(), in_sync());
+    let mut next_view = in_sync();
+    let mut reconciling = in_sync();
+    let mut old_map = in_sync();
     next_view.enter(view(3, &[3, 1], &[]));
     reconciling.hear(PRIMARY, GroupBody::Query { stream: STREAM + 1 });
     old_map.deliver(GroupMessage { map: old_map.map.version.next(), ..write(&old_map, 9) }, BYTE);
@@ -102,7 +105,8 @@ fn a_member_that_may_lack_acknowledged_writes_refuses() {
 fn a_member_serves_only_with_a_majority_of_its_own_sets_replicas() {
     for (set, default_min, served) in [(SetId(2), 3, true), (SetId(5), 2, false)] {
         let mut rig = in_sync();
-        let (group, volume) = (set.group(0), GroupRange { set, groups: 1 }.volume(CHUNK.volume, 1));
+        let group = set.group(0);
+        let volume = GroupRange { set, groups: 1 }.volume(CHUNK.volume, 1);
         let groups = GroupSet { views: vec![view(2, &[PRIMARY, 1], &[])], homes: vec![Vec::new()] };
         rig.map.added = Some(AddedGroups { formed: 1, sets: [(set, groups)].into() });
         rig.map.min_in_sync = default_min;

@@ -1,6 +1,6 @@
 //! Copy pacing across nodes: copies end whatever happens to their target, and do not block clients.
 
-use super::scenarios::{backups, in_sync, primary, quiet, written};
+use super::scenarios::{backups, faultless, in_sync, primary, written};
 use super::world::World;
 use crate::api::Limits;
 use crate::shared_limits::SharedLimits;
@@ -13,12 +13,16 @@ fn under_way(world: &World, node: usize) -> usize {
 
 /// Starts the resync of a member that missed changes to eight chunks. Returns the world, the primary and the member.
 fn catching_up(seed: u64) -> (World, usize, usize) {
-    let mut world = quiet(seed, 3, 3, InjectedBugs::default());
-    (0..8).for_each(|index| written(&mut world, index, 0, 20_000));
+    let mut world = faultless(seed, 3, 3, InjectedBugs::default());
+    for index in 0..8 {
+        written(&mut world, index, 0, 20_000);
+    }
     let away = backups(&world)[0];
     world.crash(away);
     world.until("it is taken out", 20_000, |w| in_sync(w) == 2);
-    (0..8).for_each(|index| written(&mut world, index, 100, 18_000));
+    for index in 0..8 {
+        written(&mut world, index, 100, 18_000);
+    }
     world.start(away);
     let leads = primary(&world);
     world.until("copies are on their way", 20_000, |w| under_way(w, leads) > 0);
@@ -67,10 +71,12 @@ fn shared(world: &mut World, node: usize) -> &mut SharedLimits {
 
 #[test]
 fn a_write_blocked_group_resyncs_ahead_of_writable_ones() {
-    let mut world = quiet(801, 3, 3, InjectedBugs::default());
+    let mut world = faultless(801, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 20_000);
     let others = backups(&world);
-    others.iter().for_each(|node| world.crash(*node));
+    for node in others.iter() {
+        world.crash(*node);
+    }
     world.until("one is left", 20_000, |w| in_sync(w) == 1);
     let leads = primary(&world);
     // Two other groups hold all resync slots forever.
@@ -83,7 +89,9 @@ fn a_write_blocked_group_resyncs_ahead_of_writable_ones() {
     world.start(others[1]);
     world.run(5_000);
     assert_eq!(in_sync(&world), 2, "now it waits like the others");
-    stuck.into_iter().for_each(|group| shared(&mut world, leads).release_resync_slot(group));
+    for group in stuck {
+        shared(&mut world, leads).release_resync_slot(group);
+    }
     world.until("it is whole", 20_000, |w| in_sync(w) == 3);
     world.settle();
 }

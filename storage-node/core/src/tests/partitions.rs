@@ -1,14 +1,15 @@
 //! Partitions between storage nodes that all still reach the metadata leader and the clients.
 
-use super::scenarios::{G, backups, in_sync, primary, quiet, read, write, written};
+use super::scenarios::{G, backups, faultless, in_sync, primary, read, write, written};
 use super::world::World;
 use holdfast_types::InjectedBugs;
 
 /// A group with some data, its primary, and its two backups.
 fn three(seed: u64) -> (World, usize, [usize; 2]) {
-    let mut world = quiet(seed, 3, 3, InjectedBugs::default());
+    let mut world = faultless(seed, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
-    let (first, others) = (primary(&world), backups(&world));
+    let first = primary(&world);
+    let others = backups(&world);
     (world, first, [others[0], others[1]])
 }
 
@@ -25,7 +26,8 @@ fn in_sync_nodes(world: &World) -> Vec<usize> {
 fn a_primary_that_loses_its_links_in_the_middle_of_a_write_leaves() {
     for seed in 0..4 {
         let (mut world, old, [a, b]) = three(seed);
-        let (chunk, changes) = (world.clients[0].chunk(1), world.authority.view_changes);
+        let chunk = world.clients[0].chunk(1);
+        let changes = world.authority.view_changes;
         world.authority.readmit = false;
         mute(&mut world, old, a);
         write(&mut world, 1, 0, 4000);

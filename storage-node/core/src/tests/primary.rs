@@ -58,11 +58,24 @@ fn a_change_is_acknowledged_only_once_every_member_holds_it() {
     for last in ALL {
         let mut rig = Rig::serving(&ALL, &[]);
         let write = rig.ask(rig.writing(1));
-        ALL.into_iter().filter(|node| *node != last).for_each(|node| persist(&mut rig, node));
+        for node in ALL.into_iter().filter(|node| *node != last) {
+            persist(&mut rig, node);
+        }
         assert!(!is_done(&rig, write), "node {last} lacks it");
         persist(&mut rig, last);
         assert!(is_done(&rig, write));
     }
+}
+
+#[test]
+fn effects_name_their_request_and_the_member_that_lags() {
+    let mut rig = Rig::serving(&ALL, &[]);
+    let write = rig.ask(rig.writing(1));
+    assert_eq!(rig.served, [write; 3], "the local disk and two members");
+    rig.sync();
+    rig.acknowledge(2);
+    rig.enter(view(3, &[2, 1, 3], &[]));
+    assert_eq!(rig.lagging, [NodeId(3)]);
 }
 
 #[test]
@@ -118,7 +131,9 @@ fn a_duplicate_of_an_acknowledged_change_is_not_applied_again() {
     let mut rig = Rig::serving(&ALL, &[]);
     for _ in 0..2 {
         let write = rig.ask(rig.writing(1));
-        ALL.into_iter().for_each(|node| persist(&mut rig, node));
+        for node in ALL {
+            persist(&mut rig, node);
+        }
         assert!(is_done(&rig, write));
         assert_eq!(rig.changes(), 1);
     }
@@ -143,7 +158,9 @@ fn a_queued_change_of_a_fenced_session_is_never_applied() {
     let write = rig.ask(rig.writing(1));
     rig.end_session();
     rig.sync();
-    [2, 3].into_iter().for_each(|node| rig.report(node));
+    for node in [2, 3] {
+        rig.report(node);
+    }
     assert!(rig.serves());
     assert_eq!((refusal(&rig, write), rig.changes()), (&Refusal::SessionEnded, 0));
 }
@@ -207,8 +224,15 @@ fn only_a_leaseholders_data_read_skips_the_round() {
     let mut rig = Rig::serving(&ALL, &[]);
     let leased = ChunkRequest { term: Term(1), ..rig.reading() };
     rig.ask(ChunkRequest { session: SessionId::SERVICE, ..leased.clone() });
-    let (volume, inode, generation, from) = (CHUNK.volume, CHUNK.inode, CHUNK.generation, CHUNK.index);
-    rig.ask(ChunkRequest { op: ChunkOp::Highest { volume, inode, generation, from }, ..leased.clone() });
+    rig.ask(ChunkRequest {
+        op: ChunkOp::Highest {
+            volume: CHUNK.volume,
+            inode: CHUNK.inode,
+            generation: CHUNK.generation,
+            from: CHUNK.index,
+        },
+        ..leased.clone()
+    });
     let read = rig.ask(leased);
     rig.sync();
     assert_eq!(rig.answers.keys().collect::<Vec<_>>(), [&read]);
@@ -334,7 +358,9 @@ fn a_promotion_is_requested_only_once_every_member_holds_the_mark_that_ends_the_
     for last in ALL {
         let mut rig = Rig::serving(&[1, 2], &[3]);
         rig.ask(rig.writing(1));
-        [1, 2].into_iter().for_each(|node| persist(&mut rig, node));
+        for node in [1, 2] {
+            persist(&mut rig, node);
+        }
         rig.hear(3, GroupBody::Here);
         rig.tick(50);
         rig.sync();
@@ -344,7 +370,9 @@ fn a_promotion_is_requested_only_once_every_member_holds_the_mark_that_ends_the_
             rig.tick(300);
             rig.asked.iter().any(|request| matches!(request, Request::Promote { .. }))
         };
-        ALL.into_iter().filter(|node| *node != last).for_each(|node| persist(&mut rig, node));
+        for node in ALL.into_iter().filter(|node| *node != last) {
+            persist(&mut rig, node);
+        }
         assert!(!is_promoted(&mut rig), "node {last} lacks the mark");
         persist(&mut rig, last);
         assert!(is_promoted(&mut rig));

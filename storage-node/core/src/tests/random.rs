@@ -16,7 +16,9 @@ fn world(seed: u64, bugs: InjectedBugs) -> World {
         fault(&mut world);
         if rot(&mut world, (seed % 4) as usize) {
             // A damaged block has one replica less. Repair it first: losing the others too is beyond the fault model.
-            (0..4).for_each(|node| world.step(node, Input::ScrubNow));
+            for node in 0..4 {
+                world.step(node, Input::ScrubNow);
+            }
             for _ in 0..100 {
                 world.run(if damage(&world) > 0 { 50 } else { 0 });
             }
@@ -118,7 +120,8 @@ fn fault(world: &mut World) {
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    let (a, b) = (world(1, InjectedBugs::default()), world(1, InjectedBugs::default()));
+    let a = world(1, InjectedBugs::default());
+    let b = world(1, InjectedBugs::default());
     assert_eq!((a.trace, a.acknowledged, a.now), (b.trace, b.acknowledged, b.now));
     assert_ne!(a.trace, world(2, InjectedBugs::default()).trace);
 }
@@ -136,9 +139,14 @@ fn number(name: &str, default: u64) -> u64 {
 
 #[test]
 fn random_faults_lose_nothing_acknowledged_and_replicas_agree() {
-    let (seeds, from) = (number("SEEDS", 60), number("FROM", 0));
-    let (mut acknowledged, mut view_changes, mut lost, mut fenced) = (0, 0, 0, 0);
-    let (mut rotten, mut repaired) = (0, 0);
+    let seeds = number("SEEDS", 60);
+    let from = number("FROM", 0);
+    let mut acknowledged = 0;
+    let mut view_changes = 0;
+    let mut lost = 0;
+    let mut fenced = 0;
+    let mut rotten = 0;
+    let mut repaired = 0;
     for seed in from..from + seeds {
         let done = std::panic::catch_unwind(|| {
             let world = world(seed, InjectedBugs::default());
@@ -162,12 +170,13 @@ fn random_faults_lose_nothing_acknowledged_and_replicas_agree() {
         && lost > 10 * seeds
         && 2 * fenced > seeds
         && repaired > seeds;
-    assert!(lively, "the worlds were too quiet");
+    assert!(lively, "too little happened in the worlds");
 }
 
 #[test]
 fn assertions_that_fail_in_the_middle_of_a_step_lose_nothing() {
-    let (seeds, from) = (number("SEEDS", 10), number("FROM", 0));
+    let seeds = number("SEEDS", 10);
+    let from = number("FROM", 0);
     let halts: u64 =
         (from..from + seeds).map(|seed| world(seed, InjectedBugs::of([InjectedBug::AssertionFails])).halts).sum();
     assert!(halts > 2 * seeds, "only {halts} halts");

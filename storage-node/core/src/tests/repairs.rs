@@ -1,6 +1,6 @@
 //! Damaged blocks: readers never see them, members stay in the view where possible, and a scrub finds them all.
 
-use super::scenarios::{G, backups, in_sync, primary, quiet, read, written};
+use super::scenarios::{G, backups, faultless, in_sync, primary, read, written};
 use super::world::World;
 use crate::api::Input;
 use holdfast_types::{ChunkKey, Epoch, InjectedBug, InjectedBugs};
@@ -43,9 +43,10 @@ fn scrub(world: &mut World) -> ScrubResult {
 
 #[test]
 fn a_damaged_block_at_the_primary_is_repaired_from_another_member() {
-    let mut world = quiet(1, 3, 3, InjectedBugs::default());
+    let mut world = faultless(1, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 20_000);
-    let (node, before) = (primary(&world), epoch(&world));
+    let node = primary(&world);
+    let before = epoch(&world);
     damage(&mut world, node, 0, 1);
     damage(&mut world, node, 0, 4);
     read(&mut world, 0);
@@ -55,9 +56,10 @@ fn a_damaged_block_at_the_primary_is_repaired_from_another_member() {
 
 #[test]
 fn a_block_that_two_members_have_lost_comes_from_the_third() {
-    let mut world = quiet(2, 3, 3, InjectedBugs::default());
+    let mut world = faultless(2, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 20_000);
-    let (node, other) = (primary(&world), backups(&world)[0]);
+    let node = primary(&world);
+    let other = backups(&world)[0];
     damage(&mut world, node, 0, 2);
     damage(&mut world, other, 0, 2);
     read(&mut world, 0);
@@ -68,7 +70,7 @@ fn a_block_that_two_members_have_lost_comes_from_the_third() {
 
 #[test]
 fn a_scrub_reports_every_damaged_block_of_every_member() {
-    let mut world = quiet(3, 3, 3, InjectedBugs::default());
+    let mut world = faultless(3, 3, 3, InjectedBugs::default());
     let mut want = 0;
     for index in 0..8 {
         written(&mut world, index, 0, 20_000);
@@ -96,7 +98,7 @@ fn a_scrub_reports_every_damaged_block_of_every_member() {
 #[test]
 fn a_partial_write_to_a_damaged_block_copies_only_its_chunk() {
     for at_the_primary in [true, false] {
-        let mut world = quiet(4, 3, 3, InjectedBugs::default());
+        let mut world = faultless(4, 3, 3, InjectedBugs::default());
         written(&mut world, 0, 0, 60_000);
         written(&mut world, 1, 0, 60_000);
         let node = if at_the_primary { primary(&world) } else { backups(&world)[0] };
@@ -116,9 +118,10 @@ fn a_partial_write_to_a_damaged_block_copies_only_its_chunk() {
 
 #[test]
 fn a_damaged_block_is_readable_once_its_last_good_replica_returns() {
-    let mut world = quiet(5, 3, 2, InjectedBugs::default());
+    let mut world = faultless(5, 3, 2, InjectedBugs::default());
     written(&mut world, 0, 0, 20_000);
-    let (node, other) = (primary(&world), backups(&world)[0]);
+    let node = primary(&world);
+    let other = backups(&world)[0];
     damage(&mut world, node, 0, 1);
     world.crash(other);
     world.until("it is taken out", 10_000, |w| in_sync(w) == 1 && primary(w) == node);
@@ -133,9 +136,10 @@ fn a_damaged_block_is_readable_once_its_last_good_replica_returns() {
 
 #[test]
 fn a_diverged_member_is_repaired_from_the_others() {
-    let mut world = quiet(6, 3, 3, InjectedBugs::default());
+    let mut world = faultless(6, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 20_000);
-    let (other, chunk) = (backups(&world)[1], chunk(&world, 0));
+    let other = backups(&world)[1];
+    let chunk = chunk(&world, 0);
     world.nodes[other].store.groups.get_mut(&G).and_then(|g| g.chunks.get_mut(&chunk)).expect("there")[9_000] ^= 1;
     let result = scrub(&mut world);
     assert_eq!((result.different, result.equalized, result.bad), (1, 1, 0), "{result:?}");
@@ -145,9 +149,10 @@ fn a_diverged_member_is_repaired_from_the_others() {
 
 #[test]
 fn a_diverged_primary_is_repaired_from_the_majority() {
-    let mut world = quiet(7, 3, 3, InjectedBugs::default());
+    let mut world = faultless(7, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 20_000);
-    let (node, chunk) = (primary(&world), chunk(&world, 0));
+    let node = primary(&world);
+    let chunk = chunk(&world, 0);
     // The primary loses the chunk without a trace.
     world.nodes[node].store.groups.get_mut(&G).expect("there").chunks.remove(&chunk);
     for n in 0..3 {
@@ -182,7 +187,7 @@ fn writes_during_a_scrub_are_not_findings() {
 #[test]
 #[should_panic(expected = "still not")]
 fn a_repair_that_is_dropped_is_noticed() {
-    let mut world = quiet(9, 3, 3, InjectedBugs::of([InjectedBug::RepairDropped]));
+    let mut world = faultless(9, 3, 3, InjectedBugs::of([InjectedBug::RepairDropped]));
     written(&mut world, 0, 0, 20_000);
     let node = backups(&world)[0];
     damage(&mut world, node, 0, 1);

@@ -54,6 +54,10 @@ pub(super) struct Rig {
     pub(super) sent: Vec<GroupMessage>,
     pub(super) asked: Vec<Request>,
     pub(super) answers: BTreeMap<u64, ChunkAnswer>,
+    /// The requests that disk commands and messages have named.
+    pub(super) served: Vec<u64>,
+    /// The nodes that answers have named as lagging.
+    pub(super) lagging: Vec<NodeId>,
     /// The reasons of the halts, and the number of restarts that the core has asked for.
     pub(super) halts: Vec<String>,
     pub(super) restarts: usize,
@@ -66,8 +70,15 @@ impl Rig {
     /// A core that has no map yet.
     pub(super) fn mapless(lineage: Lineage) -> Self {
         let disks = vec![(DISK, Incarnation(1)), (SECOND_DISK, Incarnation(1))];
-        let (bugs, limits) = (InjectedBugs::default(), Limits::default());
-        let config = Config { node: NodeId(1), disks, lineage, seed: 0, bugs, limits, scrubbed: Vec::new() };
+        let config = Config {
+            node: NodeId(1),
+            disks,
+            lineage,
+            seed: 0,
+            bugs: InjectedBugs::default(),
+            limits: Limits::default(),
+            scrubbed: Vec::new(),
+        };
         let mut map = ClusterMap { replicas: 3, min_in_sync: 2, session_newest: SESSION, ..ClusterMap::default() };
         map.sessions.insert(SESSION, SessionGrant { volume: VOLUME, read_only: false });
         Self {
@@ -80,6 +91,8 @@ impl Rig {
             sent: Vec::new(),
             asked: Vec::new(),
             answers: BTreeMap::new(),
+            served: Vec::new(),
+            lagging: Vec::new(),
             halts: Vec::new(),
             restarts: 0,
             may_halt: false,
@@ -99,7 +112,9 @@ impl Rig {
     pub(super) fn serving(in_sync: &[u64], syncing: &[u64]) -> Self {
         let mut rig = Self::new(view(2, in_sync, syncing));
         rig.sync();
-        in_sync[1..].iter().for_each(|node| rig.report(*node));
+        for node in in_sync[1..].iter() {
+            rig.report(*node);
+        }
         assert!(rig.serves());
         rig
     }
@@ -116,15 +131,22 @@ impl Rig {
         }
         for effect in effects {
             match effect {
-                Effect::Local { disk, ticket, command } => {
+                Effect::Local { disk, ticket, command, request } => {
+                    self.served.extend(request);
                     if let LocalCommand::Apply(op) = &command {
                         self.given.push((disk, op.clone()));
                     }
                     self.store.give(ticket, command.clone());
                     self.pending.push((ticket, command));
                 }
-                Effect::SendPeer { message, .. } => self.sent.push(message),
-                Effect::Answer { id, answer, .. } => drop(self.answers.insert(id, answer)),
+                Effect::SendPeer { message, request, .. } => {
+                    self.served.extend(request);
+                    self.sent.push(message);
+                }
+                Effect::Answer { id, answer, lagging, .. } => {
+                    self.lagging.extend(lagging);
+                    self.answers.insert(id, answer);
+                }
                 Effect::AskView { request, .. } => self.asked.push(request),
                 Effect::Halted { reason, .. } => self.halts.push(reason),
                 Effect::Restart { .. } => self.restarts += 1,
@@ -230,8 +252,16 @@ impl Rig {
 
     /// A message from a member in the current epoch.
     pub(super) fn message(&self, from: u64, body: GroupBody) -> GroupMessage {
-        let (epoch, map, settled) = (self.map.views[0].epoch, self.map.version, OpNumber::default());
-        GroupMessage { group: G, epoch, from: member(from), to: member(1), map, settled, body }
+        let epoch = self.map.views[0].epoch;
+        GroupMessage {
+            group: G,
+            epoch,
+            from: member(from),
+            to: member(1),
+            map: self.map.version,
+            settled: OpNumber::default(),
+            body,
+        }
     }
 
     pub(super) fn deliver(&mut self, message: GroupMessage, payload: &[u8]) {
@@ -255,7 +285,8 @@ impl Rig {
 
     /// A member reports that it holds nothing.
     pub(super) fn report(&mut self, node: u64) {
-        let (stream, none) = (self.queried(node), OpNumber::default());
+        let stream = self.queried(node);
+        let none = OpNumber::default();
         self.hear(node, GroupBody::Report { stream, last: none, settled: none, changed: Vec::new() });
     }
 

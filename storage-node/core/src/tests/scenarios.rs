@@ -11,7 +11,7 @@ use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 pub(super) const G: GroupId = GroupId(0);
 
 /// A world of one group, with one client that does only what it is told.
-pub(super) fn quiet(seed: u64, nodes: usize, replicas: u32, bugs: InjectedBugs) -> World {
+pub(super) fn faultless(seed: u64, nodes: usize, replicas: u32, bugs: InjectedBugs) -> World {
     let mut world = World::new(seed, nodes, 1, replicas, bugs);
     let client = world.client(8);
     world.clients[client].manual = true;
@@ -21,7 +21,8 @@ pub(super) fn quiet(seed: u64, nodes: usize, replicas: u32, bugs: InjectedBugs) 
 
 pub(super) fn write(world: &mut World, index: u64, offset: u32, length: u32) {
     let mut out: Vec<Outgoing> = Vec::new();
-    let (chunk, now) = (world.clients[0].chunk(index), world.now);
+    let chunk = world.clients[0].chunk(index);
+    let now = world.now;
     world.clients[0].write(now, chunk, offset, length, &mut out);
     assert_eq!(out.len(), 1, "the client is free to write");
     world.send(0, out);
@@ -34,7 +35,8 @@ pub(super) fn written(world: &mut World, index: u64, offset: u32, length: u32) {
 
 pub(super) fn read(world: &mut World, index: u64) {
     let mut out: Vec<Outgoing> = Vec::new();
-    let (chunk, now) = (world.clients[0].chunk(index), world.now);
+    let chunk = world.clients[0].chunk(index);
+    let now = world.now;
     let op = ChunkOp::Read { chunk, offset: 0, length: 20_000 };
     world.clients[0].begin(now, G, op, bytes::Bytes::new(), &mut out);
     world.send(0, out);
@@ -73,9 +75,10 @@ pub(super) fn raw(world: &World, epoch: Epoch, op: ChunkOp) -> ChunkRequest {
 
 /// A member is promoted, no node learns of it, and the others die. It must hold the writes acknowledged meanwhile.
 fn promote_lose_the_reply_kill_the_rest(bugs: InjectedBugs) {
-    let mut world = quiet(3, 3, 3, bugs);
+    let mut world = faultless(3, 3, 3, bugs);
     written(&mut world, 0, 0, 5000);
-    let (p, returning) = (primary(&world), backups(&world)[0]);
+    let p = primary(&world);
+    let returning = backups(&world)[0];
     world.crash(returning);
     world.until("it is taken out", 10_000, |w| in_sync(w) == 2);
     written(&mut world, 1, 0, 5000);
@@ -122,9 +125,10 @@ fn a_promotion_that_is_not_counted_is_noticed() {
 
 #[test]
 fn a_reboot_within_one_heartbeat_is_another_member() {
-    let mut world = quiet(5, 4, 3, InjectedBugs::default());
+    let mut world = faultless(5, 4, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 9000);
-    let (rebooted, epoch) = (backups(&world)[0], world.authority.map.views[0].epoch);
+    let rebooted = backups(&world)[0];
+    let epoch = world.authority.map.views[0].epoch;
     world.nodes[rebooted].disk_hangs = true; // The next write is still in flight at the reboot.
     write(&mut world, 0, 3000, 9000);
     world.run(20);
@@ -139,12 +143,15 @@ fn a_reboot_within_one_heartbeat_is_another_member() {
 
 #[test]
 fn the_same_count_in_two_epochs_names_two_operations() {
-    let mut world = quiet(7, 4, 3, InjectedBugs::default());
+    let mut world = faultless(7, 4, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 9000);
     world.run(200);
-    let (old, others) = (primary(&world), backups(&world));
+    let old = primary(&world);
+    let others = backups(&world);
     world.authority.readmit = false; // A promotion would number another mark.
-    (0..4).filter(|other| *other != old).for_each(|other| world.cut(old, other));
+    for other in (0..4).filter(|other| *other != old) {
+        world.cut(old, other);
+    }
     write(&mut world, 0, 500, 700); // Only the old primary gets it.
     world.run(100);
     let lone = world.nodes[old].store.groups[&G].last;
@@ -162,18 +169,21 @@ fn the_same_count_in_two_epochs_names_two_operations() {
 
 /// A primary does not know it was replaced and its client fenced. It must not serve reads or change current replicas.
 fn isolate_a_primary_from_metadata_only_and_fence(bugs: InjectedBugs) {
-    let mut world = quiet(9, 3, 3, bugs);
+    let mut world = faultless(9, 3, 3, bugs);
     written(&mut world, 0, 0, 4000);
     written(&mut world, 1, 0, 4000);
-    let (old, others) = (primary(&world), backups(&world));
-    let (epoch, session) = (world.authority.map.views[0].epoch, world.clients[0].session);
+    let old = primary(&world);
+    let others = backups(&world);
+    let epoch = world.authority.map.views[0].epoch;
+    let session = world.clients[0].session;
     world.unled.insert(old);
     world.until("another is primary", 10_000, |w| primary(w) != old);
     written(&mut world, 0, 0, 4000);
     world.fence(0);
     world.until("the fence is complete", 10_000, |w| w.fenced == 1);
-    let (chunk, quiet) = (world.clients[0].chunk(0), world.clients[0].chunk(1));
-    let ops = [ChunkOp::Read { chunk: quiet, offset: 0, length: 4000 }, ChunkOp::Cut { chunk, length: 10 }];
+    let chunk = world.clients[0].chunk(0);
+    let untouched = world.clients[0].chunk(1);
+    let ops = [ChunkOp::Read { chunk: untouched, offset: 0, length: 4000 }, ChunkOp::Cut { chunk, length: 10 }];
     let probes = ops.map(|op| {
         let mut request = raw(&world, epoch, op);
         request.session = session;
@@ -206,9 +216,10 @@ fn an_old_epoch_that_is_accepted_is_noticed() {
 
 #[test]
 fn members_cut_only_from_their_primary_continue_without_it() {
-    let mut world = quiet(10, 3, 3, InjectedBugs::default());
+    let mut world = faultless(10, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
-    let (old, others) = (primary(&world), backups(&world));
+    let old = primary(&world);
+    let others = backups(&world);
     for other in &others {
         world.cut(old, *other);
     }
@@ -222,9 +233,10 @@ fn members_cut_only_from_their_primary_continue_without_it() {
 #[test]
 fn a_silently_partitioned_primary_leaves_and_its_members_continue() {
     for seed in 0..8 {
-        let mut world = quiet(100 + seed, 3, 3, InjectedBugs::default());
+        let mut world = faultless(100 + seed, 3, 3, InjectedBugs::default());
         written(&mut world, 0, 0, 4000);
-        let (old, others) = (primary(&world), backups(&world));
+        let old = primary(&world);
+        let others = backups(&world);
         world.authority.readmit = false;
         for other in &others {
             world.mute.extend([(old, *other), (*other, old)]);
@@ -237,12 +249,13 @@ fn a_silently_partitioned_primary_leaves_and_its_members_continue() {
 
 #[test]
 fn a_primary_without_peers_stops_when_the_metadata_leader_is_silent() {
-    let mut world = quiet(11, 1, 1, InjectedBugs::default());
+    let mut world = faultless(11, 1, 1, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
     world.authority.expire = false;
     world.unled.insert(0);
     world.run(3_600);
-    let (chunk, epoch) = (world.clients[0].chunk(0), world.authority.map.views[0].epoch);
+    let chunk = world.clients[0].chunk(0);
+    let epoch = world.authority.map.views[0].epoch;
     let reading = raw(&world, epoch, ChunkOp::Read { chunk, offset: 0, length: 4000 });
     let cutting = raw(&world, epoch, ChunkOp::Cut { chunk, length: 10 });
     let probes = [reading, cutting].map(|request| world.probe(0, request, bytes::Bytes::new()));
@@ -261,7 +274,7 @@ fn a_primary_without_peers_stops_when_the_metadata_leader_is_silent() {
 #[test]
 fn growth_is_refused_only_while_a_backup_is_nearly_full() {
     for lost in [false, true] {
-        let mut world = quiet(14, 3, 3, InjectedBugs::default());
+        let mut world = faultless(14, 3, 3, InjectedBugs::default());
         let backup = backups(&world)[0];
         let disk = world.authority.map.views[0].primary.disk;
         written(&mut world, 0, 0, 4000);
@@ -287,9 +300,10 @@ fn growth_is_refused_only_while_a_backup_is_nearly_full() {
 
 #[test]
 fn a_fence_is_complete_only_when_the_sessions_operations_are_settled() {
-    let mut world = quiet(13, 3, 3, InjectedBugs::default());
+    let mut world = faultless(13, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
-    let (p, slow) = (primary(&world), backups(&world)[0]);
+    let p = primary(&world);
+    let slow = backups(&world)[0];
     world.nodes[slow].disk_hangs = true;
     write(&mut world, 0, 1000, 2000);
     world.run(50);
@@ -301,7 +315,8 @@ fn a_fence_is_complete_only_when_the_sessions_operations_are_settled() {
     assert!(world.nodes[p].told < version.0 && world.fenced == 0, "an operation of the session is still open");
     world.nodes[slow].disk_hangs = false;
     world.until("the fence is complete", 5_000, |w| w.fenced == 1);
-    let (chunk, epoch) = (world.clients[0].chunk(0), world.authority.map.views[0].epoch);
+    let chunk = world.clients[0].chunk(0);
+    let epoch = world.authority.map.views[0].epoch;
     let mut late = raw(&world, epoch, ChunkOp::Cut { chunk, length: 1 });
     late.session = session;
     let probe = world.probe(primary(&world), late, bytes::Bytes::new());
@@ -312,7 +327,7 @@ fn a_fence_is_complete_only_when_the_sessions_operations_are_settled() {
 
 #[test]
 fn too_few_in_sync_members_block_writes_but_not_reads() {
-    let mut world = quiet(15, 3, 3, InjectedBugs::default());
+    let mut world = faultless(15, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
     let others = backups(&world);
     for node in &others {
@@ -320,7 +335,8 @@ fn too_few_in_sync_members_block_writes_but_not_reads() {
     }
     world.until("one is left", 20_000, |w| in_sync(w) == 1);
     world.run(1_000);
-    let (chunk, epoch) = (world.clients[0].chunk(0), world.authority.map.views[0].epoch);
+    let chunk = world.clients[0].chunk(0);
+    let epoch = world.authority.map.views[0].epoch;
     let mut request = raw(&world, epoch, ChunkOp::Cut { chunk, length: 1 });
     request.sequence = Sequence(1);
     let probe = world.probe(primary(&world), request, bytes::Bytes::new());
@@ -338,7 +354,7 @@ fn too_few_in_sync_members_block_writes_but_not_reads() {
 
 #[test]
 fn a_write_in_flight_is_not_acknowledged_with_too_few_members() {
-    let mut world = quiet(16, 3, 3, InjectedBugs::default());
+    let mut world = faultless(16, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
     let others = backups(&world);
     for node in &others {
@@ -360,9 +376,10 @@ fn a_write_in_flight_is_not_acknowledged_with_too_few_members() {
 /// A promotion is granted, but no node knows. The primary's disk then refuses a change, so the primary reconciles.
 #[test]
 fn a_pending_promotion_counts_during_and_after_reconciliation() {
-    let mut world = quiet(4, 3, 3, InjectedBugs::default());
+    let mut world = faultless(4, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 5000);
-    let (p, returning) = (primary(&world), backups(&world)[0]);
+    let p = primary(&world);
+    let returning = backups(&world)[0];
     world.crash(returning);
     world.until("it is taken out", 10_000, |w| in_sync(w) == 2);
     world.run(300);
@@ -397,7 +414,7 @@ fn a_pending_promotion_counts_during_and_after_reconciliation() {
 
 #[test]
 fn a_member_that_comes_back_gets_only_the_blocks_that_differ() {
-    let mut world = quiet(17, 3, 3, InjectedBugs::default());
+    let mut world = faultless(17, 3, 3, InjectedBugs::default());
     for index in 0..8 {
         written(&mut world, index, 0, 20_000);
     }
@@ -415,12 +432,13 @@ fn a_member_that_comes_back_gets_only_the_blocks_that_differ() {
 
 #[test]
 fn a_delete_that_only_one_member_has_done_is_found_by_the_next_primary() {
-    let mut world = quiet(19, 4, 3, InjectedBugs::default());
+    let mut world = faultless(19, 4, 3, InjectedBugs::default());
     for index in 0..4 {
         written(&mut world, index, 0, 6000);
     }
     world.run(200);
-    let (old, others) = (primary(&world), backups(&world));
+    let old = primary(&world);
+    let others = backups(&world);
     world.cut(old, others[1]);
     world.nodes[old].disk_hangs = true;
     let mut out: Vec<Outgoing> = Vec::new();
@@ -444,16 +462,19 @@ fn a_delete_that_only_one_member_has_done_is_found_by_the_next_primary() {
 
 #[test]
 fn a_late_duplicate_of_an_answered_change_is_refused() {
-    let mut world = quiet(21, 3, 3, InjectedBugs::default());
+    let mut world = faultless(21, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
-    let (chunk, epoch) = (world.clients[0].chunk(0), world.authority.map.views[0].epoch);
+    let chunk = world.clients[0].chunk(0);
+    let epoch = world.authority.map.views[0].epoch;
     // The floor arrives with any request, also with a read.
     let mut reading = raw(&world, epoch, ChunkOp::Read { chunk, offset: 0, length: 10 });
-    (reading.sequence, reading.floor) = (Sequence(0), Sequence(50));
+    reading.sequence = Sequence(0);
+    reading.floor = Sequence(50);
     let first = world.probe(primary(&world), reading, bytes::Bytes::new());
     world.until("the read is answered", 5_000, |w| w.probes.contains_key(&first));
     let mut late = raw(&world, epoch, ChunkOp::Cut { chunk, length: 1 });
-    (late.sequence, late.floor) = (Sequence(49), Sequence(2));
+    late.sequence = Sequence(49);
+    late.floor = Sequence(2);
     let second = world.probe(primary(&world), late, bytes::Bytes::new());
     world.until("the late copy is answered", 5_000, |w| w.probes.contains_key(&second));
     assert_eq!(world.probes[&second], ChunkAnswer::Refused(Refusal::StaleSequence));
@@ -461,11 +482,13 @@ fn a_late_duplicate_of_an_answered_change_is_refused() {
 
 #[test]
 fn a_retry_joins_the_operation_in_flight() {
-    let mut world = quiet(23, 3, 3, InjectedBugs::default());
+    let mut world = faultless(23, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
     let slow = backups(&world)[0];
     world.nodes[slow].disk_hangs = true;
-    let (p, chunk, epoch) = (primary(&world), world.clients[0].chunk(0), world.authority.map.views[0].epoch);
+    let p = primary(&world);
+    let chunk = world.clients[0].chunk(0);
+    let epoch = world.authority.map.views[0].epoch;
     let request = raw(&world, epoch, ChunkOp::Zero { chunk, offset: 0, length: 10 });
     let first = world.probe(p, request.clone(), bytes::Bytes::new());
     world.run(50);
@@ -481,19 +504,22 @@ fn a_retry_joins_the_operation_in_flight() {
 
 #[test]
 fn bytes_of_an_open_operation_are_read_only_after_it_is_settled() {
-    let mut world = quiet(24, 3, 3, InjectedBugs::default());
+    let mut world = faultless(24, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
-    let (p, slow) = (primary(&world), backups(&world)[0]);
+    let p = primary(&world);
+    let slow = backups(&world)[0];
     world.nodes[slow].disk_hangs = true;
     write(&mut world, 0, 1000, 1000);
     world.run(100);
-    let (chunk, epoch) = (world.clients[0].chunk(0), world.authority.map.views[0].epoch);
+    let chunk = world.clients[0].chunk(0);
+    let epoch = world.authority.map.views[0].epoch;
     let mut ask = |offset| {
         let mut request = raw(&world, epoch, ChunkOp::Read { chunk, offset, length: 500 });
         request.sequence = Sequence(0);
         world.probe(p, request, bytes::Bytes::new())
     };
-    let (touched, untouched) = (ask(1500), ask(0));
+    let touched = ask(1500);
+    let untouched = ask(0);
     world.run(300);
     assert!(world.probes.contains_key(&untouched), "other bytes are answered at once");
     assert!(!world.probes.contains_key(&touched), "these may be lost yet");
@@ -504,7 +530,7 @@ fn bytes_of_an_open_operation_are_read_only_after_it_is_settled() {
 
 #[test]
 fn a_full_primary_refuses_a_write_without_a_trace() {
-    let mut world = quiet(25, 3, 3, InjectedBugs::default());
+    let mut world = faultless(25, 3, 3, InjectedBugs::default());
     written(&mut world, 0, 0, 4000);
     let p = primary(&world);
     world.nodes[p].store.no_space = 1;
@@ -521,7 +547,7 @@ fn a_full_primary_refuses_a_write_without_a_trace() {
 #[test]
 fn a_fully_restarted_group_continues_from_any_member() {
     for seed in 0..20 {
-        let mut world = quiet(1000 + seed, 3, 3, InjectedBugs::default());
+        let mut world = faultless(1000 + seed, 3, 3, InjectedBugs::default());
         for index in 0..4 {
             written(&mut world, index, 0, 9000);
         }
@@ -541,7 +567,7 @@ fn a_fully_restarted_group_continues_from_any_member() {
 
 #[test]
 fn key_ranges_end_where_they_should() {
-    let mut world = quiet(27, 1, 1, InjectedBugs::default());
+    let mut world = faultless(27, 1, 1, InjectedBugs::default());
     written(&mut world, 1, 0, 100);
     let chunk: ChunkKey = world.clients[0].chunk(1);
     let tail = KeyRange::tail(chunk.volume, chunk.inode, chunk.generation, ChunkIndex(1));
@@ -553,11 +579,14 @@ fn key_ranges_end_where_they_should() {
 
 #[test]
 fn a_late_duplicate_never_undoes_a_later_change_even_above_the_floor() {
-    let mut world = quiet(29, 3, 3, InjectedBugs::default());
-    let (p, chunk, epoch) = (primary(&world), world.clients[0].chunk(0), world.authority.map.views[0].epoch);
+    let mut world = faultless(29, 3, 3, InjectedBugs::default());
+    let p = primary(&world);
+    let chunk = world.clients[0].chunk(0);
+    let epoch = world.authority.map.views[0].epoch;
     for (offset, sequence, stale) in [(0, 7, false), (0, 9, false), (5, 7, true), (50, 7, false)] {
         let mut request = raw(&world, epoch, ChunkOp::Zero { chunk, offset, length: 10 });
-        (request.sequence, request.floor) = (Sequence(sequence), Sequence(3));
+        request.sequence = Sequence(sequence);
+        request.floor = Sequence(3);
         let probe = world.probe(p, request, bytes::Bytes::new());
         world.until("it is answered", 5_000, |w| w.probes.contains_key(&probe));
         let refused = world.probes[&probe] == ChunkAnswer::Refused(Refusal::StaleSequence);
@@ -568,7 +597,7 @@ fn a_late_duplicate_never_undoes_a_later_change_even_above_the_floor() {
 /// A write's reply is lost, the primary changes, another session overwrites the bytes, and the first session retries.
 #[test]
 fn a_retried_contended_change_does_not_overwrite_later_writes() {
-    let mut world = quiet(21, 3, 3, InjectedBugs::default());
+    let mut world = faultless(21, 3, 3, InjectedBugs::default());
     let second = world.client(8);
     world.clients[second].manual = true;
     world.run(100);

@@ -34,8 +34,9 @@ fn slices(count: u32) -> Slices {
 }
 
 fn map(version: u64, views: Vec<View>) -> ClusterMap {
-    let (version, session_newest) = (MapVersion(version), SESSION);
-    let mut map = ClusterMap { version, replicas: 1, min_in_sync: 1, views, session_newest, ..ClusterMap::default() };
+    let version = MapVersion(version);
+    let mut map =
+        ClusterMap { version, replicas: 1, min_in_sync: 1, views, session_newest: SESSION, ..ClusterMap::default() };
     map.sessions.insert(SESSION, SessionGrant { volume: VOLUME, read_only: false });
     map
 }
@@ -68,7 +69,8 @@ struct Node {
 
 impl Node {
     fn new(count: u32, incarnation: u64, lineage: Lineage, stored: &[GroupState], limits: Limits) -> Self {
-        let (slices, disks) = (slices(count), vec![(DISK, Incarnation(incarnation))]);
+        let slices = slices(count);
+        let disks = vec![(DISK, Incarnation(incarnation))];
         let bugs = InjectedBugs::default();
         let config = Config { node: NodeId(1), disks, lineage, seed: 0, bugs, limits, scrubbed: Vec::new() };
         let stored: Vec<_> = stored.iter().map(|state| (DISK, state.clone())).collect();
@@ -105,7 +107,11 @@ impl Node {
     fn submit(&mut self, input: Input) {
         match self.slices.route(&input) {
             Route::One(slice) => self.step(slice, input),
-            Route::All => (0..self.cores.len()).for_each(|slice| self.step(slice, input.clone())),
+            Route::All => {
+                for slice in 0..self.cores.len() {
+                    self.step(slice, input.clone());
+                }
+            }
         }
     }
 
@@ -171,7 +177,8 @@ impl Node {
             repeated: false,
             op: ChunkOp::Write { chunk, offset: 0, sums: piece_sums(0, BYTE) },
         };
-        let (payload, deadline) = (Bytes::from_static(BYTE), at(2 * NOW_MS));
+        let payload = Bytes::from_static(BYTE);
+        let deadline = at(2 * NOW_MS);
         self.submit(Input::Request { id, from: Caller::Client, request, payload, deadline });
     }
 
@@ -185,7 +192,9 @@ fn volumes_and_periodic_primaries_spread_over_all_slices() {
     for count in 1..=Slices::MAX {
         let range = |groups: &mut dyn Iterator<Item = u32>| {
             let mut sizes = vec![0; count as usize];
-            groups.for_each(|group| sizes[slices(count).of(GroupId(group))] += 1);
+            for group in groups {
+                sizes[slices(count).of(GroupId(group))] += 1;
+            }
             (*sizes.iter().min().expect("a slice"), *sizes.iter().max().expect("a slice"))
         };
         for (set, groups) in [(0, 8), (0, 128), (2, 16), (5, 1024)] {
@@ -203,7 +212,9 @@ fn volumes_and_periodic_primaries_spread_over_all_slices() {
 #[test]
 fn a_map_is_acknowledged_only_when_every_slice_has_passed_its_fences() {
     let mut node = Node::serving();
-    (0..2).for_each(|slice| node.step(slice, full(alone(2))));
+    for slice in 0..2 {
+        node.step(slice, full(alone(2)));
+    }
     assert_eq!(node.acknowledged, MapVersion(1), "the third slice lags");
     node.step(2, full(alone(2)));
     assert_eq!(node.acknowledged, MapVersion(2));
@@ -264,9 +275,11 @@ fn slices_report_the_evidence_and_groups_of_an_undivided_node() {
         View { epoch: Epoch(2), primary: old, in_sync: vec![old], syncing: Vec::new() }
     };
     let input = full(map(5, (1..=u64::from(GROUPS)).map(earlier).collect()));
-    let (mut whole, mut sliced) = (restarted(1), restarted(3));
+    let mut whole = restarted(1);
+    let mut sliced = restarted(3);
     whole.submit(input.clone());
-    let (evidence, held) = (whole.cores[0].evidence(), whole.cores[0].held());
+    let evidence = whole.cores[0].evidence();
+    let held = whole.cores[0].held();
     assert_eq!((evidence.disks[0].groups.len(), held.groups.len()), (8, 8));
     for slice in [1, 0, 2] {
         sliced.step(slice, input.clone());
@@ -283,14 +296,18 @@ fn slices_report_the_evidence_and_groups_of_an_undivided_node() {
 #[test]
 fn one_slice_may_hold_all_request_bytes_of_the_node_and_no_more() {
     let mut node = Node::serving_with(3, Limits { node_bytes: 3, ..Limits::default() }, alone(1));
-    let (stuck, neighbour, other) = (node.groups_of(0)[0], node.groups_of(0)[1], node.groups_of(1)[0]);
+    let stuck = node.groups_of(0)[0];
+    let neighbour = node.groups_of(0)[1];
+    let other = node.groups_of(1)[0];
     for (group, id) in [stuck, stuck, neighbour, other].into_iter().zip(1..) {
         node.write_to(group, id);
     }
     let is_busy = |answer: &ChunkAnswer| matches!(answer, ChunkAnswer::Refused(Refusal::NotServing { .. }));
     assert!(matches!(&node.others[..], [.., Effect::Answer { id: 4, answer, .. }] if is_busy(answer)));
     node.sync();
-    (5..=7).for_each(|id| node.write_to(other, id));
+    for id in 5..=7 {
+        node.write_to(other, id);
+    }
     node.sync();
     assert_eq!(node.count(|effect| matches!(effect, Effect::Answer { answer: ChunkAnswer::Done { .. }, .. })), 6);
 }
@@ -303,9 +320,15 @@ fn any_slice_may_take_any_resync_slot_of_the_node() {
     let groups = [node.groups_of(0)[0], node.groups_of(0)[1], node.groups_of(1)[0]];
     for group in groups {
         // The member announces itself and then answers nothing, so no resync ends.
-        let (epoch, map, settled) = (Epoch(2), MapVersion(1), OpNumber::default());
-        let message =
-            GroupMessage { group, epoch, from: member(2), to: member(1), map, settled, body: GroupBody::Here };
+        let message = GroupMessage {
+            group,
+            epoch: Epoch(2),
+            from: member(2),
+            to: member(1),
+            map: MapVersion(1),
+            settled: OpNumber::default(),
+            body: GroupBody::Here,
+        };
         node.submit(Input::Peer { from: NodeId(2), message, payload: Bytes::new() });
         node.tick();
     }
@@ -344,7 +367,8 @@ fn scrub_all(count: u32) -> (Vec<GroupId>, u64) {
 
 #[test]
 fn slices_scrub_one_group_at_a_time_in_the_nodes_order_and_at_its_whole_rate() {
-    let ((_, whole_ms), (order, sliced_ms)) = (scrub_all(1), scrub_all(3));
+    let (_, whole_ms) = scrub_all(1);
+    let (order, sliced_ms) = scrub_all(3);
     assert!(whole_ms >= 30_000 && sliced_ms.abs_diff(whole_ms) <= 1_000, "{sliced_ms} ms, undivided {whole_ms} ms");
     // The first slice begins before the others have seen that their groups are due.
     assert!(order[1..].is_sorted(), "{order:?}");
@@ -352,7 +376,8 @@ fn slices_scrub_one_group_at_a_time_in_the_nodes_order_and_at_its_whole_rate() {
 
 #[test]
 fn slices_take_turns_in_one_window_of_copies() {
-    let (among, limits) = (slices(2), Limits { copy_bytes: 1, ..Limits::default() });
+    let among = slices(2);
+    let limits = Limits { copy_bytes: 1, ..Limits::default() };
     let mut shared = SharedLimits::for_each_of(among, at(NOW_MS));
     let groups = [0, 1].map(|index| (0..2).map(GroupId).find(|group| among.of(*group) == index).expect("one each"));
     for (slice, group) in shared.iter_mut().zip(groups) {

@@ -45,7 +45,9 @@ fn written(change: &Change, before: usize) -> Vec<(u32, bool)> {
     // Bytes beyond the chunk's end need not be covered. The real store does not read them either.
     let end = if let Change::Copy { length, .. } = change { *length as usize } else { before };
     let blocks = |offset: u32, length: usize| {
-        let (from, to, block) = (offset as usize, offset as usize + length, BLOCK);
+        let from = offset as usize;
+        let to = offset as usize + length;
+        let block = BLOCK;
         let whole = move |at: usize| from <= at * block && to >= end.min((at + 1) * block);
         (from / block..to.div_ceil(block)).map(move |at| (at as u32, whole(at)))
     };
@@ -131,7 +133,9 @@ fn note(all: &mut BTreeMap<ChunkKey, Contenders>, op: &LocalOp) {
         }
         Change::Delete { from, .. } if from.0 > 0 => {
             let keys = op.change.keys().expect("deletes name keys");
-            all.range_mut(keys.first..=keys.last).for_each(|(_, contenders)| contenders.cut(0));
+            for (_, contenders) in all.range_mut(keys.first..=keys.last) {
+                contenders.cut(0);
+            }
         }
         Change::Delete { .. } | Change::DeleteChunk { .. } | Change::DeleteVolume { .. } => {
             let keys = op.change.keys().expect("deletes name keys");
@@ -242,7 +246,9 @@ impl FakeStore {
                 if fits && self.damaged.remove(&(op.group, *chunk, *block)) {
                     self.repaired += 1;
                     let content = self.groups.entry(op.group).or_default().chunks.entry(*chunk).or_default();
-                    content[*block as usize * BLOCK..].iter_mut().zip(bytes).for_each(|(old, new)| *old = *new);
+                    for (old, new) in content[*block as usize * BLOCK..].iter_mut().zip(bytes) {
+                        *old = *new;
+                    }
                 }
             }
         }
@@ -330,7 +336,8 @@ impl FakeStore {
                 let content = self.content(*group, *chunk);
                 let contenders = self.contenders(*group, *chunk);
                 let length = content.len() as u32;
-                let (sums, written) = (self.reported(*group, *chunk), self.written(*group, *chunk));
+                let sums = self.reported(*group, *chunk);
+                let written = self.written(*group, *chunk);
                 let there = !content.is_empty() || !contenders.is_empty();
                 LocalOutcome::Sums {
                     found: there.then(|| ChunkSums {
@@ -397,7 +404,8 @@ impl FakeStore {
     }
 
     fn check(&self, group: GroupId, chunk: ChunkKey) -> Option<Checked> {
-        let (content, contenders) = (self.content(group, chunk), self.contenders(group, chunk));
+        let content = self.content(group, chunk);
+        let contenders = self.contenders(group, chunk);
         if content.is_empty() && contenders.is_empty() {
             return None;
         }

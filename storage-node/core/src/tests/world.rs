@@ -323,14 +323,14 @@ impl World {
 
     fn effect(&mut self, index: usize, effect: Effect) {
         match effect {
-            Effect::Local { disk, ticket, command } => {
+            Effect::Local { disk, ticket, command, .. } => {
                 assert_eq!(disk, DISK);
                 let slow = if self.prng.chance(1, 40) { 60 } else { 0 };
                 let delay = 1 + self.prng.below(4) + slow + self.nodes[index].disk_lags;
                 self.nodes[index].store.give(ticket, command);
                 self.later(delay, Event::Local { node: index, ticket });
             }
-            Effect::SendPeer { to, message, payload } => {
+            Effect::SendPeer { to, message, payload, .. } => {
                 let link = (index, to.0 as usize - 1);
                 self.moved += payload.len();
                 let now = self.now;
@@ -341,10 +341,11 @@ impl World {
                     return;
                 }
                 *last = (*last).max(now + delay);
-                let (connection, delay) = (*connection, *last - now);
+                let connection = *connection;
+                let delay = *last - now;
                 self.later(delay, Event::Deliver { link, connection, message, payload });
             }
-            Effect::Answer { id, answer, payload } => {
+            Effect::Answer { id, answer, payload, .. } => {
                 let asked = self.nodes[index].requests.remove(&id);
                 let (client, attempt) = asked.expect("an answer to a request that is open");
                 self.note(id);
@@ -385,7 +386,8 @@ impl World {
                 let incarnation = self.nodes[node].incarnation;
                 if let Some(core) = self.nodes[node].core.as_ref().filter(|_| !self.unled.contains(&node)) {
                     assert_eq!(core.acknowledged().0, self.nodes[node].told, "what is acknowledged is told");
-                    let (acknowledged, sent) = (core.acknowledged().0, self.now);
+                    let acknowledged = core.acknowledged().0;
+                    let sent = self.now;
                     let delay = 1 + self.prng.below(10);
                     self.later(delay, Event::BeatArrives { node, incarnation, acknowledged, sent });
                 }

@@ -73,7 +73,8 @@ impl<D: Disk> Ballast<D> {
     fn measure(&mut self) {
         let sizes = self.disk.open(NAME).and_then(|file| Ok((file.bytes_len()?, file.bytes_allocated()?)));
         if let Ok((length, allocated)) = sizes {
-            (self.length, self.held) = (length, allocated.min(length));
+            self.length = length;
+            self.held = allocated.min(length);
         }
     }
 }

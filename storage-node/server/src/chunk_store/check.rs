@@ -158,7 +158,8 @@ impl<D: Disk> Reader<D> {
 
     /// See [`LocalCommand::Blocks`].
     pub(super) fn blocks(&self, group: GroupId, chunk: ChunkKey, blocks: &[u32]) -> Result<LocalOutcome, LocalError> {
-        let (mut found, mut bad) = (Vec::with_capacity(blocks.len()), Vec::new());
+        let mut found = Vec::with_capacity(blocks.len());
+        let mut bad = Vec::new();
         for block in blocks {
             let Some(offset) = block.checked_mul(BLOCK as u32) else { continue };
             match self.serve(&LocalCommand::Read { group, chunk, offset, length: BLOCK as u32 }) {

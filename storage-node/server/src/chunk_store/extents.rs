@@ -98,7 +98,8 @@ impl<D: Disk> Extents<D> {
     where
         D: Clone,
     {
-        let (mut by_id, mut sizes) = (BTreeMap::new(), BTreeMap::new());
+        let mut by_id = BTreeMap::new();
+        let mut sizes = BTreeMap::new();
         for id in disk.list()?.iter().filter_map(|name| parse_name(name)) {
             let file = disk.open(&name(id))?;
             let blocks = u32::try_from(file.bytes_len()? / BLOCK_BYTES)
@@ -158,7 +159,9 @@ impl<D: Disk> Extents<D> {
     pub fn write<'a>(&mut self, places: impl IntoIterator<Item = &'a Placed>) -> io::Result<()> {
         let mut places = places.into_iter().peekable();
         while let Some(first) = places.next() {
-            let (id, mut end, mut parts) = (first.file, first.start + first.blocks(), vec![&first.bytes[..]]);
+            let id = first.file;
+            let mut end = first.start + first.blocks();
+            let mut parts = vec![&first.bytes[..]];
             while let Some(next) = places.next_if(|next| (next.file, next.start) == (id, end)) {
                 end += next.blocks();
                 parts.push(&next.bytes[..]);
@@ -182,7 +185,8 @@ impl<D: Disk> Extents<D> {
         let writes: Vec<Write<'_, D::File>> = places
             .iter()
             .map(|place| {
-                let (file, offset) = (files[&place.file].as_ref(), u64::from(place.start) * BLOCK_BYTES);
+                let file = files[&place.file].as_ref();
+                let offset = u64::from(place.start) * BLOCK_BYTES;
                 Write { file, offset, bytes: &place.bytes }
             })
             .collect();

@@ -78,7 +78,8 @@ impl History {
     /// Records that the current incarnation writes nothing after `position`. Durable on return.
     pub(super) fn close<D: Disk>(&mut self, disk: &D, position: u64) -> Result<(), OpenError> {
         let current = self.entries.last_mut().expect("an incarnation has begun");
-        (current.record.closed, current.position) = (true, position);
+        current.record.closed = true;
+        current.position = position;
         identity::replace_file(disk, NAME, &self.encode())
     }
 
@@ -120,7 +121,8 @@ mod tests {
 
     /// Incarnation 10 closed at position 150, incarnation 20 began at 200.
     fn disk() -> MemoryDisk {
-        let (disk, mut history) = (MemoryDisk::new(1), History::default());
+        let disk = MemoryDisk::new(1);
+        let mut history = History::default();
         history.begin(&disk, Incarnation(10), 100).unwrap();
         history.close(&disk, 150).unwrap();
         history.begin(&disk, Incarnation(20), 200).unwrap();

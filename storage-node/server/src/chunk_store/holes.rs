@@ -71,8 +71,16 @@ impl<F: DiskFile> PunchJob<F> {
 
 impl Holes {
     pub fn new(step_blocks: u32) -> Self {
-        let (runs, doubtful, demand) = (FreeSpace::default(), BTreeSet::new(), VecDeque::from([0]));
-        Self { runs, doubtful, punching: (0, 0), demand, step_blocks, is_supported: true, pause: 0 }
+        let demand = VecDeque::from([0]);
+        Self {
+            runs: FreeSpace::default(),
+            doubtful: BTreeSet::new(),
+            punching: (0, 0),
+            demand,
+            step_blocks,
+            is_supported: true,
+            pause: 0,
+        }
     }
 
     /// The blocks that are holes.
@@ -98,7 +106,8 @@ impl Holes {
         let Some(largest) = self.runs.largest().filter(|run| run.blocks >= least) else { return Vec::new() };
         let others = self.runs.of_file(largest.file).filter(|run| *run != largest && run.blocks >= least);
         let found: Vec<Run> = std::iter::once(largest).chain(others).take(RUNS_MAX).collect();
-        let (mut taken, mut left) = (Vec::new(), blocks);
+        let mut taken = Vec::new();
+        let mut left = blocks;
         for run in found {
             if left < least {
                 break;

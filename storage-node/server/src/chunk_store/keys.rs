@@ -142,7 +142,9 @@ pub(crate) fn of_volume(kind: u8, group: GroupId, volume: VolumeId) -> Keys {
 pub(crate) fn of_content(
     kind: u8,
     group: GroupId,
-    (volume, inode, generation): (VolumeId, InodeId, Generation),
+    volume: VolumeId,
+    inode: InodeId,
+    generation: Generation,
     from: ChunkIndex,
 ) -> Keys {
     let mut prefix = BytesMut::with_capacity(1 + CHUNK_KEY_BYTES);
@@ -199,7 +201,7 @@ mod tests {
     #[test]
     fn a_content_ends_before_the_next_inode() {
         let group = GroupId(3);
-        let run = of_content(b'c', group, (VolumeId(1), InodeId(1), Generation(u64::MAX)), ChunkIndex(255));
+        let run = of_content(b'c', group, VolumeId(1), InodeId(1), Generation(u64::MAX), ChunkIndex(255));
         let within = |c: &ChunkKey| (&run.start..&run.end).contains(&&chunk(group, c));
         assert!(within(&key(1, 255)) && within(&key(1, u64::MAX)));
         assert!(!within(&key(1, 254)) && !within(&key(2, 255)));
@@ -209,7 +211,8 @@ mod tests {
     fn touched_rows_are_split_by_their_number() {
         let group = GroupId(u32::MAX);
         let number = |epoch, count| OpNumber { epoch: Epoch(epoch), count: OpCount(count) };
-        let (low, high) = (touched_up_to(group, number(1, u64::MAX)), touched_above(group, number(1, u64::MAX)));
+        let low = touched_up_to(group, number(1, u64::MAX));
+        let high = touched_above(group, number(1, u64::MAX));
         assert_eq!(low.end, high.start);
         assert!(touched(group, number(1, u64::MAX)) < low.end);
         assert!(touched(group, number(2, 0)) >= high.start && touched(group, number(2, 0)) < high.end);

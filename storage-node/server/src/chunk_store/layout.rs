@@ -26,7 +26,8 @@ pub(crate) struct Piece {
 
 /// Parts of `wanted` that no extent covers.
 pub(crate) fn uncovered(extents: &[Extent], wanted: Range<u32>) -> Vec<Range<u32>> {
-    let (mut gaps, mut at) = (Vec::new(), wanted.start);
+    let mut gaps = Vec::new();
+    let mut at = wanted.start;
     for extent in extents.iter().filter(|extent| extent.at < wanted.end && extent.end() > wanted.start) {
         if extent.at > at {
             gaps.push(at..extent.at);
@@ -75,9 +76,11 @@ pub(crate) fn insert(extents: &mut Vec<Extent>, mut at: u32, runs: &[Run]) {
 
 /// Takes a range of blocks out of the extents; returns the space that this sets free.
 pub(crate) fn carve(extents: &mut Vec<Extent>, range: Range<u32>) -> Vec<Run> {
-    let (mut kept, mut freed) = (Vec::with_capacity(extents.len() + 1), Vec::new());
+    let mut kept = Vec::with_capacity(extents.len() + 1);
+    let mut freed = Vec::new();
     for extent in extents.drain(..) {
-        let (from, to) = (range.start.max(extent.at), range.end.min(extent.end()));
+        let from = range.start.max(extent.at);
+        let to = range.end.min(extent.end());
         if from >= to {
             kept.push(extent);
             continue;
@@ -141,7 +144,9 @@ mod tests {
 
     #[test]
     fn single_block_writes_need_few_extents_and_a_tiny_chunk_one_block() {
-        let (mut extents, mut next, mut takes) = (Vec::new(), 0, 0);
+        let mut extents = Vec::new();
+        let mut next = 0;
+        let mut takes = 0;
         for block in 0..BLOCKS {
             for gap in uncovered(&extents, block..block + 1) {
                 let allocated = extents.iter().map(|e: &Extent| e.blocks).sum();

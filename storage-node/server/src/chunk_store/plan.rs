@@ -94,7 +94,8 @@ impl<F: DiskFile> Plan<F> {
 
     /// A buffer for the pieces, with zeros between them.
     pub fn buffer(&self, buffers: &Buffers) -> Buffer {
-        let (mut buffer, mut filled) = (buffers.take(self.bytes()), 0);
+        let mut buffer = buffers.take(self.bytes());
+        let mut filled = 0;
         for piece in &self.pieces {
             buffer[filled..piece.within.start].fill(0);
             filled = piece.within.end;
@@ -105,7 +106,8 @@ impl<F: DiskFile> Plan<F> {
 
     /// Verifies a buffer whose pieces were all read, and zeroes the unwritten blocks.
     pub fn finish(&self, mut buffer: Buffer) -> Result<LocalOutcome, Miss> {
-        let (offset, mut sums) = (self.wanted.offset, Vec::with_capacity(self.blocks.len()));
+        let offset = self.wanted.offset;
+        let mut sums = Vec::with_capacity(self.blocks.len());
         if self.blocks.is_empty() {
             return Ok(LocalOutcome::Data { bytes: Bytes::new(), sums });
         }
@@ -116,7 +118,8 @@ impl<F: DiskFile> Plan<F> {
                 // Preallocated space holds stale bytes.
                 None => block.fill(0),
             }
-            let (from, to) = (offset.max(at * BLOCK as u32), self.end.min((at + 1) * BLOCK as u32));
+            let from = offset.max(at * BLOCK as u32);
+            let to = self.end.min((at + 1) * BLOCK as u32);
             let piece = &block[from as usize % BLOCK..][..(to - from) as usize];
             sums.push(if piece.len() == BLOCK { sum.unwrap_or(ZERO_SUM) } else { crc32(piece) });
         }

@@ -36,9 +36,6 @@ const ALLOCATED_CHUNKS_MAX: usize = 512;
 /// Larger reads are not batched, because a batch copies its bytes.
 const BATCHED_BYTES_MAX: usize = 64 << 10;
 
-/// A chunk, and the path of the member that reads it if it has versions.
-type Target<'a> = (ChunkKey, Option<&'a Ancestry>);
-
 /// Reads a store from any thread. Cheap to clone.
 pub struct Reader<D: Disk> {
     pub(super) shared: Arc<Shared<D>>,
@@ -128,10 +125,11 @@ impl<D: Disk> Later<D> {
         if let Some(outcome) = buffer.and_then(|buffer| self.verified(buffer)) {
             return Ok(outcome);
         }
-        let (Self { reader, plan, path }, group) = (self, self.plan.wanted.group);
+        let Self { reader, plan, path } = self;
+        let group = plan.wanted.group;
         let _held_off = reader.shared.placing.read();
         // The writer is locked out, so the version stays the same from here on.
-        let chunk = reader.or_fail(reader.find(group, (plan.wanted.chunk, path.as_ref())))?.1;
+        let chunk = reader.or_fail(reader.find(group, plan.wanted.chunk, path.as_ref()))?.1;
         let again = reader.read_held_off(Wanted { chunk, ..plan.wanted });
         if let Err(Miss::Block(block)) = again {
             reader.shared.damage.lock().add(group, chunk, block);
@@ -169,38 +167,35 @@ impl<D: Disk> Reader<D> {
         match *command {
             LocalCommand::Through { .. } => panic!("a command has one path"),
             LocalCommand::Versions { group, range, limit, measures } => {
-                self.or_fail(versions::list(self.shared.table.as_ref(), group, range, (limit as usize, measures)))
+                self.or_fail(versions::list(self.shared.table.as_ref(), group, range, limit as usize, measures))
             }
             LocalCommand::Composition { group, chunk, ref path } => {
                 let found = versions::composition(self.shared.table.snapshot().as_ref(), group, chunk, path.as_ref());
                 self.or_fail(found.map(|found| LocalOutcome::Composition { found }))
             }
-            LocalCommand::Cover { group, chunk, ref blocks } => self.or_fail(versions::cover(
-                self.shared.table.snapshot().as_ref(),
-                group,
-                (chunk, path),
-                blocks.clone(),
-            )),
+            LocalCommand::Cover { group, chunk, ref blocks } => {
+                self.or_fail(versions::cover(self.shared.table.snapshot().as_ref(), group, chunk, path, blocks.clone()))
+            }
             LocalCommand::Apply(_) => panic!("changes go to the writer"),
             LocalCommand::Read { group, chunk, offset, length } => {
-                self.later(group, (chunk, path), offset, length)?.read_blocking()
+                self.later(group, chunk, path, offset, length)?.read_blocking()
             }
             LocalCommand::List { group, range, limit } => self.or_fail(self.list(group, range, limit as usize)),
             LocalCommand::BlockSums { group, chunk } => self.or_fail(self.block_sums(group, chunk)),
             LocalCommand::Contended { group, chunk, session, sequence } => {
-                self.or_fail(self.contended(group, (chunk, path), session, sequence))
+                self.or_fail(self.contended(group, chunk, path, session, sequence))
             }
             LocalCommand::End { group, volume, inode, generation, from, session } => {
-                let range = keys::of_content(b'c', group, (volume, inode, generation), from);
+                let range = keys::of_content(b'c', group, volume, inode, generation, from);
                 self.or_fail(self.end(range, path, session))
             }
             LocalCommand::Highest { group, volume, inode, generation, from } => {
-                let range = keys::of_content(b'c', group, (volume, inode, generation), from);
+                let range = keys::of_content(b'c', group, volume, inode, generation, from);
                 self.or_fail(self.highest(range, path))
             }
             LocalCommand::Allocated { group, volume, inode, generation, from, upto } => {
-                let range = keys::of_content(b'c', group, (volume, inode, generation), from);
-                self.or_fail(self.allocated(group, (range, path), upto))
+                let range = keys::of_content(b'c', group, volume, inode, generation, from);
+                self.or_fail(self.allocated(group, range, path, upto))
             }
             LocalCommand::Check { group, chunk } => self.or_fail(self.check(group, chunk)),
             LocalCommand::Blocks { group, chunk, ref blocks } => self.blocks(group, chunk, blocks),
@@ -245,7 +240,7 @@ impl<D: Disk> Reader<D> {
             return Attempt::Done(self.serve(command));
         };
         let placed = self.shared.wait_until_placed(group_bit(group));
-        match placed.and_then(|()| self.later(group, (chunk, path), offset, length)) {
+        match placed.and_then(|()| self.later(group, chunk, path, offset, length)) {
             Ok(later) => later.try_cached(),
             Err(error) => Attempt::Done(Err(error)),
         }
@@ -258,7 +253,8 @@ impl<D: Disk> Reader<D> {
         if !self.shared.is_placed(group_bit(group)) || self.shared.check().is_err() {
             return None;
         }
-        let (view, chunk) = (self.shared.table.cached_only(), path.map_or(chunk, |path| chunk.at(path.tip())));
+        let view = self.shared.table.cached_only();
+        let chunk = path.map_or(chunk, |path| chunk.at(path.tip()));
         // Finding an older version takes a snapshot of the index.
         let row = chunk_row(&view, group, &chunk).ok()?.or_else(|| path.is_none().then(ChunkRow::default))?;
         let plan = Plan::new(&view, &self.shared.files, Wanted { group, chunk, offset, length }, &row).ok()?;
@@ -269,7 +265,8 @@ impl<D: Disk> Reader<D> {
     pub(super) fn later(
         &self,
         group: GroupId,
-        (chunk, path): Target<'_>,
+        chunk: ChunkKey,
+        path: Option<&Ancestry>,
         offset: u32,
         length: u32,
     ) -> Result<Later<D>, LocalError> {
@@ -286,7 +283,9 @@ impl<D: Disk> Reader<D> {
     pub fn serve_later(reads: Vec<Later<D>>, done: &mut dyn FnMut(usize, Result<LocalOutcome, LocalError>)) {
         let Some(first) = reads.first() else { return };
         let (batched, single): (Vec<_>, Vec<_>) = reads.iter().enumerate().partition(|(_, read)| read.is_batched());
-        let (mut under_way, mut owners, mut asked) = (Vec::new(), Vec::new(), Vec::new());
+        let mut under_way = Vec::new();
+        let mut owners = Vec::new();
+        let mut asked = Vec::new();
         for (place, (_, read)) in batched.iter().enumerate() {
             under_way.push(UnderWay { buffer: Some(read.buffer()), left: read.plan.pieces.len() });
             for Piece { file, offset, within, .. } in &read.plan.pieces {
@@ -309,7 +308,9 @@ impl<D: Disk> Reader<D> {
                 }
             });
         }
-        single.into_iter().for_each(|(index, read)| done(index, read.read_blocking()));
+        for (index, read) in single {
+            done(index, read.read_blocking());
+        }
     }
 
     fn read_held_off(&self, wanted: Wanted) -> Result<LocalOutcome, Miss> {
@@ -327,7 +328,7 @@ impl<D: Disk> Reader<D> {
 
     /// The key and row of the version that is read. Another member may change an older version once this one has forked
     /// it, so that comes with the snapshot of the index in which it was found.
-    fn find(&self, group: GroupId, (chunk, path): Target<'_>) -> Result<Located, Miss> {
+    fn find(&self, group: GroupId, chunk: ChunkKey, path: Option<&Ancestry>) -> Result<Located, Miss> {
         let own = path.map_or(chunk, |path| chunk.at(path.tip()));
         match (chunk_row(self.shared.table.as_ref(), group, &own)?, path) {
             (None, Some(path)) => {
@@ -342,7 +343,7 @@ impl<D: Disk> Reader<D> {
 
     /// Looks up what a read needs to know, and where its bytes are.
     fn plan(&self, wanted: Wanted, path: Option<&Ancestry>) -> Result<Plan<D::File>, Miss> {
-        let (snapshot, chunk, row) = self.find(wanted.group, (wanted.chunk, path))?;
+        let (snapshot, chunk, row) = self.find(wanted.group, wanted.chunk, path)?;
         let view = snapshot.as_deref().unwrap_or(self.shared.table.as_ref());
         Plan::new(view, &self.shared.files, Wanted { chunk, ..wanted }, &row)
     }
@@ -373,11 +374,12 @@ impl<D: Disk> Reader<D> {
     fn contended(
         &self,
         group: GroupId,
-        (chunk, path): Target<'_>,
+        chunk: ChunkKey,
+        path: Option<&Ancestry>,
         session: SessionId,
         sequence: Sequence,
     ) -> Result<LocalOutcome, Miss> {
-        let (_, _, row) = self.find(group, (chunk, path))?;
+        let (_, _, row) = self.find(group, chunk, path)?;
         Ok(LocalOutcome::Contended { made: row.contenders.made(session, sequence) })
     }
 
@@ -420,12 +422,15 @@ impl<D: Disk> Reader<D> {
     fn allocated(
         &self,
         group: GroupId,
-        (range, path): (keys::Keys, Option<&Ancestry>),
+        range: keys::Keys,
+        path: Option<&Ancestry>,
         upto: ChunkIndex,
     ) -> Result<LocalOutcome, Miss> {
         let view = self.shared.table.snapshot();
-        let (mut ranges, mut through): (Vec<ByteRange>, _) = (Vec::new(), ChunkIndex(u64::MAX));
-        let (mut last, mut chunks) = (None, 0);
+        let mut ranges: Vec<ByteRange> = Vec::new();
+        let mut through = ChunkIndex(u64::MAX);
+        let mut last = None;
+        let mut chunks = 0;
         let mut rows = versions::rows(view.as_ref(), range.into(), path).peekable();
         while let Some((chunk, row)) = rows.next().transpose()? {
             if matches!(rows.peek(), Some(Ok((newer, _))) if newer.index == chunk.index) {
@@ -439,9 +444,11 @@ impl<D: Disk> Reader<D> {
                 through = last;
                 break;
             }
-            (last, chunks) = (Some(chunk.index), chunks + 1);
+            last = Some(chunk.index);
+            chunks += 1;
             let written = stored_sums(view.as_ref(), group, &chunk, 0..row.blocks())?;
-            let (first, length) = (chunk.index.0.saturating_mul(CHUNK_BYTES), u64::from(row.length));
+            let first = chunk.index.0.saturating_mul(CHUNK_BYTES);
+            let length = u64::from(row.length);
             for (block, _) in (0..).zip(written).filter(|(_, sum)| sum.is_some()) {
                 let start = first + block * BLOCK as u64;
                 let end = first + length.min((block + 1) * BLOCK as u64);

@@ -99,7 +99,9 @@ impl Record {
         if rest.len() < HEADER_BYTES || rest.get_u8() != FORMAT {
             return None;
         }
-        let (rows, ranges, places) = (rest.get_u32_le(), rest.get_u32_le(), rest.get_u32_le());
+        let rows = rest.get_u32_le();
+        let ranges = rest.get_u32_le();
+        let places = rest.get_u32_le();
         let mut record = Self::default();
         for _ in 0..rows {
             let key = rest.try_get_u16_le().ok()?;
@@ -109,12 +111,15 @@ impl Record {
             record.rows.push((key, value));
         }
         for _ in 0..ranges {
-            let (start, end) = (rest.try_get_u16_le().ok()?, rest.try_get_u16_le().ok()?);
+            let start = rest.try_get_u16_le().ok()?;
+            let end = rest.try_get_u16_le().ok()?;
             record.ranges.push(Keys { start: take(&mut rest, start as usize)?, end: take(&mut rest, end as usize)? });
         }
         let mut headers = take(&mut rest, (places as usize).checked_mul(12)?)?;
         for _ in 0..places {
-            let (file, start, blocks) = (headers.get_u32_le(), headers.get_u32_le(), headers.get_u32_le());
+            let file = headers.get_u32_le();
+            let start = headers.get_u32_le();
+            let blocks = headers.get_u32_le();
             let bytes = take(&mut rest, usize::try_from(u64::from(blocks) * BLOCK_BYTES).ok()?)?;
             record.places.push(Placed { file, start, bytes });
         }

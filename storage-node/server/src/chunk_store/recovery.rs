@@ -62,7 +62,8 @@ impl<D: Disk + Clone> ChunkStore<D> {
             segments_min: options.segments,
             segments_max: options.segments,
         };
-        let (mut positions, mut witnessed) = (Vec::new(), 0);
+        let mut positions = Vec::new();
+        let mut witnessed = 0;
         let journal = Journal::open(disk.clone(), &config, |position, bytes| {
             match decode_checkpoint(bytes) {
                 Some(checkpoint) => witnessed = witnessed.max(checkpoint),
@@ -85,7 +86,8 @@ impl<D: Disk + Clone> ChunkStore<D> {
         }
         let (mut free, shares) = find_free(table.as_ref(), &extents)?;
         extents.adopt(&mut free)?;
-        let (groups, touched) = (load_groups(table.as_ref())?, load_touched(table.as_ref())?);
+        let groups = load_groups(table.as_ref())?;
+        let touched = load_touched(table.as_ref())?;
         let table = Arc::new(RowCache::new(table, options.row_cache_bytes));
         let shared = Shared {
             disk,
@@ -109,13 +111,22 @@ impl<D: Disk + Clone> ChunkStore<D> {
         let first = options.previous_incarnation.min(stored.incarnation).next();
         let incarnation =
             if stored.ready { Incarnation(stored.incarnation.0 + options.incarnation_step) } else { first };
-        let (syncing, checkpoint, begun) = (Vec::new(), 0, 0);
         // Without space or a file descriptor now, the probe file is created on first use.
         if let Some(error) = shared.probe_file().err().filter(is_of_device) {
             return Err(OpenError::Disk(error));
         }
         let shared = Arc::new(shared);
-        let mut store = Self { shared, writer, journal, incarnation, history, options, syncing, checkpoint, begun };
+        let mut store = Self {
+            shared,
+            writer,
+            journal,
+            incarnation,
+            history,
+            options,
+            syncing: Vec::new(),
+            checkpoint: 0,
+            begun: 0,
+        };
         store.checkpoint().map_err(|_| OpenError::Damaged(store.fault().unwrap_or_default()))?;
         store.history.begin(&store.shared.disk, incarnation, store.journal.durable().0)?;
         identity::write(&store.shared.disk, &IdentityFile { identity: owner, incarnation, ready: true })?;
@@ -178,7 +189,8 @@ fn compare<D: Disk>(table: &dyn Table, journal: &Journal<D>, witnessed: u64) -> 
         let value = table.get(key)?.ok_or_else(|| OpenError::Damaged("the index is empty".into()))?;
         rows::decode_position(key, &value).map_err(|error| OpenError::Damaged(error.to_string()))
     };
-    let (applied, checkpoint) = (position(APPLIED_KEY)?, position(CHECKPOINT_KEY)?);
+    let applied = position(APPLIED_KEY)?;
+    let checkpoint = position(CHECKPOINT_KEY)?;
     let end = journal.end().0;
     if end < applied.max(checkpoint) {
         return Err(OpenError::Damaged(format!(
@@ -244,7 +256,8 @@ fn find_free<D: Disk>(table: &dyn Table, extents: &Extents<D>) -> Result<(FreeSp
         let (group, chunk) = keys::parse_chunk(key)?;
         Some(((group, KeyRange::versions(chunk).first), ChunkRow::decode(key, value).ok()?))
     })?;
-    let (mut used, mut shares) = (Vec::<Run>::new(), Counts::default());
+    let mut used = Vec::<Run>::new();
+    let mut shares = Counts::default();
     for versions in chunks.chunk_by(|a, b| a.0 == b.0) {
         let runs = versions.iter().flat_map(|(_, row)| row.runs(0..u32::MAX)).map(|(_, run)| run);
         if versions.len() == 1 {
@@ -252,9 +265,13 @@ fn find_free<D: Disk>(table: &dyn Table, extents: &Extents<D>) -> Result<(FreeSp
             continue;
         }
         let mut counts = Counts::default();
-        runs.for_each(|run| counts.add(run, 1));
+        for run in runs {
+            counts.add(run, 1);
+        }
         used.extend(counts.all().map(|(run, _)| run));
-        counts.all().filter(|(_, count)| *count > 1).for_each(|(run, count)| shares.add(run, count - 1));
+        for (run, count) in counts.all().filter(|(_, count)| *count > 1) {
+            shares.add(run, count - 1);
+        }
     }
     space::rebuild(extents.sizes(), used).map(|free| (free, shares)).map_err(|run| {
         OpenError::Damaged(format!(

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use holdfast_store::{Batch, KeyRange, Pairs, Replacement, StoreError, Table, View};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -61,7 +61,8 @@ impl State {
     fn insert(&mut self, key: Bytes, row: Row) {
         self.remove(&key);
         if self.young_bytes >= self.young_bytes_max {
-            (self.old, self.young_bytes) = (std::mem::take(&mut self.young), 0);
+            self.old = std::mem::take(&mut self.young);
+            self.young_bytes = 0;
         }
         self.young_bytes += weight(&key, &row);
         self.young.insert(key, row);
@@ -81,15 +82,11 @@ impl RowCache {
     pub fn cached_only(&self) -> CachedOnly<'_> {
         CachedOnly(self)
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
 }
 
 impl View for CachedOnly<'_> {
     fn get(&self, key: &[u8]) -> Result<Row, StoreError> {
-        self.0.state().get(key).ok_or_else(not_cached)
+        self.0.state.lock().get(key).ok_or_else(not_cached)
     }
 
     fn range(&self, _: KeyRange) -> Pairs {
@@ -99,14 +96,14 @@ impl View for CachedOnly<'_> {
 
 impl View for RowCache {
     fn get(&self, key: &[u8]) -> Result<Row, StoreError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(row) = state.get(key) {
             return Ok(row);
         }
         let version = state.version;
         drop(state);
         let row = self.table.get(key)?;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if is_cacheable(key) && version.is_multiple_of(2) && state.version == version {
             state.insert(Bytes::copy_from_slice(key), row.clone());
         }
@@ -125,17 +122,21 @@ impl Table for RowCache {
         if rows.is_empty() {
             return self.table.commit(batch);
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         assert!(state.version.is_multiple_of(2), "two commits of chunk rows overlap");
         state.version += 1;
-        rows.iter().for_each(|(key, _)| state.remove(key));
+        for (key, _) in rows.iter() {
+            state.remove(key);
+        }
         drop(state);
         let committed = self.table.commit(batch);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.version += 1;
         committed?;
         // Deleted rows are rarely read again.
-        rows.into_iter().filter(|(_, row)| row.is_some()).for_each(|(key, row)| state.insert(key, row));
+        for (key, row) in rows.into_iter().filter(|(_, row)| row.is_some()) {
+            state.insert(key, row);
+        }
         Ok(())
     }
 
@@ -176,7 +177,7 @@ mod tests {
             put(&cache, &[b's', n], 2);
             assert!(cache.cached_only().get(b"c-hot").is_ok(), "{n}");
         }
-        let state = cache.state();
+        let state = cache.state.lock();
         assert!(state.young.len() + state.old.len() <= 20);
         drop(state);
         assert!(cache.cached_only().get(&[b's', 0]).is_err());

@@ -94,7 +94,8 @@ impl ChunkRow {
     pub fn runs(&self, blocks: std::ops::Range<u32>) -> impl Iterator<Item = (u32, Run)> + '_ {
         let first = self.extents.partition_point(|extent| extent.end() <= blocks.start);
         self.extents[first..].iter().map_while(move |extent| {
-            let (from, to) = (extent.at.max(blocks.start), extent.end().min(blocks.end));
+            let from = extent.at.max(blocks.start);
+            let to = extent.end().min(blocks.end);
             (from < to)
                 .then(|| (from, Run { file: extent.file, start: extent.start + (from - extent.at), blocks: to - from }))
         })

@@ -36,7 +36,8 @@ impl Counts {
     /// A run in parts of equal count, in order.
     pub fn parts(&self, run: Run) -> Vec<(Run, u32)> {
         let before = self.runs.range((run.file, 0)..(run.file, run.start)).next_back();
-        let (mut parts, mut at) = (Vec::new(), run.start);
+        let mut parts = Vec::new();
+        let mut at = run.start;
         let mut push = |end: u32, count: u32| {
             if end > at {
                 parts.push((Run { file: run.file, start: at, blocks: end - at }, count));
@@ -84,7 +85,9 @@ mod tests {
 
     #[test]
     fn counts_match_one_counter_for_each_block() {
-        let (mut prng, mut counts, mut model) = (Prng::new(7), Counts::default(), [[0u32; 48]; 2]);
+        let mut prng = Prng::new(7);
+        let mut counts = Counts::default();
+        let mut model = [[0u32; 48]; 2];
         for _ in 0..5000 {
             let run =
                 Run { file: prng.below(2) as u32, start: prng.below(32) as u32, blocks: 1 + prng.below(16) as u32 };
@@ -92,11 +95,15 @@ mod tests {
             let blocks = |runs: Vec<Run>| runs.iter().flat_map(|run| run.start..run.end()).collect::<Vec<_>>();
             if prng.below(5) < 2 {
                 counts.add(run, 1);
-                (run.start..run.end()).for_each(|block| own[block as usize] += 1);
+                for block in run.start..run.end() {
+                    own[block as usize] += 1;
+                }
             } else {
                 let unshared: Vec<u32> = (run.start..run.end()).filter(|block| own[*block as usize] == 0).collect();
                 assert_eq!(blocks(counts.release(run)), unshared);
-                (run.start..run.end()).for_each(|block| own[block as usize] = own[block as usize].saturating_sub(1));
+                for block in run.start..run.end() {
+                    own[block as usize] = own[block as usize].saturating_sub(1);
+                }
             }
             let parts = counts.parts(Run { start: 0, blocks: 48, ..run });
             let found: Vec<u32> = parts.iter().flat_map(|(part, count)| (0..part.blocks).map(|_| *count)).collect();

@@ -108,7 +108,9 @@ impl FreeSpace {
     /// Takes all free runs of a file.
     pub fn take_file(&mut self, file: u32) -> Vec<Run> {
         let runs: Vec<Run> = self.of_file(file).collect();
-        runs.iter().for_each(|run| self.remove(*run));
+        for run in runs.iter() {
+            self.remove(*run);
+        }
         runs
     }
 
@@ -126,7 +128,8 @@ impl FreeSpace {
         if u64::from(blocks) > self.blocks {
             return None;
         }
-        let (mut runs, mut left) = (Vec::new(), blocks);
+        let mut runs = Vec::new();
+        let mut left = blocks;
         while left > 0 {
             let run = self.take(left).or_else(|| {
                 let &(size, ..) = self.by_size.last()?;

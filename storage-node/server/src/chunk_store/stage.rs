@@ -50,6 +50,15 @@ struct Draft {
     preallocates: bool,
 }
 
+/// A chunk's content, as another member has sent it.
+struct Copied<'a> {
+    chunk: ChunkKey,
+    length: u32,
+    runs: &'a [CopyRun],
+    lost: &'a [BadBlock],
+    contenders: &'a Contenders,
+}
+
 /// The writer's state, which decides where data goes.
 pub(crate) struct Writer<D: Disk> {
     pub table: Arc<dyn Table>,
@@ -123,7 +132,7 @@ impl<D: Disk> Writer<D> {
                 self.draft_clear(op, *chunk, *length, CHUNK_BYTES as u32, draft)
             }
             Change::Delete { volume, inode, generation, from } => {
-                let run = |kind| keys::of_content(kind, group, (*volume, *inode, *generation), *from);
+                let run = |kind| keys::of_content(kind, group, *volume, *inode, *generation, *from);
                 let contended = (from.0 > 0).then_some(op.number);
                 self.draft_delete(run(b'c'), run(b's'), contended, draft)
             }
@@ -136,25 +145,26 @@ impl<D: Disk> Writer<D> {
                 self.draft_delete(run(b'c'), run(b's'), None, draft)
             }
             Change::Copy { chunk, length, runs, lost, contenders } => {
-                self.draft_copy(op, *chunk, *length, (runs, lost, contenders), draft)
+                self.draft_copy(op, Copied { chunk: *chunk, length: *length, runs, lost, contenders }, draft)
             }
             Change::RepairBlocks { chunk, blocks } => self.draft_repair(op.group, *chunk, blocks, draft),
             Change::Fork { chunk, from, moves_reservation } => {
-                self.draft_fork(op, *chunk, (*from, *moves_reservation), draft)
+                self.draft_fork(op, *chunk, *from, *moves_reservation, draft)
             }
             Change::Allocate { chunk, offset, length } => {
                 let mut row = self.chunk_row(group, chunk)?.unwrap_or_default();
                 let mut reserved = row.reserved.clone();
                 reserved.insert(touched(*offset, *length));
                 row.contenders.note(op.origin, 0);
-                self.draft_reserve(op, (*chunk, row), reserved, draft)
+                self.draft_reserve(op, *chunk, row, reserved, draft)
             }
             Change::Reserve { chunk, blocks } => match self.chunk_row(group, chunk)? {
                 None if blocks.is_empty() => Ok(()),
-                row => self.draft_reserve(op, (*chunk, row.unwrap_or_default()), blocks.clone(), draft),
+                row => self.draft_reserve(op, *chunk, row.unwrap_or_default(), blocks.clone(), draft),
             },
             Change::Replace { chunk, length, shared, runs, lost, contenders } => {
-                self.draft_replace(op, (*chunk, *length), shared.as_ref(), (runs, lost, contenders), draft)
+                let copied = Copied { chunk: *chunk, length: *length, runs, lost, contenders };
+                self.draft_replace(op, copied, shared.as_ref(), draft)
             }
             Change::Mark => Ok(()),
         }
@@ -204,7 +214,7 @@ impl<D: Disk> Writer<D> {
         let mut row = self.chunk_row(op.group, &chunk)?.unwrap_or_default();
 
         let mut sums = self.sums(op.group, chunk);
-        let pieces = sums.whole_blocks(&row, offset, (bytes, piece_sums))?;
+        let pieces = sums.whole_blocks(&row, offset, bytes, piece_sums)?;
         let sums = sums.into_rows();
         self.place(&mut row, blocks, bytes.len(), &pieces, draft)?;
         row.length = row.length.max(end);
@@ -256,14 +266,18 @@ impl<D: Disk> Writer<D> {
     /// Places single blocks that were changed in part, or are lost.
     fn place_each(&mut self, row: &mut ChunkRow, pieces: &[Piece], draft: &mut Draft) -> Result<(), StageError> {
         draft.preallocates = false;
-        pieces.chunks(1).try_for_each(|piece| self.place(row, piece[0].at..piece[0].at + 1, 0, piece, draft))
+        for piece in pieces {
+            self.place(row, piece.at..piece.at + 1, 0, std::slice::from_ref(piece), draft)?;
+        }
+        Ok(())
     }
 
     /// Gives a chunk another reservation, with space for all of it.
     fn draft_reserve(
         &mut self,
         op: &LocalOp,
-        (chunk, mut row): (ChunkKey, ChunkRow),
+        chunk: ChunkKey,
+        mut row: ChunkRow,
         reserved: BlockSet,
         draft: &mut Draft,
     ) -> Result<(), StageError> {
@@ -275,7 +289,8 @@ impl<D: Disk> Writer<D> {
                 layout::insert(&mut row.extents, gap.start, &runs);
             }
         }
-        (row.reserved, row.number) = (reserved, op.number);
+        row.reserved = reserved;
+        row.number = op.number;
         draft.rows.push((keys::chunk(op.group, &chunk), Some(row.encode())));
         Ok(())
     }
@@ -285,10 +300,12 @@ impl<D: Disk> Writer<D> {
         &mut self,
         op: &LocalOp,
         chunk: ChunkKey,
-        (from, moves_reservation): (SnapshotNumber, bool),
+        from: SnapshotNumber,
+        moves_reservation: bool,
         draft: &mut Draft,
     ) -> Result<(), StageError> {
-        let (source, exists) = (chunk.at(from), self.chunk_row(op.group, &chunk)?.is_some());
+        let source = chunk.at(from);
+        let exists = self.chunk_row(op.group, &chunk)?.is_some();
         let old = self.chunk_row(op.group, &source)?.unwrap_or_default();
         let written = self.sums(op.group, source).written(&old)?;
         let reserved = if moves_reservation { old.reserved.clone() } else { BlockSet::default() };
@@ -319,12 +336,13 @@ impl<D: Disk> Writer<D> {
     fn draft_replace(
         &mut self,
         op: &LocalOp,
-        (chunk, length): (ChunkKey, u32),
+        copied: Copied<'_>,
         shared: Option<&SharedBlocks>,
-        (runs, lost, contenders): (&[CopyRun], &[BadBlock], &Contenders),
         draft: &mut Draft,
     ) -> Result<(), StageError> {
-        let (block, old) = (BLOCK as u32, self.chunk_row(op.group, &chunk)?.unwrap_or_default());
+        let Copied { chunk, length, runs, lost, contenders } = copied;
+        let block = BLOCK as u32;
+        let old = self.chunk_row(op.group, &chunk)?.unwrap_or_default();
         draft.freed.extend(old.runs(0..BLOCKS).map(|(_, run)| run));
         let mut row = ChunkRow { length, number: op.number, contenders: contenders.clone(), ..ChunkRow::default() };
         let mut sums = self.sums(op.group, chunk);
@@ -340,7 +358,8 @@ impl<D: Disk> Writer<D> {
         let fillers = sums.lose(lost, &kept)?;
         if let Some(SharedBlocks { from, blocks, digest }) = shared {
             let base = self.chunk_row(op.group, &chunk.at(*from))?.unwrap_or_default();
-            let (mut base_sums, mut found) = (self.sums(op.group, chunk.at(*from)), Vec::new());
+            let mut base_sums = self.sums(op.group, chunk.at(*from));
+            let mut found = Vec::new();
             for at in blocks.iter().flat_map(Range::clone) {
                 found.push(base_sums.get(at)?);
                 found[found.len() - 1].map_or(Ok(()), |sum| sums.set(at, sum))?;
@@ -353,7 +372,7 @@ impl<D: Disk> Writer<D> {
                 draft.shared.push(run);
             }
         }
-        let whole = runs.iter().map(|run| sums.whole_blocks(&row, run.offset, (&run.bytes, &run.sums)));
+        let whole = runs.iter().map(|run| sums.whole_blocks(&row, run.offset, &run.bytes, &run.sums));
         let pieces = whole.collect::<Result<Vec<_>, _>>()?;
         draft.rows = sums.into_rows();
         for (run, pieces) in runs.iter().zip(pieces) {
@@ -367,14 +386,8 @@ impl<D: Disk> Writer<D> {
     }
 
     /// Stages a copy from another member: its length, the differing bytes and its contenders.
-    fn draft_copy(
-        &mut self,
-        op: &LocalOp,
-        chunk: ChunkKey,
-        length: u32,
-        (runs, lost, contenders): (&[CopyRun], &[BadBlock], &Contenders),
-        draft: &mut Draft,
-    ) -> Result<(), StageError> {
+    fn draft_copy(&mut self, op: &LocalOp, copied: Copied<'_>, draft: &mut Draft) -> Result<(), StageError> {
+        let Copied { chunk, length, runs, lost, contenders } = copied;
         assert!(u64::from(length) <= CHUNK_BYTES, "the core checks lengths");
         let block = BLOCK as u32;
         let blocks_of = |run: &CopyRun| run.offset / block..(run.offset + run.bytes.len() as u32).div_ceil(block);
@@ -393,7 +406,7 @@ impl<D: Disk> Writer<D> {
         }
         let mut pieces = Vec::with_capacity(runs.len());
         for run in runs {
-            pieces.push(sums.whole_blocks(&row, run.offset, (&run.bytes, &run.sums))?);
+            pieces.push(sums.whole_blocks(&row, run.offset, &run.bytes, &run.sums)?);
         }
         let kept = sums.matching(&row, lost)?;
         ends.extend(sums.lose(lost, &kept)?);
@@ -558,7 +571,9 @@ impl<D: Disk> Writer<D> {
         }
         fresh.extend(draft.fresh);
         if !self.bugs.has(InjectedBug::SharedBlocksFreed) {
-            draft.shared.into_iter().for_each(|run| self.shares.add(run, 1));
+            for run in draft.shared {
+                self.shares.add(run, 1);
+            }
         }
         freed.extend(draft.freed.into_iter().flat_map(|run| self.shares.release(run)));
         let record = Record { rows: draft.rows, ranges: draft.ranges, places: draft.places };

@@ -94,7 +94,8 @@ impl<'a, F: DiskFile> Sums<'a, F> {
     }
 
     pub fn into_rows(self) -> Vec<(Bytes, Option<Bytes>)> {
-        let (group, chunk) = (self.group, self.chunk);
+        let group = self.group;
+        let chunk = self.chunk;
         let encode = |row: &SumsRow| (row.written != 0).then(|| row.encode());
         self.rows.iter().map(|(row, content)| (keys::sums(group, &chunk, *row), encode(content))).collect()
     }
@@ -104,14 +105,17 @@ impl<'a, F: DiskFile> Sums<'a, F> {
         &mut self,
         row: &ChunkRow,
         offset: u32,
-        (bytes, piece_sums): (&Bytes, &[u32]),
+        bytes: &Bytes,
+        piece_sums: &[u32],
     ) -> Result<Vec<Piece>, StageError> {
         let block = BLOCK as u32;
         let end = offset + bytes.len() as u32;
-        let (first, last) = (offset / block, (end - 1) / block);
+        let first = offset / block;
+        let last = (end - 1) / block;
         let merged = |at: u32, this: &mut Self| -> Result<Piece, StageError> {
             let start = at * block;
-            let (from, to) = (offset.max(start), end.min(start + block));
+            let from = offset.max(start);
+            let to = end.min(start + block);
             // What lies beyond the chunk's length is zeros, and need not be read.
             let covered = from == start && to >= row.length.min(start + block);
             let mut whole = if covered { vec![0; BLOCK] } else { this.old_block(row, at)? };
@@ -121,7 +125,8 @@ impl<'a, F: DiskFile> Sums<'a, F> {
         };
         let partial = |at: u32| offset > at * block || end < (at + 1) * block;
         let mut pieces = Vec::with_capacity(3);
-        let (mut from, mut to) = (first, last + 1);
+        let mut from = first;
+        let mut to = last + 1;
         if partial(first) {
             pieces.push(merged(first, self)?);
             from += 1;
@@ -181,7 +186,8 @@ impl<'a, F: DiskFile> Sums<'a, F> {
                 continue;
             }
             let mut whole = self.old_block(row, at)?;
-            let (low, high) = (from.max(at * block), to.min((at + 1) * block));
+            let low = from.max(at * block);
+            let high = to.min((at + 1) * block);
             whole[(low - at * block) as usize..(high - at * block) as usize].fill(0);
             self.set(at, crc32(&whole))?;
             pieces.push(Piece { at, bytes: whole.into() });

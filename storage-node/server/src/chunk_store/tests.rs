@@ -34,7 +34,8 @@ fn open(disk: &MemoryDisk, table: &MemoryTable) -> Result<Store, OpenError> {
 }
 
 fn fresh(seed: u64) -> (MemoryDisk, MemoryTable, Store) {
-    let (disk, table) = (MemoryDisk::new(seed), MemoryTable::new());
+    let disk = MemoryDisk::new(seed);
+    let table = MemoryTable::new();
     let store = open(&disk, &table).expect("an empty disk opens");
     (disk, table, store)
 }
@@ -133,7 +134,8 @@ fn equal_content_has_equal_digests_regardless_of_history() {
         op(1, 8, write(chunk(2, 0), 4_096, vec![0; 8_000])),
     ]);
     assert!(done.iter().all(Result::is_ok));
-    let (a, b) = (list(&store, 0), list(&store, 1));
+    let a = list(&store, 0);
+    let b = list(&store, 1);
     assert_eq!((a[0].length, a[0].digest), (b[0].length, b[0].digest));
     assert_eq!(read(&store, 0, chunk(2, 0), 0, 1 << 20), read(&store, 1, chunk(2, 0), 0, 1 << 20));
 }
@@ -151,8 +153,13 @@ fn an_empty_chunk_counts_as_absent_when_finding_the_highest() {
     assert!(done.iter().all(Result::is_ok));
     assert_eq!(list(&store, 0).iter().map(|c| c.chunk).collect::<Vec<_>>(), [chunk(2, 3), chunk(3, 0)]);
     let highest = |from| {
-        let (volume, inode, generation) = (VolumeId(1), InodeId(2), Generation(1));
-        let command = LocalCommand::Highest { group: GroupId(0), volume, inode, generation, from: ChunkIndex(from) };
+        let command = LocalCommand::Highest {
+            group: GroupId(0),
+            volume: VolumeId(1),
+            inode: InodeId(2),
+            generation: Generation(1),
+            from: ChunkIndex(from),
+        };
         store.reader().serve(&command).unwrap()
     };
     assert_eq!(highest(0), LocalOutcome::Highest { found: Some((ChunkIndex(3), 10)) });
@@ -175,9 +182,12 @@ fn unwritten_and_zeroed_blocks_are_holes_and_replies_end_at_a_chunk() {
     ]);
     assert!(done.iter().all(Result::is_ok));
     let allocated = |store: &Store, inode, from, upto| {
-        let (volume, generation) = (VolumeId(1), Generation(1));
-        let (group, inode, from, upto) = (GroupId(0), InodeId(inode), ChunkIndex(from), ChunkIndex(upto));
-        let command = LocalCommand::Allocated { group, volume, inode, generation, from, upto };
+        let volume = VolumeId(1);
+        let generation = Generation(1);
+        let inode = InodeId(inode);
+        let from = ChunkIndex(from);
+        let upto = ChunkIndex(upto);
+        let command = LocalCommand::Allocated { group: GroupId(0), volume, inode, generation, from, upto };
         match store.reader().serve(&command).unwrap() {
             LocalOutcome::Allocated { ranges, through } => (ranges, through.0),
             other => panic!("{other:?}"),

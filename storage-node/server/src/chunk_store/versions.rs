@@ -69,9 +69,12 @@ pub(super) fn list(
     view: &dyn View,
     group: GroupId,
     range: KeyRange,
-    (limit, measures): (usize, bool),
+    limit: usize,
+    measures: bool,
 ) -> Result<LocalOutcome, Miss> {
-    let (mut versions, mut open, mut through) = (Vec::new(), Vec::<Found>::new(), range.last);
+    let mut versions = Vec::new();
+    let mut open = Vec::<Found>::new();
+    let mut through = range.last;
     for found in rows(view, index_range(group, range), None) {
         let found = found?;
         if let Some(last) = open.last().map(|last| KeyRange::versions(last.0).last).filter(|last| *last < found.0) {
@@ -91,7 +94,9 @@ pub(super) fn list(
 fn describe(found: &[Found], measures: bool, versions: &mut Vec<Version>) {
     let mut counts = Counts::default();
     let used = |row: &ChunkRow| row.runs(0..if measures { row.blocks() } else { 0 }).collect::<Vec<_>>();
-    found.iter().flat_map(|(_, row)| used(row)).for_each(|(_, run)| counts.add(run, 1));
+    for (_, run) in found.iter().flat_map(|(_, row)| used(row)) {
+        counts.add(run, 1);
+    }
     for (chunk, row) in found {
         let parts = used(row).into_iter().flat_map(|(_, run)| counts.parts(run));
         let unshared_blocks = parts.filter(|(_, count)| *count == 1).map(|(part, _)| part.blocks).sum();
@@ -109,14 +114,15 @@ pub(super) fn composition(
     path: Option<&Ancestry>,
 ) -> Result<Option<Composition>, Miss> {
     let Some(row) = chunk_row(view, group, &chunk)? else { return Ok(None) };
-    let base = path.map(|path| base_of(view, group, (chunk, &row), path)).transpose()?.flatten();
+    let base = path.map(|path| base_of(view, group, chunk, &row, path)).transpose()?.flatten();
     let sums = stored_sums(view, group, &chunk, 0..row.blocks())?;
     let base_sums = match &base {
         Some((key, _)) => stored_sums(view, group, key, 0..row.blocks())?,
         None => Vec::new(),
     };
     let place = |row: &ChunkRow, block: u32| row.runs(block..block + 1).next();
-    let (mut blocks, mut own) = (Vec::new(), Vec::new());
+    let mut blocks = Vec::new();
+    let mut own = Vec::new();
     for (block, sum) in (0..).zip(&sums).filter(|(_, sum)| sum.is_some()) {
         let is_shared = base.as_ref().is_some_and(|(_, base)| place(base, block) == place(&row, block))
             && base_sums[block as usize] == *sum;
@@ -136,7 +142,8 @@ pub(super) fn composition(
 fn base_of(
     view: &dyn View,
     group: GroupId,
-    (chunk, row): (ChunkKey, &ChunkRow),
+    chunk: ChunkKey,
+    row: &ChunkRow,
     path: &Ancestry,
 ) -> Result<Option<Found>, Miss> {
     let Some(last) = chunk.born.0.checked_sub(1) else { return Ok(None) };
@@ -157,7 +164,8 @@ fn base_of(
 pub(super) fn cover(
     view: &dyn View,
     group: GroupId,
-    (chunk, path): (ChunkKey, Option<&Ancestry>),
+    chunk: ChunkKey,
+    path: Option<&Ancestry>,
     blocks: Range<u32>,
 ) -> Result<LocalOutcome, Miss> {
     let all = rows(view, index_range(group, KeyRange::versions(chunk)), None).collect::<Result<Vec<_>, _>>()?;
@@ -168,7 +176,9 @@ pub(super) fn cover(
         return Ok(LocalOutcome::Cover { cover: Cover::Lacking, versions });
     };
     let mut counts = Counts::default();
-    all.iter().flat_map(|(_, row)| row.runs(blocks.clone())).for_each(|(_, run)| counts.add(run, 1));
+    for (_, run) in all.iter().flat_map(|(_, row)| row.runs(blocks.clone())) {
+        counts.add(run, 1);
+    }
     let is_shared = row.runs(blocks.clone()).flat_map(|(_, run)| counts.parts(run)).any(|(_, count)| count > 1);
     let sums = stored_sums(view, group, key, blocks.clone())?;
     let cover = if is_shared || blocks.zip(&sums).any(|(block, sum)| sum.is_none() && !row.reserved.contains(block)) {

@@ -4,7 +4,7 @@
 //! a resync, from evicting other data. The blocks are then *warm*, and later reads go through the page cache. So do
 //! reads of blocks that were written through it. A wrong guess costs time, never correctness.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -37,7 +37,7 @@ impl Warmth {
 
     /// Records a write that bypassed the page cache.
     pub fn written_direct(&self, file: u32, blocks: Range<u32>) {
-        let mut words = self.words();
+        let mut words = self.0.lock();
         for granule in begun_in(&blocks) {
             words.entry((file, granule / u64::BITS)).and_modify(|word| *word &= !(1 << (granule % u64::BITS)));
         }
@@ -45,20 +45,18 @@ impl Warmth {
 
     /// Returns whether any of the granules was warm before.
     fn warm(&self, file: u32, granules: Range<u32>) -> bool {
-        let (mut words, mut was_warm) = (self.words(), false);
+        let mut words = self.0.lock();
+        let mut was_warm = false;
         if words.len() >= WORDS_MAX {
             words.clear();
         }
         for granule in granules {
-            let (word, bit) = (words.entry((file, granule / u64::BITS)).or_default(), 1u64 << (granule % u64::BITS));
+            let word = words.entry((file, granule / u64::BITS)).or_default();
+            let bit = 1u64 << (granule % u64::BITS);
             was_warm |= *word & bit != 0;
             *word |= bit;
         }
         was_warm
-    }
-
-    fn words(&self) -> MutexGuard<'_, BTreeMap<(u32, u32), u64>> {
-        self.0.lock()
     }
 }
 

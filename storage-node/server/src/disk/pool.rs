@@ -40,7 +40,8 @@ impl ReadPool {
     pub fn start(disk: DiskId, context: &ReadContext, threads: &mut Vec<JoinHandle<()>>) -> io::Result<Self> {
         let pool = Self(Arc::default());
         for n in 0..THREADS {
-            let (queue, context) = (Arc::clone(&pool.0), context.clone());
+            let queue = Arc::clone(&pool.0);
+            let context = context.clone();
             let thread = std::thread::Builder::new().name(format!("read-{}-{n}", disk.0));
             threads.push(thread.spawn(move || serve(&queue, &context))?);
         }
@@ -71,7 +72,8 @@ impl Queue {
 
 fn serve(queue: &Queue, context: &ReadContext) {
     while let Some(first) = queue.wait() {
-        let (mut round, mut next) = (ReadRound::default(), Some(first));
+        let mut round = ReadRound::default();
+        let mut next = Some(first);
         while let Some(queued) = next {
             round.take(queued, context);
             next = if round.wants_more(context) { queue.state.lock().jobs.pop_front() } else { None };
@@ -105,8 +107,11 @@ impl ReadRound {
     }
 
     fn carry_out(self, context: &ReadContext) {
-        let (since, begun) = (now(), std::time::Instant::now());
-        self.jobs.iter().for_each(|_| context.vitals.reads.lock().begin(since));
+        let since = now();
+        let begun = std::time::Instant::now();
+        for _ in &self.jobs {
+            context.vitals.reads.lock().begin(since);
+        }
         let mut bytes = 0;
         Reader::serve_later(self.later, &mut |index, result| {
             let mut reads = context.vitals.reads.lock();

@@ -35,7 +35,8 @@ fn chunk(inode: u64) -> ChunkKey {
 pub(super) fn write(count: u64, bytes: Vec<u8>) -> LocalCommand {
     let number = OpNumber { epoch: Epoch(1), count: OpCount(count) };
     let origin = Origin { session: SessionId(1), sequence: Sequence(count), contended: false, ends: false };
-    let (sums, bytes) = (piece_sums(0, &bytes), Bytes::from(bytes));
+    let sums = piece_sums(0, &bytes);
+    let bytes = Bytes::from(bytes);
     let change = Change::Write { chunk: chunk(count), offset: 0, sums, bytes };
     LocalCommand::Apply(LocalOp { group: GroupId(0), number, settled: OpNumber::default(), origin, change })
 }
@@ -67,11 +68,14 @@ impl Running {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers).enable_all().build();
         let runtime = runtime.expect("a runtime");
         let metrics = Arc::new(Metrics::register(&mut Registry::default(), Duration::from_secs(1)));
-        let ((sender, reports), reporting) = (channel(), Arc::new(RwLock::new(())));
+        let (sender, reports) = channel();
+        let reporting = Arc::new(RwLock::new(()));
         let held_up = Arc::clone(&reporting);
         let report: Report = Arc::new(move |inputs| {
             drop(held_up.read());
-            inputs.into_iter().for_each(|input| drop(sender.send(input)));
+            for input in inputs {
+                drop(sender.send(input));
+            }
         });
         // No disk counts as slow, so a busy machine cannot change which thread serves a read.
         let stores = (0..).map(DiskId).zip(stores).collect();
@@ -141,8 +145,11 @@ fn every_read_completes_once_with_its_own_bytes_cached_or_not() {
 #[test]
 fn a_hung_read_counts_as_read_latency_and_not_as_a_hung_change() {
     let vitals = Vitals::default();
-    let (first, second) = (Instant(now().0 - 3_000_000_000), Instant(now().0 - 700_000_000));
-    [first, second, second].into_iter().for_each(|at| vitals.reads.lock().begin(at));
+    let first = Instant(now().0 - 3_000_000_000);
+    let second = Instant(now().0 - 700_000_000);
+    for at in [first, second, second] {
+        vitals.reads.lock().begin(at);
+    }
     assert!(vitals.speed().0.expect("known") >= 3_000_000);
     vitals.reads.lock().end(first);
     vitals.reads.lock().end(second);
@@ -155,7 +162,8 @@ fn a_hung_read_counts_as_read_latency_and_not_as_a_hung_change() {
 
 #[test]
 fn a_hung_index_holds_up_neither_another_disk_nor_cached_reads() {
-    let (directory, hang) = (tempfile::tempdir().expect("a directory for the test"), Arc::new(RwLock::new(())));
+    let directory = tempfile::tempdir().expect("a directory for the test");
+    let hang = Arc::new(RwLock::new(()));
     let hangs = Arc::clone(&hang);
     let index = Hooked(MemoryTable::new(), move || drop(hangs.read()));
     let healthy = store(&directory.path().join("0"), IoBackend::IoUring, MemoryTable::new());
@@ -165,7 +173,9 @@ fn a_hung_index_holds_up_neither_another_disk_nor_cached_reads() {
     next();
 
     let hung = hang.write();
-    (2..20).for_each(|n| running.disks[1].start(Ticket(100 + n), read(n, 4096), Default::default()));
+    for n in 2..20 {
+        running.disks[1].start(Ticket(100 + n), read(n, 4096), Default::default());
+    }
     running.disks[1].start(Ticket(99), read(1, 4096), Default::default());
     assert!(matches!(next(), Input::LocalDone { ticket: Ticket(99), result: Ok(_) }), "its row is cached");
     assert!(running.all(vec![write(1, vec![1; 10]), read(2, 4096)]).iter().all(Result::is_ok));
@@ -174,15 +184,16 @@ fn a_hung_index_holds_up_neither_another_disk_nor_cached_reads() {
 }
 
 #[test]
-fn timers_fire_while_a_lane_blocks_its_worker() {
+fn timers_fire_while_a_read_task_blocks_its_worker() {
     let directory = tempfile::tempdir().expect("a directory for the test");
     let mut running = Running::start(vec![store(directory.path(), IoBackend::Threads, MemoryTable::new())], 2);
-    // This caches the row, so the lane answers the next read itself.
+    // This caches the row, so the read task answers the next read itself.
     running.all(vec![read(1, 4096)]);
-    let (disk, (fired, timer)) = (running.disks.remove(0), channel());
+    let disk = running.disks.remove(0);
+    let (fired, timer) = channel();
     let blocked = running.reporting.write();
     running.runtime.spawn(async move {
-        // The worker that polls the timers continues here, and then runs the lane.
+        // The worker that polls the timers continues here, and then runs the read task.
         tokio::time::sleep(Duration::from_millis(20)).await;
         disk.start(Ticket(1), read(1, 4096), Default::default());
         tokio::time::sleep(Duration::from_millis(20)).await;

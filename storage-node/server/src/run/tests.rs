@@ -154,7 +154,8 @@ fn me(role: Role, id: u64) -> PeerIdentity {
 
 /// A chunk that belongs to a group of four (or of one).
 fn chunk(group: u32) -> ChunkKey {
-    let (volume, inode) = (VolumeId(1), InodeId(2));
+    let volume = VolumeId(1);
+    let inode = InodeId(2);
     let within = |index: &u64| GroupId::of(volume, inode, ChunkIndex(*index), 4).0 == group;
     let index = (0..4).find(within).expect("consecutive chunks fall on consecutive groups");
     ChunkKey { volume, inode, generation: Generation(0), index: ChunkIndex(index), born: SnapshotNumber(0) }

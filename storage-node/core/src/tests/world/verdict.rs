@@ -27,7 +27,9 @@ impl World {
     /// Heals all faults and lets the clients finish their operations.
     pub(crate) fn heal(&mut self) {
         self.cut.clear();
-        std::mem::take(&mut self.mute).into_iter().for_each(|link| self.disconnect(link));
+        for link in std::mem::take(&mut self.mute) {
+            self.disconnect(link);
+        }
         self.unled.clear();
         self.mapless.clear();
         self.lose_view_answers = false;

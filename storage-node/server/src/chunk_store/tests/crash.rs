@@ -9,10 +9,14 @@ use holdfast_types::{InjectedBug, InjectedBugs};
 
 /// Reopens one disk repeatedly, crashing each incarnation at a random call. Returns the crash count or a violation.
 fn restart(seed: u64, starts: u64, bugs: InjectedBugs) -> Result<u64, String> {
-    let (mut disk, table) = (MemoryDisk::new(seed), MemoryTable::new());
+    let mut disk = MemoryDisk::new(seed);
+    let table = MemoryTable::new();
     let mut prng = Prng::new(seed ^ 0x5eed);
-    let (mut workload, mut states) = (Workload::new(seed), vec![Model::default()]);
-    let (mut acknowledged, mut incarnation, mut crashes) = (0, 0, 0);
+    let mut workload = Workload::new(seed);
+    let mut states = vec![Model::default()];
+    let mut acknowledged = 0;
+    let mut incarnation = 0;
+    let mut crashes = 0;
     for start in 0..=starts {
         // The last incarnation does not crash.
         if start < starts {
@@ -107,10 +111,12 @@ fn shared_blocks_that_are_not_counted_are_noticed() {
 #[test]
 fn a_disk_that_lies_about_syncs_is_noticed() {
     let caught = (0..100).find(|&seed| {
-        let (disk, table) = (MemoryDisk::new(seed), MemoryTable::new());
+        let disk = MemoryDisk::new(seed);
+        let table = MemoryTable::new();
         let mut store = open(&disk, &table).expect("an empty disk opens");
         disk.set_lying(true);
-        let (mut workload, mut model) = (Workload::new(seed), Model::default());
+        let mut workload = Workload::new(seed);
+        let mut model = Model::default();
         let ops: Vec<LocalOp> = (0..20).map(|_| workload.next(&mut model)).collect();
         store.apply(&ops);
         table.crash(&mut Prng::new(seed));

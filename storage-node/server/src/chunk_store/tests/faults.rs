@@ -192,7 +192,9 @@ fn an_unreadable_disk_fails_but_one_bad_block_does_not_fail_it() {
     for _ in 0..20 {
         assert_eq!(read(&store, 0, chunk(1, 0), 0, 10), Err(LocalError::BadBlock), "one bad block, asked for often");
     }
-    (2..=7).for_each(refuse);
+    for n in 2..=7 {
+        refuse(n);
+    }
     for n in 1..=7 {
         assert_eq!(read(&store, 0, chunk(n, 0), 0, 10), Err(LocalError::BadBlock), "{n}");
     }
@@ -218,7 +220,8 @@ fn an_unreadable_disk_fails_but_one_bad_block_does_not_fail_it() {
 #[test]
 fn a_wiped_disk_never_passes_for_its_old_or_a_later_incarnation() {
     let made = |at: u64| StoreOptions::for_simulation().made(Duration::from_secs(at)).drawn(at);
-    let (disk, table) = (MemoryDisk::new(1), MemoryTable::new());
+    let disk = MemoryDisk::new(1);
+    let table = MemoryTable::new();
     let mut incarnations = Vec::new();
     for start in 0..3 {
         let options = made(1_800_000_000 + start);
@@ -233,7 +236,8 @@ fn a_wiped_disk_never_passes_for_its_old_or_a_later_incarnation() {
 
 #[test]
 fn an_unset_clock_blocks_new_disks_but_not_existing_ones() {
-    let (disk, table) = (MemoryDisk::new(1), MemoryTable::new());
+    let disk = MemoryDisk::new(1);
+    let table = MemoryTable::new();
     let open_at = |at: u64| {
         let options = StoreOptions::for_simulation().made(Duration::from_secs(at));
         ChunkStore::open(disk.clone(), Arc::new(table.clone()), OWNER, options)

@@ -49,10 +49,8 @@ fn bytes_of_the_first_release_are_written_and_read() {
     assert_eq!(ChunkRow::decode(b"c", &bytes(CHUNK)).expect("decodes"), chunk_row);
 
     // Feature level 2.
-    let (reserved, row) = (
-        ChunkRow { reserved: [0, 1, 9].into_iter().collect(), ..chunk_row },
-        format!("02{}0000020009000a00", &CHUNK[2..]),
-    );
+    let reserved = ChunkRow { reserved: [0, 1, 9].into_iter().collect(), ..chunk_row };
+    let row = format!("02{}0000020009000a00", &CHUNK[2..]);
     assert_eq!(hex(&reserved.encode()), row);
     assert_eq!(ChunkRow::decode(b"c", &bytes(&row)).expect("decodes"), reserved);
 

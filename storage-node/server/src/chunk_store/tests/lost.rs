@@ -19,7 +19,10 @@ fn block(store: &Store, chunk: ChunkKey, number: u32) -> Result<Bytes, LocalErro
 /// A copy of three blocks, of which the second is lost. It is a `Replace` above layer 0.
 fn copy(chunk: ChunkKey, lost: BadBlock) -> Change {
     let run = |offset| Run { offset, sums: piece_sums(offset, &[1; 4096]), bytes: vec![1; 4096].into() };
-    let (length, runs, lost, contenders) = (3 * BLOCK, vec![run(0), run(2 * BLOCK)], vec![lost], Contenders::default());
+    let length = 3 * BLOCK;
+    let runs = vec![run(0), run(2 * BLOCK)];
+    let lost = vec![lost];
+    let contenders = Contenders::default();
     match chunk.born.0 {
         0 => Change::Copy { chunk, length, runs, lost, contenders },
         _ => Change::Replace { chunk, length, shared: None, runs, lost, contenders },
@@ -64,7 +67,8 @@ fn a_copy_of_a_lost_block_keeps_the_last_good_bytes_but_no_others() {
 
 #[test]
 fn a_fork_shares_a_lost_block_until_it_overwrites_it() {
-    let ([old, new], (disk, table, mut store)) = (versions(), fresh(1));
+    let [old, new] = versions();
+    let (disk, table, mut store) = fresh(1);
     apply(&mut store, copy(old, (1, crc32(&RIGHT)))).unwrap();
     apply(&mut store, Change::Fork { chunk: new, from: old.born, moves_reservation: false }).unwrap();
     assert_eq!(store.reader().blocks_damaged(), 2);
@@ -82,7 +86,8 @@ fn a_fork_shares_a_lost_block_until_it_overwrites_it() {
 
 #[test]
 fn a_cut_within_a_lost_block_removes_the_rest_and_shows_no_zeros_in_it() {
-    let (chunk, (_disk, _table, mut store)) = (chunk(2, 0), fresh(1));
+    let chunk = chunk(2, 0);
+    let (_disk, _table, mut store) = fresh(1);
     apply(&mut store, copy(chunk, (1, crc32(&RIGHT)))).unwrap();
     assert_eq!(apply(&mut store, Change::Cut { chunk, length: BLOCK + 10 }), Err(LocalError::BadBlock));
     apply(&mut store, Change::CutLost { chunk, length: BLOCK + 10 }).unwrap();

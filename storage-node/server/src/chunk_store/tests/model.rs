@@ -25,7 +25,8 @@ struct Chunk {
 
 impl Chunk {
     fn write(&mut self, offset: u32, bytes: &[u8]) {
-        let (content, end) = (Arc::make_mut(&mut self.content), offset as usize + bytes.len());
+        let content = Arc::make_mut(&mut self.content);
+        let end = offset as usize + bytes.len();
         content.resize(content.len().max(end), 0);
         content[offset as usize..end].copy_from_slice(bytes);
     }
@@ -46,7 +47,9 @@ impl Chunk {
         if (length as usize) < self.content.len() {
             self.cut(length);
         }
-        runs.iter().for_each(|run| self.write(run.offset, &run.bytes));
+        for run in runs.iter() {
+            self.write(run.offset, &run.bytes);
+        }
         Arc::make_mut(&mut self.content).resize(length as usize, 0);
         self.contenders = contenders.clone();
     }
@@ -71,7 +74,8 @@ impl Model {
 
     pub(super) fn apply(&mut self, op: &LocalOp) {
         let (group, Some(keys)) = (op.group.0, op.change.keys()) else { return };
-        let (key, mut it) = ((group, keys.last), self.get(group, keys.last));
+        let key = (group, keys.last);
+        let mut it = self.get(group, keys.last);
         let exists = self.0.contains_key(&key);
         match &op.change {
             Change::Zero { .. } | Change::Cut { .. } if !exists && !op.origin.contended => return,
@@ -109,7 +113,9 @@ impl Model {
                 it = Chunk::default();
                 if let Some(SharedBlocks { from, blocks, .. }) = shared {
                     let base = self.get(group, chunk.at(*from));
-                    blocks.iter().for_each(|blocks| it.write(blocks.start * 4096, &base.blocks(blocks.clone())));
+                    for blocks in blocks.iter() {
+                        it.write(blocks.start * 4096, &base.blocks(blocks.clone()));
+                    }
                 }
                 it.copy(*length, runs, contenders);
             }
@@ -246,7 +252,9 @@ fn copy(prng: &mut Prng, chunk: ChunkKey) -> Change {
 fn replace(prng: &mut Prng, chunk: ChunkKey, from: SnapshotNumber, base: &Chunk) -> Change {
     let Change::Copy { length, runs, contenders, .. } = copy(prng, chunk) else { unreachable!("it is a copy") };
     let mut blocks: BlockSet = (0..length / 4096).filter(|_| prng.chance(7, 8)).collect();
-    runs.iter().for_each(|run| blocks.remove(touched(run.offset, run.bytes.len() as u32)));
+    for run in runs.iter() {
+        blocks.remove(touched(run.offset, run.bytes.len() as u32));
+    }
     let sums: Vec<u8> = blocks.ranges().iter().flat_map(|blocks| base.sums(blocks.clone())).collect();
     let shared = Some(SharedBlocks { from, blocks: blocks.ranges().to_vec(), digest: crc32(&sums) });
     Change::Replace { chunk, length, shared, runs, lost: Vec::new(), contenders }
@@ -282,15 +290,21 @@ fn a_copy_of_many_short_runs_is_one_operation_of_any_length() {
 #[test]
 fn random_operations_match_the_model() {
     for seed in 0..30 {
-        let (disk, table) = (MemoryDisk::new(seed), MemoryTable::new());
+        let disk = MemoryDisk::new(seed);
+        let table = MemoryTable::new();
         let open = || ChunkStore::open(disk.clone(), Arc::new(table.clone()), OWNER, small_steps()).expect("opens");
-        let (mut store, mut workload, mut model) = (open(), Workload::new(seed), Model::default());
+        let mut store = open();
+        let mut workload = Workload::new(seed);
+        let mut model = Model::default();
         for round in 0..60 {
             let ops: Vec<LocalOp> = (0..workload.prng.between(1, 8)).map(|_| workload.next(&mut model)).collect();
             assert!(store.apply(&ops).iter().all(Result::is_ok), "seed {seed}");
             if workload.prng.chance(1, 4) {
-                (0..workload.prng.below(9)).for_each(|_| store.tick());
-                let (job, holes) = (store.begin_checkpoint(), store.begin_punch());
+                for _ in 0..workload.prng.below(9) {
+                    store.tick();
+                }
+                let job = store.begin_checkpoint();
+                let holes = store.begin_punch();
                 assert_eq!(store.apply(&[workload.next(&mut model)]), [Ok(())], "seed {seed}");
                 job.run().expect("no fault was asked for");
                 store.end_checkpoint(&job).expect("no fault was asked for");

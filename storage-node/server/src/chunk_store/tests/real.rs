@@ -24,7 +24,8 @@ fn a_real_disk_matches_the_model_across_reopens() {
 
 fn holds_what_the_model_says(backend: IoBackend) {
     let directory = tempfile::tempdir().expect("a directory for the test");
-    let (mut workload, mut model) = (Workload::new(5), Model::default());
+    let mut workload = Workload::new(5);
+    let mut model = Model::default();
     let mut store = open_real(directory.path(), backend);
     for round in 0..40 {
         let ops: Vec<LocalOp> = (0..workload.prng.between(1, 8)).map(|_| workload.next(&mut model)).collect();
@@ -49,7 +50,8 @@ fn readers_never_see_a_mixture_of_two_writes_of_a_block() {
     let done = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let readers: Vec<_> = (0..2)
         .map(|_| {
-            let (reader, done) = (reader.clone(), Arc::clone(&done));
+            let reader = reader.clone();
+            let done = Arc::clone(&done);
             std::thread::spawn(move || {
                 let command = LocalCommand::Read { group: GroupId(0), chunk: chunk(2, 0), offset: 0, length: 40_000 };
                 let mut reads = 0u64;
@@ -118,7 +120,7 @@ fn data(result: Result<LocalOutcome, LocalError>) -> Result<Bytes, LocalError> {
 fn all_together(reader: &Reader<DirectoryDisk>, commands: &[LocalCommand]) -> Vec<Result<Bytes, LocalError>> {
     let read = |command: &LocalCommand| match *command {
         LocalCommand::Read { group, chunk, offset, length } => {
-            reader.later(group, (chunk, None), offset, length).expect("rows")
+            reader.later(group, chunk, None, offset, length).expect("rows")
         }
         _ => panic!("only reads"),
     };
@@ -134,7 +136,8 @@ fn batched_reads_match_single_reads_and_isolate_damage() {
     for backend in IoBackend::ALL {
         let directory = tempfile::tempdir().expect("a directory for the test");
         let mut store = open_real(directory.path(), backend);
-        let (mut ops, mut commands) = (Vec::new(), Vec::new());
+        let mut ops = Vec::new();
+        let mut commands = Vec::new();
         for n in 0..60u64 {
             // Small and large chunks, some with a gap between extents, then partial overwrites in the same batch.
             let at = if n % 3 == 0 { 50_000 } else { 0 };

@@ -24,7 +24,9 @@ pub(super) fn audit(store: &Store, context: &str) {
         assert!(row.reserved.ranges().iter().all(is_covered), "{context}: a reserved block has no extent");
         for (_, run) in row.runs(0..layout::BLOCKS) {
             assert!(has_space(run), "{context}: the used {run:?} has a hole");
-            (run.start..run.end()).for_each(|block| *users.entry((run.file, block)).or_default() += 1);
+            for block in run.start..run.end() {
+                *users.entry((run.file, block)).or_default() += 1;
+            }
         }
     }
     let stored = store.space().expect("the disk is there").stored;
@@ -46,7 +48,9 @@ pub(super) fn audit(store: &Store, context: &str) {
 
 /// Does what an idle disk does within a few seconds, except for checkpoints.
 pub(super) fn punch(store: &mut Store) {
-    (0..8).for_each(|_| store.tick());
+    for _ in 0..8 {
+        store.tick();
+    }
     while let Some(job) = store.begin_punch() {
         let result = job.run();
         store.end_punch(job, &result);
@@ -75,9 +79,13 @@ fn whole(index: u64, fill: u8) -> Change {
 
 /// Writes 24 MiB, and deletes all but the first chunk.
 fn write_and_delete(store: &mut Store) {
-    (0..6).for_each(|index| apply(store, whole(index, 1)));
-    let (volume, inode, generation) = (VolumeId(1), InodeId(2), Generation(1));
-    apply(store, Change::Delete { volume, inode, generation, from: ChunkIndex(1) });
+    for index in 0..6 {
+        apply(store, whole(index, 1));
+    }
+    apply(
+        store,
+        Change::Delete { volume: VolumeId(1), inode: InodeId(2), generation: Generation(1), from: ChunkIndex(1) },
+    );
 }
 
 fn stored(store: &Store) -> u64 {
@@ -106,7 +114,9 @@ fn freed_space_goes_back_after_a_checkpoint_and_its_holes_are_reused() {
     drop(store);
     let mut store = open(&disk, &table).expect("opens again");
     assert_eq!(extent_bytes(&disk), 5 * MIB, "opening fills no hole");
-    (1..5).for_each(|index| apply(&mut store, whole(index, 2)));
+    for index in 1..5 {
+        apply(&mut store, whole(index, 2));
+    }
     audit(&store, "refilled");
     assert_eq!(store.writer.extents.sizes().values().sum::<u32>(), 6 * 1024, "the files have not grown");
 }
@@ -133,9 +143,13 @@ fn free_space_that_a_start_finds_goes_back() {
 fn steady_overwrites_reuse_space_without_punching() {
     let (_disk, _table, mut store) = fresh(1);
     for round in 0..6 {
-        (0..2).for_each(|index| apply(&mut store, whole(index, round)));
+        for index in 0..2 {
+            apply(&mut store, whole(index, round));
+        }
         store.checkpoint().unwrap();
-        (0..4).for_each(|_| store.tick());
+        for _ in 0..4 {
+            store.tick();
+        }
         assert!(store.begin_punch().is_none(), "round {round}");
     }
     assert_eq!(store.writer.extents.sizes().values().sum::<u32>(), 4 * 1024);
@@ -151,21 +165,32 @@ fn a_file_system_without_holes_keeps_and_reuses_freed_space() {
     let before = store.space().unwrap();
     punch(&mut store);
     assert_eq!((store.space().unwrap(), extent_bytes(&disk)), (before, 24 * MIB));
-    (1..6).for_each(|index| apply(&mut store, whole(index, 2)));
+    for index in 1..6 {
+        apply(&mut store, whole(index, 2));
+    }
 }
 
 #[test]
 fn a_reservation_takes_space_but_stays_a_hole_until_it_is_freed() {
     let (disk, table, mut store) = fresh(1);
-    let (it, (volume, inode, generation)) = (chunk(2, 0), (VolumeId(1), InodeId(2), Generation(1)));
+    let it = chunk(2, 0);
+    let volume = VolumeId(1);
+    let inode = InodeId(2);
+    let generation = Generation(1);
     apply(&mut store, write(it, 8192, vec![1; 100]));
     apply(&mut store, Change::Allocate { chunk: it, offset: 100, length: (1 << 20) - 100 });
     drop(store);
     let mut store = open(&disk.restart(Loss::Power), &table).expect("opens again");
     assert_eq!((stored(&store), list(&store, 0)[0].length), (MIB, 8292));
-    let (from, upto) = (ChunkIndex(0), ChunkIndex(9));
-    let found =
-        store.reader().serve(&LocalCommand::Allocated { group: GroupId(0), volume, inode, generation, from, upto });
+    let from = ChunkIndex(0);
+    let found = store.reader().serve(&LocalCommand::Allocated {
+        group: GroupId(0),
+        volume,
+        inode,
+        generation,
+        from,
+        upto: ChunkIndex(9),
+    });
     assert!(
         matches!(found, Ok(LocalOutcome::Allocated { ranges, .. }) if ranges == [ByteRange { start: 8192, end: 8292 }])
     );
@@ -186,7 +211,8 @@ fn a_reservation_takes_space_but_stays_a_hole_until_it_is_freed() {
 #[test]
 fn a_fork_shares_written_blocks_and_takes_the_reservation_along() {
     let (_disk, _table, mut store) = fresh(1);
-    let (old, new) = (chunk(2, 0), chunk(2, 0).at(SnapshotNumber(1)));
+    let old = chunk(2, 0);
+    let new = chunk(2, 0).at(SnapshotNumber(1));
     apply(&mut store, Change::Allocate { chunk: old, offset: 0, length: 1 << 20 });
     apply(&mut store, write(old, 0, vec![1; 512 << 10]));
     apply(&mut store, Change::Fork { chunk: new, from: old.born, moves_reservation: true });
@@ -227,7 +253,9 @@ fn a_copy_shares_with_another_branch_once_their_ancestor_is_deleted() {
 #[test]
 fn scattered_writes_and_copies_take_only_their_blocks() {
     let (_disk, _table, mut store) = fresh(1);
-    (0..50).for_each(|n| apply(&mut store, write(chunk(2, 0), n * 20 * 4096, vec![1; 4096])));
+    for n in 0..50 {
+        apply(&mut store, write(chunk(2, 0), n * 20 * 4096, vec![1; 4096]));
+    }
     assert_eq!(stored(&store), 50 * 4096);
     let copy =
         |n: u32| LocalOp { origin: Origin::MEMBERS, ..op(1, 1, write(chunk(2, 0), n * 3 * 4096, vec![1; 4096])) };
@@ -237,12 +265,16 @@ fn scattered_writes_and_copies_take_only_their_blocks() {
 
 #[test]
 fn overwrites_and_punches_work_on_a_file_system_that_another_program_filled() {
-    let (disk, table) = (MemoryDisk::new(1), MemoryTable::new());
+    let disk = MemoryDisk::new(1);
+    let table = MemoryTable::new();
     disk.set_capacity(Some(96 * MIB));
     let options = StoreOptions { reserve_bytes: 20 * MIB, ballast_bytes: 16 * MIB, ..StoreOptions::for_simulation() };
     let mut store = ChunkStore::open(disk.clone(), Arc::new(table), OWNER, options).expect("opens");
-    let (old, new) = (chunk(2, 2), chunk(2, 2).at(SnapshotNumber(1)));
-    [0, 2].into_iter().for_each(|index| apply(&mut store, whole(index, 1)));
+    let old = chunk(2, 2);
+    let new = chunk(2, 2).at(SnapshotNumber(1));
+    for index in [0, 2] {
+        apply(&mut store, whole(index, 1));
+    }
     apply(&mut store, Change::Allocate { chunk: chunk(2, 1), offset: 0, length: 4 << 20 });
     let filler = disk.create("filler").unwrap();
     filler.allocate(disk.space().unwrap().available).unwrap();

@@ -12,7 +12,8 @@ fn reading(group: u32) -> LocalCommand {
 fn a_read_after_an_early_report_waits_for_the_change() {
     let (_disk, _table, mut store) = fresh(1);
     store.apply(&[0, 1].map(|group| op(group, 1, write(chunk(2, 0), 0, vec![1; 10]))));
-    let (reader, mut waiting) = (store.reader(), None);
+    let reader = store.reader();
+    let mut waiting = None;
     store.apply_reporting(&[op(0, 2, write(chunk(2, 0), 10, vec![2; 10]))], &mut || {
         assert!(reader.attempt_without_waiting(&reading(0)).is_none(), "it would be stale");
         assert!(matches!(reader.attempt_without_waiting(&reading(1)), Some(Attempt::Done(Ok(_)))), "another group");

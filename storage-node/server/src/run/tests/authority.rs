@@ -7,7 +7,7 @@ use holdfast_types::{Epoch, GroupId, LogIndex, MapVersion, MemberId, NodeId, Ses
 use holdfast_wire::codec;
 use holdfast_wire::map::{ClusterMap, DiskRecord, MapUpdate, NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{Answer, Envelope, Heartbeat, MetadataError, Request, Response};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -43,13 +43,9 @@ impl FakeMetadata {
         Self { address: server.local_address().to_string(), state, _server: server }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// The map's version, the view of a group, and where its primary is.
     pub(super) fn primary(&self, group: GroupId) -> (MapVersion, View, String) {
-        let state = self.state();
+        let state = self.state.lock();
         let view = state.map.view(group).expect("the pool is formed").clone();
         let address = state.map.nodes[&view.primary.node].address.clone();
         (state.map.version, view, address)
@@ -58,8 +54,8 @@ impl FakeMetadata {
     /// Waits until every group has the given number of in-sync members.
     pub(super) async fn until_in_sync(&self, members: usize, patience: Duration) {
         let end = Instant::now() + patience;
-        while self.state().map.views.iter().any(|view| view.in_sync.len() < members) {
-            assert!(Instant::now() < end, "views: {:#?}", self.state().map.views);
+        while self.state.lock().map.views.iter().any(|view| view.in_sync.len() < members) {
+            assert!(Instant::now() < end, "views: {:#?}", self.state.lock().map.views);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -147,8 +143,13 @@ impl State {
         Ok(match request {
             Request::HeartbeatV2 { heartbeat: beat, .. } => {
                 self.heartbeat(&beat);
-                let (version, level) = (self.map.version, self.map.level());
-                Response::HeardV2 { version, now: Timestamp::default(), level, extensions: Default::default() }
+                let level = self.map.level();
+                Response::HeardV2 {
+                    version: self.map.version,
+                    now: Timestamp::default(),
+                    level,
+                    extensions: Default::default(),
+                }
             }
             Request::GetMap { have, .. } | Request::GetMapV2 { have, .. } if have >= self.map.version => {
                 Response::Map(MapUpdate::Unchanged)

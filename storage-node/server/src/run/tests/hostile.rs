@@ -9,12 +9,17 @@ const EXTREMES: [u64; 12] =
 
 /// An operation on any inode but the one that [`chunk`] names.
 fn operation(prng: &mut Prng) -> (ChunkOp, Bytes) {
-    let (kind, inode) = (prng.below(14), InodeId(*prng.pick(&[3, u64::MAX])));
-    let (generation, born) = (Generation(*prng.pick(&[0, u64::MAX])), *prng.pick(&[0, 0, u64::MAX]));
+    let kind = prng.below(14);
+    let inode = InodeId(*prng.pick(&[3, u64::MAX]));
+    let generation = Generation(*prng.pick(&[0, u64::MAX]));
+    let born = *prng.pick(&[0, 0, u64::MAX]);
     let mut number = || *prng.pick(&EXTREMES);
-    let (volume, from, upto) = (VolumeId(1), ChunkIndex(number()), ChunkIndex(number()));
+    let volume = VolumeId(1);
+    let from = ChunkIndex(number());
+    let upto = ChunkIndex(number());
     let chunk = ChunkKey { volume, inode, generation, index: from, born: SnapshotNumber(born) };
-    let (offset, length) = (number() as u32, number() as u32);
+    let offset = number() as u32;
+    let length = number() as u32;
     let last = ChunkKey { index: upto, ..chunk };
     let op = match kind {
         0 | 1 => return (ChunkOp::Write { chunk, offset, sums: piece_sums(0, b"x") }, Bytes::from_static(b"x")),
@@ -41,7 +46,8 @@ async fn extreme_requests_are_answered_and_leave_other_files_alone() {
     let (map_min, view, address) = cluster.metadata.primary(GroupId(0));
     let addresses = vec![address.parse().expect("an address")];
     let peer = Peer::new(cluster.client.clone(), Transport::Tls, addresses, None, PeerOptions::default());
-    let (mut prng, mut served) = (Prng::new(1), 0);
+    let mut prng = Prng::new(1);
+    let mut served = 0;
     for sequence in u64::MAX - 2500..=u64::MAX {
         // The greatest sequence must carry a change.
         let valid = (ChunkOp::Cut { chunk: chunk(0), length: 50 }, Bytes::new());

@@ -1,7 +1,7 @@
 //! Watches free space in the data directory, and tells the core when it crosses the low-space threshold. Also waits for
 //! the verdict on a halted server, which depends on that space.
 
-use crate::failure::{Failures, Verdict};
+use crate::failure::{Failures, Halt, Verdict};
 use crate::node::{Arrival, Inlet};
 use holdfast_journal::shortage::{RestartBackoff, can_write};
 use holdfast_metadata_core::Input;
@@ -12,8 +12,8 @@ use tokio::sync::watch::Receiver;
 
 /// The polling interval.
 const EVERY: Duration = Duration::from_millis(100);
-/// The interval while the server is quiet, and so writes nothing.
-const EVERY_QUIET: Duration = Duration::from_secs(2);
+/// The interval while the server is idle, and so writes nothing.
+const EVERY_IDLE: Duration = Duration::from_secs(2);
 /// Space is low when less than `1 / PART` of the file system is free.
 const PART: u64 = 10;
 /// The threshold's cap on a large file system. Estimated at 100 times what the log and tables write between persists.
@@ -33,26 +33,29 @@ fn is_little(available: u64, total: u64, was: bool) -> bool {
 pub(crate) async fn watch(
     data: PathBuf,
     inlet: Inlet,
-    halts: Receiver<Vec<String>>,
-    mut quiet: Receiver<bool>,
+    halts: Receiver<Vec<Halt>>,
+    mut idle: Receiver<bool>,
     backoff: RestartBackoff,
 ) -> Verdict {
-    let (mut low, mut failures, mut next) = (false, Failures::new(backoff), tokio::time::Instant::now());
+    let mut low = false;
+    let mut failures = Failures::new(backoff);
+    let mut next = tokio::time::Instant::now();
     loop {
-        if *quiet.borrow() && !low {
-            // A halted server is never quiet.
-            let _ = tokio::time::timeout_at(next_beat(EVERY_QUIET), quiet.wait_for(|quiet| !*quiet)).await;
+        if *idle.borrow() && !low {
+            // A halted server is never idle.
+            let _ = tokio::time::timeout_at(next_beat(EVERY_IDLE), idle.wait_for(|idle| !*idle)).await;
         } else {
             tokio::time::sleep_until(next).await;
         }
         // Before the space, so that a halt is never judged by a reading that predates it.
-        let reasons = halts.borrow().clone();
+        let halted = halts.borrow().clone();
         let (available, total) = space(data.clone()).await;
         next = next_beat(EVERY);
         let now = is_little(available, total, low);
         if now != low {
             low = now;
-            let (directory, mib) = (data.display(), available >> 20);
+            let directory = data.display();
+            let mib = available >> 20;
             if low {
                 let what = "low on disk space; creates fail while a majority of the metadata servers is low";
                 tracing::warn!(%directory, available_mib = mib, "{what}");
@@ -61,7 +64,7 @@ pub(crate) async fn watch(
             }
             inlet.send(Arrival::Input(Input::Room { low }));
         }
-        let Some(verdict) = failures.look(Instant::now(), &reasons, low) else { continue };
+        let Some(verdict) = failures.look(Instant::now(), &halted, low) else { continue };
         if verdict != Verdict::Restart || !failures.lacked_space() || takes_data(data.clone()).await {
             return verdict;
         }

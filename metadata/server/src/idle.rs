@@ -1,9 +1,9 @@
-//! Tells whether the server is *quiet*, and how many ticks it may then sleep through.
+//! Tells whether the server is *idle*, and how many ticks it may then sleep through.
 //!
-//! A quiet leader wakes once per [`STRIDE`], and sends the heartbeats of both shards and its admission reports in one
-//! packet. A quiet follower takes its ticks when that packet arrives, and its timer fires only if the packet is late.
+//! An idle leader wakes once per [`STRIDE`], and sends the heartbeats of both shards and its admission reports in one
+//! packet. An idle follower takes its ticks when that packet arrives, and its timer fires only if the packet is late.
 //!
-//! Invariant: the server is not quiet while a caller waits, or while a leader or a storage node is late. Elections and
+//! Invariant: the server is not idle while a caller waits, or while a leader or a storage node is late. Elections and
 //! the timeout of a storage node therefore happen at the same tick, and at the same time, as on a busy server.
 
 use holdfast_metadata_core::api::ticks;
@@ -15,7 +15,7 @@ use holdfast_wire::namespace::Query;
 use holdfast_wire::peer::PeerMessage;
 use std::collections::BTreeMap;
 
-/// The ticks between a quiet leader's wake-ups: 200 ms, against a shortest election timeout of 500 ms.
+/// The ticks between an idle leader's wake-ups: 200 ms, against a shortest election timeout of 500 ms.
 const STRIDE: u64 = 4;
 /// A leader is late after this many ticks of silence: a stride, the difference of two servers' phases, and some slack.
 const LEADER_LATE_TICKS: u64 = STRIDE + 2;
@@ -40,9 +40,9 @@ pub(crate) enum Part {
 pub(crate) enum Plan {
     /// It sends its messages, and wakes for the next tick.
     Busy,
-    /// It is quiet, and sends its messages.
+    /// It is idle, and sends its messages.
     Send,
-    /// It is quiet, and keeps its messages for a later batch. They all stem from deferred ticks.
+    /// It is idle, and keeps its messages for a later batch. They all stem from deferred ticks.
     Hold,
 }
 
@@ -142,7 +142,7 @@ impl Activity {
         })
     }
 
-    /// The next tick that must be on time, or `None` if the server is not quiet.
+    /// The next tick that must be on time, or `None` if the server is not idle.
     fn sleeps_until(&self, parts: [Part; 2]) -> Option<u64> {
         let [first, second] = parts.map(|part| match part {
             Part::Leads => Some((self.now + 1).next_multiple_of(STRIDE)),
@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn a_leader_sends_once_per_stride_unless_an_input_needs_a_message() {
-        let (mut activity, sent) = (rested(), [Effect::Send { to: LEADER, message: raft(ShardId::VOLUMES) }]);
+        let mut activity = rested();
+        let sent = [Effect::Send { to: LEADER, message: raft(ShardId::VOLUMES) }];
         assert_eq!((activity.plan([Leads; 2], &sent), activity.wake_tick()), (Plan::Send, 104));
         activity.ticked(3);
         assert_eq!((activity.plan([Leads; 2], &sent), activity.wake_tick()), (Plan::Hold, 104));
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn one_late_leader_ends_the_quiet_before_the_election_timeout() {
+    fn one_late_leader_ends_idleness_before_the_election_timeout() {
         let mut activity = rested();
         activity.ticked(4);
         activity.sees(&Input::Peer { from: LEADER, message: raft(ShardId::CLUSTER) });
@@ -226,7 +227,9 @@ mod tests {
         assert!(activity.sleeps_until([Leads; 2]).is_some());
         activity.ticked((ticks(NODE_TTL) - ticks(NODE_HEARTBEAT) - STRIDE) as u32);
         assert_eq!(activity.sleeps_until([Leads; 2]), None);
-        (0..2 * BUSY_TICKS).for_each(|_| activity.ticked(1));
+        for _ in 0..2 * BUSY_TICKS {
+            activity.ticked(1);
+        }
         assert!(activity.sleeps_until([Leads; 2]).is_some() && activity.nodes.is_empty(), "a dead node is forgotten");
     }
 }

@@ -1,11 +1,11 @@
-//! One disk's reads on the event loop. The lane is a task, which runs on the thread of the connection that woke it.
+//! One disk's reads on the event loop. Their task runs on the thread of the connection that woke it.
 //!
 //! ```text
 //! read ── rows cached? ── bytes cached? ── no ──▶ io_uring ── completion wakes the task ──▶ verified ──▶ reported
 //!             └── no ───────────────────────────────┴── refused, full, failed or a mismatch ──▶ reader threads
 //! ```
 //!
-//! The lane makes only calls that should not wait, but the kernel may still wait for a file's block map or a full
+//! The task makes only calls that should not wait, but the kernel may still wait for a file's block map or a full
 //! device queue. So:
 //! * It runs outside the core's lock, and only if the runtime has another worker.
 //! * It leaves a slow disk to the reader threads.
@@ -76,7 +76,7 @@ struct InFlight {
 }
 
 /// The state of the task.
-pub(super) struct Lane {
+pub(super) struct ReadTask {
     queue: UnboundedReceiver<ReadJob>,
     context: ReadContext,
     ring: Option<ReadRing>,
@@ -86,11 +86,11 @@ pub(super) struct Lane {
     /// Fires no later than the oldest read in flight is overdue.
     timer: Pin<Box<Sleep>>,
     watchdog: Watchdog,
-    /// Dropped last, so that the reader threads end only after the lane has released the store.
+    /// Dropped last, so that the reader threads end only after the task has released the store.
     pool: Arc<ReadPool>,
 }
 
-impl Lane {
+impl ReadTask {
     /// Starts the task, which ends after the returned queue is dropped. Returns `None` if the runtime has one worker.
     /// Must be called within a tokio runtime.
     pub fn start(context: ReadContext, pool: Arc<ReadPool>, watchdog: Watchdog) -> Option<UnboundedSender<ReadJob>> {
@@ -98,13 +98,15 @@ impl Lane {
             return None;
         }
         let (jobs, queue) = unbounded_channel();
-        let mut lane = Self::new(queue, context, pool, watchdog);
-        tokio::spawn(std::future::poll_fn(move |task| lane.round(task)));
+        let mut reads = Self::new(queue, context, pool, watchdog);
+        tokio::spawn(std::future::poll_fn(move |task| reads.round(task)));
         Some(jobs)
     }
 
     fn new(queue: UnboundedReceiver<ReadJob>, context: ReadContext, pool: Arc<ReadPool>, watchdog: Watchdog) -> Self {
-        let (ring, in_flight, paused_until) = (context.reader.read_ring(), BTreeMap::new(), Instant(0));
+        let ring = context.reader.read_ring();
+        let in_flight = BTreeMap::new();
+        let paused_until = Instant(0);
         let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
         Self { queue, context, ring, in_flight, bytes_in_flight: 0, paused_until, timer, watchdog, pool }
     }
@@ -128,7 +130,8 @@ impl Lane {
 
     /// Returns a round's jobs, and whether they are the last.
     fn take_jobs(&mut self, task: &mut Context<'_>) -> (Vec<ReadJob>, bool) {
-        let (mut jobs, mut bytes) = (Vec::new(), 0);
+        let mut jobs = Vec::new();
+        let mut bytes = 0;
         while jobs.len() < ROUND_READS_MAX && bytes < ROUND_BYTES_MAX {
             match self.queue.poll_recv(task) {
                 Poll::Ready(Some(job)) => {
@@ -147,7 +150,10 @@ impl Lane {
         let begun = now();
         let oldest = self.context.vitals.reads.lock().oldest(begun).max(self.context.vitals.oldest());
         if oldest >= self.context.slow || begun < self.paused_until {
-            return jobs.into_iter().for_each(|job| self.pool.give(job, None));
+            for job in jobs {
+                self.pool.give(job, None);
+            }
+            return;
         }
         self.watchdog.arm();
         // If the round hangs, heartbeats report a hung read.
@@ -197,7 +203,8 @@ impl Lane {
     fn completed(&mut self, id: ReadId, buffer: Option<Buffer>) -> Option<Input> {
         let InFlight { job, later, since, queued_bytes } = self.in_flight.remove(&id)?;
         self.bytes_in_flight -= later.bytes();
-        let (at, mut reads) = (now(), self.context.vitals.reads.lock());
+        let at = now();
+        let mut reads = self.context.vitals.reads.lock();
         reads.end(since);
         if buffer.is_some() {
             reads.gauge.add_sized(at, at.since(since), queued_bytes);
@@ -227,7 +234,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory for the test");
         let running = Running::start(vec![store(directory.path(), IoBackend::IoUring, MemoryTable::new())], 2);
         assert!(running.all(vec![write(1, vec![7; 300_000])])[0].is_ok());
-        let (disk, entered) = (&running.disks[0], running.runtime.enter());
+        let disk = &running.disks[0];
+        let entered = running.runtime.enter();
         let context = ReadContext {
             reader: disk.reader(),
             vitals: Arc::clone(&disk.vitals),
@@ -236,18 +244,18 @@ mod tests {
             slow: LIMIT,
         };
         let watchdog = Watchdog::start(Handle::current()).expect("a thread");
-        let mut lane = Lane::new(unbounded_channel().1, context, Arc::clone(&disk.pool), watchdog);
+        let mut reads = ReadTask::new(unbounded_channel().1, context, Arc::clone(&disk.pool), watchdog);
         drop(entered);
-        let Some(ring) = lane.ring.as_mut() else { return };
+        let Some(ring) = reads.ring.as_mut() else { return };
         let (pipe, _writer) = io::pipe().expect("a pipe");
         let part = Part { file: pipe.as_fd(), offset: 0, within: 0..1 };
         let id = ring.start(Buffers::new(0).take(1), &[part]).expect("started");
         let job = ReadJob { ticket: Ticket(9), command: read(1, 300_000), given: std::time::Instant::now() };
         let Attempt::Later(later) = disk.reader.attempt(&job.command) else { panic!("a first large read is direct") };
         let since = Instant(now().0 - (OVERDUE * 9 / 10).as_nanos() as u64);
-        lane.bytes_in_flight = later.bytes();
-        lane.in_flight.insert(id, InFlight { job, later, since, queued_bytes: 0 });
-        running.runtime.spawn(std::future::poll_fn(move |task| lane.round(task)));
+        reads.bytes_in_flight = later.bytes();
+        reads.in_flight.insert(id, InFlight { job, later, since, queued_bytes: 0 });
+        running.runtime.spawn(std::future::poll_fn(move |task| reads.round(task)));
         let ended = running.reports.recv_timeout(LIMIT).expect("it ends");
         let Input::LocalDone { result: Ok(LocalOutcome::Data { bytes, .. }), .. } = ended else { panic!("it failed") };
         assert!(bytes == vec![7u8; 300_000]);

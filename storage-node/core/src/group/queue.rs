@@ -1,4 +1,4 @@
-//! Admission: queues requests until the primary can assign them operation numbers.
+//! Queues requests until the primary can assign them operation numbers.
 //!
 //! * A change waits while fewer than `min_in_sync` members are in sync, the window is full, its chunk is being copied,
 //!   or a primary without peers has not heard from the metadata leader.
@@ -6,33 +6,31 @@
 
 use crate::change;
 use crate::families::Requester;
+use crate::group::asker::Asker;
 use crate::group::base::{Base, Tag};
 use crate::group::edges::{Edges, LostBlocks};
-use crate::group::pipeline::{Pipeline, refusal};
+use crate::group::pipeline::{NewOp, Pipeline, refusal, repeats, superseded};
 use crate::group::repair::Repairs;
-use crate::group::room::Room;
 use crate::group::rounds::skips_round;
-use crate::group::versions::{Intent, Planning, Step, Versions};
+use crate::group::space_check::SpaceCheck;
+use crate::group::versions::{Goal, Intent, Planning, Step, Versions};
 use crate::local::{Change, LocalCommand, LocalError, LocalOutcome, Made, Origin};
 use crate::node_state::Ctx;
 use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
-use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 /// A request without a number.
 #[derive(Debug)]
 pub(crate) struct Waiting {
-    pub(crate) id: u64,
-    pub(crate) origin: Origin,
+    pub(crate) asker: Asker,
     pub(crate) wanted: Wanted,
-    pub(crate) requester: Requester,
     lookup: Lookup,
     planning: Planning,
-    room: Room,
+    space: SpaceCheck,
     edges: Edges,
     /// When the request times out.
     pub(crate) expires: Instant,
@@ -93,7 +91,7 @@ pub(crate) enum Wanted {
 
 /// The requests without a number, and what the primary remembers of their sessions.
 #[derive(Debug, Default)]
-pub(crate) struct Admission {
+pub(crate) struct RequestQueue {
     waiting: VecDeque<Waiting>,
     waiting_reads: VecDeque<Waiting>,
     /// The floor and recent changes of each session.
@@ -102,7 +100,7 @@ pub(crate) struct Admission {
     pub(crate) lost: LostBlocks,
 }
 
-impl Admission {
+impl RequestQueue {
     /// Examines a request whose session, epoch and group are already checked. Returns `None` if it is a retry that has
     /// joined the original.
     pub(crate) fn examine(
@@ -116,25 +114,14 @@ impl Admission {
     ) -> Result<Option<Waiting>, Refusal> {
         let ChunkRequest { session, sequence, contended, ends, .. } = request;
         let origin = Origin { session, sequence, contended, ends };
-        let (requester, planning) = (Requester { session, layer: request.snapshot }, Planning::default());
-        let (room, edges) = (Room::Unknown, Edges::Unknown);
+        let asker = Asker { id, origin, requester: Requester { session, layer: request.snapshot } };
         let known = self.sessions.entry(request.session).or_default();
         known.raise_floor(request.floor);
         let expires = deadline.min(ctx.now + ctx.config.limits.request_wait);
         if !request.op.is_change() {
             let alone = skips_round(ctx, &request);
             let wanted = Wanted::Read { op: request.op, alone };
-            return Ok(Some(Waiting {
-                id,
-                origin,
-                wanted,
-                requester,
-                lookup: Lookup::Done,
-                planning,
-                room,
-                edges,
-                expires,
-            }));
+            return Ok(Some(Waiting::new(asker, wanted, Lookup::Done, expires)));
         }
         if request.session != SessionId::SERVICE && request.sequence == Sequence(0) {
             return Err(Refusal::Malformed);
@@ -144,8 +131,7 @@ impl Admission {
             return Err(Refusal::StaleSequence);
         }
         let mut change = change::from_client(&request.op, payload)?;
-        if matches!(change, Change::Allocate { .. }) && ctx.map.level() < Level::V2 {
-            // Release 0.1.0 knows no reservations.
+        if matches!(change, Change::Allocate { .. }) && !ctx.capabilities.reservations {
             change = Change::Mark;
         }
         if self.joins(pipeline, ctx, id, origin, &change) {
@@ -153,31 +139,25 @@ impl Admission {
         }
         let mut span = if let ChunkOp::Collect { range } = request.op { Span::Keys(range) } else { Span::of(&change) };
         let recent = self.sessions.get(&origin.session).and_then(|known| known.recent.get(&origin.sequence));
-        let (seen, committed) = (recent.is_some(), recent.is_some_and(|recent| recent.committed));
+        let seen = recent.is_some();
+        let committed = recent.is_some_and(|recent| recent.committed);
         if request.session == SessionId::SERVICE {
             // An earlier request that still waits, for a listing or a copy, must not take effect after this one.
-            self.refuse_stale(ctx, |other| other.origin.session == session && other.origin.sequence < request.floor);
+            self.refuse_stale(ctx, |other| {
+                other.asker.origin.session == session && other.asker.origin.sequence < request.floor
+            });
         } else {
             self.in_session_order(ctx, origin, span)?;
         }
         let mut lookup = Lookup::Done;
         if committed {
             // A retry after a lost reply, or a delayed duplicate. Other sessions may have written since.
-            (change, span) = (Change::Mark, Span::Nothing);
+            change = Change::Mark;
+            span = Span::Nothing;
         } else if origin.contended && (request.repeated || seen) {
             lookup = Lookup::Due;
         }
-        Ok(Some(Waiting {
-            id,
-            origin,
-            wanted: Wanted::Change(change, span),
-            requester,
-            lookup,
-            planning,
-            room,
-            edges,
-            expires,
-        }))
+        Ok(Some(Waiting::new(asker, Wanted::Change(change, span), lookup, expires)))
     }
 
     /// Queues a request, unless the queues are full. `reading` is the number of reads in flight.
@@ -208,10 +188,11 @@ impl Admission {
     pub(crate) fn looked_up(
         &mut self,
         ctx: &mut Ctx<'_>,
-        origin: (SessionId, Sequence),
+        session: SessionId,
+        sequence: Sequence,
         result: Result<LocalOutcome, LocalError>,
     ) -> bool {
-        let asked = |waiting: &Waiting| waiting.origin.key() == origin && waiting.lookup == Lookup::Asked;
+        let asked = |waiting: &Waiting| waiting.is_from(session, sequence) && waiting.lookup == Lookup::Asked;
         let Some(at) = self.waiting.iter().position(asked) else { return false };
         let waiting = &mut self.waiting[at];
         let refused = match result {
@@ -232,7 +213,7 @@ impl Admission {
         };
         if let Some(waiting) = self.waiting.remove(at) {
             ctx.node_state.shared.release_bytes(waiting.bytes());
-            ctx.refuse(waiting.id, refused);
+            ctx.refuse(waiting.asker.id, refused);
         }
         false
     }
@@ -241,33 +222,27 @@ impl Admission {
     pub(crate) fn look_up_again(&mut self) {
         self.versions.forget();
         self.lost.doubt_all();
-        self.waiting
-            .iter_mut()
-            .for_each(|waiting| (waiting.planning, waiting.room, waiting.edges) = Default::default());
-        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.lookup == Lookup::Asked) {
-            waiting.lookup = Lookup::Due;
+        for waiting in &mut self.waiting {
+            waiting.planning = Planning::default();
+            waiting.space = SpaceCheck::Unknown;
+            waiting.edges = Edges::Unknown;
+            if waiting.lookup == Lookup::Asked {
+                waiting.lookup = Lookup::Due;
+            }
         }
     }
 
     /// Merges a retry with the same change if it is queued or in flight. Only the newest request gets the result.
     fn joins(&mut self, pipeline: &mut Pipeline, ctx: &mut Ctx<'_>, id: u64, origin: Origin, change: &Change) -> bool {
-        let superseded = || Refusal::NotServing { reason: "superseded by a retry of the same request".into() };
-        // A mark stands in for a change that was already applied.
-        let same = |other: &Change| other.as_requested() == *change || *other == Change::Mark;
-        if let Some(op) = pipeline.index.get(&origin.key()).and_then(|count| pipeline.ops.get_mut(count))
-            && same(&op.change)
-        {
-            if let Some(older) = op.request.replace(id) {
-                ctx.refuse(older, superseded());
-            }
+        if pipeline.join_retry(ctx, id, origin, change) {
             return true;
         }
         let waits = |waiting: &&mut Waiting| match &waiting.wanted {
-            Wanted::Change(other, _) => waiting.origin.key() == origin.key() && same(other),
+            Wanted::Change(other, _) => waiting.asker.origin.key() == origin.key() && repeats(change, other),
             Wanted::Read { .. } => false,
         };
         if let Some(waiting) = self.waiting.iter_mut().find(waits) {
-            let older = std::mem::replace(&mut waiting.id, id);
+            let older = std::mem::replace(&mut waiting.asker.id, id);
             ctx.refuse(older, superseded());
             return true;
         }
@@ -291,7 +266,7 @@ impl Admission {
         }
         known.recent.entry(sequence).or_insert(Recent { span, committed: false });
         self.refuse_stale(ctx, |other| {
-            other.origin.session == session && other.origin.sequence < sequence && other.overlaps(&span)
+            other.asker.origin.session == session && other.asker.origin.sequence < sequence && other.overlaps(&span)
         });
         Ok(())
     }
@@ -301,7 +276,7 @@ impl Admission {
             let is_stale = is_stale(waiting);
             if is_stale {
                 ctx.node_state.shared.release_bytes(waiting.bytes());
-                ctx.refuse(waiting.id, Refusal::StaleSequence);
+                ctx.refuse(waiting.asker.id, Refusal::StaleSequence);
             }
             !is_stale
         });
@@ -325,11 +300,12 @@ impl Admission {
     pub(crate) fn covered(
         &mut self,
         ctx: &Ctx<'_>,
-        origin: (SessionId, Sequence),
+        session: SessionId,
+        sequence: Sequence,
         result: &Result<LocalOutcome, LocalError>,
     ) {
-        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.origin.key() == origin) {
-            waiting.room.on_answer(ctx, waiting.requester, result);
+        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.is_from(session, sequence)) {
+            waiting.space.on_answer(ctx, waiting.asker.requester, result);
         }
     }
 
@@ -337,13 +313,14 @@ impl Admission {
     pub(crate) fn edge_read(
         &mut self,
         ctx: &Ctx<'_>,
-        origin: (SessionId, Sequence),
+        session: SessionId,
+        sequence: Sequence,
         block: u32,
         result: &Result<LocalOutcome, LocalError>,
     ) {
-        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.origin.key() == origin) {
+        for waiting in self.waiting.iter_mut().filter(|waiting| waiting.is_from(session, sequence)) {
             if let Wanted::Change(change, _) = &waiting.wanted {
-                waiting.edges.on_read(&self.lost, ctx.map.level(), change, block, result);
+                waiting.edges.on_read(&self.lost, ctx.capabilities, change, block, result);
             }
         }
     }
@@ -367,7 +344,7 @@ impl Admission {
                 continue;
             }
             match self.plan(pipeline, base, ctx, at) {
-                Ok(Some(step)) => self.number((pipeline, repairs), base, ctx, at, step),
+                Ok(Some(step)) => self.number(pipeline, repairs, base, ctx, at, step),
                 Ok(None) => at += 1,
                 Err(refusal) => {
                     let Some(waiting) = self.waiting.remove(at) else { break };
@@ -375,7 +352,7 @@ impl Admission {
                         repairs.hold_damaged(version);
                     }
                     ctx.node_state.shared.release_bytes(waiting.bytes());
-                    ctx.refuse(waiting.id, refusal);
+                    ctx.refuse(waiting.asker.id, refusal);
                 }
             }
         }
@@ -389,23 +366,23 @@ impl Admission {
         ctx: &mut Ctx<'_>,
         at: usize,
     ) -> Result<Option<Step>, Refusal> {
-        let Waiting { wanted: Wanted::Change(change, span), origin, requester, planning, room, edges, .. } =
-            &mut self.waiting[at]
+        let Waiting { wanted: Wanted::Change(change, span), asker, planning, space, edges, .. } = &mut self.waiting[at]
         else {
             return Ok(None);
         };
-        if !edges.admit(&self.lost, base, ctx, (*origin, *requester), change)? {
+        if !edges.admit(&self.lost, base, ctx, *asker, change)? {
             return Ok(None);
         }
         if change.needs().is_some() && pipeline.is_low(base, ctx) {
-            pipeline.streams.values_mut().for_each(|stream| stream.ask_whether_low(base, ctx));
-            if !room.admits(base, ctx, (*origin, *requester), change)? {
+            pipeline.poll_low_members(base, ctx);
+            if !space.admits(base, ctx, *asker, change)? {
                 return Ok(None);
             }
         }
         let only = |change| Ok(Some(Step { leading: Vec::new(), last: Some(change), reshapes: true }));
         let family = span.keys().and_then(|keys| Some((keys, ctx.node_state.families.get(keys.first.volume)?)));
         let Some((keys, readers)) = family else { return only(std::mem::replace(change, Change::Mark)) };
+        let requester = asker.requester;
         let head = requester.member(ctx.map, &readers).and_then(|member| readers.family().volumes().get(&member));
         let is_service = requester.session == SessionId::SERVICE;
         let intent = match (&*change, head.copied()) {
@@ -420,13 +397,15 @@ impl Admission {
             (_, None) if is_service => return only(Change::Mark),
             (_, None) => return Err(Refusal::Forbidden),
         };
-        Ok(self.versions.step((pipeline, base, ctx), &readers, (intent, change, keys), planning))
+        let goal = Goal { request: asker.id, intent, change, keys };
+        Ok(self.versions.step(pipeline, base, ctx, &readers, goal, planning))
     }
 
     /// Numbers a step's operations. With the last one, the request leaves the queue.
     fn number(
         &mut self,
-        (pipeline, repairs): (&mut Pipeline, &mut Repairs),
+        pipeline: &mut Pipeline,
+        repairs: &mut Repairs,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
         at: usize,
@@ -435,21 +414,25 @@ impl Admission {
         let last = last.and_then(|change| {
             let waiting = self.waiting.remove(at)?;
             self.lost.doubt_replaced(&change);
-            Some((waiting.edges.adapt(change), waiting.origin, Some(waiting.id)))
+            let Asker { id, origin, .. } = waiting.asker;
+            Some(NewOp { origin, change: waiting.edges.adapt(change), request: Some(id), reshapes })
         });
-        for (change, origin, id) in leading.into_iter().map(|change| (change, Origin::MEMBERS, None)).chain(last) {
-            if let Change::Fork { chunk, from, .. } = change
+        let leading =
+            leading.into_iter().map(|change| NewOp { origin: Origin::MEMBERS, change, request: None, reshapes });
+        for op in leading.chain(last) {
+            if let Change::Fork { chunk, from, .. } = op.change
                 && !ctx.config.bugs.has(InjectedBug::ForkNotCompared)
             {
                 repairs.on_fork(chunk, from);
             }
-            let span = Span::of(&change);
+            let span = Span::of(&op.change);
             if let Some(keys) = span.keys().filter(|_| reshapes) {
                 let near = |waiting: &&mut Waiting| waiting.overlaps(&Span::Keys(keys));
-                self.waiting.iter_mut().filter(near).for_each(|waiting| waiting.planning.disturb(keys));
+                for waiting in self.waiting.iter_mut().filter(near) {
+                    waiting.planning.disturb(keys);
+                }
             }
-            pipeline.sequence(base, ctx, origin, change, id);
-            pipeline.ops.values_mut().next_back().into_iter().for_each(|op| op.reshapes = reshapes);
+            pipeline.sequence(base, ctx, op);
         }
     }
 
@@ -459,10 +442,9 @@ impl Admission {
         let Wanted::Change(change, _) = &waiting.wanted else { return };
         let Some(keys) = change.keys().filter(|_| waiting.lookup == Lookup::Due) else { return };
         waiting.lookup = Lookup::Asked;
-        let (session, sequence) = waiting.origin.key();
+        let (session, sequence) = waiting.asker.origin.key();
         let command = LocalCommand::Contended { group: base.group, chunk: keys.first, session, sequence };
-        let command = waiting.requester.through(ctx.map, &ctx.node_state.families, keys.first.volume, command);
-        base.local(ctx, command, Tag::Contended(session, sequence));
+        waiting.asker.look_up(base, ctx, keys.first.volume, command, Tag::Contended(session, sequence));
     }
 
     pub(crate) fn waiting_bytes(&self) -> usize {
@@ -502,10 +484,10 @@ impl Admission {
         let mut taken = Vec::new();
         for queue in [&mut self.waiting, &mut self.waiting_reads] {
             queue.retain(|waiting| {
-                let goes = which(waiting.id, waiting.origin.session, waiting.expires);
+                let goes = which(waiting.asker.id, waiting.asker.origin.session, waiting.expires);
                 if goes {
                     ctx.node_state.shared.release_bytes(waiting.bytes());
-                    taken.push(waiting.id);
+                    taken.push(waiting.asker.id);
                 }
                 !goes
             });
@@ -515,6 +497,22 @@ impl Admission {
 }
 
 impl Waiting {
+    fn new(asker: Asker, wanted: Wanted, lookup: Lookup, expires: Instant) -> Self {
+        Self {
+            asker,
+            wanted,
+            lookup,
+            planning: Planning::default(),
+            space: SpaceCheck::Unknown,
+            edges: Edges::Unknown,
+            expires,
+        }
+    }
+
+    fn is_from(&self, session: SessionId, sequence: Sequence) -> bool {
+        self.asker.origin.key() == (session, sequence)
+    }
+
     fn overlaps(&self, other: &Span) -> bool {
         match &self.wanted {
             Wanted::Change(_, span) => span.overlaps(other),

@@ -3,8 +3,9 @@
 //! The primary's disk answers for all members. A wrong answer costs a little of the space below the low mark.
 
 use crate::families::Requester;
+use crate::group::asker::Asker;
 use crate::group::base::{Base, Tag};
-use crate::local::{Change, Cover, LocalCommand, LocalError, LocalOutcome, Origin};
+use crate::local::{Change, Cover, LocalCommand, LocalError, LocalOutcome};
 use crate::node_state::Ctx;
 use crate::plan;
 use holdfast_types::VolumeId;
@@ -12,7 +13,7 @@ use holdfast_wire::chunk::Refusal;
 
 /// What is known about the space of a queued change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Room {
+pub(crate) enum SpaceCheck {
     #[default]
     Unknown,
     /// The disk is looking, among the chunks that have this volume in their keys.
@@ -21,7 +22,7 @@ pub(crate) enum Room {
     Lacking,
 }
 
-impl Room {
+impl SpaceCheck {
     /// Whether a change may go on although a disk is low. Asks the disk if that is not known yet.
     ///
     /// # Errors
@@ -30,7 +31,7 @@ impl Room {
         &mut self,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
-        (origin, requester): (Origin, Requester),
+        asker: Asker,
         change: &Change,
     ) -> Result<bool, Refusal> {
         let Some((chunk, blocks)) = change.needs() else { return Ok(true) };
@@ -38,8 +39,8 @@ impl Room {
             Self::Unknown => {
                 *self = Self::Asked(chunk.volume);
                 let command = LocalCommand::Cover { group: base.group, chunk, blocks };
-                let command = requester.through(ctx.map, &ctx.node_state.families, chunk.volume, command);
-                base.local(ctx, command, Tag::Cover(origin.session, origin.sequence));
+                let tag = Tag::Cover(asker.origin.session, asker.origin.sequence);
+                asker.look_up(base, ctx, chunk.volume, command, tag);
                 Ok(false)
             }
             Self::Asked(_) => Ok(false),

@@ -1,0 +1,49 @@
+//! The server's adapter for older releases: what a peer can decode, and what the cluster's feature level allows.
+//! Apart from the data directory's [format](crate::format), no other module of the server names a level.
+
+use bytes::Bytes;
+use holdfast_metadata_core::MetadataCore;
+use holdfast_wire::admin::AdminRequest;
+use holdfast_wire::build::Build;
+use holdfast_wire::codec;
+use holdfast_wire::compat::{OLD_FSCK, result_for};
+use holdfast_wire::level::{Level, LevelTooLow};
+use holdfast_wire::metadata::Answer;
+use holdfast_wire::peer::PeerMessage;
+
+/// The level from which certificates can be revoked, and no rollback is possible.
+const SIGNING: Level = Level::V2;
+
+/// Encodes an answer in a form that the caller can decode.
+pub(crate) fn encode_answer(caller: &Build, answer: &Answer) -> Bytes {
+    match result_for(caller, &answer.result) {
+        Some(result) => codec::encode(&Answer { result, ..answer.clone() }),
+        None => codec::encode(answer),
+    }
+}
+
+/// Whether a caller understands the leader's address in the payload of an answer.
+pub(crate) fn takes_referrals(caller: &Build) -> bool {
+    caller.speaks(Level::V3)
+}
+
+/// Whether a message may be queued for another server. One that has not said hello yet may run release 0.1.0.
+pub(crate) fn may_send(server: Option<Build>, message: &PeerMessage) -> bool {
+    !matches!(message, PeerMessage::History(_)) || server.is_some_and(|build| build.speaks(Level::V2))
+}
+
+/// The refusal of a request whose answer the caller would misread.
+pub(crate) fn refusal(caller: &Build, request: &AdminRequest, core: &MetadataCore) -> Option<&'static str> {
+    let is_old_fsck = matches!(request, AdminRequest::ListFiles { .. }) && !caller.speaks(Level::V2);
+    (is_old_fsck && core.map().added.is_some()).then_some(OLD_FSCK)
+}
+
+/// Whether the metadata servers may hold the signing key.
+pub(crate) fn may_sign(level: Level) -> bool {
+    level >= SIGNING
+}
+
+/// Like [`may_sign`], with the remedy for the operator.
+pub(crate) fn require_signing(level: Level) -> Result<(), LevelTooLow> {
+    level.require(SIGNING, "signing on the metadata servers")
+}

@@ -1,0 +1,20 @@
+//! The node's adapter for metadata servers of older releases. The rest of the shell uses only current messages, and
+//! asks the core for the [capabilities](holdfast_storage_core::Capabilities) of the cluster.
+
+use holdfast_rpc::Peer;
+use holdfast_wire::build::Build;
+use holdfast_wire::level::Level;
+use holdfast_wire::metadata::Request;
+
+pub(crate) use holdfast_wire::compat::current_response;
+
+/// A request in the form that a server understands. Its build is unknown before the first hello. An older server then
+/// refuses the request, and is asked again on its next turn.
+pub(crate) fn request_for(server: &Peer, request: Request) -> Request {
+    holdfast_wire::compat::request_for(&server.build().unwrap_or(Build::THIS), request)
+}
+
+/// Whether a server is known to understand the node's reports.
+pub(crate) fn takes_reports(server: &Peer) -> bool {
+    server.build().is_some_and(|build| build.speaks(Level::V2))
+}
