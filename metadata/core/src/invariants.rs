@@ -18,7 +18,7 @@
 use crate::cluster::views::is_valid;
 use crate::command::home;
 use crate::error::{Applied, Fail};
-use crate::logical::Logical;
+use crate::logical::{Logical, being_purged};
 use crate::replica::describe;
 use crate::tables::blocks::{self, PageRow, PageSum};
 use crate::tables::cluster as cluster_rows;
@@ -145,8 +145,8 @@ struct Namespace {
 }
 
 fn check_volumes(view: &dyn View) -> Applied<Vec<String>> {
-    let dropped: BTreeSet<VolumeId> =
-        all::<DroppedRow>(view, volume::DROPPED)?.into_iter().map(|(key, _)| VolumeId(number_at(&key, 0))).collect();
+    all::<DroppedRow>(view, volume::DROPPED)?;
+    let dropped = being_purged(view)?;
     let kept = |key: &[u8]| !dropped.contains(&VolumeId(number_at(key, 0)));
     let inodes = all::<InodeRow>(view, inode::INODE)?
         .into_iter()

@@ -2,13 +2,14 @@
 
 use crate::error::Applied;
 use crate::tables::versions::{self, FAMILY, FamilyRow, MEMBER, MemberRow, VERSIONED};
+use crate::tables::volume::VolumeRow;
 use crate::tables::{Key, number_at, volume};
 use crate::txn::decode;
 use bytes::Bytes;
 use holdfast_store::{KeyRange, Pair, Pairs, StoreError, View};
 use holdfast_types::VolumeId;
 use holdfast_wire::family::Family;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// A view with logical keys. Its ranges over tables with versions can be read only forwards.
@@ -34,6 +35,25 @@ impl<'a> Logical<'a> {
         members.extend(left_out.into_iter().map(|snapshot| (snapshot, None)));
         Ok(Self { stored, members })
     }
+}
+
+/// The volumes that are being purged, whose rows go in any order. One may leave its family before it is marked as dropped.
+pub(crate) fn being_purged(view: &dyn View) -> Applied<BTreeSet<VolumeId>> {
+    let mut found = BTreeSet::new();
+    for pair in view.range(KeyRange::prefix(vec![volume::DROPPED])) {
+        found.insert(VolumeId(number_at(&pair?.0, 0)));
+    }
+    for pair in view.range(KeyRange::prefix(vec![volume::VOLUME])) {
+        let (key, value) = pair?;
+        // The checks report a row that cannot be decoded.
+        let Ok(VolumeRow { record, .. }) = decode(&key, &value) else { continue };
+        let family = view.get(&versions::family(record.family()))?;
+        let family = family.and_then(|row| decode::<FamilyRow>(&key, &row).ok());
+        if family.is_some_and(|row| row.family.layer(record.id).is_none()) {
+            found.insert(record.id);
+        }
+    }
+    Ok(found)
 }
 
 /// A family's snapshots that were sealed and never committed. They have no contents, and shard 0 is about to drop them.

@@ -129,7 +129,7 @@ pub(crate) fn drive_membership(
     cluster.drive_members(&wanted);
     volumes.drive_members(&wanted);
     // Only shard 1's leader reports what is complete there. A follower's applied state may predate the server's arrival.
-    if !volumes.knows_its_members() {
+    if !volumes.are_members_durable() {
         return;
     }
     for goal in wanted {

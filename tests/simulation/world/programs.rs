@@ -40,6 +40,10 @@ impl Sim {
 
     fn check_program(&mut self, at: usize, inode: InodeId) {
         self.stats.programs += 1;
+        // Below feature level 3, nothing guards a program.
+        if self.upgrade.is_planned() {
+            return;
+        }
         // A client whose session has ended may not know that yet.
         let is_live = |client: &usize| {
             let is_attached = self.clients[*client].mount.as_ref().is_some_and(|mount| mount.core.is_attached());

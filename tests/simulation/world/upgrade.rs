@@ -31,6 +31,8 @@ pub(super) struct Upgrade {
     old: BTreeSet<Actor>,
     /// The builds that peers have announced to each metadata server since it last started.
     announced: BTreeMap<(Actor, Actor), Build>,
+    /// The servers that the operator has removed, or may. They hold no attempt to finalize up.
+    removed: BTreeSet<Actor>,
     rollbacks: u32,
     attempts: u64,
     /// The operator has asked to finalize with every server upgraded, and does no more rollbacks.
@@ -54,6 +56,14 @@ impl Upgrade {
     /// Another server has taken this one's place, and will announce itself.
     pub(super) fn server_replaced(&mut self, server: Actor) {
         self.announced.retain(|(_, from), _| *from != server);
+    }
+
+    pub(super) fn removes(&mut self, server: Actor) {
+        self.removed.insert(server);
+    }
+
+    pub(super) fn is_planned(&self) -> bool {
+        self.release.is_some()
     }
 
     /// Whether no rollback will follow.
@@ -134,6 +144,10 @@ impl Sim {
         // The real command asks each server for its build, so it stops at a rollback that the leader has not seen yet.
         let is_mistaken = |old: &Actor| self.upgrade.announced.get(&(leader, *old)) == Some(&Build::THIS);
         if !self.world.is_running(leader) || self.upgrade.old.iter().any(is_mistaken) {
+            return;
+        }
+        // The attempt might succeed, although the operator still has rollbacks in mind.
+        if !self.upgrade.old.is_empty() && self.upgrade.old.is_subset(&self.upgrade.removed) {
             return;
         }
         if self.upgrade.old.is_empty()

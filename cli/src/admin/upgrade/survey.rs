@@ -3,8 +3,8 @@
 use crate::admin::common::PROBE_TIMEOUT;
 use holdfast_client::{Cluster, Member};
 use holdfast_metadata_server::health::Code;
-use holdfast_types::{ServerId, SessionId};
-use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, SessionStatus};
+use holdfast_types::{NodeId, ServerId, SessionId};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, SessionStatus, StoragePlace};
 use holdfast_wire::build::Build;
 use holdfast_wire::health::{CLUSTER, Finding};
 use holdfast_wire::level::Level;
@@ -42,6 +42,9 @@ struct Server {
     id: u64,
     address: String,
     reachable: bool,
+    /// It is a dead storage node that is being removed, which holds no upgrade up.
+    #[serde(skip)]
+    is_given_up: bool,
     /// The server's build, or its last known build if it is unreachable.
     #[serde(serialize_with = "as_text")]
     build: Option<Build>,
@@ -167,6 +170,7 @@ impl Server {
     fn obstacle(&self, level: Level) -> Option<String> {
         let name = format!("{} {} {}", self.role, if self.role == "storage" { "node" } else { "server" }, self.id);
         match self.build.filter(|_| self.reachable) {
+            _ if self.is_given_up => None,
             None => Some(format!("{name} is unreachable")),
             Some(build) => (!build.speaks(level)).then(|| format!("{name} runs the older build {build}")),
         }
@@ -195,6 +199,10 @@ fn metadata_servers(cluster: &Cluster, status: &ClusterStatus) -> BTreeMap<Serve
     servers
 }
 
+fn is_given_up(status: &ClusterStatus, id: NodeId) -> bool {
+    status.storage.iter().any(|node| node.id == id && !node.alive && matches!(node.place, StoragePlace::Leaving { .. }))
+}
+
 async fn servers(cluster: &Cluster, cluster_status: &ClusterStatusV2, probe: Probe) -> Vec<Server> {
     let metadata = metadata_servers(cluster, &cluster_status.status).into_iter().map(|(id, address)| {
         // The leader's status does not show whether a metadata server is reachable, so query each one.
@@ -208,10 +216,11 @@ async fn servers(cluster: &Cluster, cluster_status: &ClusterStatusV2, probe: Pro
     let mut queries = JoinSet::new();
     for (member, (role, id, address), known, alive) in metadata.chain(storage) {
         let cluster = cluster.clone();
+        let is_given_up = matches!(&member, Member::Storage(id, _) if is_given_up(&cluster_status.status, *id));
         queries.spawn(async move {
             let found = if alive.is_none() { cluster.build_of(&member, PROBE_TIMEOUT).await } else { None };
             let (reachable, build) = (alive.unwrap_or(found.is_some()), found.or(known));
-            Server { role, id, address, reachable, build, level: build.map(|build| build.highest) }
+            Server { role, id, address, reachable, is_given_up, build, level: build.map(|build| build.highest) }
         });
     }
     let mut servers = queries.join_all().await;

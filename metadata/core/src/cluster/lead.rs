@@ -22,7 +22,7 @@ use crate::replica::{Event, Outcome, Replica, Token};
 use crate::replies::{Asker, Waiter};
 use crate::tables::volume::DroppedRow;
 use holdfast_types::{Epoch, GroupId, NodeId, ServerId, VolumeId};
-use holdfast_wire::admin::RebuildStatus;
+use holdfast_wire::admin::{RebuildStatus, StoragePlace};
 use holdfast_wire::credential::{CredentialId, Role, Scope};
 use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::events::ClusterEvent;
@@ -436,7 +436,14 @@ impl ClusterLead {
         let machine = &cx.replica.machine;
         // Include the voters, because the first leader may not have recorded them yet.
         let voters = cx.replica.members().voters.into_iter().map(|id| Caller::Server(ServerId(id)));
-        let members: BTreeSet<Caller> = machine.present_members().chain(voters).collect();
+        // The removal of a dead node may need the new level: below level 3, a lost block stops its group's rebuild.
+        let is_given_up = |member: &Caller| {
+            let Caller::Storage(id) = member else { return false };
+            let row = machine.nodes.get(id);
+            row.is_some_and(|row| matches!(row.place, StoragePlace::Leaving { .. }) && !row.record.alive)
+        };
+        let present = machine.present_members().filter(|member| !is_given_up(member));
+        let members: BTreeSet<Caller> = present.chain(voters).collect();
         let checked = machine.members_ever() as u64;
         match cx.builds.may_raise(to, members.into_iter().map(|member| (member, is_heard(member)))) {
             Ok(()) => self.propose_for(cx, asker, ClusterCommand::RaiseLevel { to, checked }),

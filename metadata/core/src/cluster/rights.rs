@@ -118,7 +118,8 @@ impl Cluster {
                 if let Scope::Mount { volume, .. } = new.scope {
                     self.require_volume(volume)?;
                 }
-                let id = self.credentials.create(txn, context, new, *uptime_ms)?;
+                let level = self.level();
+                let id = self.credentials.create(txn, context, new, *uptime_ms, level)?;
                 if matches!(new.scope.role(), Role::Administrator | Role::Observer) {
                     self.publish(txn, context, Change::default());
                 }

@@ -1,6 +1,7 @@
 //! What the passes of a check share: its progress, its findings, and reading rows in key order.
 
 use crate::error::{Applied, Fail};
+use crate::logical::being_purged;
 use crate::replica::describe;
 use crate::tables::volume;
 use crate::tables::{Row, number_at};
@@ -43,10 +44,7 @@ pub(super) struct Check<'a> {
 
 impl<'a> Check<'a> {
     pub(super) fn new(view: &'a dyn View, watch: &'a mut dyn Watch) -> Applied<Self> {
-        let mut dropped = BTreeSet::new();
-        for pair in view.range(KeyRange::prefix(vec![volume::DROPPED])) {
-            dropped.insert(VolumeId(number_at(&pair?.0, 0)));
-        }
+        let dropped = being_purged(view)?;
         let mut check = Self {
             view,
             watch,

@@ -8,6 +8,8 @@
 //!   entries of earlier terms.
 //! * A server with an empty log starts from a snapshot, never from the first log entry, because only a snapshot carries
 //!   the configuration.
+//! * A change is complete only once a later entry is committed. A server applies a change when it knows that it is
+//!   committed, and stores that knowledge only with its next entry. Until then, a power cut undoes the change.
 //! * A leader that must leave hands over leadership first.
 
 use super::Replica;
@@ -77,8 +79,13 @@ impl<M: Machine> Replica<M> {
     }
 
     /// Whether this server leads, has applied all entries of earlier terms, and has no configuration change in flight.
-    pub(crate) fn knows_its_members(&self) -> bool {
+    fn knows_its_members(&self) -> bool {
         self.is_ready_to_lead() && !self.node.raft.has_pending_conf()
+    }
+
+    /// Whether this server leads, and a majority would still know the current configuration after a power cut.
+    pub(crate) fn are_members_durable(&self) -> bool {
+        self.knows_its_members() && self.applied.index.0 > self.node.raft.pending_conf_index
     }
 
     /// Whether a server takes part, as far as this server has applied.
@@ -119,6 +126,10 @@ impl<M: Machine> Replica<M> {
                     return self.propose_members(changes);
                 }
             }
+        }
+        if self.node.raft.raft_log.last_index() == self.node.raft.pending_conf_index {
+            // An idle shard has no later entry of its own. If Raft refuses this one, a later call retries.
+            let _ = self.node.propose(Vec::new(), Vec::new());
         }
     }
 

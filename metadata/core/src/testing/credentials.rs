@@ -36,7 +36,7 @@ fn outside(world: &mut World, from: Caller, request: Request) -> Answered {
 }
 
 fn creation(name: &str, scope: Scope, lifetime_seconds: Option<u64>) -> Request {
-    Request::CreateCredential(NewCredential { name: name.into(), scope, lifetime_seconds, nonce: 1 })
+    Request::CreateCredential(NewCredential { name: name.into(), scope, lifetime_seconds, nonce: 0 })
 }
 
 fn issued(answer: Answered) -> Caller {
@@ -242,6 +242,19 @@ fn revocation_waits_for_storage_nodes_and_survives_the_leader() {
         ["admin-1"]
     );
     world.check();
+}
+
+#[test]
+fn a_late_duplicate_of_its_creation_does_not_revive_a_revoked_credential() {
+    let mut world = World::formed(3, 3);
+    let creation = |nonce| {
+        let (name, scope) = ("watcher".into(), Scope::Observer);
+        Request::CreateCredential(NewCredential { name, scope, lifetime_seconds: None, nonce })
+    };
+    issued(outside(&mut world, Caller::Admin, creation(7)));
+    outside(&mut world, Caller::Admin, revocation("watcher")).unwrap();
+    assert!(matches!(outside(&mut world, Caller::Admin, creation(7)), Err(MetadataError::Invalid { .. })));
+    issued(outside(&mut world, Caller::Admin, creation(8)));
 }
 
 #[test]

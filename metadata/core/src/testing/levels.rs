@@ -95,6 +95,17 @@ fn level_rises_only_when_all_servers_are_up_and_upgraded() {
 }
 
 #[test]
+fn a_dead_node_that_is_being_replaced_does_not_hold_the_level_down() {
+    let mut world = formed_with(Build::RELEASE_0_2);
+    world.storage.get_mut(&3).unwrap().alive = false;
+    world.run(100);
+    assert!(finalize(&mut world, Caller::Admin, Level::V3).is_err());
+    let place = holdfast_wire::admin::StoragePlace::Leaving { successor: Some(NodeId(4)) };
+    world.admin(Request::PlaceStorage { node: NodeId(3), place }).unwrap();
+    assert_eq!(finalize(&mut world, Caller::Admin, Level::V3), Ok(Response::Done));
+}
+
+#[test]
 fn a_whiteout_is_retried_until_shard_1_reaches_the_new_level() {
     let mut world = mixed();
     let ((session, _), root) = (world.attach(), InodeId::ROOT);

@@ -85,6 +85,23 @@ fn replacement_for_a_lost_server_joins_the_quorum() {
     }
 }
 
+#[test]
+fn a_new_voter_survives_a_power_cut_that_another_host_does_not() {
+    let mut world = World::formed(3, 3);
+    world.attach();
+    let replaced = world.leader(ShardId::VOLUMES).unwrap() % 3 + 1;
+    world.crash(replaced, 1);
+    world.join(4, Some(replaced)).unwrap();
+    world.make_server(4, true);
+    world.until_place(4, ServerPlace::Voter);
+    let knows_the_change = |id: &u64| {
+        let disk = &world.servers[id].disks[1];
+        let change = disk.entries.iter().rfind(|entry| entry.kind != 0);
+        change.map_or(disk.base.index, |entry| entry.at.index) <= disk.hard_state.commit
+    };
+    assert!((1..=4).filter(|id| *id != replaced).filter(knows_the_change).count() >= 2);
+}
+
 /// Raft's own acknowledgement of the snapshot arrives first, and no later entry ends the probing that follows it.
 #[test]
 fn a_server_joins_an_idle_shard_although_the_end_of_its_snapshot_transfer_is_lost() {

@@ -296,6 +296,21 @@ fn the_table_checks_ignore_a_snapshot_that_was_sealed_and_never_committed() {
 }
 
 #[test]
+fn the_table_checks_ignore_a_volume_that_has_left_its_family_and_is_not_dropped_yet() {
+    let mut world = World::formed(1, 3);
+    let (session, volume) = mount(&mut world, "main");
+    unmount(&mut world, session);
+    take(&mut world, volume.id, "kept", None);
+    let mut family = world.core(1).volumes.machine.families()[&volume.id].family.clone();
+    family.remove(volume.id);
+    family.version = family.version.next();
+    let change = FamilyChange { family, records: Vec::new() };
+    world.command(1, VolumesCommand::Family(Box::new(FamilyCommand::Follow(change))));
+    assert_eq!(rows(&world, &[MEMBER]), 1);
+    assert_eq!(crate::fsck::found_in(&world.table(1, ShardId::VOLUMES)), [""; 0]);
+}
+
+#[test]
 fn a_snapshot_is_read_only_and_what_is_mounted_is_not_deleted_or_rolled_back() {
     let mut world = World::formed(1, 3);
     let (session, volume) = mount(&mut world, "main");

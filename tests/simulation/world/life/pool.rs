@@ -95,6 +95,7 @@ async fn give(hands: &mut Hands, command: Command) -> Result<(), String> {
         Command::Drain => _ = may_refuse(hands, Request::PlaceStorage { node, place: StoragePlace::Draining }).await?,
         Command::Undrain => _ = may_refuse(hands, Request::PlaceStorage { node, place: StoragePlace::In }).await?,
         Command::RemoveNode => {
+            hands.with(move |sim| sim.upgrade.removes(sim.nodes[at].actor)).await;
             may_refuse(hands, Request::PlaceStorage { node, place: StoragePlace::Leaving { successor: None } }).await?;
         }
         Command::RestartNode => {
@@ -201,8 +202,15 @@ async fn use_credential(hands: &mut Hands) -> Result<(), String> {
     for publication in [Some(granted), None] {
         hands.command(Request::PublishVolume { volume, node: name.clone(), publication, if_label: None }).await?;
     }
-    hands.command(Request::RevokeCredential { name: name.clone() }).await?;
-    hands.ask(ShardId::VOLUMES, Request::AwaitRevocation { name }).await.map(drop).map_err(unexpected)
+    // Below feature level 3, a late duplicate of the creation makes a new credential of that name.
+    let attempts = if hands.with(|sim| sim.is_finalized()).await { u64::MAX } else { 100 };
+    loop {
+        hands.command(Request::RevokeCredential { name: name.clone() }).await?;
+        let released = Request::AwaitRevocation { name: name.clone() };
+        if let Some(answer) = hands.try_ask(ShardId::VOLUMES, released, attempts).await {
+            return answer.map(drop).map_err(unexpected);
+        }
+    }
 }
 
 impl Sim {
@@ -210,6 +218,7 @@ impl Sim {
     fn retire(&mut self, at: usize) -> Option<ServerId> {
         let server = self.hosts.retired.is_empty().then_some(self.servers[at].id);
         self.hosts.retired.extend(server);
+        self.upgrade.removes(self.servers[at].actor);
         server
     }
 
@@ -234,6 +243,7 @@ impl Sim {
         }
         if self.hosts.lost_node.is_none() && self.is_dispensable(node) {
             self.hosts.lost_node = Some(node);
+            self.upgrade.removes(self.nodes[node].actor);
             self.switch_off(self.nodes[node].actor);
         }
         if let Some(lost) = server.and_then(|at| self.retire(at)) {
