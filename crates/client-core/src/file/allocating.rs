@@ -44,6 +44,12 @@ impl Allocating {
         }
     }
 
+    /// Gives up the part of the range from `end`, which is the end of a block.
+    pub fn stop_at(&mut self, end: u64) {
+        self.range.end = self.range.end.min(end);
+        self.next = self.next.min(end);
+    }
+
     /// The next part to ask storage for. There is none once the call has failed or was interrupted.
     pub fn next_part(&mut self, calls: &Calls) -> Option<Piece> {
         let may_go = self.failure.is_none() && self.in_flight < IN_FLIGHT_MAX && calls.is_pending(self.id);

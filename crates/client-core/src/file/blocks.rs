@@ -52,6 +52,8 @@ pub(crate) struct Blocks {
     has_uncounted: bool,
     /// The kernel request of the last `fallocate`, and the file's generation and cuts when its blocks were counted.
     allocation: Option<(u64, Generation, u64)>,
+    /// The kernel request of the last `fallocate` that has made the file cover its range.
+    extension: Option<u64>,
 }
 
 /// The blocks of one file at one moment.
@@ -138,6 +140,14 @@ impl Blocks {
     pub fn is_allocation_cut(&self, request: u64, base: &Attributes) -> bool {
         self.allocation
             .is_some_and(|(of, generation, cuts)| of == request && (generation, cuts) != (base.generation, base.cuts))
+    }
+
+    pub fn on_extended(&mut self, request: u64) {
+        self.extension = Some(request);
+    }
+
+    pub fn was_extended_by(&self, request: u64) -> bool {
+        self.extension == Some(request)
     }
 
     // ---- promises ----

@@ -13,6 +13,7 @@ use crate::file::{Allocating, Change, File, Need, Op, counting};
 use crate::sink::Sink;
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{ChunkIndex, InodeId};
+use holdfast_wire::blocks::whole_blocks;
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 
@@ -135,9 +136,14 @@ pub(super) fn on_counted(cx: &mut Mount, inode: InodeId, result: Result<Outcome,
         return file.queue.push_front(Change::Allocate(*allocating));
     }
     let (generation, cuts) = (file.base().generation, file.base().cuts);
+    let end = whole_blocks(file.length());
     if let Some(allocating) = file.queue.allocating() {
         allocating.on_counted(added);
         if let Some((request, _)) = cx.sink.calls.origin(allocating.id()) {
+            if file.blocks.was_extended_by(request) {
+                // If the file is shorter now, another host's truncate has followed, and would have freed the rest.
+                allocating.stop_at(end);
+            }
             file.blocks.on_allocated(request, generation, cuts);
         }
     }

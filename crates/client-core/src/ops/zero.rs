@@ -109,6 +109,9 @@ fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u
     let sets_attributes = !commits_size && (size.is_some() || is_empty);
     if commits_size {
         grow(file, end, stamp, cx.sink.now());
+        if let Some((request, _)) = cx.sink.calls.origin(id) {
+            file.blocks.on_extended(request);
+        }
     } else if sets_attributes {
         let set = SetAttributes { size, mtime: is_empty.then_some(SetTime::Now), ..SetAttributes::default() };
         file.queue.push_front(Change::Set { id, set, is_part: true });

@@ -16,11 +16,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::chaos::steps::{Opening, PAUSE, Trouble};
+use crate::chaos::steps::{Opening, Trouble};
 use crate::load::{block, describe, put};
 
 const READY: &str = "ready";
 const TAKEN: [&str; 2] = ["taken-1", "taken-2"];
+/// The pause between two steps of a worker, which leaves CPU time to the cluster.
+const PAUSE: Duration = Duration::from_millis(60);
 /// The producer adds no job while this many are ready, which bounds the data.
 const BACKLOG_MAX: usize = 200;
 
