@@ -274,6 +274,9 @@ impl<M: Machine> Replica<M> {
             return;
         }
         self.heard.insert(from.0, self.ticks);
+        if self.outranks(&message) {
+            return;
+        }
         match self.gate.screen(&mut self.node.raft, &mut message) {
             // An error means that raft ignores the message.
             Verdict::Deliver => drop(self.node.step(message)),

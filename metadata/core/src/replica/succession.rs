@@ -7,6 +7,7 @@ use super::{ELECTION_TICKS_MIN, Replica};
 use crate::machine::Machine;
 use holdfast_types::ServerId;
 use raft::INVALID_ID;
+use raft::eraftpb::{Message, MessageType};
 
 /// The ticks between the first campaigns of two voters. Simultaneous campaigns would split the vote.
 const TURN_TICKS: u64 = 2;
@@ -43,6 +44,15 @@ impl<M: Machine> Replica<M> {
     /// Whether a successor is expected within moments.
     pub(crate) fn awaits_successor(&self) -> bool {
         self.leader().is_none() && self.succession.is_some_and(|succession| self.ticks < succession.end)
+    }
+
+    /// Whether a message asks for a pre-vote that has crossed this server's own, and should give way to it.
+    pub(super) fn outranks(&self, message: &Message) -> bool {
+        let log = &self.node.raft.raft_log;
+        message.get_msg_type() == MessageType::MsgRequestPreVote
+            && self.is_campaign_due()
+            && message.from > self.config.id.0
+            && (message.log_term, message.index) <= (log.last_term(), log.last_index())
     }
 
     /// Advances Raft by one tick.
