@@ -159,7 +159,7 @@ fn seeds() -> Vec<(String, Vec<u8>)> {
     seeds.extend(enrolment());
     seeds.extend(recorded());
     let mut header = Header::new(holdfast_wire::frame::FrameKind::Request, holdfast_types::ClusterId(7), 9);
-    header.describe(b"message", b"payload", false).expect("short");
+    header.describe(b"message", b"payload".len()).expect("short");
     seeds.push(("header".into(), header.encode().to_vec()));
     let tls = "[tls]\nauthority = \"a\"\ncertificate = \"c\"\nkey = \"k\"\n[[metadata]]\nid = 1\naddress = \"h:1\"\n";
     seeds.push(("cluster-file".into(), format!("cluster = \"7\"\n{tls}").into_bytes()));

@@ -120,7 +120,7 @@ impl ClusterFile {
         if ids.len() != written.metadata.len() || ids.contains(&0) {
             return Err(invalid("metadata ids must be distinct and not 0".into()));
         }
-        let is_address = |address: &str| holdfast_config::port(address).is_some() || address.starts_with("unix:");
+        let is_address = |address: &str| holdfast_config::port(address).is_some();
         if let Some(MetadataAddress { id, address }) = written.metadata.iter().find(|m| !is_address(&m.address)) {
             return Err(invalid(format!("the address {address:?} of metadata server {id} is not HOST:PORT")));
         }

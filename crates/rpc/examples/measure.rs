@@ -37,23 +37,18 @@ async fn main() {
         authority.issue(PeerIdentity { role, id }).and_then(|issued| issued.identity()).expect("an identity")
     };
     let (server, client) = (identity(Role::Storage, 1), identity(Role::Client, 1));
-    let directory = std::env::temp_dir().join(format!("holdfast-measure-{}", std::process::id()));
-    let unix = format!("unix:{}", directory.display());
     println!(
         "{:8} {:>14} {:>14} {:>14} {:>14} {:>14}",
         "", "4K rd c=1", "4K rd c=16", "4K wr c=16", "1M rd c=8", "1M wr c=8"
     );
-    for (name, transport, address, lanes) in [
-        ("plain", Transport::Plain, "127.0.0.1:0", 2),
-        ("tls", Transport::Tls, "127.0.0.1:0", 2),
-        ("unix", Transport::Plain, unix.as_str(), 2),
-        ("quic", Transport::Quic, "127.0.0.1:0", 1),
-    ] {
+    for (name, transport, local, lanes) in
+        [("tls", Transport::Tls, false, 2), ("local", Transport::Tls, true, 2), ("quic", Transport::Quic, false, 1)]
+    {
         let handler = Arc::new(Storage { block: Bytes::from(vec![7; 1 << 20]) });
-        let address: Address = address.parse().expect("an address");
-        let options = ServerOptions::default();
+        let address: Address = "127.0.0.1:0".parse().expect("an address");
+        let options = ServerOptions { local, ..ServerOptions::default() };
         let bound = Server::bind(transport, &address, server.clone(), handler, options).await.expect("bound");
-        let options = PeerOptions { lanes, ..PeerOptions::default() };
+        let options = PeerOptions { lanes, local, ..PeerOptions::default() };
         let peer =
             Peer::new(client.clone(), transport, vec![bound.local_address().clone()], Some(server.me()), options);
         print!("{name:8}");

@@ -48,8 +48,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Exchanges hellos. Afterwards each end knows the other's identity, which is authenticated if the transport has
-    /// certificates.
+    /// Exchanges hellos. Afterwards each end knows the other's build.
     ///
     /// The dialling end sends first. The other end's hello either accepts the connection or reveals the mismatch.
     ///
@@ -57,10 +56,10 @@ impl Connection {
     /// [`ConnectError`] if the other end belongs to another cluster, is not the expected peer, or has no protocol level
     /// in common with us.
     pub async fn introduce(stream: Stream, shared: Arc<Shared>, side: Side) -> Result<Self, ConnectError> {
-        let Stream { read, write, proven, covered, remote, quic } = stream;
+        let Stream { read, write, proven, remote, quic } = stream;
         #[cfg(feature = "faults")]
         let read: Box<dyn tokio::io::AsyncRead + Send + Unpin> = Box::new(holdfast_faults::late(read));
-        let (mut reader, mut writer) = (Reader::new(read), Writer::new(write, covered));
+        let (mut reader, mut writer) = (Reader::new(read), Writer::new(write));
         writer.batch.push(Out::bare(shared.hello()));
         let (peer, build) = match side {
             Side::Dialled(expected) => {
@@ -171,11 +170,7 @@ async fn read_hello<R: AsyncRead + Unpin>(
     })
 }
 
-fn check_hello(
-    header: &Header,
-    shared: &Shared,
-    proven: Option<PeerIdentity>,
-) -> Result<(PeerIdentity, Build), ConnectError> {
+fn check_hello(header: &Header, shared: &Shared, proven: PeerIdentity) -> Result<(PeerIdentity, Build), ConnectError> {
     if header.kind != FrameKind::Hello || header.message_length != 0 || header.payload_length != 0 {
         return Err(ConnectError::Hello("the first frame is not a hello"));
     }
@@ -184,7 +179,7 @@ fn check_hello(
     }
     let role = Role::from_u16(header.method).ok_or(ConnectError::Hello("unknown role"))?;
     let claimed = PeerIdentity { role, id: header.sender };
-    if proven.is_some_and(|proven| proven != claimed) {
+    if claimed != proven {
         return Err(ConnectError::Hello("its identity does not match its certificate"));
     }
     let build = Build::of_hello(header);

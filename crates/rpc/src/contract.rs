@@ -35,8 +35,6 @@ const ABANDON: u16 = 3;
 enum Way {
     Quic,
     Tls,
-    Plain,
-    Unix,
     /// The local Unix socket of a TLS server.
     Local,
 }
@@ -46,7 +44,6 @@ impl Way {
         match self {
             Self::Quic => Transport::Quic,
             Self::Tls | Self::Local => Transport::Tls,
-            Self::Plain | Self::Unix => Transport::Plain,
         }
     }
 }
@@ -56,8 +53,6 @@ macro_rules! contract {
     ($($name:ident),* $(,)?) => {
         contract!(@way quic Quic $($name)*);
         contract!(@way tls Tls $($name)*);
-        contract!(@way plain Plain $($name)*);
-        contract!(@way unix Unix $($name)*);
         contract!(@way local Local $($name)*);
     };
     (@way $module:ident $way:ident $($name:ident)*) => {
@@ -155,10 +150,9 @@ impl Handler for Recorder {
     }
 }
 
-/// A recording server and its temporary directory.
+/// A recording server.
 struct World {
     way: Way,
-    directory: tempfile::TempDir,
     recorder: Arc<Recorder>,
     server: Option<Server>,
 }
@@ -169,21 +163,9 @@ impl World {
     }
 
     async fn start_with(way: Way, options: ServerOptions) -> Self {
-        let directory = tempfile::tempdir().expect("a directory");
-        let mut world = Self { way, directory, recorder: Arc::default(), server: None };
-        world.serve(&world.any_address(), server_identity(), options).await;
+        let mut world = Self { way, recorder: Arc::default(), server: None };
+        world.serve(&any_address(), server_identity(), options).await;
         world
-    }
-
-    fn any_address(&self) -> Address {
-        self.any_address_of("socket")
-    }
-
-    fn any_address_of(&self, name: &str) -> Address {
-        match self.way {
-            Way::Unix => Address::Unix(self.directory.path().join(name)),
-            Way::Quic | Way::Tls | Way::Plain | Way::Local => "127.0.0.1:0".parse().expect("an address"),
-        }
     }
 
     async fn serve(&mut self, address: &Address, identity: Identity, options: ServerOptions) {
@@ -209,6 +191,10 @@ impl World {
         let expected = Some(server_identity().me());
         Peer::new(client_identity(), self.way.transport(), vec![self.address()], expected, options)
     }
+}
+
+fn any_address() -> Address {
+    "127.0.0.1:0".parse().expect("an address")
 }
 
 fn text(message: &str) -> Bytes {

@@ -1,4 +1,4 @@
-//! Outgoing connections over QUIC, TLS, plain TCP and Unix sockets.
+//! Outgoing connections over QUIC and TLS.
 
 use crate::error::ConnectError;
 use crate::handshake::{self, Party};
@@ -13,7 +13,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 
 /// The initial round-trip estimate. With RFC 9002's default of 333 ms, a first packet that arrives before the server is
 /// up would be retransmitted only after a second.
@@ -27,53 +27,17 @@ pub(crate) async fn dial(
     expected: Expect,
     endpoint: Option<&quinn::Endpoint>,
 ) -> Result<Stream, ConnectError> {
-    match (transport, address) {
-        (Transport::Plain, Address::Unix(path)) => {
-            let stream = UnixStream::connect(path).await.map_err(|e| broken(address, e))?;
-            unix(stream, address.to_string()).map_err(|e| broken(address, e))
-        }
-        (_, Address::Unix(_)) => {
-            Err(ConnectError::Address { address: address.to_string(), reason: "a socket file needs transport plain" })
-        }
-        (Transport::Plain, Address::Network(name)) => {
-            plain(TcpStream::connect(name).await.map_err(|e| broken(address, e))?, name.clone())
-                .map_err(|e| broken(address, e))
-        }
-        (Transport::Tls, Address::Network(name)) => {
-            let tcp = TcpStream::connect(name).await.map_err(|e| broken(address, e))?;
-            tls(identity, tcp, name, expected).await
-        }
-        (Transport::Quic, Address::Network(name)) => {
-            let endpoint = endpoint.expect("a peer over QUIC has an endpoint");
-            quic(identity, endpoint, name, expected).await
-        }
+    let remote = address.as_str();
+    match transport {
+        Transport::Tls => tls(identity, remote, expected).await,
+        Transport::Quic => quic(identity, endpoint.expect("a peer over QUIC has an endpoint"), remote, expected).await,
     }
 }
 
-fn broken(address: &Address, source: io::Error) -> ConnectError {
-    ConnectError::Io { address: address.to_string(), source }
-}
-
-pub(crate) fn plain(stream: TcpStream, remote: String) -> io::Result<Stream> {
-    stream.set_nodelay(true)?;
-    let (read, write) = stream.into_split();
-    Ok(Stream { read: Box::new(read), write: Box::new(write), proven: None, covered: false, remote, quic: None })
-}
-
-/// Accepts a Unix socket connection if both ends run as the same user, or either runs as root.
-pub(crate) fn unix(stream: UnixStream, remote: String) -> io::Result<Stream> {
-    let theirs = stream.peer_cred()?.uid();
-    let ours = rustix::process::geteuid().as_raw();
-    if theirs != ours && theirs != 0 && ours != 0 {
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, format!("peer has uid {theirs}, not {ours}")));
-    }
-    let (read, write) = stream.into_split();
-    Ok(Stream { read: Box::new(read), write: Box::new(write), proven: None, covered: false, remote, quic: None })
-}
-
-async fn tls(identity: &Identity, tcp: TcpStream, remote: &str, expected: Expect) -> Result<Stream, ConnectError> {
+async fn tls(identity: &Identity, remote: &str, expected: Expect) -> Result<Stream, ConnectError> {
+    let tcp = TcpStream::connect(remote).await.map_err(|source| ConnectError::Io { address: remote.into(), source })?;
     let name = expected.server_name(identity.cluster());
-    secure(UnbufferedClientConnection::new(identity.tls()?.client.clone(), name), identity, tcp, remote).await
+    secure(UnbufferedClientConnection::new(identity.tls().client.clone(), name), identity, tcp, remote).await
 }
 
 /// Runs the TLS handshake on a TCP socket, as its client or its server.
@@ -90,16 +54,9 @@ pub(crate) async fn secure(
     tcp.set_nodelay(true).map_err(failed)?;
     let party = party.map_err(records::broken).map_err(failed)?;
     let agreed = handshake::run(party, &mut tcp).await.map_err(failed)?;
-    let proven = Some(proven(agreed.chain.as_deref(), identity, remote)?);
+    let proven = proven(agreed.chain.as_deref(), identity, remote)?;
     let (read, write) = records::protect(tcp.into_split(), agreed.keys).map_err(failed)?;
-    Ok(Stream {
-        read: Box::new(read),
-        write: Box::new(write),
-        proven,
-        covered: true,
-        remote: remote.into(),
-        quic: None,
-    })
+    Ok(Stream { read: Box::new(read), write: Box::new(write), proven, remote: remote.into(), quic: None })
 }
 
 /// Returns the identity in the peer's certificate. TLS has already verified that our cluster's authority signed it.
@@ -126,7 +83,7 @@ async fn quic(
 ) -> Result<Stream, ConnectError> {
     let failed = |reason: String| ConnectError::Quic { address: remote.into(), reason };
     let address = resolve(endpoint, remote).await.map_err(|e| failed(e.to_string()))?;
-    let config: Arc<QuicClientConfig> = identity.tls()?.quic_client.clone();
+    let config: Arc<QuicClientConfig> = identity.tls().quic_client.clone();
     let mut config = quinn::ClientConfig::new(config);
     config.transport_config(transport_config());
     let name = expected.server_name(identity.cluster());
@@ -136,8 +93,8 @@ async fn quic(
         // Otherwise dialling a dead server would take the full timeout.
         Ok(source) = port::closed(address) => return Err(ConnectError::Io { address: remote.into(), source }),
     };
-    let streams = connection.open_bi().await.map_err(|error| quic_refused(remote.into(), &error))?;
-    quic_stream(identity, connection, streams, remote.into())
+    let (write, read) = connection.open_bi().await.map_err(|error| quic_refused(remote.into(), &error))?;
+    quic_stream(identity, connection, write, read, remote.into())
 }
 
 /// Distinguishes a rejected identity from other failures. TLS alerts have their own range of QUIC error codes.
@@ -159,21 +116,15 @@ pub(crate) fn quic_refused(address: String, error: &quinn::ConnectionError) -> C
 pub(crate) fn quic_stream(
     identity: &Identity,
     connection: quinn::Connection,
-    (write, read): (quinn::SendStream, quinn::RecvStream),
+    write: quinn::SendStream,
+    read: quinn::RecvStream,
     remote: String,
 ) -> Result<Stream, ConnectError> {
     let chain = connection
         .peer_identity()
         .and_then(|any| any.downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>().ok());
     let proven = proven(chain.as_deref().map(Vec::as_slice), identity, &remote)?;
-    Ok(Stream {
-        read: Box::new(read),
-        write: Box::new(write),
-        proven: Some(proven),
-        covered: true,
-        remote,
-        quic: Some(connection),
-    })
+    Ok(Stream { read: Box::new(read), write: Box::new(write), proven, remote, quic: Some(connection) })
 }
 
 /// Resolves `remote` to an address that our socket can reach. An IPv6 socket reaches both families.

@@ -23,7 +23,7 @@ pub struct Identity {
 struct Inner {
     cluster: ClusterId,
     me: PeerIdentity,
-    tls: Option<Arc<tls::Configs>>,
+    tls: Arc<tls::Configs>,
     build: Build,
     /// Shared by all servers and peers that use this identity.
     directory: Directory,
@@ -74,7 +74,7 @@ impl Identity {
             inner: Arc::new(Inner {
                 cluster,
                 me,
-                tls: Some(Arc::new(tls)),
+                tls: Arc::new(tls),
                 build: this_build(),
                 directory: Directory::default(),
             }),
@@ -88,20 +88,13 @@ impl Identity {
             return Err(IdentityError::Unfit(format!("it does not name {} of {}", self.me(), self.cluster())));
         }
         keyring::check(certificate, authority).map_err(IdentityError::Unfit)?;
-        self.tls()?.keyring.replace(Keys::new(chain, private_key(key)?, certificates("authority", authority)?)?);
+        self.tls().keyring.replace(Keys::new(chain, private_key(key)?, certificates("authority", authority)?)?);
         Ok(())
     }
 
     /// Sets the cluster's age, by which the certificates of peers expire.
     pub(crate) fn set_age(&self, age: u64) {
-        if let Some(tls) = &self.inner.tls {
-            tls.keyring.set_age(age);
-        }
-    }
-
-    /// Creates an identity without credentials. Only [`crate::Transport::Plain`] accepts it.
-    pub fn unproven(cluster: ClusterId, me: PeerIdentity) -> Self {
-        Self { inner: Arc::new(Inner { cluster, me, tls: None, build: this_build(), directory: Directory::default() }) }
+        self.tls().keyring.set_age(age);
     }
 
     /// Returns an identity whose hello claims to be `me`, contradicting its certificate.
@@ -145,7 +138,7 @@ impl Identity {
         self.inner.me
     }
 
-    pub(crate) fn tls(&self) -> Result<&tls::Configs, IdentityError> {
-        self.inner.tls.as_deref().ok_or(IdentityError::Nameless)
+    pub(crate) fn tls(&self) -> &tls::Configs {
+        &self.inner.tls
     }
 }

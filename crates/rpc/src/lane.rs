@@ -403,16 +403,16 @@ impl Driver {
 
     /// Tries the server's local socket. After any failure the caller tries the network, and reports that error.
     async fn attempt_local(&self, shared: &Arc<Shared>, address: &Address) -> Local {
-        let Target { identity, transport, expected, options, .. } = &*self.lane.target;
-        let (Expect::Exactly(server), Some(port)) = (*expected, address.port()) else { return Local::Useless };
-        if !options.local || *transport == Transport::Plain {
+        let Target { identity, expected, options, .. } = &*self.lane.target;
+        let Expect::Exactly(server) = *expected else { return Local::Useless };
+        if !options.local {
             return Local::Useless;
         }
         let attempt = async {
             if !local::is_on_this_host(address).await {
                 return Err(ConnectError::Address { address: address.to_string(), reason: "it is not on this host" });
             }
-            let stream = local::dial(identity, server, port).await?;
+            let stream = local::dial(identity, server, address.port()).await?;
             Connection::introduce(stream, shared.clone(), Side::Dialled(*expected)).await
         };
         match tokio::time::timeout(options.connect_timeout / LOCAL_SHARE, attempt).await {
@@ -440,9 +440,9 @@ async fn resolve(target: &Target, address: &Address) -> std::io::Result<Vec<Addr
 
 /// Where a peer may be whose name does not lead to it.
 async fn guesses(target: &Target) -> Vec<Address> {
-    let port = target.addresses.iter().filter(|address| address.name().is_some()).find_map(Address::port);
-    let (Expect::Exactly(server), Some(port)) = (target.expected, port) else { return Vec::new() };
-    let with_port = |ip: IpAddr| Address::from(SocketAddr::new(ip, port));
+    let Expect::Exactly(server) = target.expected else { return Vec::new() };
+    let Some(named) = target.addresses.iter().find(|address| address.name().is_some()) else { return Vec::new() };
+    let with_port = |ip: IpAddr| Address::from(SocketAddr::new(ip, named.port()));
     target.identity.directory().locate(server).await.into_iter().map(with_port).collect()
 }
 

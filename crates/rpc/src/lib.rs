@@ -1,10 +1,9 @@
 //! Connections between Holdfast's processes: requests with deadlines, cancellation and zero-copy payloads, ordered
 //! one-way messages, mutual authentication, back-pressure and reconnection.
 //!
-//! One API over several transports ([`Transport`]): QUIC for control, TCP with TLS 1.3 for data, and clear text on
-//! networks that the operator trusts. A [`Server`] passes incoming requests to a [`Handler`], and a [`Peer`] calls a
-//! server. Either end can call the other over an existing connection ([`Link`]), which is how a server reaches a client
-//! that it cannot dial.
+//! One API over two transports ([`Transport`]): QUIC for control, and TCP with TLS 1.3 for data. A [`Server`] passes
+//! incoming requests to a [`Handler`], and a [`Peer`] calls a server. Either end can call the other over an existing
+//! connection ([`Link`]), which is how a server reaches a client that it cannot dial.
 //!
 //! The thread that sends a small frame also writes it to the socket, unless it holds a [`Cork`].
 //!
@@ -13,7 +12,7 @@
 //!   executed ([`RpcError::may_have_executed`]).
 //! * Frames of one connection are delivered in the order in which they were sent. Reconnection never repeats one.
 //! * Every call has a deadline, every queue a size limit, and every connection an idle timeout.
-//! * Only a hello is read from a peer that has not identified itself.
+//! * Both ends have proved their identity with a certificate before the first frame, which is a hello.
 //! * A connection exists only between builds that have a protocol level in common.
 
 mod buffers;

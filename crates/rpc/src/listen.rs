@@ -1,6 +1,6 @@
 //! Listening sockets and incoming handshakes for each transport.
 
-use crate::dial::{plain, quic_socket, quic_stream, secure, transport_config, unix};
+use crate::dial::{quic_socket, quic_stream, secure, transport_config};
 use crate::error::ConnectError;
 use crate::identity::Identity;
 use crate::local;
@@ -10,12 +10,10 @@ use quinn::{AsyncUdpSocket, Runtime};
 use rustls::server::UnbufferedServerConnection;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::FileTypeExt;
-use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::net::{TcpListener, TcpStream, UnixStream};
 
 /// How long a closing QUIC endpoint waits for its peers to acknowledge the close.
 const CLOSE_PATIENCE: Duration = Duration::from_millis(300);
@@ -32,8 +30,6 @@ pub(crate) struct Listeners(Vec<Listener>);
 /// A listening socket.
 enum Listener {
     Tls(TcpListener),
-    Plain(TcpListener),
-    Unix(UnixListener),
     /// The endpoint, and a weak reference to its socket that shows whether a quinn task still holds the socket.
     Quic(quinn::Endpoint, Weak<dyn AsyncUdpSocket>),
 }
@@ -41,8 +37,6 @@ enum Listener {
 /// An accepted connection, before any handshake.
 pub(crate) enum Accepted {
     Tls(TcpStream, SocketAddr),
-    Plain(TcpStream, SocketAddr),
-    Unix(UnixStream),
     /// On the server's local Unix socket.
     Local(UnixStream),
     Quic(Box<quinn::Incoming>),
@@ -57,22 +51,9 @@ impl Listeners {
         address: &Address,
     ) -> Result<(Self, Address), ConnectError> {
         let broken = |source| ConnectError::Io { address: address.to_string(), source };
-        let name = match (transport, address) {
-            (Transport::Plain, Address::Unix(path)) => {
-                remove_stale(path).await.map_err(broken)?;
-                let listener = UnixListener::bind(path).map_err(broken)?;
-                return Ok((Self(vec![Listener::Unix(listener)]), address.clone()));
-            }
-            (_, Address::Unix(_)) => {
-                let reason = "a socket file needs transport plain";
-                return Err(ConnectError::Address { address: address.to_string(), reason });
-            }
-            (_, Address::Network(name)) => name,
-        };
-        let tls = if transport == Transport::Plain { None } else { Some(identity.tls()?) };
-        let found: Vec<SocketAddr> = tokio::net::lookup_host(name).await.map_err(broken)?.collect();
+        let found: Vec<SocketAddr> = tokio::net::lookup_host(address.as_str()).await.map_err(broken)?.collect();
         let host = std::fs::read_to_string(HOST_NAME_FILE).unwrap_or_default();
-        let places = places(transport, address.name(), host.trim(), &found);
+        let places = places(address.name(), host.trim(), &found);
         let is_widened = places.iter().any(|place| !found.contains(place));
         if is_widened {
             tracing::info!(%address, "the name is this host's own loopback entry; listening on all addresses");
@@ -81,16 +62,12 @@ impl Listeners {
         let mut skipped = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         for mut at in places.iter().copied() {
             at.set_port(first.unwrap_or(at).port());
-            let bound = match tls {
-                Some(tls) if transport == Transport::Quic => Listener::quic(tls, at),
-                Some(_) => bind(at).await.and_then(|socket| Ok((socket.local_addr()?, Listener::Tls(socket)))),
-                None => bind(at).await.and_then(|socket| Ok((socket.local_addr()?, Listener::Plain(socket)))),
+            let bound = match transport {
+                Transport::Quic => Listener::quic(identity.tls(), at),
+                Transport::Tls => bind(at).await.and_then(|socket| Ok((socket.local_addr()?, Listener::Tls(socket)))),
             };
             match bound {
                 Ok((local, listener)) => {
-                    if tls.is_none() {
-                        warn_plain(local);
-                    }
                     first.get_or_insert(local);
                     listeners.push(listener);
                 }
@@ -123,11 +100,10 @@ impl Listeners {
 }
 
 /// The addresses to bind, given those that `name` resolves to on the host called `host`. Other hosts resolve this host's
-/// own name to an address that its `/etc/hosts` hides, so such a name means all addresses. Plain transport does not
-/// authenticate, so it binds only what the name resolves to.
-fn places(transport: Transport, name: Option<&str>, host: &str, found: &[SocketAddr]) -> Vec<SocketAddr> {
+/// own name to an address that its `/etc/hosts` hides, so such a name means all addresses.
+fn places(name: Option<&str>, host: &str, found: &[SocketAddr]) -> Vec<SocketAddr> {
     let label = |text: &str| text.split(['.', ':']).next().unwrap_or_default().to_ascii_lowercase();
-    let name = name.filter(|name| transport != Transport::Plain && !name.to_ascii_lowercase().contains("localhost"));
+    let name = name.filter(|name| !name.to_ascii_lowercase().contains("localhost"));
     let is_host = name.is_some_and(|name| label(name) == label(host));
     let is_own = |ip: IpAddr| ip == DEBIAN_OWN || (is_host && (ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST));
     if let Some(own) = found.iter().find(|at| name.is_some() && is_own(at.ip())) {
@@ -160,39 +136,25 @@ impl Listener {
 
     /// Accepts the next connection. Returns `None` once the endpoint is closed.
     async fn accept(&self) -> io::Result<Option<Accepted>> {
-        Ok(Some(match self {
-            Self::Tls(listener) => listener.accept().await.map(|(stream, from)| Accepted::Tls(stream, from))?,
-            Self::Plain(listener) => listener.accept().await.map(|(stream, from)| Accepted::Plain(stream, from))?,
-            Self::Unix(listener) => Accepted::Unix(listener.accept().await?.0),
-            Self::Quic(endpoint, _) => {
-                return Ok(endpoint.accept().await.map(|incoming| Accepted::Quic(Box::new(incoming))));
-            }
-        }))
+        match self {
+            Self::Tls(listener) => listener.accept().await.map(|(stream, from)| Some(Accepted::Tls(stream, from))),
+            Self::Quic(endpoint, _) => Ok(endpoint.accept().await.map(|incoming| Accepted::Quic(Box::new(incoming)))),
+        }
     }
 
     /// Frees the port.
     async fn close(self) {
-        match self {
-            Self::Quic(endpoint, held) => {
-                endpoint.close(0u32.into(), b"");
-                // Dead peers never acknowledge the close, and QUIC would wait three probe timeouts for them.
-                let _ = tokio::time::timeout(CLOSE_PATIENCE, endpoint.wait_idle()).await;
-                drop(endpoint);
-                // quinn's task releases the socket slightly later, without a notification.
-                for _ in 0..FREE_WAITS {
-                    if held.strong_count() == 0 {
-                        break;
-                    }
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
+        let Self::Quic(endpoint, held) = self else { return };
+        endpoint.close(0u32.into(), b"");
+        // Dead peers never acknowledge the close, and QUIC would wait three probe timeouts for them.
+        let _ = tokio::time::timeout(CLOSE_PATIENCE, endpoint.wait_idle()).await;
+        drop(endpoint);
+        // quinn's task releases the socket slightly later, without a notification.
+        for _ in 0..FREE_WAITS {
+            if held.strong_count() == 0 {
+                break;
             }
-            Self::Unix(listener) => {
-                let path = listener.local_addr().ok().and_then(|at| at.as_pathname().map(Path::to_owned));
-                drop(listener);
-                // A file left behind is removed at the next start.
-                let _ = path.map(std::fs::remove_file);
-            }
-            Self::Tls(_) | Self::Plain(_) => {}
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     }
 }
@@ -217,44 +179,21 @@ fn without_ipv6(address: &str, error: &io::Error) -> Option<SocketAddr> {
     (!is_port_error).then(|| (Ipv4Addr::UNSPECIFIED, port).into())
 }
 
-fn warn_plain(local: SocketAddr) {
-    if local.ip().is_loopback() {
-        tracing::warn!(address = %local, "serving in clear text without authentication, on loopback only");
-    } else {
-        tracing::warn!(
-            address = %local,
-            "SERVING IN CLEAR TEXT WITHOUT AUTHENTICATION: any client of this port can read and change all data"
-        );
-    }
-}
-
-/// Removes a socket file that has no listener.
-async fn remove_stale(path: &Path) -> io::Result<()> {
-    match std::fs::symlink_metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-        Ok(found) if !found.file_type().is_socket() => Err(io::ErrorKind::AlreadyExists.into()),
-        Ok(_) if UnixStream::connect(path).await.is_ok() => Err(io::ErrorKind::AddrInUse.into()),
-        Ok(_) => std::fs::remove_file(path),
-    }
-}
-
 impl Accepted {
     /// Returns the remote address, for logs.
     pub fn remote(&self) -> String {
         match self {
-            Self::Tls(_, from) | Self::Plain(_, from) => from.to_string(),
-            Self::Unix(_) => "unix".into(),
+            Self::Tls(_, from) => from.to_string(),
             Self::Local(_) => "local".into(),
             Self::Quic(incoming) => incoming.remote_address().to_string(),
         }
     }
 
-    /// Returns the remote IP address; loopback for a Unix socket.
+    /// Returns the remote IP address; loopback for the local socket.
     pub fn source(&self) -> IpAddr {
         match self {
-            Self::Tls(_, from) | Self::Plain(_, from) => from.ip(),
-            Self::Unix(_) | Self::Local(_) => Ipv4Addr::LOCALHOST.into(),
+            Self::Tls(_, from) => from.ip(),
+            Self::Local(_) => Ipv4Addr::LOCALHOST.into(),
             Self::Quic(incoming) => incoming.remote_address().ip(),
         }
     }
@@ -262,20 +201,17 @@ impl Accepted {
     /// Runs the transport's handshake. The hello exchange comes next.
     pub async fn admit(self, identity: &Identity) -> Result<Stream, ConnectError> {
         let remote = self.remote();
-        let broken = |source| ConnectError::Io { address: remote.clone(), source };
         match self {
-            Self::Plain(stream, _) => plain(stream, remote.clone()).map_err(broken),
-            Self::Unix(stream) => unix(stream, remote.clone()).map_err(broken),
             Self::Local(stream) => local::admit(identity, stream).await,
             Self::Tls(tcp, _) => {
-                secure(UnbufferedServerConnection::new(identity.tls()?.server.clone()), identity, tcp, &remote).await
+                secure(UnbufferedServerConnection::new(identity.tls().server.clone()), identity, tcp, &remote).await
             }
             Self::Quic(incoming) => {
                 let failed =
                     |e: quinn::ConnectionError| ConnectError::Quic { address: remote.clone(), reason: e.to_string() };
                 let connection = (*incoming).await.map_err(failed)?;
-                let streams = connection.accept_bi().await.map_err(failed)?;
-                quic_stream(identity, connection, streams, remote)
+                let (write, read) = connection.accept_bi().await.map_err(failed)?;
+                quic_stream(identity, connection, write, read, remote)
             }
         }
     }
@@ -289,10 +225,9 @@ mod tests {
     fn a_name_is_bound_on_all_its_addresses_and_the_hosts_own_on_every_address() {
         let parse = |all: &[&str]| all.iter().map(|at| at.parse().expect(at)).collect::<Vec<SocketAddr>>();
         let both = parse(&["[2001:db8::1]:7", "10.9.0.1:7"]);
-        assert_eq!(places(Transport::Tls, Some("store:7"), "box", &[both.clone(), both.clone()].concat()), both);
+        assert_eq!(places(Some("store:7"), "box", &[both.clone(), both.clone()].concat()), both);
         for (name, own) in [("store:7", "127.0.1.1:7"), ("box:7", "127.0.0.1:7"), ("Box.example:7", "[::1]:7")] {
-            assert_eq!(places(Transport::Tls, Some(name), "box", &parse(&[own])), parse(&["[::]:7"]));
-            assert_eq!(places(Transport::Plain, Some(name), "box", &parse(&[own])), parse(&[own]));
+            assert_eq!(places(Some(name), "box", &parse(&[own])), parse(&["[::]:7"]));
         }
         for (name, host, only) in [
             (Some("localhost:7"), "localhost", "127.0.0.1:7"),
@@ -301,7 +236,7 @@ mod tests {
             (Some("store:7"), "box", "127.0.0.1:7"),
             (Some("ip6-loopback:7"), "box", "[::1]:7"),
         ] {
-            assert_eq!(places(Transport::Tls, name, host, &parse(&[only])), parse(&[only]));
+            assert_eq!(places(name, host, &parse(&[only])), parse(&[only]));
         }
     }
 

@@ -59,8 +59,7 @@ pub(crate) fn listen(identity: &Identity, port: u16) -> Option<UnixListener> {
 
 /// Whether an address belongs to this network namespace. Sends nothing to it.
 pub(crate) async fn is_on_this_host(address: &Address) -> bool {
-    let Address::Network(name) = address else { return false };
-    let found = tokio::net::lookup_host(name).await;
+    let found = tokio::net::lookup_host(address.as_str()).await;
     found.is_ok_and(|mut found| found.any(|at| UdpSocket::bind((at.ip(), 0)).is_ok()))
 }
 
@@ -114,9 +113,9 @@ async fn dial_on(
     let untrusted = || ConnectError::Hello("another user holds the local socket");
     // A server usually runs as a user of its own, and its mounts as root. Such a server must name its user.
     let (config, claim_needed) = if users.is_peer_trusted() {
-        (&identity.tls()?.local_client, None)
+        (&identity.tls().local_client, None)
     } else if users.own == 0 {
-        (&identity.tls()?.local_named_client, Some(users.peer.and_then(full_name).ok_or_else(untrusted)?))
+        (&identity.tls().local_named_client, Some(users.peer.and_then(full_name).ok_or_else(untrusted)?))
     } else {
         return Err(untrusted());
     };
@@ -149,7 +148,7 @@ async fn admit_on(identity: &Identity, socket: UnixStream, users: Users) -> Resu
     if !users.is_peer_trusted() {
         return Err(ConnectError::Hello("another user has dialled the local socket; it must use the network"));
     }
-    let acceptor = TlsAcceptor::from(identity.tls()?.local_server.clone());
+    let acceptor = TlsAcceptor::from(identity.tls().local_server.clone());
     let mut tls = acceptor
         .accept(socket)
         .await
@@ -174,8 +173,7 @@ fn stream(socket: UnixStream, proven: PeerIdentity, remote: String) -> io::Resul
     // Smaller buffers only cost more system calls.
     let _ = SockRef::from(&socket).set_send_buffer_size(BUFFER_BYTES);
     let (read, write) = socket.into_split();
-    // Kernel memory is as reliable as our own, so payloads need no checksum here.
-    Ok(Stream { read: Box::new(read), write: Box::new(write), proven: Some(proven), covered: true, remote, quic: None })
+    Ok(Stream { read: Box::new(read), write: Box::new(write), proven, remote, quic: None })
 }
 
 #[cfg(test)]

@@ -12,8 +12,7 @@ pub struct PeerOptions {
     pub lanes: usize,
     /// Connect and reconnect immediately, without waiting for a call. Default: false.
     pub keep_connected: bool,
-    /// Try the server's local Unix socket first. Applies only if the transport is not plain and one specific peer is
-    /// expected. Default: false.
+    /// Try the server's local Unix socket first. Applies only if one specific peer is expected. Default: false.
     pub local: bool,
     /// Time for one attempt, hello included. Default: 2 s.
     pub connect_timeout: Duration,

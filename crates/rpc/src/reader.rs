@@ -46,11 +46,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok(Header::decode(bytes[..].try_into().expect("split at its length"))?)
     }
 
-    /// Reads and verifies the message and the payload that follow `header`.
+    /// Reads the message and the payload that follow `header`, and verifies the message.
     pub async fn bodies(&mut self, header: &Header, progress: impl Fn()) -> Result<(Bytes, Bytes), ReadError> {
         let message = self.body(header.message_length as usize, &progress).await.map_err(cut)?;
         let payload = self.body(header.payload_length as usize, &progress).await.map_err(cut)?;
-        header.check(&message, &payload)?;
+        header.check(&message)?;
         Ok((message, payload))
     }
 

@@ -28,7 +28,7 @@ pub struct ServerOptions {
     /// Per connection, the maximum bytes of our own calls in flight, and of queued one-way messages. Reading pauses at
     /// twice this many bytes of unanswered requests or unsent responses. Default: 64 MiB.
     pub bytes_max: u64,
-    /// Listen on a Unix socket, too, for callers on this host, unless the transport is plain. Default: false.
+    /// Listen on a Unix socket, too, for callers on this host. Default: false.
     pub local: bool,
     /// A heartbeat is sent after 1 to 1.5 times this long without a frame. Default: 1 s.
     pub heartbeat: Duration,
@@ -71,7 +71,7 @@ impl Server {
     /// Listens on `address` (port 0 picks a free port) and passes incoming requests to `handler`.
     ///
     /// # Errors
-    /// [`ConnectError`] if the address is in use, or the transport needs a certificate that the identity lacks.
+    /// [`ConnectError`] if the address cannot be resolved or bound.
     pub fn bind(
         transport: Transport,
         address: &Address,
@@ -92,8 +92,7 @@ impl Server {
     ) -> Result<Self, ConnectError> {
         let (listener, address) = Listeners::bind(&identity, transport, address).await?;
         tracing::debug!(%address, %transport, "listening");
-        let local = address.port().filter(|_| options.local && transport != Transport::Plain);
-        let local = local.and_then(|port| local::listen(&identity, port));
+        let local = if options.local { local::listen(&identity, address.port()) } else { None };
         let (stop, stopped) = watch::channel(None);
         let host = Arc::new(Host { identity, handler, options, open: Mutex::default() });
         let task = tokio::spawn(accept(listener, local, host, stopped));
@@ -103,11 +102,6 @@ impl Server {
     /// Returns the bound address, with the actual port.
     pub fn local_address(&self) -> &Address {
         &self.address
-    }
-
-    /// The port, where there is one.
-    pub fn local_port(&self) -> Option<u16> {
-        self.address.port()
     }
 
     /// Stops listening and refuses new requests. Waits up to `grace` for the requests in flight, then closes all

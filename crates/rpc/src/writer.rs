@@ -59,15 +59,10 @@ impl Payload {
         }
         self.rest.extend(pieces);
     }
-
-    fn joined(self) -> Self {
-        Bytes::from([vec![self.first], self.rest].concat().concat()).into()
-    }
 }
 
 pub(crate) struct Writer {
     io: Box<dyn AsyncWrite + Send + Unpin>,
-    covered: bool,
     /// The frames that the next write sends.
     pub batch: Vec<Out>,
     scratch: BytesMut,
@@ -79,9 +74,15 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub fn new(io: Box<dyn AsyncWrite + Send + Unpin>, covered: bool) -> Box<Self> {
-        let (batch, scratch, segments) = Default::default();
-        Box::new(Self { io, covered, batch, scratch, segments, unfinished: false, failure: None })
+    pub fn new(io: Box<dyn AsyncWrite + Send + Unpin>) -> Box<Self> {
+        Box::new(Self {
+            io,
+            batch: Vec::new(),
+            scratch: BytesMut::new(),
+            segments: Segments::default(),
+            unfinished: false,
+            failure: None,
+        })
     }
 
     /// Whether every frame so far has been sent.
@@ -123,14 +124,9 @@ impl Writer {
         Ok(())
     }
 
-    fn encode(&mut self, Out { mut header, message, mut payload, .. }: Out) -> io::Result<()> {
-        // Only plain transport needs a checksum of the whole payload.
-        if !self.covered && !payload.rest.is_empty() {
-            payload = payload.joined();
-        }
+    fn encode(&mut self, Out { mut header, message, payload, .. }: Out) -> io::Result<()> {
         // Lengths were checked where the frame was queued.
-        header.describe(&message, &payload.first, self.covered).map_err(io::Error::other)?;
-        header.payload_length = payload.length as u32;
+        header.describe(&message, payload.length).map_err(io::Error::other)?;
         self.scratch.extend_from_slice(&header.encode());
         for body in [message, payload.first].into_iter().chain(payload.rest) {
             if body.len() <= COPIED_BODY_BYTES {
@@ -160,9 +156,10 @@ mod tests {
     fn a_single_piece_needs_no_list_and_later_pieces_keep_their_order() {
         let mut payload = Payload::from(Bytes::new());
         payload.append(vec![Bytes::from_static(b"a")]);
-        assert!(payload.rest.is_empty(), "plain transport would copy it");
+        assert!(payload.rest.is_empty());
         payload.append(vec![Bytes::from_static(b"b"), Bytes::from_static(b"c")]);
         assert_eq!(payload.len(), 3);
-        assert_eq!(payload.joined().first, "abc");
+        assert_eq!(payload.first, "a");
+        assert_eq!(payload.rest, ["b", "c"]);
     }
 }

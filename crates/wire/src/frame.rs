@@ -13,15 +13,15 @@
 //!     64 │                        (u128) │
 //!     72 │ span id                       │
 //!     80 │payload length │ message crc   │   checksums last: the header's covers everything before it
-//!     88 │ payload crc   │ header crc    │
+//!     88 │ unused, 0     │ header crc    │
 //!     96 │ message … │ payload …
 //! ```
 //!
 //! Invariants:
 //! * No length is trusted before the header's checksum is verified, and none exceeds [`limits::MESSAGE_BYTES_MAX`] or
 //!   [`limits::PAYLOAD_BYTES_MAX`], so a reader never allocates more than that.
-//! * A message always has a checksum. So does a payload, unless [`Flags::PAYLOAD_UNSUMMED`] says that something else
-//!   covers it: the tag of the enclosing TLS record, or block checksums in the message.
+//! * A message has a checksum, and a payload has none: TLS covers it on the network, and block checksums cover file data
+//!   from end to end. The only flag tells that to releases 0.1.0 and 0.2.0, which would otherwise verify the unused field.
 //! * The first eight bytes mean the same in every version, so an unknown version is refused by its number.
 
 use holdfast_types::{ClusterId, checksum::crc32, limits};
@@ -37,6 +37,8 @@ pub const HEADER_BYTES: usize = limits::FRAME_HEADER_BYTES as usize;
 pub const PROTOCOL_VERSION: u16 = 1;
 
 const MAGIC: [u8; 4] = *b"HFRM";
+/// The only flag. A reader refuses any other.
+const PAYLOAD_UNSUMMED: u16 = 1;
 
 /// What a frame is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -74,22 +76,6 @@ impl FrameKind {
     }
 }
 
-/// Bits that change how a frame is read. A reader refuses bits that it does not know.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Flags(u16);
-
-impl Flags {
-    /// No flags.
-    pub const NONE: Self = Self(0);
-    /// The payload has no checksum: see the module's invariants.
-    pub const PAYLOAD_UNSUMMED: Self = Self(1);
-
-    /// Whether all bits of `other` are set.
-    pub const fn has(self, other: Self) -> bool {
-        self.0 & other.0 == other.0
-    }
-}
-
 /// The trace that a request belongs to, from the application's system call to the last disk. All zero: none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TraceContext {
@@ -106,8 +92,6 @@ pub struct Header {
     pub kind: FrameKind,
     /// The type of the message, which the layer above interprets: see [`crate::kind::Kind`].
     pub method: u16,
-    /// The frame's flags.
-    pub flags: Flags,
     /// The sender's cluster.
     pub cluster: ClusterId,
     /// The sender's id within its role.
@@ -124,8 +108,6 @@ pub struct Header {
     pub payload_length: u32,
     /// CRC-32 of the message.
     pub message_sum: u32,
-    /// CRC-32 of the payload, or 0 with [`Flags::PAYLOAD_UNSUMMED`].
-    pub payload_sum: u32,
 }
 
 /// Why a frame cannot be decoded.
@@ -163,9 +145,6 @@ pub enum FrameError {
     /// The message was damaged, or its length differs from the header's.
     #[error("message is damaged")]
     MessageSum,
-    /// The payload was damaged, or its length differs from the header's.
-    #[error("payload is damaged")]
-    PayloadSum,
 }
 
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
@@ -185,7 +164,7 @@ struct Raw {
     span: U64,
     payload_length: U32,
     message_sum: U32,
-    payload_sum: U32,
+    unused: U32,
     header_sum: U32,
 }
 
@@ -199,7 +178,6 @@ impl Header {
         Self {
             kind,
             method: 0,
-            flags: Flags::NONE,
             cluster,
             sender,
             request: 0,
@@ -208,22 +186,19 @@ impl Header {
             message_length: 0,
             payload_length: 0,
             message_sum: 0,
-            payload_sum: 0,
         }
     }
 
-    /// Sets the lengths and checksums for a message and a payload. If `covered`, the payload gets no checksum.
+    /// Sets the lengths of a message and a payload, and the message's checksum.
     ///
     /// # Errors
     /// [`FrameError::MessageTooLong`], [`FrameError::PayloadTooLong`].
-    pub fn describe(&mut self, message: &[u8], payload: &[u8], covered: bool) -> Result<(), FrameError> {
-        check_lengths(message.len() as u64, payload.len() as u64)?;
+    pub fn describe(&mut self, message: &[u8], payload_length: usize) -> Result<(), FrameError> {
+        check_lengths(message.len() as u64, payload_length as u64)?;
         // The limits fit into 32 bits: checked at compile time in `limits`.
         self.message_length = message.len() as u32;
-        self.payload_length = payload.len() as u32;
+        self.payload_length = payload_length as u32;
         self.message_sum = crc32(message);
-        (self.flags, self.payload_sum) =
-            if covered { (Flags::PAYLOAD_UNSUMMED, 0) } else { (Flags::NONE, crc32(payload)) };
         Ok(())
     }
 
@@ -234,7 +209,7 @@ impl Header {
             version: PROTOCOL_VERSION.into(),
             kind: (self.kind as u16).into(),
             method: self.method.into(),
-            flags: self.flags.0.into(),
+            flags: PAYLOAD_UNSUMMED.into(),
             message_length: self.message_length.into(),
             cluster: self.cluster.0.into(),
             sender: self.sender.into(),
@@ -244,7 +219,7 @@ impl Header {
             span: self.trace.span.into(),
             payload_length: self.payload_length.into(),
             message_sum: self.message_sum.into(),
-            payload_sum: self.payload_sum.into(),
+            unused: U32::ZERO,
             header_sum: U32::ZERO,
         };
         raw.header_sum = crc32(&raw.as_bytes()[..SUMMED_BYTES]).into();
@@ -254,7 +229,7 @@ impl Header {
     /// Decodes a header. The lengths in a returned header are within the limits.
     ///
     /// # Errors
-    /// Any [`FrameError`] except those about the bodies' checksums.
+    /// Any [`FrameError`] except [`FrameError::MessageSum`].
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, FrameError> {
         let raw: &Raw = zerocopy::transmute_ref!(bytes);
         if raw.magic != MAGIC {
@@ -269,13 +244,12 @@ impl Header {
         }
         let kind = FrameKind::from_u16(raw.kind.get()).ok_or(FrameError::Kind(raw.kind.get()))?;
         let flags = raw.flags.get();
-        if flags & !Flags::PAYLOAD_UNSUMMED.0 != 0 {
+        if flags & !PAYLOAD_UNSUMMED != 0 {
             return Err(FrameError::Flags(flags));
         }
         let header = Self {
             kind,
             method: raw.method.get(),
-            flags: Flags(flags),
             cluster: ClusterId(raw.cluster.get()),
             sender: raw.sender.get(),
             request: raw.request.get(),
@@ -284,25 +258,18 @@ impl Header {
             message_length: raw.message_length.get(),
             payload_length: raw.payload_length.get(),
             message_sum: raw.message_sum.get(),
-            payload_sum: raw.payload_sum.get(),
         };
         check_lengths(header.message_length.into(), header.payload_length.into())?;
         Ok(header)
     }
 
-    /// Checks the bodies that came with this header.
+    /// Checks the message that came with this header.
     ///
     /// # Errors
-    /// [`FrameError::MessageSum`], [`FrameError::PayloadSum`].
-    pub fn check(&self, message: &[u8], payload: &[u8]) -> Result<(), FrameError> {
+    /// [`FrameError::MessageSum`].
+    pub fn check(&self, message: &[u8]) -> Result<(), FrameError> {
         if message.len() != self.message_length as usize || crc32(message) != self.message_sum {
             return Err(FrameError::MessageSum);
-        }
-        if payload.len() != self.payload_length as usize {
-            return Err(FrameError::PayloadSum);
-        }
-        if !self.flags.has(Flags::PAYLOAD_UNSUMMED) && crc32(payload) != self.payload_sum {
-            return Err(FrameError::PayloadSum);
         }
         Ok(())
     }

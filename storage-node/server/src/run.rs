@@ -245,8 +245,8 @@ fn certificate(config: &Config) -> Result<Renewal, Error> {
 
 /// The advertised address: as configured, with the port that was bound.
 fn said_address(configured: &str, server: &Server) -> String {
-    match (configured.rsplit_once(':'), server.local_port()) {
-        (Some((host, "0")), Some(port)) => format!("{host}:{port}"),
+    match configured.rsplit_once(':') {
+        Some((host, "0")) => format!("{host}:{}", server.local_address().port()),
         _ => configured.to_owned(),
     }
 }

@@ -232,8 +232,7 @@ impl crate::Handler for Fragile {
 }
 
 async fn a_panicking_handler_costs_its_connection_and_no_other(way: Way) {
-    let world = World::start(way).await;
-    let address = world.any_address_of("fragile");
+    let address = super::any_address();
     let options = ServerOptions::default();
     let server = crate::Server::bind(way.transport(), &address, server_identity(), Arc::new(Fragile), options).await;
     let server = server.expect("bound");

@@ -2,8 +2,9 @@
 
 use super::{CLUSTER, LONG, Way, World, client_identity, contract, echo, identity, text, who};
 use crate::ca::Authority;
+use crate::dial::dial;
 use crate::lane::Names;
-use crate::{Address, ConnectError, Expect, Identity, Peer, PeerOptions, Role, RpcError, ServerOptions};
+use crate::{Address, ConnectError, Expect, Identity, Peer, PeerOptions, Role, RpcError, ServerOptions, Transport};
 use bytes::Bytes;
 use holdfast_types::ClusterId;
 use holdfast_types::prng::Prng;
@@ -18,7 +19,6 @@ contract!(
     name_with_several_addresses_reaches_the_expected_server,
     an_expired_certificate_is_refused_and_named,
     garbage_does_not_affect_other_connections,
-    a_broken_frame_costs_its_connection_alone,
 );
 
 async fn refusal(peer: &Peer) -> std::sync::Arc<ConnectError> {
@@ -32,39 +32,19 @@ fn stranger(world: &World, identity: Identity, expected: Expect) -> Peer {
     Peer::new(identity, world.way.transport(), vec![world.address()], expected, PeerOptions::default())
 }
 
-fn proves(way: Way) -> bool {
-    match way {
-        Way::Quic | Way::Tls | Way::Local => true,
-        Way::Plain | Way::Unix => false,
-    }
-}
-
 async fn another_cluster_is_refused(way: Way) {
     let world = World::start(way).await;
     let neighbour = world.peer();
     echo(&neighbour, "hello").await.expect("answered");
     // Use the same authority key, so that only the cluster id differs.
     let other = super::AUTHORITY.misused_for(ClusterId(78));
-    let me = who(Role::Client, 9);
-    let lost = if proves(way) {
-        other.issue(me).expect("issued").identity().expect("usable")
-    } else {
-        Identity::unproven(ClusterId(78), me)
-    };
+    let lost = other.issue(who(Role::Client, 9)).expect("issued").identity().expect("usable");
     let error = refusal(&stranger(&world, lost, Expect::Anyone)).await;
-    if proves(way) {
-        assert!(matches!(&*error, ConnectError::Tls { .. }), "{error}");
-    } else {
-        let clusters = (ClusterId(77), ClusterId(78));
-        assert!(matches!(&*error, ConnectError::Cluster { theirs, ours } if (*theirs, *ours) == clusters), "{error}");
-    }
+    assert!(matches!(&*error, ConnectError::Tls { .. }), "{error}");
     assert_eq!(world.recorder.see(|seen| seen.requests.len()), 1, "only the neighbour was served");
 }
 
 async fn another_authority_is_refused_with_a_clear_error(way: Way) {
-    if !proves(way) {
-        return;
-    }
     let world = World::start(way).await;
     let forger = Authority::create(CLUSTER).expect("keys");
     let forged = forger.issue(who(Role::Client, 9)).expect("issued");
@@ -92,13 +72,9 @@ async fn another_server_than_expected_is_refused(way: Way) {
 
 /// Covers one DNS name that resolves to all servers.
 async fn name_with_several_addresses_reaches_the_expected_server(way: Way) {
-    if way == Way::Unix {
-        // A socket path has only one address.
-        return;
-    }
     let (world, mut other) = (World::start(way).await, World::start(way).await);
     other.stop().await;
-    let address = other.any_address();
+    let address = super::any_address();
     other.serve(&address, identity(Role::Storage, 5), ServerOptions::default()).await;
     let places = [&other, &world].map(|world| world.address().to_string().parse::<SocketAddr>().expect("numbers"));
     let (names, name) = (Names::Known(places.into()), "servers.invalid:4100".parse().expect("an address"));
@@ -109,9 +85,6 @@ async fn name_with_several_addresses_reaches_the_expected_server(way: Way) {
 }
 
 async fn an_expired_certificate_is_refused_and_named(way: Way) {
-    if !proves(way) {
-        return;
-    }
     let world = World::start(way).await;
     let expired = super::AUTHORITY.issue_expired(who(Role::Client, 9)).expect("issued");
     let error = refusal(&stranger(&world, expired.identity().expect("usable"), Expect::Anyone)).await;
@@ -141,17 +114,18 @@ async fn garbage_does_not_affect_other_connections(way: Way) {
 
 /// Sends raw bytes to the test server. On a stream, waits until the server closes it.
 async fn knock(address: &Address, way: Way, bytes: &[u8]) {
-    match (way, address) {
-        (Way::Quic, Address::Network(name)) => {
-            let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
-            let packet = &bytes[..bytes.len().min(1400)];
-            socket.send_to(packet, name).await.expect("sent");
-        }
-        (_, Address::Network(name)) => {
-            throw(tokio::net::TcpStream::connect(name).await.expect("connected"), bytes).await
-        }
-        (_, Address::Unix(path)) => throw(tokio::net::UnixStream::connect(path).await.expect("connected"), bytes).await,
+    if way == Way::Quic {
+        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
+        socket.send_to(&bytes[..bytes.len().min(1400)], address.as_str()).await.expect("sent");
+    } else {
+        throw(tokio::net::TcpStream::connect(address.as_str()).await.expect("connected"), bytes).await;
     }
+}
+
+/// Sends raw bytes after a successful TLS handshake, and waits until the server closes the connection.
+async fn send_authenticated(address: &Address, bytes: &[u8]) {
+    let stream = dial(&client_identity(), Transport::Tls, address, Expect::Anyone, None).await.expect("connected");
+    throw(tokio::io::join(stream.read, stream.write), bytes).await;
 }
 
 async fn throw(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8]) {
@@ -162,19 +136,17 @@ async fn throw(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8]) {
     let _ = stream.read_to_end(&mut rest).await;
 }
 
-/// Damages the frames of a legitimate peer. Only for transports without TLS, which would detect it first.
-async fn a_broken_frame_costs_its_connection_alone(way: Way) {
-    if proves(way) {
-        return;
-    }
-    let world = World::start(way).await;
+/// The peer damages its frames before TLS protects them.
+#[tokio::test]
+async fn a_broken_frame_costs_its_connection_alone() {
+    let world = World::start(Way::Tls).await;
     let peer = world.peer();
     echo(&peer, "before").await.expect("answered");
     let mut hello = Header::new(FrameKind::Hello, CLUSTER, 9);
     hello.method = Role::Client as u16;
     let mut request = Header::new(FrameKind::Request, CLUSTER, 9);
     (request.method, request.request) = (1, 1);
-    request.describe(b"message", b"payload", false).expect("short");
+    request.describe(b"message", b"payload".len()).expect("short");
     let whole = [&hello.encode()[..], &request.encode(), b"message", b"payload"].concat();
     let mut prng = Prng::new(6);
     for round in 0..60 {
@@ -182,7 +154,8 @@ async fn a_broken_frame_costs_its_connection_alone(way: Way) {
         match round % 3 {
             0 => bytes.truncate(prng.below(whole.len() as u64) as usize),
             1 => {
-                let at = prng.below(whole.len() as u64) as usize;
+                // The payload has no checksum.
+                let at = prng.below((whole.len() - b"payload".len()) as u64) as usize;
                 bytes[at] ^= 1 << prng.below(8);
             }
             _ => {
@@ -191,14 +164,14 @@ async fn a_broken_frame_costs_its_connection_alone(way: Way) {
             }
         }
         if bytes != whole {
-            knock(&world.address(), way, &bytes).await;
+            send_authenticated(&world.address(), &bytes).await;
         }
     }
     echo(&peer, "after").await.expect("answered");
     let served = world.recorder.see(|seen| seen.requests.iter().map(|(_, m)| m.clone()).collect::<Vec<_>>());
     assert_eq!(served, [text("before"), text("after")], "no damaged request was served");
     // Control: the undamaged bytes are served, so the server does not simply refuse everything.
-    knock(&world.address(), way, &whole).await;
+    send_authenticated(&world.address(), &whole).await;
     super::until("it is served", || world.recorder.see(|seen| seen.requests.len()) == 3).await;
     // Valid frames whose sender or cluster differs from the hello's.
     let mut other = request;
@@ -207,7 +180,7 @@ async fn a_broken_frame_costs_its_connection_alone(way: Way) {
     elsewhere.cluster = ClusterId(5);
     for lie in [other, elsewhere] {
         let lying = [&hello.encode()[..], &lie.encode(), b"message", b"payload"].concat();
-        knock(&world.address(), way, &lying).await;
+        send_authenticated(&world.address(), &lying).await;
     }
     peer.call(1, text("end"), Bytes::new(), LONG).await.expect("answered");
     let served = world.recorder.see(|seen| seen.requests.len());
@@ -227,7 +200,7 @@ fn a_certificate_cannot_claim_another_id_in_its_hello() {
 
 /// Returns a peer whose network address has no listener, so it can reach the server only through the local socket.
 fn elsewhere(world: &World, local: bool) -> Peer {
-    let port = world.server.as_ref().expect("serving").local_port().expect("a port");
+    let port = world.server.as_ref().expect("serving").local_address().port();
     let address = format!("127.0.0.2:{port}").parse().expect("an address");
     let options = PeerOptions { local, ..PeerOptions::default() };
     let expected = Expect::Exactly(super::server_identity().me());
@@ -273,7 +246,7 @@ fn squatted_local_socket_falls_back_to_the_network() {
     super::run(async {
         // This server does not listen on its local socket, so the test can take the name.
         let world = World::start(Way::Tls).await;
-        let port = world.server.as_ref().expect("serving").local_port().expect("a port");
+        let port = world.server.as_ref().expect("serving").local_address().port();
         let name = format!("\0holdfast-{CLUSTER}-{}-{port}", super::server_identity().me());
         let squatter = tokio::net::UnixListener::bind(name).expect("the name is free");
         for answer in [&b""[..], b"HTTP/1.1 200 OK\r\n\r\n"] {
@@ -292,14 +265,12 @@ fn squatted_local_socket_falls_back_to_the_network() {
 async fn server_with(options: ServerOptions) -> crate::Server {
     let (address, handler) =
         ("127.0.0.1:0".parse().expect("an address"), std::sync::Arc::new(super::Recorder::default()));
-    crate::Server::bind(crate::Transport::Tls, &address, super::server_identity(), handler, options)
-        .await
-        .expect("bound")
+    crate::Server::bind(Transport::Tls, &address, super::server_identity(), handler, options).await.expect("bound")
 }
 
 fn peer_of(server: &crate::Server, identity: crate::Identity) -> Peer {
     let address = vec![server.local_address().clone()];
-    Peer::new(identity, crate::Transport::Tls, address, Expect::Anyone, PeerOptions::default())
+    Peer::new(identity, Transport::Tls, address, Expect::Anyone, PeerOptions::default())
 }
 
 #[test]

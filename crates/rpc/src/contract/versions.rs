@@ -23,7 +23,7 @@ async fn each_end_learns_the_other_build(way: Way) {
 async fn builds_without_a_common_level_are_named_and_not_dialled_again(way: Way) {
     let mut world = World::start(way).await;
     let theirs = Build { lowest: Level(8), highest: Level(9), ..Build::THIS };
-    world.serve(&world.any_address_of("newer"), server_identity().running(theirs), ServerOptions::default()).await;
+    world.serve(&super::any_address(), server_identity().running(theirs), ServerOptions::default()).await;
     let peer = world.peer_with(PeerOptions { connect_timeout: Duration::from_secs(30), ..PeerOptions::default() });
     let builds = Some(Incompatible { ours: Build::THIS, theirs });
     let error = echo(&peer, "hello").await.expect_err("refused");

@@ -177,7 +177,7 @@ fn scripted(room: usize) -> (Arc<Shared>, Socket, tokio::task::JoinHandle<io::Re
     let shared = Shared::new(client_identity(), "script".into(), bounds, Shared::semaphore(&bounds), Arc::default());
     shared.up(server_identity().me(), server_identity().build());
     socket.allow(room);
-    let (owner, writer) = (shared.clone(), Writer::new(Box::new(socket.clone()), false));
+    let (owner, writer) = (shared.clone(), Writer::new(Box::new(socket.clone())));
     let mut task = Box::pin(async move { owner.run_writer(writer).await });
     assert!(task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     (shared, socket, tokio::spawn(task))

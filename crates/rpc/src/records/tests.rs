@@ -30,7 +30,7 @@ struct Pair {
 async fn pair(we_dial: bool, suite: SupportedCipherSuite, capacity: usize) -> Pair {
     let (cluster, me) = (ClusterId(5), PeerIdentity { role: Role::Storage, id: 1 });
     let identity = Authority::create(cluster).expect("keys").issue(me).expect("issued").identity().expect("usable");
-    let (configs, name) = (identity.tls().expect("certified"), Expect::Exactly(me).server_name(cluster));
+    let (configs, name) = (identity.tls(), Expect::Exactly(me).server_name(cluster));
     let mut client =
         ClientConfig::builder_with_provider(CryptoProvider { cipher_suites: vec![suite], ..provider() }.into())
             .with_protocol_versions(&[&rustls::version::TLS13])

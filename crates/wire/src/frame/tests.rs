@@ -1,32 +1,31 @@
 use super::*;
 use holdfast_types::prng::Prng;
 
-fn sample() -> (Header, &'static [u8], &'static [u8]) {
+fn sample() -> Header {
     let mut header = Header::new(FrameKind::Request, ClusterId(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10), 7);
     header.method = 2;
     header.request = 0x1122_3344_5566_7788;
     header.deadline_us = 2_000_000;
     header.trace = TraceContext { trace: 0xa0a1_a2a3_a4a5_a6a7_a8a9_aaab_acad_aeaf, span: 0xb0b1_b2b3_b4b5_b6b7 };
-    let (message, payload) = (&b"message"[..], &b"payload bytes"[..]);
-    header.describe(message, payload, false).expect("short");
-    (header, message, payload)
+    header.describe(b"message", b"payload bytes".len()).expect("short");
+    header
 }
 
 #[test]
 fn bytes_of_version_1_are_frozen() {
-    let (header, ..) = sample();
-    let hex: String = header.encode().chunks(8).map(|row| hex(row) + "\n").collect();
-    assert_eq!(hex, include_str!("golden-v1.txt"));
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
+    let hex: String = include_str!("golden-v1.txt").split_whitespace().collect();
+    let mut golden: [u8; HEADER_BYTES] =
+        std::array::from_fn(|at| u8::from_str_radix(&hex[2 * at..][..2], 16).expect("hexadecimal"));
+    assert_eq!(Header::decode(&golden), Ok(sample()));
+    // The frozen header has a payload checksum. Between real processes, every release sets the flag instead.
+    golden[10] = 1;
+    golden[88..92].fill(0);
+    assert_eq!(sample().encode(), resummed(golden));
 }
 
 #[test]
 fn unknown_versions_are_refused_by_name() {
-    let (header, ..) = sample();
-    let mut bytes = header.encode();
+    let mut bytes = sample().encode();
     bytes[4] = 9;
     let error = Header::decode(&bytes).expect_err("another version");
     assert_eq!(error, FrameError::Version { theirs: 9 });
@@ -37,7 +36,7 @@ fn unknown_versions_are_refused_by_name() {
 
 #[test]
 fn every_flipped_bit_is_detected() {
-    let (header, message, payload) = sample();
+    let header = sample();
     let good = header.encode();
     assert_eq!(Header::decode(&good), Ok(header));
     for bit in 0..HEADER_BYTES * 8 {
@@ -45,20 +44,8 @@ fn every_flipped_bit_is_detected() {
         bad[bit / 8] ^= 1 << (bit % 8);
         assert!(Header::decode(&bad).is_err(), "bit {bit}");
     }
-    header.check(message, payload).expect("whole");
-    assert_eq!(header.check(b"messagE", payload), Err(FrameError::MessageSum));
-    assert_eq!(header.check(message, b"payload byteS"), Err(FrameError::PayloadSum));
-    assert_eq!(header.check(message, b"payload"), Err(FrameError::PayloadSum));
-}
-
-#[test]
-fn covered_payload_is_not_checksummed_twice() {
-    let (mut header, message, payload) = sample();
-    header.describe(message, payload, true).expect("short");
-    assert!(header.flags.has(Flags::PAYLOAD_UNSUMMED));
-    header.check(message, b"payload byteS").expect("its cover is somebody else's");
-    assert_eq!(header.check(message, b"short"), Err(FrameError::PayloadSum));
-    assert_eq!(header.check(b"other", payload), Err(FrameError::MessageSum));
+    header.check(b"message").expect("whole");
+    assert_eq!(header.check(b"messagE"), Err(FrameError::MessageSum));
 }
 
 /// Recomputes the checksum of a modified header, so that the later checks are reached.
@@ -70,7 +57,7 @@ fn resummed(mut bytes: [u8; HEADER_BYTES]) -> [u8; HEADER_BYTES] {
 
 #[test]
 fn lengths_kinds_and_flags_out_of_bounds_are_refused() {
-    let good = sample().0.encode();
+    let good = sample().encode();
     let with = |at: usize, value: &[u8]| {
         let mut bytes = good;
         bytes[at..at + value.len()].copy_from_slice(value);
@@ -108,8 +95,6 @@ fn any_header_round_trips() {
         header.message_length = prng.below(limits::MESSAGE_BYTES_MAX + 1) as u32;
         header.payload_length = prng.below(limits::PAYLOAD_BYTES_MAX + 1) as u32;
         header.message_sum = prng.next_u64() as u32;
-        header.payload_sum = prng.next_u64() as u32;
-        header.flags = *prng.pick(&[Flags::NONE, Flags::PAYLOAD_UNSUMMED]);
         assert_eq!(Header::decode(&header.encode()), Ok(header));
     }
 }
