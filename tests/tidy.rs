@@ -20,11 +20,12 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("config", &["types"]),
     ("wire", &["types"]),
     ("buffers", &[]),
+    ("durable", &[]),
     ("journal", &["types", "buffers"]),
-    ("store", &["types"]),
+    ("store", &["types", "durable"]),
     ("sim", &["types"]),
     ("faults", &["journal", "config"]),
-    ("rpc", &["wire", "buffers"]),
+    ("rpc", &["wire", "buffers", "durable"]),
     ("client-core", &["wire"]),
     ("client", &["client-core", "rpc", "config", "telemetry"]),
     ("mounts", &[]),
@@ -80,6 +81,7 @@ const IMPURE: &[&str] = &[
     "crossbeam-channel",
     "rayon",
     "chrono",
+    "holdfast-durable",
 ];
 
 /// The one exception: the raft crate randomizes election timeouts, but our replicas give it a range of one value.

@@ -117,12 +117,7 @@ fn next_generation(data: &Path) -> Result<InstanceGeneration> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
-    let partial = data.join("generation.new");
-    let mut file = File::create(&partial)?;
-    writeln!(file, "{}", last + 1)?;
-    file.sync_all()?;
-    std::fs::rename(&partial, &path)?;
-    File::open(data)?.sync_all()?;
+    holdfast_durable::replace(&path, format!("{}\n", last + 1).as_bytes())?;
     Ok(InstanceGeneration(last + 1))
 }
 

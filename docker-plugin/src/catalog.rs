@@ -174,7 +174,7 @@ impl Catalog {
     /// Writes the names durably if they have changed. A failure is logged, and the next call tries again.
     pub fn save(&mut self) {
         if self.names != self.saved {
-            match crate::durable::replace(&self.path, &self.names) {
+            match crate::state_file::replace(&self.path, &self.names) {
                 Ok(()) => self.saved = self.names.clone(),
                 Err(error) => {
                     tracing::warn!(path = %self.path.display(), %error, "cannot save the list of known volumes")

@@ -57,7 +57,10 @@ pub fn node_id(given: Option<String>, state: &Path, mounts: &Path, requests: &Re
             format!("{}-{}", holdfast_mounts::host_name(), &digest[..DIGITS])
         }
     };
-    keep(state, &Kept { number, boot: requests.boot().to_owned(), node: node.clone() })?;
+    crate::state_file::replace(
+        &state.join(FILE),
+        &Kept { number, boot: requests.boot().to_owned(), node: node.clone() },
+    )?;
     Ok(node)
 }
 
@@ -67,13 +70,6 @@ fn may_have_mounts(mounts: &Path, requests: &Requests) -> bool {
     let below = holdfast_mounts::absolute(mounts).unwrap_or_else(|_| mounts.to_path_buf());
     let ours = |there: &holdfast_mounts::Mounted| there.is_holdfast() && there.point.starts_with(&below);
     requests.volumes().next().is_some() || holdfast_mounts::mounted().iter().any(ours)
-}
-
-/// Replaces the file atomically. It needs no sync: after a power cut no container is left that depends on the id.
-fn keep(state: &Path, kept: &Kept) -> io::Result<()> {
-    let new = state.join("host.new");
-    std::fs::write(&new, serde_json::to_vec_pretty(kept)?)?;
-    std::fs::rename(&new, state.join(FILE))
 }
 
 #[cfg(test)]

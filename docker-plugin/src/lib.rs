@@ -15,7 +15,6 @@ pub mod api;
 pub mod catalog;
 pub mod cluster;
 pub mod config;
-mod durable;
 pub mod engine;
 mod engine_api;
 pub mod error;
@@ -30,7 +29,8 @@ pub mod requests;
 mod restarts;
 mod run;
 pub mod server;
-pub mod status;
+pub mod state_file;
+mod status;
 mod users;
 pub mod volumes;
 

@@ -200,7 +200,7 @@ impl Requests {
 
     fn replace(&mut self, next: Kept) -> Result<(), RequestsError> {
         let path = self.directory.join(FILE);
-        crate::durable::replace(&path, &next).map_err(failed("write", &path))?;
+        crate::state_file::replace(&path, &next).map_err(failed("write", &path))?;
         self.kept = next;
         Ok(())
     }
@@ -295,7 +295,7 @@ mod tests {
         let folder = folder();
         let mut requests = Requests::open(folder.path()).expect("opens");
         // A directory where the new file would be: not even root can write there.
-        std::fs::create_dir(folder.path().join("requests.new")).expect("made");
+        std::fs::create_dir(folder.path().join("requests.json.new")).expect("made");
         assert!(requests.add("db", "one", None).is_err());
         assert_eq!(requests.count("db"), 0);
     }

@@ -201,15 +201,13 @@ pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
         },
         metadata: servers.iter().map(|s| MetadataAddress { id: s.id, address: s.address.clone() }).collect(),
     };
-    let text = format!(
-        "# A Holdfast cluster: `holdfast mount --cluster` and `holdfast admin --cluster` take this file.\n{}",
-        file.to_toml()
-    );
-    let partial = directory.join("cluster.toml.new");
-    write(&partial, &text)?;
-    std::fs::rename(&partial, directory.join(CLUSTER_FILE))?;
-    std::fs::File::open(directory)?.sync_all()?;
-    Ok(())
+    replace_cluster_file(&directory.join(CLUSTER_FILE), &file.to_toml())
+}
+
+fn replace_cluster_file(path: &Path, toml: &str) -> Result<()> {
+    let comment = "# A Holdfast cluster: `holdfast mount --cluster` and `holdfast admin --cluster` take this file.";
+    let text = format!("{comment}\n{toml}");
+    holdfast_durable::replace(path, text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))
 }
 
 fn metadata_config(
@@ -500,11 +498,7 @@ pub fn rewrite(path: &Path, metadata: &[MetadataAddress]) -> Result<()> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut table: toml::Table = text.parse().with_context(|| format!("{} is not valid TOML", path.display()))?;
     table.insert("metadata".into(), toml::Value::try_from(metadata)?);
-    let partial = path.with_extension("toml.new");
-    let first = "# A Holdfast cluster: `holdfast mount --cluster` and `holdfast admin --cluster` take this file.\n";
-    write(&partial, &format!("{first}{}", toml::to_string(&table)?))?;
-    std::fs::rename(&partial, path)?;
-    Ok(())
+    replace_cluster_file(path, &toml::to_string(&table)?)
 }
 
 /// The config.toml paths of the servers of one kind, ordered by id.

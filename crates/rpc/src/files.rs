@@ -1,11 +1,8 @@
 //! Reads and replaces files that hold keys and certificates.
 
 use crate::error::IdentityError;
-use std::fs::{File, Metadata, OpenOptions, Permissions};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use holdfast_durable::Replacement;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The mode of a file with a private key.
 pub const PRIVATE: u32 = 0o600;
@@ -45,23 +42,6 @@ pub(crate) fn read(path: &Path) -> Result<String, IdentityError> {
 /// # Errors
 /// [`IdentityError::File`].
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), IdentityError> {
-    static WRITTEN: AtomicU64 = AtomicU64::new(0);
-    let write = || -> io::Result<()> {
-        let target = std::path::absolute(path)?;
-        let (process, count) = (std::process::id(), WRITTEN.fetch_add(1, Ordering::Relaxed));
-        let partial = target.with_file_name(format!(".partial-{process}-{count}"));
-        // `create_new` follows no link that another user of the directory has put there.
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&partial)?;
-        if let Some(old) = target.symlink_metadata().ok().filter(Metadata::is_file) {
-            let _ = fchown(&file, Some(old.uid()), Some(old.gid()));
-        }
-        let written = file
-            .set_permissions(Permissions::from_mode(mode))
-            .and_then(|()| file.write_all(content))
-            .and_then(|()| file.sync_all())
-            .and_then(|()| std::fs::rename(&partial, &target));
-        written.inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
-        File::open(target.parent().unwrap_or(Path::new("/")))?.sync_all()
-    };
-    write().map_err(|source| IdentityError::File { path: path.into(), source })
+    let replaced = Replacement::begin_shared(path, mode).and_then(|replacement| replacement.commit(content));
+    replaced.map_err(|source| IdentityError::File { path: path.into(), source })
 }

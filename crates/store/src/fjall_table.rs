@@ -26,8 +26,8 @@ use fjall::compaction::Leveled;
 use fjall::config::{PartitioningPolicy, PinningPolicy};
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, UserKey};
 use parking_lot::{Mutex, RwLock};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -35,8 +35,6 @@ use std::time::Duration;
 
 /// The file that names the active content directory.
 const CURRENT: &str = "CURRENT";
-/// Temporary name of the next `CURRENT`, before the rename.
-const CURRENT_NEW: &str = "CURRENT.new";
 /// A content directory's name is this prefix and a number.
 const CONTENT_PREFIX: &str = "content-";
 /// The only keyspace.
@@ -461,14 +459,7 @@ fn read_current(path: &Path) -> Result<Option<u64>, StoreError> {
 
 /// Durably activates a content directory.
 fn write_current(path: &Path, number: u64) -> Result<(), StoreError> {
-    let write = || -> io::Result<()> {
-        let mut file = File::create(path.join(CURRENT_NEW))?;
-        writeln!(file, "{number}")?;
-        file.sync_all()?;
-        fs::rename(path.join(CURRENT_NEW), path.join(CURRENT))?;
-        File::open(path)?.sync_all()
-    };
-    write().map_err(failed)
+    holdfast_durable::replace(&path.join(CURRENT), format!("{number}\n").as_bytes()).map_err(failed)
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@
 
 use crate::config::Config;
 pub use crate::config::Start;
-use crate::format::{self, NEWEST, OLDEST, write_file, write_identity};
+use crate::format::{self, NEWEST, OLDEST, write_identity};
 use crate::history::{self, HISTORY};
 use crate::log_store::{Birth, LogError, LogStore, RecoveredLog};
 use crate::medium::{self, Medium};
@@ -293,7 +293,7 @@ fn claim_table(config: &Config, shard: ShardId, incarnation: u64) -> std::io::Re
     if std::fs::read(table.join(OWNER)).is_ok_and(|found| found == text.as_bytes()) {
         return Ok(());
     }
-    write_file(&table, OWNER, &text)
+    holdfast_durable::replace(&table.join(OWNER), text.as_bytes())
 }
 
 /// Undoes a start under `first-start` that the cluster never admitted. Returns whether this was such a start.

@@ -11,7 +11,6 @@
 //! atomic rename of `IDENTITY`. A crash before the rename loses nothing: the next start repeats it.
 
 use holdfast_wire::level::Level;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -62,17 +61,7 @@ pub(crate) async fn follow(data: PathBuf, mut levels: watch::Receiver<Level>) {
 }
 
 pub(crate) fn write_identity(path: &Path, text: &str) -> std::io::Result<()> {
-    write_file(path, "IDENTITY", text)
-}
-
-/// Replaces a file atomically. Durable on return.
-pub(crate) fn write_file(path: &Path, name: &str, text: &str) -> std::io::Result<()> {
-    let partial = path.join(format!("{name}.new"));
-    let mut file = std::fs::File::create(&partial)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    std::fs::rename(partial, path.join(name))?;
-    std::fs::File::open(path)?.sync_all()
+    holdfast_durable::replace(&path.join("IDENTITY"), text.as_bytes())
 }
 
 #[cfg(test)]

@@ -9,14 +9,15 @@
 //!   device preserves them.
 //! * Release 0.1 ignores the file.
 
+use holdfast_durable::Replacement;
 use holdfast_metadata_core::{History, Input};
 use holdfast_types::checksum::crc32;
 use holdfast_wire::codec;
 use holdfast_wire::history::Trust;
 use serde::{Deserialize, Serialize};
-use std::fs::{self, File, Metadata};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
@@ -24,8 +25,6 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// Name of the file.
 pub(crate) const HISTORY: &str = "HISTORY";
-/// Its name while it is written.
-const HISTORY_NEW: &str = "HISTORY.new";
 const MAGIC: &[u8; 8] = b"HFHIST01";
 /// Pause before a failed write is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -80,13 +79,9 @@ fn decode(bytes: &[u8]) -> Option<([FileIdentity; 3], History)> {
 
 /// Replaces the file. Durable on return.
 pub(crate) fn write(data: &Path, history: &History) -> io::Result<()> {
-    let partial = data.join(HISTORY_NEW);
-    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-    let body = codec::encode(&(identities(data, &partial)?, history));
-    file.write_all(&[MAGIC, &crc32(&body).to_le_bytes()[..], &body].concat())?;
-    file.sync_all()?;
-    fs::rename(partial, data.join(HISTORY))?;
-    File::open(data)?.sync_all()
+    let replacement = Replacement::begin(&data.join(HISTORY), 0o600)?;
+    let body = codec::encode(&(identities(data, replacement.temporary())?, history));
+    replacement.commit(&[MAGIC, &crc32(&body).to_le_bytes()[..], &body].concat())
 }
 
 /// Starts the thread that writes the file for the core, and retries until a write succeeds. It ends when the sender is

@@ -39,7 +39,7 @@ impl<D: Disk> DamageFile<D> {
     pub fn flush(&self) {
         let damaged = self.reader.damaged_in_every_chunk(BLOCKS_MAX);
         if std::mem::replace(&mut *self.saved.lock(), damaged.clone()) != damaged
-            && let Err(error) = kept::replace(&self.directory, NAME, &kept::seal(MAGIC, &damaged))
+            && let Err(error) = holdfast_durable::replace(&self.directory.join(NAME), &kept::seal(MAGIC, &damaged))
         {
             tracing::warn!(directory = %self.directory.display(), %error, "cannot save the list of damaged blocks");
         }

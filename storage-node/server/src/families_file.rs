@@ -86,7 +86,7 @@ impl FamiliesFile {
         let _writing = copy.writing.lock();
         copy.is_queued.store(false, Ordering::Release);
         let known = self.newest();
-        match kept::replace(&copy.directory, NAME, &kept::seal(MAGIC, &known)) {
+        match holdfast_durable::replace(&copy.directory.join(NAME), &kept::seal(MAGIC, &known)) {
             Ok(()) => self.saved.send_modify(|saved| *saved = known.version.max(*saved)),
             Err(error) => {
                 tracing::warn!(directory = %copy.directory.display(), %error, "cannot save the list of snapshots in this directory");

@@ -4,23 +4,7 @@ use holdfast_types::checksum::crc32;
 use holdfast_wire::codec;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::fs::File;
-use std::io::{self, Write};
 use std::path::Path;
-
-/// Atomically creates or replaces a file in a directory. Durable on return.
-///
-/// # Errors
-/// What the file system reports.
-pub(crate) fn replace(directory: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let path = directory.join(name);
-    let partial = directory.join(format!("{name}.new"));
-    let mut file = File::create(&partial)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    std::fs::rename(&partial, &path)?;
-    File::open(directory)?.sync_all()
-}
 
 /// A file's content: the magic, a checksum of the rest, and the encoded value.
 pub(crate) fn seal(magic: &[u8; 8], value: &impl Serialize) -> Vec<u8> {

@@ -93,7 +93,7 @@ impl MapFile {
         let content = kept::seal(MAGIC, &*map);
         let mut failed = Vec::new();
         for directory in left.as_ref().unwrap_or(&self.directories) {
-            if let Err(error) = kept::replace(directory, NAME, &content) {
+            if let Err(error) = holdfast_durable::replace(&directory.join(NAME), &content) {
                 // Warn once per map.
                 if left.is_none() {
                     tracing::warn!(directory = %directory.display(), %error, "cannot save the cluster map in this directory; will retry");

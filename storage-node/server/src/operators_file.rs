@@ -3,7 +3,6 @@
 //!
 //! It is best effort: without the file, the node knows only the built-in credentials until it has a map.
 
-use crate::kept;
 use holdfast_wire::codec;
 use holdfast_wire::credential::Operators;
 use parking_lot::Mutex;
@@ -47,7 +46,7 @@ impl OperatorsFile {
         let _writing = self.writing.lock();
         let content = codec::encode(&self.newest());
         for directory in &self.directories {
-            if let Err(error) = kept::replace(directory, NAME, &content) {
+            if let Err(error) = holdfast_durable::replace(&directory.join(NAME), &content) {
                 tracing::warn!(directory = %directory.display(), %error, "cannot save the list of administrators in this directory");
             }
         }

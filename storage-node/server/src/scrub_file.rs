@@ -4,7 +4,6 @@
 //! row of a few dozen bytes for each group that the disk has ever held.
 
 use crate::clock::civil_seconds;
-use crate::kept;
 use holdfast_storage_core::Scrubbed;
 use holdfast_types::{DiskId, GroupId};
 use holdfast_wire::group::ScrubResult;
@@ -94,7 +93,9 @@ impl ScrubFile {
             let scrubs =
                 self.state.lock().rows.iter().filter(|((of, _), _)| *of == disk).map(|(_, row)| *row).collect();
             let written = toml::to_string(&Kept { scrubs }).map_err(io::Error::other);
-            if let Err(error) = written.and_then(|text| kept::replace(directory, NAME, text.as_bytes())) {
+            if let Err(error) =
+                written.and_then(|text| holdfast_durable::replace(&directory.join(NAME), text.as_bytes()))
+            {
                 tracing::warn!(directory = %directory.display(), %error, "cannot save the scrub times in this directory");
             }
         }

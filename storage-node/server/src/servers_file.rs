@@ -3,7 +3,6 @@
 //! It is best effort: if the file is corrupt or cannot be written, the node uses only its configuration.
 
 use crate::config::MetadataServer;
-use crate::kept;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -45,7 +44,7 @@ impl ServersFile {
             Err(error) => return tracing::warn!(%error, "cannot serialize the list of metadata servers"),
         };
         for directory in &self.directories {
-            if let Err(error) = kept::replace(directory, NAME, text.as_bytes()) {
+            if let Err(error) = holdfast_durable::replace(&directory.join(NAME), text.as_bytes()) {
                 tracing::warn!(directory = %directory.display(), %error, "cannot save the list of metadata servers in this directory");
             }
         }

@@ -82,7 +82,7 @@ fn write(directory: &Path, watermark: Watermark) -> io::Result<()> {
             file.write_all_at(&content, 0)?;
             file.sync_data()
         }
-        Ok(_) | Err(_) => kept::replace(directory, NAME, &content),
+        Ok(_) | Err(_) => holdfast_durable::replace(&directory.join(NAME), &content),
     }
 }
 
