@@ -1,6 +1,634 @@
 # Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for the namespace `holdfast`. docs/kubernetes.md says how it is used.
 # Made, and compared, by tests/deploy: change the chart, then HOLDFAST_WRITE_DOCS=1 cargo test --release -p holdfast-tests --test deploy
 ---
+# Source: holdfast/templates/servers.yaml
+# At most one server may be unavailable, so a node drain evicts them one at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: holdfast-metadata
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: metadata
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: holdfast
+      app.kubernetes.io/instance: holdfast
+      app.kubernetes.io/component: metadata
+---
+# Source: holdfast/templates/servers.yaml
+# At most one server may be unavailable, so a node drain evicts them one at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: holdfast-storage
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: storage
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: holdfast
+      app.kubernetes.io/instance: holdfast
+      app.kubernetes.io/component: storage
+---
+# Source: holdfast/templates/csi-node.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: holdfast-csi-node
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+---
+# Source: holdfast/templates/failover.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: holdfast-failover
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: failover
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+---
+# Source: holdfast/templates/rbac.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: holdfast-csi-controller
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-controller
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+---
+# Source: holdfast/templates/csi-node.yaml
+# The CSI controller fills it with the cluster's addresses and authority.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: holdfast-csi-node
+  namespace: holdfast
+  annotations:
+    # Its uid marks the node credentials that this release issued.
+    helm.sh/resource-policy: keep
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+---
+# Source: holdfast/templates/csi-driver.yaml
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+provisioner: csi.holdfast.io
+reclaimPolicy: Delete
+allowVolumeExpansion: true
+# Every node can reach a volume, so binding need not wait for a pod.
+volumeBindingMode: Immediate
+---
+# Source: holdfast/templates/csi-driver.yaml
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: holdfast-shared
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+provisioner: csi.holdfast.io
+parameters:
+  open: shared
+reclaimPolicy: Delete
+allowVolumeExpansion: true
+# Every node can reach a volume, so binding need not wait for a pod.
+volumeBindingMode: Immediate
+---
+# Source: holdfast/templates/csi-driver.yaml
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: holdfast-data
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+provisioner: csi.holdfast.io
+parameters:
+  open: single-writer
+mountOptions:
+  - noatime
+reclaimPolicy: Retain
+allowVolumeExpansion: true
+# Every node can reach a volume, so binding need not wait for a pod.
+volumeBindingMode: Immediate
+---
+# Source: holdfast/templates/csi-driver.yaml
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: holdfast-journal
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+provisioner: csi.holdfast.io
+parameters:
+  open: exclusive
+mountOptions:
+  - noatime
+  - writeback_delay=100ms
+  - cache=16MiB
+reclaimPolicy: Retain
+allowVolumeExpansion: true
+# Every node can reach a volume, so binding need not wait for a pod.
+volumeBindingMode: Immediate
+---
+# Source: holdfast/templates/csi-driver.yaml
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: holdfast-logs
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+provisioner: csi.holdfast.io
+mountOptions:
+  - noatime
+  - noexec
+  - writeback_delay=5s
+reclaimPolicy: Delete
+allowVolumeExpansion: true
+# Every node can reach a volume, so binding need not wait for a pod.
+volumeBindingMode: Immediate
+
+---
+# Source: holdfast/templates/csi-node.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: holdfast-csi-node
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - { apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, get] }
+  # For the zone of its node.
+  - { apiGroups: [""], resources: [nodes], verbs: [get] }
+---
+# Source: holdfast/templates/failover.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: holdfast-failover
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: failover
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
+  # Releases fenced volumes from `volumesInUse`.
+  - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
+  - { apiGroups: [""], resources: [pods], verbs: [list, delete] }
+  - { apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get] }
+  - { apiGroups: [""], resources: [events], verbs: [create] }
+---
+# Source: holdfast/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: holdfast-csi-controller
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-controller
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - apiGroups: [""]
+    resources: [persistentvolumes]
+    verbs: [get, list, watch, create, patch, delete]
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [get, list, watch, update]
+  # For volume expansion.
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims/status]
+    verbs: [patch]
+  - apiGroups: [""]
+    resources: [nodes, pods]
+    verbs: [get, list, watch]
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [list, watch, create, update, patch]
+  - apiGroups: [storage.k8s.io]
+    resources: [storageclasses, csinodes, volumeattributesclasses]
+    verbs: [get, list, watch]
+  - apiGroups: [storage.k8s.io]
+    resources: [volumeattachments]
+    verbs: [get, list, watch, patch]
+  - apiGroups: [storage.k8s.io]
+    resources: [volumeattachments/status]
+    verbs: [patch]
+  # For snapshots, and claims that are restored from them.
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshots, volumesnapshotclasses]
+    verbs: [get, list, watch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents]
+    verbs: [get, list, watch, update, patch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents/status]
+    verbs: [update, patch]
+  # The node plugins' certificates. The last rule confines the others to Holdfast's own signer.
+  - apiGroups: [certificates.k8s.io]
+    resources: [certificatesigningrequests]
+    verbs: [list]
+  - apiGroups: [certificates.k8s.io]
+    resources: [certificatesigningrequests/approval, certificatesigningrequests/status]
+    verbs: [update]
+  - apiGroups: [certificates.k8s.io]
+    resources: [signers]
+    resourceNames: [holdfast.io/holdfast.holdfast-csi-node]
+    verbs: [approve, sign]
+---
+# Source: holdfast/templates/csi-node.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: holdfast-csi-node
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-node }
+subjects:
+  - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
+---
+# Source: holdfast/templates/failover.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: holdfast-failover
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: failover
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-failover }
+subjects:
+  - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
+---
+# Source: holdfast/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: holdfast-csi-controller
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-controller
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-controller }
+subjects:
+  - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
+---
+# Source: holdfast/templates/csi-node.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: holdfast-csi-node
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - { apiGroups: [""], resources: [secrets], resourceNames: [holdfast-csi-node], verbs: [get] }
+---
+# Source: holdfast/templates/failover.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: holdfast-failover
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: failover
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
+  - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [holdfast-failover], verbs: [get, update] }
+---
+# Source: holdfast/templates/failover.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: holdfast-failover
+  namespace: kube-node-lease
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: failover
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [list] }
+---
+# Source: holdfast/templates/rbac.yaml
+# Leader election among the sidecars, and the node plugins' Secret.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: holdfast-csi-controller
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-controller
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    verbs: [get, watch, list, create, update, patch, delete]
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [holdfast-csi-node]
+    verbs: [get, update]
+---
+# Source: holdfast/templates/csi-node.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: holdfast-csi-node
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-node }
+subjects:
+  - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
+
+---
+# Source: holdfast/templates/failover.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: holdfast-failover
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: failover
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
+subjects:
+  - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
+---
+# Source: holdfast/templates/failover.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: holdfast-failover
+  namespace: kube-node-lease
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: failover
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
+subjects:
+  - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
+
+---
+# Source: holdfast/templates/rbac.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: holdfast-csi-controller
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-controller
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-controller }
+subjects:
+  - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
+
+---
+# Source: holdfast/templates/servers.yaml
+# Gives each server a stable DNS name. The name resolves before the pod is ready, because servers wait for each other.
+apiVersion: v1
+kind: Service
+metadata:
+  name: holdfast-metadata
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: metadata
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: metadata
+  ports:
+    - { name: metadata, port: 4100, protocol: UDP }
+---
+# Source: holdfast/templates/servers.yaml
+# Gives each server a stable DNS name. The name resolves before the pod is ready, because servers wait for each other.
+apiVersion: v1
+kind: Service
+metadata:
+  name: holdfast-storage
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: storage
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: storage
+  ports:
+    - { name: storage, port: 4200, protocol: TCP }
+---
+# Source: holdfast/templates/csi-node.yaml
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: holdfast-csi-node
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi-node
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: holdfast
+      app.kubernetes.io/instance: holdfast
+      app.kubernetes.io/component: csi-node
+  # Mounts outlive this pod, and upgrade to the binary of the next (docs/design-plugins.md).
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: { maxUnavailable: 1 }
+  minReadySeconds: 10
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: holdfast
+        app.kubernetes.io/instance: holdfast
+        app.kubernetes.io/component: csi-node
+        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/managed-by: Helm
+    spec:
+      # The pod's token proves its node. It mounts no Secret, because a kubelet may read all of every Secret that it mounts.
+      serviceAccountName: holdfast-csi-node
+      priorityClassName: system-node-critical
+      # A process cannot leave its PID namespace, so without this the mounts would be killed with the pod.
+      hostPID: true
+      tolerations:
+        - operator: Exists
+      containers:
+        - name: holdfast
+          image: holdfast:0.2.0
+          imagePullPolicy: IfNotPresent
+          args:
+            - csi
+            - --role=node
+            - --endpoint=unix:///csi/csi.sock
+            - --node-identities=holdfast-csi-node
+            - --driver-name=csi.holdfast.io
+            - --mounts-outlive=container
+            - --telemetry=[::]:9841
+          env:
+            - name: NODE_ID
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            - { name: HOLDFAST_LOG_FORMAT, value: json }
+          ports:
+            - { name: telemetry, containerPort: 9841 }
+          livenessProbe:
+            httpGet: { path: /healthz, port: telemetry }
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /readyz, port: telemetry }
+          resources:
+            requests:
+              cpu: 100m
+              memory: 256Mi
+          securityContext:
+            # Needed to mount, and to propagate mounts to the host and its pods.
+            privileged: true
+          volumeMounts:
+            - { name: plugin, mountPath: /csi }
+            # The same path as on the host, because the kubelet passes host paths.
+            - { name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional }
+            # The node's key, the mounts' binary, their logs, and the quarantined writes of fenced mounts.
+            - { name: state, mountPath: /var/lib/holdfast }
+            - { name: logs, mountPath: /var/log/holdfast }
+            # Per-mount credentials, kept in the host's memory while the mount exists.
+            - { name: run, mountPath: /run/holdfast }
+        - name: registrar
+          image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
+          args:
+            - --csi-address=/csi/csi.sock
+            # The plugin tries the cluster for some seconds before it answers.
+            - --timeout=30s
+            - --kubelet-registration-path=/var/lib/kubelet/plugins/csi.holdfast.io/csi.sock
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: plugin, mountPath: /csi }
+            - { name: registration, mountPath: /registration }
+      volumes:
+        - name: plugin
+          hostPath: { path: /var/lib/kubelet/plugins/csi.holdfast.io, type: DirectoryOrCreate }
+        - name: kubelet
+          hostPath: { path: /var/lib/kubelet, type: Directory }
+        - name: registration
+          hostPath: { path: /var/lib/kubelet/plugins_registry, type: Directory }
+        - name: state
+          hostPath: { path: /var/lib/holdfast, type: DirectoryOrCreate }
+        - name: logs
+          hostPath: { path: /var/log/holdfast, type: DirectoryOrCreate }
+        - name: run
+          hostPath: { path: /run/holdfast, type: DirectoryOrCreate }
+---
+# Source: holdfast/templates/csi-controller.yaml
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -126,316 +754,9 @@ spec:
               - { key: admin.key.pem, path: admin/key.pem }
         - name: socket
           emptyDir: {}
+
 ---
-apiVersion: storage.k8s.io/v1
-kind: CSIDriver
-metadata:
-  name: csi.holdfast.io
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-spec:
-  # Required: attaching allows a node to mount, and detaching fences it.
-  attachRequired: true
-  # The driver recognizes inline volumes by the pod information.
-  podInfoOnMount: true
-  volumeLifecycleModes: [Persistent, Ephemeral]
-  # The driver applies the pod's fsGroup itself.
-  fsGroupPolicy: File
-  # Each volume is a file system of its own, so the kubelet may label it with the mount option `context`.
-  seLinuxMount: true
----
-apiVersion: storage.k8s.io/v1
-kind: StorageClass
-metadata:
-  name: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-provisioner: csi.holdfast.io
-reclaimPolicy: Delete
-allowVolumeExpansion: true
-# Every node can reach a volume, so binding need not wait for a pod.
-volumeBindingMode: Immediate
----
-apiVersion: storage.k8s.io/v1
-kind: StorageClass
-metadata:
-  name: holdfast-shared
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-provisioner: csi.holdfast.io
-parameters:
-  open: shared
-reclaimPolicy: Delete
-allowVolumeExpansion: true
-# Every node can reach a volume, so binding need not wait for a pod.
-volumeBindingMode: Immediate
----
-apiVersion: storage.k8s.io/v1
-kind: StorageClass
-metadata:
-  name: holdfast-data
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-provisioner: csi.holdfast.io
-parameters:
-  open: single-writer
-mountOptions:
-  - noatime
-reclaimPolicy: Retain
-allowVolumeExpansion: true
-# Every node can reach a volume, so binding need not wait for a pod.
-volumeBindingMode: Immediate
----
-apiVersion: storage.k8s.io/v1
-kind: StorageClass
-metadata:
-  name: holdfast-journal
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-provisioner: csi.holdfast.io
-parameters:
-  open: exclusive
-mountOptions:
-  - noatime
-  - writeback_delay=100ms
-  - cache=16MiB
-reclaimPolicy: Retain
-allowVolumeExpansion: true
-# Every node can reach a volume, so binding need not wait for a pod.
-volumeBindingMode: Immediate
----
-apiVersion: storage.k8s.io/v1
-kind: StorageClass
-metadata:
-  name: holdfast-logs
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-provisioner: csi.holdfast.io
-mountOptions:
-  - noatime
-  - noexec
-  - writeback_delay=5s
-reclaimPolicy: Delete
-allowVolumeExpansion: true
-# Every node can reach a volume, so binding need not wait for a pod.
-volumeBindingMode: Immediate
----
-apiVersion: apps/v1
-kind: DaemonSet
-metadata:
-  name: holdfast-csi-node
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-spec:
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: holdfast
-      app.kubernetes.io/instance: holdfast
-      app.kubernetes.io/component: csi-node
-  # Mounts outlive this pod, and upgrade to the binary of the next (docs/design-plugins.md).
-  updateStrategy:
-    type: RollingUpdate
-    rollingUpdate: { maxUnavailable: 1 }
-  minReadySeconds: 10
-  template:
-    metadata:
-      labels:
-        app.kubernetes.io/name: holdfast
-        app.kubernetes.io/instance: holdfast
-        app.kubernetes.io/component: csi-node
-        app.kubernetes.io/version: "0.2.0"
-        app.kubernetes.io/managed-by: Helm
-    spec:
-      # The pod's token proves its node. It mounts no Secret, because a kubelet may read all of every Secret that it mounts.
-      serviceAccountName: holdfast-csi-node
-      priorityClassName: system-node-critical
-      # A process cannot leave its PID namespace, so without this the mounts would be killed with the pod.
-      hostPID: true
-      tolerations:
-        - operator: Exists
-      containers:
-        - name: holdfast
-          image: holdfast:0.2.0
-          imagePullPolicy: IfNotPresent
-          args:
-            - csi
-            - --role=node
-            - --endpoint=unix:///csi/csi.sock
-            - --node-identities=holdfast-csi-node
-            - --driver-name=csi.holdfast.io
-            - --mounts-outlive=container
-            - --telemetry=[::]:9841
-          env:
-            - name: NODE_ID
-              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
-            - { name: HOLDFAST_LOG_FORMAT, value: json }
-          ports:
-            - { name: telemetry, containerPort: 9841 }
-          livenessProbe:
-            httpGet: { path: /healthz, port: telemetry }
-            timeoutSeconds: 5
-            failureThreshold: 6
-          readinessProbe:
-            httpGet: { path: /readyz, port: telemetry }
-          resources:
-            requests:
-              cpu: 100m
-              memory: 256Mi
-          securityContext:
-            # Needed to mount, and to propagate mounts to the host and its pods.
-            privileged: true
-          volumeMounts:
-            - { name: plugin, mountPath: /csi }
-            # The same path as on the host, because the kubelet passes host paths.
-            - { name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional }
-            # The node's key, the mounts' binary, their logs, and the quarantined writes of fenced mounts.
-            - { name: state, mountPath: /var/lib/holdfast }
-            - { name: logs, mountPath: /var/log/holdfast }
-            # Per-mount credentials, kept in the host's memory while the mount exists.
-            - { name: run, mountPath: /run/holdfast }
-        - name: registrar
-          image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
-          args:
-            - --csi-address=/csi/csi.sock
-            # The plugin tries the cluster for some seconds before it answers.
-            - --timeout=30s
-            - --kubelet-registration-path=/var/lib/kubelet/plugins/csi.holdfast.io/csi.sock
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
-          volumeMounts:
-            - { name: plugin, mountPath: /csi }
-            - { name: registration, mountPath: /registration }
-      volumes:
-        - name: plugin
-          hostPath: { path: /var/lib/kubelet/plugins/csi.holdfast.io, type: DirectoryOrCreate }
-        - name: kubelet
-          hostPath: { path: /var/lib/kubelet, type: Directory }
-        - name: registration
-          hostPath: { path: /var/lib/kubelet/plugins_registry, type: Directory }
-        - name: state
-          hostPath: { path: /var/lib/holdfast, type: DirectoryOrCreate }
-        - name: logs
-          hostPath: { path: /var/log/holdfast, type: DirectoryOrCreate }
-        - name: run
-          hostPath: { path: /run/holdfast, type: DirectoryOrCreate }
----
-# The CSI controller fills it with the cluster's addresses and authority.
-apiVersion: v1
-kind: Secret
-metadata:
-  name: holdfast-csi-node
-  namespace: holdfast
-  annotations:
-    # Its uid marks the node credentials that this release issued.
-    helm.sh/resource-policy: keep
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
----
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: holdfast-csi-node
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: holdfast-csi-node
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-rules:
-  - { apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, get] }
-  # For the zone of its node.
-  - { apiGroups: [""], resources: [nodes], verbs: [get] }
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: holdfast-csi-node
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-node }
-subjects:
-  - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: holdfast-csi-node
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-rules:
-  - { apiGroups: [""], resources: [secrets], resourceNames: [holdfast-csi-node], verbs: [get] }
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: holdfast-csi-node
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-node }
-subjects:
-  - { kind: ServiceAccount, name: holdfast-csi-node, namespace: holdfast }
----
+# Source: holdfast/templates/failover.yaml
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -520,271 +841,7 @@ spec:
               - { key: admin.cert.pem, path: admin/cert.pem }
               - { key: admin.key.pem, path: admin/key.pem }
 ---
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: holdfast-failover
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: holdfast-failover
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-rules:
-  - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
-  # Releases fenced volumes from `volumesInUse`.
-  - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
-  - { apiGroups: [""], resources: [pods], verbs: [list, delete] }
-  - { apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get] }
-  - { apiGroups: [""], resources: [events], verbs: [create] }
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: holdfast-failover
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-failover }
-subjects:
-  - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: holdfast-failover
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-rules:
-  - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
-  - { apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [holdfast-failover], verbs: [get, update] }
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: holdfast-failover
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
-subjects:
-  - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: holdfast-failover
-  namespace: kube-node-lease
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-rules:
-  - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [list] }
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: holdfast-failover
-  namespace: kube-node-lease
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
-subjects:
-  - { kind: ServiceAccount, name: holdfast-failover, namespace: holdfast }
----
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: holdfast-csi-controller
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: holdfast-csi-controller
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-rules:
-  - apiGroups: [""]
-    resources: [persistentvolumes]
-    verbs: [get, list, watch, create, patch, delete]
-  - apiGroups: [""]
-    resources: [persistentvolumeclaims]
-    verbs: [get, list, watch, update]
-  # For volume expansion.
-  - apiGroups: [""]
-    resources: [persistentvolumeclaims/status]
-    verbs: [patch]
-  - apiGroups: [""]
-    resources: [nodes, pods]
-    verbs: [get, list, watch]
-  - apiGroups: [""]
-    resources: [events]
-    verbs: [list, watch, create, update, patch]
-  - apiGroups: [storage.k8s.io]
-    resources: [storageclasses, csinodes, volumeattributesclasses]
-    verbs: [get, list, watch]
-  - apiGroups: [storage.k8s.io]
-    resources: [volumeattachments]
-    verbs: [get, list, watch, patch]
-  - apiGroups: [storage.k8s.io]
-    resources: [volumeattachments/status]
-    verbs: [patch]
-  # For snapshots, and claims that are restored from them.
-  - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshots, volumesnapshotclasses]
-    verbs: [get, list, watch]
-  - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshotcontents]
-    verbs: [get, list, watch, update, patch]
-  - apiGroups: [snapshot.storage.k8s.io]
-    resources: [volumesnapshotcontents/status]
-    verbs: [update, patch]
-  # The node plugins' certificates. The last rule confines the others to Holdfast's own signer.
-  - apiGroups: [certificates.k8s.io]
-    resources: [certificatesigningrequests]
-    verbs: [list]
-  - apiGroups: [certificates.k8s.io]
-    resources: [certificatesigningrequests/approval, certificatesigningrequests/status]
-    verbs: [update]
-  - apiGroups: [certificates.k8s.io]
-    resources: [signers]
-    resourceNames: [holdfast.io/holdfast.holdfast-csi-node]
-    verbs: [approve, sign]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
-metadata:
-  name: holdfast-csi-controller
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-controller }
-subjects:
-  - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
----
-# Leader election among the sidecars, and the node plugins' Secret.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: holdfast-csi-controller
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-rules:
-  - apiGroups: [coordination.k8s.io]
-    resources: [leases]
-    verbs: [get, watch, list, create, update, patch, delete]
-  - apiGroups: [""]
-    resources: [secrets]
-    resourceNames: [holdfast-csi-node]
-    verbs: [get, update]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: holdfast-csi-controller
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-controller }
-subjects:
-  - { kind: ServiceAccount, name: holdfast-csi-controller, namespace: holdfast }
----
-# Gives each server a stable DNS name. The name resolves before the pod is ready, because servers wait for each other.
-apiVersion: v1
-kind: Service
-metadata:
-  name: holdfast-metadata
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: metadata
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true
-  selector:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: metadata
-  ports:
-    - { name: metadata, port: 4100, protocol: UDP }
----
-# At most one server may be unavailable, so a node drain evicts them one at a time.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: holdfast-metadata
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: metadata
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: holdfast
-      app.kubernetes.io/instance: holdfast
-      app.kubernetes.io/component: metadata
----
+# Source: holdfast/templates/servers.yaml
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -923,48 +980,7 @@ spec:
           requests:
             storage: 20Gi
 ---
-# Gives each server a stable DNS name. The name resolves before the pod is ready, because servers wait for each other.
-apiVersion: v1
-kind: Service
-metadata:
-  name: holdfast-storage
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: storage
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true
-  selector:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: storage
-  ports:
-    - { name: storage, port: 4200, protocol: TCP }
----
-# At most one server may be unavailable, so a node drain evicts them one at a time.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: holdfast-storage
-  namespace: holdfast
-  labels:
-    app.kubernetes.io/name: holdfast
-    app.kubernetes.io/instance: holdfast
-    app.kubernetes.io/component: storage
-    app.kubernetes.io/version: "0.2.0"
-    app.kubernetes.io/managed-by: Helm
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      app.kubernetes.io/name: holdfast
-      app.kubernetes.io/instance: holdfast
-      app.kubernetes.io/component: storage
----
+# Source: holdfast/templates/servers.yaml
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -1148,3 +1164,26 @@ spec:
         resources:
           requests:
             storage: 500Gi
+
+---
+# Source: holdfast/templates/csi-driver.yaml
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata:
+  name: csi.holdfast.io
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: csi
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  # Required: attaching allows a node to mount, and detaching fences it.
+  attachRequired: true
+  # The driver recognizes inline volumes by the pod information.
+  podInfoOnMount: true
+  volumeLifecycleModes: [Persistent, Ephemeral]
+  # The driver applies the pod's fsGroup itself.
+  fsGroupPolicy: File
+  # Each volume is a file system of its own, so the kubelet may label it with the mount option `context`.
+  seLinuxMount: true

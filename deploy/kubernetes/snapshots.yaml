@@ -1,6 +1,7 @@
 # Apply this after holdfast.yaml if the cluster has the snapshot CRDs. It adds the snapshotter sidecar and a class.
 # Generated in the same way as holdfast.yaml.
 ---
+# Source: holdfast/templates/csi-controller.yaml
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -138,7 +139,9 @@ spec:
               - { key: admin.key.pem, path: admin/key.pem }
         - name: socket
           emptyDir: {}
+
 ---
+# Source: holdfast/templates/csi-snapshots.yaml
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass
 metadata:

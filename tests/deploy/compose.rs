@@ -1,9 +1,8 @@
 //! The Dockerfile and the Compose file.
 
 use crate::assert_taken;
-use holdfast_tests::chart::{can_render, render};
+use holdfast_tests::chart::documents;
 use holdfast_tests::command::{holdfast, quote, repository, shell};
-use serde_json::Value;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -38,11 +37,8 @@ fn the_image_has_the_binary_at_its_entrypoint() {
 
 #[test]
 fn the_compose_file_initializes_a_matching_cluster() {
-    if !can_render("compose::the_compose_file_initializes_a_matching_cluster") {
-        return;
-    }
-    let text = render(&["-read", "deploy/docker/compose.yaml"]);
-    let file: Value = serde_json::from_str::<Vec<Value>>(&text).expect("JSON").remove(0);
+    let text = std::fs::read_to_string(repository().join("deploy/docker/compose.yaml")).expect("there");
+    let file = documents(&text).remove(0);
     let services = file["services"].as_object().expect("services");
     // Run the Compose file's `init` command here.
     let folder = tempfile::tempdir().expect("a folder");

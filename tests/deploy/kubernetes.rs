@@ -18,17 +18,17 @@ const HEAD: &str = "# Holdfast in Kubernetes: deploy/kubernetes/chart with its o
 const SNAPSHOT_MANIFESTS: &str = "deploy/kubernetes/snapshots.yaml";
 const SNAPSHOT_HEAD: &str = "# Apply this after holdfast.yaml if the cluster has the snapshot CRDs. It adds the snapshotter sidecar and a class.\n\
     # Generated in the same way as holdfast.yaml.\n";
-/// Makes the renderer's cluster one with the snapshot CRDs.
-const SNAPSHOT_API: &str = "-api=snapshot.storage.k8s.io/v1";
+/// Renders for a cluster with the snapshot CRDs.
+const SNAPSHOT_API: &str = "--api-versions=snapshot.storage.k8s.io/v1";
 
 #[test]
 fn plain_manifests_match_the_default_chart() {
     if !can_render("kubernetes::plain_manifests_match_the_default_chart") {
         return;
     }
-    let plain = render(&["-no-hooks", "deploy/kubernetes/chart"]);
+    let plain = render(&["--no-hooks"]);
     assert!(!plain.contains("kind: Job"), "kubectl would run a hook at once");
-    let with_snapshots = render(&["-no-hooks", SNAPSHOT_API, "deploy/kubernetes/chart"]);
+    let with_snapshots = render(&["--no-hooks", SNAPSHOT_API]);
     let changed: Vec<&str> = with_snapshots.split("---\n").filter(|object| !plain.contains(object)).collect();
     let snapshots = format!("{SNAPSHOT_HEAD}---\n{}", changed.join("---\n"));
     for (name, made) in [(MANIFESTS, format!("{HEAD}{plain}")), (SNAPSHOT_MANIFESTS, snapshots)] {
@@ -53,10 +53,11 @@ fn snapshots_are_installed_only_where_their_resources_exist() {
         (sidecars, objects.iter().filter(|object| object["kind"] == "VolumeSnapshotClass").count())
     };
     assert_eq!(parts(&[]), (0, 0), "the install would fail without the CRDs");
-    assert_eq!(parts(&["-set=csi.snapshots=true"]), (1, 1));
-    assert_eq!(parts(&[SNAPSHOT_API, "-set=csi.snapshots=false"]), (0, 0));
-    assert_eq!(parts(&[SNAPSHOT_API, "-set=volumeSnapshotClasses=[]"]), (1, 0));
-    let lacking = ["-set=csi.snapshots=null", "-set=csi.sidecars.snapshotter=null", "-set=volumeSnapshotClasses=null"];
+    assert_eq!(parts(&["--set=csi.snapshots=true"]), (1, 1));
+    assert_eq!(parts(&[SNAPSHOT_API, "--set=csi.snapshots=false"]), (0, 0));
+    assert_eq!(parts(&[SNAPSHOT_API, "--set-json=volumeSnapshotClasses=[]"]), (1, 0));
+    let lacking =
+        ["--set=csi.snapshots=null", "--set=csi.sidecars.snapshotter=null", "--set=volumeSnapshotClasses=null"];
     let reused = objects(&[&[SNAPSHOT_API][..], &lacking[..]].concat());
     assert!(reused == objects(&[SNAPSHOT_API]), "`helm upgrade --reuse-values` would give other objects");
 }
@@ -75,8 +76,8 @@ fn every_object_is_valid_for_kubernetes() {
     }
     let ways: [&[&str]; 3] = [
         &[],
-        &["-set", "servers=false", "-set", "csi.node.hostNetwork=true"],
-        &["-set", "storage.replicas=12", "-set", "storage.zones=true"],
+        &["--set", "servers=false", "--set", "csi.node.hostNetwork=true"],
+        &["--set", "storage.replicas=12", "--set", "storage.zones=true"],
     ];
     for way in ways {
         for object in objects(way) {
@@ -122,7 +123,7 @@ fn extra_variables_reach_the_servers_and_the_mounts() {
     if !can_render("kubernetes::extra_variables_reach_the_servers_and_the_mounts") {
         return;
     }
-    let objects = objects(&[r#"-set=extraEnv=[{"name":"OTEL_SERVICE_NAME","value":"a"}]"#]);
+    let objects = objects(&[r#"--set-json=extraEnv=[{"name":"OTEL_SERVICE_NAME","value":"a"}]"#]);
     let has_it = |object: &&serde_json::Value| {
         let variables = object["spec"]["template"]["spec"]["containers"][0]["env"].as_array();
         variables.is_some_and(|variables| variables.iter().any(|variable| variable["name"] == "OTEL_SERVICE_NAME"))
@@ -137,9 +138,9 @@ fn the_secrets_for_backups_reach_only_the_metadata_servers() {
         return;
     }
     let objects = objects(&[
-        r#"-set=metadata.extraEnv=[{"name":"AWS_ACCESS_KEY_ID","value":"for-backups"}]"#,
-        r#"-set=metadata.extraVolumes=[{"name":"for-backups","secret":{"secretName":"key"}}]"#,
-        r#"-set=metadata.extraVolumeMounts=[{"name":"for-backups","mountPath":"/key"}]"#,
+        r#"--set-json=metadata.extraEnv=[{"name":"AWS_ACCESS_KEY_ID","value":"for-backups"}]"#,
+        r#"--set-json=metadata.extraVolumes=[{"name":"for-backups","secret":{"secretName":"key"}}]"#,
+        r#"--set-json=metadata.extraVolumeMounts=[{"name":"for-backups","mountPath":"/key"}]"#,
     ]);
     let uses = |object: &serde_json::Value| object.to_string().matches("for-backups").count();
     let users: Vec<_> = objects.iter().filter(|object| uses(object) > 0).collect();
@@ -153,16 +154,16 @@ fn values_that_the_release_lacks_have_defaults_in_the_templates() {
         return;
     }
     let lacking = [
-        "-set=monitoring=null",
-        "-set=failover=null",
-        "-set=csi.snapshots=null",
-        "-set=finalizeUpgrade=null",
-        "-set=metadata.replace=null",
-        "-set=storage.replace=null",
-        "-set=storage.zones=null",
+        "--set=monitoring=null",
+        "--set=failover=null",
+        "--set=csi.snapshots=null",
+        "--set=finalizeUpgrade=null",
+        "--set=metadata.replace=null",
+        "--set=storage.replace=null",
+        "--set=storage.zones=null",
     ];
     assert!(objects(&lacking) == objects(&[]), "`helm upgrade --reuse-values` would give other objects");
-    let disabled = objects(&["-set=failover.enabled=false"]);
+    let disabled = objects(&["--set=failover.enabled=false"]);
     assert!(disabled.iter().all(|object| object["metadata"]["name"] != "holdfast-failover"));
 }
 
@@ -178,7 +179,7 @@ fn container_arguments_are_valid() {
     if !can_render("kubernetes::container_arguments_are_valid") {
         return;
     }
-    let commands = commands(&objects(&["-set", "metadata.replace=[2]", "-set", "storage.replace=[1,103]"]));
+    let commands = commands(&objects(&["--set-json", "metadata.replace=[2]", "--set-json", "storage.replace=[1,103]"]));
     assert_eq!(commands.len(), 7, "two kinds of servers, the driver's two parts, failover, two hooks: {commands:?}");
     assert!(commands.concat().contains(&"--replace-storage=103".to_owned()), "{commands:?}");
     for words in &commands {
@@ -191,7 +192,7 @@ fn storage_nodes_can_take_the_zones_of_their_kubernetes_nodes() {
     if !can_render("kubernetes::storage_nodes_can_take_the_zones_of_their_kubernetes_nodes") {
         return;
     }
-    let objects = objects(&["-set=storage.zones=true"]);
+    let objects = objects(&["--set=storage.zones=true"]);
     let pods = objects.iter().map(|object| &object["spec"]["template"]["spec"]);
     let pods: Vec<&Value> = pods.filter(|pod| pod["initContainers"].is_array()).collect();
     let [pod] = pods[..] else { panic!("expected only the storage nodes: {pods:?}") };
@@ -211,8 +212,8 @@ fn an_upgrade_is_finalized_only_when_its_version_is_named() {
     let jobs = |words: &[&str]| -> Vec<Value> {
         objects(words).into_iter().filter(|object| object.to_string().contains("finalize\"")).collect()
     };
-    assert!(jobs(&[]).is_empty() && jobs(&["-set", "finalizeUpgrade=0.1.0"]).is_empty());
-    let jobs = jobs(&["-set", concat!("finalizeUpgrade=", env!("CARGO_PKG_VERSION"))]);
+    assert!(jobs(&[]).is_empty() && jobs(&["--set", "finalizeUpgrade=0.1.0"]).is_empty());
+    let jobs = jobs(&["--set", concat!("finalizeUpgrade=", env!("CARGO_PKG_VERSION"))]);
     let [job] = &jobs[..] else { panic!("expected exactly one Job: {jobs:?}") };
     assert_known::<Job>(job);
     assert_eq!(job["metadata"]["annotations"]["helm.sh/hook"], "post-upgrade", "a rollback must not run it");
@@ -231,14 +232,14 @@ fn sidecars_match_the_driver_capabilities() {
         let name = |container: Value| container["name"].as_str().expect("a name").to_owned();
         containers.flatten().filter(knows).map(name).collect()
     };
-    let served = "-api=storage.k8s.io/v1beta1/VolumeAttributesClass";
+    let served = "--api-versions=storage.k8s.io/v1beta1/VolumeAttributesClass";
     assert_eq!(
         with_classes(&[served, SNAPSHOT_API]),
         ["provisioner", "resizer"],
         "MODIFY_VOLUME would never be asked for"
     );
     assert!(with_classes(&[]).is_empty(), "the resizer would log errors for ever");
-    assert!(with_classes(&[served, "-set", "csi.volumeAttributesClasses=false"]).is_empty());
+    assert!(with_classes(&[served, "--set", "csi.volumeAttributesClasses=false"]).is_empty());
 }
 
 #[test]
@@ -250,7 +251,7 @@ fn adding_a_storage_node_restarts_no_pod() {
         let lasting = objects(words).into_iter().filter(|object| object["kind"] != "Job");
         lasting.map(|object| object["spec"]["template"].clone()).collect()
     };
-    assert!(templates(&[]) == templates(&["-set", "storage.replicas=4"]));
+    assert!(templates(&[]) == templates(&["--set", "storage.replicas=4"]));
 }
 
 #[test]
@@ -258,7 +259,8 @@ fn driver_sockets_and_directories_match() {
     if !can_render("kubernetes::driver_sockets_and_directories_match") {
         return;
     }
-    let objects = objects(&["-set", "csi.kubeletDirectory=/data/kubelet", "-set", "csi.driverName=files.example.org"]);
+    let objects =
+        objects(&["--set", "csi.kubeletDirectory=/data/kubelet", "--set", "csi.driverName=files.example.org"]);
     let of = |kind: &str| objects.iter().find(|object| object["kind"] == kind).expect("there");
     assert_eq!(of("CSIDriver")["metadata"]["name"], "files.example.org");
     assert_eq!(of("StorageClass")["provisioner"], "files.example.org");

@@ -47,10 +47,10 @@ fn the_service_monitor_finds_the_telemetry_port_of_every_pod() {
         return;
     }
     let all = objects(&[
-        "-set=monitoring.serviceMonitor=true",
-        "-set=monitoring.prometheusRule=true",
-        "-set=monitoring.labels={release: prometheus}",
-        "-set=monitoring.runbookUrl=https://wiki.example/runbooks",
+        "--set=monitoring.serviceMonitor=true",
+        "--set=monitoring.prometheusRule=true",
+        "--set=monitoring.labels.release=prometheus",
+        "--set=monitoring.runbookUrl=https://wiki.example/runbooks",
     ]);
     let of = |kind: &'static str| all.iter().filter(move |object| object["kind"] == kind);
     let selects = |selector: &Value, object: &Value| {

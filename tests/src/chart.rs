@@ -1,43 +1,51 @@
-//! The Helm chart in `deploy/kubernetes`, rendered by the repository's own program, so that Helm is not needed.
+//! The Helm chart in `deploy/kubernetes`, rendered by `helm template`.
 
 use crate::command::{find, must, repository};
 use serde_json::Value;
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-/// The first run compiles the renderer.
+/// The time limit of a program that only reads the deployment files.
 pub const LIMIT: Duration = Duration::from_secs(120);
-/// Debian's location of the Go libraries.
-const GO_PATH: &str = "/usr/share/gocode";
 
-/// Whether the renderer can run here. If not, `test` is skipped.
-pub fn can_render(test: &str) -> bool {
-    let there = |path: &str| Path::new(GO_PATH).join("src").join(path).exists();
-    let can = find("go").is_some() && there("github.com/Masterminds/sprig") && there("sigs.k8s.io/yaml");
-    if !can {
-        crate::skip(test, "Go with the libraries of the chart's renderer is not installed");
-    }
-    can
+fn helm() -> Option<PathBuf> {
+    std::env::var_os("HOLDFAST_TEST_HELM").map(PathBuf::from).or_else(|| find("helm"))
 }
 
-/// The renderer's output.
+/// Whether Helm is installed. If not, `test` is skipped.
+pub fn can_render(test: &str) -> bool {
+    let is_installed = helm().is_some();
+    if !is_installed {
+        crate::skip(test, "Helm is not installed");
+    }
+    is_installed
+}
+
+/// The chart's manifests, with further options of `helm template`.
 ///
 /// # Panics
-/// When the chart or an argument is invalid.
-pub fn render(words: &[&str]) -> String {
-    let mut command = Command::new("go");
-    let cache = std::env::temp_dir().join("holdfast-go-cache");
-    command.env("GO111MODULE", "off").env("GOPATH", GO_PATH).env("GOCACHE", cache);
-    command.args(["run", "deploy/kubernetes/render/main.go"]).args(words).current_dir(repository());
-    must(&mut command, LIMIT).unwrap_or_else(|error| panic!("{words:?}: {error:#}"))
+/// When Helm is missing, or the chart or an option is invalid.
+pub fn render(options: &[&str]) -> String {
+    let mut command = Command::new(helm().expect("Helm is installed"));
+    command.args(["template", "holdfast", "deploy/kubernetes/chart", "--namespace=holdfast"]);
+    command.args(options).current_dir(repository());
+    must(&mut command, LIMIT).unwrap_or_else(|error| panic!("{options:?}: {error:#}"))
 }
 
 /// The objects of the chart.
 ///
 /// # Panics
 /// As [`render`].
-pub fn objects(words: &[&str]) -> Vec<Value> {
-    let text = render(&[&["-json"], words, &["deploy/kubernetes/chart"]].concat());
-    serde_json::from_str(&text).expect("a list of objects")
+pub fn objects(options: &[&str]) -> Vec<Value> {
+    documents(&render(options))
+}
+
+/// The documents of a YAML text. As for Kubernetes, a number with a leading zero is octal.
+///
+/// # Panics
+/// When the text is invalid or repeats a key.
+pub fn documents(yaml: &str) -> Vec<Value> {
+    let options = serde_saphyr::options! { legacy_octal_numbers: true };
+    serde_saphyr::from_multiple_with_options(yaml, options).expect("valid YAML")
 }

@@ -8,8 +8,17 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
 
+/// A program at an exact version.
+#[derive(Clone, Copy, Debug)]
+pub struct Tool {
+    /// The name of both the program and its package.
+    pub name: &'static str,
+    /// The package's version.
+    pub version: &'static str,
+}
+
 /// Runs the tests; `.config/nextest.toml` asks for at least this version.
-const NEXTEST: (&str, &str) = ("cargo-nextest", "0.9.132");
+const NEXTEST: Tool = Tool { name: "cargo-nextest", version: "0.9.132" };
 
 const DPKG_DEV: (&str, &str) = ("dpkg-shlibdeps", "dpkg-dev");
 
@@ -35,16 +44,11 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("busybox", "busybox-static"),
     ("strace", "strace"),
     ("cc", "gcc"),
-    ("openssl", "openssl"),
     ("pgrep", "procps"),
     ("runc", "runc"),
     ("chromium", "chromium"),
     ("promtool", "prometheus"),
     DPKG_DEV,
-    // The chart's renderer.
-    ("go", "golang-go"),
-    ("/usr/share/gocode/src/github.com/Masterminds/sprig/doc.go", "golang-github-masterminds-sprig-dev"),
-    ("/usr/share/gocode/src/sigs.k8s.io/yaml/yaml.go", "golang-k8s-sigs-yaml-dev"),
 ];
 
 /// Installs the missing packages, or prints how to.
@@ -108,13 +112,20 @@ fn must(installer: &mut Command) -> Result<()> {
     Ok(())
 }
 
+/// Installs packages from conda-forge into a new environment.
+fn conda_create(root: &Path, packages: &str) -> Result<()> {
+    ensure!(present("micromamba"), "install micromamba, which fetches {packages} from conda-forge");
+    let create = ["create", "--yes", "--channel", "conda-forge", "--prefix"];
+    must(Command::new("micromamba").args(create).arg(root).args(packages.split(' ')))
+}
+
 /// The machine's cargo-nextest if it is new enough, or else a private installation.
 ///
 /// # Errors
 /// As [`tool`].
 pub fn nextest(target: &Path) -> Result<PathBuf> {
-    let is_usable = must(Command::new(NEXTEST.0).args(["nextest", "show-config", "version"])).is_ok();
-    if is_usable { Ok(NEXTEST.0.into()) } else { tool(target, NEXTEST) }
+    let is_usable = must(Command::new(NEXTEST.name).args(["nextest", "show-config", "version"])).is_ok();
+    if is_usable { Ok(NEXTEST.name.into()) } else { tool(target, NEXTEST) }
 }
 
 /// How many tests this machine can run at a time, by its memory and by whether it can isolate them.
@@ -170,24 +181,20 @@ pub fn kubernetes(target: &Path) -> Result<PathBuf> {
     ])?;
     let root = tools(target).join("kubernetes-1.34");
     if !root.join("bin/kubelet").exists() {
-        ensure!(present("micromamba"), "Kubernetes comes from conda-forge: install micromamba");
-        let create = ["create", "--yes", "--channel", "conda-forge", "--prefix"];
-        must(Command::new("micromamba").args(create).arg(&root).args(CONDA.split(' ')))?;
+        conda_create(&root, CONDA)?;
     }
     Ok(root.join("bin"))
 }
 
-/// A program from a package of conda-forge, given as `NAME=VERSION`. Debian 12 has no S3 server.
+/// A program from a package of conda-forge, given as `NAME=VERSION`. Debian 12 has neither Helm nor an S3 server.
 ///
 /// # Errors
 /// When micromamba is missing, or the installation fails.
-pub fn s3_server(target: &Path, package: &str, program: &str) -> Result<PathBuf> {
+pub fn conda_program(target: &Path, package: &str, program: &str) -> Result<PathBuf> {
     let root = tools(target).join(package.replace('=', "-"));
     let program = root.join("bin").join(program);
     if !program.exists() {
-        ensure!(present("micromamba"), "the S3 server comes from conda-forge: install micromamba, or {package}");
-        let create = ["create", "--yes", "--channel", "conda-forge", "--prefix"];
-        must(Command::new("micromamba").args(create).arg(&root).arg(package))?;
+        conda_create(&root, package)?;
     }
     Ok(program)
 }
@@ -212,7 +219,7 @@ pub fn old_kernel(target: &Path) -> Result<PathBuf> {
 ///
 /// # Errors
 /// When pip cannot install it.
-pub fn python_tool(target: &Path, (name, version): (&str, &str)) -> Result<PathBuf> {
+pub fn python_tool(target: &Path, Tool { name, version }: Tool) -> Result<PathBuf> {
     let root = tools(target).join(format!("{name}-{version}"));
     let program = root.join("bin").join(name);
     if !program.exists() {
@@ -230,35 +237,29 @@ pub fn python_tool(target: &Path, (name, version): (&str, &str)) -> Result<PathB
 ///
 /// # Errors
 /// When cargo cannot build it.
-pub fn tool(target: &Path, (name, version): (&str, &str)) -> Result<PathBuf> {
-    let root = tools(target).join(format!("{name}-{version}"));
-    let program = root.join("bin").join(name);
-    let mut create = Command::new("micromamba");
-    create
-        .args(["create", "--yes", "--channel", "conda-forge", "--prefix"])
-        .arg(&root)
-        .arg(format!("{name}={version}"));
-    if program.exists() || must(&mut create).is_ok() { Ok(program) } else { cargo_tool(target, (name, version)) }
+pub fn tool(target: &Path, tool: Tool) -> Result<PathBuf> {
+    let package = format!("{}={}", tool.name, tool.version);
+    conda_program(target, &package, tool.name).or_else(|_| cargo_tool(target, tool))
 }
 
-/// Builds `krate` at exactly `version` unless it is there already. Returns its program.
+/// Builds a crate, unless it is there already. Returns its program.
 ///
 /// # Errors
 /// When cargo cannot build it.
-pub fn cargo_tool(target: &Path, (krate, version): (&str, &str)) -> Result<PathBuf> {
+pub fn cargo_tool(target: &Path, Tool { name, version }: Tool) -> Result<PathBuf> {
     let root = tools(target);
-    let program = root.join("bin").join(krate);
+    let program = root.join("bin").join(name);
     // Cargo's own record of what it installed there.
     let installed = std::fs::read_to_string(root.join(".crates.toml")).unwrap_or_default();
-    if program.exists() && installed.contains(&format!("\"{krate} {version} ")) {
+    if program.exists() && installed.contains(&format!("\"{name} {version} ")) {
         return Ok(program);
     }
-    println!("installing {krate} {version} into {}", root.display());
+    println!("installing {name} {version} into {}", root.display());
     must(
         Command::new("cargo")
             .args(["install", "--locked", "--quiet", "--force", "--version", version, "--root"])
             .arg(&root)
-            .arg(krate)
+            .arg(name)
             // These tools take longer to optimize than to run.
             .envs([("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0"), ("CARGO_PROFILE_RELEASE_LTO", "off")])
             // One folder for all tools, so that what they share is compiled once.

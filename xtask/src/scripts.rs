@@ -5,7 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::needs;
+use crate::needs::{self, Tool};
 use crate::step::Step;
 
 /// Scripts that are older than the linters, and are not checked. This list only shrinks.
@@ -19,8 +19,8 @@ const EXEMPT: [&str; 7] = [
     "xtask/rustc",
 ];
 
-const RUFF: (&str, &str) = ("ruff", "0.17.5");
-const MYPY: (&str, &str) = ("mypy", "2.4.1");
+const RUFF: Tool = Tool { name: "ruff", version: "0.17.5" };
+const MYPY: Tool = Tool { name: "mypy", version: "2.4.1" };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Language {

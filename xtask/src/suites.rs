@@ -4,11 +4,12 @@ use std::path::Path;
 
 use anyhow::Result;
 
+use crate::needs::{self, Tool};
+use crate::scripts;
 use crate::step::Step;
-use crate::{needs, scripts};
 
 /// Checks licences and sources; the version that `deny.toml` is written for.
-const CARGO_DENY: (&str, &str) = ("cargo-deny", "0.19.0");
+const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.19.0" };
 
 /// How much of the tests is run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
