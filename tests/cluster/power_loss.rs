@@ -49,7 +49,7 @@ fn synced_data_survives_total_power_loss() {
     let mount = cluster.mount().expect("mounted");
     let at = cluster.mounted(mount).path().to_path_buf();
     let mut reports = Vec::new();
-    let cuts = if long() { 50 } else { 5 };
+    let cuts = if long() { 50 } else { 3 };
     for cut in 1..=cuts {
         let load = Load::start(&at, &format!("load-{cut}")).expect("starts");
         load.wait_for(300 + 137 * (cut % 10)).expect("acknowledged");

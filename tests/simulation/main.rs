@@ -173,8 +173,9 @@ fn pages_that_outlive_a_session_are_caught() {
 /// One slow member does not set the pace: it is demoted while it is slow and returns afterwards.
 #[test]
 fn a_slow_member_is_demoted_and_returns() {
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=12 } else { 1..=4 };
     let mut failed = Vec::new();
-    for seed in 1..=12 {
+    for seed in seeds {
         for what in [SlowIn::Disk, SlowIn::Reads, SlowIn::Node] {
             if let Err(failure) = run_with_one_slow(seed, what) {
                 failed.push(format!("seed {seed}, slow in {what:?}: {}", failure.reason));

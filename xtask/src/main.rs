@@ -18,7 +18,7 @@ use anyhow::{Context, Result, bail};
 use suites::Extent;
 
 const USAGE: &str = "\
-cargo xtask check                       fmt, clippy, tidy, deny, doc tests, and the linters of scripts
+cargo xtask check                       fmt, clippy, tidy, deny, and the linters of scripts
 cargo xtask test [--only SUITE,...] [--filter TEXT] [--quick | --long]
                                         everything: installs or names what it needs, counts every test;
                                         --quick: the unit tests and one test of each main path; --long: full sizes;

@@ -130,7 +130,7 @@ pub fn build(chosen: &[&Suite]) -> Vec<Step> {
     }
     vec![
         Step::exits("the binary and the tests", &[&tests[..], &["--bin", "holdfast"]].concat()),
-        // This recompiles only our crates that use disks, clocks and connections.
+        // This recompiles the crates from `rpc` upwards. `xtask/rustc` leaves those with the feature unoptimized.
         cargo("the binary with faults", "build --release --package holdfast --features=faults --bin holdfast-faults"),
     ]
 }
@@ -148,28 +148,27 @@ fn no_steps(_: &Context<'_>) -> Result<Vec<Step>> {
 fn check(context: &Context<'_>) -> Result<Vec<Step>> {
     let mut steps = vec![
         cargo("fmt", "fmt --all --check"),
-        cargo("clippy", "clippy --release --quiet --workspace --all-targets --keep-going -- -D warnings"),
+        cargo(
+            "clippy",
+            "clippy --release --quiet --workspace --all-targets --features=holdfast/faults --keep-going -- -D warnings",
+        ),
     ];
     steps.extend(scripts::steps(context.target)?);
     if context.extent == Extent::Quick {
         return Ok(steps);
     }
     steps.extend([
-        // Every other step has the tests' features.
+        // Every other step has the tests' features, and the pass above has the faults too.
         cargo("clippy as released", "clippy --release --quiet --package holdfast -- -D warnings"),
-        cargo(
-            "clippy with faults",
-            "clippy --release --quiet --package holdfast --features=faults --all-targets -- -D warnings",
-        ),
         match needs::tool(context.target, CARGO_DENY) {
             Ok(program) => {
                 Step::exits("deny", &[&program.to_string_lossy(), "--offline", "check", "bans", "licenses", "sources"])
             }
             Err(error) => Step::unavailable("deny", &format!("cargo-deny could not be installed: {error:#}")),
         },
-        cargo("doc tests", "test --release --workspace --doc --no-fail-fast"),
     ]);
     if context.extent == Extent::Long {
+        steps.push(cargo("doc tests", "test --release --workspace --doc --no-fail-fast"));
         let doc = "RUSTDOCFLAGS=-Dwarnings cargo doc --release --workspace --no-deps --keep-going";
         steps.push(Step::exits("cargo doc", &["sh", "-c", doc]));
     }
