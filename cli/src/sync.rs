@@ -18,7 +18,8 @@ pub fn run(paths: Vec<PathBuf>) -> Result<ExitCode> {
         let sender = sender.clone();
         std::thread::Builder::new().spawn(move || sender.send((sync_mount(&path), path)))?;
     }
-    let (deadline, mut status) = (Instant::now() + FLUSH_DEADLINE, ExitCode::SUCCESS);
+    let deadline = Instant::now() + FLUSH_DEADLINE;
+    let mut status = ExitCode::SUCCESS;
     for path in covered {
         eprintln!("holdfast: cannot sync the volume on {}: another mount covers it. Unmount that one", path.display());
         status = ExitCode::FAILURE;
@@ -51,7 +52,8 @@ pub fn run(paths: Vec<PathBuf>) -> Result<ExitCode> {
 fn writable_mounts() -> (BTreeSet<PathBuf>, Vec<PathBuf>) {
     let table = holdfast_mounts::mounted();
     let ours = table.iter().rev().filter(|mounted| mounted.is_holdfast() && !mounted.is_read_only());
-    let (mut visible, mut covered) = (BTreeMap::new(), BTreeMap::new());
+    let mut visible = BTreeMap::new();
+    let mut covered = BTreeMap::new();
     for mounted in ours {
         let points = if holdfast_mounts::is_covered(&table, mounted) { &mut covered } else { &mut visible };
         points.insert(&mounted.device, mounted.point.clone());

@@ -155,13 +155,15 @@ impl Servers {
         let (ready_sender, ready) = mpsc::unbounded_channel();
         let (stop_storage, storage_stopped) = watch::channel(false);
         let (stop_metadata, metadata_stopped) = watch::channel(false);
-        let (mut metadata, mut storage) = (JoinSet::new(), JoinSet::new());
+        let mut metadata = JoinSet::new();
+        let mut storage = JoinSet::new();
         let mut replicas = 1;
         for path in layout::servers(data, "metadata")? {
             let config = holdfast_metadata_server::config::Config::read(&path)?;
             replicas = config.replicas;
             // If the receiver is gone, `up` is stopping.
-            let (stopped, ready_sender) = (metadata_stopped.clone(), ready_sender.clone());
+            let stopped = metadata_stopped.clone();
+            let ready_sender = ready_sender.clone();
             let ready = Box::new(move |_| ready_sender.send(()).unwrap_or_default());
             metadata.spawn(scheduler::with_server(config, stopped, ready));
         }
@@ -169,7 +171,8 @@ impl Servers {
             let mut config = holdfast_storage_server::config::Config::read(&path)?;
             // All nodes stop together. A node that left its views would need a resync at the next start.
             config.leave_on_stop = false;
-            let (stopped, ready_sender) = (storage_stopped.clone(), ready_sender.clone());
+            let stopped = storage_stopped.clone();
+            let ready_sender = ready_sender.clone();
             let ready = Box::new(move |_| ready_sender.send(()).unwrap_or_default());
             storage.spawn(async move { Ok(holdfast_storage_server::run(config, stopped, ready).await?) });
         }

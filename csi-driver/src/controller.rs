@@ -243,7 +243,8 @@ impl<C: Cluster> Controller for ControllerService<C> {
         &self,
         request: Request<DeleteVolumeRequest>,
     ) -> Result<Response<DeleteVolumeResponse>, Status> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         finish(&self.metrics, "DeleteVolume", async move {
             let name = params::required("volume_id", &request.volume_id)?;
             this.volumes.delete(name, &[]).await.map_err(status)?;
@@ -264,7 +265,8 @@ impl<C: Cluster> Controller for ControllerService<C> {
         &self,
         request: Request<ControllerUnpublishVolumeRequest>,
     ) -> Result<Response<ControllerUnpublishVolumeResponse>, Status> {
-        let (this, request) = (self.clone(), request.into_inner());
+        let this = self.clone();
+        let request = request.into_inner();
         finish(&self.metrics, "ControllerUnpublishVolume", async move {
             let name = params::required("volume_id", &request.volume_id)?;
             let node = Some(request.node_id.as_str()).filter(|node| !node.is_empty());

@@ -112,7 +112,8 @@ fn name_groups(file: BorrowedFd<'_>, which: &[u8], mode: u32, grant: &Grant) -> 
     if grant.named.is_empty() {
         return Ok(());
     }
-    let (mode, before) = ((mode & 0o777) as u16, acl_of(file, which)?);
+    let mode = (mode & 0o777) as u16;
+    let before = acl_of(file, which)?;
     let base = before.clone().unwrap_or_else(|| Acl::of_mode(mode));
     let after = grant.named.iter().fold(base, |list, gid| list.granting(*gid, mode >> 3 & 7));
     if before.as_ref() != Some(&after) {
@@ -187,7 +188,8 @@ mod tests {
     #[test]
     fn the_group_is_applied_recursively_and_to_the_root_last() {
         let root = tempfile::tempdir().expect("a folder");
-        let (folder, file) = (root.path().join("d"), root.path().join("d/f"));
+        let folder = root.path().join("d");
+        let file = root.path().join("d/f");
         std::fs::create_dir(&folder).expect("made");
         std::fs::write(&file, "x").expect("written");
         std::os::unix::fs::symlink("/nowhere", root.path().join("l")).expect("linked");

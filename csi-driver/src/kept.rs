@@ -296,7 +296,8 @@ pub(crate) mod tests {
     async fn credentials_are_root_only_and_last_until_the_unmount() {
         let folder = tempfile::tempdir().expect("a folder");
         let authority = Authority::create(holdfast_types::ClusterId(7)).expect("keys");
-        let (kept, at) = (kept(folder.path(), &authority), Path::new("/staging/a"));
+        let kept = kept(folder.path(), &authority);
+        let at = Path::new("/staging/a");
         assert_eq!(kept.cluster_file(at), None);
         for names in [["certificate", "key"], ["tls.crt", "tls.key"]] {
             let own = Credentials::of(&secret(names, &issued(&authority))).expect("a pair").expect("there");
@@ -318,7 +319,8 @@ pub(crate) mod tests {
     async fn invalid_credentials_are_refused_and_valid_ones_kept() {
         let folder = tempfile::tempdir().expect("a folder");
         let authority = Authority::create(holdfast_types::ClusterId(7)).expect("keys");
-        let (kept, at) = (kept(folder.path(), &authority), Path::new("/staging/a"));
+        let kept = kept(folder.path(), &authority);
+        let at = Path::new("/staging/a");
         let good = issued(&authority);
         kept.keep(at, &Credentials::of(&secret(CERTIFICATE_AND_KEY, &good)).expect("a pair").expect("there"))
             .expect("good ones");

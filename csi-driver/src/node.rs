@@ -19,7 +19,7 @@ use crate::proto::{
 use crate::root::Root;
 use crate::status::{comes_back, finish, status, status_of_path};
 use holdfast_volume::{
-    Access, Attachment, Cluster, Condition, MountHow, Mounts, VolumeError, VolumeFacts, VolumeSpec, Volumes,
+    Access, Amounts, Attachment, Cluster, Condition, MountHow, Mounts, VolumeError, VolumeFacts, VolumeSpec, Volumes,
     volume_name,
 };
 use std::collections::HashMap;
@@ -39,8 +39,8 @@ pub(crate) struct NodeService<C> {
     pub(crate) metrics: Metrics,
 }
 
-/// Converts (available, total, used) bytes or inodes to CSI's form.
-fn usage((available, total, used): (u64, u64, u64), unit: Unit) -> VolumeUsage {
+/// Converts bytes or inodes to CSI's form.
+fn usage(Amounts { available, total, used }: Amounts, unit: Unit) -> VolumeUsage {
     let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
     VolumeUsage { available: number(available), total: number(total), used: number(used), unit: unit.into() }
 }
@@ -59,7 +59,8 @@ impl<C: Cluster> NodeService<C> {
         let not =
             |more: String| Err(status(VolumeError::NotAttached { name: name.into(), node: self.node.clone(), more }));
         // A delayed call may carry the context of an earlier attachment.
-        let (instance, generation) = (context.get(INSTANCE), context.get(GENERATION));
+        let instance = context.get(INSTANCE);
+        let generation = context.get(GENERATION);
         let same = instance.is_none_or(|given| *given == attached.instance)
             && generation.is_none_or(|given| *given == attached.generation.to_string());
         if !same {

@@ -50,7 +50,8 @@ impl Root {
         }
         let root = open(at, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
         let marker = [self.uid, self.gid, self.mode].map(|part| part.map(|part| part.to_string()).unwrap_or_default());
-        let (marker, mut found) = (marker.join(":"), [0u8; 64]);
+        let marker = marker.join(":");
+        let mut found = [0u8; 64];
         match fgetxattr(&root, MARKER, &mut found[..]) {
             Ok(length) if found[..length] == *marker.as_bytes() => return Ok(()),
             Ok(_) | Err(Errno::NODATA | Errno::RANGE) => {}

@@ -76,7 +76,8 @@ impl Catalog {
                 Names::default()
             }
         };
-        let (saved, denied) = (names.clone(), BTreeSet::new());
+        let saved = names.clone();
+        let denied = BTreeSet::new();
         Self { path, names, saved, changed: None, has_listed: false, outage_since: None, denied }
     }
 
@@ -95,7 +96,8 @@ impl Catalog {
         } else {
             self.names.known = names;
         }
-        (self.has_listed, self.outage_since) = (true, None);
+        self.has_listed = true;
+        self.outage_since = None;
     }
 
     /// Records the cluster's answer about one name.
@@ -201,7 +203,8 @@ mod tests {
 
     #[test]
     fn a_current_catalog_claims_known_names_and_denies_others_after_a_wait() {
-        let (folder, start) = (tempfile::tempdir().expect("a folder"), Instant::now());
+        let folder = tempfile::tempdir().expect("a folder");
+        let start = Instant::now();
         let mut catalog = Catalog::open(folder.path());
         catalog.listed(start, names(&["db", "deleted"]));
         catalog.listed(start, names(&["db"]));
@@ -215,7 +218,8 @@ mod tests {
 
     #[test]
     fn a_start_during_an_outage_claims_every_name_until_settled() {
-        let (folder, start) = (tempfile::tempdir().expect("a folder"), Instant::now());
+        let folder = tempfile::tempdir().expect("a folder");
+        let start = Instant::now();
         let mut catalog = Catalog::open(folder.path());
         catalog.listed(start, names(&["db"]));
         catalog.save();
@@ -236,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_listing_in_flight_does_not_drop_a_new_volume_and_a_damaged_file_is_rebuilt() {
-        let (folder, start) = (tempfile::tempdir().expect("a folder"), Instant::now());
+        let folder = tempfile::tempdir().expect("a folder");
+        let start = Instant::now();
         std::fs::write(folder.path().join(FILE), "{").expect("written");
         let mut catalog = Catalog::open(folder.path());
         catalog.answered("new", true, start + SECOND);

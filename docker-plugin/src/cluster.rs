@@ -87,9 +87,11 @@ impl<C: Cluster> ClusterVolumes<C> {
                 format!("volume {:?} has access={text:?}, which this version does not know", managed.name)
             })?,
         };
-        let (size_bytes, open) = (facts.record.bytes_max, facts.record.open.rule);
+        let size_bytes = facts.record.bytes_max;
+        let open = facts.record.open.rule;
         let read_only = kept(READ_ONLY) == Some("true");
-        let (from, schedule) = (kept(FROM).map(str::to_owned), Schedule::of(&facts.labels).unwrap_or_default());
+        let from = kept(FROM).map(str::to_owned);
+        let schedule = Schedule::of(&facts.labels).unwrap_or_default();
         Ok(Volume {
             name: managed.name,
             size_bytes,
@@ -246,7 +248,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         let used = match self.mounted_at(name) {
             None => None,
             Some(at) => match self.mounts.usage(&at).await {
-                Ok(usage) => Some(Used { bytes: usage.bytes.2, inodes: usage.inodes.2 }),
+                Ok(usage) => Some(Used { bytes: usage.bytes.used, inodes: usage.inodes.used }),
                 Err(error) => {
                     tracing::warn!(volume = name, %error, "cannot read the volume's usage");
                     None
@@ -257,7 +259,8 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
     }
 
     async fn mount(&self, volume: &Volume, takeover: Takeover) -> Result<PathBuf, Failure> {
-        let (known, point) = (volume_name(&volume.name)?, self.point(&volume.name)?);
+        let known = volume_name(&volume.name)?;
+        let point = self.point(&volume.name)?;
         let facts = self.facts_of(&volume.name).await?;
         let attachment = match takeover {
             Takeover::Now => self.attach(volume).await?,
@@ -345,7 +348,8 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
     }
 
     async fn use_here(&self, name: &str) -> Result<Use, Failure> {
-        let (known, point) = (volume_name(name)?, self.point(name)?);
+        let known = volume_name(name)?;
+        let point = self.point(name)?;
         let there = self.mounted_at(name).and_then(|point| holdfast_mounts::mounted_at(&point));
         let look = move || {
             if there.as_ref().map(is_elsewhere).transpose()? == Some(true) {

@@ -63,9 +63,11 @@ mod tests {
             ("the caller waits", std::process::id(), false, true),
             ("the mount cannot see the caller", 0, false, true),
         ] {
-            let (folder, memory) = (tempfile::tempdir().expect("a folder"), Memory::new());
-            memory.state().held_elsewhere.insert("db".into());
-            let (requests, catalog) = (Requests::open(folder.path()).expect("opens"), Catalog::open(folder.path()));
+            let folder = tempfile::tempdir().expect("a folder");
+            let memory = Memory::new();
+            memory.state.lock().held_elsewhere.insert("db".into());
+            let requests = Requests::open(folder.path()).expect("opens");
+            let catalog = Catalog::open(folder.path());
             let metrics = Metrics::register(&mut Registry::default());
             let plugin = Arc::new(Plugin::new(memory.clone(), requests, catalog, Duration::ZERO, metrics));
             let (mut mount, stream) = UnixStream::pair().expect("connected");
@@ -73,7 +75,7 @@ mod tests {
             mount.write_all(question.line().as_bytes()).await.expect("sent");
             let _open = (!is_closed).then_some(mount);
             answer(stream, plugin).await;
-            assert_eq!(memory.state().held_elsewhere.is_empty(), takes_over, "{case}");
+            assert_eq!(memory.state.lock().held_elsewhere.is_empty(), takes_over, "{case}");
         }
     }
 }

@@ -73,16 +73,16 @@ pub struct Plugin<V> {
 impl<V: Volumes> Plugin<V> {
     /// Creates a plugin for `volumes`.
     pub fn new(volumes: V, requests: Requests, catalog: Catalog, mount_wait: Duration, metrics: Metrics) -> Self {
-        let (requests, catalog) = (Arc::new(Mutex::new(requests)), Arc::new(Mutex::new(catalog)));
-        let (guests, locks, restarts) = Default::default();
+        let requests = Arc::new(Mutex::new(requests));
+        let catalog = Arc::new(Mutex::new(catalog));
         Self {
             volumes,
             requests,
             catalog,
-            guests,
-            locks,
+            guests: Default::default(),
+            locks: Default::default(),
             mount_wait,
-            restarts,
+            restarts: Default::default(),
             propagation: Propagation::default(),
             metrics,
         }
@@ -329,7 +329,8 @@ impl<V: Volumes> Plugin<V> {
         if caller.engine().is_some_and(|engine| self.propagation.misses(engine)) {
             return Err(CallError::Hidden);
         }
-        let (lock, deadline) = (self.lock_of(name), Instant::now() + self.mount_wait);
+        let lock = self.lock_of(name);
+        let deadline = Instant::now() + self.mount_wait;
         let mut previous = None;
         let error = loop {
             let error = match by_deadline(deadline, async { Ok(lock.lock().await) }).await {
@@ -379,7 +380,8 @@ impl<V: Volumes> Plugin<V> {
         self.count_that_matters(name).await?;
         let is_inherited = self.requests.lock().is_inherited(name, id);
         if is_inherited && by.is_some() && self.use_here(name).await? == Use::None {
-            let (volume, id) = (name.to_owned(), id.to_owned());
+            let volume = name.to_owned();
+            let id = id.to_owned();
             self.keep(move |requests| requests.forget_id(&volume, &id)).await?;
         }
         // If the engine's process is not visible, the gate cannot tell its file accesses from its containers'.
@@ -395,7 +397,8 @@ impl<V: Volumes> Plugin<V> {
         if caller.has_gone() {
             return Err(CallError::GivenUp(name.into()));
         }
-        let (volume, kept) = (name.to_owned(), id.to_owned());
+        let volume = name.to_owned();
+        let kept = id.to_owned();
         self.keep(move |requests| requests.add(&volume, &kept, by)).await?;
         self.guests.lock().entry(name.to_owned()).and_modify(|ids| ids.push(id.to_owned()));
         Ok(at)
@@ -441,7 +444,8 @@ impl<V: Volumes> Plugin<V> {
         }
         let lock = self.lock_of(name);
         let _turn = lock.lock().await;
-        let (volume, kept) = (name.to_owned(), id.to_owned());
+        let volume = name.to_owned();
+        let kept = id.to_owned();
         self.keep(move |requests| requests.remove(&volume, &kept)).await?;
         if let Some(ids) = self.guests.lock().get_mut(name)
             && let Some(at) = ids.iter().position(|other| other == id)
@@ -480,7 +484,8 @@ impl<V: Volumes> Plugin<V> {
             if error.cause() == Cause::Refused {
                 return Err(error);
             }
-            let (volume, is_counted) = (name.to_owned(), self.count(name) > 0);
+            let volume = name.to_owned();
+            let is_counted = self.count(name) > 0;
             let guess = self.note(move |catalog| {
                 catalog.failed(asked);
                 if is_counted { Guess::Exists } else { catalog.guess(&volume, arrived, Instant::now()) }

@@ -13,7 +13,7 @@
 use crate::engine::Engine;
 use crate::engine_api::{Container, EngineApi};
 use crate::volumes::{Cause, Failure, Volumes};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ struct Refused {
 impl Restarts {
     /// Records a refused Mount. Returns the mark that its error must contain.
     pub fn refused(&self, engine: Engine, volume: &str, id: &str) -> String {
-        let (mut queue, mark) = (self.queue(), format!("(request {id:.12})"));
+        let mut queue = self.0.lock();
+        let mark = format!("(request {id:.12})");
         if queue.len() >= REFUSED_MAX {
             queue.pop_front();
         }
@@ -53,9 +54,9 @@ impl Restarts {
     /// does not answer, or if the holder may be dead. If the start fails because of another outage, its Mount is
     /// recorded anew.
     pub async fn resume(&self, volumes: &impl Volumes) {
-        let count = self.queue().len();
+        let count = self.0.lock().len();
         for _ in 0..count {
-            let Some(refused) = self.queue().pop_front() else { return };
+            let Some(refused) = self.0.lock().pop_front() else { return };
             // A new engine restarts its containers itself.
             if !refused.engine.is_alive() {
                 continue;
@@ -68,12 +69,8 @@ impl Restarts {
                     0
                 }
             };
-            self.queue().push_back(Refused { held_attempts, ..refused });
+            self.0.lock().push_back(Refused { held_attempts, ..refused });
         }
-    }
-
-    fn queue(&self) -> MutexGuard<'_, VecDeque<Refused>> {
-        self.0.lock()
     }
 }
 
@@ -154,21 +151,22 @@ mod tests {
         // Each number in `runs` is a series of attempts that find a live holder. An outage follows each series.
         for (runs, starts) in [(vec![most], 1), (vec![most, most], 1), (vec![most + 1], 0)] {
             with_engine(answers.clone(), async |engine, paths| {
-                let (restarts, memory) = (Restarts::default(), Memory::new());
+                let restarts = Restarts::default();
+                let memory = Memory::new();
                 restarts.refused(engine, "db", "one");
-                memory.state().held_elsewhere.insert("db".into());
+                memory.state.lock().held_elsewhere.insert("db".into());
                 for run in &runs {
                     for attempt in 0..=*run {
-                        memory.state().is_down = attempt == *run;
+                        memory.state.lock().is_down = attempt == *run;
                         restarts.resume(&memory).await;
                     }
                 }
                 let started = || paths.lock().iter().filter(|path| path.ends_with("/start")).count();
                 assert_eq!(started(), 0, "{runs:?}");
-                memory.state().is_down = false;
-                memory.state().held_elsewhere.clear();
+                memory.state.lock().is_down = false;
+                memory.state.lock().held_elsewhere.clear();
                 restarts.resume(&memory).await;
-                assert_eq!((started(), restarts.queue().len()), (starts, 0), "{runs:?}");
+                assert_eq!((started(), restarts.0.lock().len()), (starts, 0), "{runs:?}");
             })
             .await;
         }

@@ -162,7 +162,8 @@ async fn restart_containers<V: Volumes>(plugin: Arc<Plugin<V>>) {
 /// Keeps the catalog up to date, so that it also has the volumes of other hosts and of administrators when an outage
 /// begins.
 async fn follow_volumes<V: Volumes>(plugin: Arc<Plugin<V>>) {
-    let (mut took_before, mut answered) = (Duration::ZERO, true);
+    let mut took_before = Duration::ZERO;
+    let mut answered = true;
     loop {
         let begun = Instant::now();
         let refreshed = plugin.refresh().await;

@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// Whether any process has the volume mounted somewhere other than the plugin's mount point, as a container does.
 pub(crate) fn is_elsewhere(mount: &Mounted) -> std::io::Result<bool> {
-    let (own, mut seen) = (mounted(), HashSet::new());
+    let own = mounted();
+    let mut seen = HashSet::new();
     for entry in std::fs::read_dir("/proc")? {
         let entry = entry?;
         if !entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit) {
@@ -108,7 +109,8 @@ mod tests {
 
     #[test]
     fn the_engine_never_takes_over_and_host_processes_only_by_a_change() {
-        let (itself, point) = (std::process::id(), Some(Path::new("/proc")));
+        let itself = std::process::id();
+        let point = Some(Path::new("/proc"));
         let engine = Engine::of(itself.cast_signed()).expect("this process");
         assert!(!needs_takeover(itself, true, point, &[engine]));
         assert!(!needs_takeover(itself, false, point, &[]));
@@ -117,8 +119,11 @@ mod tests {
     }
 
     /// One mount of a table.
-    fn seen((id, parent): (u32, u32), device: &str, root: &str, point: &str) -> Mounted {
-        let (device, kind, source, options) = (device.into(), String::new(), String::new(), String::new());
+    fn seen(id: u32, parent: u32, device: &str, root: &str, point: &str) -> Mounted {
+        let device = device.into();
+        let kind = String::new();
+        let source = String::new();
+        let options = String::new();
         Mounted { id, parent, device, root: root.into(), point: point.into(), kind, source, options, shared: true }
     }
 
@@ -127,22 +132,22 @@ mod tests {
         // The plugin runs in a container that the engine manages. Its mounts also appear on the host, at another path.
         let shared = "/var/lib/docker/plugins/7/propagated-mount";
         let own = [
-            seen((10, 1), "0:40", "/", "/"),
-            seen((11, 10), "8:1", shared, "/mnt/holdfast"),
-            seen((12, 11), "0:51", "/", "/mnt/holdfast/db"),
+            seen(10, 1, "0:40", "/", "/"),
+            seen(11, 10, "8:1", shared, "/mnt/holdfast"),
+            seen(12, 11, "0:51", "/", "/mnt/holdfast/db"),
         ];
         let mut host = vec![
-            seen((20, 1), "8:1", "/", "/"),
-            seen((21, 20), "8:1", shared, shared),
-            seen((22, 21), "0:51", "/", &format!("{shared}/db")),
+            seen(20, 1, "8:1", "/", "/"),
+            seen(21, 20, "8:1", shared, shared),
+            seen(22, 21, "0:51", "/", &format!("{shared}/db")),
         ];
         assert!(!is_elsewhere_in(&own, &own, &own[2]) && !is_elsewhere_in(&host, &own, &own[2]));
-        let mut container = vec![seen((30, 1), "0:60", "/", "/"), seen((31, 30), "0:52", "/", "/data")];
+        let mut container = vec![seen(30, 1, "0:60", "/", "/"), seen(31, 30, "0:52", "/", "/data")];
         assert!(!is_elsewhere_in(&container, &own, &own[2]), "that is another volume");
-        container.push(seen((32, 30), "0:51", "/", "/db"));
+        container.push(seen(32, 30, "0:51", "/", "/db"));
         assert!(is_elsewhere_in(&container, &own, &own[2]));
         // While the engine starts a container, its volume may be seen on the host alone.
-        host.push(seen((23, 20), "0:51", "/", "/var/lib/docker/overlay2/9/merged/db"));
+        host.push(seen(23, 20, "0:51", "/", "/var/lib/docker/overlay2/9/merged/db"));
         assert!(is_elsewhere_in(&host, &own, &own[2]));
     }
 }

@@ -52,7 +52,8 @@ mod tests {
     fn a_leader_that_cannot_renew_stops_before_a_rival_starts() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let (mut leader, mut rival) = (Election::default(), Election::default());
+        let mut leader = Election::default();
+        let mut rival = Election::default();
         assert!(leader.observe(at(0), None) && !leader.leads(at(0)));
         leader.won(at(0));
         assert!(leader.leads(at(5)));

@@ -102,12 +102,14 @@ impl Kubernetes {
         let ours = attachments.into_iter().filter(|attachment| attachment.spec.attacher == driver);
         let mut mounts: Vec<String> = ours.map(describe).collect();
         // A failover has deleted these nodes' pods and attachments, but their fenced mounts are still there.
-        let (nodes, lost) = (Api::<Node>::all(self.client.clone()), ListParams::default().labels(LOST));
+        let nodes = Api::<Node>::all(self.client.clone());
+        let lost = ListParams::default().labels(LOST);
         let lost = call("list the lost nodes", nodes.list_metadata(&lost)).await?;
         mounts.extend(lost.iter().map(|node| format!("fenced volumes on the lost node {}", node.name_any())));
         let is_inline =
             |pod: &&Pod| objects::volumes(pod).flat_map(|volume| &volume.csi).any(|csi| csi.driver == driver);
-        let (pods, mut page) = (Api::<Pod>::all(self.client.clone()), ListParams::default().limit(PAGE));
+        let pods = Api::<Pod>::all(self.client.clone());
+        let mut page = ListParams::default().limit(PAGE);
         loop {
             let listed = call("list the pods", pods.list(&page)).await?;
             for pod in listed.iter().filter(is_inline).filter(|pod| objects::is_active(pod)) {

@@ -85,7 +85,8 @@ impl<C: Cluster> Failover<C> {
     }
 
     async fn read(&mut self) -> Result<(Node, NodeState), Error> {
-        let (client, driver) = (self.shared.client(), self.shared.driver().to_owned());
+        let client = self.shared.client();
+        let driver = self.shared.driver().to_owned();
         let node = call("read a node", Api::<Node>::all(client.clone()).get(&self.name)).await?;
         let mut state = objects::node_state(&node, &driver);
         let here = ListParams::default().fields(&format!("spec.nodeName={}", self.name));
@@ -129,7 +130,9 @@ impl<C: Cluster> Failover<C> {
     }
 
     async fn perform(&self, node: &Node, step: Step) -> Result<(), Error> {
-        let (nodes, params, name) = (Api::<Node>::all(self.shared.client()), PatchParams::default(), &self.name);
+        let nodes = Api::<Node>::all(self.shared.client());
+        let params = PatchParams::default();
+        let name = &self.name;
         match step {
             Step::Taint(record) => {
                 let patch = Patch::Merge(objects::taint_patch(node, Some(&record)));

@@ -39,7 +39,8 @@ pub(crate) fn claim(pod: &core::Pod, volume: &Volume) -> Option<String> {
 
 /// Describes a pod, given what its claims are bound to. `None` if it has no claim of this driver.
 pub(crate) fn pod(pod: &core::Pod, claims: &BTreeMap<String, Bound>, driver: &str) -> Option<Pod> {
-    let (mut ours, mut unfenceable) = (BTreeSet::new(), None);
+    let mut ours = BTreeSet::new();
+    let mut unfenceable = None;
     for volume in volumes(pod) {
         match claim(pod, volume).and_then(|name| claims.get(&name)) {
             Some(Bound::Ours(id)) => ours.extend([id.clone()]),
@@ -49,7 +50,8 @@ pub(crate) fn pod(pod: &core::Pod, claims: &BTreeMap<String, Bound>, driver: &st
     }
     let unfenceable = unfenceable.map(|name| format!("Holdfast cannot fence its volume {name}"));
     let stays = objection(pod).map(str::to_owned).or(unfenceable);
-    let (namespace, uid) = (pod.namespace()?, pod.uid()?);
+    let namespace = pod.namespace()?;
+    let uid = pod.uid()?;
     (!ours.is_empty()).then(|| Pod { namespace, name: pod.name_any(), uid, volumes: ours, stays })
 }
 

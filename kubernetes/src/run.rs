@@ -60,16 +60,18 @@ pub async fn run<C: Cluster>(
     ready(endpoint.as_ref().map(http::Endpoint::address));
     let identity = format!("{}-{}", holdfast_volume::host_name(), std::process::id());
     let mut reader = SessionReader::new(volumes.clone());
-    let (attached, tainted) = (watch::Sender::new(BTreeSet::new()), watch::Sender::new(BTreeSet::new()));
+    let attached = watch::Sender::new(BTreeSet::new());
+    let tainted = watch::Sender::new(BTreeSet::new());
     let sessions = async || {
         let sessions = reader.read().await?;
-        shared.detector().observe_sessions(Instant::now(), &sessions);
+        shared.detector.lock().observe_sessions(Instant::now(), &sessions);
         attached.send_replace(sessions.into_keys().collect());
         Ok(())
     };
     let taints = async || {
         if shared.leads() {
-            let (nodes, lost) = (Api::<Node>::all(shared.client()), ListParams::default().labels(LOST));
+            let nodes = Api::<Node>::all(shared.client());
+            let lost = ListParams::default().labels(LOST);
             let lost = call("list the lost nodes", nodes.list_metadata(&lost.match_any())).await?;
             tainted.send_replace(lost.iter().map(ResourceExt::name_any).collect());
         }
@@ -109,7 +111,7 @@ async fn read_leases(shared: &Shared) -> Result<(), Error> {
     // A consistent read: a lagging cache would make all leases look stale.
     let leases = call("list the node leases", leases.list_metadata(&ListParams::default())).await?;
     let versions = leases.iter().map(|lease| (lease.name_any(), lease.resource_version().unwrap_or_default()));
-    shared.detector().observe_leases(Instant::now(), versions.collect());
+    shared.detector.lock().observe_leases(Instant::now(), versions.collect());
     Ok(())
 }
 
@@ -121,7 +123,7 @@ async fn campaign(shared: &Shared, name: &str, identity: &str) -> Result<(), Err
     let version = lease.resource_version();
     let rival = version.as_deref().filter(|_| !holder.is_empty() && holder != identity);
     let sent = Instant::now();
-    if !shared.election().observe(sent, rival) {
+    if !shared.election.lock().observe(sent, rival) {
         return Ok(());
     }
     lease.metadata.name = Some(name.into());
@@ -136,7 +138,7 @@ async fn campaign(shared: &Shared, name: &str, identity: &str) -> Result<(), Err
         Some(_) => call("renew the leader's lease", leases.replace(name, &PostParams::default(), &lease)).await?,
         None => call("create the leader's lease", leases.create(&PostParams::default(), &lease)).await?,
     };
-    shared.election().won(sent);
+    shared.election.lock().won(sent);
     if holder != identity {
         tracing::info!(identity, "this replica leads");
     }
@@ -150,7 +152,8 @@ async fn dispatch<C: Cluster>(
     attached: &watch::Sender<BTreeSet<String>>,
     tainted: &watch::Sender<BTreeSet<String>>,
 ) {
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<String, AbortHandle>::new());
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeMap::<String, AbortHandle>::new();
     loop {
         let looks_lost = |node: &String| matches!(shared.verdict(node), Verdict::Lost | Verdict::LostAmongMany);
         let mut wanted = BTreeSet::new();

@@ -31,7 +31,8 @@ impl<C: Cluster> SessionReader<C> {
         let ids: Vec<u64> = sessions.iter().map(|session| session.id.0).collect();
         if ids != self.known || self.listed_at.is_none_or(|at| at.elapsed() > LISTING_AGE_MAX) {
             self.listed = self.volumes.list("", 0).await?.0;
-            (self.listed_at, self.known) = (Some(Instant::now()), ids);
+            self.listed_at = Some(Instant::now());
+            self.known = ids;
         }
         let mut states = BTreeMap::new();
         for session in &sessions {

@@ -4,15 +4,15 @@ use crate::detector::{Detector, Verdict};
 use crate::election::Election;
 use holdfast_telemetry::http::Health;
 use kube::Client;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::time::Instant;
 
 /// The state of one replica.
 pub(crate) struct Shared {
     client: Client,
     driver: String,
-    detector: Mutex<Detector>,
-    election: Mutex<Election>,
+    pub(crate) detector: Mutex<Detector>,
+    pub(crate) election: Mutex<Election>,
 }
 
 impl Shared {
@@ -29,20 +29,12 @@ impl Shared {
         &self.driver
     }
 
-    pub(crate) fn detector(&self) -> MutexGuard<'_, Detector> {
-        self.detector.lock()
-    }
-
-    pub(crate) fn election(&self) -> MutexGuard<'_, Election> {
-        self.election.lock()
-    }
-
     pub(crate) fn verdict(&self, node: &str) -> Verdict {
-        self.detector().verdict(Instant::now(), node)
+        self.detector.lock().verdict(Instant::now(), node)
     }
 
     pub(crate) fn leads(&self) -> bool {
-        self.election().leads(Instant::now())
+        self.election.lock().leads(Instant::now())
     }
 }
 
@@ -52,6 +44,6 @@ impl Health for Shared {
     }
 
     fn ready(&self) -> Result<(), String> {
-        self.detector().blind_to(Instant::now()).map_or(Ok(()), |source| Err(format!("{source} does not answer")))
+        self.detector.lock().blind_to(Instant::now()).map_or(Ok(()), |source| Err(format!("{source} does not answer")))
     }
 }

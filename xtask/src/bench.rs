@@ -77,7 +77,8 @@ pub fn run(root: &Path, target: &Path, arguments: &[String]) -> Result<bool> {
     let local = kept.join(format!("{label}-local-disk.json"));
     let ours = kept.join(format!("{label}-holdfast.json"));
     let script = root.join("benches/fsbench.py");
-    let (script, quick) = (script.to_string_lossy(), if quick { "--quick" } else { "" });
+    let script = script.to_string_lossy();
+    let quick = if quick { "--quick" } else { "" };
     println!("the local disk first, then a mount beside it");
     shell(&format!("python3 '{script}' '{}' {quick} --json '{}'", work.display(), local.display()))?;
     let inner = format!("python3 '{script}' \"$HOLDFAST_MOUNT\" {quick} --json '{}'", ours.display());

@@ -20,7 +20,8 @@ pub(crate) fn run(target: &Path, arguments: &[String]) -> Result<bool> {
     let installed = Command::new("cargo").args(["fuzz", "--version"]).output()?.status.success();
     ensure!(installed, "cargo-fuzz is missing; run `cargo install --locked cargo-fuzz`");
 
-    let (output, corpus) = (target.join("fuzz"), target.join("fuzz/corpus"));
+    let output = target.join("fuzz");
+    let corpus = target.join("fuzz/corpus");
     let seeding = "test --release --workspace --test fuzz every_guided_decoder".split(' ');
     let seeded = Command::new("cargo").args(seeding).env("HOLDFAST_WRITE_CORPUS", &corpus).status()?.success();
     ensure!(seeded, "the seeds could not be written");

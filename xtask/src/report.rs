@@ -73,12 +73,15 @@ pub fn print(mut rows: Vec<Row>, suites: &[&str], logs: &Path, seconds: u64) -> 
     let kept = logs.join("seconds.tsv");
     std::fs::write(&kept, &table).with_context(|| format!("cannot write {}", kept.display()))?;
     println!("\nthe slowest, in seconds; {} has all:", kept.display());
-    table.lines().take(SLOWEST_SHOWN).for_each(|line| println!("{line}"));
+    for line in table.lines().take(SLOWEST_SHOWN) {
+        println!("{line}");
+    }
 
     println!("\n{:<14} {:>8} {:>8} {:>8} {:>8}", "suite", "seconds", "passed", "failed", "skipped");
     for suite in suites {
         let own = || rows.iter().filter(|row| row.suite == *suite);
-        let (seconds, sum) = (own().fold(0.0, |sum, row| sum + row.seconds), Counts::sum(own()));
+        let seconds = own().fold(0.0, |sum, row| sum + row.seconds);
+        let sum = Counts::sum(own());
         println!("{suite:<14} {seconds:>8.0} {:>8} {:>8} {:>8}", sum.passed, sum.failures.len(), sum.skipped.len());
     }
     println!("{:<14} {seconds:>8} (a suite's seconds are the sum of its tests, which overlap)", "whole run");

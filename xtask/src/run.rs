@@ -171,7 +171,9 @@ impl Run<'_> {
         for outcome in &outcomes {
             let Outcome { program, name, seconds, failed, output } = outcome;
             let suite = suites::of_program(program);
-            marked(output, "NOTE ").for_each(|note| println!("    {note}"));
+            for note in marked(output, "NOTE ") {
+                println!("    {note}");
+            }
             if *failed {
                 std::fs::write(self.log(suite, name), output)?;
             }

@@ -52,7 +52,9 @@ impl Step {
         };
         let result = self.execute(words, log, deadline, yields);
         let output = String::from_utf8_lossy(&std::fs::read(log).unwrap_or_default()).into_owned();
-        marked(&output, "NOTE ").for_each(|note| println!("    {note}"));
+        for note in marked(&output, "NOTE ") {
+            println!("    {note}");
+        }
         let Err(error) = result else { return Counts { passed: 1, ..Counts::default() } };
         let lines: Vec<&str> = output.lines().collect();
         let end = lines[lines.len().saturating_sub(SHOWN_LINES_MAX)..].join("\n    | ");
@@ -70,7 +72,8 @@ impl Step {
             .stderr(file)
             .spawn()
             .with_context(|| format!("cannot start {}", words.join(" ")))?;
-        let (started, mut reports) = (Instant::now(), 1);
+        let started = Instant::now();
+        let mut reports = 1;
         loop {
             if let Some(status) = child.try_wait()? {
                 ensure!(status.success(), "{status}");

@@ -222,7 +222,8 @@ fn kubernetes(context: &Context<'_>) -> Result<Vec<Step>> {
 /// # Errors
 /// When an installation fails.
 pub fn kubernetes_command(target: &Path) -> Result<Vec<String>> {
-    let (programs, holdfast) = (needs::kubernetes(target)?, target.join("release/holdfast"));
+    let programs = needs::kubernetes(target)?;
+    let holdfast = target.join("release/holdfast");
     let options = [format!("--kube-bin={}", programs.display()), format!("--holdfast={}", holdfast.display())];
     Ok(["tests/kubernetes/run.py".to_owned()].into_iter().chain(options).collect())
 }

@@ -35,7 +35,8 @@ async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>) -> 
 /// Tells the waiting servers to continue without the lost ones.
 pub async fn proceed(cluster: &Cluster, without: &[u64], output: Output) -> Result<ExitCode> {
     let lost: Vec<ServerId> = without.iter().copied().map(ServerId).collect();
-    let (mut up, mut waiting) = (0, Vec::new());
+    let mut up = 0;
+    let mut waiting = Vec::new();
     for server in cluster.servers() {
         let Some(answer) = cluster.ask_server(server, AdminRequest::Admission, PROBE_TIMEOUT).await else { continue };
         ensure!(

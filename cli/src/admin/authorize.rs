@@ -7,16 +7,21 @@ use crate::args::{
     AdminCommand, CaCommand, CredentialCommand, MetadataCommand, ScheduleCommand, SnapshotCommand, StandbyCommand,
     StorageCommand, TargetCommand, UpgradeCommand, VolumeCommand,
 };
-use anyhow::{Result, bail};
+use anyhow::Result;
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::credential::{Caller, Role};
-use holdfast_wire::permission::{DENIED, Roles};
+use holdfast_wire::permission::{Roles, is_denial};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// How long a server has before the next is asked too. Each that refuses records an event.
 const HEAD_START: Duration = Duration::from_millis(250);
+
+/// A server's refusal of the command.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Denied(String);
 
 /// A command's name, and the roles that may run it.
 fn needs(command: &AdminCommand) -> (&'static str, Roles) {
@@ -78,7 +83,7 @@ fn needs(command: &AdminCommand) -> (&'static str, Roles) {
     }
 }
 
-/// Fails with a server's refusal if the certificate may not run the command.
+/// Fails with [`Denied`] if the certificate may not run the command.
 pub async fn check(file: &ClusterFile, cluster: &Cluster, command: &AdminCommand) -> Result<()> {
     let (name, roles) = needs(command);
     // A built-in credential's role is known. If it is revoked, the command's first request says so.
@@ -89,8 +94,8 @@ pub async fn check(file: &ClusterFile, cluster: &Cluster, command: &AdminCommand
     }
     let mut asked = JoinSet::new();
     for (turn, server) in (0..).zip(cluster.servers()) {
-        let (cluster, request) =
-            (cluster.clone(), AdminRequest::Authorize { command: format!("`admin {name}`"), roles });
+        let cluster = cluster.clone();
+        let request = AdminRequest::Authorize { command: format!("`admin {name}`"), roles };
         asked.spawn(async move {
             tokio::time::sleep(HEAD_START * turn).await;
             cluster.ask_server(server, request, PROBE_TIMEOUT).await
@@ -99,7 +104,7 @@ pub async fn check(file: &ClusterFile, cluster: &Cluster, command: &AdminCommand
     while let Some(answer) = asked.join_next().await {
         match answer? {
             Some(AdminAnswer::Noted) => break,
-            Some(AdminAnswer::Refused(reason)) if reason.starts_with(DENIED) => bail!("{reason}"),
+            Some(AdminAnswer::Refused(reason)) if is_denial(&reason) => return Err(Denied(reason).into()),
             Some(_) | None => {}
         }
     }

@@ -58,7 +58,7 @@ pub async fn run(
         }
         MetadataCommand::Restore { file: from, config, without_storage, accept_unknown } => {
             let lost = without_storage.iter().copied().map(NodeId).collect();
-            run_restore(file, cluster, (from, config), &lost, *accept_unknown, output).await
+            run_restore(file, cluster, from, config, &lost, *accept_unknown, output).await
         }
         MetadataCommand::Add { .. }
         | MetadataCommand::Proceed { .. }
@@ -269,7 +269,8 @@ async fn rows<W: Write>(cluster: &Cluster, head: &Head, held: [HeldTable; 2], ou
     let progress = Progress::new("copying tables, in KiB");
     let mut writer = Writer::begin(out, head)?;
     for (shard, table) in [ShardId::CLUSTER, ShardId::VOLUMES].into_iter().zip(held) {
-        let (mut after, mut bytes) = (Bytes::new(), 0);
+        let mut after = Bytes::new();
+        let mut bytes = 0;
         loop {
             let request = AdminRequest::BackupRows { backup: table.backup, shard, after: after.clone() };
             let (rows, last) = page(cluster, head.server, request).await?;
@@ -303,7 +304,8 @@ async fn page(cluster: &Cluster, server: ServerId, request: AdminRequest) -> Res
 async fn run_restore(
     file: &ClusterFile,
     cluster: &Cluster,
-    (from, config): (&Path, &Path),
+    from: &Path,
+    config: &Path,
     lost: &BTreeSet<NodeId>,
     accept_unknown: bool,
     output: Output,
@@ -337,12 +339,16 @@ async fn run_restore(
     // The backup and the storage nodes' maps may name servers that joined after the cluster file was written.
     let asked = cluster.servers();
     let maps = held.values().map(|held| &held.map.servers);
-    std::iter::once(&before.servers).chain(maps).for_each(|servers| cluster.learn(servers));
+    for servers in std::iter::once(&before.servers).chain(maps) {
+        cluster.learn(servers);
+    }
     let more = cluster.servers().into_iter().filter(|id| !asked.contains(id)).collect();
     ensure_stopped(cluster, more).await?;
     let written = Progress::new("restoring, in KiB");
     let plan = |plan: &mut holdfast_metadata_server::restore::Plan| {
-        (plan.held, plan.families, plan.accept_unknown) = (held, families, accept_unknown);
+        plan.held = held;
+        plan.families = families;
+        plan.accept_unknown = accept_unknown;
     };
     let (volumes, inodes) = survey.totals();
     let list: restore::Lister<'_> = &mut |member, group, range| nodes.list(member, group, range);
@@ -442,7 +448,8 @@ async fn ask_storage<'a>(
     let mut asked = lost.clone();
     let mut unreachable_nodes = Vec::new();
     while let Some((node, address)) = known.iter().find(|(node, _)| !asked.contains(node)) {
-        let (node, address) = (*node, address.clone());
+        let node = *node;
+        let address = address.clone();
         asked.insert(node);
         match cluster.ask_storage(node, &address, AdminRequest::HeldMap, SERVER_TIMEOUT).await {
             Some(AdminAnswer::Node(state)) => {

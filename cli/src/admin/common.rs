@@ -87,7 +87,8 @@ impl Answers {
 pub async fn ask_all(cluster: &Cluster, request: AdminRequest, is_final: impl Fn(&AdminAnswer) -> bool) -> Answers {
     let mut asked = JoinSet::new();
     for id in cluster.servers() {
-        let (cluster, request) = (cluster.clone(), request.clone());
+        let cluster = cluster.clone();
+        let request = request.clone();
         asked.spawn(async move {
             match cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await {
                 Some(build) if build.speaks(Level::V2) => {

@@ -36,15 +36,18 @@ pub async fn import(
 }
 
 pub async fn extract(file: &ClusterFile, snapshot: &Snapshot, what: ExtractArguments, output: Output) -> Result<()> {
-    let (wanted, name) = (Extract { path: what.path, to: what.to }, snapshot.full_name());
-    let copied = holdfast_backup::extract(file, (&snapshot.volume, &snapshot.name), &wanted, &control(None)?).await?;
+    let wanted = Extract { path: what.path, to: what.to };
+    let name = snapshot.full_name();
+    let copied = holdfast_backup::extract(file, &snapshot.volume, &snapshot.name, &wanted, &control(None)?).await?;
     print_extracted(&wanted, &format!("snapshot {}", escape::name(&name)), copied, json!({ "snapshot": name }), output)
 }
 
 /// Prints the result of an extraction. `value` describes its source.
 pub fn print_extracted(wanted: &Extract, from: &str, copied: Copied, mut value: Value, output: Output) -> Result<()> {
     let (Extract { path, to }, Copied { bytes, inodes, omitted }) = (wanted, copied);
-    (value["bytes"], value["inodes"], value["attributes_omitted"]) = (json!(bytes), json!(inodes), json!(omitted));
+    value["bytes"] = json!(bytes);
+    value["inodes"] = json!(inodes);
+    value["attributes_omitted"] = json!(omitted);
     if omitted > 0 {
         eprintln!(
             "holdfast: {omitted} owners and extended attributes were not set; that needs root, and a file system that has them"
@@ -56,7 +59,8 @@ pub fn print_extracted(wanted: &Extract, from: &str, copied: Copied, mut value: 
 
 /// Shows a command's progress in MiB until it is dropped, and cancels the command at SIGINT or SIGTERM.
 pub fn control(repository: Option<&Repository>) -> Result<Control> {
-    let (repository, shown) = (repository.cloned(), Mutex::new(None::<(Progress, Instant)>));
+    let repository = repository.cloned();
+    let shown = Mutex::new(None::<(Progress, Instant)>);
     let report = move |at: holdfast_backup::Progress| {
         let traffic = repository.as_ref().map(Repository::traffic).unwrap_or_default();
         let (phase, detail) = match at.phase {

@@ -43,11 +43,14 @@ impl CredentialReport {
     fn new(credential: Credential, names: &BTreeMap<VolumeId, String>) -> Self {
         let Credential { name, scope, standing, created, seconds_left, sessions, .. } = credential;
         let mut report = Self::plain(name, scope.role(), standing);
-        (report.created, report.expires_in_seconds, report.sessions) = (created.map(date), seconds_left, sessions);
+        report.created = created.map(date);
+        report.expires_in_seconds = seconds_left;
+        report.sessions = sessions;
         match scope {
             Scope::Mount { volume, read_only, root_squash } => {
                 report.volume = Some(names.get(&volume).map_or("(deleted)", String::as_str).into());
-                (report.access, report.root_squash) = (Some(if read_only { "read" } else { "write" }), root_squash);
+                report.access = Some(if read_only { "read" } else { "write" });
+                report.root_squash = root_squash;
             }
             Scope::Node { node } => report.node = Some(node),
             Scope::Administrator | Scope::Observer | Scope::Provisioner | Scope::Client => {}
@@ -56,9 +59,22 @@ impl CredentialReport {
     }
 
     fn plain(name: String, role: Role, standing: Standing) -> Self {
-        let (role, state, root_squash, sessions) = (role.name(), standing.into(), false, 0);
-        let (volume, access, node, created, expires_in_seconds) = Default::default();
-        Self { name, role, volume, access, root_squash, node, state, created, expires_in_seconds, sessions }
+        let role = role.name();
+        let state = standing.into();
+        let root_squash = false;
+        let sessions = 0;
+        Self {
+            name,
+            role,
+            volume: Default::default(),
+            access: Default::default(),
+            root_squash,
+            node: Default::default(),
+            state,
+            created: Default::default(),
+            expires_in_seconds: Default::default(),
+            sessions,
+        }
     }
 
     fn row(&self) -> [String; 7] {
@@ -121,7 +137,8 @@ pub async fn find(cluster: &Cluster, name: &str) -> Result<CredentialId> {
 }
 
 async fn list(cluster: &Cluster, output: Output) -> Result<()> {
-    let (names, status) = (names::of_volumes(cluster).await?, ask_status(cluster).await?);
+    let names = names::of_volumes(cluster).await?;
+    let status = ask_status(cluster).await?;
     let mut reports: Vec<_> = list_credentials(cluster, LEADER_TIMEOUT)
         .await?
         .into_iter()
@@ -192,16 +209,18 @@ async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCre
     credential::check_name(&new.name).map_err(anyhow::Error::msg)?;
     let lifetime_seconds = new.expires.map(|span| span.0.as_secs());
     ensure!(lifetime_seconds != Some(0), "--expires: use at least 1 s");
-    let (out, names) = (&new.out, names::of_volumes(cluster).await?);
+    let out = &new.out;
+    let names = names::of_volumes(cluster).await?;
     let scope = scope(new, &names)?;
     let is_free = std::fs::read_dir(out).map_or_else(|_| !out.exists(), |mut entries| entries.next().is_none());
     ensure!(is_free, "{} exists and is not an empty directory; choose another --out", out.display());
     let written = cluster_file(file, cluster).await?;
 
-    let (name, nonce) = (new.name.clone(), random::next_u128()?);
+    let name = new.name.clone();
+    let nonce = random::next_u128()?;
     let request = Request::CreateCredential(credential::NewCredential { name, scope, lifetime_seconds, nonce });
     let created = ask(cluster, request).await?.pop().context("the leader sent no credential")?;
-    if let Err(error) = write(path, cluster, (&written, out), &created).await {
+    if let Err(error) = write(path, cluster, &written, out, &created).await {
         // The error that matters is the first. A credential whose key was never written is harmless.
         let _ = std::fs::remove_dir_all(out.join(layout::CREDENTIAL_FILES));
         if created.scope.role() != Role::Node {
@@ -209,7 +228,8 @@ async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCre
         }
         return Err(error);
     }
-    let (report, at) = (CredentialReport::new(created, &names), out.join(layout::CLUSTER_FILE));
+    let report = CredentialReport::new(created, &names);
+    let at = out.join(layout::CLUSTER_FILE);
     let shown = escape::line(&at.to_string_lossy()).into_owned();
     let usage = match &report.volume {
         Some(volume) => format!("holdfast mount --cluster {shown} {} DIRECTORY", escape::name(volume)),
@@ -222,7 +242,7 @@ async fn create(path: &Path, file: &ClusterFile, cluster: &Cluster, new: &NewCre
 }
 
 /// Writes a credential's directory, the cluster file last. Durable on return.
-async fn write(path: &Path, cluster: &Cluster, (file, out): (&ClusterFile, &Path), created: &Credential) -> Result<()> {
+async fn write(path: &Path, cluster: &Cluster, file: &ClusterFile, out: &Path, created: &Credential) -> Result<()> {
     let files = out.join(layout::CREDENTIAL_FILES);
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&files);
     made.with_context(|| format!("cannot create {}", files.display()))?;

@@ -92,7 +92,8 @@ pub async fn print_list(cluster: &Cluster, output: Output) -> Result<()> {
         return output.print(&volumes, "");
     }
     let row = |volume: DeletedReport| {
-        let (used, left) = (readable::bytes(volume.bytes_used), readable::seconds(volume.seconds_left));
+        let used = readable::bytes(volume.bytes_used);
+        let left = readable::seconds(volume.seconds_left);
         [volume.name, volume.id.to_string(), used, volume.inodes_used.to_string(), volume.deleted_at, left]
     };
     let head = ["NAME", "ID", "USED", "INODES", "DELETED", "PURGED IN"].map(str::to_owned);
@@ -109,7 +110,8 @@ pub async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, ou
         }
         Err(error) => return Err(error.into()),
     };
-    let (id, retention) = (facts.record.id, retention_seconds(cluster).await?);
+    let id = facts.record.id;
+    let retention = retention_seconds(cluster).await?;
     let kept = if now || facts.labels.contains_key(INLINE_LABEL) { 0 } else { retention };
     let period = Span(Duration::from_secs(kept));
     prompt.ask(&match kept {
@@ -128,12 +130,13 @@ pub async fn delete(cluster: &Cluster, name: &str, now: bool, prompt: Prompt, ou
         0 => "deleted; its space is freed in the background".into(),
         _ => format!("deleted; `holdfast admin volume undelete` restores it within {period}, unless the pool fills up"),
     };
-    print_deleted((id, name), kept, text, &snapshots, output)
+    print_deleted(id, name, kept, text, &snapshots, output)
 }
 
 /// Prints the result of a deletion or purge, and the snapshots that outlive the volume.
 fn print_deleted(
-    (id, name): (VolumeId, &str),
+    id: VolumeId,
+    name: &str,
     kept: u64,
     mut text: String,
     snapshots: &[Snapshot],
@@ -157,7 +160,8 @@ fn print_deleted(
 /// Deletes the volume that was described, and no later one of its name.
 async fn delete_seen(cluster: &Cluster, mut facts: VolumeFacts) -> Result<()> {
     loop {
-        let (name, seen) = (facts.record.name, Some((facts.record.id, facts.labels_version)));
+        let name = facts.record.name;
+        let seen = Some((facts.record.id, facts.labels_version));
         match ask(cluster, Request::DeleteVolume { name, seen }).await {
             // It is also gone if the answer to an earlier attempt was lost.
             Ok(Response::Done) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => return Ok(()),
@@ -196,12 +200,13 @@ pub async fn purge(cluster: &Cluster, name: &str, id: Option<u64>, prompt: Promp
             found.len()
         );
     };
-    let (volume, bytes) = (record.id, readable::bytes(*bytes));
+    let volume = record.id;
+    let bytes = readable::bytes(*bytes);
     prompt.ask(&format!("This purges the deleted volume {name:?} (id {}, {bytes}). It cannot be undone.", volume.0))?;
     let snapshots = names::snapshots_of(cluster, volume).await?;
     ask(cluster, Request::PurgeVolume { volume }).await?;
     let text = format!("purged {}; its space is freed in the background", escape::name(name));
-    print_deleted((volume, name), 0, text, &snapshots, output)
+    print_deleted(volume, name, 0, text, &snapshots, output)
 }
 
 /// Shows the retention, after setting it if `new` is given.

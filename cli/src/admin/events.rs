@@ -66,7 +66,8 @@ impl EventReader {
     pub async fn next(&mut self, cluster: &Cluster) -> Result<Vec<EventReport>> {
         let is_complete = |answer: &AdminAnswer| matches!(answer, AdminAnswer::Events(page) if page.complete);
         let answers = ask_all(cluster, AdminRequest::Events { after: self.after }, is_complete).await;
-        let (mut recorded, mut pending) = (Vec::new(), Vec::new());
+        let mut recorded = Vec::new();
+        let mut pending = Vec::new();
         for answer in answers.require("events")? {
             let AdminAnswer::Events(page) = answer else { bail!("a metadata server sent an unexpected response") };
             recorded.extend(page.recorded);

@@ -104,15 +104,17 @@ impl Lookup {
     }
 
     fn held(&self, volume: VolumeId, inode: InodeId, held: &Held) -> Report<'_> {
-        let (held_seconds, seconds_left) = (held.since.map(seconds_since), Some(f64::from(held.left_ms) / 1000.0));
-        Report { held_seconds, seconds_left, ..self.report(volume, inode, (held.session, held.what), false) }
+        let held_seconds = held.since.map(seconds_since);
+        let seconds_left = Some(f64::from(held.left_ms) / 1000.0);
+        Report { held_seconds, seconds_left, ..self.report(volume, inode, held.session, held.what, false) }
     }
 
     fn report(
         &self,
         volume: VolumeId,
         inode: InodeId,
-        (session, holding): (SessionId, Holding),
+        session: SessionId,
+        holding: Holding,
         waits: bool,
     ) -> Report<'_> {
         let status = self.sessions.get(&session);
@@ -149,7 +151,10 @@ impl Lookup {
     fn reports(&self, found: &[(VolumeId, Holders)]) -> Vec<Report<'_>> {
         let of = |(volume, holders): &(VolumeId, Holders)| {
             let held = holders.held.iter().map(|held| self.held(*volume, holders.inode, held));
-            let wanted = holders.wanted.iter().map(|wanted| self.report(*volume, holders.inode, *wanted, true));
+            let wanted = holders
+                .wanted
+                .iter()
+                .map(|&(session, holding)| self.report(*volume, holders.inode, session, holding, true));
             held.chain(wanted).collect::<Vec<_>>()
         };
         found.iter().flat_map(of).collect()
@@ -197,8 +202,10 @@ fn show(reports: &[Report<'_>], json: bool) -> Result<ExitCode> {
             None => ["-", "-", "-", "-", "over"].map(String::from),
         };
         let inode = if report.inode == 0 { "all".into() } else { report.inode.to_string() };
-        let (volume, session) = (report.volume.into(), report.session_id.to_string());
-        let (held, left) = (report.held_for(), report.expires());
+        let volume = report.volume.into();
+        let session = report.session_id.to_string();
+        let held = report.held_for();
+        let left = report.expires();
         [volume, inode, session, host, pid, at, instance, state, held, left, report.text()]
     };
     print_table(&std::iter::once(head).chain(reports.iter().map(row)).collect::<Vec<_>>())?;
@@ -259,8 +266,14 @@ struct Found {
 }
 
 impl Found {
+    /// The holders of the inode at a path in a local mount.
+    async fn mounted_at(cluster: &Cluster, path: &Path) -> Result<Self> {
+        let (volume, names) = locate(path)?;
+        Self::at(cluster, path, volume, names).await
+    }
+
     /// The holders of one inode. `path` is what the user typed, for errors.
-    async fn at(cluster: &Cluster, path: &Path, (name, names): (String, Vec<FileName>)) -> Result<Self> {
+    async fn at(cluster: &Cluster, path: &Path, name: String, names: Vec<FileName>) -> Result<Self> {
         let mut lookup = Lookup::ask(cluster).await?;
         let volume = names::resolve(cluster, &mut lookup.names, &name).await?;
         let answer =
@@ -315,7 +328,7 @@ impl Found {
 
 /// Prints the holders and waiters of the inode at a path.
 pub async fn of_path(cluster: &Cluster, path: &Path, json: bool) -> Result<ExitCode> {
-    let found = Found::at(cluster, path, locate(path)?).await?;
+    let found = Found::mounted_at(cluster, path).await?;
     if let Some(heading) = found.heading.as_ref().filter(|_| !json) {
         println!("{heading}");
     }
@@ -343,8 +356,8 @@ pub async fn locks(cluster: &Cluster, only: Option<&str>, json: bool) -> Result<
 pub async fn describe(cluster: &Cluster, volume: &str, path: &Path) -> Result<serde_json::Value> {
     let found = match volume {
         _ if path.as_os_str().is_empty() => Found::locks(cluster, Some(volume)).await?,
-        "" => Found::at(cluster, path, locate(path)?).await?,
-        _ => Found::at(cluster, path, (volume.to_owned(), names_in(path)?)).await?,
+        "" => Found::mounted_at(cluster, path).await?,
+        _ => Found::at(cluster, path, volume.to_owned(), names_in(path)?).await?,
     };
     let reports = found.reports();
     let mut holders = Vec::new();
@@ -375,7 +388,7 @@ mod tests {
         assert!(describe(Holding::Delegated).starts_with("write delegation"), "a delegation is not a lock");
         let lock = Holding::Locked { space: LockSpace::Range, kind: LockKind::Shared, range: (1, 2), pid: 7 };
         assert_eq!(describe(lock), "fcntl lock, shared of bytes 1-2, process 7");
-        let waits = lookup.report(VolumeId(1), InodeId(2), (SessionId(3), Holding::Change), true);
+        let waits = lookup.report(VolumeId(1), InodeId(2), SessionId(3), Holding::Change, true);
         let text = [waits.text(), waits.held_for(), waits.expires()];
         assert_eq!(text, ["WAITS: to change it or its name", "-", "-"]);
     }

@@ -69,7 +69,8 @@ pub(super) async fn findings(cluster: &Cluster) -> Result<Vec<Finding>> {
         by_volume.entry(volume).or_default().push(format!("{}{place} ({})", file.name(), file.extent()));
     }
     let finding = |(volume, files): (&str, Vec<String>)| {
-        let (subject, more) = (volume_subject(volume), files.len().saturating_sub(SHOWN_MAX));
+        let subject = volume_subject(volume);
+        let more = files.len().saturating_sub(SHOWN_MAX);
         let rest = if more > 0 { format!(", and {more} more files") } else { String::new() };
         let summary = format!("{subject} has lost blocks: {}{rest}", files[..files.len() - more].join(", "));
         let action = "Start any storage node that is down. If the blocks stay lost, restore or remove the files, and \
@@ -109,7 +110,8 @@ pub(super) async fn find(cluster: &Cluster, map: &ClusterMap, patience: Duration
     names::add_snapshots(cluster, &mut names, by_member.keys().copied()).await?;
     let mut members: Vec<_> = by_member.into_iter().collect();
     members.sort_by_key(|(id, _)| names.get(id).is_none_or(|name| split_name(name).is_some()));
-    let (deadline, mut files) = (Instant::now() + patience, Vec::new());
+    let deadline = Instant::now() + patience;
+    let mut files = Vec::new();
     for (id, inodes) in members {
         let volume = names.get(&id).cloned().unwrap_or_else(|| format!("{} (deleted)", id.0));
         let mut paths = BTreeMap::new();
@@ -159,7 +161,8 @@ fn readers(lost: &DamagedChunk, families: &[Family], rows: &[(Layer, InodeFacts)
     let Some(family) = families.iter().find(|family| family.id == lost.chunk.volume) else {
         return has_chunk(Layer(0)).then_some(lost.chunk.volume).into_iter().collect();
     };
-    let (readers, layers) = (Readers::new(family.clone()), rows.iter().map(|(layer, _)| *layer).collect::<Vec<_>>());
+    let readers = Readers::new(family.clone());
+    let layers = rows.iter().map(|(layer, _)| *layer).collect::<Vec<_>>();
     let reading = readers.of(&layers).filter(|(_, path, _)| path.resolve(&lost.layers) == Some(lost.chunk.born));
     reading.filter(|(.., row)| has_chunk(*row)).map(|(member, ..)| member).collect()
 }
@@ -175,7 +178,8 @@ async fn search(
     let mut after = None;
     // A server that is down must not use up the time.
     let up = |server: &_| {
-        let (cluster, server) = (cluster.clone(), *server);
+        let cluster = cluster.clone();
+        let server = *server;
         async move { cluster.ask_server(server, AdminRequest::ServerStatus, SERVER_TIMEOUT).await.map(|_| server) }
     };
     let mut asked: JoinSet<_> = map.servers.keys().map(up).collect();

@@ -39,13 +39,14 @@ pub async fn run(
         return done;
     }
     let directory = layout::directory_of(path)?;
-    update_local_files(&directory, (path, file), &records(cluster).await?)?;
+    update_local_files(&directory, path, file, &records(cluster).await?)?;
     match command {
         MetadataCommand::Add { id, address } => {
-            join(&directory, path, (file, cluster), (id, &address), None, output).await
+            join(&directory, path, file, cluster, Joining { id, address: &address, replaces: None }, output).await
         }
         MetadataCommand::Replace { old, new, address } => {
-            join(&directory, path, (file, cluster), (new, &address), Some(old), output).await
+            let joining = Joining { id: new, address: &address, replaces: Some(old) };
+            join(&directory, path, file, cluster, joining, output).await
         }
         MetadataCommand::Remove { id } => {
             let request = Request::RemoveServer { server: ServerId(id) };
@@ -59,7 +60,7 @@ pub async fn run(
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
-            update_local_files(&directory, (path, file), &records(cluster).await?)?;
+            update_local_files(&directory, path, file, &records(cluster).await?)?;
             let text = format!(
                 "metadata server {id} was removed permanently; if it still runs, it exits. You can delete its directory"
             );
@@ -80,7 +81,7 @@ fn place_of(record: &ServerRecord) -> MetadataAddress {
 }
 
 /// Updates cluster.toml and the local server directories, so that removed servers are no longer listed or started.
-fn update_local_files(directory: &Path, (path, file): (&Path, &ClusterFile), known: &[ServerRecord]) -> Result<()> {
+fn update_local_files(directory: &Path, path: &Path, file: &ClusterFile, known: &[ServerRecord]) -> Result<()> {
     let (gone, present): (Vec<_>, Vec<_>) = known.iter().partition(|record| record.place == ServerPlace::Gone);
     let present: Vec<MetadataAddress> = present.into_iter().map(place_of).collect();
     if !present.is_empty() && present != file.metadata {
@@ -106,8 +107,10 @@ pub async fn check_new(cluster: &Cluster, id: u64) -> Result<()> {
 /// Asks the leader to add a server, and lists it in the cluster file.
 pub async fn add(
     path: &Path,
-    (here, cluster): (ClusterFile, &Cluster),
-    (id, address): (u64, &str),
+    here: ClusterFile,
+    cluster: &Cluster,
+    id: u64,
+    address: &str,
     replaces: Option<u64>,
 ) -> Result<()> {
     let request =
@@ -119,20 +122,29 @@ pub async fn add(
     layout::rewrite(path, &servers)
 }
 
+/// A server that joins the cluster.
+struct Joining<'a> {
+    id: u64,
+    address: &'a str,
+    /// The server that is removed once this one votes.
+    replaces: Option<u64>,
+}
+
 /// Prepares a new server's directory and asks the leader to add the server.
 async fn join(
     directory: &Path,
     path: &Path,
-    (file, cluster): (&ClusterFile, &Cluster),
-    (id, address): (u64, &str),
-    replaces: Option<u64>,
+    file: &ClusterFile,
+    cluster: &Cluster,
+    joining: Joining<'_>,
     output: Output,
 ) -> Result<ExitCode> {
+    let Joining { id, address, replaces } = joining;
     check_new(cluster, id).await?;
     let here = current(file, cluster).await?;
     let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Metadata, id }).await?;
-    let config = layout::add_metadata(directory, &here, (id, address), &issued)?;
-    add(path, (here, cluster), (id, address), replaces).await?;
+    let config = layout::add_metadata(directory, &here, id, address, &issued)?;
+    add(path, here, cluster, id, address, replaces).await?;
     let config = config.display().to_string();
     let mut text = format!(
         "metadata server {id} can now join; copy its directory to its host, then start it:\nholdfast metadata --config {config}"

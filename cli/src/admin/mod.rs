@@ -42,7 +42,6 @@ use crate::setup::layout;
 use anyhow::{Context, Result};
 use confirm::Prompt;
 use holdfast_client::{Cluster, ClusterFile};
-use holdfast_wire::permission::DENIED;
 use output::Output;
 use std::path::Path;
 use std::process::ExitCode;
@@ -53,7 +52,7 @@ pub async fn run(admin: Admin) -> Result<ExitCode> {
     let errors_exit_with_2 = matches!(admin.command, AdminCommand::Status { .. } | AdminCommand::Fence { .. });
     let is_fsck = matches!(admin.command, AdminCommand::Fsck { .. });
     match dispatch(admin).await {
-        Err(error) if errors_exit_with_2 || (is_fsck && error.to_string().starts_with(DENIED)) => {
+        Err(error) if errors_exit_with_2 || (is_fsck && error.is::<authorize::Denied>()) => {
             eprintln!("holdfast: {}", format_chain(&error));
             Ok(ExitCode::from(2))
         }
@@ -68,7 +67,8 @@ fn load(path: &Path) -> Result<ClusterFile> {
 }
 
 async fn dispatch(admin: Admin) -> Result<ExitCode> {
-    let (json, output) = (admin.json, Output { json: admin.json });
+    let json = admin.json;
+    let output = Output { json };
     if let AdminCommand::Metadata(MetadataCommand::Verify { file }) = &admin.command {
         // Needs only the file, not a cluster.
         return backup::verify(file, output);

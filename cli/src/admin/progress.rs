@@ -3,7 +3,7 @@
 use super::clock::{date, now};
 use holdfast_types::{Timestamp, readable};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,24 +33,22 @@ impl Progress {
     pub fn new(phase: &'static str) -> Self {
         let style = ProgressStyle::with_template(TEMPLATE).expect("the template is valid").progress_chars("=> ");
         let bar = ProgressBar::new(0).with_style(style).with_prefix(phase).with_finish(ProgressFinish::AndClear);
-        let (started, parts) = (Instant::now(), BTreeMap::new());
+        let started = Instant::now();
+        let parts = BTreeMap::new();
         let state = State { phase, bar, started, printed: started, parts, detail: String::new(), left: None };
         Self(Arc::new(Mutex::new(state)))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
-    }
-
     /// Sets the text after the estimate, and the time left if the caller knows it. The next `at` shows both.
     pub fn describe(&self, detail: String, left: Option<Duration>) {
-        let mut state = self.state();
-        (state.detail, state.left) = (detail, left);
+        let mut state = self.0.lock();
+        state.detail = detail;
+        state.left = left;
     }
 
     /// Records one worker's progress.
     pub fn at(&self, worker: u64, done: u64, total: u64) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.parts.insert(worker, (done.min(total), total));
         if state.bar.is_hidden() && state.printed.elapsed() < PRINT_INTERVAL {
             return;
@@ -74,7 +72,7 @@ impl Progress {
     }
 
     pub fn end(&self) {
-        let state = self.state();
+        let state = self.0.lock();
         state.bar.finish_and_clear();
         if state.started.elapsed() >= PRINT_INTERVAL {
             eprintln!("{}: done in {:.1} s", state.phase, state.started.elapsed().as_secs_f64());

@@ -66,8 +66,8 @@ impl TaskReport {
     fn row(self) -> [String; 7] {
         let state = self.error.map_or_else(|| self.state.into(), |error| format!("{}: {error}", self.state));
         let next = self.next_in_seconds.map_or_else(|| "-".into(), readable::seconds);
-        let (target, last) =
-            (self.target.unwrap_or_else(|| "-".into()), self.last_success_at.unwrap_or_else(|| "never".into()));
+        let target = self.target.unwrap_or_else(|| "-".into());
+        let last = self.last_success_at.unwrap_or_else(|| "never".into());
         let volume = if self.task.is_targets() { "-".into() } else { self.volume };
         [volume, self.task.to_string(), self.rules, target, last, next, state]
     }
@@ -125,7 +125,8 @@ pub async fn of_volume(cluster: &Cluster, volume: VolumeId) -> Result<Vec<TaskRe
 pub async fn after(cluster: &Cluster, before: Schedule, given: &ScheduleArguments) -> Result<Schedule> {
     let (old_rules, old_target) = before.backups.unzip();
     let replaced = |given: &Option<MaybeRules>, old| given.clone().map_or(old, |MaybeRules(new)| new);
-    let (snapshots, backups) = (replaced(&given.snapshots, before.snapshots), replaced(&given.backups, old_rules));
+    let snapshots = replaced(&given.snapshots, before.snapshots);
+    let backups = replaced(&given.backups, old_rules);
     ensure!(backups.is_some() || given.to.is_none(), "--to needs a schedule of backups, such as --backups daily=7");
     let name = given.to.clone().or(old_target).unwrap_or_else(|| TARGET_DEFAULT.into());
     if backups.is_some() && (given.backups.is_some() || given.to.is_some()) {
@@ -162,7 +163,8 @@ async fn set_task(
     let is_set = |status: &TaskStatus| status.task == task && status.target.as_deref() == Some(name);
     let tasks: Vec<TaskReport> =
         schedules.of_targets().await?.into_iter().filter(is_set).map(TaskReport::new).collect();
-    let (what, rules) = (task.to_string().replace('_', " "), tasks.first().map_or("none", |task| &task.rules));
+    let what = task.to_string().replace('_', " ");
+    let rules = tasks.first().map_or("none", |task| &task.rules);
     output.print(&tasks, format!("target {} has {what}s {rules}", escape::name(name)))
 }
 

@@ -66,7 +66,8 @@ type Scrubs = BTreeMap<GroupId, (NodeId, GroupScrub)>;
 /// Returns each primary's scrub status, the nodes that did not answer, and all groups.
 async fn ask(cluster: &Cluster, request: &AdminRequest) -> Result<(Scrubs, Vec<String>, Vec<GroupId>)> {
     let map = ask_map(cluster).await?;
-    let (mut scrubs, mut unanswered) = (Scrubs::new(), Vec::new());
+    let mut scrubs = Scrubs::new();
+    let mut unanswered = Vec::new();
     for (node, record) in &map.nodes {
         match cluster.ask_storage(*node, &record.address, request.clone(), SERVER_TIMEOUT).await {
             Some(AdminAnswer::Scrubs(found)) => {
@@ -84,11 +85,13 @@ async fn ask(cluster: &Cluster, request: &AdminRequest) -> Result<(Scrubs, Vec<S
 
 /// Waits until every group has completed a scrub, and prints the progress.
 async fn wait(cluster: &Cluster, started: Instant) -> Result<()> {
-    let (progress, mut missed_polls) = (Progress::new("scrub, groups"), 0);
+    let progress = Progress::new("scrub, groups");
+    let mut missed_polls = 0;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let (scrubs, _, groups) = ask(cluster, &AdminRequest::ScrubStatus).await?;
-        let (groups, elapsed) = (groups.len(), started.elapsed().as_secs());
+        let groups = groups.len();
+        let elapsed = started.elapsed().as_secs();
         let ended = |scrub: &GroupScrub| {
             scrub.running.is_none() && scrub.due > 0 && scrub.last.is_some_and(|(ago, _)| ago <= elapsed)
         };
@@ -155,7 +158,9 @@ impl Report {
                 bytes >> 20
             );
         }
-        self.not_asked.iter().for_each(|what| println!("not queried: {what}"));
+        for what in &self.not_asked {
+            println!("not queried: {what}");
+        }
         let never = self.groups.iter().filter(|group| group.ended_ago_seconds.is_none()).count();
         let left = self.groups.iter().filter(|group| !group.result.is_clean()).count();
         println!(

@@ -152,8 +152,11 @@ pub async fn list(cluster: &Cluster, which: &SessionFilter, json: bool) -> Resul
     }
     let head = ["SESSION", "VOLUME", "HOST", "PID", "MOUNTED ON", "INSTANCE", "OPEN FOR", "STATE"].map(str::to_owned);
     let row = |report: &SessionReport<'_>| {
-        let (id, pid) = (report.id.to_string(), report.pid.to_string());
-        let (volume, host, at) = (report.volume.into(), report.host.into(), report.mount_point.into());
+        let id = report.id.to_string();
+        let pid = report.pid.to_string();
+        let volume = report.volume.into();
+        let host = report.host.into();
+        let at = report.mount_point.into();
         [id, volume, host, pid, at, report.instance(), age(report.open_seconds), report.state()]
     };
     print_table(&std::iter::once(head).chain(reports.iter().map(row)).collect::<Vec<_>>())?;
@@ -207,7 +210,8 @@ pub async fn fence(
         let cluster = cluster.clone();
         fences.spawn(async move { (session, status, fence_one(&cluster, session).await) });
     }
-    let (mut code, mut results) = (ExitCode::SUCCESS, Vec::new());
+    let mut code = ExitCode::SUCCESS;
+    let mut results = Vec::new();
     while let Some(done) = fences.join_next().await {
         let (session, status, fenced) = done?;
         let description = status.as_ref().map_or_else(
@@ -218,7 +222,8 @@ pub async fn fence(
                     .into_owned()
             },
         );
-        let (known, error) = (status.as_ref().map(|status| SessionReport::new(status, &names)), fenced.as_ref().err());
+        let known = status.as_ref().map(|status| SessionReport::new(status, &names));
+        let error = fenced.as_ref().err();
         results.push(
             json!({ "id": session, "fenced": error.is_none(), "error": error.map(format_chain), "session": known }),
         );

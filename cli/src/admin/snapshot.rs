@@ -90,12 +90,13 @@ pub async fn run(
         SnapshotCommand::Create { which, fence_silent } => create(cluster, &which, fence_silent, output).await,
         SnapshotCommand::List { volume, quick } => list(cluster, volume.as_deref(), quick, output).await,
         SnapshotCommand::Extract { snapshot, what } => {
-            let names =
+            let (volume, name) =
                 split_name(&snapshot).ok_or_else(|| anyhow!("{snapshot:?} names no snapshot; write VOLUME@NAME"))?;
-            copy::extract(file, &get(cluster, names).await?, what, output).await
+            copy::extract(file, &get(cluster, volume, name).await?, what, output).await
         }
         SnapshotCommand::Delete(which) => {
-            let snapshot = get(cluster, which.split()?).await?;
+            let (volume, name) = which.split()?;
+            let snapshot = get(cluster, volume, name).await?;
             let full = snapshot.full_name();
             prompt
                 .ask(&format!("This deletes snapshot {full:?} of {}. It cannot be undone.", date(snapshot.created)))?;
@@ -115,14 +116,15 @@ pub async fn run(
 }
 
 /// A snapshot that must exist.
-pub async fn get(cluster: &Cluster, (volume, name): (&str, &str)) -> Result<Snapshot> {
+pub async fn get(cluster: &Cluster, volume: &str, name: &str) -> Result<Snapshot> {
     let found = Snapshots::of(cluster, LEADER_TIMEOUT).find(volume, name).await?;
     found.ok_or_else(|| anyhow!("there is no snapshot {:?}; see {LIST}", format!("{volume}@{name}")))
 }
 
 async fn create(cluster: &Cluster, which: &SnapshotName, fence_silent: bool, output: Output) -> Result<()> {
     let (volume, name) = which.split()?;
-    let (full, known) = (format!("{volume}@{name}"), volumes(cluster).await?);
+    let full = format!("{volume}@{name}");
+    let known = volumes(cluster).await?;
     let is_shadowed = known.iter().any(|record| record.name == full);
     ensure!(
         which.name.is_some() || !is_shadowed,
@@ -153,13 +155,13 @@ pub async fn list(cluster: &Cluster, only: Option<&str>, quick: bool, output: Ou
         let is_deleted = deleted::list(cluster).await?.iter().any(|volume| volume.name == name);
         match split_name(name) {
             _ if is_deleted => {}
-            Some(both) => snapshots.push(get(cluster, both).await?),
+            Some((volume, snapshot)) => snapshots.push(get(cluster, volume, snapshot).await?),
             None => bail!("there is no volume {name:?}, and no snapshot of one; see {LIST}"),
         }
     }
     let families = snapshots.iter().map(|snapshot| snapshot.family).filter(|_| !quick).collect();
-    let (held, in_use) =
-        (measure(cluster, families).await, known.iter().map(|record| record.id).collect::<BTreeSet<_>>());
+    let held = measure(cluster, families).await;
+    let in_use = known.iter().map(|record| record.id).collect::<BTreeSet<_>>();
     let reports = snapshots.iter().map(|snapshot| SnapshotReport {
         bytes_exclusive: held.get(&snapshot.family).map(|held| held.get(&snapshot.id).copied().unwrap_or(0)),
         volume_deleted: !in_use.contains(&snapshot.source),
@@ -178,7 +180,9 @@ pub async fn list(cluster: &Cluster, only: Option<&str>, quick: bool, output: Ou
 
 /// The surveys of the families that finish in time.
 async fn measure(cluster: &Cluster, mut families: BTreeSet<VolumeId>) -> BTreeMap<VolumeId, Held> {
-    let (started, mut surveys, mut done) = (Instant::now(), JoinSet::new(), BTreeMap::new());
+    let started = Instant::now();
+    let mut surveys = JoinSet::new();
+    let mut done = BTreeMap::new();
     loop {
         let patience = MEASURE_PATIENCE.saturating_sub(started.elapsed());
         if surveys.len() < MEASURED_AT_ONCE
@@ -201,8 +205,10 @@ async fn measure(cluster: &Cluster, mut families: BTreeSet<VolumeId>) -> BTreeMa
 
 /// Gives a volume the contents of one of its snapshots.
 pub async fn roll_back(cluster: &Cluster, which: &SnapshotName, prompt: Prompt, output: Output) -> Result<()> {
-    let snapshot = get(cluster, which.split()?).await?;
-    let (full, taken) = (snapshot.full_name(), date(snapshot.created));
+    let (volume, name) = which.split()?;
+    let snapshot = get(cluster, volume, name).await?;
+    let full = snapshot.full_name();
+    let taken = date(snapshot.created);
     let Some(volume) = names::of_volumes(cluster).await?.remove(&snapshot.source) else {
         bail!(
             "the volume of snapshot {full:?} was deleted; undelete it, or make a new one with `holdfast admin volume \

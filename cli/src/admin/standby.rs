@@ -44,7 +44,8 @@ pub struct StandbyReport {
 
 impl StandbyReport {
     fn new(status: &StandbyStatus) -> Self {
-        let (following, point) = (&status.standby.following, status.point());
+        let following = &status.standby.following;
+        let point = status.point();
         let state = match point {
             _ if status.standby.is_stopped => "stopped",
             _ if status.error().is_some() => "failed",
@@ -135,7 +136,8 @@ async fn create_empty(cluster: &Cluster, new: &NewStandby) -> Result<bool> {
 }
 
 async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Output) -> Result<()> {
-    let (schedules, name) = (Schedules::of(cluster, LEADER_TIMEOUT), &new.name);
+    let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
+    let name = &new.name;
     settings(new, None)?;
     ask_map(cluster).await?.level().require(Level::V3, "a standby")?;
     require_target(schedules, &new.from).await?;
@@ -154,7 +156,8 @@ async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Out
     let status = get(cluster, name).await?;
     let kept = if is_new { None } else { keep_contents(cluster, &status).await?.map(|kept| kept.full_name()) };
     let report = StandbyReport::new(&status);
-    let (source, target) = (escape::name(&report.source), escape::name(&report.target));
+    let source = escape::name(&report.source);
+    let target = escape::name(&report.target);
     let mut text = format!("volume {} is a standby of {source} at {target}", escape::name(name));
     if let Some(kept) = &kept {
         text += &format!("; the snapshot {} keeps its former files until you delete it", escape::name(kept));
@@ -166,7 +169,8 @@ async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Out
 
 /// Waits for the end of a run that begins after now.
 async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
-    let (mut before, mut ends_left) = (None, 1);
+    let mut before = None;
+    let mut ends_left = 1;
     loop {
         let status = get(cluster, name).await?;
         let task = status.task.as_ref().with_context(|| format!("{name:?} is stopped; see `holdfast admin status`"))?;
@@ -181,7 +185,8 @@ async fn wait(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
                 bail!("{name:?} cannot follow its source: {error}");
             }
             let point = status.point().with_context(|| format!("{name:?} holds no complete backup"))?;
-            let (backup, taken) = (BackupId(point.backup), date(point.taken));
+            let backup = BackupId(point.backup);
+            let taken = date(point.taken);
             let text = format!("standby {} holds backup {backup} from {taken}", escape::name(name));
             return output.print(&StandbyReport::new(&status), text);
         }
@@ -198,10 +203,12 @@ async fn cancel(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
 }
 
 async fn promote(cluster: &Cluster, name: &str, prompt: Prompt, output: Output) -> Result<()> {
-    let (mut point, shown) = (None, escape::name(name));
+    let mut point = None;
+    let shown = escape::name(name);
     if let Some(status) = find(cluster, name).await? {
         if let Some(point) = status.point() {
-            let (taken, lag) = (date(point.taken), readable::seconds(status.lag_ms / 1000));
+            let taken = date(point.taken);
+            let lag = readable::seconds(status.lag_ms / 1000);
             prompt.ask(&format!("This makes {name:?} writable as its source was at {taken}, {lag} ago."))?;
             keep_contents(cluster, &status).await?;
         }

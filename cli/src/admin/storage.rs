@@ -41,7 +41,7 @@ pub async fn run(
             let text = "every group has all its replicas, and no data is moving";
             (list(&wait_until_rebuilt(cluster).await?).0, text.into())
         }
-        StorageCommand::Add { id, address } => prepare(&directory, (file, cluster), id, &address).await?,
+        StorageCommand::Add { id, address } => prepare(&directory, file, cluster, id, &address).await?,
         StorageCommand::Drain { id, undo: true, .. } => {
             place(cluster, id, StoragePlace::In).await?;
             placed(id, "in", format!("storage node {id} is back in use"))
@@ -82,7 +82,7 @@ pub async fn run(
             return Ok(ExitCode::SUCCESS);
         }
         StorageCommand::Replace { old, new, address } => {
-            let (mut value, text) = prepare(&directory, (file, cluster), new, &address).await?;
+            let (mut value, text) = prepare(&directory, file, cluster, new, &address).await?;
             place(cluster, old, StoragePlace::Leaving { successor: Some(NodeId(new)) }).await?;
             value["replaces"] = old.into();
             let text = format!(
@@ -124,13 +124,14 @@ pub async fn check_new(cluster: &Cluster, id: u64, address: &str) -> Result<()> 
 /// Writes a new node's directory. Returns how to start the node, as JSON and as text.
 async fn prepare(
     directory: &Path,
-    (file, cluster): (&ClusterFile, &Cluster),
+    file: &ClusterFile,
+    cluster: &Cluster,
     id: u64,
     address: &str,
 ) -> Result<(Value, String)> {
     check_new(cluster, id, address).await?;
     let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Storage, id }).await?;
-    let config = layout::add_storage(directory, file, (id, address), &issued)?.display().to_string();
+    let config = layout::add_storage(directory, file, id, address, &issued)?.display().to_string();
     let text = format!(
         "storage node {id} can now join; copy its directory to its host, set its labels and disks in config.toml, then \
          start it:\nholdfast storage --config {config}"
@@ -183,7 +184,8 @@ async fn wait_until_drained(cluster: &Cluster, id: u64) -> Result<()> {
 
 /// Waits until no replica is missing or moving, and shows the progress. Returns the last status.
 async fn wait_until_rebuilt(cluster: &Cluster) -> Result<ClusterStatus> {
-    let (mut countdown, mut idle_polls) = (Countdown::new("rebuild, replicas"), 0);
+    let mut countdown = Countdown::new("rebuild, replicas");
+    let mut idle_polls = 0;
     loop {
         let status = ask_status(cluster).await?;
         if status.groups_total == 0 {

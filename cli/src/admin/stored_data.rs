@@ -20,7 +20,8 @@ pub(super) struct Nodes<'a> {
 impl Nodes<'_> {
     /// The newest families that a node knows, and whether every node can list its chunks.
     pub async fn families(&self) -> Result<(KnownFamilies, bool)> {
-        let (mut newest, mut can_list) = (KnownFamilies::default(), true);
+        let mut newest = KnownFamilies::default();
+        let mut can_list = true;
         for (node, address) in &self.addresses {
             let build = self.cluster.build_of(&Member::Storage(*node, address.clone()), PROBE_TIMEOUT).await;
             if build.is_some_and(|build| !build.speaks(Level::V3)) {

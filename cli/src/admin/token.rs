@@ -25,7 +25,8 @@ pub async fn run(
     output: Output,
 ) -> Result<ExitCode> {
     let TokenCommand::Create { expires, joiner } = command;
-    let (directory, here) = (layout::directory_of(path)?, metadata::current(file, cluster).await?);
+    let directory = layout::directory_of(path)?;
+    let here = metadata::current(file, cluster).await?;
     let (holder, config) = match &joiner {
         Joiner::Storage { id, address } => {
             storage::check_new(cluster, *id, address).await?;
@@ -40,7 +41,8 @@ pub async fn run(
             (who.into(), credential::cluster_file(file, cluster).await?.to_toml())
         }
     };
-    let (bearer, lifetime) = (Applicant::new()?, expires.0.as_secs());
+    let bearer = Applicant::new()?;
+    let lifetime = expires.0.as_secs();
     let request = AuthorityRequest::Invite {
         invitation: Invitation { holder, config },
         lifetime,
@@ -53,7 +55,7 @@ pub async fn run(
     let address = &known.context("the metadata servers have changed; run this command again")?.address;
     let token = Token::encode(server.0, address, &bearer.complete(certified))?;
     if let Joiner::Metadata { id, address } = &joiner {
-        metadata::add(path, (here.clone(), cluster), (*id, address), None).await?;
+        metadata::add(path, here.clone(), cluster, *id, address, None).await?;
     }
     eprintln!("holdfast: this token works once, within {expires}; on the new host, give it to: holdfast join DIR");
     output.print(&json!({ "token": token, "expires_seconds": lifetime, "server": server.0 }), &token)?;

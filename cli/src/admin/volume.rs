@@ -111,19 +111,21 @@ async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> {
     let origin = match &new.from {
         Some(from) => {
             let hint = "take one with `holdfast admin snapshot create`";
-            let both = split_name(from)
+            let (volume, name) = split_name(from)
                 .with_context(|| format!("--from needs a snapshot as VOLUME@NAME, not {from:?}; {hint}"))?;
-            Some(snapshot::get(cluster, both).await?)
+            Some(snapshot::get(cluster, volume, name).await?)
         }
         None => None,
     };
     let (limits, open) =
         origin.as_ref().map_or((Limits::default(), OpenPolicy::default()), |origin| (origin.limits, origin.open));
-    let (limits, open, mut labels) = (limits_after(limits, new.limits), new.open.after(open), Labels::new());
+    let limits = limits_after(limits, new.limits);
+    let open = new.open.after(open);
+    let mut labels = Labels::new();
     schedule::after(cluster, Schedule::default(), &new.schedule).await?.write(&mut labels);
     if let Some(origin) = origin {
         return Ok(Snapshots::of(cluster, LEADER_TIMEOUT)
-            .clone_volume(origin.id, &new.name, (limits, open), labels)
+            .clone_volume(origin.id, &new.name, limits, open, labels)
             .await?);
     }
     let request = create_volume(new.name.clone(), (limits, open), labels, new.replicas);
@@ -166,7 +168,8 @@ async fn described(cluster: &Cluster, record: &VolumeRecord) -> VolumeReport {
 fn print_usage(volumes: &[VolumeReport], long: bool, output: Output) -> Result<()> {
     if long || output.json {
         let line = |volume: &VolumeReport| {
-            let (bytes, inodes) = (known(volume.bytes_used), known(volume.inodes_used));
+            let bytes = known(volume.bytes_used);
+            let inodes = known(volume.inodes_used);
             format!("{} bytes_used={bytes} inodes_used={inodes}", volume.settings())
         };
         return output.print(&volumes, volumes.iter().map(line).collect::<Vec<_>>().join("\n"));
@@ -193,7 +196,8 @@ async fn info(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
     let snapshots = names::snapshots_of(cluster, record.id).await?;
     let tasks = schedule::of_volume(cluster, record.id).await?;
     let (volume, status) = tokio::join!(described(cluster, &record), ask_status_v2(cluster));
-    let (status, names) = (status?, [(record.id, record.name.clone())].into());
+    let status = status?;
+    let names = [(record.id, record.name.clone())].into();
     let sessions = status.status.sessions.iter().filter(|session| session.volume == record.id);
     let mounts: Vec<SessionReport<'_>> = sessions.map(|session| SessionReport::new(session, &names)).collect();
     let health: Option<Health> = status.extensions.get()?;
@@ -218,16 +222,19 @@ async fn info(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
     lines.push(format!("findings  {}", known(findings.as_ref().map(Vec::len))));
     lines.extend(findings.iter().flatten().flat_map(finding_lines));
     let mut value = serde_json::to_value(&volume)?;
-    (value["mounts"], value["findings"]) = (json!(mounts), json!(findings));
-    (value["snapshots"], value["schedule"]) =
-        (json!(snapshots.iter().map(|one| &one.name).collect::<Vec<_>>()), json!(tasks));
+    value["mounts"] = json!(mounts);
+    value["findings"] = json!(findings);
+    value["snapshots"] = json!(snapshots.iter().map(|one| &one.name).collect::<Vec<_>>());
+    value["schedule"] = json!(tasks);
     output.print(&value, lines.iter().map(|line| escape::line(line)).collect::<Vec<_>>().join("\n"))
 }
 
 /// Deletes the inline volumes that a node left behind, and prints the result for each.
 async fn prune(cluster: &Cluster, node: &str, output: Output) -> Result<ExitCode> {
     let pruned = holdfast_csi_driver::prune(cluster.clone(), node).await?;
-    let (mut code, mut results, mut lines) = (ExitCode::SUCCESS, Vec::new(), Vec::new());
+    let mut code = ExitCode::SUCCESS;
+    let mut results = Vec::new();
+    let mut lines = Vec::new();
     if pruned.is_empty() {
         lines.push(format!("node {} has no inline volumes", escape::name(node)));
     }
@@ -294,7 +301,9 @@ impl VolumeReport {
     /// The name, limits, open policy and own number of replicas as one line, for scripts.
     fn settings(&self) -> String {
         let shown = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
-        let (name, bytes, inodes) = (escape::name(&self.name), shown(self.bytes_limit), shown(self.inodes_limit));
+        let name = escape::name(&self.name);
+        let bytes = shown(self.bytes_limit);
+        let inodes = shown(self.inodes_limit);
         let replicas = self.replicas.map(|replicas| format!(" replicas={replicas}")).unwrap_or_default();
         format!(
             "{name} bytes={bytes} inodes={inodes} open={} open_wait={}{replicas}",

@@ -65,9 +65,10 @@ pub async fn run(
             verify(&open(&repository).await?, &ids, quick, output).await
         }
         BackupCommand::Restore { repository, backup, new_name, replicas, salvage } => {
-            let (repository, cluster) = (open(&repository).await?, needed()?);
-            let backup = repository.list().await?.to_restore(backup.as_deref(), &live(cluster).await?)?;
-            restore(cluster.0, &repository, &Restore { backup, volume: new_name, replicas, salvage }, output).await
+            let repository = open(&repository).await?;
+            let (file, cluster) = needed()?;
+            let backup = repository.list().await?.to_restore(backup.as_deref(), &live(file, cluster).await?)?;
+            restore(file, &repository, &Restore { backup, volume: new_name, replicas, salvage }, output).await
         }
         BackupCommand::Extract { repository, backup, what, salvage } => {
             let repository = open(&repository).await?;
@@ -108,7 +109,8 @@ fn options(arguments: &RepositoryArguments) -> Result<Options> {
 }
 
 async fn change_key(arguments: &RepositoryArguments, new_key_file: &Path, output: Output) -> Result<ExitCode> {
-    let (old, mut new) = (options(arguments)?, Options::default());
+    let old = options(arguments)?;
+    let mut new = Options::default();
     new.read_key(new_key_file)?;
     ensure!(new.key != old.key, "the new key is the same as the old one; give the old one with --key-file");
     Repository::change_key(&arguments.url, &old, &new.key.unwrap_or_default()).await?;
@@ -170,15 +172,15 @@ fn by_ids(listing: &Listing, texts: &[String]) -> Result<Vec<BackupId>> {
     Ok(ids)
 }
 
-async fn live((file, cluster): (&ClusterFile, &Cluster)) -> Result<Live> {
+async fn live(file: &ClusterFile, cluster: &Cluster) -> Result<Live> {
     let key = |id| VolumeKey { cluster: file.cluster, id };
     Ok(volumes(cluster).await?.into_iter().map(|volume| (volume.name, key(volume.id))).collect())
 }
 
 /// The volumes of a cluster that the command can do without, such as one that is lost.
 async fn live_if_known(cluster: Option<(&ClusterFile, &Cluster)>) -> Live {
-    let Some(cluster) = cluster else { return Live::new() };
-    tokio::time::timeout(NAMES_TIMEOUT, live(cluster)).await.ok().and_then(Result::ok).unwrap_or_default()
+    let Some((file, cluster)) = cluster else { return Live::new() };
+    tokio::time::timeout(NAMES_TIMEOUT, live(file, cluster)).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// The rules, if any is given.
@@ -205,10 +207,15 @@ fn volume_to_prune(listing: &Listing, name: &str, live: &Live) -> Result<VolumeK
 
 async fn create(file: &ClusterFile, repository: &Repository, new: &NewBackup, output: Output) -> Result<ExitCode> {
     let created = repository.create(file, new, &control(Some(repository))?).await?;
-    let (backup, traffic, mut value) = (&created.backup, repository.traffic(), report(&created.backup));
-    (value["bytes_sent"], value["bytes_received"]) = (json!(traffic.sent), json!(traffic.received));
-    (value["bytes_read"], value["encrypted"]) = (json!(created.bytes_read), json!(repository.is_encrypted()));
-    (value["unread_files"], value["unread_paths"]) = (json!(created.unread.count), json!(created.unread.paths));
+    let backup = &created.backup;
+    let traffic = repository.traffic();
+    let mut value = report(&created.backup);
+    value["bytes_sent"] = json!(traffic.sent);
+    value["bytes_received"] = json!(traffic.received);
+    value["bytes_read"] = json!(created.bytes_read);
+    value["encrypted"] = json!(repository.is_encrypted());
+    value["unread_files"] = json!(created.unread.count);
+    value["unread_paths"] = json!(created.unread.paths);
     value["new_repository"] = json!(repository.is_new());
     let text = format!(
         "created backup {} of {}: {} in {} inodes; read {}, sent {}, {}{}",
@@ -233,8 +240,10 @@ fn list(Listing { backups, unreadable, unmarked }: Listing, output: Output) -> R
         output.print(&backups.iter().map(report).collect::<Vec<_>>(), "")?;
     } else {
         let row = |backup: &Backup| {
-            let (taken, bytes) = (date(backup.origin.taken), readable::bytes(backup.bytes));
-            let (key, state) = (backup.origin.key(), if backup.is_partial() { "partial" } else { "complete" });
+            let taken = date(backup.origin.taken);
+            let bytes = readable::bytes(backup.bytes);
+            let key = backup.origin.key();
+            let state = if backup.is_partial() { "partial" } else { "complete" };
             [
                 backup.id.to_string(),
                 source(backup),
@@ -281,7 +290,8 @@ async fn verify(repository: &Repository, ids: &[String], quick: bool, output: Ou
         lines.extend(affected_lines(affected));
         damaged.push(json!({ "id": id.to_string(), "cause": cause, "files": affected.count, "paths": affected.paths }));
     }
-    let (sound, read) = (counted(verified.sound.len(), "backup"), readable::bytes(verified.bytes));
+    let sound = counted(verified.sound.len(), "backup");
+    let read = readable::bytes(verified.bytes);
     lines.push(format!("{sound} sound, {} damaged; checked {read}", damaged.len()));
     let value = json!({
         "sound": texts(&verified.sound),
@@ -305,7 +315,8 @@ async fn verify(repository: &Repository, ids: &[String], quick: bool, output: Ou
 
 async fn restore(file: &ClusterFile, repository: &Repository, wanted: &Restore, output: Output) -> Result<ExitCode> {
     let restored = repository.restore(file, wanted, &control(Some(repository))?).await?;
-    let (backup, affected) = (&restored.backup, &restored.affected);
+    let backup = &restored.backup;
+    let affected = &restored.affected;
     let volume = wanted.volume.as_ref().unwrap_or(&backup.origin.volume);
     let mut lines = vec![format!(
         "restored backup {} from {} as volume {}: {} in {} inodes",
@@ -334,7 +345,8 @@ async fn extract(
     output: Output,
 ) -> Result<ExitCode> {
     let (restored, omitted) = repository.extract(id, wanted, salvage, &control(Some(repository))?).await?;
-    let (backup, affected) = (&restored.backup, &restored.affected);
+    let backup = &restored.backup;
+    let affected = &restored.affected;
     let from = format!("backup {id} from {}", date(backup.origin.taken));
     let value = json!({ "backup": report(backup), "damaged_files": affected.count, "damaged_paths": affected.paths });
     print_extracted(wanted, &from, Copied { bytes: restored.bytes, inodes: restored.inodes, omitted }, value, output)?;

@@ -34,7 +34,8 @@ impl<'a> Directory<'a> {
         let release = &wanted.release;
         let pods = Pods::new(release, kubernetes.namespace())?;
         let directory = Self { kubernetes, pods, path: wanted.scratch.clone() };
-        let (mut found, mut missing) = (BTreeMap::new(), Vec::new());
+        let mut found = BTreeMap::new();
+        let mut missing = Vec::new();
         for kind in ["metadata", "storage", "csi"] {
             match kubernetes.secret(&format!("{release}-{kind}")).await? {
                 Some(files) => drop(found.insert(kind, files)),
@@ -155,7 +156,8 @@ mod tests {
 
     #[test]
     fn a_replacement_takes_over_its_pods_keys_and_survives_the_round_trip() {
-        let (first, second) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+        let first = tempfile::tempdir().expect("a folder");
+        let second = tempfile::tempdir().expect("a folder");
         let pods = Pods::new("holdfast", "files").expect("valid names");
         let sizes = Sizes { metadata: 3, storage: 3, replicas: 3 };
         let plan = layout::Plan { sizes: &sizes, groups: 8, out_after: OUT_AFTER, places: layout::Places::Pods(&pods) };
@@ -164,7 +166,7 @@ mod tests {
         let add = |directory: &Path, id, ordinal| {
             let who = holdfast_rpc::PeerIdentity { role: holdfast_rpc::Role::Storage, id };
             let issued = signing::or_local(None, directory, file.cluster, who).expect("the authority signs");
-            layout::add_storage(directory, &file, (id, &pods.address("storage", ordinal)), &issued).expect("added");
+            layout::add_storage(directory, &file, id, &pods.address("storage", ordinal), &issued).expect("added");
         };
         add(first.path(), 102, 2);
         let packed = secrets::pack(first.path()).expect("packed");

@@ -27,7 +27,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Creates the cluster's Secrets, or changes the cluster.
 pub async fn reconcile(kubernetes: &Kubernetes, wanted: &HelmServers) -> Result<()> {
     let Some(directory) = Directory::open(kubernetes, wanted).await? else { return Ok(()) };
-    let (metadata, storage) = (directory.configured("metadata")?, directory.configured("storage")?);
+    let metadata = directory.configured("metadata")?;
+    let storage = directory.configured("storage")?;
     // A StatefulSet must reach the highest ordinal, also if servers before it were removed by hand.
     let [last_metadata, last] = [&metadata, &storage].map(|ids| ids.keys().next_back().copied().unwrap_or_default());
     ensure!(
@@ -167,7 +168,8 @@ impl Release<'_> {
 
     /// Gives a pod the configuration and certificate of a new server, in the unpacked directory only.
     async fn configure(&self, kind: &str, ordinal: u64, id: u64) -> Result<()> {
-        let (path, address) = (self.directory.path(), self.directory.pods().address(kind, ordinal));
+        let path = self.directory.path();
+        let address = self.directory.pods().address(kind, ordinal);
         let mut file = self.directory.cluster_file()?;
         let former = self.directory.configured(kind)?.remove(&ordinal);
         if kind == "metadata" {
@@ -178,7 +180,7 @@ impl Release<'_> {
         if former != Some(id) {
             let add = if kind == "metadata" { layout::add_metadata } else { layout::add_storage };
             let who = PeerIdentity { role: if kind == "metadata" { Role::Metadata } else { Role::Storage }, id };
-            add(path, &file, (id, &address), &signing::obtain(&self.cluster, path, file.cluster, who).await?)?;
+            add(path, &file, id, &address, &signing::obtain(&self.cluster, path, file.cluster, who).await?)?;
             former.map_or(Ok(()), |former| layout::retire(path, kind, former))?;
         }
         println!("pod {} is {kind} server {id}", self.directory.pods().name(kind, ordinal));
@@ -221,7 +223,8 @@ impl Release<'_> {
             // The cluster copies the data and removes the old node by itself, which may take hours.
             return self.place(old, StoragePlace::Leaving { successor: Some(NodeId(new)) }).await;
         }
-        let (address, replaces) = (pods.address(kind, ordinal), Some(ServerId(old)));
+        let address = pods.address(kind, ordinal);
+        let replaces = Some(ServerId(old));
         let added = self.request(Request::AddServer { server: ServerId(new), address, replaces }).await;
         added.with_context(|| format!("cannot add metadata server {new}; run the upgrade again"))?;
         while self.status().await?.metadata.iter().any(|server| server.id.0 == old && server.place != ServerPlace::Gone)

@@ -36,7 +36,7 @@ pub async fn make(
     }
     if job.task == Task::Follow {
         let Some(status) = Schedules::of(cluster, timeout).standby(job.volume).await? else { return Ok(Outcome::Done) };
-        let trouble = repository.follow((file, cluster), &status, control).await;
+        let trouble = repository.follow(file, cluster, &status, control).await;
         return Ok(trouble.unwrap_or_else(|error| Some(error.to_string())).map_or(Outcome::Done, Outcome::Failed));
     }
     if job.task == Task::Backup {
@@ -45,7 +45,7 @@ pub async fn make(
             return Ok(taken);
         }
     }
-    let (failure, is_full) = match back_up(&repository, (file, cluster), job, control).await {
+    let (failure, is_full) = match back_up(&repository, file, cluster, job, control).await {
         Ok(partial) => (partial, false),
         Err(error) if matches!(error.downcast_ref(), Some(Error::Full { .. })) => (Some(error.to_string()), true),
         Err(error) => return Ok(Outcome::Failed(format_chain(&error))),
@@ -83,7 +83,8 @@ async fn open(schedules: Schedules<'_>, job: &Job) -> Result<Repository> {
 /// Returns a warning if the backup is partial.
 async fn back_up(
     repository: &Repository,
-    (file, cluster): (&ClusterFile, &Cluster),
+    file: &ClusterFile,
+    cluster: &Cluster,
     job: &Job,
     control: &Control,
 ) -> Result<Option<String>> {
@@ -95,7 +96,7 @@ async fn back_up(
         return Ok(None);
     }
     if job.task == Task::MetadataBackup {
-        return metadata::back_up(repository, (file, cluster), job.run.began, &labels, control).await.map(|()| None);
+        return metadata::back_up(repository, file, cluster, job.run.began, &labels, control).await.map(|()| None);
     }
     let new = NewBackup { volume: job.name.clone(), snapshot: Some(name_of(job.task, &job.run)), labels };
     Ok(repository.create(file, &new, control).await?.warning())
@@ -122,7 +123,8 @@ async fn prune(repository: &Repository, file: &ClusterFile, job: &Job, is_full: 
         return Ok(());
     }
     let pruned = repository.prune(&Prune { expired, ..Prune::default() }, control).await?;
-    let (backups, bytes) = (pruned.removed.len(), pruned.bytes_deleted);
+    let backups = pruned.removed.len();
+    let bytes = pruned.bytes_deleted;
     tracing::info!(volume = job.name, backups, bytes, "pruned scheduled backups");
     pruned.warning().map_or(Ok(()), |warning| bail!(warning))
 }

@@ -91,7 +91,8 @@ async fn follow(child: &mut Child, job: &Job, Supervision { budget, progress, ..
     while let Some(line) = lines.next_line().await? {
         match serde_json::from_str(&line)? {
             Report::Running { memory_bytes, .. } if !budget.admits(job.volume, memory_bytes) => {
-                let (used, most) = (readable::bytes(memory_bytes), readable::bytes(budget.bytes));
+                let used = readable::bytes(memory_bytes);
+                let most = readable::bytes(budget.bytes);
                 return Ok(Outcome::Failed(format!(
                     "the backup was stopped at {used} of memory, because all backups together may use {most}. Give the \
                      metadata servers more memory, or set `backup-memory` in their configuration"

@@ -1,7 +1,7 @@
 //! Bounds the memory of the backup processes, so that the kernel never has to kill the metadata server beside them.
 
 use holdfast_types::VolumeId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,20 +24,16 @@ impl Budget {
         Self { bytes: configured.unwrap_or_else(half), used: Arc::default() }
     }
 
-    fn used(&self) -> MutexGuard<'_, BTreeMap<VolumeId, u64>> {
-        self.used.lock()
-    }
-
     /// Notes what a volume's backup uses now. Returns false if it must end: all use too much, and it uses the most.
     pub fn admits(&self, volume: VolumeId, bytes: u64) -> bool {
-        let mut used = self.used();
+        let mut used = self.used.lock();
         used.insert(volume, bytes);
         used.values().sum::<u64>() <= self.bytes || used.values().any(|other| *other > bytes)
     }
 
     /// A volume's backup has ended.
     pub fn release(&self, volume: VolumeId) {
-        self.used().remove(&volume);
+        self.used.lock().remove(&volume);
     }
 }
 
@@ -75,7 +71,9 @@ mod tests {
 
     #[test]
     fn only_the_largest_backup_ends_when_all_use_too_much() {
-        let (budget, small, large) = (Budget::new(Some(100)), VolumeId(1), VolumeId(2));
+        let budget = Budget::new(Some(100));
+        let small = VolumeId(1);
+        let large = VolumeId(2);
         assert!(budget.admits(large, 70) && budget.admits(small, 30));
         assert!(budget.admits(small, 40) && !budget.admits(large, 70));
         budget.release(large);

@@ -13,7 +13,8 @@ const FILE: &str = "metadata.bak";
 
 pub async fn back_up(
     repository: &Repository,
-    (file, cluster): (&ClusterFile, &Cluster),
+    file: &ClusterFile,
+    cluster: &Cluster,
     taken: Timestamp,
     labels: &Labels,
     control: &Control,
@@ -25,6 +26,6 @@ pub async fn back_up(
     let bytes = crate::admin::write_metadata(file, cluster, &temporary).await?.bytes;
     let origin =
         Origin { cluster: file.cluster, volume: NAME.into(), source: VOLUME, taken, bytes, ..Origin::default() };
-    repository.create_of_file((FileName::new(FILE.as_bytes())?, temporary), &origin, labels, control).await?;
+    repository.create_of_file(FileName::new(FILE.as_bytes())?, temporary, &origin, labels, control).await?;
     Ok(())
 }

@@ -81,7 +81,9 @@ struct Threads(Option<Runtime>);
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -123,7 +125,8 @@ async fn work(id: ClusterId, budget: Budget, mandates: Mandates) {
         tokio::time::sleep(PAUSE).await;
     };
     tokio::spawn(snapshots::keep_pruned(cluster.clone(), TIMEOUT));
-    let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::<(VolumeId, Task), Running>::new());
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeMap::<(VolumeId, Task), Running>::new();
     while let Ok(file) = cluster_file(id, &mandates) {
         cluster.learn(&file.metadata.iter().map(|server| (server.server(), server.address.clone())).collect());
         let jobs = match Schedules::of(&cluster, TIMEOUT).jobs().await {
@@ -156,7 +159,8 @@ async fn work(id: ClusterId, budget: Budget, mandates: Mandates) {
 
 /// Carries out a run and reports its outcome. Leaves it open if the outcome is unknown.
 async fn carry_out(file: ClusterFile, cluster: Cluster, job: Job, supervision: Supervision) -> (VolumeId, Task) {
-    let (asked, wanted) = (cluster.clone(), job.clone());
+    let asked = cluster.clone();
+    let wanted = job.clone();
     let attempt = tokio::spawn(async move {
         match wanted.task {
             Task::Snapshot => Ok(snapshots::take(Snapshots::of(&asked, TIMEOUT), &wanted).await?),
@@ -166,7 +170,9 @@ async fn carry_out(file: ClusterFile, cluster: Cluster, job: Job, supervision: S
         }
     });
     let outcome = attempt.await.unwrap_or_else(|panic| Ok(Outcome::Failed(format!("{panic}; please report this bug"))));
-    let (volume, task, run) = (job.name.as_str(), job.task, job.run.number);
+    let volume = job.name.as_str();
+    let task = job.task;
+    let run = job.run.number;
     match &outcome {
         // Most of its runs find nothing to do.
         Ok(Outcome::Done) if task == Task::Follow => {}

@@ -62,7 +62,8 @@ pub async fn keep_pruned(cluster: Cluster, timeout: Duration) {
 
 /// Returns how long listing the snapshots took.
 async fn sweep(cluster: &Cluster, timeout: Duration) -> Result<Duration, RequestError> {
-    let (schedules, snapshots) = (Schedules::of(cluster, timeout), Snapshots::of(cluster, timeout));
+    let schedules = Schedules::of(cluster, timeout);
+    let snapshots = Snapshots::of(cluster, timeout);
     // First, because a purged volume gets no further snapshot.
     let purged: BTreeSet<VolumeId> = schedules.purged().await?.into_iter().collect();
     let tasks = schedules.list().await?.into_iter().filter(|status| status.task == Task::Snapshot);
@@ -70,7 +71,8 @@ async fn sweep(cluster: &Cluster, timeout: Duration) -> Result<Duration, Request
         tasks.filter_map(|status| Some((status.volume, status.rules.parse().ok()?))).collect();
     let started = Instant::now();
     let all = snapshots.list(None).await?;
-    let (listing, mut emptied) = (started.elapsed(), purged.clone());
+    let listing = started.elapsed();
+    let mut emptied = purged.clone();
     // Last, because a run is open before it has a snapshot.
     let jobs = schedules.jobs().await?;
     let is_needed = |snapshot: &Snapshot| {
@@ -140,7 +142,8 @@ mod tests {
         };
         let of = |source| [None, Some("0"), Some("1000"), Some("x"), Some("2000")].map(|offset| (source, offset));
         let all: Vec<Snapshot> = (10..).zip([of(1), of(2), of(3)].concat()).map(snapshot).collect();
-        let (rules, purged) = ([(VolumeId(1), "1s=2".parse().unwrap())].into(), [VolumeId(3)].into());
+        let rules = [(VolumeId(1), "1s=2".parse().unwrap())].into();
+        let purged = [VolumeId(3)].into();
         assert_eq!(expired(&all, &rules, &purged).iter().map(|gone| gone.id.0).collect::<Vec<_>>(), [11, 21, 22, 24]);
     }
 

@@ -29,7 +29,8 @@ pub async fn run(join: Join) -> Result<ExitCode> {
     let token = Token::parse(&join.token.map_or_else(read_token, Ok)?)?;
     let directory = std::path::absolute(&join.directory)?;
     prepare(&directory)?;
-    let (cluster, applicant) = (token.bearer.cluster(), Applicant::new()?);
+    let cluster = token.bearer.cluster();
+    let applicant = Applicant::new()?;
     let (invitation, certified) = redeem(token, join.server, &applicant).await?;
     let command = layout::write_joined(&directory, &invitation, &applicant.complete(certified))?;
     println!("joined cluster {cluster} as {}; next, run:\n{command}", invitation.holder);
@@ -37,7 +38,8 @@ pub async fn run(join: Join) -> Result<ExitCode> {
 }
 
 fn read_token() -> Result<String> {
-    let (mut input, mut text) = (std::io::stdin().lock().take(INPUT_BYTES_MAX), String::new());
+    let mut input = std::io::stdin().lock().take(INPUT_BYTES_MAX);
+    let mut text = String::new();
     let read = if std::io::stdin().is_terminal() {
         eprint!("token: ");
         input.read_line(&mut text)
@@ -59,7 +61,8 @@ fn prepare(directory: &Path) -> Result<()> {
 }
 
 async fn redeem(token: Token, address: Option<String>, applicant: &Applicant) -> Result<(Invitation, Certified)> {
-    let (id, address) = (token.server, address.unwrap_or(token.address));
+    let id = token.server;
+    let address = address.unwrap_or(token.address);
     let expected = Some(PeerIdentity { role: Role::Metadata, id });
     let server = Peer::new(token.bearer, Transport::Quic, vec![address.parse()?], expected, PeerOptions::default());
     let message = codec::encode(&AdminRequest::Authority(AuthorityRequest::Join(applicant.application())));

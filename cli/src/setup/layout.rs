@@ -115,7 +115,8 @@ impl Plan<'_> {
 
 /// The sizes of the cluster in a directory.
 pub fn sizes(directory: &Path) -> Result<Sizes> {
-    let (metadata, storage) = (servers(directory, "metadata")?, servers(directory, "storage")?);
+    let metadata = servers(directory, "metadata")?;
+    let storage = servers(directory, "storage")?;
     let replicas = holdfast_metadata_server::config::Config::read(&metadata[0])?.replicas;
     Ok(Sizes { metadata: metadata.len() as u32, storage: storage.len() as u32, replicas })
 }
@@ -129,7 +130,8 @@ pub fn exists(directory: &Path) -> bool {
 /// mounts, the certificate named in the cluster file stays in use.
 pub fn prefer_admin_certificate(file: &mut ClusterFile) {
     let Some(base) = file.tls.certificate.parent().and_then(|p| p.parent()) else { return };
-    let (certificate, key) = (base.join("admin/cert.pem"), base.join("admin/key.pem"));
+    let certificate = base.join("admin/cert.pem");
+    let key = base.join("admin/key.pem");
     if certificate.is_file() && key.is_file() {
         file.tls.certificate = certificate;
         file.tls.key = key;
@@ -175,7 +177,7 @@ pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
             disk::prepare(&at.join("data"), disk::Start::Form)?;
         }
         let telemetry = ports.telemetry[server.id as usize - 1].1;
-        let mut config = metadata_config(cluster, server, telemetry, (&servers, plan));
+        let mut config = metadata_config(cluster, server, telemetry, &servers, plan);
         if let Places::Pods(_) = plan.places {
             pods::adapt_metadata(&mut config, disk::Start::Form)?;
         }
@@ -186,7 +188,7 @@ pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
         issue(&at, &authority, PeerIdentity { role: Role::Storage, id: u64::from(n) })?;
         let address = storage_addresses[n as usize - 1].clone();
         let telemetry = ports.telemetry[(plan.sizes.metadata + n) as usize - 1].1;
-        let mut config = storage_config(cluster, n, (address, telemetry), &servers);
+        let mut config = storage_config(cluster, n, address, telemetry, &servers);
         if let Places::Pods(_) = plan.places {
             pods::adapt_storage(&mut config);
         }
@@ -214,7 +216,8 @@ fn metadata_config(
     cluster: ClusterId,
     server: &holdfast_metadata_server::config::Server,
     telemetry_port: u16,
-    (servers, plan): (&[holdfast_metadata_server::config::Server], &Plan<'_>),
+    servers: &[holdfast_metadata_server::config::Server],
+    plan: &Plan<'_>,
 ) -> holdfast_metadata_server::config::Config {
     holdfast_metadata_server::config::Config {
         cluster: cluster.to_string(),
@@ -243,7 +246,8 @@ fn metadata_config(
 fn storage_config(
     cluster: ClusterId,
     number: u32,
-    (address, telemetry_port): (String, u16),
+    address: String,
+    telemetry_port: u16,
     servers: &[holdfast_metadata_server::config::Server],
 ) -> storage::Config {
     storage::Config {
@@ -370,12 +374,7 @@ impl Ports {
 
 /// Writes the directory of a metadata server that joins an existing cluster, and returns its configuration's path.
 /// Overwrites a directory that was prepared earlier if its server has never started.
-pub fn add_metadata(
-    directory: &Path,
-    file: &ClusterFile,
-    (id, address): (u64, &str),
-    issued: &Issued,
-) -> Result<PathBuf> {
+pub fn add_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str, issued: &Issued) -> Result<PathBuf> {
     let at = directory.join(format!("metadata-{id}"));
     ensure!(
         !at.join("data").join("IDENTITY").exists(),
@@ -425,9 +424,14 @@ pub fn joining_metadata(directory: &Path, file: &ClusterFile, id: u64, address: 
     // Parse the file directly, so that its paths stay relative to its directory.
     let text = std::fs::read_to_string(template).with_context(|| format!("cannot read {}", template.display()))?;
     let mut config: holdfast_metadata_server::config::Config = toml::from_str(&text)?;
-    (config.id, config.address, config.data) = (id, address.to_owned(), "data".into());
-    (config.authority, config.certificate, config.key) = ("ca.pem".into(), "cert.pem".into(), "key.pem".into());
-    (config.listen_address, config.first_start) = (None, None);
+    config.id = id;
+    config.address = address.to_owned();
+    config.data = "data".into();
+    config.authority = "ca.pem".into();
+    config.certificate = "cert.pem".into();
+    config.key = "key.pem".into();
+    config.listen_address = None;
+    config.first_start = None;
     if Pods::of_address(address).is_some() {
         pods::adapt_metadata(&mut config, disk::Start::Join)?;
     }
@@ -443,12 +447,7 @@ pub fn joining_metadata(directory: &Path, file: &ClusterFile, id: u64, address: 
 
 /// Writes the directory of a storage node that joins an existing cluster, and returns its configuration's path.
 /// Overwrites a directory that was prepared earlier if its node has never started.
-pub fn add_storage(
-    directory: &Path,
-    file: &ClusterFile,
-    (id, address): (u64, &str),
-    issued: &Issued,
-) -> Result<PathBuf> {
+pub fn add_storage(directory: &Path, file: &ClusterFile, id: u64, address: &str, issued: &Issued) -> Result<PathBuf> {
     let at = directory.join(format!("storage-{id}"));
     ensure!(!at.join("data").exists(), "{} belongs to a server that has already run; choose another id", at.display());
     write_storage(&at, toml::from_str(&joining_storage(directory, file, id, address)?)?, issued)
@@ -467,8 +466,11 @@ pub fn joining_storage(directory: &Path, file: &ClusterFile, id: u64, address: &
     let template = &template(directory, "storage", id)?;
     let text = std::fs::read_to_string(template).with_context(|| format!("cannot read {}", template.display()))?;
     let mut config: storage::Config = toml::from_str(&text)?;
-    (config.id, config.address) = (id, address.to_owned());
-    (config.authority, config.certificate, config.key) = ("ca.pem".into(), "cert.pem".into(), "key.pem".into());
+    config.id = id;
+    config.address = address.to_owned();
+    config.authority = "ca.pem".into();
+    config.certificate = "cert.pem".into();
+    config.key = "key.pem".into();
     // The template's labels and disks do not apply to the new node. The operator sets them in this file.
     config.labels = Vec::new();
     config.disks = vec![storage::DiskConfig { id: 1, path: "data".into(), io: storage::IoChoice::Auto }];
@@ -510,8 +512,8 @@ pub fn servers(directory: &Path, kind: &str) -> Result<Vec<PathBuf>> {
 
 /// The configuration of a server other than `id`. A removed one will do: servers that join by token leave none here.
 fn template(directory: &Path, kind: &str, id: u64) -> Result<PathBuf> {
-    let (present, removed) =
-        (numbered(directory, kind, "config.toml")?, numbered(directory, kind, "config.toml.removed")?);
+    let present = numbered(directory, kind, "config.toml")?;
+    let removed = numbered(directory, kind, "config.toml.removed")?;
     let other = present.into_iter().chain(removed).find(|(number, _)| *number != id);
     other.map(|(_, path)| path).with_context(|| {
         format!(

@@ -117,9 +117,10 @@ mod tests {
         let file = ClusterFile::load(&folder.path().join(layout::CLUSTER_FILE)).expect("a valid cluster file");
         let authority = crate::setup::signing::local_authority(folder.path(), file.cluster).expect("opened");
         let issued = |role| authority.issue(holdfast_rpc::PeerIdentity { role, id: 4 }).expect("issued");
-        let (node, server) = (issued(holdfast_rpc::Role::Storage), issued(holdfast_rpc::Role::Metadata));
-        layout::add_storage(folder.path(), &file, (4, &pods.address("storage", 4)), &node).expect("added");
-        layout::add_metadata(folder.path(), &file, (4, &pods.address("metadata", 4)), &server).expect("added");
+        let node = issued(holdfast_rpc::Role::Storage);
+        let server = issued(holdfast_rpc::Role::Metadata);
+        layout::add_storage(folder.path(), &file, 4, &pods.address("storage", 4), &node).expect("added");
+        layout::add_metadata(folder.path(), &file, 4, &pods.address("metadata", 4), &server).expect("added");
         let list = pack(folder.path()).expect("pack the Secrets");
         let key = std::fs::read_to_string(folder.path().join("ca/ca.key")).expect("the file exists");
         let has_key = |n: usize| list["items"][n].to_string().contains(key.lines().nth(1).expect("a key"));

@@ -51,9 +51,10 @@ pub fn lines(report: &Report, point: &Path, screen: Option<(usize, usize)>) -> V
         format!("{name:<18} {rate:>10} {bytes:>11} {mean:>9} {max:>9} {hits:>6} {errors:>7}")
     };
     let operation = |of: &OperationReport| {
-        let (bytes, hits) =
-            (if of.bytes == 0 { "-".into() } else { bytes(of.bytes) }, percent(of.cache_hits, of.requests));
-        let (name, errors) = (escape::name(&of.operation), of.errors.to_string());
+        let bytes = if of.bytes == 0 { "-".into() } else { bytes(of.bytes) };
+        let hits = percent(of.cache_hits, of.requests);
+        let name = escape::name(&of.operation);
+        let errors = of.errors.to_string();
         operation_row([&name, &rate(of.requests), &bytes, &latency(of.mean_us), &latency(of.max_us), &hits, &errors])
     };
     let file_row = |[rate, read, written, path]: [&str; 4]| format!("{rate:>10} {read:>12} {written:>12}  {path}");

@@ -70,7 +70,8 @@ impl Bucket {
         if options.expected.as_ref().is_some_and(|expected| *expected != config.id()) {
             return Err(options.not_found(store.url(), Some(config.id())));
         }
-        let (locked, key) = (config.clone(), options.key.clone());
+        let locked = config.clone();
+        let key = options.key.clone();
         let keys = compute(usize::MAX, move || locked.unlock(key.as_deref())).await??;
         if options.create {
             store.make_folders().await;
@@ -80,8 +81,16 @@ impl Bucket {
                 }
             }
         }
-        let (sent, received) = Default::default();
-        Ok(Self { store, config, keys, is_new, bad_configs, pack_bytes: options.pack_bytes, sent, received })
+        Ok(Self {
+            store,
+            config,
+            keys,
+            is_new,
+            bad_configs,
+            pack_bytes: options.pack_bytes,
+            sent: Default::default(),
+            received: Default::default(),
+        })
     }
 
     pub fn keys(&self) -> &Keys {
@@ -244,7 +253,8 @@ impl Bucket {
         let confirmed = self.names::<BackupId>(Folder::Confirmed).await?;
         let ids = &self.names::<BackupId>(Folder::Backups).await? | &confirmed;
         let reads: Vec<_> = ids.into_iter().map(|id| async move { (id, self.manifest(id).await) }.boxed()).collect();
-        let (mut reads, mut listing) = (stream::iter(reads).buffered(REQUESTS).boxed(), Listing::default());
+        let mut reads = stream::iter(reads).buffered(REQUESTS).boxed();
+        let mut listing = Listing::default();
         while let Some((id, read)) = reads.next().await {
             match read {
                 Ok(manifest) => {
@@ -262,7 +272,8 @@ impl Bucket {
 
 /// The first sound copy of the configuration, unless the other has a newer key. Also the copies that differ from it.
 async fn read_config(store: &dyn Store) -> Result<(Option<Config>, Vec<&'static str>)> {
-    let (mut copies, mut newer) = (Vec::new(), None);
+    let mut copies = Vec::new();
+    let mut newer = None;
     for path in CONFIGS {
         let bytes = store.get(path, SMALL_BYTES_MAX).await?.unwrap_or_default();
         copies.push(Config::decode(&bytes).unwrap_or_else(|error| {
@@ -284,7 +295,8 @@ async fn read_config(store: &dyn Store) -> Result<(Option<Config>, Vec<&'static 
 pub async fn change_key(store: &dyn Store, options: &Options, new: &[u8]) -> Result<()> {
     let (config, bad) = read_config(store).await?;
     let config = config.ok_or_else(|| options.not_found(store.url(), None))?;
-    let (old, new) = (options.key.clone(), new.to_vec());
+    let old = options.key.clone();
+    let new = new.to_vec();
     let change = move || match config.with_key(old.as_deref(), &new) {
         Err(_) if config.key_changes() > 0 && config.unlock(Some(&new)).is_ok() => Ok(config),
         changed => changed,

@@ -137,7 +137,8 @@ impl Builder {
 }
 
 async fn complete(sink: &dyn Sink, made: &Made, mut pieces: mpsc::Receiver<Piece>) -> Result<(), FileError> {
-    let (mut piece, mut end) = (pieces.recv().await, 0);
+    let mut piece = pieces.recv().await;
+    let mut end = 0;
     while let Some(Piece::Data(offset, data)) = piece {
         end = offset + data.len() as u64;
         sink.write(made.inode, offset, data).await?;

@@ -78,8 +78,10 @@ impl Listing {
     /// If `source` fits no volume, or several.
     pub(crate) fn to_follow(
         &self,
-        (source, own): (&str, VolumeKey),
-        (point, has_point): (Option<&Point>, bool),
+        source: &str,
+        own: VolumeKey,
+        point: Option<&Point>,
+        has_point: bool,
     ) -> Result<(Option<&Backup>, Option<String>)> {
         let last_sequence = |volume| self.of(volume).map(|backup| backup.sequence).max();
         let followed = match point {
@@ -103,7 +105,8 @@ impl Listing {
         let partial = newer().rfind(|backup| Some(backup.origin.snapshot) > reached);
         let followed_last = last_sequence(followed);
         let successor = self.backups.iter().rfind(|backup| {
-            let (origin, key) = (&backup.origin, backup.origin.key());
+            let origin = &backup.origin;
+            let key = backup.origin.key();
             // The snapshots of two clusters have no common order.
             let is_later = match key.cluster == followed.cluster {
                 true => Some(origin.snapshot) > reached,
@@ -154,7 +157,9 @@ mod tests {
     use holdfast_types::{ClusterId, VolumeId};
 
     fn backup(id: u64, volume: &str, cluster: u128, source: u64) -> Backup {
-        let (cluster, source, name) = (ClusterId(cluster << 96), VolumeId(source), Some(format!("{id:x}")));
+        let cluster = ClusterId(cluster << 96);
+        let source = VolumeId(source);
+        let name = Some(format!("{id:x}"));
         let origin = Origin { cluster, source, volume: volume.into(), name, ..Origin::default() };
         Backup {
             id: BackupId(id << 44),
@@ -174,7 +179,8 @@ mod tests {
     #[test]
     fn a_restore_never_guesses_its_backup() {
         let backups = vec![backup(0xcafe1, "db", 1, 1), backup(0xcafe2, "db", 1, 1), backup(0xbeef0, "cafe1", 1, 2)];
-        let (mut listing, live) = (Listing { backups, ..Listing::default() }, Live::new());
+        let mut listing = Listing { backups, ..Listing::default() };
+        let live = Live::new();
         let texts = [Some("db"), Some("db@cafe1"), Some("cafe1"), Some("cafe10"), Some("cafe"), Some("b"), None];
         let expected = [Some(0xcafe2), Some(0xcafe1), Some(0xbeef0), Some(0xcafe1), None, None, None];
         assert_eq!(texts.map(|text| chosen(&listing, text, &live)), expected);
@@ -189,15 +195,26 @@ mod tests {
             Backup { origin: Origin { snapshot: VolumeId(snapshot), ..backup.origin }, ..backup }
         };
         let own = of(1, 2, 1, 90);
-        let (inventory, taken, settings) = Default::default();
-        let (source, order, snapshot) = ((ClusterId(1 << 96), VolumeId(1)), VolumeId(10), VolumeId(0));
-        let point = Point { turn: 1, snapshot, inventory, backup: 0, source, order, taken, settings };
+        let source = (ClusterId(1 << 96), VolumeId(1));
+        let order = VolumeId(10);
+        let snapshot = VolumeId(0);
+        let point = Point {
+            turn: 1,
+            snapshot,
+            inventory: Default::default(),
+            backup: 0,
+            source,
+            order,
+            taken: Default::default(),
+            settings: Default::default(),
+        };
         let next = |backups: &[Backup], point: Option<&Point>| {
             let listing = Listing { backups: [std::slice::from_ref(&own), backups].concat(), ..Listing::default() };
-            let chosen = listing.to_follow(("db", own.origin.key()), (point, true));
+            let chosen = listing.to_follow("db", own.origin.key(), point, true);
             chosen.map(|(next, trouble)| (next.map(|next| next.id.0 >> 44), trouble.is_some())).ok()
         };
-        let (mut partial, replaced) = (of(5, 1, 1, 13), of(6, 1, 20, 21));
+        let mut partial = of(5, 1, 1, 13);
+        let replaced = of(6, 1, 20, 21);
         partial.set_unread(1);
         assert_eq!(next(&[], None), None);
         assert_eq!(next(&[of(2, 1, 1, 10), of(3, 1, 1, 9)], None), Some((Some(2), false)));
@@ -215,7 +232,7 @@ mod tests {
         let of = |id, cluster| Backup { sequence: id, ..backup(id, "db", cluster, 1) };
         let next = |backups: &[Backup]| {
             let listing = Listing { backups: backups.into(), ..Listing::default() };
-            let chosen = listing.to_follow(("db", of(0, 2).origin.key()), (None, false));
+            let chosen = listing.to_follow("db", of(0, 2).origin.key(), None, false);
             chosen.ok().and_then(|(next, _)| Some(next?.sequence))
         };
         assert_eq!(next(&[of(1, 1), of(2, 2)]), None);

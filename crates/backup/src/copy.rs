@@ -49,7 +49,10 @@ pub fn import<'a>(
     async move {
         let source: Arc<dyn Source> = Arc::new(DirectorySource::open(directory)?);
         let work = |sink| copy(Arc::clone(&source), Walk::new(Arc::clone(&source)), sink, control).boxed();
-        Staging::begin(cluster, volume).await?.fill(replicas, Default::default(), control, work).await
+        Staging::begin(cluster, volume)
+            .await?
+            .fill(replicas, Default::default(), Default::default(), control, work)
+            .await
     }
     .boxed()
 }
@@ -60,7 +63,8 @@ pub fn import<'a>(
 /// If there is no such path, the destination exists, or a file cannot be read or written.
 pub fn extract<'a>(
     cluster: &'a ClusterFile,
-    (volume, snapshot): (&'a str, &'a str),
+    volume: &'a str,
+    snapshot: &'a str,
     wanted: &'a Extract,
     control: &'a Control,
 ) -> BoxFuture<'a, Result<Copied>> {
@@ -84,7 +88,8 @@ pub fn extract<'a>(
 
 pub async fn copy(source: Arc<dyn Source>, walk: Walk, sink: Arc<dyn Sink>, control: &Control) -> Result<Copied> {
     let mut changes = changes(source, walk, IfDamaged::Fail);
-    let (mut builder, mut copied) = (Builder::new(sink), Copied::default());
+    let mut builder = Builder::new(sink);
+    let mut copied = Copied::default();
     while let Some((change, trail)) = changes.try_next().await? {
         match &change {
             Change::Entry(..) => copied.inodes += 1,

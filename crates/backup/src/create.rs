@@ -115,13 +115,22 @@ pub async fn create(
 ) -> Result<Created> {
     let subject = bucket.keys().id(origin.key().to_string().as_bytes()).prefix();
     let presence = Presence::begin(bucket, Some(subject)).await?;
-    let (interrupted, reader, mut bytes_read) = (presence.of_subject().await?, Reader::open(bucket).await?, 0);
+    let interrupted = presence.of_subject().await?;
+    let reader = Reader::open(bucket).await?;
+    let mut bytes_read = 0;
     for _ in 0..ATTEMPTS {
         let backups = bucket.listing().await?.backups;
         let previous = Arc::new(load_previous(bucket, &reader, &backups, origin).await?);
-        let (source, index) = (Arc::clone(&source), reader.refresh().await?);
-        let (used, read) = Default::default();
-        let pass = Arc::new(Pass { source, reader: Arc::clone(&reader), index, previous, used, bytes_read: read });
+        let source = Arc::clone(&source);
+        let index = reader.refresh().await?;
+        let pass = Arc::new(Pass {
+            source,
+            reader: Arc::clone(&reader),
+            index,
+            previous,
+            used: Default::default(),
+            bytes_read: Default::default(),
+        });
         let backup = Backup {
             id: BackupId(u64::from_le_bytes(random())),
             sequence: backups.iter().map(|backup| backup.sequence.saturating_add(1)).max().unwrap_or(0),
@@ -136,7 +145,11 @@ pub async fn create(
         if commit(bucket, &pass, &manifest).await? {
             presence.end(interrupted).await;
             match markers::mend(bucket).await {
-                Ok(mended) => mended.iter().for_each(|marker| tracing::warn!(marker, "replaced a lost marker")),
+                Ok(mended) => {
+                    for marker in &mended {
+                        tracing::warn!(marker, "replaced a lost marker");
+                    }
+                }
                 Err(error) => tracing::warn!(%error, "cannot check the markers of the other backups"),
             }
             return Ok(Created { backup: manifest.backup, bytes_read, unread });
@@ -171,7 +184,9 @@ async fn write(
     let mut writer = Writer::new(bucket, run, backup.origin.bytes);
     let mut records = TreeBuilder::new(bucket.keys().clone(), RECORDS_PER_LEAF);
     let mut atimes = TreeBuilder::new(bucket.keys().clone(), ATIMES_PER_LEAF);
-    let (mut items, mut outline, mut unread) = (pass.items(), Outline::default(), Affected::default());
+    let mut items = pass.items();
+    let mut outline = Outline::default();
+    let mut unread = Affected::default();
     let stamps = Log::default();
     while let Some(Item { key, record, atime, stamp, mut blobs }) = items.try_next().await? {
         outline.step(&record).map_err(malformed)?;
@@ -199,8 +214,8 @@ async fn write(
             writer.add(kind, id, &sealed).await?;
         }
     }
-    let (records, atimes) =
-        (finish_tree(pass, &mut writer, records).await?, finish_tree(pass, &mut writer, atimes).await?);
+    let records = finish_tree(pass, &mut writer, records).await?;
+    let atimes = finish_tree(pass, &mut writer, atimes).await?;
     writer.finish().await?;
     backup.set_unread(unread.count);
     Ok((Manifest { backup, run, records, atimes }, unread))
@@ -238,7 +253,8 @@ fn key(stat: &Stat, number: u64) -> u64 {
 
 impl Pass {
     fn items(self: &Arc<Self>) -> BoxStream<'static, Result<Item>> {
-        let (describing, reading) = (Arc::clone(self), Arc::clone(self));
+        let describing = Arc::clone(self);
+        let reading = Arc::clone(self);
         Walk::new(Arc::clone(&self.source))
             .into_stream()
             .map_ok(move |found| Arc::clone(&describing).describe(found).boxed())
@@ -308,7 +324,8 @@ impl Pass {
         if let Some(unchanged) = unchanged
             && self.previous.segments(unchanged).all(|segment| self.is_stored(&segment) && is_unwritten(segment.index))
         {
-            let (pass, stat) = (Arc::clone(self), stat.clone());
+            let pass = Arc::clone(self);
+            let stat = stat.clone();
             return Ok(Box::new(
                 self.previous.segments(unchanged).map(move |segment| pass.refer(&stat, segment).into()),
             ));
@@ -340,7 +357,8 @@ impl Pass {
             data => data.map_err(unreadable(&file.trail))?,
         };
         self.bytes_read.fetch_add(data.len() as u64, Relaxed);
-        let (keys, hashed) = (self.reader.keys().clone(), data.clone());
+        let keys = self.reader.keys().clone();
+        let hashed = data.clone();
         let content = compute(data.len(), move || keys.id(&hashed)).await?;
         let base = self.previous.base(file.stat.inode, &file.trail, index);
         let is_same = |old: &Segment| (old.content, old.blocks) == (content, blocks) && self.is_stored(old);
@@ -353,9 +371,11 @@ impl Pass {
             }
             _ => None,
         };
-        let (pass, bytes) = (Arc::clone(&self), data.len());
+        let pass = Arc::clone(&self);
+        let bytes = data.len();
         let encode = move || {
-            let (mut segment, base) = (Segment::whole(index, blocks, content), base.as_ref().map(|(a, b)| (a, &b[..])));
+            let mut segment = Segment::whole(index, blocks, content);
+            let base = base.as_ref().map(|(a, b)| (a, &b[..]));
             let (sums, part) = segment.encode(pass.reader.keys(), &data, base, |id| pass.index.is_stored(id));
             let new = [(Kind::Metadata, sums), (Kind::Data, part)];
             let blobs = new.into_iter().filter_map(|(kind, blob)| pass.seal_if_new(kind, blob?)).collect();

@@ -30,7 +30,8 @@ pub struct Cursor {
 
 impl Cursor {
     pub async fn open(reader: &Arc<Reader>, root: Root) -> Result<Self> {
-        let (mut nodes, mut level) = (Vec::new(), vec![root.id]);
+        let mut nodes = Vec::new();
+        let mut level = vec![root.id];
         for _ in 0..root.height {
             let mut below = Vec::new();
             for batch in level.chunks(BATCH) {
@@ -78,7 +79,8 @@ pub async fn scan(
     manifest: &Manifest,
     visit: &mut (dyn FnMut(&Outline, Record) + Send),
 ) -> Result<()> {
-    let (mut cursor, mut outline) = (Cursor::open(reader, manifest.records).await?, Outline::default());
+    let mut cursor = Cursor::open(reader, manifest.records).await?;
+    let mut outline = Outline::default();
     while let Some(record) = cursor.next::<Record>().await? {
         outline.step(&record).map_err(malformed)?;
         visit(&outline, record);

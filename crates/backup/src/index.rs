@@ -113,7 +113,8 @@ impl Index {
         };
         let mut fullest_first: Vec<PackName> = self.tables.keys().copied().collect();
         fullest_first.sort_by_cached_key(|pack| std::cmp::Reverse(percent(*pack, &|id| needed.contains(id))));
-        let (kept, mut victims) = (Set::default(), BTreeSet::new());
+        let kept = Set::default();
+        let mut victims = BTreeSet::new();
         for pack in fullest_first {
             let own = percent(pack, &|id| needed.contains(id) && !kept.contains(id));
             let is_poor = self.damaged.contains(&pack) || own < NEEDED_PERCENT_MIN;

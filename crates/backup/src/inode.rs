@@ -69,7 +69,8 @@ impl OpenFile {
     /// The bytes of a segment's blocks.
     pub async fn read(&self, index: u64, blocks: Blocks) -> Result<Bytes, FileError> {
         let extents = blocks.extents(index, self.stat.size);
-        let (start, end) = (extents[0].start, extents[extents.len() - 1].end);
+        let start = extents[0].start;
+        let end = extents[extents.len() - 1].end;
         let span = self.file.read(start..end).await?;
         if extents.len() == 1 {
             return Ok(span);

@@ -18,7 +18,9 @@ pub fn sort(backups: &mut [Backup]) {
     for places in volumes.into_values() {
         let mut own: Vec<Backup> = places.iter().map(|at| backups[*at].clone()).collect();
         own.sort_by_key(|backup| backup.origin.snapshot);
-        places.into_iter().zip(own).for_each(|(at, backup)| backups[at] = backup);
+        for (at, backup) in places.into_iter().zip(own) {
+            backups[at] = backup;
+        }
     }
 }
 
@@ -74,7 +76,9 @@ impl Keep {
             let periods = [at as i64, seconds.div_euclid(3600), day, (day + 3).div_euclid(7), month(day)];
             for ((left, last), period) in rules.iter_mut().zip(periods) {
                 if *left > 0 && *last != Some(period) {
-                    (*left, *last, kept[at]) = (*left - 1, Some(period), true);
+                    *left -= 1;
+                    *last = Some(period);
+                    kept[at] = true;
                 }
             }
         }
@@ -85,7 +89,8 @@ impl Keep {
 /// The number of the Gregorian month in which a day since 1970 lies. Years start in March, after the leap day.
 fn month(day: i64) -> i64 {
     let since_year_0 = day + 719_468;
-    let (era, day_of_era) = (since_year_0.div_euclid(146_097), since_year_0.rem_euclid(146_097));
+    let era = since_year_0.div_euclid(146_097);
+    let day_of_era = since_year_0.rem_euclid(146_097);
     let year = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
     (era * 400 + year) * 12 + (5 * day_of_year + 2) / 153
@@ -142,14 +147,18 @@ mod tests {
         backups[1].origin.cluster.0 = 9;
         backups[2].origin.volume = "its former name".into();
         backups[4].is_unconfirmed = true;
-        backups[5..].iter_mut().for_each(|backup| backup.set_unread(1));
+        for backup in backups[5..].iter_mut() {
+            backup.set_unread(1);
+        }
         assert_eq!(kept(Keep { last: 1, daily: 7, ..Keep::default() }, &backups), [0, 1, 3, 4, 6]);
     }
 
     #[test]
     fn a_backup_that_has_lost_its_confirmation_is_displaced_only_by_a_confirmed_complete_one() {
         let mut backups: Vec<Backup> = (0..3).map(|id| backup(id, 0)).collect();
-        backups[..2].iter_mut().for_each(|backup| backup.is_unconfirmed = true);
+        for backup in backups[..2].iter_mut() {
+            backup.is_unconfirmed = true;
+        }
         backups[2].set_unread(1);
         assert_eq!(kept(Keep::default(), &backups), [0, 1, 2]);
         backups[1].is_unconfirmed = false;

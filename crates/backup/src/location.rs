@@ -69,7 +69,8 @@ impl Options {
     /// If it is unreadable, empty or above 64 KiB.
     pub fn read_key(&mut self, file: &Path) -> Result<()> {
         use std::io::Read;
-        let (mut key, what) = (Vec::new(), format!("the key file {}", file.display()));
+        let mut key = Vec::new();
+        let what = format!("the key file {}", file.display());
         let read = std::fs::File::open(file).and_then(|file| file.take(KEY_BYTES_MAX + 1).read_to_end(&mut key));
         read.map_err(|error| Error::Invalid(format!("cannot read {what}: {error}")))?;
         self.key = Some(trimmed_key(key, &what)?);
@@ -190,7 +191,9 @@ fn settings(options: &Options) -> Result<BTreeMap<String, String>> {
     if !has_source(&all) && !CREDENTIALS[0].iter().any(|name| all.contains_key(*name)) {
         let file = all.get("AWS_SHARED_CREDENTIALS_FILE").and_then(|file| std::fs::read_to_string(file).ok());
         let keys = profile(&file.unwrap_or_default(), all.get("AWS_PROFILE").map_or("default", String::as_str));
-        keys.into_iter().for_each(|(name, value)| _ = all.entry(name).or_insert(value));
+        for (name, value) in keys {
+            all.entry(name).or_insert(value);
+        }
     }
     if !has_source(&all) && !options.instance_credentials {
         return Err(Error::Invalid(

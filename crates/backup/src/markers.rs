@@ -92,7 +92,8 @@ pub async fn mend(bucket: &Arc<Bucket>) -> Result<Vec<String>> {
 
 /// Whether each blob of a manifest is in a sound pack.
 async fn is_whole(bucket: &Arc<Bucket>, manifest: &Manifest) -> Result<bool> {
-    let (reader, mut needs) = (Reader::open(bucket).await?, Needs::default());
+    let reader = Reader::open(bucket).await?;
+    let mut needs = Needs::default();
     match needs.add(&reader, manifest).await {
         Err(Error::Damaged(_)) => return Ok(false),
         result => result?,

@@ -36,10 +36,12 @@ impl Outline {
             }
             Record::Link { name, inode } => {
                 let parent = self.directories.last().filter(|_| self.linked.contains(*inode));
-                (self.trail, self.takes_xattrs) = (parent.ok_or("a hard link leads nowhere")?.join(name), false);
+                self.trail = parent.ok_or("a hard link leads nowhere")?.join(name);
+                self.takes_xattrs = false;
             }
             Record::Leave => {
-                (self.trail, self.takes_xattrs) = (self.directories.pop().ok_or("a directory ends twice")?, true);
+                self.trail = self.directories.pop().ok_or("a directory ends twice")?;
+                self.takes_xattrs = true;
             }
         }
         Ok(())
@@ -64,7 +66,8 @@ impl Outline {
             self.directories.push(self.trail.clone());
         }
         self.file = (entry.node == NewNode::File).then_some((entry.size, 0));
-        (self.has_root, self.takes_xattrs) = (true, !is_directory);
+        self.has_root = true;
+        self.takes_xattrs = !is_directory;
         Ok(())
     }
 

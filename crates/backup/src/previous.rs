@@ -63,11 +63,15 @@ impl Previous {
     }
 
     pub async fn load(reader: &Arc<Reader>, manifest: &Manifest, origin: &Origin) -> Result<Self> {
-        let (all, by_number) = (Self::default(), is_related(&manifest.backup.origin, origin));
-        let (mut inode, mut is_first, mut has_large_file) = (0, true, false);
+        let all = Self::default();
+        let by_number = is_related(&manifest.backup.origin, origin);
+        let mut inode = 0;
+        let mut is_first = true;
+        let mut has_large_file = false;
         let mut add = |outline: &Outline, record: Record| match record {
             Record::Entry(entry) => {
-                (inode, is_first) = (all.rows.push(&Row::Inode(entry.version, entry.open)), true);
+                inode = all.rows.push(&Row::Inode(entry.version, entry.open));
+                is_first = true;
                 has_large_file |= entry.size > SEGMENT_BYTES;
                 if by_number {
                     all.by_number.insert(&entry.inode.0.to_le_bytes(), inode);
@@ -93,7 +97,8 @@ impl Previous {
     }
 
     async fn load_stamps(&self, reader: &Arc<Reader>, manifest: &Manifest) -> Result<()> {
-        let (mut values, mut count) = (Cursor::open(reader, manifest.atimes).await?, 0);
+        let mut values = Cursor::open(reader, manifest.atimes).await?;
+        let mut count = 0;
         while let Some(value) = values.next::<Stamp>().await? {
             count += 1;
             if count > manifest.backup.inodes {
@@ -125,7 +130,8 @@ impl Previous {
 
     /// An inode's segments, ascending.
     pub fn segments(self: &Arc<Self>, inode: Inode) -> impl Iterator<Item = Segment> + use<> {
-        let (previous, mut at) = (Arc::clone(self), inode.segments);
+        let previous = Arc::clone(self);
+        let mut at = inode.segments;
         std::iter::from_fn(move || previous.segment(&mut at)).fuse()
     }
 

@@ -95,7 +95,8 @@ pub async fn prune(bucket: &Arc<Bucket>, wanted: &Prune, control: &Control) -> R
     bucket.make_folders().await;
     let presence = Presence::begin(bucket, None).await?;
     let pruned = async {
-        let (activity, reader) = (presence.others(wanted.abandon_after).await?, Reader::open(bucket).await?);
+        let activity = presence.others(wanted.abandon_after).await?;
+        let reader = Reader::open(bucket).await?;
         let mut pruned = remove_backups(bucket, &reader, wanted, &activity).await?;
         bucket.sweep(Folder::Packs, activity.horizon_ms).await?;
         bucket.sweep(Folder::Manifests, activity.horizon_ms).await?;
@@ -105,11 +106,20 @@ pub async fn prune(bucket: &Arc<Bucket>, wanted: &Prune, control: &Control) -> R
             unless_full(abort_unfinished(bucket, &activity).await)?;
         }
         pruned.replaced = replaced.unwrap_or_default();
-        let (needs, seen) = Default::default();
         let run = presence.run();
-        let mut collector = Collector { bucket, reader, run, needs, seen, bytes_deleted: 0, bytes_copied: 0, control };
+        let mut collector = Collector {
+            bucket,
+            reader,
+            run,
+            needs: Default::default(),
+            seen: Default::default(),
+            bytes_deleted: 0,
+            bytes_copied: 0,
+            control,
+        };
         pruned.lacked_room = unless_full(collector.collect(&activity.runs).await)?.is_none();
-        (pruned.bytes_deleted, pruned.bytes_copied) = (collector.bytes_deleted, collector.bytes_copied);
+        pruned.bytes_deleted = collector.bytes_deleted;
+        pruned.bytes_copied = collector.bytes_copied;
         tidy(bucket, &activity).await?;
         Ok::<_, Error>(pruned)
     };
@@ -218,7 +228,8 @@ impl Collector<'_> {
         self.read_manifests().await?;
         let mut queue = VecDeque::from(index.by_cost(&index.victims(&self.needs.all, spared), &self.needs.all));
         while let Some((mut cost, first)) = queue.pop_front() {
-            let (mut round, freed) = (BTreeSet::from([first]), self.bytes_deleted.saturating_sub(self.bytes_copied));
+            let mut round = BTreeSet::from([first]);
+            let freed = self.bytes_deleted.saturating_sub(self.bytes_copied);
             while let Some((more, pack)) = queue.front().copied().filter(|(more, _)| cost + more <= freed) {
                 cost += more;
                 round.insert(pack);
@@ -307,7 +318,8 @@ impl Collector<'_> {
         let bytes = |places: &[Place]| places.iter().map(|place| u64::from(place.slot.length)).sum::<u64>();
         let total = victims.iter().map(|pack| bytes(&needed(*pack))).sum();
         let mut writer = Writer::new(self.bucket, self.run, index.tables().keys().map(|pack| pack.bytes()).sum());
-        let (safe, mut done) = (Set::default(), 0);
+        let safe = Set::default();
+        let mut done = 0;
         for pack in &victims {
             let places = needed(*pack);
             let is_refuge = |copy: &Place| index.is_sound(copy.pack) && !victims.contains(&copy.pack);

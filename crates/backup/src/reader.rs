@@ -49,8 +49,12 @@ pub struct Reader {
 
 impl Reader {
     pub async fn open(bucket: &Arc<Bucket>) -> Result<Arc<Self>> {
-        let (index, refreshing, damaged) = Default::default();
-        let reader = Self { bucket: Arc::clone(bucket), index, refreshing, damaged };
+        let reader = Self {
+            bucket: Arc::clone(bucket),
+            index: Default::default(),
+            refreshing: Default::default(),
+            damaged: Default::default(),
+        };
         reader.refresh().await?;
         Ok(Arc::new(reader))
     }
@@ -76,7 +80,8 @@ impl Reader {
         let mut damaged = self.bucket.names::<PackName>(Folder::Damaged).await?;
         damaged.extend(self.damaged());
         let room = Semaphore::new(TABLE_BYTES_MAX as usize);
-        let (mut tables, mut reads) = (Tables::new(), Vec::new());
+        let mut tables = Tables::new();
+        let mut reads = Vec::new();
         for (pack, listed) in self.bucket.list::<PackName>(Folder::Packs).await? {
             match old.tables().get(&pack) {
                 _ if listed.bytes != pack.bytes() => _ = tables.insert(pack, None),
@@ -101,7 +106,8 @@ impl Reader {
         let _room = room.acquire_many(pack.table.min(TABLE_BYTES_MAX)).await;
         let sealed = self.bucket.get_range(Folder::Packs.path(pack), pack.body.into()..pack.bytes()).await?;
         let Some(sealed) = sealed else { return Ok(None) };
-        let (keys, index) = (self.keys().clone(), self.index());
+        let keys = self.keys().clone();
+        let index = self.index();
         let add = move || read_table(&keys, pack, &sealed).map(|slots| index.catalog().add(&slots));
         Ok(Some((pack, compute(pack.table as usize, add).await?)))
     }
@@ -109,7 +115,9 @@ impl Reader {
     /// Reads blobs from any of their copies. The result lacks those that are missing or damaged.
     pub async fn fetch(&self, ids: &[Id], form: Form) -> Result<Blobs> {
         let mut wanted: HashSet<Id> = ids.iter().copied().collect();
-        let (mut found, mut tried, mut listings) = (Blobs::new(), HashSet::<(PackName, Id)>::new(), 0);
+        let mut found = Blobs::new();
+        let mut tried = HashSet::<(PackName, Id)>::new();
+        let mut listings = 0;
         while !wanted.is_empty() {
             let index = self.index();
             let untried = |id: &Id| index.places(*id).find(|place| !tried.contains(&(place.pack, *id)));
@@ -145,10 +153,13 @@ impl Reader {
     }
 
     async fn read_span(&self, pack: PackName, slots: Vec<Slot>, form: Form) -> Result<Vec<(Id, Bytes)>> {
-        let (start, last, count) = (slots[0].offset, slots[slots.len() - 1], slots.len());
+        let start = slots[0].offset;
+        let last = slots[slots.len() - 1];
+        let count = slots.len();
         let range = u64::from(start)..u64::from(last.offset + last.length);
         let Some(span) = self.bucket.get_range(Folder::Packs.path(pack), range).await? else { return Ok(Vec::new()) };
-        let (keys, bytes) = (self.keys().clone(), span.len());
+        let keys = self.keys().clone();
+        let bytes = span.len();
         let open = move |slot: Slot| {
             let at = (slot.offset - start) as usize;
             let sealed = span.get(at..at + slot.length as usize)?;
@@ -183,6 +194,7 @@ impl Reader {
 
 /// Whether one request should read a slot together with earlier ones.
 fn is_near(slots: &[Slot], next: Slot) -> bool {
-    let (first, last) = (slots[0], slots[slots.len() - 1]);
+    let first = slots[0];
+    let last = slots[slots.len() - 1];
     next.offset <= last.offset + last.length + GAP_BYTES_MAX && next.offset - first.offset < REQUEST_BYTES_MAX
 }

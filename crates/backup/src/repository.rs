@@ -126,7 +126,8 @@ impl Repository {
     /// Backs up an open file, like a volume that has only that file under this name.
     pub fn create_of_file<'a>(
         &'a self,
-        (name, file): (FileName, File),
+        name: FileName,
+        file: File,
         origin: &'a Origin,
         labels: &'a Labels,
         control: &'a Control,
@@ -160,7 +161,7 @@ impl Repository {
             let origin = &manifest.backup.origin;
             let replicas = wanted.replicas.or(holdfast_types::SetId::of(origin.family).replicas());
             let work = |sink| restore(&self.bucket, &manifest, None, sink, wanted.salvage, control).boxed();
-            Staging::begin(cluster, name).await?.fill(replicas, (origin.limits, origin.open), control, work).await
+            Staging::begin(cluster, name).await?.fill(replicas, origin.limits, origin.open, control, work).await
         }
         .boxed()
     }
@@ -169,17 +170,22 @@ impl Repository {
     /// Returns why the standby still lacks its source's newest data, if that is known.
     pub fn follow<'a>(
         &'a self,
-        (file, cluster): (&'a ClusterFile, &'a Cluster),
+        file: &'a ClusterFile,
+        cluster: &'a Cluster,
         status: &'a StandbyStatus,
         control: &'a Control,
     ) -> BoxFuture<'a, Result<Option<String>>> {
         async move {
-            let (standby, own) = (&status.standby, VolumeKey { cluster: file.cluster, id: status.volume });
-            let (mut is_first, mut damaged, mut damage) = (true, Vec::new(), None);
+            let standby = &status.standby;
+            let own = VolumeKey { cluster: file.cluster, id: status.volume };
+            let mut is_first = true;
+            let mut damaged = Vec::new();
+            let mut damage = None;
             loop {
-                let (mut listing, held) = (self.list().await?, (standby.point.as_ref(), status.has_point));
+                let mut listing = self.list().await?;
                 listing.backups.retain(|backup| !damaged.contains(&backup.id));
-                let chosen = listing.to_follow((&standby.following.source, own), held);
+                let chosen =
+                    listing.to_follow(&standby.following.source, own, standby.point.as_ref(), status.has_point);
                 if let Some(damage) = damage.take_if(|_| !matches!(chosen, Ok((Some(_), _)))) {
                     return Err(damage);
                 }
@@ -188,7 +194,7 @@ impl Repository {
                 if std::mem::take(&mut is_first) && standby.turn == 0 {
                     keep_contents(cluster, status).await?;
                 }
-                match self.apply((file, cluster), status, id, control).await {
+                match self.apply(file, cluster, status, id, control).await {
                     // A newer backup has displaced it meanwhile.
                     Err(Error::NoBackup(_) | Error::Damaged(_)) if !self.bucket.is_complete(id).await? => {}
                     // An older backup may still be newer than the point.
@@ -205,7 +211,8 @@ impl Repository {
 
     async fn apply(
         &self,
-        (file, cluster): (&ClusterFile, &Cluster),
+        file: &ClusterFile,
+        cluster: &Cluster,
         status: &StandbyStatus,
         id: BackupId,
         control: &Control,
@@ -213,8 +220,9 @@ impl Repository {
         // It keeps a prune from removing the backup meanwhile. The credentials may be read-only.
         let presence = Presence::begin(&self.bucket, Some(id.0)).await.ok();
         let applied = async {
-            let (manifest, reader) = (self.bucket.manifest(id).await?, Reader::open(&self.bucket).await?);
-            take_turn((file, cluster), status, (&reader, &manifest), control).await
+            let manifest = self.bucket.manifest(id).await?;
+            let reader = Reader::open(&self.bucket).await?;
+            take_turn(file, cluster, status, &reader, &manifest, control).await
         };
         let applied = applied.await;
         if let Some(presence) = presence {
@@ -233,7 +241,8 @@ impl Repository {
     ) -> BoxFuture<'a, Result<(Restored, u64)>> {
         async move {
             let selection = Selection::new(&wanted.path, Destination::name())?;
-            let (manifest, destination) = (self.bucket.manifest(backup).await?, Destination::prepare(&wanted.to)?);
+            let manifest = self.bucket.manifest(backup).await?;
+            let destination = Destination::prepare(&wanted.to)?;
             let work = restore(&self.bucket, &manifest, Some(&selection), destination.sink(), salvage, control);
             Ok((control.guard(work).await?, destination.publish()?))
         }

@@ -73,7 +73,9 @@ async fn write(
 ) -> Result<Restored> {
     let reader = Reader::open(bucket).await?;
     let (items, total) = Items::open(&reader, manifest, only).await?;
-    let (mut windows, mut builder, mut affected) = (windows(&reader, items), Builder::new(sink), Affected::default());
+    let mut windows = windows(&reader, items);
+    let mut builder = Builder::new(sink);
+    let mut affected = Affected::default();
     let mut progress = Progress { phase: Phase::Restore, done: 0, total, inodes: 0 };
     while let Some((window, cause)) = windows.try_next().await? {
         for (Item { record, atime, trail }, data) in window {
@@ -115,7 +117,8 @@ fn windows(reader: &Arc<Reader>, records: Items) -> BoxStream<'static, Result<(W
 }
 
 async fn next_records(mut cursor: Items) -> Result<Option<(Vec<Item>, Items)>> {
-    let (mut records, mut bytes) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut bytes = 0;
     while bytes < WINDOW_BYTES {
         let Some(item) = cursor.next().await? else { break };
         bytes += match &item.record {

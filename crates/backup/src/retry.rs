@@ -44,7 +44,8 @@ impl Retry {
         if self == Self::Never {
             return attempt(Limit(None)).await;
         }
-        let (first, mut attempts) = (Instant::now(), Attempts::new(self, bytes));
+        let first = Instant::now();
+        let mut attempts = Attempts::new(self, bytes);
         loop {
             let began = Instant::now();
             let error = match attempt(Limit(Some(attempts.limit))).await {
@@ -96,10 +97,12 @@ mod tests {
 
     /// Whether a request succeeds and after how many seconds, if the server `needs` so many and fails `until` so many.
     fn outcome(retry: Retry, mib: u64, needs: u64, until: u64) -> (bool, u64) {
-        let (mut attempts, mut now, needs) =
-            (Attempts::new(retry, mib << 20), Duration::ZERO, Duration::from_secs(needs));
+        let mut attempts = Attempts::new(retry, mib << 20);
+        let mut now = Duration::ZERO;
+        let needs = Duration::from_secs(needs);
         loop {
-            let (took, is_answered) = (needs.min(attempts.limit), needs < attempts.limit);
+            let took = needs.min(attempts.limit);
+            let is_answered = needs < attempts.limit;
             now += took;
             if is_answered && now.as_secs() >= until {
                 return (true, now.as_secs());

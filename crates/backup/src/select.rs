@@ -105,8 +105,11 @@ struct Filter {
 impl Filter {
     /// Also returns the bytes of the files whose first name is inside.
     async fn prepare(reader: &Arc<Reader>, manifest: &Manifest, selection: &Selection) -> Result<(Self, u64)> {
-        let (mut position, own, mut borrowed) = (Position::default(), Inodes::default(), HashMap::new());
-        let (mut exists, mut bytes) = (false, 0);
+        let mut position = Position::default();
+        let own = Inodes::default();
+        let mut borrowed = HashMap::new();
+        let mut exists = false;
+        let mut bytes = 0;
         let mut visit = |_: &Outline, record: Record| {
             if position.step(&selection.path, &record) == Side::Outside {
                 return;
@@ -174,8 +177,8 @@ impl Items {
             Some(selection) => Some(Filter::prepare(reader, manifest, selection).await?).unzip(),
             None => (None, None),
         };
-        let (records, atimes) =
-            (Cursor::open(reader, manifest.records).await?, Cursor::open(reader, manifest.atimes).await?);
+        let records = Cursor::open(reader, manifest.records).await?;
+        let atimes = Cursor::open(reader, manifest.atimes).await?;
         let items = Self { records, atimes, outline: Outline::default(), filter, passed: VecDeque::new() };
         Ok((items, bytes.unwrap_or(manifest.backup.bytes)))
     }

@@ -120,7 +120,8 @@ impl Remote {
     }
 
     fn failed(&self, action: &'static str, path: &str, error: &(dyn std::error::Error + 'static)) -> Error {
-        let (object, reason) = (format!("{}/{path}", self.url), explain(error));
+        let object = format!("{}/{path}", self.url);
+        let reason = explain(error);
         if action == "write" && is_full(error) {
             Error::Full { object, reason }
         } else {
@@ -154,12 +155,17 @@ impl Remote {
     async fn revalidate(&self, path: &str) -> Result<bool> {
         let Some(root) = self.directory.clone() else { return Ok(false) };
         let folder = path.split_once('/').map(|(folder, _)| root.join(folder));
-        let open = move || std::iter::once(root).chain(folder).for_each(|directory| _ = File::open(directory));
+        let open = move || {
+            for directory in std::iter::once(root).chain(folder) {
+                let _ = File::open(directory);
+            }
+        };
         joined(tokio::task::spawn_blocking(open).await).map(|()| true)
     }
 
     async fn write(&self, path: &str, bytes: &Bytes, mode: PutMode) -> object_store::Result<()> {
-        let (location, size) = (&self.locate(path), bytes.len() as u64);
+        let location = &self.locate(path);
+        let size = bytes.len() as u64;
         let put = |with_checksum: bool| {
             let objects = self.with_checksums.as_ref().filter(|_| with_checksum).unwrap_or(&self.objects);
             let mode = &mode;
@@ -181,7 +187,9 @@ impl Remote {
         self.revalidate(folder.name()).await?;
         let prefix = &self.locate(folder.name());
         let list = |time: Limit| async move {
-            let (mut listing, start, mut all) = (self.objects.list(Some(prefix)), format!("{prefix}/"), Vec::new());
+            let mut listing = self.objects.list(Some(prefix));
+            let start = format!("{prefix}/");
+            let mut all = Vec::new();
             while let Some(object) = time.on(listing.try_next()).await? {
                 if let Some(name) = object.location.as_ref().strip_prefix(&start) {
                     let modified_ms = object.last_modified.timestamp_millis();

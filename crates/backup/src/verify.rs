@@ -90,8 +90,10 @@ pub struct Verified {
 
 /// A backup that is removed meanwhile is left out of the result.
 pub async fn verify(bucket: &Arc<Bucket>, ids: &[BackupId], quick: bool, control: &Control) -> Result<Verified> {
-    let (reader, mut needs) = (Reader::open(bucket).await?, Needs::default());
-    let (mut readable, mut verified) = (Vec::new(), Verified::default());
+    let reader = Reader::open(bucket).await?;
+    let mut needs = Needs::default();
+    let mut readable = Vec::new();
+    let mut verified = Verified::default();
     for id in ids.iter().copied() {
         let read = async {
             let manifest = bucket.complete_manifest(id).await?;
@@ -157,9 +159,11 @@ async fn find_lost(reader: &Reader, ids: &Set, quick: bool, control: &Control) -
     let missing = ids.iter().filter(|id| index.places(*id).next().is_none()).map(|id| (id, 0));
     let total = stored().map(|(_, length)| length).sum();
     let mut wanted: Box<dyn Iterator<Item = (Id, u64)> + Send + '_> = Box::new(missing.chain(stored()).fuse());
-    let (lost, mut done) = (Set::default(), 0);
+    let lost = Set::default();
+    let mut done = 0;
     loop {
-        let (mut batch, end) = (Vec::new(), done + BATCH_BYTES);
+        let mut batch = Vec::new();
+        let end = done + BATCH_BYTES;
         while done < end && batch.len() < BATCH_BLOBS {
             let Some((id, length)) = wanted.next() else { break };
             batch.push(id);
@@ -176,7 +180,8 @@ async fn find_lost(reader: &Reader, ids: &Set, quick: bool, control: &Control) -
 
 /// The files that a backup cannot restore in full, and the cause if it lies in the repository.
 async fn assess(reader: &Arc<Reader>, manifest: &Manifest, lost: &Set) -> Result<(Option<String>, Affected)> {
-    let (mut affected, mut first) = (Affected::default(), None);
+    let mut affected = Affected::default();
+    let mut first = None;
     let mut visit = |outline: &Outline, record: Record| {
         let missing = match &record {
             Record::Segment(segment) => segment.data_blobs().find(|id| lost.contains(id)).copied(),

@@ -41,8 +41,10 @@ pub struct Stat {
     pub xattrs: bool,
     /// `None` if the source cannot prove that the inode is unchanged.
     pub version: Option<Version>,
-    /// The generation of its data, and the number of its truncations. Only [`Source::stamp`] needs them.
-    pub content: (u64, u64),
+    /// The generation of its data. Only [`Source::stamp`] needs it.
+    pub generation: u64,
+    /// The number of its truncations. Only [`Source::stamp`] needs it.
+    pub truncations: u64,
 }
 
 /// A tree of files that does not change.

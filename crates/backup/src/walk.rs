@@ -71,7 +71,8 @@ impl Walk {
 
     /// Walks only what a path names, and calls that `name`. `None` if there is no such path.
     pub async fn of_path(source: Arc<dyn Source>, path: &[FileName], name: FileName) -> Result<Option<Self>> {
-        let (mut stat, mut trail) = (source.root(), Trail::default());
+        let mut stat = source.root();
+        let mut trail = Trail::default();
         for wanted in path {
             let mut child = None;
             if stat.kind == FileKind::Directory {
@@ -79,7 +80,8 @@ impl Walk {
                 source.list(stat.inode, &mut look).await.map_err(unreadable(&trail))?;
             }
             let Some(child) = child else { return Ok(None) };
-            (stat, trail) = (child, trail.join(wanted));
+            stat = child;
+            trail = trail.join(wanted);
         }
         Ok(Some(Self { start: Some((Some(name), stat, trail)), ..Self::new(source) }))
     }
@@ -122,7 +124,8 @@ impl Directory {
     /// Lists a subdirectory, and the next few with it.
     async fn list(&mut self, source: &dyn Source, inode: InodeId) -> Result<Entries, FileError> {
         if !self.listed.contains_key(&inode) {
-            let (mut inodes, mut entries) = (vec![inode], 0_u64);
+            let mut inodes = vec![inode];
+            let mut entries = 0_u64;
             let next = self.entries.iter().filter(|(_, stat)| stat.kind == FileKind::Directory);
             for (_, stat) in next.take(LISTINGS - 1) {
                 // In a volume, a directory's size is its number of entries.

@@ -32,8 +32,13 @@ pub struct Writer {
 impl Writer {
     /// `data_bytes` is the size of the volume or the repository.
     pub fn new(bucket: &Arc<Bucket>, run: RunId, data_bytes: u64) -> Self {
-        let (open, uploads) = Default::default();
-        Self { bucket: Arc::clone(bucket), run, pack_bytes: bucket.pack_bytes(data_bytes), open, uploads }
+        Self {
+            bucket: Arc::clone(bucket),
+            run,
+            pack_bytes: bucket.pack_bytes(data_bytes),
+            open: Default::default(),
+            uploads: Default::default(),
+        }
     }
 
     pub async fn add(&mut self, kind: Kind, id: Id, sealed: &[u8]) -> Result<()> {

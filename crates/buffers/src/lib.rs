@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn only_buffers_that_stay_unused_are_released() {
-        let (pool, before) = (Buffers::new(16 << 20), Instant::now());
+        let pool = Buffers::new(16 << 20);
+        let before = Instant::now();
         drop([pool.take(1 << 20), pool.take(1 << 16)]);
         pool.release_idle(before + IDLE_MAX / 2);
         assert_eq!(pool.0.lock().bytes, (1 << 20) + (1 << 16) + 2 * ALIGNMENT);

@@ -89,7 +89,8 @@ impl<'a> Snapshots<'a> {
         self,
         snapshot: VolumeId,
         name: &str,
-        (limits, open): (Limits, OpenPolicy),
+        limits: Limits,
+        open: OpenPolicy,
         labels: Labels,
     ) -> Result<VolumeRecord, RequestError> {
         let request = SnapshotRequest::Clone { snapshot, name: name.into(), limits, open, labels, nonce: nonce() };

@@ -76,7 +76,8 @@ fn bytes(text: &str) -> Option<u64> {
 
 fn duration(text: &str) -> Option<Duration> {
     // Term by term, because `humantime` reads "1 2s" as 12 s and can panic on a sum that overflows.
-    let (mut rest, mut sum) = (unsigned(text), None::<Duration>);
+    let mut rest = unsigned(text);
+    let mut sum = None::<Duration>;
     while !rest.is_empty() {
         let (number, unit, after) = term(rest);
         let part = match (number.parse(), unit) {
@@ -86,7 +87,8 @@ fn duration(text: &str) -> Option<Duration> {
             (Ok(millis), "ms") => Duration::from_millis(millis),
             _ => humantime::parse_duration(&format!("{number}{}", unit.to_lowercase())).ok()?,
         };
-        (rest, sum) = (after, Some(sum.unwrap_or_default().checked_add(part)?));
+        sum = Some(sum.unwrap_or_default().checked_add(part)?);
+        rest = after;
     }
     sum.filter(|sum| sum.subsec_nanos().is_multiple_of(1_000_000) && u64::try_from(sum.as_millis()).is_ok())
 }

@@ -3,23 +3,33 @@
 use holdfast_types::Instant;
 use parking_lot::Mutex;
 
-/// This clock's reading and the real clock's reading at the last rate change, and the current rate.
-static CLOCK: Mutex<(Option<(u64, u64)>, f64)> = Mutex::new((None, 1.0));
+static CLOCK: Mutex<Clock> = Mutex::new(Clock { reading: 0, real_time: 0, rate: None });
+
+/// The state at the last change of the rate, in nanoseconds.
+struct Clock {
+    reading: u64,
+    real_time: u64,
+    /// `None` until the plan sets one.
+    rate: Option<f64>,
+}
+
+impl Clock {
+    fn reading_at(&self, real_time: u64) -> u64 {
+        let Some(rate) = self.rate else { return real_time };
+        self.reading + (real_time.saturating_sub(self.real_time) as f64 * rate) as u64
+    }
+}
 
 /// Returns monotonic time, including time spent suspended, scaled by the plan's rate.
 pub fn now() -> Instant {
     let clock = CLOCK.lock();
-    Instant(reading(&clock, real_time()))
+    Instant(clock.reading_at(real_time()))
 }
 
 pub(crate) fn change_rate(rate: f64) {
     let mut clock = CLOCK.lock();
     let real_time = real_time();
-    *clock = (Some((reading(&clock, real_time), real_time)), rate);
-}
-
-fn reading((changed, rate): &(Option<(u64, u64)>, f64), real_time: u64) -> u64 {
-    changed.map_or(real_time, |(reading, at)| reading + (real_time.saturating_sub(at) as f64 * rate) as u64)
+    *clock = Clock { reading: clock.reading_at(real_time), real_time, rate: Some(rate) };
 }
 
 fn real_time() -> u64 {
@@ -33,9 +43,10 @@ mod tests {
 
     #[test]
     fn rate_change_does_not_make_the_clock_jump() {
-        assert_eq!(reading(&(None, 1.0), 500), 500);
-        assert_eq!(reading(&(Some((500, 1000)), 0.5), 1000), 500);
-        assert_eq!(reading(&(Some((500, 1000)), 0.5), 2000), 1000);
-        assert_eq!(reading(&(Some((500, 1000)), 3.0), 1100), 800);
+        let changed_to = |rate| Clock { reading: 500, real_time: 1000, rate };
+        assert_eq!(changed_to(None).reading_at(700), 700);
+        assert_eq!(changed_to(Some(0.5)).reading_at(1000), 500);
+        assert_eq!(changed_to(Some(0.5)).reading_at(2000), 1000);
+        assert_eq!(changed_to(Some(3.0)).reading_at(1100), 800);
     }
 }

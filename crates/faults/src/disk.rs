@@ -259,9 +259,10 @@ mod tests {
     /// A single test, because the plan is global to the process.
     #[test]
     fn disk_injects_only_the_planned_faults() {
-        let (disk, other) =
-            (FaultyDisk::new(MemoryDisk::new(1), Some(1)), FaultyDisk::new(MemoryDisk::new(1), Some(2)));
-        let (file, spared) = (disk.create("a").expect("created"), other.create("a").expect("created"));
+        let disk = FaultyDisk::new(MemoryDisk::new(1), Some(1));
+        let other = FaultyDisk::new(MemoryDisk::new(1), Some(2));
+        let file = disk.create("a").expect("created");
+        let spared = other.create("a").expect("created");
         let plan = |text: &str| {
             let plan = format!("[disk]\nids = [1]\n{text}");
             install(holdfast_config::parse(&plan, std::path::Path::new("p")).expect("a plan"));

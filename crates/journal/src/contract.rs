@@ -119,7 +119,8 @@ fn the_last_write_wins_across_write_methods<D: Disk>(disk: &D) {
     file.write_at(&expected, 0).expect("written");
     for round in 0..64 {
         // Overlaps earlier rounds' writes, which used other methods, both aligned and unaligned.
-        let (offset, length) = (round * 5 % 32 * BLOCK + round % 3 * 100, (1 + round % 9) * BLOCK + round % 2 * 33);
+        let offset = round * 5 % 32 * BLOCK + round % 3 * 100;
+        let length = (1 + round % 9) * BLOCK + round % 2 * 33;
         let bytes = pattern(length, round as u8);
         let placed = Placed::new(&bytes, 0);
         write_in_every_way(disk, &file, round, placed.bytes(length), offset as u64).expect("written");
@@ -220,7 +221,8 @@ fn several_threads_use_one_file<D: Disk>(disk: &D) {
                 for round in 0..4 {
                     let bytes = pattern(PART, (n * 4 + round) as u8);
                     let placed = Placed::new(&bytes, 0);
-                    let (at, ranges) = (n * PART, [(n * PART, PART), (n * PART + 5, 9), (n * PART, BLOCK)]);
+                    let at = n * PART;
+                    let ranges = [(n * PART, PART), (n * PART + 5, 9), (n * PART, BLOCK)];
                     write_in_every_way(disk, file, n + round, placed.bytes(PART), at as u64).expect("written");
                     disk.sync_many(&[file, file]).expect("synced");
                     for (found, (from, length)) in read_many(disk, file, &ranges).into_iter().zip(ranges) {

@@ -100,7 +100,8 @@ impl DirectoryDisk {
                 File::open(parent)?.sync_all()?;
             }
         }
-        let (path, rings) = (path.to_owned(), Mutex::default());
+        let path = path.to_owned();
+        let rings = Mutex::default();
         Ok(Self { inner: Arc::new(Inner { path, directory, syncing, backend, rings, _lock: lock }) })
     }
 
@@ -208,7 +209,8 @@ impl Disk for DirectoryDisk {
     }
 
     fn space(&self) -> io::Result<Space> {
-        let (path, opened) = (&self.inner.path, rustix::fs::fstat(&self.inner.directory)?);
+        let path = &self.inner.path;
+        let opened = rustix::fs::fstat(&self.inner.directory)?;
         // If the directory was moved, removed or unmounted, writes still succeed, but a restart would not find them.
         match rustix::fs::stat(path) {
             Ok(there) if (there.st_dev, there.st_ino) == (opened.st_dev, opened.st_ino) => {}
@@ -491,7 +493,8 @@ mod tests {
                 .into_iter()
                 .enumerate()
         {
-            let (fill, mut memory) = (round as u8 + 2, Vec::new());
+            let fill = round as u8 + 2;
+            let mut memory = Vec::new();
             let range = placed(shift, length, fill, &mut memory);
             file.write_past_cache_at(&memory[range], offset as u64).expect("written");
             expected[offset..offset + length].fill(fill);

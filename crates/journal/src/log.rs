@@ -175,7 +175,8 @@ impl<D: Disk> Journal<D> {
     }
 
     fn write_super(&mut self, head: u64) -> Result<(), JournalError> {
-        let (durable, incarnation) = (self.durable, self.incarnation);
+        let durable = self.durable;
+        let incarnation = self.incarnation;
         self.segments.write_super(|facts| (facts.head, facts.durable, facts.incarnation) = (head, durable, incarnation))
     }
 
@@ -268,7 +269,10 @@ impl<D: Disk> Journal<D> {
         }
         let result = self.segments.begin(self.end);
         self.guard(result)?;
-        (self.head, self.end, self.written, self.durable) = (head, start, start, start);
+        self.head = head;
+        self.end = start;
+        self.written = start;
+        self.durable = start;
         self.tail = Tail::new(start, &[]);
         Ok(())
     }

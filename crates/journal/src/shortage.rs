@@ -9,7 +9,7 @@
 //! * A durable append and a write of fresh extents include a sync, but report as writes and are judged as writes. No
 //!   operation was acknowledged on the strength of that sync.
 //!
-//! Faults are judged by their text, because that is all that passes through the tables and the pure cores.
+//! A fault arrives as text, because that is all that passes through the tables and the pure cores.
 
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
@@ -43,28 +43,70 @@ pub enum Shortage {
 impl Shortage {
     /// The shortage that an error names, given its text with all causes.
     pub fn named_by(error: &str) -> Option<Self> {
-        if names(error, &[Errno::MFILE, Errno::NFILE]) {
-            Some(Self::Process)
-        } else if is_lasting(error) {
-            None
-        } else if names(error, &[Errno::NOMEM, Errno::NOBUFS, Errno::AGAIN]) {
-            Some(Self::Process)
-        } else {
-            names(error, &[Errno::NOSPC, Errno::DQUOT]).then_some(Self::Space)
-        }
+        Fault::parse(error).shortage()
     }
 }
 
-/// Whether a text has one of these errors, in the `Display` or the `Debug` form of [`std::io::Error`].
-fn names(error: &str, errnos: &[Errno]) -> bool {
-    let mut codes = errnos.iter().map(|errno| errno.raw_os_error());
-    codes.any(|code| error.contains(&format!("(os error {code})")) || error.contains(&format!("code: {code},")))
+/// What failed, and why.
+#[derive(Clone, Copy, Debug)]
+struct Fault {
+    /// Whether it was a sync, and of what.
+    sync: Option<Synced>,
+    lacks_descriptors: bool,
+    lacks_memory: bool,
+    lacks_space: bool,
+    is_device_error: bool,
+    /// A table refuses all work because of an earlier error.
+    is_poisoned: bool,
 }
 
-fn is_lasting(error: &str) -> bool {
-    let is_sync = error.split(' ').any(|word| word == "sync");
-    let may_pass = names(error, &[Errno::NOSPC, Errno::DQUOT]) && !error.contains("sync the table");
-    (is_sync && !may_pass) || names(error, &[Errno::IO, Errno::ROFS])
+#[derive(Clone, Copy, Debug)]
+enum Synced {
+    /// A journal or an extent file, which recovery rewrites.
+    File,
+    Table,
+}
+
+impl Fault {
+    /// The only function that reads a fault's text.
+    fn parse(text: &str) -> Self {
+        // The `Display` and the `Debug` form of `io::Error`.
+        let names = |errno: Errno| {
+            let code = errno.raw_os_error();
+            text.contains(&format!("(os error {code})")) || text.contains(&format!("code: {code},"))
+        };
+        let is_sync = text.split(' ').any(|word| word == "sync");
+        let synced = if text.contains("sync the table") { Synced::Table } else { Synced::File };
+        Self {
+            sync: is_sync.then_some(synced),
+            lacks_descriptors: names(Errno::MFILE) || names(Errno::NFILE),
+            lacks_memory: names(Errno::NOMEM) || names(Errno::NOBUFS) || names(Errno::AGAIN),
+            lacks_space: names(Errno::NOSPC) || names(Errno::DQUOT),
+            is_device_error: names(Errno::IO) || names(Errno::ROFS),
+            is_poisoned: text.contains("Poisoned"),
+        }
+    }
+
+    fn is_lasting(self) -> bool {
+        match self.sync {
+            _ if self.is_device_error => true,
+            Some(Synced::Table) => true,
+            Some(Synced::File) => !self.lacks_space,
+            None => false,
+        }
+    }
+
+    fn shortage(self) -> Option<Shortage> {
+        if self.lacks_descriptors {
+            Some(Shortage::Process)
+        } else if self.is_lasting() {
+            None
+        } else if self.lacks_memory {
+            Some(Shortage::Process)
+        } else {
+            self.lacks_space.then_some(Shortage::Space)
+        }
+    }
 }
 
 /// Whether the process can open enough files to reopen a disk.
@@ -115,9 +157,9 @@ impl RestartBackoff {
 }
 
 /// The last error that a table has logged. fjall gives the cause of a background failure only to the `log` crate.
-struct TableErrors(Mutex<String>);
+struct TableErrors(Mutex<Option<Fault>>);
 
-static TABLE_ERRORS: TableErrors = TableErrors(Mutex::new(String::new()));
+static TABLE_ERRORS: TableErrors = TableErrors(Mutex::new(None));
 
 impl log::Log for TableErrors {
     fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
@@ -125,14 +167,14 @@ impl log::Log for TableErrors {
     }
 
     fn log(&self, record: &log::Record<'_>) {
-        // "Poisoned" is the consequence of an earlier error.
-        let text = self.enabled(record.metadata()).then(|| record.args().to_string());
-        if let Some(text) = text.filter(|text| !text.contains("Poisoned")) {
-            let mut last = self.0.lock();
-            // One table's shortage must not hide another's broken disk.
-            if !names(&last, &[Errno::IO, Errno::ROFS]) {
-                *last = text;
-            }
+        if !self.enabled(record.metadata()) {
+            return;
+        }
+        let fault = Fault::parse(&record.args().to_string());
+        let mut last = self.0.lock();
+        // Poison only follows from an earlier error, and one table's shortage must not hide another's broken disk.
+        if !fault.is_poisoned && !last.is_some_and(|last| last.is_device_error) {
+            *last = Some(fault);
         }
     }
 
@@ -163,17 +205,18 @@ impl ShortageWatch {
     /// full one causes many different errors.
     pub fn explain(&self, fault: &str, is_full: bool) -> Option<Shortage> {
         self.look();
-        match Shortage::named_by(fault) {
-            None if is_lasting(fault) => None,
+        let fault = Fault::parse(fault);
+        match fault.shortage() {
+            None if fault.is_lasting() => None,
             _ if is_full => Some(Shortage::Space),
-            None if fault.contains("Poisoned") => self.explain_poison(),
+            None if fault.is_poisoned => self.explain_poison(),
             named => named,
         }
     }
 
     fn explain_poison(&self) -> Option<Shortage> {
         // Other logged errors may come from a sync, which fjall does not say.
-        let is_logged = names(&TABLE_ERRORS.0.lock(), &[Errno::MFILE, Errno::NFILE]);
+        let is_logged = TABLE_ERRORS.0.lock().is_some_and(|fault| fault.lacks_descriptors);
         (is_logged || self.seen.load(Ordering::Relaxed)).then_some(Shortage::Process)
     }
 }
@@ -184,7 +227,9 @@ mod tests {
 
     #[test]
     fn close_restarts_double_the_wait_up_to_a_limit() {
-        let (mut backoff, mut now, first) = (RestartBackoff::default(), Instant::now(), Duration::from_secs(10));
+        let mut backoff = RestartBackoff::default();
+        let mut now = Instant::now();
+        let first = Duration::from_secs(10);
         let mut waits = Vec::new();
         for _ in 0..40 {
             let wait = backoff.wait(first, now);
@@ -210,7 +255,8 @@ mod tests {
 
     #[test]
     fn a_shortage_passes_and_a_failed_sync_only_if_recovery_repairs_it() {
-        let (calm, short) = (ShortageWatch::default(), ShortageWatch { seen: AtomicBool::new(true) });
+        let calm = ShortageWatch::default();
+        let short = ShortageWatch { seen: AtomicBool::new(true) };
         let error = io::Error::from;
         assert_eq!(calm.explain(&format!("extents: {}", error(Errno::MFILE)), false), Some(Shortage::Process));
         assert_eq!(calm.explain(&format!("index: {:?}", error(Errno::NFILE)), false), Some(Shortage::Process));

@@ -101,7 +101,8 @@ impl<'a> Operation<'a> {
     /// Builds the submission entry for the remaining bytes. It points into the operation's buffer.
     fn entry(&mut self) -> squeue::Entry {
         let fd = types::Fd(self.file.as_raw_fd());
-        let (from, offset) = (self.done, self.offset + self.done as u64);
+        let from = self.done;
+        let offset = self.offset + self.done as u64;
         match &mut self.transfer {
             Transfer::Read(buffer) => {
                 let left = &mut buffer[from..];
@@ -138,7 +139,8 @@ impl<'a> Operation<'a> {
 
     /// Finishes the operation with plain system calls.
     fn finish(&mut self) -> io::Result<()> {
-        let (from, offset) = (self.done, self.offset + self.done as u64);
+        let from = self.done;
+        let offset = self.offset + self.done as u64;
         match &mut self.transfer {
             Transfer::Read(buffer) => self.file.read_exact_at(&mut buffer[from..], offset),
             Transfer::Write(bytes) => self.file.write_all_at(&bytes[from..], offset),

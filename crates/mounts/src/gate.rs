@@ -111,7 +111,8 @@ impl Question {
     /// Parses a whole line.
     pub fn parse(line: &str) -> Option<Self> {
         let mut words = line.strip_suffix('\n')?.splitn(4, ' ');
-        let (generation, thread) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let generation = words.next()?.parse().ok()?;
+        let thread = words.next()?.parse().ok()?;
         let changes = words.next()? != "read";
         Some(Self { name: words.next()?.to_owned(), generation, thread, changes })
     }

@@ -116,10 +116,12 @@ fn parse(table: &[u8]) -> impl Iterator<Item = Mounted> + '_ {
     table.split(|byte| *byte == b'\n').filter_map(|line| {
         let mut fields = line.split(|byte| *byte == b' ');
         let mut number = || std::str::from_utf8(fields.next()?).ok()?.parse().ok();
-        let (id, parent) = (number()?, number()?);
+        let id = number()?;
+        let parent = number()?;
         let device = String::from_utf8(fields.next()?.to_vec()).ok()?;
         let mut path = || Some(PathBuf::from(OsString::from_vec(unescape(fields.next()?))));
-        let (root, point) = (path()?, path()?);
+        let root = path()?;
+        let point = path()?;
         let of_mount = String::from_utf8_lossy(fields.next()?).into_owned();
         let tags: Vec<_> = fields.by_ref().take_while(|field| *field != b"-").collect();
         let shared = tags.iter().any(|tag| tag.starts_with(b"shared:"));

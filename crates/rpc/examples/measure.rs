@@ -36,7 +36,8 @@ async fn main() {
     let identity = |role, id| -> Identity {
         authority.issue(PeerIdentity { role, id }).and_then(|issued| issued.identity()).expect("an identity")
     };
-    let (server, client) = (identity(Role::Storage, 1), identity(Role::Client, 1));
+    let server = identity(Role::Storage, 1);
+    let client = identity(Role::Client, 1);
     println!(
         "{:8} {:>14} {:>14} {:>14} {:>14} {:>14}",
         "", "4K rd c=1", "4K rd c=16", "4K wr c=16", "1M rd c=8", "1M wr c=8"
@@ -70,7 +71,8 @@ async fn main() {
 
 /// Returns operations per second, and CPU cost: microseconds per small operation, or seconds per GiB for large ones.
 async fn measure(peer: &Peer, kind: u16, size: usize, width: usize, time: Duration) -> (f64, f64) {
-    let (began, cpu) = (Instant::now(), cpu_seconds());
+    let began = Instant::now();
+    let cpu = cpu_seconds();
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..width {
         let peer = peer.clone();

@@ -177,8 +177,10 @@ impl Authority {
     /// Issues a certificate as another tool would have done long ago.
     #[cfg(test)]
     pub(crate) fn issue_expired(&self, who: PeerIdentity) -> Result<Issued, IdentityError> {
-        let (mut params, key) = (CertificateParams::new(who.names(self.cluster))?, KeyPair::generate()?);
-        (params.not_before, params.not_after) = (rcgen::date_time_ymd(2001, 1, 1), rcgen::date_time_ymd(2002, 1, 1));
+        let mut params = CertificateParams::new(who.names(self.cluster))?;
+        let key = KeyPair::generate()?;
+        params.not_before = rcgen::date_time_ymd(2001, 1, 1);
+        params.not_after = rcgen::date_time_ymd(2002, 1, 1);
         let certificate = params.signed_by(&key, &self.issuer)?.pem();
         Ok(Issued { certificate, key: key.serialize_pem(), authority: self.certificate.clone() })
     }
@@ -234,7 +236,8 @@ impl Issued {
     }
 
     pub(crate) fn read(from: &Files) -> Result<Self, IdentityError> {
-        let (certificate, authority) = (files::read(&from.certificate)?, files::read(&from.authority)?);
+        let certificate = files::read(&from.certificate)?;
+        let authority = files::read(&from.authority)?;
         Ok(Self { certificate, key: files::read(&from.key)?, authority })
     }
 
@@ -282,8 +285,8 @@ mod tests {
 
     #[test]
     fn a_certificate_states_its_validity_and_loads_after_its_end_date() {
-        let (authority, me) =
-            (Authority::create(ClusterId(1)).expect("made"), PeerIdentity { role: Role::Storage, id: 1 });
+        let authority = Authority::create(ClusterId(1)).expect("made");
+        let me = PeerIdentity { role: Role::Storage, id: 1 };
         let validity = Validity { issued: 7, lifetime: 60, wall: *WALL.start() };
         let issued = authority.issue_for(me, Some(validity)).expect("issued");
         assert_eq!((issued.validity(), authority.issue(me).expect("issued").validity()), (Some(validity), None));
@@ -296,7 +299,8 @@ mod tests {
 
     #[test]
     fn invalid_certificate_fails_to_load_with_its_path() {
-        let (cluster, me) = (ClusterId(0xfeed), PeerIdentity { role: Role::Metadata, id: 1 });
+        let cluster = ClusterId(0xfeed);
+        let me = PeerIdentity { role: Role::Metadata, id: 1 };
         let folder = tempfile::tempdir().expect("a folder");
         let ours = Authority::create(cluster).expect("made");
         let load = |issued: &Issued| {

@@ -57,8 +57,10 @@ pub fn send<C: Caller>(peer: &Peer, requests: impl IntoIterator<Item = Outgoing<
 }
 
 fn send_alone<C: Caller>(peer: &Peer, Outgoing { enclosed, pieces, timeout, caller }: Outgoing<C>) {
-    let (trace, request) = (enclosed.trace(), enclosed.request);
-    let (kind, message) = (Kind::Chunk as u16, codec::encode(&request));
+    let trace = enclosed.trace();
+    let request = enclosed.request;
+    let kind = Kind::Chunk as u16;
+    let message = codec::encode(&request);
     let frame = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
     peer.request_pieces_then(frame, pieces, move |reply| match reply {
         Ok(reply) => match codec::decode(&reply.message) {
@@ -73,9 +75,11 @@ fn send_together<C: Caller>(peer: &Peer, call: Vec<Outgoing<C>>) {
     let deadline = call.iter().map(|one| one.timeout).min().unwrap_or_default();
     let requests = call.iter().map(|one| one.enclosed.clone()).collect();
     let pieces = call.iter().flat_map(|one| one.pieces.iter().cloned()).collect();
-    let (kind, message) = (Kind::ChunkEnvelope as u16, codec::encode(&ChunkEnvelope { requests }));
+    let kind = Kind::ChunkEnvelope as u16;
+    let message = codec::encode(&ChunkEnvelope { requests });
     let frame = Request { kind, message, payload: Bytes::new(), deadline, trace: TraceContext::default(), lane: None };
-    let (again, sent) = (peer.clone(), Instant::now());
+    let again = peer.clone();
+    let sent = Instant::now();
     peer.request_pieces_then(frame, pieces, move |reply| match reply {
         Ok(reply) => match envelope::answers(&reply.message, call.len()) {
             Ok(answers) => {
@@ -83,12 +87,18 @@ fn send_together<C: Caller>(peer: &Peer, call: Vec<Outgoing<C>>) {
                     one.caller.answered(&one.enclosed.request, answer, Bytes::new(), reply.delay);
                 }
             }
-            Err(error) => call.into_iter().for_each(|one| one.caller.malformed(&error)),
+            Err(error) => {
+                for one in call {
+                    one.caller.malformed(&error);
+                }
+            }
         },
         // The callers would fail the requests, although the node may well take each alone.
         Err(RpcError::Refused { refusal: Refusal::Unsupported, .. }) => {
             let timeout = C::timeout_alone(deadline, sent.elapsed());
-            call.into_iter().for_each(|one| send_alone(&again, Outgoing { timeout, ..one }));
+            for one in call {
+                send_alone(&again, Outgoing { timeout, ..one });
+            }
         }
         Err(error) => C::failed(call.into_iter().map(|one| one.caller).collect(), error),
     });

@@ -59,7 +59,8 @@ impl Connection {
         let Stream { read, write, proven, remote, quic } = stream;
         #[cfg(feature = "faults")]
         let read: Box<dyn tokio::io::AsyncRead + Send + Unpin> = Box::new(holdfast_faults::late(read));
-        let (mut reader, mut writer) = (Reader::new(read), Writer::new(write));
+        let mut reader = Reader::new(read);
+        let mut writer = Writer::new(write);
         writer.batch.push(Out::bare(shared.hello()));
         let (peer, build) = match side {
             Side::Dialled(expected) => {

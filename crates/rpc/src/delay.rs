@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn a_delay_has_a_fixed_layout_and_is_never_taken_for_a_trace() {
-        let (took, total) = (Duration::from_micros(1600), Duration::from_micros(25_600));
+        let took = Duration::from_micros(1600);
+        let total = Duration::from_micros(25_600);
         let delay = Delay { server: NODE, stage: Stage::Disk, took, total };
         assert_eq!(delay.encode(), TraceContext { trace: 0x0001_0000_0010_0602_0000_0000_0000_0003, span: 0 });
         assert_eq!(Delay::decode(delay.encode()), Some(delay));

@@ -12,7 +12,7 @@ use crate::role::{PeerIdentity, Role};
 use bytes::Bytes;
 use holdfast_wire::codec;
 use holdfast_wire::reach::{Locate, Located};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
@@ -46,13 +46,9 @@ struct Seen {
 }
 
 impl Directory {
-    fn servers(&self) -> MutexGuard<'_, BTreeMap<PeerIdentity, Seen>> {
-        self.servers.lock()
-    }
-
     fn update(&self, peer: Option<PeerIdentity>, change: impl FnOnce(&mut Seen)) {
         if let Some(peer) = peer.filter(|peer| matches!(peer.role, Role::Metadata | Role::Storage)) {
-            change(self.servers().entry(peer).or_default());
+            change(self.servers.lock().entry(peer).or_default());
         }
     }
 
@@ -80,7 +76,7 @@ impl Directory {
 
     fn seen(&self, server: PeerIdentity) -> Vec<IpAddr> {
         let addresses = |seen: &Seen| distinct(seen.dialled.iter().copied().chain(seen.accepted));
-        self.servers().get(&server).map(addresses).unwrap_or_default()
+        self.servers.lock().get(&server).map(addresses).unwrap_or_default()
     }
 
     /// Answers another process's [`Locate`]. Returns `None` if the request is malformed.
@@ -114,7 +110,7 @@ impl Directory {
     }
 
     fn metadata_links(&self) -> Vec<(PeerIdentity, Arc<dyn Informant>)> {
-        let servers = self.servers();
+        let servers = self.servers.lock();
         let metadata = servers.iter().filter(|(server, _)| server.role == Role::Metadata);
         metadata.filter_map(|(server, seen)| Some((*server, seen.connection.as_ref()?.upgrade()?))).collect()
     }

@@ -61,7 +61,8 @@ pub(crate) async fn run<P: Party>(
     mut party: P,
     socket: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<Agreed<P::Side>> {
-    let (mut incoming, mut body) = (Vec::new(), 0);
+    let mut incoming = Vec::new();
+    let mut body = 0;
     loop {
         let mut outgoing = Vec::new();
         let processed = process(&mut party, &mut incoming, &mut outgoing);

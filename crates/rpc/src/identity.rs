@@ -43,7 +43,8 @@ impl Identity {
     /// [`IdentityError`] if a file is missing, malformed or does not match the others. Also if the certificate has
     /// another issuer: every peer would refuse it, and only their logs would say why.
     pub fn load(certificate: &Path, key: &Path, authority: &Path) -> Result<Self, IdentityError> {
-        let (certificate_text, authority_text) = (files::read(certificate)?, files::read(authority)?);
+        let certificate_text = files::read(certificate)?;
+        let authority_text = files::read(authority)?;
         let identity = Self::from_pem(&certificate_text, &files::read(key)?, &authority_text)?;
         keyring::check(&certificate_text, &authority_text).map_err(|reason| IdentityError::Refused {
             path: certificate.into(),
@@ -58,7 +59,8 @@ impl Identity {
     /// # Errors
     /// [`IdentityError`].
     pub fn from_pem(certificate: &str, key: &str, authority: &str) -> Result<Self, IdentityError> {
-        let (chain, roots) = (certificates("certificate", certificate)?, certificates("authority", authority)?);
+        let chain = certificates("certificate", certificate)?;
+        let roots = certificates("authority", authority)?;
         Self::from_der(chain, private_key(key)?, roots)
     }
 

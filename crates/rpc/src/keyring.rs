@@ -40,7 +40,8 @@ impl Keys {
         key: PrivateKeyDer<'static>,
         authorities: Vec<CertificateDer<'static>>,
     ) -> Result<Self, IdentityError> {
-        let (roots, provider) = (roots(authorities)?, Arc::new(provider()));
+        let roots = roots(authorities)?;
+        let provider = Arc::new(provider());
         let unusable = |reason: String| IdentityError::Pem { what: "authority", reason };
         let own = Arc::new(CertifiedKey::from_der(chain, key, &provider)?);
         let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
@@ -197,7 +198,8 @@ impl ResolvesClientCert for Keyring {
 /// Checks that one of `authorities` has signed `certificate`. Both are PEM. The error is the verifier's reason.
 pub(crate) fn check(certificate: &str, authorities: &str) -> Result<(), String> {
     let parse = |what, pem| certificates(what, pem).map_err(|error| error.to_string());
-    let (chain, authorities) = (parse("certificate", certificate)?, parse("authority", authorities)?);
+    let chain = parse("certificate", certificate)?;
+    let authorities = parse("authority", authorities)?;
     let roots = roots(authorities).map_err(|error| error.to_string())?;
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::new(provider())).build();
     let verifier = verifier.map_err(|error| error.to_string())?;

@@ -188,7 +188,9 @@ impl Lane {
                     if !(lost && self.is_renewed(&shared)) {
                         return Err((error, back));
                     }
-                    (draft, completion, permit) = (same, back, Some(given));
+                    draft = same;
+                    completion = back;
+                    permit = Some(given);
                 }
             }
         }
@@ -280,7 +282,8 @@ impl Driver {
                 if before != Some(builds) {
                     tracing::error!(peer = %lane.target.name, "incompatible peer: {builds}");
                 }
-                (self.incompatible, self.not_before) = (Some(builds), Instant::now() + INCOMPATIBLE_PAUSE);
+                self.incompatible = Some(builds);
+                self.not_before = Instant::now() + INCOMPATIBLE_PAUSE;
                 lane.renew(&shared, &End::Unreachable(Arc::new(builds.into())));
             }
             Err(error) => {
@@ -293,7 +296,8 @@ impl Driver {
                 lane.renew(&shared, &End::Unreachable(Arc::new(error)));
             }
             Ok(connection) => {
-                (self.failing_since, self.warned) = (None, false);
+                self.failing_since = None;
+                self.warned = false;
                 let began = Instant::now();
                 connection.run(lane.target.options.handler.as_deref(), |end| lane.renew(&shared, &end)).await;
                 if began.elapsed() > lane.target.options.pause_most {
@@ -323,7 +327,8 @@ impl Driver {
             let address = target.addresses[0].to_string();
             self.endpoint = Some(quic_endpoint().map_err(|source| ConnectError::Io { address, source })?);
         }
-        let (mut places, mut failures) = (Vec::new(), Vec::new());
+        let mut places = Vec::new();
+        let mut failures = Vec::new();
         for address in &target.addresses {
             match resolve(target, address).await {
                 Ok(found) => places.extend(found),

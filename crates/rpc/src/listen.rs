@@ -58,7 +58,8 @@ impl Listeners {
         if is_widened {
             tracing::info!(%address, "the name is this host's own loopback entry; listening on all addresses");
         }
-        let (mut listeners, mut first) = (Vec::new(), None::<SocketAddr>);
+        let mut listeners = Vec::new();
+        let mut first = None::<SocketAddr>;
         let mut skipped = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         for mut at in places.iter().copied() {
             at.set_port(first.unwrap_or(at).port());

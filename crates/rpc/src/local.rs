@@ -190,7 +190,8 @@ mod tests {
     async fn goes_clear(dialler: u32, relay: Option<u32>, server: u32) -> [bool; 2] {
         let authority = Authority::create(ClusterId(7)).expect("keys");
         let identity = |who| authority.issue(who).expect("issued").identity().expect("usable");
-        let (ours, theirs) = (identity(PeerIdentity { role: Role::Client, id: 2 }), identity(SERVER));
+        let ours = identity(PeerIdentity { role: Role::Client, id: 2 });
+        let theirs = identity(SERVER);
         let (near, far) = UnixStream::pair().expect("a pair");
         let (dialled, admitted) = tokio::join!(
             dial_on(&ours, SERVER, near, Users::new(dialler, relay.or(Some(server)))),

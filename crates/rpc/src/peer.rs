@@ -49,7 +49,9 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.lanes.iter().for_each(|lane| lane.stop("the peer was dropped"));
+        for lane in &self.lanes {
+            lane.stop("the peer was dropped");
+        }
     }
 }
 

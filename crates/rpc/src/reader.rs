@@ -61,7 +61,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
         // Delayed frames must not wait for a long read.
         Cork::flush();
-        let (mut body, mut filled) = (POOL.take(length), self.buffer.len());
+        let mut body = POOL.take(length);
+        let mut filled = self.buffer.len();
         body[..filled].copy_from_slice(&self.buffer);
         self.buffer.clear();
         while filled < length {

@@ -13,7 +13,7 @@
 use crate::buffers::POOL;
 use crate::segments::Segments;
 use holdfast_buffers::Buffer;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustls::crypto::cipher::{
     AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter, MessageEncrypter, OutboundChunks,
     OutboundPlainMessage,
@@ -54,7 +54,8 @@ pub(crate) fn protect<R, W, Side: Send + 'static>(
     let session = Arc::new(Session { suite, schedule: Mutex::new(Box::new(schedule)), update_requested: false.into() });
     let receiving = Receiving { key: session.decrypter(secrets.rx)?, session: session.clone(), closed: false };
     let opener = Opener { io: read, receiving, buffer: None, sealed: 0..0, opened: 0..0 };
-    let (key, records_per_key) = (session.encrypter(secrets.tx)?, suite.common.confidentiality_limit);
+    let key = session.encrypter(secrets.tx)?;
+    let records_per_key = suite.common.confidentiality_limit;
     Ok((opener, Sealer { io: write, key, records_per_key, session, unsent: Segments::default(), closed: false }))
 }
 
@@ -100,10 +101,6 @@ struct Session {
 }
 
 impl Session {
-    fn schedule(&self) -> MutexGuard<'_, Box<dyn Schedule>> {
-        self.schedule.lock()
-    }
-
     fn encrypter(&self, (sequence, secrets): Secrets) -> io::Result<Key<dyn MessageEncrypter>> {
         let (key, iv) = key_and_iv(secrets)?;
         Ok(Key { cipher: self.suite.aead_alg.encrypter(key, iv), sequence })
@@ -160,7 +157,7 @@ impl<W: AsyncWrite + Unpin> Sealer<W> {
         let is_requested = self.session.update_requested.swap(false, Ordering::Relaxed);
         if is_requested || self.key.sequence + 1 >= self.records_per_key {
             self.seal(ContentType::Handshake, KEY_UPDATED.into())?;
-            self.key = self.session.encrypter(self.session.schedule().next_to_send().map_err(broken)?)?;
+            self.key = self.session.encrypter(self.session.schedule.lock().next_to_send().map_err(broken)?)?;
         }
         Ok(())
     }
@@ -251,7 +248,8 @@ impl Receiving {
             match messages {
                 [] => return Ok(()),
                 [KEY_UPDATE, 0, 0, 1, requested @ (0 | 1)] => {
-                    self.key = self.session.decrypter(self.session.schedule().next_to_receive().map_err(broken)?)?;
+                    self.key =
+                        self.session.decrypter(self.session.schedule.lock().next_to_receive().map_err(broken)?)?;
                     self.session.update_requested.fetch_or(*requested == 1, Ordering::Relaxed);
                     return Ok(());
                 }
@@ -311,7 +309,8 @@ impl<R: AsyncRead + Unpin> Opener<R> {
 
 impl<R: AsyncRead + Unpin> AsyncRead for Opener<R> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let (this, before) = (self.get_mut(), out.filled().len());
+        let this = self.get_mut();
+        let before = out.filled().len();
         while out.filled().len() == before && out.remaining() > 0 && !this.receiving.closed {
             if let Some(buffer) = this.buffer.as_ref().filter(|_| !this.opened.is_empty()) {
                 let length = this.opened.len().min(out.remaining());

@@ -120,7 +120,8 @@ impl Renewal {
     }
 
     async fn follow_roots(&mut self, trust: &Trust) {
-        let (roots, holder) = (trust.roots(), Holder::from(self.identity.me()));
+        let roots = trust.roots();
+        let holder = Holder::from(self.identity.me());
         let is_current = |issued: &Issued| issued.authority == roots && issued.is_signed_by(trust.signer(holder));
         if self.saved && is_current(&self.held) {
             return;
@@ -140,7 +141,9 @@ impl Renewal {
 
     /// The key to have signed, if a certificate is due.
     fn applicant(&self, Bulletin { trust, age }: &Bulletin) -> Result<Option<Applicant>, IdentityError> {
-        let (holder, validity, wall) = (Holder::from(self.identity.me()), self.held.validity(), ca::wall_clock());
+        let holder = Holder::from(self.identity.me());
+        let validity = self.held.validity();
+        let wall = ca::wall_clock();
         let is_due = holder.is_server() && validity.is_none_or(|validity| validity.is_due(*age, wall, trust.lifetime));
         if !is_due && self.held.is_signed_by(trust.signer(holder)) {
             return Ok(None);
@@ -160,7 +163,8 @@ impl Renewal {
 
     fn adopt(&mut self, issued: Issued) -> Result<(), IdentityError> {
         self.identity.replace(&issued.certificate, &issued.key, &issued.authority)?;
-        (self.held, self.saved) = (issued, false);
+        self.held = issued;
+        self.saved = false;
         Ok(())
     }
 
@@ -268,12 +272,14 @@ mod tests {
     use holdfast_wire::authority::Validity;
 
     fn trust(generation: u64, phase: Phase, current: &Authority, next: Option<&Authority>) -> Trust {
-        let (current, next) = (current.certificate().into(), next.map(|next| next.certificate().into()));
+        let current = current.certificate().into();
+        let next = next.map(|next| next.certificate().into());
         Trust { generation, phase, version: generation, lifetime: 9000, current, next }
     }
 
     async fn follow(renewal: &mut Renewal, trust: Trust, age: u64, signer: &Authority) -> Result<(), String> {
-        let (me, roots) = (renewal.identity().me(), trust.roots());
+        let me = renewal.identity().me();
+        let roots = trust.roots();
         let sign = |request| async move {
             let AuthorityRequest::Renew(application) = request else { panic!("not a renewal") };
             let validity = Validity { issued: age, lifetime: 9000, wall: application.wall };
@@ -285,8 +291,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_restarts_with_its_last_renewal_until_it_gets_new_files() {
-        let (folder, authority) =
-            (tempfile::tempdir().expect("a folder"), Authority::create(ClusterId(1)).expect("made"));
+        let folder = tempfile::tempdir().expect("a folder");
+        let authority = Authority::create(ClusterId(1)).expect("made");
         let me = PeerIdentity { role: Role::Storage, id: 1 };
         authority.issue(me).expect("issued").write(folder.path()).expect("written");
         // A directory in the way stands for a read-only file system.
@@ -310,7 +316,8 @@ mod tests {
         let [old, new] = [(); 2].map(|()| Authority::create(ClusterId(1)).expect("made"));
         old.issue(PeerIdentity { role: Role::Client, id: 1 }).expect("issued").write(folder.path()).expect("written");
         let start = || Renewal::of_client(Files::within(folder.path())).expect("the files fit together");
-        let (mut first, mut second) = (start(), start());
+        let mut first = start();
+        let mut second = start();
         follow(&mut first, trust(1, Phase::Issuing, &old, Some(&new)), 0, &new).await.expect("followed");
         assert_eq!(first.report(), Report { generation: 1, by_next: true, saved: true, validity: None });
         follow(&mut second, trust(1, Phase::Issuing, &old, Some(&new)), 0, &new).await.expect("followed");

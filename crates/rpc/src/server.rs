@@ -11,7 +11,7 @@ use crate::shared::{Bounds, Shared};
 use crate::stream::{Address, Transport};
 use crate::table::End;
 use holdfast_wire::credential::{CONNECTIONS_MAX, Caller, CredentialId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::pin::Pin;
@@ -212,12 +212,8 @@ fn issued(shared: &Shared) -> Option<CredentialId> {
 }
 
 impl Host {
-    fn open(&self) -> MutexGuard<'_, Open> {
-        self.open.lock()
-    }
-
     fn enter(&self, shared: &Arc<Shared>) {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         open.connections.insert(shared.id(), shared.clone());
         if open.draining {
             shared.drain();
@@ -227,7 +223,8 @@ impl Host {
     /// Counts a connection against its credential's limit. Returns false if that is reached, or if only the last eighth
     /// of all connections is left: clients must not keep servers and `admin-1` out.
     fn admit(&self, shared: &Shared) -> bool {
-        let (mut open, all) = (self.open(), self.options.connections_max);
+        let mut open = self.open.lock();
+        let all = self.options.connections_max;
         if shared.peer().is_some_and(|peer| peer.role == Role::Client) && open.connections.len() > all - all / 8 {
             return false;
         }
@@ -238,7 +235,7 @@ impl Host {
 
     fn leave(&self, shared: &Shared) {
         let credential = issued(shared);
-        let mut open = self.open();
+        let mut open = self.open.lock();
         open.connections.remove(&shared.id());
         if let Some(id) = credential
             && open.issued.get_mut(&id).is_some_and(|own| own.remove(&shared.id()) && own.is_empty())
@@ -248,13 +245,16 @@ impl Host {
     }
 
     fn drain(&self) {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         open.draining = true;
-        open.connections.values().for_each(|shared| shared.drain());
+        for shared in open.connections.values() {
+            shared.drain();
+        }
     }
 
     async fn receive(self: Arc<Self>, accepted: Accepted, permit: tokio::sync::OwnedSemaphorePermit) {
-        let (remote, source) = (accepted.remote(), accepted.source());
+        let remote = accepted.remote();
+        let source = accepted.source();
         let bounds = Bounds {
             bytes_max: self.options.bytes_max,
             heartbeat: self.options.heartbeat,

@@ -98,7 +98,7 @@ impl Informant for Shared {
 
 impl Flush for Shared {
     fn flush(&self) {
-        self.write_now(self.lock());
+        self.write_now(self.table.lock());
     }
 }
 
@@ -144,10 +144,6 @@ impl Shared {
         Arc::new(Semaphore::new((bounds.bytes_max / UNIT_BYTES).max(least) as usize))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock()
-    }
-
     pub fn id(&self) -> u64 {
         self.id
     }
@@ -175,7 +171,7 @@ impl Shared {
     }
 
     pub fn is_closed(&self) -> bool {
-        matches!(self.lock().phase, Phase::Closed(_))
+        matches!(self.table.lock().phase, Phase::Closed(_))
     }
 
     /// Marks the connection as established, after both hellos.
@@ -184,7 +180,7 @@ impl Shared {
         self.peer.set((peer, build)).expect("one hello per connection");
         self.touch_read();
         self.touch_write();
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if matches!(table.phase, Phase::Waiting) {
             table.phase = Phase::Up;
         }
@@ -193,7 +189,7 @@ impl Shared {
     /// Fails all pending calls. Later calls fail immediately.
     pub fn close(&self, end: &End) {
         let ((calls, queue), writer) = {
-            let mut table = self.lock();
+            let mut table = self.table.lock();
             if matches!(table.phase, Phase::Closed(_)) {
                 return;
             }
@@ -238,7 +234,7 @@ impl Shared {
 
     /// Queues a call, or gives it back with the reason when the connection is closed or the queue is full.
     pub fn submit(&self, draft: Draft, completion: Completion, permit: OwnedSemaphorePermit) -> Result<u64, Returned> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if let Phase::Closed(end) = &table.phase {
             return Err(Box::new((self.ended(end, false), draft, completion, permit)));
         }
@@ -268,7 +264,7 @@ impl Shared {
 
     /// Whether a call is unanswered that is prompt, or has no more time left than a prompt one.
     pub fn has_prompt_call(&self) -> bool {
-        self.lock().first_deadline().is_some_and(|deadline| deadline <= Instant::now() + PROMPT)
+        self.table.lock().first_deadline().is_some_and(|deadline| deadline <= Instant::now() + PROMPT)
     }
 
     /// The time since anything was received.
@@ -291,7 +287,7 @@ impl Shared {
 
     /// Cancels one of our calls.
     pub fn cancel(&self, request: u64) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let Some(call) = table.remove(request) else { return };
         if call.sent {
             self.put(table, Out::bare(self.header(FrameKind::Cancel, 0, request)));
@@ -300,14 +296,14 @@ impl Shared {
 
     /// Completes a call with its response. Ignores responses to cancelled or expired calls.
     pub fn answered(&self, request: u64, result: Result<Response, Refusal>) {
-        let Some(call) = self.lock().remove(request) else { return };
+        let Some(call) = self.table.lock().remove(request) else { return };
         call.completion.run(result.map_err(|refusal| RpcError::Refused { peer: self.name(), refusal }));
     }
 
     /// Queues a one-way message.
     pub fn cast(&self, kind: u16, message: Bytes, payload: Bytes, trace: TraceContext) -> Result<(), CastError> {
         check_lengths(&message, payload.len())?;
-        let table = self.lock();
+        let table = self.table.lock();
         if matches!(table.phase, Phase::Closed(_)) {
             return Err(CastError::NotConnected);
         }
@@ -373,7 +369,7 @@ impl Shared {
 
     /// Registers an incoming request. Returns `false` while draining, and an error if its id is in use.
     pub fn begin(&self, request: u64) -> Result<bool, &'static str> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if table.draining {
             return Ok(false);
         }
@@ -381,12 +377,12 @@ impl Shared {
     }
 
     pub fn is_serving(&self, request: u64) -> bool {
-        self.lock().serving.contains(&request)
+        self.table.lock().serving.contains(&request)
     }
 
     /// Handles the peer's cancellation of a request.
     pub fn cancelled(&self, request: u64) {
-        self.lock().serving.remove(&request);
+        self.table.lock().serving.remove(&request);
         self.wake_if_drained();
     }
 
@@ -405,11 +401,11 @@ impl Shared {
 
     /// Refuses a request that was never registered.
     pub fn refuse_unseen(&self, request: u64, refusal: Refusal) {
-        self.put(self.lock(), Out::bare(self.header(FrameKind::Failure, refusal as u16, request)));
+        self.put(self.table.lock(), Out::bare(self.header(FrameKind::Failure, refusal as u16, request)));
     }
 
     fn finish(&self, request: u64, out: Out) {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if table.serving.remove(&request) {
             self.put(table, out);
         }
@@ -417,12 +413,12 @@ impl Shared {
 
     /// Refuses new requests. The writer stops after sending the last response.
     pub fn drain(&self) {
-        self.lock().draining = true;
+        self.table.lock().draining = true;
         self.wake_if_drained();
     }
 
     fn wake_if_drained(&self) {
-        let table = self.lock();
+        let table = self.table.lock();
         if table.is_drained() {
             drop(table);
             self.work.notify_one();
@@ -444,7 +440,7 @@ impl Shared {
 
     fn overloaded(&self) -> bool {
         let units_max = 2 * units(self.bounds.bytes_max);
-        self.held.load(Ordering::SeqCst) > units_max || self.lock().queued_bytes > 2 * self.bounds.bytes_max
+        self.held.load(Ordering::SeqCst) > units_max || self.table.lock().queued_bytes > 2 * self.bounds.bytes_max
     }
 
     /// Applies back-pressure: waits until enough incoming requests are processed and enough responses are sent.
@@ -481,8 +477,9 @@ impl Shared {
 
     /// Takes the writer with its next batch, if it has something to do. Also returns whether the connection is drained.
     fn take_writer(&self) -> Option<(Box<Writer>, bool)> {
-        let mut table = self.lock();
-        let (is_needed, is_drained) = (table.needs_writing(), table.is_drained());
+        let mut table = self.table.lock();
+        let is_needed = table.needs_writing();
+        let is_drained = table.is_drained();
         let mut writer = table.writer.take_if(|_| is_needed)?;
         // Frames stay in the queue while the socket is full, where they count against its limit and can be cancelled.
         if writer.is_idle() {
@@ -502,18 +499,18 @@ impl Shared {
 
     /// Makes the writer available again. A closed connection drops it, so that no handle keeps the socket open.
     fn put_back(&self, writer: Box<Writer>) -> MutexGuard<'_, Table> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if matches!(table.phase, Phase::Closed(_)) {
             drop(table);
             drop(writer);
-            return self.lock();
+            return self.table.lock();
         }
         table.writer = Some(writer);
         table
     }
 
     pub fn has_work(&self) -> bool {
-        !self.lock().queue.is_empty()
+        !self.table.lock().queue.is_empty()
     }
 
     // ---- time
@@ -534,7 +531,7 @@ impl Shared {
     pub async fn run_timers(&self) -> Arc<str> {
         loop {
             let now = Instant::now();
-            let (expired, next) = self.lock().expire(now, |request| self.header(FrameKind::Cancel, 0, request));
+            let (expired, next) = self.table.lock().expire(now, |request| self.header(FrameKind::Cancel, 0, request));
             if !expired.is_empty() {
                 self.work.notify_one();
             }
@@ -555,7 +552,7 @@ impl Shared {
     }
 
     fn check_silence(&self) -> Option<Arc<str>> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if !matches!(table.phase, Phase::Up) {
             return None;
         }

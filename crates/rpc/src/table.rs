@@ -46,7 +46,8 @@ pub(crate) struct Draft {
 
 impl Draft {
     pub fn new(kind: u16, message: Bytes, payload: Bytes, deadline: Duration) -> Self {
-        let (payload, waited) = (payload.into(), deadline.min(DEADLINE_MAX));
+        let payload = payload.into();
+        let waited = deadline.min(DEADLINE_MAX);
         Self { kind, message, payload, deadline: Instant::now() + waited, waited, trace: TraceContext::default() }
     }
 

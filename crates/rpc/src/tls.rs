@@ -38,7 +38,8 @@ impl Configs {
         authorities: Vec<CertificateDer<'static>>,
     ) -> Result<Self, IdentityError> {
         let secret = hmac::Key::new(hmac::HMAC_SHA256, key.secret_der());
-        let (keyring, provider) = (Arc::new(Keyring::new(Keys::new(chain, key, authorities)?)), Arc::new(provider()));
+        let keyring = Arc::new(Keyring::new(Keys::new(chain, key, authorities)?));
+        let provider = Arc::new(provider());
         let versions = &[&rustls::version::TLS13];
 
         let mut client = ClientConfig::builder_with_provider(provider.clone())
@@ -60,7 +61,8 @@ impl Configs {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
-        let (mut local_client, mut local_server) = (client.clone(), server.clone());
+        let mut local_client = client.clone();
+        let mut local_server = server.clone();
         local_client.alpn_protocols = vec![ALPN_LOCAL.to_vec()];
         local_server.alpn_protocols = vec![ALPN_LOCAL.to_vec(), ALPN_LOCAL_NAMED.to_vec()];
         let mut local_named_client = client.clone();
@@ -72,9 +74,12 @@ impl Configs {
         let quic_client = Arc::new(QuicClientConfig::try_from(client.clone()).map_err(suite)?);
         let quic_server = Arc::new(QuicServerConfig::try_from(server.clone()).map_err(suite)?);
         // On TCP, `crate::records` takes over the keys after the handshake.
-        (client.enable_secret_extraction, server.enable_secret_extraction) = (true, true);
-        let (client, server) = (Arc::new(client), Arc::new(server));
-        let (local_client, local_server) = (Arc::new(local_client), Arc::new(local_server));
+        client.enable_secret_extraction = true;
+        server.enable_secret_extraction = true;
+        let client = Arc::new(client);
+        let server = Arc::new(server);
+        let local_client = Arc::new(local_client);
+        let local_server = Arc::new(local_server);
         Ok(Self {
             client,
             server,

@@ -50,7 +50,8 @@ impl Token {
             let text: String = text.split_whitespace().collect();
             let bytes = URL_SAFE_NO_PAD.decode(text.strip_prefix(PREFIX)?).ok()?;
             let (server, address, certificate, key, roots): Fields = codec::decode(&bytes).ok()?;
-            let (key, roots) = (PrivatePkcs8KeyDer::from(key).into(), roots.into_iter().map(Into::into).collect());
+            let key = PrivatePkcs8KeyDer::from(key).into();
+            let roots = roots.into_iter().map(Into::into).collect();
             Some(Self { server, address, bearer: Identity::from_der(vec![certificate.into()], key, roots).ok()? })
         };
         parse().ok_or_else(|| {

@@ -57,14 +57,17 @@ impl Vault {
     /// Durably saves `issued`.
     pub async fn save(&mut self, issued: &Issued) -> Result<(), IdentityError> {
         if self.copies.is_empty() {
-            let (files, issued) = (self.files.clone(), issued.clone());
+            let files = self.files.clone();
+            let issued = issued.clone();
             return blocking(&self.files.certificate, move || save_in_place(&files, &issued)).await;
         }
         self.serial += 1;
         let mut result = None;
         for path in &self.copies {
-            let (configured, to, serial, issued) =
-                (self.files.certificate.clone(), path.clone(), self.serial, issued.clone());
+            let configured = self.files.certificate.clone();
+            let to = path.clone();
+            let serial = self.serial;
+            let issued = issued.clone();
             let write = move || {
                 let head = format!("{} {serial}", origin(&configured)?);
                 let text = [head, issued.certificate, issued.key, issued.authority].join(SEPARATOR);

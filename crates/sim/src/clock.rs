@@ -94,7 +94,9 @@ impl Clock {
     /// As [`Clock::new`].
     pub fn set_rate(&mut self, now: WorldTime, rate_ppm: i32) {
         check_rate(rate_ppm);
-        (self.local, self.world, self.rate_ppm) = (self.read(now).0, now, rate_ppm);
+        self.local = self.read(now).0;
+        self.world = now;
+        self.rate_ppm = rate_ppm;
     }
 
     fn rate(&self) -> u128 {

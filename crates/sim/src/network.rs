@@ -89,7 +89,8 @@ impl Network {
     }
 
     fn get_mut(&mut self, from: Actor, to: Actor) -> &mut Link {
-        let (from, to) = (from.0 as usize, to.0 as usize);
+        let from = from.0 as usize;
+        let to = to.0 as usize;
         if self.links.len() <= from {
             self.links.resize(from + 1, Vec::new());
         }
@@ -138,7 +139,9 @@ impl Network {
 
     /// Restores all directions; links stay as slow and lossy as they are set.
     pub fn unblock_all(&mut self) {
-        self.links.iter_mut().flatten().for_each(|link| link.blocked = false);
+        for link in self.links.iter_mut().flatten() {
+            link.blocked = false;
+        }
     }
 
     /// Whether a direction is cut.

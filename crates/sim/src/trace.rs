@@ -75,7 +75,9 @@ mod tests {
         let run = |numbers: &[u64]| {
             let mut trace = Trace::default();
             trace.keep(2);
-            numbers.iter().for_each(|n| trace.note(&[*n], || format!("n{n}")));
+            for n in numbers.iter() {
+                trace.note(&[*n], || format!("n{n}"));
+            }
             trace
         };
         assert_eq!(run(&[1, 2, 3]).hash(), run(&[1, 2, 3]).hash());
@@ -83,7 +85,8 @@ mod tests {
         assert_ne!(run(&[0]).hash(), run(&[0, 0]).hash());
         let text = run(&[1, 2, 3]).to_string();
         assert!(text.contains("n2") && text.contains("n3") && !text.contains("n1"), "{text}");
-        let (mut a, mut b) = (Trace::default(), Trace::default());
+        let mut a = Trace::default();
+        let mut b = Trace::default();
         a.note_text("abcdefgh");
         b.note_text("abcdefgh\0");
         assert_ne!(a.hash(), b.hash());

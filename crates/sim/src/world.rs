@@ -193,7 +193,8 @@ impl<M: Clone, L> World<M, L> {
     /// Schedules a timer: a local event for when the actor's clock reads `local`.
     pub fn at_local(&mut self, actor: Actor, local: Instant, payload: L) {
         let state = self.state(actor);
-        let (at, incarnation) = (state.clock.when(local, self.now), state.incarnation);
+        let at = state.clock.when(local, self.now);
+        let incarnation = state.incarnation;
         self.push(at, incarnation, Pending::Local { actor, payload });
     }
 
@@ -211,7 +212,8 @@ impl<M: Clone, L> World<M, L> {
         let incarnation = self.state(to).incarnation;
         if from == to {
             let pending = Pending::Message { from, to, connection: None, message };
-            return self.push(self.now, incarnation, pending);
+            self.push(self.now, incarnation, pending);
+            return;
         }
         let fate = if self.state(to).up {
             self.network.send(self.now, from, to)
@@ -223,7 +225,8 @@ impl<M: Clone, L> World<M, L> {
         match fate {
             Fate::Arrives(flight, again) => {
                 if let Some(again) = again {
-                    let (connection, message) = (Some(again.connection), message.clone());
+                    let connection = Some(again.connection);
+                    let message = message.clone();
                     self.push(again.at, incarnation, Pending::Message { from, to, connection, message });
                 }
                 let pending = Pending::Message { from, to, connection: Some(flight.connection), message };
@@ -327,7 +330,8 @@ impl<M: Clone, L> World<M, L> {
         if !state.up {
             return;
         }
-        (state.up, state.stopped) = (false, false);
+        state.up = false;
+        state.stopped = false;
         state.incarnation += 1;
         state.waiting.clear();
         self.telling.retain(|(who, _)| *who != actor);

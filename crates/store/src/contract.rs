@@ -163,7 +163,8 @@ fn agrees(table: &dyn Table, model: &BTreeMap<Bytes, Bytes>, range: &KeyRange, p
 
 /// Walks a range from both ends in a random order.
 fn from_both_ends(table: &dyn Table, range: KeyRange, prng: &mut Prng) -> Vec<Pair> {
-    let (mut front, mut back) = (Vec::new(), Vec::new());
+    let mut front = Vec::new();
+    let mut back = Vec::new();
     let mut run = table.range(range);
     loop {
         let (next, into) = if prng.chance(1, 2) { (run.next(), &mut front) } else { (run.next_back(), &mut back) };

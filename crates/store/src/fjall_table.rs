@@ -197,7 +197,8 @@ impl Content {
         // Cache indexes and filters like data blocks, in block-sized partitions. Otherwise they stay pinned in memory
         // when compaction moves a file down a level without rewriting it, as it does with sequential keys. These
         // settings are fixed when a table is created.
-        let (cached, in_pieces) = (|| PinningPolicy::all(false), || PartitioningPolicy::all(true));
+        let cached = || PinningPolicy::all(false);
+        let in_pieces = || PartitioningPolicy::all(true);
         let options = || {
             KeyspaceCreateOptions::default()
                 .max_memtable_size(u64::MAX)
@@ -208,7 +209,9 @@ impl Content {
                 .filter_block_partitioning_policy(in_pieces())
         };
         let keyspace = database.keyspace(KEYSPACE, options)?;
-        let (retired, flushing, flushed) = (AtomicBool::new(retired), Mutex::new(()), Mutex::new(Vec::new()));
+        let retired = AtomicBool::new(retired);
+        let flushing = Mutex::new(());
+        let flushed = Mutex::new(Vec::new());
         let open = Some(Open { keyspace, database });
         let scans = ScanCache::new(usize::try_from(scan_bytes).unwrap_or(usize::MAX));
         Ok(Self { open, path, number, retired, memtable_bytes: config.memtable_bytes, flushing, flushed, scans })
@@ -289,7 +292,8 @@ impl Content {
 
     /// Returns one key for each block that the active memtable will occupy in its SST file.
     fn a_key_of_each_block(&self) -> Vec<UserKey> {
-        let (mut keys, mut bytes) = (Vec::new(), BLOCK_BYTES);
+        let mut keys = Vec::new();
+        let mut bytes = BLOCK_BYTES;
         for row in self.parts().keyspace.tree.active_memtable().iter() {
             if bytes >= BLOCK_BYTES {
                 bytes = 0;

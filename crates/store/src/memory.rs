@@ -6,7 +6,7 @@
 use crate::table::{Batch, KeyRange, Pair, Pairs, Replacement, StoreError, Table, View};
 use bytes::Bytes;
 use holdfast_types::prng::Prng;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -35,14 +35,10 @@ impl MemoryTable {
         Self::default()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Simulates a power loss, which keeps a random prefix of the commits since the last persist. The surviving commits
     /// become durable. Returns the number of commits lost.
     pub fn crash(&self, prng: &mut Prng) -> usize {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let lost = match prng.below(4) {
             0 => state.undo.len(),
             1 => 0,
@@ -60,12 +56,12 @@ impl MemoryTable {
 
     /// Returns the number of persists so far. For tests.
     pub fn persists(&self) -> u64 {
-        self.state().persists
+        self.state.lock().persists
     }
 
     /// Returns the number of commits since the last persist.
     pub fn commits_at_risk(&self) -> usize {
-        self.state().undo.len()
+        self.state.lock().undo.len()
     }
 }
 
@@ -92,28 +88,28 @@ fn roll_back(map: &mut Map, undo: Undo) {
 
 impl View for MemoryTable {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        Ok(self.state().map.get(key).cloned())
+        Ok(self.state.lock().map.get(key).cloned())
     }
 
     fn range(&self, range: KeyRange) -> Pairs {
-        Box::new(Cursor::new(Arc::clone(&self.state().map), range))
+        Box::new(Cursor::new(Arc::clone(&self.state.lock().map), range))
     }
 }
 
 impl Table for MemoryTable {
     fn commit(&self, batch: Batch) -> Result<(), StoreError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let undo = apply(Arc::make_mut(&mut state.map), batch);
         state.undo.push(undo);
         Ok(())
     }
 
     fn snapshot(&self) -> Arc<dyn View> {
-        Arc::new(MemorySnapshot { map: Arc::clone(&self.state().map) })
+        Arc::new(MemorySnapshot { map: Arc::clone(&self.state.lock().map) })
     }
 
     fn persist(&self) -> Result<(), StoreError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.undo.clear();
         state.persists += 1;
         Ok(())
@@ -124,7 +120,7 @@ impl Table for MemoryTable {
     }
 
     fn bytes_on_disk(&self) -> Result<u64, StoreError> {
-        Ok(self.state().map.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum())
+        Ok(self.state.lock().map.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum())
     }
 }
 
@@ -154,7 +150,7 @@ impl Replacement for MemoryReplacement {
     }
 
     fn finish(self: Box<Self>) -> Result<(), StoreError> {
-        let mut state = self.table.state();
+        let mut state = self.table.state.lock();
         state.map = Arc::new(self.map);
         state.undo.clear();
         state.persists += 1;

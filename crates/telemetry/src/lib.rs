@@ -137,7 +137,8 @@ mod tests {
         let mut log = OneLine(Vec::new());
         log.write_all(b"INFO volume=a\nERROR \x1b[31m\n").expect("written");
         assert_eq!(log.0, b"INFO volume=a\\nERROR \\u{1b}[31m\n");
-        let (mut registry, family) = (metrics::Registry::default(), metrics::Family::<_, metrics::Counter>::default());
+        let mut registry = metrics::Registry::default();
+        let family = metrics::Family::<_, metrics::Counter>::default();
         registry.register("x", "Help", family.clone());
         family.get_or_create(&[("volume", String::from("a\"}\n\\"))]).inc();
         assert!(metrics::text(&registry).contains(r#"x_total{volume="a\"}\n\\"} 1"#));

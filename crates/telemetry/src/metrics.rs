@@ -86,7 +86,8 @@ pub fn text(registry: &Registry) -> String {
 /// Lists duplicate names, missing help texts and wrong prefixes in a registry. For tests.
 pub fn offences(registry: &Registry, prefix: &str) -> Vec<String> {
     let text = text(registry);
-    let (mut seen, mut offences) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut offences = Vec::new();
     for line in text.lines().filter_map(|line| line.strip_prefix("# HELP ")) {
         let (name, help) = line.split_once(' ').unwrap_or((line, ""));
         if !seen.insert(name) {

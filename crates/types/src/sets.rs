@@ -67,7 +67,8 @@ pub struct GroupRange {
 impl GroupRange {
     /// The groups of a family's chunks, in a pool that was formed with `formed` groups.
     pub fn of(family: VolumeId, formed: u32) -> Self {
-        let (set, size) = (family.0 >> VOLUME_SET_SHIFT, (family.0 >> SERIAL_BITS) as u32 % 32);
+        let set = family.0 >> VOLUME_SET_SHIFT;
+        let size = (family.0 >> SERIAL_BITS) as u32 % 32;
         if set > REPLICAS_MAX as u64 || !(1..=GROUP_SET_SHIFT + 1).contains(&size) {
             return Self { set: SetId::DEFAULT, groups: formed };
         }

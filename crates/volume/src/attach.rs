@@ -42,11 +42,14 @@ fn look(name: &str, mut present: Vec<Attachment>, wanted: &Attachment) -> Result
         match (here, &other.ends_at) {
             (true, None) => {
                 let Some(difference) = other.difference(wanted) else { return Ok(InTheWay::Same(other)) };
-                let (name, node) = (name.into(), other.node);
+                let name = name.into();
+                let node = other.node;
                 return Err(VolumeError::AttachedOtherwise { name, node, difference });
             }
             (false, None) if other.excludes(wanted) => {
-                let (name, node, access) = (name.into(), other.node_for(&wanted.driver), other.access.to_string());
+                let name = name.into();
+                let node = other.node_for(&wanted.driver);
+                let access = other.access.to_string();
                 return Err(VolumeError::AttachedElsewhere { name, node, access });
             }
             (_, Some(_)) if here || other.excludes(wanted) => return Ok(InTheWay::Ending(other)),
@@ -88,7 +91,7 @@ impl<C: Cluster> Volumes<C> {
         read_only: bool,
         instance: Option<&str>,
     ) -> Result<Attachment, VolumeError> {
-        self.attach_among(name, node, (access, read_only || access.is_read_only()), instance, |_| true).await
+        self.attach_among(name, node, access, read_only || access.is_read_only(), instance, |_| true).await
     }
 
     /// Attaches a node as a guest, regardless of other nodes' attachments and without fencing them. The caller must
@@ -98,7 +101,7 @@ impl<C: Cluster> Volumes<C> {
     /// As [`Volumes::attach`], but never [`VolumeError::AttachedElsewhere`].
     pub async fn attach_guest(&self, name: &str, node: &str, read_only: bool) -> Result<Attachment, VolumeError> {
         let is_own = |other: &Attachment| other.driver == self.driver() && other.node == node;
-        self.attach_among(name, node, (Access::MultiNodeMultiWriter, read_only), None, is_own).await
+        self.attach_among(name, node, Access::MultiNodeMultiWriter, read_only, None, is_own).await
     }
 
     /// Fences the single-node holder of a volume and makes a guest the holder. The guest keeps its instance and
@@ -141,7 +144,8 @@ impl<C: Cluster> Volumes<C> {
         &self,
         name: &str,
         node: &str,
-        (access, read_only): (Access, bool),
+        access: Access,
+        read_only: bool,
         instance: Option<&str>,
         counts: impl Fn(&Attachment) -> bool,
     ) -> Result<Attachment, VolumeError> {
@@ -161,7 +165,7 @@ impl<C: Cluster> Volumes<C> {
         let name = facts.record.name.clone();
         loop {
             let mut ledger = Ledger::of(&facts);
-            let mut wanted = Attachment::new((self.driver(), node), access, read_only, ledger.next_generation()?);
+            let mut wanted = Attachment::new(self.driver(), node, access, read_only, ledger.next_generation()?);
             if let Some(instance) = instance {
                 instance.clone_into(&mut wanted.instance);
             }
@@ -261,7 +265,7 @@ impl<C: Cluster> Volumes<C> {
     }
 
     async fn publish(&self, facts: &VolumeFacts, node: &str) -> Result<(), VolumeError> {
-        if self.publishes() { follow_attachment(self.cluster(), facts, (self.driver(), node)).await } else { Ok(()) }
+        if self.publishes() { follow_attachment(self.cluster(), facts, self.driver(), node).await } else { Ok(()) }
     }
 
     /// Gives nodes the rights to their present attachments and inline volumes, which may be older than publications.
@@ -325,7 +329,8 @@ impl<C: Cluster> Volumes<C> {
 
     /// Like [`Volumes::attachments`], but returns the readable ones beside the error. For listings of many volumes.
     pub fn attachments_readable(&self, facts: &VolumeFacts) -> (Vec<Attachment>, Option<VolumeError>) {
-        let (mut present, mut broken) = (Vec::new(), None);
+        let mut present = Vec::new();
+        let mut broken = None;
         for each in Ledger::of(facts).attachments_each() {
             match each {
                 Ok(attachment) if attachment.ends_at.is_none() && attachment.driver == self.driver() => {

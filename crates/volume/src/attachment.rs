@@ -100,9 +100,10 @@ pub struct Attachment {
 const SINGLE: &str = "single-node";
 
 impl Attachment {
-    pub(crate) fn new((driver, node): (&str, &str), access: Access, read_only: bool, generation: u64) -> Self {
+    pub(crate) fn new(driver: &str, node: &str, access: Access, read_only: bool, generation: u64) -> Self {
         let instance = if access.is_single_node() { SINGLE.to_owned() } else { format!("node/{driver}/{node}") };
-        let (driver, node) = (driver.to_owned(), node.to_owned());
+        let driver = driver.to_owned();
+        let node = node.to_owned();
         Self { driver, node, access, read_only, instance, generation, ends_at: None }
     }
 

@@ -89,8 +89,8 @@ impl<'a, C: Cluster> Clones<'a, C> {
             return Err(VolumeError::Invalid { reason });
         }
         let labels = Ledger::new(name, self.volumes.driver(), spec).with_source(source).into_labels();
-        let settings = (Limits { bytes, inodes: spec.inodes }, spec.open);
-        match self.volumes.cluster().clone_volume(snapshot.id, name, settings, labels).await {
+        let limits = Limits { bytes, inodes: spec.inodes };
+        match self.volumes.cluster().clone_volume(snapshot.id, name, limits, spec.open, labels).await {
             Ok(()) | Err(Refusal::Exists | Refusal::NoSnapshot) => Ok(()),
             Err(refusal) => Err(refusal.about(name)),
         }

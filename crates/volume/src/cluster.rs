@@ -101,7 +101,8 @@ pub trait Cluster: Clone + Send + Sync + 'static {
     fn create_replicated(
         &self,
         name: &str,
-        settings: (Limits, OpenPolicy),
+        limits: Limits,
+        open: OpenPolicy,
         labels: Labels,
         replicas: u32,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
@@ -149,7 +150,8 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         &self,
         snapshot: VolumeId,
         name: &str,
-        settings: (Limits, OpenPolicy),
+        limits: Limits,
+        open: OpenPolicy,
         labels: Labels,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
@@ -249,7 +251,8 @@ impl Cluster for holdfast_client::Cluster {
     async fn create_replicated(
         &self,
         name: &str,
-        (limits, open): (Limits, OpenPolicy),
+        limits: Limits,
+        open: OpenPolicy,
         labels: Labels,
         replicas: u32,
     ) -> Result<(), Refusal> {
@@ -279,7 +282,8 @@ impl Cluster for holdfast_client::Cluster {
 
     async fn label(&self, seen: &VolumeFacts, labels: Labels) -> Result<bool, Refusal> {
         let wanted = labels.clone();
-        let (volume, version) = (seen.record.id, seen.labels_version);
+        let volume = seen.record.id;
+        let version = seen.labels_version;
         let after = facts(self, Request::LabelVolume { volume, version, labels }).await?;
         // A retry after a lost answer finds a newer version, but the wanted labels.
         Ok(after.first().is_some_and(|facts| facts.labels == wanted))
@@ -294,7 +298,8 @@ impl Cluster for holdfast_client::Cluster {
     }
 
     async fn delete(&self, seen: &VolumeFacts) -> Result<bool, Refusal> {
-        let (name, seen) = (seen.record.name.clone(), Some((seen.record.id, seen.labels_version)));
+        let name = seen.record.name.clone();
+        let seen = Some((seen.record.id, seen.labels_version));
         match self.request(ShardId::CLUSTER, Request::DeleteVolume { name, seen }, PATIENCE).await? {
             Response::Done => Ok(true),
             Response::VolumeFacts(_) => Ok(false),
@@ -334,14 +339,16 @@ impl Cluster for holdfast_client::Cluster {
         &self,
         snapshot: VolumeId,
         name: &str,
-        settings: (Limits, OpenPolicy),
+        limits: Limits,
+        open: OpenPolicy,
         labels: Labels,
     ) -> Result<(), Refusal> {
-        Ok(Snapshots::of(self, PATIENCE).clone_volume(snapshot, name, settings, labels).await.map(drop)?)
+        Ok(Snapshots::of(self, PATIENCE).clone_volume(snapshot, name, limits, open, labels).await.map(drop)?)
     }
 
     async fn raise_generation(&self, of: VolumeId, instance: &str, generation: u64) -> Result<(), Refusal> {
-        let (instance, generation) = (instance.to_owned(), InstanceGeneration(generation));
+        let instance = instance.to_owned();
+        let generation = InstanceGeneration(generation);
         let request = Request::RaiseGeneration { volume: of, instance, generation };
         match self.request(ShardId::VOLUMES, request, FENCE_PATIENCE).await? {
             Response::Done => Ok(()),
@@ -375,7 +382,8 @@ impl Cluster for holdfast_client::Cluster {
         if !has_credentials(self, PATIENCE).await? {
             return Ok(false);
         }
-        let (scope, all) = (Scope::Node { node: node.into() }, list_credentials(self, PATIENCE).await?);
+        let scope = Scope::Node { node: node.into() };
+        let all = list_credentials(self, PATIENCE).await?;
         Ok(all.iter().any(|known| known.scope == scope && known.standing == Standing::Valid))
     }
 

@@ -27,7 +27,9 @@ pub enum Conditions {
 impl Conditions {
     /// From the counts of groups, which a leader of any release reports.
     pub(crate) fn of_status(status: &ClusterStatus) -> Self {
-        let (all, degraded, waiting) = (status.groups_total, status.groups_degraded, status.groups_waiting);
+        let all = status.groups_total;
+        let degraded = status.groups_degraded;
+        let waiting = status.groups_waiting;
         let message = if waiting > 0 {
             format!("{waiting} of {all} groups have too few copies: writes to them wait until a storage node is back")
         } else if degraded > 0 {
@@ -64,7 +66,9 @@ mod tests {
     use super::*;
 
     fn finding(code: &str, subject: &str, severity: Severity) -> Finding {
-        let (summary, effect, action) = (format!("about {subject}"), "Effect.".into(), String::new());
+        let summary = format!("about {subject}");
+        let effect = "Effect.".into();
+        let action = String::new();
         Finding { code: code.into(), subject: subject.into(), severity, summary, effect, action, since: None }
     }
 
@@ -75,7 +79,8 @@ mod tests {
             finding(VOLUME_FULL, "volume a", Severity::Warning),
         ];
         let conditions = Conditions::Assessed(Health { findings: findings.clone(), ..Health::default() });
-        let (a, b) = (conditions.of("a"), conditions.of("b"));
+        let a = conditions.of("a");
+        let b = conditions.of("b");
         assert!(a.abnormal && a.message.starts_with("about volume a [volume_full]; about storage node 1"), "{a:?}");
         assert_eq!((b.abnormal, b.message.as_str()), (false, "usable; about storage node 1 [node_down]"));
         findings.push(finding("pool_full", "cluster", Severity::Unavailable));

@@ -2,7 +2,7 @@
 //! share.
 
 use crate::error::VolumeError;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,27 +47,24 @@ impl<T: Clone + Send + Sync + 'static> Errands<T> {
         VolumeError::Broken { reason: format!("{}: {reason}", self.what) }
     }
 
-    fn locked(&self) -> MutexGuard<'_, UnderWay<T>> {
-        self.under_way.lock()
-    }
-
     fn begin(
         &self,
         at: &Path,
         work: impl FnOnce(&Path) -> T + Send + 'static,
     ) -> Result<watch::Receiver<Option<T>>, VolumeError> {
-        let mut under_way = self.locked();
+        let mut under_way = self.under_way.lock();
         // A dropped sender means that the thread has panicked.
         if let Some(answer) = under_way.get(at).filter(|answer| answer.has_changed().is_ok()) {
             return Ok(answer.clone());
         }
         let (sender, answer) = watch::channel(None);
-        let (this, place) = (self.clone(), at.to_path_buf());
+        let this = self.clone();
+        let place = at.to_path_buf();
         // Not in the runtime's pool, where a hung call would block the process's exit.
         let started = std::thread::Builder::new().name(self.what.into()).spawn(move || {
             let done = work(&place);
             // Later callers start a new call.
-            this.locked().remove(&place);
+            this.under_way.lock().remove(&place);
             sender.send_replace(Some(done));
         });
         started.map_err(|error| self.broken(&error.to_string()))?;
@@ -88,7 +85,9 @@ mod tests {
         let (begun, (answer, waits)) = (Arc::new(AtomicU32::new(0)), mpsc::channel::<u32>());
         let waits = Arc::new(Mutex::new(waits));
         let ask = |at: &'static str, patience: u64| {
-            let (begun, waits, errands) = (begun.clone(), waits.clone(), errands.clone());
+            let begun = begun.clone();
+            let waits = waits.clone();
+            let errands = errands.clone();
             async move {
                 let work = move |_: &Path| {
                     begun.fetch_add(1, Ordering::SeqCst);
@@ -104,7 +103,7 @@ mod tests {
         answer.send(7).expect("it waits");
         // The path becomes free again, whether or not the first caller has seen the result.
         let until = std::time::Instant::now() + Duration::from_secs(10);
-        while !errands.locked().is_empty() {
+        while !errands.under_way.lock().is_empty() {
             assert!(std::time::Instant::now() < until, "the place is still taken");
             tokio::task::yield_now().await;
         }

@@ -12,7 +12,7 @@ use holdfast_wire::health::Health;
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::snapshot::{NewSnapshot, Snapshot};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -46,21 +46,17 @@ struct State {
 pub struct FakeCluster(Arc<Mutex<State>>);
 
 impl FakeCluster {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
-    }
-
     /// Sets the disconnection point, counted from now; `None` reconnects. Returns the number of requests since the last
     /// call.
     pub fn cut(&self, cut: Option<Cut>) -> u32 {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.cut = cut;
         std::mem::take(&mut state.asked)
     }
 
     /// Sets the number of groups that wait for replicas.
     pub fn set_waiting(&self, groups: u32) {
-        self.state().groups_waiting = groups;
+        self.0.lock().groups_waiting = groups;
     }
 
     /// Mounts a volume as a mount process would.
@@ -68,7 +64,7 @@ impl FakeCluster {
     /// # Errors
     /// When there is no such volume, or the instance has already reached a higher generation.
     pub fn open(&self, volume: &str, instance: &str, generation: u64) -> Result<SessionId, String> {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let volume = state.volumes.get(volume).ok_or("no such volume")?.record.id;
         state.raise(volume, instance, generation)?;
         state.newest += 1;
@@ -89,40 +85,40 @@ impl FakeCluster {
 
     /// Whether a session may still change something.
     pub fn is_open(&self, session: SessionId) -> bool {
-        self.state().sessions.iter().any(|known| known.id == session)
+        self.0.lock().sessions.iter().any(|known| known.id == session)
     }
 
     /// Marks a session as silent, as if its client had stopped renewing it.
     pub fn silence(&self, session: SessionId) {
-        for known in self.state().sessions.iter_mut().filter(|known| known.id == session) {
+        for known in self.0.lock().sessions.iter_mut().filter(|known| known.id == session) {
             known.state = SessionState::Silent { since: Timestamp::default() };
         }
     }
 
     /// Closes a session, as an unmount does.
     pub fn close(&self, session: SessionId) {
-        self.state().sessions.retain(|known| known.id != session);
+        self.0.lock().sessions.retain(|known| known.id != session);
     }
 
     /// The nodes that have a publication, with its generation.
     pub fn published(&self) -> Vec<(String, u64)> {
-        self.state().publications.iter().map(|((_, node), given)| (node.clone(), given.generation.0)).collect()
+        self.0.lock().publications.iter().map(|((_, node), given)| (node.clone(), given.generation.0)).collect()
     }
 
     /// The names of all volumes, including internal ones.
     pub fn names(&self) -> Vec<String> {
-        self.state().volumes.keys().cloned().collect()
+        self.0.lock().volumes.keys().cloned().collect()
     }
 
     /// All snapshots as `VOLUME@NAME`, including temporary ones.
     pub fn snapshot_names(&self) -> Vec<String> {
-        self.state().snapshots.values().map(Snapshot::full_name).collect()
+        self.0.lock().snapshots.values().map(Snapshot::full_name).collect()
     }
 
     async fn ask<T>(&self, act: impl FnOnce(&mut State) -> Result<T, Refusal>) -> Result<T, Refusal> {
         // Let other tasks run between requests, as with a real cluster.
         tokio::task::yield_now().await;
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.asked += 1;
         let asked = state.asked;
         let lost = Err(Refusal::Unavailable("cut off".into()));
@@ -152,7 +148,7 @@ impl State {
         Ok(())
     }
 
-    fn create(&mut self, name: &str, (limits, open): (Limits, OpenPolicy), labels: Labels) -> Result<(), Refusal> {
+    fn create(&mut self, name: &str, limits: Limits, open: OpenPolicy, labels: Labels) -> Result<(), Refusal> {
         check_volume_name(name).and_then(|()| check_labels(&labels)).map_err(Refusal::Invalid)?;
         if self.volumes.contains_key(name) {
             return Err(Refusal::Exists);
@@ -188,18 +184,19 @@ impl State {
 
 impl Cluster for FakeCluster {
     async fn create(&self, name: &str, limits: Limits, open: OpenPolicy, labels: Labels) -> Result<(), Refusal> {
-        self.ask(|state| state.create(name, (limits, open), labels)).await
+        self.ask(|state| state.create(name, limits, open, labels)).await
     }
 
     async fn create_replicated(
         &self,
         name: &str,
-        settings: (Limits, OpenPolicy),
+        limits: Limits,
+        open: OpenPolicy,
         labels: Labels,
         replicas: u32,
     ) -> Result<(), Refusal> {
         self.ask(|state| {
-            state.create(name, settings, labels)?;
+            state.create(name, limits, open, labels)?;
             let record = &mut state.volume(name)?.record;
             record.id = GroupRange { set: SetId(replicas), groups: 1 }.volume(record.id, 1);
             Ok(())
@@ -320,12 +317,13 @@ impl Cluster for FakeCluster {
         &self,
         snapshot: VolumeId,
         name: &str,
-        settings: (Limits, OpenPolicy),
+        limits: Limits,
+        open: OpenPolicy,
         labels: Labels,
     ) -> Result<(), Refusal> {
         self.ask(|state| {
             state.snapshots.get(&snapshot).ok_or(Refusal::NoSnapshot)?;
-            state.create(name, settings, labels)
+            state.create(name, limits, open, labels)
         })
         .await
     }

@@ -56,7 +56,7 @@ pub use holdfast_wire::schedule::Schedule;
 pub use holdfast_wire::snapshot::Snapshot;
 pub use ledger::digest;
 pub use lifecycle::{Managed, Volumes};
-pub use mount::{MountHow, Mounts, PathUsage};
+pub use mount::{Amounts, MountHow, Mounts, PathUsage};
 pub use outlive::{Launcher, Outlive, OutliveError, ZONE_VARIABLE, leave_cgroup, leave_root};
 pub use snapshots::{Snapshots, snapshot_id, snapshot_size};
 pub use socket::{ListenError, listen};

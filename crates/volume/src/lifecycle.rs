@@ -151,7 +151,7 @@ impl<C: Cluster> Volumes<C> {
             self.check_schedule(&spec.schedule).await?;
             let labels = Ledger::new(&name, self.driver, spec).into_labels();
             let created = match self.own_replicas(spec).await? {
-                Some(own) => self.cluster.create_replicated(&name, (spec.limits(), spec.open), labels, own).await,
+                Some(own) => self.cluster.create_replicated(&name, spec.limits(), spec.open, labels, own).await,
                 None => self.cluster.create(&name, spec.limits(), spec.open, labels).await,
             };
             match created {
@@ -206,7 +206,8 @@ impl<C: Cluster> Volumes<C> {
             }));
         }
         if managed.parameters != spec.parameters {
-            let (has, wanted) = (&managed.parameters, &spec.parameters);
+            let has = &managed.parameters;
+            let wanted = &spec.parameters;
             return Ok(Some(format!("was made with the parameters {has:?}, not {wanted:?}")));
         }
         if managed.ephemeral_on != spec.ephemeral_on {

@@ -63,10 +63,21 @@ pub struct MountHow {
 /// A mount's used and free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PathUsage {
-    /// Bytes: available, total, used.
-    pub bytes: (u64, u64, u64),
-    /// Inodes: available, total, used.
-    pub inodes: (u64, u64, u64),
+    /// In bytes.
+    pub bytes: Amounts,
+    /// In inodes.
+    pub inodes: Amounts,
+}
+
+/// How much of one resource a file system has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Amounts {
+    /// What an unprivileged user can still take.
+    pub available: u64,
+    /// The capacity.
+    pub total: u64,
+    /// What is taken.
+    pub used: u64,
 }
 
 /// Mounts volumes of a cluster on this host.
@@ -132,7 +143,7 @@ impl<C: Cluster> Mounts<C> {
                 let lock = self.lock(&point, deadline).await?;
                 // The previous lock holder may have mounted it.
                 if mounted_at(&point).await.is_none() {
-                    return self.start(name, attachment, &point, (read_only, how), lock).await;
+                    return self.start(name, attachment, &point, read_only, how, lock).await;
                 }
                 continue;
             };
@@ -157,7 +168,8 @@ impl<C: Cluster> Mounts<C> {
     async fn is_of(&self, facts: &VolumeFacts, attachment: &Attachment, point: &Path) -> Result<bool, VolumeError> {
         let mut sessions = self.volumes.sessions(facts).await?;
         sessions.retain(|session| is_let_in_by(session, attachment));
-        let (name, point) = (facts.record.name.clone(), point.to_path_buf());
+        let name = facts.record.name.clone();
+        let point = point.to_path_buf();
         blocking(move || sessions.iter().any(|session| was_at(session, &name, &point))).await
     }
 
@@ -189,7 +201,8 @@ impl<C: Cluster> Mounts<C> {
         name: &str,
         attachment: &Attachment,
         point: &Path,
-        (read_only, how): (bool, &MountHow),
+        read_only: bool,
+        how: &MountHow,
         lock: File,
     ) -> Result<(), VolumeError> {
         let mut command = self.launcher.command();
@@ -221,13 +234,12 @@ impl<C: Cluster> Mounts<C> {
         let said = String::from_utf8_lossy(&ended.stderr).trim().to_owned();
         if ended.status.success() {
             // For example, that `sync` does not wait because this container has no loop devices.
-            said.lines().for_each(|warning| tracing::warn!(volume = name, "{warning}"));
+            for warning in said.lines() {
+                tracing::warn!(volume = name, "{warning}");
+            }
             return Ok(());
         }
-        if said.contains("mount option") {
-            return Err(VolumeError::Invalid { reason: said });
-        }
-        Err(failed(said))
+        Err(mount_failure(point, said))
     }
 
     /// Unmounts a volume, and waits until its writes are durable and its session is closed. Succeeds if it is not
@@ -273,7 +285,9 @@ impl<C: Cluster> Mounts<C> {
     ///
     /// Sessions are identified by their attachment, because the host name changes with the plugin's container.
     async fn wait_closed(&self, name: &str, point: &Path, deadline: Instant) -> Result<Option<bool>, VolumeError> {
-        let (mut pause, mut waited, mut doubted) = (PAUSE, None, false);
+        let mut pause = PAUSE;
+        let mut waited = None;
+        let mut doubted = false;
         loop {
             // Without an attachment the mount is fenced, and no server accepts its writes.
             let found = match self.volumes.find(name).await {
@@ -284,7 +298,8 @@ impl<C: Cluster> Mounts<C> {
             let Some(attached) = self.volumes.attachment_in(&facts, &self.node)? else { return Ok(None) };
             let mut sessions = self.volumes.sessions(&facts).await?;
             sessions.retain(|session| is_let_in_by(session, &attached));
-            let (volume, at) = (name.to_owned(), point.to_path_buf());
+            let volume = name.to_owned();
+            let at = point.to_path_buf();
             let left: Vec<SessionId> = sessions.iter().map(|session| session.id).collect();
             let sends = move |session: &SessionStatus| was_at(session, &volume, &at) && may_send(session, &volume);
             let Some(open) = blocking(move || sessions.into_iter().find(sends)).await? else {
@@ -369,6 +384,16 @@ impl<C: Cluster> Mounts<C> {
     }
 }
 
+/// Classifies a failure of `holdfast mount`. Its exit status is the same for every error, so only its output shows that
+/// the request is invalid and that a retry is useless.
+fn mount_failure(point: &Path, output: String) -> VolumeError {
+    if output.contains("mount option") {
+        VolumeError::Invalid { reason: output }
+    } else {
+        VolumeError::Mount { point: point.into(), reason: output }
+    }
+}
+
 /// A file system's used and free space. May block for ever.
 fn usage(at: &Path) -> Result<PathUsage, Errno> {
     // `statvfs` may be answered from a cache; this call proves that the session is alive.
@@ -377,8 +402,12 @@ fn usage(at: &Path) -> Result<PathUsage, Errno> {
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
     let used = found.f_blocks.saturating_sub(found.f_bfree);
     Ok(PathUsage {
-        bytes: (bytes(found.f_bavail), bytes(found.f_blocks), bytes(used)),
-        inodes: (found.f_favail, found.f_files, found.f_files.saturating_sub(found.f_ffree)),
+        bytes: Amounts { available: bytes(found.f_bavail), total: bytes(found.f_blocks), used: bytes(used) },
+        inodes: Amounts {
+            available: found.f_favail,
+            total: found.f_files,
+            used: found.f_files.saturating_sub(found.f_ffree),
+        },
     })
 }
 

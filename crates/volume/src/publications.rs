@@ -16,7 +16,8 @@ use holdfast_wire::namespace::VolumeFacts;
 pub(crate) async fn follow_attachment(
     cluster: &impl Cluster,
     facts: &VolumeFacts,
-    (driver, node): (&str, &str),
+    driver: &str,
+    node: &str,
 ) -> Result<(), VolumeError> {
     let ledger = Ledger::of(facts);
     let Some((attachment, label)) = ledger.attachment(driver, node)?.zip(ledger.label_of(driver, node)) else {

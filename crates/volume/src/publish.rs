@@ -20,7 +20,8 @@ impl<C: Cluster> Mounts<C> {
     /// [`VolumeError::NotMounted`] if the volume is not mounted at `from`; [`VolumeError::Occupied`] if `to` has
     /// something else, or the same volume with another mode.
     pub async fn bind(&self, name: &str, from: &Path, to: &Path, read_only: bool) -> Result<(), VolumeError> {
-        let (from, to) = (absolute(from).await?, absolute(to).await?);
+        let from = absolute(from).await?;
+        let to = absolute(to).await?;
         let source = mounted_at(&from).await.filter(|there| is_volume(there, name));
         let Some(source) = source else { return Err(VolumeError::NotMounted { name: name.into(), point: from }) };
         let read_only = read_only || source.is_read_only();
@@ -72,7 +73,8 @@ impl<C: Cluster> Mounts<C> {
     /// # Errors
     /// [`VolumeError::Mount`] when a path cannot be resolved.
     pub async fn published_beside(&self, name: &str, from: &Path, but: &Path) -> Result<Option<PathBuf>, VolumeError> {
-        let (from, but) = (absolute(from).await?, absolute(but).await?);
+        let from = absolute(from).await?;
+        let but = absolute(but).await?;
         let table = table().await;
         let known = [place_at(&table, &from), place_at(&table, &but)];
         // A bind of a subdirectory is a container's `subPath`, which belongs to an existing publication.

@@ -56,7 +56,8 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
         // No volume's name contains a slash.
         let _turn = self.volumes.turn(&format!("snapshot/{name}")).await?;
         let exists = |difference: String| VolumeError::SnapshotExists { name: asked.into(), difference };
-        let (mut taken, mut was_refused) = (None::<VolumeId>, false);
+        let mut taken = None::<VolumeId>;
+        let mut was_refused = false;
         loop {
             let named = self.all(None, Some(&name)).await?;
             let source = self.volumes.usable(volume).await?.map(|facts| facts.record.id);
@@ -152,7 +153,9 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
             Some(name) => self.volumes.find(name).await?.map(|facts| facts.record.id),
             None => None,
         };
-        let (mut found, mut after, mut foreign) = (Vec::new(), VolumeId(after), BTreeMap::new());
+        let mut found = Vec::new();
+        let mut after = VolumeId(after);
+        let mut foreign = BTreeMap::new();
         loop {
             let page = self.page(volume, None, after).await?;
             let Some(last) = page.last() else { return Ok((found, false)) };

@@ -26,7 +26,7 @@ pub struct Turn {
 impl Turns {
     /// Waits for a volume's lock.
     pub(crate) async fn take(&self, name: &str) -> Result<Turn, VolumeError> {
-        let lock = self.locked().entry(name.to_owned()).or_default().clone();
+        let lock = self.0.lock().entry(name.to_owned()).or_default().clone();
         let waited = tokio::time::timeout(PATIENCE, lock.lock_owned()).await;
         // Created before the timeout is checked, so that an unused lock is removed in that case too.
         let mut turn = Turn { turns: self.clone(), name: name.to_owned(), guard: None };
@@ -34,16 +34,12 @@ impl Turns {
         turn.guard = Some(waited.map_err(pending)?);
         Ok(turn)
     }
-
-    fn locked(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<()>>>> {
-        self.0.lock()
-    }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
         self.guard.take();
-        let mut locks = self.turns.locked();
+        let mut locks = self.turns.0.lock();
         // A count of 1 proves that no caller waits for this lock, because callers clone it under the outer lock.
         if locks.get(&self.name).is_some_and(|lock| Arc::strong_count(lock) == 1) {
             locks.remove(&self.name);
@@ -62,7 +58,8 @@ mod tests {
         let inside = Arc::new(AtomicU32::new(0));
         let many: Vec<_> = (0..50)
             .map(|_| {
-                let (turns, inside) = (turns.clone(), inside.clone());
+                let turns = turns.clone();
+                let inside = inside.clone();
                 tokio::spawn(async move {
                     let _turn = turns.take("a").await.expect("its turn");
                     assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two at once");
@@ -76,6 +73,6 @@ mod tests {
             one.await.expect("no panic");
         }
         drop(other);
-        assert!(turns.locked().is_empty());
+        assert!(turns.0.lock().is_empty());
     }
 }

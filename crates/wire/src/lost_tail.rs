@@ -13,6 +13,11 @@ const COUNT_MAX: u32 = (1 << COUNT_BITS) - 1;
 /// Each unit is 4,096 times the one before, so an offset below 1 GiB is exact, and one below 4 TiB is a whole block.
 const UNIT_BITS: u32 = 12;
 
+/// What a finding says about such a file, or `None` for another finding. Released messages carry findings only as text.
+pub fn reported_by(finding: &str) -> Option<&str> {
+    finding.strip_prefix(FINDING_PREFIX)
+}
+
 /// The device number of a file that is lost from `offset` on. A large offset is rounded down.
 pub fn encode(offset: u64) -> u32 {
     let in_unit = |unit: u32| {

@@ -14,6 +14,11 @@ use crate::snapshot::SnapshotRequest;
 /// How every refusal begins.
 pub const DENIED: &str = "permission denied";
 
+/// Whether a refusal that has only a text, such as that of an admin request, is for lack of permission.
+pub fn is_denial(reason: &str) -> bool {
+    reason.starts_with(DENIED)
+}
+
 /// The refusal of a caller that lacks a role. `action` is a command, or the type of a request.
 pub fn lacks_role(action: &str, needed: Roles) -> String {
     format!("{DENIED}: {action} needs the role {needed}")

@@ -30,7 +30,8 @@ impl World {
 
     /// One driver process with its state directory. Its mounts succeed if `program` does.
     async fn driver(&self, state: &str, program: &str) -> NodeService<FakeCluster> {
-        let (folder, node) = (self.folder.path(), "a".to_owned());
+        let folder = self.folder.path();
+        let node = "a".to_owned();
         let file = cluster(folder, &self.authority);
         let volumes = Volumes::new(self.cluster.clone(), DRIVER);
         let kept = Kept::new(&folder.join(state), &folder.join("run"), file.clone(), &node);
@@ -82,7 +83,8 @@ impl World {
 #[tokio::test]
 async fn an_inline_volume_in_use_survives_a_failed_publish() {
     let world = World::new();
-    let (works, fails) = (world.driver("state", "true").await, world.driver("state", "false").await);
+    let works = world.driver("state", "true").await;
+    let fails = world.driver("state", "false").await;
     let refused = fails.clone().publish(world.publish()).await.expect_err("it cannot be mounted");
     assert_eq!((refused.code(), world.has_volume()), (Code::Internal, false), "the error is final: {refused}");
     works.clone().publish(world.publish()).await.expect("published");

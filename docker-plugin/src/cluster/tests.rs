@@ -79,7 +79,8 @@ async fn admin_volumes_are_shared_and_other_orchestrators_volumes_are_foreign() 
 async fn a_clone_has_its_snapshots_limits_and_its_own_options() {
     let cluster = FakeCluster::default();
     let host = host(&cluster, "a");
-    let (access, open) = (Some(Access::SingleWriter), Some(OpenRule::Exclusive));
+    let access = Some(Access::SingleWriter);
+    let open = Some(OpenRule::Exclusive);
     let schedule = Schedule::parse(Some("daily=7"), None, None).ok();
     let source = Wanted { size_bytes: Some(1 << 30), access, open, schedule, ..Wanted::default() };
     host.create("my db", &source).await.expect("created");
@@ -101,7 +102,8 @@ async fn a_clone_has_its_snapshots_limits_and_its_own_options() {
 #[tokio::test]
 async fn each_takeover_fences_the_previous_host() {
     let cluster = FakeCluster::default();
-    let (a, b) = (host(&cluster, "a"), host(&cluster, "b"));
+    let a = host(&cluster, "a");
+    let b = host(&cluster, "b");
     let volume = made(&a, Access::SingleWriter).await;
     let mut former = None;
     for (turn, host) in [&a, &b, &a].into_iter().enumerate() {
@@ -115,7 +117,8 @@ async fn each_takeover_fences_the_previous_host() {
 
 #[tokio::test]
 async fn an_upgraded_plugin_keeps_its_predecessors_host_identity() {
-    let (cluster, state) = (FakeCluster::default(), tempfile::tempdir().expect("a folder"));
+    let cluster = FakeCluster::default();
+    let state = tempfile::tempdir().expect("a folder");
     // The state of an older release, which used the bare host name as its node id.
     let before = host(&cluster, &holdfast_mounts::host_name());
     let volume = made(&before, Access::SingleWriter).await;
@@ -135,7 +138,8 @@ async fn an_upgraded_plugin_keeps_its_predecessors_host_identity() {
 #[tokio::test]
 async fn a_shared_volume_serves_many_hosts_at_once() {
     let cluster = FakeCluster::default();
-    let (a, b) = (host(&cluster, "a"), host(&cluster, "b"));
+    let a = host(&cluster, "a");
+    let b = host(&cluster, "b");
     let volume = made(&a, Access::Shared).await;
     let mut sessions = Vec::new();
     for host in [&a, &b] {
@@ -150,7 +154,8 @@ async fn an_interrupted_takeover_is_finished_by_the_next() {
     for takes_effect in [false, true] {
         for after in 0.. {
             let cluster = FakeCluster::default();
-            let (a, b) = (host(&cluster, "a"), host(&cluster, "b"));
+            let a = host(&cluster, "a");
+            let b = host(&cluster, "b");
             let volume = made(&a, Access::SingleWriter).await;
             let first = a.attach(&volume).await.expect("attached");
             let former = cluster.open("db", &first.instance, first.generation).expect("let in");
@@ -173,7 +178,9 @@ async fn an_interrupted_takeover_is_finished_by_the_next() {
 #[tokio::test]
 async fn a_guest_fences_the_holder_only_on_takeover() {
     let cluster = FakeCluster::default();
-    let (a, b, c) = (host(&cluster, "a"), host(&cluster, "b"), host(&cluster, "c"));
+    let a = host(&cluster, "a");
+    let b = host(&cluster, "b");
+    let c = host(&cluster, "c");
     let volume = made(&a, Access::SingleWriter).await;
     let mut admitted = Vec::new();
     for host in [&a, &b, &c] {
@@ -198,7 +205,8 @@ async fn a_guest_fences_the_holder_only_on_takeover() {
 #[tokio::test]
 async fn a_holder_counts_only_with_a_responsive_session() {
     let cluster = FakeCluster::default();
-    let (a, b) = (host(&cluster, "a"), host(&cluster, "b"));
+    let a = host(&cluster, "a");
+    let b = host(&cluster, "b");
     let attachment = a.attach(&made(&a, Access::SingleWriter).await).await.expect("attached");
     let session = cluster.open("db", &attachment.instance, attachment.generation).expect("let in");
     assert!(b.is_held_elsewhere("db").await.expect("answered") && !a.is_held_elsewhere("db").await.expect("answered"));
@@ -229,7 +237,8 @@ async fn the_holder_detaches_only_silent_guests() {
 #[tokio::test]
 async fn a_guest_that_became_the_holder_is_not_detached() {
     let cluster = FakeCluster::default();
-    let (a, b) = (host(&cluster, "a"), host(&cluster, "b"));
+    let a = host(&cluster, "a");
+    let b = host(&cluster, "b");
     let volume = made(&a, Access::SingleWriter).await;
     a.admit(&volume).await.expect("attached");
     let guest = b.admit(&volume).await.expect("attached");

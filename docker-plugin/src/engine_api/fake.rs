@@ -15,7 +15,8 @@ static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// Runs `test` while the API serves `answers` by path. The test gets the engine, and the paths requested so far.
 pub(crate) async fn with_engine(answers: Value, test: impl AsyncFnOnce(Engine, &Mutex<Vec<String>>)) {
     let _turn = TURN.lock().await;
-    let (folder, paths) = (tempfile::tempdir().expect("a folder"), Arc::default());
+    let folder = tempfile::tempdir().expect("a folder");
+    let paths = Arc::default();
     let server = serve(&folder, answers, Arc::clone(&paths));
     test(Engine::of(std::process::id().cast_signed()).expect("this process"), &paths).await;
     server.abort();
@@ -26,7 +27,8 @@ fn serve(folder: &TempDir, answers: Value, paths: Arc<Mutex<Vec<String>>>) -> Jo
     let listener = UnixListener::bind(folder.path().join("docker.sock")).expect("listens");
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (mut stream, mut head) = (BufReader::new(stream), String::new());
+            let mut stream = BufReader::new(stream);
+            let mut head = String::new();
             while stream.read_line(&mut head).await.expect("a line") > "\r\n".len() {}
             let path = head.split(' ').nth(1).expect("a path");
             paths.lock().push(path.to_owned());

@@ -177,14 +177,14 @@ async fn an_existing_volume_is_reused_unless_options_conflict() {
         from: None,
         schedule: Default::default(),
     };
-    served.memory.state().volumes.insert("made".into(), made);
+    served.memory.state.lock().volumes.insert("made".into(), made);
     served.must("Create", json!({ "Name": "made" })).await;
     served.must("Create", json!({ "Name": "made", "Opts": { "replicas": "3" } })).await;
     let reason = served.refused("Create", json!({ "Name": "made", "Opts": { "replicas": "1" } })).await;
     assert!(reason.contains("exists with replicas=3, not 1"), "{reason}");
     let reason = served.refused("Create", json!({ "Name": "made", "Opts": { "size": "1GiB" } })).await;
     assert!(reason.contains("size=no limit"), "{reason}");
-    assert_eq!(served.memory.state().done.iter().filter(|deed| deed.starts_with("create")).count(), 1);
+    assert_eq!(served.memory.state.lock().done.iter().filter(|deed| deed.starts_with("create")).count(), 1);
 }
 
 #[tokio::test]
@@ -200,7 +200,7 @@ async fn unsupported_options_are_refused_and_create_nothing() {
         let reason = served.refused("Create", json!({ "Name": "db", "Opts": { option: value } })).await;
         assert!(reason.contains(said), "{reason}");
     }
-    assert!(served.memory.state().volumes.is_empty());
+    assert!(served.memory.state.lock().volumes.is_empty());
 }
 
 #[tokio::test]
@@ -220,7 +220,7 @@ async fn containers_share_a_mount_until_the_last_stops_across_restarts() {
     let served = served.restarted().await;
     served.must("Unmount", json!({ "Name": "db", "ID": "one" })).await;
     assert_eq!(served.must("Path", json!({ "Name": "db" })).await["Mountpoint"], "");
-    assert_eq!(served.memory.state().done.iter().filter(|deed| *deed == "unmount db").count(), 1);
+    assert_eq!(served.memory.state.lock().done.iter().filter(|deed| *deed == "unmount db").count(), 1);
 }
 
 #[tokio::test]
@@ -231,7 +231,7 @@ async fn startup_removes_only_unreferenced_mounts() {
     }
     served.must("Mount", json!({ "Name": "counted", "ID": "one" })).await;
     // The state after a plugin is killed between mounting and counting.
-    served.memory.state().mounted.insert("left".into());
+    served.memory.state.lock().mounted.insert("left".into());
     let served = served.restarted().await;
     assert_eq!(served.must("Path", json!({ "Name": "counted" })).await["Mountpoint"], "/memory/counted");
     assert_eq!(served.must("Path", json!({ "Name": "left" })).await["Mountpoint"], "");
@@ -242,8 +242,8 @@ async fn references_of_a_killed_engine_expire_with_their_containers() {
     let served = Served::new().await;
     for name in ["db", "logs"] {
         served.must("Create", json!({ "Name": name })).await;
-        served.memory.state().mounted.insert(name.into());
-        served.memory.state().in_use.insert(name.into());
+        served.memory.state.lock().mounted.insert(name.into());
+        served.memory.state.lock().in_use.insert(name.into());
     }
     served.stop.send_replace(true);
     served.server.await.expect("ends");
@@ -256,10 +256,10 @@ async fn references_of_a_killed_engine_expire_with_their_containers() {
     // A container may have outlived its engine.
     let reason = served.refused("Remove", json!({ "Name": "db" })).await;
     assert!(reason.contains("in use by 1"), "{reason}");
-    served.memory.state().in_use.clear();
-    served.memory.state().in_use.insert("logs".into());
+    served.memory.state.lock().in_use.clear();
+    served.memory.state.lock().in_use.insert("logs".into());
     served.must("Mount", json!({ "Name": "logs", "ID": "one" })).await;
-    served.memory.state().in_use.clear();
+    served.memory.state.lock().in_use.clear();
     let reason = served.refused("Remove", json!({ "Name": "logs" })).await;
     assert!(reason.contains("in use by 2"), "the engine that runs may be starting a container: {reason}");
     served.must("Unmount", json!({ "Name": "logs", "ID": "one" })).await;
@@ -271,10 +271,10 @@ async fn references_of_a_killed_engine_expire_with_their_containers() {
 async fn failed_and_abandoned_mounts_leave_no_reference() {
     let served = Served::new().await;
     served.must("Create", json!({ "Name": "db" })).await;
-    served.memory.state().failing.insert("mount", "no route to the cluster");
+    served.memory.state.lock().failing.insert("mount", "no route to the cluster");
     let reason = served.refused("Mount", json!({ "Name": "db", "ID": "one" })).await;
     assert!(reason.contains("cannot mount volume \"db\"") && reason.contains("no route"), "{reason}");
-    served.memory.state().failing.clear();
+    served.memory.state.lock().failing.clear();
     served.must("Remove", json!({ "Name": "db" })).await;
 
     served.must("Create", json!({ "Name": "db" })).await;
@@ -283,14 +283,14 @@ async fn failed_and_abandoned_mounts_leave_no_reference() {
     let mut impatient = served.connect().await;
     let asked = request("/VolumeDriver.Mount", &json!({ "Name": "db", "ID": "two" }).to_string());
     impatient.write_all(asked.as_bytes()).await.expect("sent");
-    wait_until(|| served.memory.state().waiting == 1).await;
+    wait_until(|| served.memory.state.lock().waiting == 1).await;
     drop(impatient);
     // The runtime has one thread, so an answer on a later connection proves that it has seen this one close.
     served.must("List", json!({})).await;
     gate.add_permits(1);
-    wait_until(|| served.memory.state().done.iter().any(|deed| deed == "unmount db")).await;
+    wait_until(|| served.memory.state.lock().done.iter().any(|deed| deed == "unmount db")).await;
     served.must("Remove", json!({ "Name": "db" })).await;
-    assert!(served.memory.state().mounted.is_empty());
+    assert!(served.memory.state.lock().mounted.is_empty());
 }
 
 async fn wait_until(condition: impl Fn() -> bool) {
@@ -306,12 +306,12 @@ async fn a_failed_unmount_is_reported_and_can_be_retried() {
     let served = Served::new().await;
     served.must("Create", json!({ "Name": "db" })).await;
     served.must("Mount", json!({ "Name": "db", "ID": "one" })).await;
-    served.memory.state().failing.insert("unmount", "device busy");
+    served.memory.state.lock().failing.insert("unmount", "device busy");
     let reason = served.refused("Unmount", json!({ "Name": "db", "ID": "one" })).await;
     assert!(reason.contains("device busy"), "{reason}");
-    served.memory.state().failing.clear();
+    served.memory.state.lock().failing.clear();
     served.must("Unmount", json!({ "Name": "db", "ID": "one" })).await;
-    assert!(served.memory.state().mounted.is_empty());
+    assert!(served.memory.state.lock().mounted.is_empty());
 }
 
 #[tokio::test]
@@ -319,10 +319,10 @@ async fn removing_a_volume_in_use_fails_and_names_the_user() {
     let served = Served::new().await;
     served.must("Create", json!({ "Name": "db" })).await;
     let user = User { host: "other".into(), mount_point: "/m".into(), generation: 3, alive: false };
-    served.memory.state().others.insert("db".into(), vec![user]);
+    served.memory.state.lock().others.insert("db".into(), vec![user]);
     let reason = served.refused("Remove", json!({ "Name": "db" })).await;
     assert!(reason.contains("host other at /m, which is silent") && reason.contains("admin fence"), "{reason}");
-    assert!(served.memory.state().volumes.contains_key("db"));
+    assert!(served.memory.state.lock().volumes.contains_key("db"));
 }
 
 #[tokio::test]
@@ -337,7 +337,7 @@ async fn calls_are_serialized_per_volume_only() {
         let served = Arc::clone(&served);
         async move { served.must("Mount", json!({ "Name": "slow", "ID": "one" })).await }
     });
-    wait_until(|| served.memory.state().waiting == 1).await;
+    wait_until(|| served.memory.state.lock().waiting == 1).await;
     let removal = tokio::spawn({
         let served = Arc::clone(&served);
         async move { served.refused("Remove", json!({ "Name": "slow" })).await }

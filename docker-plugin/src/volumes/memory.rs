@@ -40,7 +40,7 @@ pub(crate) struct State {
 /// Shared with the test.
 #[derive(Clone, Debug)]
 pub(crate) struct Memory {
-    state: Arc<Mutex<State>>,
+    pub state: Arc<Mutex<State>>,
     /// Each mount takes a permit, and waits if there is none.
     pub mounts_let_through: Arc<Semaphore>,
 }
@@ -50,12 +50,8 @@ impl Memory {
         Self { state: Arc::default(), mounts_let_through: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)) }
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     fn call(&self, call: &'static str, name: &str) -> Result<MutexGuard<'_, State>, Failure> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.is_down {
             state.unanswered += 1;
             return Err(VolumeError::Unavailable { reason: "no leader".into() }.into());
@@ -119,15 +115,15 @@ impl Volumes for Memory {
     }
 
     async fn mount(&self, volume: &Volume, _: Takeover) -> Result<PathBuf, Failure> {
-        self.state().waiting += 1;
+        self.state.lock().waiting += 1;
         self.mounts_let_through.acquire().await.expect("open").forget();
-        self.state().waiting -= 1;
+        self.state.lock().waiting -= 1;
         self.call("mount", &volume.name)?.mounted.insert(volume.name.clone());
         Ok(Self::at(&volume.name))
     }
 
     async fn unmount(&self, name: &str) -> Result<(), Failure> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // An unmount without effect is not recorded.
         if !state.mounted.contains(name) {
             return Ok(());
@@ -141,7 +137,7 @@ impl Volumes for Memory {
     }
 
     fn is_guest(&self, name: &str) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.mounted.contains(name) && state.held_elsewhere.contains(name)
     }
 
@@ -150,7 +146,7 @@ impl Volumes for Memory {
     }
 
     async fn detach_silent_guests(&self, name: &str) -> Result<(), Failure> {
-        self.state().with_silent_guest.remove(name);
+        self.state.lock().with_silent_guest.remove(name);
         Ok(())
     }
 
@@ -160,14 +156,14 @@ impl Volumes for Memory {
     }
 
     async fn use_here(&self, name: &str) -> Result<Use, Failure> {
-        Ok(if self.state().in_use.contains(name) { Use::PresentMount } else { Use::None })
+        Ok(if self.state.lock().in_use.contains(name) { Use::PresentMount } else { Use::None })
     }
 
     fn mounted_at(&self, name: &str) -> Option<PathBuf> {
-        self.state().mounted.contains(name).then(|| Self::at(name))
+        self.state.lock().mounted.contains(name).then(|| Self::at(name))
     }
 
     fn mounted(&self) -> Vec<String> {
-        self.state().mounted.iter().cloned().collect()
+        self.state.lock().mounted.iter().cloned().collect()
     }
 }

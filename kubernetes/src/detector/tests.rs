@@ -40,12 +40,14 @@ impl World {
 
     /// The verdict at each poll of two minutes.
     fn verdicts(&self) -> Vec<(u64, Verdict)> {
-        let (start, mut detector) = (Instant::now(), Detector::default());
+        let start = Instant::now();
+        let mut detector = Detector::default();
         // Each kubelet's last renewal, which also serves as the version.
         let mut renewals: Vec<u64> = (0..self.nodes).map(|node| node * 2_700 % 10_000).collect();
         let poll = |ms: u64| {
             let now = start + Duration::from_millis(ms);
-            let (mut leases, mut sessions) = (BTreeMap::new(), BTreeMap::new());
+            let mut leases = BTreeMap::new();
+            let mut sessions = BTreeMap::new();
             for (node, renewal) in (0..).zip(&mut renewals) {
                 let is_hit = node < self.hit;
                 if ms >= *renewal + 10_000 && !(is_hit && self.no_lease.contains(&ms)) {

@@ -49,7 +49,8 @@ impl Bootstrap {
         let files = public.into_iter().chain(SHARED.into_iter().zip(self.shared.iter().flatten().cloned()));
         let data: BTreeMap<_, _> = files.map(|(key, text)| (key.replace('/', "."), ByteString(text.into()))).collect();
         let name = seen.metadata.name.clone().unwrap_or_default();
-        let (secrets, secret) = (Api::default_namespaced(client.clone()), Secret { data: Some(data), ..seen });
+        let secrets = Api::default_namespaced(client.clone());
+        let secret = Secret { data: Some(data), ..seen };
         call("update the node plugins' Secret", secrets.replace(&name, &Default::default(), &secret)).await.map(drop)
     }
 }

@@ -55,7 +55,9 @@ impl Issuer {
     pub async fn connect(name: String, cluster_file: PathBuf, volumes: Volumes<Cluster>) -> Result<Self, Error> {
         let client = api::connect().await?;
         let plugins = Plugins { namespace: client.default_namespace().into(), name };
-        let (issuing, swept, orphans) = (None, Instant::now(), BTreeSet::new());
+        let issuing = None;
+        let swept = Instant::now();
+        let orphans = BTreeSet::new();
         Ok(Self { client, plugins, cluster_file, volumes, issuing, swept, orphans })
     }
 
@@ -163,7 +165,8 @@ impl Issuer {
             Err(VolumeError::Invalid { reason }) => return self.deny(request, reason).await,
             registered => registered?,
         }
-        let (name, scope) = (format!("node/{node}{suffix}"), Scope::Node { node: node.clone() });
+        let name = format!("node/{node}{suffix}");
+        let scope = Scope::Node { node: node.clone() };
         let new = NewCredential { name, scope, lifetime_seconds: None, nonce: 0 };
         let created = credentials(self.ask(Request::CreateCredential(new)).await?).pop();
         let id = created.ok_or_else(|| Error::Identity("the leader returned no credential".into()))?.id;
@@ -171,7 +174,9 @@ impl Issuer {
         let certified = certified.ok_or_else(|| Error::Identity("the cluster has no signing key".into()))?;
         let mut request = self.decide(request, "Approved", format!("it comes from the plugin on node {node}")).await?;
         request.status.get_or_insert_default().certificate = Some(ByteString(certified.certificate.into()));
-        let (name, requests, how) = (request.name_any(), self.requests(), PostParams::default());
+        let name = request.name_any();
+        let requests = self.requests();
+        let how = PostParams::default();
         call("store a certificate", requests.replace_status(&name, &how, &request)).await?;
         tracing::info!(node, "issued a node plugin's certificate");
         Ok(())
@@ -203,13 +208,16 @@ impl Issuer {
                 ..Default::default()
             },
         );
-        let (name, requests, how) = (request.name_any(), self.requests(), PostParams::default());
+        let name = request.name_any();
+        let requests = self.requests();
+        let how = PostParams::default();
         call("decide a signing request", requests.replace_subresource("approval", &name, &how, &request)).await
     }
 
     async fn sweep(&mut self, suffix: &str) -> Result<(), Error> {
         let all = list_credentials(self.volumes.cluster(), PATIENCE).await?;
-        let (nodes, every) = (Api::<Node>::all(self.client.clone()), ListParams::default());
+        let nodes = Api::<Node>::all(self.client.clone());
+        let every = ListParams::default();
         let nodes =
             call("list the nodes", nodes.list_metadata(&every)).await?.iter().map(ResourceExt::name_any).collect();
         let before = std::mem::replace(&mut self.orphans, orphans(all, suffix, &nodes));

@@ -194,7 +194,8 @@ impl NodeIdentity {
     /// Makes a key, and waits for its certificate.
     async fn enroll(&self) -> Result<(), Error> {
         let applicant = Applicant::new().map_err(failed)?;
-        let (requests, how) = (Api::<CertificateSigningRequest>::all(self.client.clone()), PostParams::default());
+        let requests = Api::<CertificateSigningRequest>::all(self.client.clone());
+        let how = PostParams::default();
         let request = self.plugins.request(signing_request::write(&applicant).map_err(failed)?);
         let name = call("create a signing request", requests.create(&how, &request)).await?.name_any();
         let certificate = loop {

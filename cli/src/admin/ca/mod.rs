@@ -57,7 +57,7 @@ pub async fn run(
             );
             (json!({ "lifetime_seconds": seconds }), text)
         }
-        CaCommand::Issue { kind, id, out } => issue(&directory, (file, cluster), (kind, id), &out).await?,
+        CaCommand::Issue { kind, id, out } => issue(&directory, file, cluster, kind, id, &out).await?,
         CaCommand::Import => {
             let key = Secret(signing::local_authority(&directory, file.cluster)?.key());
             cluster.ask_authority(AuthorityRequest::Import(key), LEADER_TIMEOUT).await?;
@@ -73,8 +73,10 @@ pub async fn run(
 
 async fn issue(
     directory: &Path,
-    (file, cluster): (&ClusterFile, &Cluster),
-    (kind, id): (ServerKind, u64),
+    file: &ClusterFile,
+    cluster: &Cluster,
+    kind: ServerKind,
+    id: u64,
     out: &Path,
 ) -> Result<(Value, String)> {
     let role = match kind {

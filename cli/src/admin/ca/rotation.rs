@@ -24,7 +24,8 @@ pub fn is_restored_midway(trust: &Trust) -> bool {
 
 /// Takes the cluster to `Issuing`, and renews the local files.
 pub async fn rotate(path: &Path, cluster: &Cluster) -> Result<Survey> {
-    let (directory, id) = (layout::directory_of(path)?, ClusterFile::load(path)?.cluster);
+    let directory = layout::directory_of(path)?;
+    let id = ClusterFile::load(path)?.cluster;
     let mut survey = Survey::take(cluster).await?;
     if survey.trust()?.phase == Phase::Settled {
         local::follow(&directory, id, survey.trust()?)?;
@@ -44,8 +45,10 @@ pub async fn rotate(path: &Path, cluster: &Cluster) -> Result<Survey> {
 
 /// Takes the cluster to `Settled`, and drops the old authority from the local files.
 pub async fn finish(path: &Path, cluster: &Cluster, force: bool) -> Result<Survey> {
-    let (directory, id) = (layout::directory_of(path)?, ClusterFile::load(path)?.cluster);
-    let (mut survey, mut waived) = (Survey::take(cluster).await?, BTreeSet::new());
+    let directory = layout::directory_of(path)?;
+    let id = ClusterFile::load(path)?.cluster;
+    let mut survey = Survey::take(cluster).await?;
+    let mut waived = BTreeSet::new();
     let trust = survey.trust()?;
     ensure!(trust.generation > 0, "no rotation is in progress; begin one with `holdfast admin ca rotate`");
     ensure!(!is_restored_midway(trust), RESTORED_MIDWAY);

@@ -34,7 +34,8 @@ impl Survey {
         let mut answers = Vec::new();
         let mut asked = JoinSet::new();
         for &id in members.keys() {
-            let (cluster, request) = (cluster.clone(), AdminRequest::Authority(AuthorityRequest::Survey));
+            let cluster = cluster.clone();
+            let request = AdminRequest::Authority(AuthorityRequest::Survey);
             asked.spawn(async move { (id, cluster.ask_server(id, request, SERVER_TIMEOUT).await) });
         }
         while let Some(done) = asked.join_next().await {

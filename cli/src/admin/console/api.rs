@@ -53,7 +53,9 @@ impl Api {
             let found = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == wanted);
             found.map(|(_, value)| value.into_owned()).unwrap_or_default()
         };
-        let (feeds, file, cluster) = (&self.feeds, Arc::clone(&self.file), self.cluster.clone());
+        let feeds = &self.feeds;
+        let file = Arc::clone(&self.file);
+        let cluster = self.cluster.clone();
         Some(match name {
             "status" => feeds.status.read(async move { brief(status::gather(&file, &cluster).await?) }).await,
             "placement" => feeds.placement.read(async move { Ok(Placement::of(&ask_map(&cluster).await?)) }).await,
@@ -63,7 +65,9 @@ impl Api {
             "events" => feeds.events.read(self.events.clone().last(cluster, EVENTS_MAX)).await,
             "latest-events" => feeds.latest_events.read(self.events.clone().last(cluster, LATEST_EVENTS)).await,
             "holders" => {
-                let (volume, path, feed) = (parameter("volume"), parameter("path"), feeds.of_path(query));
+                let volume = parameter("volume");
+                let path = parameter("path");
+                let feed = feeds.of_path(query);
                 feed.read(async move { holders::describe(&cluster, &volume, Path::new(&path)).await }).await
             }
             "traffic" => Reading::of(Ok(self.history.window(parameter("seconds").parse().unwrap_or(u32::MAX)))).json(),

@@ -102,7 +102,8 @@ async fn answer(api: &Api, request: Parts) -> Reply {
     if let Some(refusal) = guard::refusal(&request) {
         return refusal;
     }
-    let (path, query) = (request.uri.path(), request.uri.query().unwrap_or_default());
+    let path = request.uri.path();
+    let query = request.uri.query().unwrap_or_default();
     let found = match path.strip_prefix("/api/") {
         Some(name) => api.answer(name, query).await.map(|json| ("application/json", json)),
         None => assets::find(path).map(|(kind, content)| (kind, content.to_owned())),

@@ -21,7 +21,8 @@ pub struct Placement {
 impl Placement {
     /// Reads the views and homes of a map.
     pub fn of(map: &ClusterMap) -> Self {
-        let (mut disks, mut indexes) = (Vec::new(), BTreeMap::new());
+        let mut disks = Vec::new();
+        let mut indexes = BTreeMap::new();
         let mut index = |(node, disk): (NodeId, DiskId)| {
             *indexes.entry((node, disk)).or_insert_with(|| {
                 disks.push((node.0, disk.0));

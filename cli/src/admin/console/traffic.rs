@@ -66,7 +66,8 @@ pub struct Window {
 impl History {
     /// The samples of the last `seconds`.
     pub fn window(&self, seconds: u32) -> Window {
-        let (now_ms, samples) = (now_ms(), self.0.lock());
+        let now_ms = now_ms();
+        let samples = self.0.lock();
         let recent = samples.iter().filter(|sample| sample.at_ms + u64::from(seconds) * 1000 >= now_ms);
         Window { now_ms, interval_ms: INTERVAL.as_millis() as u64, samples: recent.cloned().collect() }
     }
@@ -136,7 +137,9 @@ async fn find_members(cluster: &Cluster, found: watch::Sender<Vec<Member>>) {
 
 async fn ask_all(cluster: &Cluster, members: &[Member], before: &Reports) -> Reports {
     let asked = members.iter().map(|member| {
-        let (cluster, member, server) = (cluster.clone(), member.clone(), Server::of(member));
+        let server = Server::of(member);
+        let cluster = cluster.clone();
+        let member = member.clone();
         let has_answered = before.contains_key(&server);
         async move { Some((server, ask(&cluster, &member, has_answered).await?)) }
     });
@@ -166,7 +169,8 @@ struct Step<'a> {
 impl Sample {
     /// Leaves out a server that has only one of the two reports, or has restarted between them.
     fn between(before: &Reports, now: &Reports, asked: usize) -> Self {
-        let (mut metadata, mut storage) = (Vec::new(), Vec::new());
+        let mut metadata = Vec::new();
+        let mut storage = Vec::new();
         for (server, now) in now {
             let Some(before) = before.get(server).filter(|before| before.uptime_us < now.uptime_us) else { continue };
             let step = Step { before, now, seconds: (now.uptime_us - before.uptime_us) as f64 / 1e6 };
@@ -191,9 +195,12 @@ impl Sample {
 impl Rate {
     /// Adds up the servers' rates, and takes the percentiles of their merged histograms. `None` without a server.
     fn of(steps: &[Step<'_>], tally: fn(&Traffic) -> &Tally) -> Option<Self> {
-        let (mut bytes, mut requests, mut latencies) = (0.0, 0.0, BTreeMap::<u32, u64>::new());
+        let mut bytes = 0.0;
+        let mut requests = 0.0;
+        let mut latencies = BTreeMap::<u32, u64>::new();
         for step in steps {
-            let (before, now) = (tally(step.before), tally(step.now));
+            let before = tally(step.before);
+            let now = tally(step.now);
             bytes += now.bytes.saturating_sub(before.bytes) as f64 / step.seconds;
             let earlier: BTreeMap<u32, u64> = before.latencies.iter().copied().collect();
             for (bound, count) in &now.latencies {
@@ -202,14 +209,16 @@ impl Rate {
                 *latencies.entry(*bound).or_default() += new;
             }
         }
-        let (p50_us, p99_us) = (percentile(&latencies, 50), percentile(&latencies, 99));
+        let p50_us = percentile(&latencies, 50);
+        let p99_us = percentile(&latencies, 99);
         (!steps.is_empty()).then_some(Self { bytes: bytes as u64, requests: requests as f32, p50_us, p99_us })
     }
 }
 
 /// The lowest bound at or below which `percent` of the requests lie.
 fn percentile(latencies: &BTreeMap<u32, u64>, percent: u64) -> Option<u32> {
-    let (rank, mut seen) = ((latencies.values().sum::<u64>() * percent).div_ceil(100).max(1), 0);
+    let rank = (latencies.values().sum::<u64>() * percent).div_ceil(100).max(1);
+    let mut seen = 0;
     latencies.iter().find_map(|(bound, count)| {
         seen += count;
         (seen >= rank).then_some(*bound)

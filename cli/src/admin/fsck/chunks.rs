@@ -81,8 +81,10 @@ impl Chunks {
     }
 
     async fn scan_once(&self, verify: bool) -> Result<Scan, String> {
-        let (mut scan, members) = (Scan::default(), self.members().await?);
-        let (mut range, mut listed) = (Some(KeyRange::ALL), BTreeMap::new());
+        let mut scan = Scan::default();
+        let members = self.members().await?;
+        let mut range = Some(KeyRange::ALL);
+        let mut listed = BTreeMap::new();
         while let Some(keys) = range {
             range = self.list(&members, keys, verify, &mut listed).await?;
             // The next page may have more versions of the last chunk.
@@ -96,7 +98,9 @@ impl Chunks {
                 scan.bytes += held.map(|facts| u64::from(facts.length)).sum::<u64>();
                 let Some(file) = files.get(&(chunk.volume, chunk.inode)) else { continue };
                 let observation = Observation::new(chunk, members.epoch, versions, file);
-                observation.ends().iter().for_each(|file| scan.ends.toggle(file));
+                for file in observation.ends().iter() {
+                    scan.ends.toggle(file);
+                }
                 if !observation.findings(self.group, self.groups).is_empty() {
                     scan.suspects.push(Suspect { chunks: self.clone(), observation, verify, unchanged_rechecks: 0 });
                 }
@@ -125,7 +129,9 @@ impl Chunks {
         verify: bool,
         listed: &mut BTreeMap<ChunkKey, BTreeMap<SnapshotNumber, Replicas>>,
     ) -> Result<Option<KeyRange>, String> {
-        let (mut found, mut through, limit) = (Vec::new(), range.last, if verify { LIST_VERIFIED } else { LIST });
+        let mut found = Vec::new();
+        let mut through = range.last;
+        let limit = if verify { LIST_VERIFIED } else { LIST };
         for (member, address) in &members.addresses {
             let request = AdminRequest::ListChunks { member: *member, group: self.group, range, limit, verify };
             let list = match self.cluster.ask_storage(member.node, address, request, LIST_TIMEOUT).await {
@@ -191,10 +197,12 @@ impl Suspect {
 
     /// Rechecks the chunk. Returns whether it is still a suspect.
     pub async fn recheck(&mut self) -> Result<bool, String> {
-        let (members, chunk) = (self.chunks.members().await?, self.observation.chunk());
+        let members = self.chunks.members().await?;
+        let chunk = self.observation.chunk();
         let at = (chunk.volume, chunk.inode);
         let before = self.chunks.files(members.level, vec![at]).await?;
-        let (mut range, mut listed) = (Some(KeyRange::versions(chunk)), BTreeMap::new());
+        let mut range = Some(KeyRange::versions(chunk));
+        let mut listed = BTreeMap::new();
         while let Some(keys) = range {
             range = self.chunks.list(&members, keys, self.verify, &mut listed).await?;
         }

@@ -29,7 +29,9 @@ impl EndSums {
 
     /// XORs another set of sums into this one.
     pub fn merge(&mut self, other: &Self) {
-        other.0.iter().for_each(|(part, sum)| self.add(*part, *sum));
+        for (part, sum) in &other.0 {
+            self.add(*part, *sum);
+        }
     }
 
     /// Whether the file's hash falls into a nonzero sum.
@@ -50,12 +52,15 @@ mod tests {
     #[test]
     fn file_in_only_one_set_is_a_suspect() {
         let toggle = |ends: &mut EndSums, inode| ends.toggle(&file(inode));
-        let (mut here, mut there) = (EndSums::default(), EndSums::default());
+        let mut here = EndSums::default();
+        let mut there = EndSums::default();
         for inode in 1..20_000 {
             toggle(if inode % 2 == 0 { &mut here } else { &mut there }, inode);
         }
         here.merge(&there);
-        (1..20_000).filter(|inode| *inode != 777).for_each(|inode| toggle(&mut here, inode));
+        for inode in (1..20_000).filter(|inode| *inode != 777) {
+            toggle(&mut here, inode);
+        }
         let suspects: Vec<u64> = (1..20_000).filter(|inode| here.is_suspect(&file(*inode))).collect();
         assert!(suspects.contains(&777) && suspects.len() < 10, "{suspects:?}");
         toggle(&mut here, 777);

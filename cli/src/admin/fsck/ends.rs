@@ -47,7 +47,8 @@ pub(super) async fn missing(
     groups: u32,
     mut seen: EndSums,
 ) -> Result<(Vec<Suspect>, u64), String> {
-    let (mut refusal, mut source) = ("no metadata server answers".to_owned(), None);
+    let mut refusal = "no metadata server answers".to_owned();
+    let mut source = None;
     for server in servers {
         match page(cluster, *server, (VolumeId(0), InodeId(0)), 1).await {
             Ok(_) => {
@@ -62,7 +63,9 @@ pub(super) async fn missing(
         let mut at = (VolumeId(0), InodeId(0));
         loop {
             let (files, next) = page(cluster, server, at, FILES_PER_REQUEST).await?;
-            files.into_iter().for_each(&mut *what);
+            for file in files {
+                what(file);
+            }
             match next {
                 Some(next) => at = next,
                 None => return Ok::<_, String>(()),
@@ -124,7 +127,9 @@ mod tests {
     #[test]
     fn individual_checks_are_bounded_and_the_rest_counted() {
         let mut unseen = Unseen::default();
-        (0..UNSEEN_MAX as u64 + 3).for_each(|inode| unseen.add(file(inode)));
+        for inode in 0..UNSEEN_MAX as u64 + 3 {
+            unseen.add(file(inode));
+        }
         assert_eq!((unseen.files.len(), unseen.more), (UNSEEN_MAX, 3));
     }
 }

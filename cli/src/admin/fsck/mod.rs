@@ -25,7 +25,7 @@ use end_sums::EndSums;
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
 use holdfast_types::ServerId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, TableCheck};
-use holdfast_wire::lost_tail::FINDING_PREFIX;
+use holdfast_wire::lost_tail;
 use holdfast_wire::map::ClusterMap;
 use report::Report;
 use std::collections::BTreeSet;
@@ -105,7 +105,8 @@ async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
     // Every server reports the same files.
     let mut lost = BTreeSet::new();
     for id in ids {
-        let (cluster, progress) = (cluster.clone(), progress.clone());
+        let cluster = cluster.clone();
+        let progress = progress.clone();
         servers.spawn(async move { (id, table(&cluster, id, &progress).await) });
     }
     while let Some(joined) = servers.join_next().await {
@@ -117,7 +118,7 @@ async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
                 report.metadata_servers += 1;
                 let more = check.findings_total - check.findings.len() as u64;
                 for what in check.findings {
-                    match what.strip_prefix(FINDING_PREFIX) {
+                    match lost_tail::reported_by(&what) {
                         Some(file) => _ = lost.insert(file.to_owned()),
                         None => report.found("namespace", format!("metadata server {}", id.0), what),
                     }
@@ -148,7 +149,8 @@ async fn table(cluster: &Cluster, id: ServerId, progress: &Progress) -> Result<T
         Some(other) => return Err(format!("it sent an unexpected response: {other:?}")),
         None => return Err("it does not answer".into()),
     };
-    let (mut seen, mut last_reply) = (started.clone(), tokio::time::Instant::now());
+    let mut seen = started.clone();
+    let mut last_reply = tokio::time::Instant::now();
     loop {
         progress.at(id.0, seen.inodes.0, seen.inodes.1);
         if seen.done {
@@ -171,9 +173,11 @@ async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, optio
         return report.not_checked("data: the pool is not formed yet; some storage nodes have not joined".into());
     }
     let progress = Progress::new("data");
-    let (mut waiting, total) = (map.groups().map(|(group, _)| group), map.groups().count());
+    let mut waiting = map.groups().map(|(group, _)| group);
+    let total = map.groups().count();
     let mut running = JoinSet::new();
-    let (mut suspects, mut ends) = (Vec::new(), EndSums::default());
+    let mut suspects = Vec::new();
+    let mut ends = EndSums::default();
     let mut done = 0;
     loop {
         while running.len() < GROUPS_AT_A_TIME

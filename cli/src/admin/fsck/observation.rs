@@ -88,7 +88,9 @@ impl Observation {
     pub fn ends(&self) -> Vec<WholeFile> {
         let mut sizes: BTreeSet<u64> =
             self.uses.iter().filter(|it| self.needed(it).is_some()).map(|it| it.inode.whole).collect();
-        self.uses.iter().filter(|it| self.is_missing(it)).for_each(|it| _ = sizes.remove(&it.inode.whole));
+        for it in self.uses.iter().filter(|it| self.is_missing(it)) {
+            sizes.remove(&it.inode.whole);
+        }
         let ChunkKey { volume, inode, generation, .. } = self.chunk;
         sizes.into_iter().map(|size| WholeFile { volume, inode, generation, size }).collect()
     }
@@ -180,7 +182,8 @@ impl Observation {
 /// How the members of a family use a chunk with versions in `layers`.
 fn uses(readers: &Readers, layers: &[Layer], inodes: &[(Layer, InodeFacts)]) -> Vec<Use> {
     let rows: Vec<Layer> = inodes.iter().map(|(layer, _)| *layer).collect();
-    let (mut firsts, mut counts) = (BTreeMap::new(), BTreeMap::<_, u32>::new());
+    let mut firsts = BTreeMap::new();
+    let mut counts = BTreeMap::<_, u32>::new();
     let mut in_snapshots = BTreeSet::new();
     for (member, path, row) in readers.of(&rows) {
         let version = path.resolve(layers);
@@ -294,7 +297,8 @@ mod tests {
         family.seal(VOLUME, VolumeId(10)).expect("room");
         let judge =
             |family: &Family, chunks: &[(u64, u32)], inodes: &[_]| kinds(&observe(Some(family), chunks, inodes));
-        let (deleted, grown) = ([(0, Some(5000)), (1, None)], [(0, Some(5000)), (1, Some(9000))]);
+        let deleted = [(0, Some(5000)), (1, None)];
+        let grown = [(0, Some(5000)), (1, Some(9000))];
         assert_eq!(judge(&family, &[(0, 5000), (1, 0)], &deleted), NONE);
         assert_eq!(judge(&family, &[(0, 5000), (1, 0)], &[(0, None)]), NONE, "the file was open without a name");
         assert_eq!(judge(&family, &[(0, 5000), (1, 7)], &deleted), ["orphan-chunk"]);

@@ -103,7 +103,8 @@ async fn probe_all(cluster: &Cluster, known: &[ServerRecord]) -> (Vec<Probe>, Ve
 async fn probe(cluster: Cluster, record: ServerRecord) -> (Probe, Vec<Finding>) {
     let id = record.id;
     let ask = |request| cluster.ask_server(id, request, PROBE_TIMEOUT);
-    let (mut probe, mut findings) = (Probe { record, status: None, waiting: None }, Vec::new());
+    let mut probe = Probe { record, status: None, waiting: None };
+    let mut findings = Vec::new();
     let Some(AdminAnswer::Server(status)) = ask(AdminRequest::ServerStatus).await else { return (probe, findings) };
     probe.status = Some(status);
     // Release 0.1.0 would log each of the other requests as a warning.

@@ -154,7 +154,8 @@ impl FindingReport {
     /// Converts a finding.
     pub fn of(finding: Finding) -> Self {
         let Finding { code, subject, severity, summary, effect, action, since } = finding;
-        let (since, age_seconds) = (since.map(date), since.map(seconds_since));
+        let age_seconds = since.map(seconds_since);
+        let since = since.map(date);
         Self { code, subject, severity, summary, effect, action, since, age_seconds }
     }
 }
@@ -191,7 +192,8 @@ impl MetadataReport {
 
 impl SessionReport {
     fn of(session: &SessionStatus) -> Self {
-        let (host, mount_point) = (session.host.clone(), session.mount_point.clone());
+        let host = session.host.clone();
+        let mount_point = session.mount_point.clone();
         Self { id: session.id.0, volume: session.volume.0, host, pid: session.pid, mount_point }
     }
 }

@@ -27,7 +27,10 @@ pub(super) fn format(report: &Report) -> String {
     lines.push("metadata".into());
     for server in &report.metadata {
         let pid = server.pid.map_or("-".to_owned(), |pid| pid.to_string());
-        let (id, address, state, role) = (server.id, &server.address, server.state, server.role);
+        let id = server.id;
+        let address = &server.address;
+        let state = server.state;
+        let role = server.role;
         lines.push(format!("  {id:>3}  {address:<22} pid {pid:<8} {state:<12} {role}"));
     }
     lines.extend(
@@ -68,7 +71,8 @@ pub fn finding_lines(finding: &FindingReport) -> Vec<String> {
 
 /// The lines for what only a leader knows.
 fn leader_lines(report: &Report) -> Option<Vec<String>> {
-    let (groups, sessions) = (&report.groups, report.sessions?);
+    let groups = &report.groups;
+    let sessions = report.sessions?;
     let mut lines = vec!["storage".to_owned()];
     lines.extend(report.storage.iter().map(|node| node.line()));
     lines.push(report.pool.map_or("pool      unknown".into(), |pool| {

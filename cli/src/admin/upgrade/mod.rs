@@ -36,7 +36,8 @@ pub async fn run(cluster: &Cluster, command: UpgradeCommand, prompt: Prompt, out
 
 /// Raises the feature level, and returns the result as text.
 async fn finalize(cluster: &Cluster, survey: &Survey, prompt: Prompt) -> Result<String> {
-    let (from, to) = (survey.feature_level, survey.newest_level);
+    let from = survey.feature_level;
+    let to = survey.newest_level;
     if survey.finalized {
         return Ok(format!("the cluster is already at feature level {from}"));
     }

@@ -219,7 +219,8 @@ async fn servers(cluster: &Cluster, cluster_status: &ClusterStatusV2, probe: Pro
         let is_given_up = matches!(&member, Member::Storage(id, _) if is_given_up(&cluster_status.status, *id));
         queries.spawn(async move {
             let found = if alive.is_none() { cluster.build_of(&member, PROBE_TIMEOUT).await } else { None };
-            let (reachable, build) = (alive.unwrap_or(found.is_some()), found.or(known));
+            let reachable = alive.unwrap_or(found.is_some());
+            let build = found.or(known);
             Server { role, id, address, reachable, is_given_up, build, level: build.map(|build| build.highest) }
         });
     }

@@ -63,7 +63,8 @@ impl Checksums {
         family: VolumeId,
         layer: Layer,
     ) -> Result<(), String> {
-        let (mut pending, mut rest) = (Vec::new(), Some(KeyRange::volume(family)));
+        let mut pending = Vec::new();
+        let mut rest = Some(KeyRange::volume(family));
         while let Some(range) = rest {
             let page = list(cluster, map, group, range).await?;
             rest = page.last().filter(|_| page.len() >= PAGE as usize).and_then(|(last, _)| range.after(last.chunk));

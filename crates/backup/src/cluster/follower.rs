@@ -41,7 +41,8 @@ pub async fn keep_contents(cluster: &Cluster, status: &StandbyStatus) -> Result<
 }
 
 async fn try_to_keep(cluster: &Cluster, status: &StandbyStatus) -> Result<Option<Snapshot>, RequestError> {
-    let (snapshots, name) = (Snapshots::of(cluster, LEADER_TIMEOUT), status.standby.kept_name());
+    let snapshots = Snapshots::of(cluster, LEADER_TIMEOUT);
+    let name = status.standby.kept_name();
     let find = async || Ok(snapshots.find(&status.name, &name).await?.filter(|found| found.source == status.volume));
     if status.standby.turn > 0 {
         return find().await;
@@ -62,9 +63,11 @@ async fn try_to_keep(cluster: &Cluster, status: &StandbyStatus) -> Result<Option
 
 /// Makes a backup the standby's point.
 pub async fn take_turn(
-    (file, cluster): (&ClusterFile, &Cluster),
+    file: &ClusterFile,
+    cluster: &Cluster,
     status: &StandbyStatus,
-    (reader, manifest): (&Arc<Reader>, &Manifest),
+    reader: &Arc<Reader>,
+    manifest: &Manifest,
     control: &Control,
 ) -> Result<()> {
     let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
@@ -73,10 +76,12 @@ pub async fn take_turn(
         Some(base) => read_inventory(file, base).await?,
         None => None,
     };
-    let (backup, spare) = (&manifest.backup, spare_name(turn.number));
+    let backup = &manifest.backup;
+    let spare = spare_name(turn.number);
     let open = || Session::follow(file, &status.name, status.volume, turn.number);
     let snapshot = async |prefix: &str| {
-        let (name, labels) = (format!("{prefix}-{}", turn.number), [(TURN_LABEL.into(), turn.number.to_string())]);
+        let name = format!("{prefix}-{}", turn.number);
+        let labels = [(TURN_LABEL.into(), turn.number.to_string())];
         Snapshots::of(cluster, LEADER_TIMEOUT).create(&status.name, &name, Labels::from(labels)).await
     };
 
@@ -90,7 +95,7 @@ pub async fn take_turn(
                 Inventory::survey(Arc::new(source), reader.keys(), control).await?
             }
         };
-        let rows = apply(reader, manifest, (Arc::new(VolumeSink::new(&session)), &inventory), &spare, control).await?;
+        let rows = apply(reader, manifest, Arc::new(VolumeSink::new(&session)), &inventory, &spare, control).await?;
         write_inventory(&session.client, session.root.inode, &spare, rows).await.map_err(failed("write", &spare))
     });
     let root = match written.await {
@@ -138,7 +143,8 @@ async fn read_inventory(file: &ClusterFile, point: &Point) -> Result<Option<Inve
     let ((id, snapshot), name) = (&point.inventory, spare_name(point.turn));
     let session = Session::open(file, snapshot, *id, true).await?;
     let read = async {
-        let (client, mut decoder) = (&session.client, Decoder::default());
+        let client = &session.client;
+        let mut decoder = Decoder::default();
         let Attributes { inode, size, .. } = client.lookup(session.root.inode, name.clone()).await?;
         let handle = client.open(inode, OpenMode::default()).await?.handle;
         for offset in (0..size).step_by(SEGMENT_BYTES as usize) {
@@ -182,6 +188,7 @@ async fn write_inventory(
 
 async fn remove_inventory(client: &Client, root: &Attributes, name: &FileName) -> Result<(), ClientError> {
     client.unlink(root.inode, name.clone()).await?;
-    let (atime, mtime) = (Some(SetTime::At(root.atime)), Some(SetTime::At(root.mtime)));
+    let atime = Some(SetTime::At(root.atime));
+    let mtime = Some(SetTime::At(root.mtime));
     client.set_attributes(root.inode, SetAttributes { atime, mtime, ..SetAttributes::default() }).await.map(drop)
 }

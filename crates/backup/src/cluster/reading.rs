@@ -101,7 +101,8 @@ async fn delete_snapshot(cluster: &Cluster, snapshot: VolumeId) -> Result<(), Re
 /// Names the processes that this one can see: those of its user, its namespace and this boot.
 fn process_table() -> Option<String> {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    let (namespace, process) = (std::fs::metadata("/proc/self/ns/pid").ok()?, std::fs::metadata("/proc/self").ok()?);
+    let namespace = std::fs::metadata("/proc/self/ns/pid").ok()?;
+    let process = std::fs::metadata("/proc/self").ok()?;
     Some(format!("{}/{}/{}", boot.trim(), namespace.ino(), process.uid()))
 }
 

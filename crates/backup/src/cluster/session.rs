@@ -41,7 +41,7 @@ impl Session {
     /// Opens a session on a snapshot or, exclusively, on a volume. `id` guards against a reused name.
     pub async fn open(file: &ClusterFile, name: &str, id: VolumeId, read_only: bool) -> Result<Self> {
         let mount_point = if read_only { BACKUP_MOUNT_POINT } else { RESTORE_MOUNT_POINT }.into();
-        Self::open_as(file, (name, id), read_only, ClientRecord { mount_point, ..ClientRecord::default() }).await
+        Self::open_as(file, name, id, read_only, ClientRecord { mount_point, ..ClientRecord::default() }).await
     }
 
     /// Opens a standby for one turn of its follower.
@@ -52,12 +52,13 @@ impl Session {
             instance_generation: InstanceGeneration(turn),
             ..ClientRecord::default()
         };
-        Self::open_as(file, (name, id), false, record).await
+        Self::open_as(file, name, id, false, record).await
     }
 
     async fn open_as(
         file: &ClusterFile,
-        (name, id): (&str, VolumeId),
+        name: &str,
+        id: VolumeId,
         read_only: bool,
         record: ClientRecord,
     ) -> Result<Self> {

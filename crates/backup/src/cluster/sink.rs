@@ -10,7 +10,7 @@ use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::acl;
 use holdfast_wire::namespace::{NamespaceError, NewNode, RenameMode, SetAttributes, SetTime, XattrMode};
 use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
 
@@ -24,10 +24,6 @@ impl VolumeSink {
     pub fn new(session: &Session) -> Self {
         Self { client: session.client.clone(), root: session.root.inode, handles: Mutex::default() }
     }
-
-    fn handles(&self) -> MutexGuard<'_, HashMap<InodeId, HandleId>> {
-        self.handles.lock()
-    }
 }
 
 impl Sink for VolumeSink {
@@ -39,20 +35,24 @@ impl Sink for VolumeSink {
         async move {
             let open = (entry.node == NewNode::File).then(|| OpenMode { write: true, ..OpenMode::default() });
             // The set-id bits come last, because a directory's children would inherit its group.
-            let (name, node, mode, uid, gid) =
-                (name.clone(), entry.node.clone(), entry.mode & 0o777, entry.uid, entry.gid);
+            let name = name.clone();
+            let node = entry.node.clone();
+            let mode = entry.mode & 0o777;
+            let uid = entry.uid;
+            let gid = entry.gid;
             let call = Call::Create { parent, name, node, mode, umask: 0, uid, gid, exclusive: true, open };
             let Reply::Created { attributes, handle, .. } = self.client.ask(call).await? else {
                 return Err(ClientError::Protocol { detail: "the reply does not match the call" }.into());
             };
-            self.handles().extend(handle.map(|handle| (attributes.inode, handle)));
+            self.handles.lock().extend(handle.map(|handle| (attributes.inode, handle)));
             Ok(attributes.inode)
         }
         .boxed()
     }
 
     fn write(&self, inode: InodeId, offset: u64, data: Bytes) -> Answer<'_, ()> {
-        let (handle, length) = (self.handles().get(&inode).copied(), data.len());
+        let handle = self.handles.lock().get(&inode).copied();
+        let length = data.len();
         async move {
             let written = self.client.write(handle.ok_or(ClientError::BadHandle)?, offset, data).await?;
             if written as usize == length { Ok(()) } else { Err(ClientError::NoSpace.into()) }
@@ -61,7 +61,7 @@ impl Sink for VolumeSink {
     }
 
     fn close(&self, inode: InodeId, extend_to: Option<u64>) -> Answer<'_, ()> {
-        let handle = self.handles().remove(&inode);
+        let handle = self.handles.lock().remove(&inode);
         async move {
             let handle = handle.ok_or(ClientError::BadHandle)?;
             if extend_to.is_some() {
@@ -119,7 +119,7 @@ impl Editor for VolumeSink {
     fn open(&self, inode: InodeId) -> Answer<'_, ()> {
         async move {
             let opened = self.client.open(inode, OpenMode { write: true, ..OpenMode::default() }).await?;
-            self.handles().insert(inode, opened.handle);
+            self.handles.lock().insert(inode, opened.handle);
             Ok(())
         }
         .boxed()
@@ -131,7 +131,9 @@ impl Editor for VolumeSink {
     }
 
     fn punch(&self, inode: InodeId, range: Range<u64>) -> Answer<'_, ()> {
-        let (handle, offset, length) = (self.handles().get(&inode).copied(), range.start, range.end - range.start);
+        let handle = self.handles.lock().get(&inode).copied();
+        let offset = range.start;
+        let length = range.end - range.start;
         async move {
             let handle = handle.ok_or(ClientError::BadHandle)?;
             self.client.ask(Call::Zero { handle, offset, length, mode: ZeroMode::KeepSize }).await.map(drop)

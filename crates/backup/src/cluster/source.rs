@@ -42,12 +42,28 @@ impl SnapshotSource {
             *attributes;
         let Attributes { ctime, btime, generation, cuts, .. } = *attributes;
         let version = self.checksums.as_ref().and_then(|checksums| {
-            let (mut hasher, data) = (self.lineage.clone(), checksums.of(inode, generation));
+            let mut hasher = self.lineage.clone();
+            let data = checksums.of(inode, generation);
             hash(&mut hasher, &(inode, generation, cuts, size, mtime, ctime, btime, data));
             hasher.finalize().as_bytes().first_chunk().copied()
         });
-        let content = (generation.0, cuts);
-        Stat { inode, kind, mode, uid, gid, rdev, links, size, atime, mtime, sparse, xattrs, version, content }
+        Stat {
+            inode,
+            kind,
+            mode,
+            uid,
+            gid,
+            rdev,
+            links,
+            size,
+            atime,
+            mtime,
+            sparse,
+            xattrs,
+            version,
+            generation: generation.0,
+            truncations: cuts,
+        }
     }
 }
 
@@ -118,10 +134,20 @@ impl Source for SnapshotSource {
     }
 
     fn stamp(&self, file: &Stat, index: u64) -> Option<Stamp> {
-        let (generation, chunk) = (Generation(file.content.0), ChunkIndex(index * SEGMENT_BYTES / CHUNK_BYTES));
+        let generation = Generation(file.generation);
+        let chunk = ChunkIndex(index * SEGMENT_BYTES / CHUNK_BYTES);
         let changes = self.checksums.as_ref()?.changes_of(file.inode, generation, chunk)?;
         let mut hasher = self.lineage.clone();
-        hash(&mut hasher, &(file.inode, file.content, index, file.size.min((index + 1) * SEGMENT_BYTES), changes));
+        hash(
+            &mut hasher,
+            &(
+                file.inode,
+                (file.generation, file.truncations),
+                index,
+                file.size.min((index + 1) * SEGMENT_BYTES),
+                changes,
+            ),
+        );
         Some(Stamp::new(hasher.finalize()))
     }
 }
@@ -143,7 +169,8 @@ impl File {
 impl SourceFile for File {
     fn extents(&self) -> Answer<'_, Vec<Range<u64>>> {
         async move {
-            let (mut extents, mut end) = (Vec::new(), 0);
+            let mut extents = Vec::new();
+            let mut end = 0;
             while let Some(start) = self.seek(end, Seek::Data).await? {
                 let hole = self.seek(start, Seek::Hole).await?.filter(|hole| *hole > start);
                 end = hole.ok_or(ClientError::Protocol { detail: "a snapshot's holes have changed" })?;

@@ -55,7 +55,8 @@ impl<'a> Staging<'a> {
     pub async fn fill<T>(
         mut self,
         replicas: Option<u32>,
-        settings: (Limits, OpenPolicy),
+        limits: Limits,
+        open: OpenPolicy,
         control: &Control,
         work: impl FnOnce(Arc<dyn Sink>) -> BoxFuture<'a, Result<T>>,
     ) -> Result<T> {
@@ -64,7 +65,7 @@ impl<'a> Staging<'a> {
             self.sync().await.map(|()| result)
         };
         let published = match control.guard(filled).await {
-            Ok(result) => self.publish(settings).await.map(|()| result),
+            Ok(result) => self.publish(limits, open).await.map(|()| result),
             Err(error) => Err(error),
         };
         self.end().await;
@@ -73,7 +74,8 @@ impl<'a> Staging<'a> {
 
     /// Creates the volume. It has no limits, because a volume may hold more than its limits allow.
     async fn open(&mut self, replicas: Option<u32>) -> Result<Arc<dyn Sink>> {
-        let (name, labels) = (self.temporary.clone(), Labels::from([(STAGING_LABEL.into(), self.wanted.into())]));
+        let name = self.temporary.clone();
+        let labels = Labels::from([(STAGING_LABEL.into(), self.wanted.into())]);
         let id = match ask(&self.cluster, create_volume(name, Default::default(), labels, replicas)).await {
             Ok(Response::Volume(record)) => record.id,
             Ok(other) => return Err(unexpected(&other).into()),
@@ -98,10 +100,10 @@ impl<'a> Staging<'a> {
     }
 
     /// Creates the wanted volume.
-    async fn publish(&self, settings: (Limits, OpenPolicy)) -> Result<()> {
+    async fn publish(&self, limits: Limits, open: OpenPolicy) -> Result<()> {
         let snapshots = Snapshots::of(&self.cluster, LEADER_TIMEOUT);
         let snapshot = snapshots.create(&self.temporary, "restored", Labels::new()).await?;
-        match snapshots.clone_volume(snapshot.id, self.wanted, settings, Labels::new()).await {
+        match snapshots.clone_volume(snapshot.id, self.wanted, limits, open, Labels::new()).await {
             Ok(_) => Ok(()),
             Err(RequestError::Refused(MetadataError::VolumeExists { name })) => Err(Error::VolumeExists(name)),
             Err(error) => Err(error.into()),
@@ -144,7 +146,9 @@ async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeFacts>, RequestError> {
 
 /// Deletes and purges a staging volume and its snapshots. A restore that still writes to it fails.
 async fn discard(cluster: &Cluster, volume: &VolumeFacts) -> Result<(), RequestError> {
-    let (id, name, snapshots) = (volume.record.id, &volume.record.name, Snapshots::of(cluster, LEADER_TIMEOUT));
+    let id = volume.record.id;
+    let name = &volume.record.name;
+    let snapshots = Snapshots::of(cluster, LEADER_TIMEOUT);
     for snapshot in snapshots.list(Some(name)).await? {
         snapshots.delete(snapshot.id).await?;
     }

@@ -47,9 +47,16 @@ struct Changed {
 impl Config {
     /// The configuration of a new repository.
     pub fn new(secret: Option<&[u8]>) -> Result<Self> {
-        let (salt, iterations) = (hex(random()), secret.map_or(0, |_| ITERATIONS));
-        let (key_check, checksum) = Default::default();
-        let mut config = Self { format: 1, salt, iterations, key_check, changed: None, checksum };
+        let salt = hex(random());
+        let iterations = secret.map_or(0, |_| ITERATIONS);
+        let mut config = Self {
+            format: 1,
+            salt,
+            iterations,
+            key_check: Default::default(),
+            changed: None,
+            checksum: Default::default(),
+        };
         config.key_check = check_of(&config.stretch(&secret.map(new_key).transpose()?.unwrap_or_default()));
         config.checksum = config.checksum();
         Ok(config)
@@ -60,7 +67,8 @@ impl Config {
         if self.iterations == 0 {
             return Err(Error::Key("this repository is not encrypted; use a new URL for encrypted backups"));
         }
-        let (master, salt) = (self.master(old)?, self.id() + &hex(random())[ID_DIGITS..]);
+        let master = self.master(old)?;
+        let salt = self.id() + &hex(random())[ID_DIGITS..];
         let mut config = Self { format: 2, salt, iterations: ITERATIONS, ..self.clone() };
         let mask = hex(xor(config.stretch(&new_key(new)?), &master));
         config.changed = Some(Changed { times: self.key_changes().saturating_add(1), mask });

@@ -66,7 +66,8 @@ impl Folder {
 
 /// Parses numbers of these many lower-case hexadecimal digits, separated by `-`.
 fn fields<const N: usize>(text: &str, widths: [usize; N]) -> Option<[u64; N]> {
-    let (mut parts, mut numbers) = (text.split('-'), [0; N]);
+    let mut parts = text.split('-');
+    let mut numbers = [0; N];
     for (number, width) in numbers.iter_mut().zip(widths) {
         let is_exact =
             |part: &&str| part.len() == width && part.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f'));

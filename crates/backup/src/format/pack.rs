@@ -56,7 +56,8 @@ fn table_name(pack: PackName) -> String {
 /// Decodes a pack's table. `None` if it is damaged.
 pub fn read_table(keys: &Keys, pack: PackName, sealed: &[u8]) -> Option<Vec<Slot>> {
     let table: Vec<(Id, u32)> = keys.open_object(&table_name(pack), sealed, 2 * PACK_BYTES_MAX as usize)?;
-    let (mut slots, mut offset) = (Vec::with_capacity(table.len()), 0u32);
+    let mut slots = Vec::with_capacity(table.len());
+    let mut offset = 0u32;
     for (id, length) in table {
         slots.push(Slot { id, offset, length });
         offset = offset.checked_add(length).filter(|_| (1..=SEALED_BYTES_MAX).contains(&length))?;

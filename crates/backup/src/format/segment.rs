@@ -114,7 +114,9 @@ impl Blocks {
 
     /// Splits items of `width` bytes, one for each block, by block.
     fn spread<'a>(self, bytes: &'a [u8], width: usize, into: &mut [&'a [u8]; BLOCKS]) {
-        self.iter().zip(bytes.chunks(width)).for_each(|(block, item)| into[block] = item);
+        for (block, item) in self.iter().zip(bytes.chunks(width)) {
+            into[block] = item;
+        }
     }
 
     fn gather(self, from: &[&[u8]; BLOCKS]) -> Bytes {
@@ -125,7 +127,9 @@ impl Blocks {
 impl FromIterator<usize> for Blocks {
     fn from_iter<I: IntoIterator<Item = usize>>(blocks: I) -> Self {
         let mut all = Self::default();
-        blocks.into_iter().for_each(|block| all.insert(block));
+        for block in blocks {
+            all.insert(block);
+        }
         all
     }
 }
@@ -180,8 +184,11 @@ impl Segment {
             return (None, whole);
         }
         let mut sums = Vec::with_capacity(self.blocks.count() * SUM_BYTES);
-        data.chunks(BLOCK).for_each(|block| sums.extend_from_slice(&keys.id(block).0[..SUM_BYTES]));
-        let (parts, reused) = base.map(|base| self.reusable(&sums, base, is_stored)).unwrap_or_default();
+        for block in data.chunks(BLOCK) {
+            sums.extend_from_slice(&keys.id(block).0[..SUM_BYTES]);
+        }
+        let (parts, reused) =
+            base.map(|(base, base_sums)| self.reusable(&sums, base, base_sums, is_stored)).unwrap_or_default();
         let sums = (keys.id(&sums), Bytes::from(sums));
         self.sums = Some(sums.0);
         if parts.is_empty() {
@@ -204,14 +211,17 @@ impl Segment {
     fn reusable(
         &self,
         sums: &[u8],
-        (base, base_sums): (&Self, &[u8]),
+        base: &Self,
+        base_sums: &[u8],
         is_stored: impl Fn(&Id) -> bool,
     ) -> (Vec<Part>, Blocks) {
-        let (mut new, mut old) = ([&[][..]; BLOCKS], [&[][..]; BLOCKS]);
+        let mut new = [&[][..]; BLOCKS];
+        let mut old = [&[][..]; BLOCKS];
         self.blocks.spread(sums, SUM_BYTES, &mut new);
         base.blocks.spread(base_sums, SUM_BYTES, &mut old);
         let mut unchanged: Blocks = self.blocks.iter().filter(|block| new[*block] == old[*block]).collect();
-        let (mut parts, mut reused) = (Vec::new(), Blocks::default());
+        let mut parts = Vec::new();
+        let mut reused = Blocks::default();
         for part in base.parts.iter().rev() {
             let current = unchanged.with(part.blocks, |a, b| a & b);
             unchanged = unchanged.with(part.blocks, |a, b| a & !b);

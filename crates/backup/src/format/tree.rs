@@ -54,9 +54,11 @@ impl TreeBuilder {
     /// Returns the root, and the blobs that [`Self::push`] has not returned. The tree must have a value.
     pub fn finish(mut self) -> (Root, Vec<(Id, Bytes)>) {
         let mut blobs = if self.leaf.is_empty() { Vec::new() } else { vec![self.end_leaf()] };
-        let (mut level, mut height) = (self.leaves, 0);
+        let mut level = self.leaves;
+        let mut height = 0;
         while level.len() > 1 {
-            let (mut above, mut node) = (Vec::new(), Vec::new());
+            let mut above = Vec::new();
+            let mut node = Vec::new();
             for (at, child) in level.iter().enumerate() {
                 node.extend_from_slice(&child.0);
                 let count = node.len() / 32;
@@ -67,7 +69,8 @@ impl TreeBuilder {
                     blobs.push((id, std::mem::take(&mut node).into()));
                 }
             }
-            (level, height) = (above, height + 1);
+            level = above;
+            height += 1;
         }
         (Root { id: level[0], height }, blobs)
     }

@@ -14,7 +14,7 @@ use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::acl;
 use holdfast_wire::namespace::NewNode;
 use holdfast_wire::open::{OPEN_WAIT_XATTR, OPEN_XATTR};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, RenameFlags, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
 use std::collections::HashMap;
@@ -69,7 +69,8 @@ impl Destination {
     }
 
     fn rename(&self) -> io::Result<()> {
-        let (copy, parent) = (self.staging.join(COPY), self.staging.with_file_name(""));
+        let copy = self.staging.join(COPY);
+        let parent = self.staging.with_file_name("");
         let found = copy.symlink_metadata()?;
         // Only a directory that its user may write can be moved.
         let is_protected = found.is_dir() && found.permissions().mode() & 0o200 == 0;
@@ -122,18 +123,14 @@ struct DirectorySink {
 }
 
 impl DirectorySink {
-    fn inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<Made>>> {
-        self.inodes.lock()
-    }
-
     fn add(&self, made: Made) -> InodeId {
         let inode = InodeId(ROOT.0 + self.count.fetch_add(1, Relaxed));
-        self.inodes().insert(inode, Arc::new(made));
+        self.inodes.lock().insert(inode, Arc::new(made));
         inode
     }
 
     fn get(&self, inode: InodeId) -> Arc<Made> {
-        Arc::clone(&self.inodes()[&inode])
+        Arc::clone(&self.inodes.lock()[&inode])
     }
 
     fn child(&self, parent: InodeId, name: &FileName) -> PathBuf {
@@ -199,7 +196,8 @@ impl Sink for DirectorySink {
     }
 
     fn make<'a>(&'a self, parent: InodeId, name: &'a FileName, entry: &'a Entry) -> Answer<'a, InodeId> {
-        let (path, entry) = (self.child(parent, name), entry.clone());
+        let path = self.child(parent, name);
+        let entry = entry.clone();
         async move {
             let made = blocking(move || create(path, &entry)).await?;
             self.omitted.fetch_add((!made.has_owner).into(), Relaxed);
@@ -230,17 +228,19 @@ impl Sink for DirectorySink {
     }
 
     fn finish<'a>(&'a self, inode: InodeId, entry: &'a Entry, atime: Timestamp) -> Answer<'a, ()> {
-        let (made, entry) = (self.get(inode), entry.clone());
+        let made = self.get(inode);
+        let entry = entry.clone();
         if entry.linked {
-            self.inodes().insert(inode, Arc::new(Made { path: made.path.clone(), file: None, ..*made }));
+            self.inodes.lock().insert(inode, Arc::new(Made { path: made.path.clone(), file: None, ..*made }));
         } else {
-            self.inodes().remove(&inode);
+            self.inodes.lock().remove(&inode);
         }
         blocking(move || complete(&made, &entry, atime))
     }
 
     fn link(&self, inode: InodeId, parent: InodeId, name: FileName) -> Answer<'_, ()> {
-        let (made, path) = (self.get(inode), self.child(parent, &name));
+        let made = self.get(inode);
+        let path = self.child(parent, &name);
         blocking(move || fs::hard_link(&made.path, path))
     }
 }

@@ -36,11 +36,24 @@ struct Listed {
     state: State,
 }
 
-/// Its device, number, size and modification time.
-type State = (u64, u64, u64, i64, i64);
+/// The attributes that show whether a file was changed or replaced.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct State {
+    device: u64,
+    inode: u64,
+    size: u64,
+    mtime_seconds: i64,
+    mtime_nanos: i64,
+}
 
 fn state(found: &Metadata) -> State {
-    (found.dev(), found.ino(), found.len(), found.mtime(), found.mtime_nsec())
+    State {
+        device: found.dev(),
+        inode: found.ino(),
+        size: found.len(),
+        mtime_seconds: found.mtime(),
+        mtime_nanos: found.mtime_nsec(),
+    }
 }
 
 fn changed() -> io::Error {
@@ -91,7 +104,8 @@ impl Inodes {
             sparse: found.blocks() * 512 < found.len(),
             xattrs: true,
             version: None,
-            content: (0, 0),
+            generation: 0,
+            truncations: 0,
         })
     }
 
@@ -104,7 +118,8 @@ impl Inodes {
 impl DirectorySource {
     pub fn open(path: &Path) -> Result<Self> {
         let open = || {
-            let (path, inodes) = (path.canonicalize()?, Inodes::default());
+            let path = path.canonicalize()?;
+            let inodes = Inodes::default();
             let found = path.read_dir().and_then(|_| path.metadata())?;
             Ok(Self { root: inodes.add(path, &found)?, inodes })
         };
@@ -249,7 +264,8 @@ impl SourceFile for LocalFile {
     fn extents(&self) -> Answer<'_, Vec<Range<u64>>> {
         let own = self.clone();
         blocking(move || {
-            let (mut extents, mut end) = (Vec::new(), 0);
+            let mut extents = Vec::new();
+            let mut end = 0;
             loop {
                 let start = match rustix::fs::seek(&own.file, SeekFrom::Data(end)) {
                     Err(Errno::NXIO) => return own.check().map(|()| extents),

@@ -1,7 +1,7 @@
 //! Values that are appended, and read by their position.
 
 use super::space::Space;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::marker::PhantomData;
@@ -9,31 +9,33 @@ use std::marker::PhantomData;
 const LENGTH_BYTES: u64 = 4;
 
 pub struct Log<T> {
-    /// With the position of the next value.
-    space: Mutex<(Space, u64)>,
+    content: Mutex<Content>,
     values: PhantomData<fn(T) -> T>,
+}
+
+#[derive(Default)]
+struct Content {
+    space: Space,
+    /// The position of the next value.
+    end: u64,
 }
 
 impl<T> Default for Log<T> {
     fn default() -> Self {
-        Self { space: Mutex::default(), values: PhantomData }
+        Self { content: Mutex::default(), values: PhantomData }
     }
 }
 
 impl<T: Serialize + DeserializeOwned> Log<T> {
-    fn lock(&self) -> MutexGuard<'_, (Space, u64)> {
-        self.space.lock()
-    }
-
     /// The position of the next value. The first has 0.
     pub fn end(&self) -> u64 {
-        self.lock().1
+        self.content.lock().end
     }
 
     /// Returns the value's position.
     pub fn push(&self, value: &T) -> u64 {
         let bytes = postcard::to_stdvec(value).expect("these types can be encoded");
-        let (space, end) = &mut *self.lock();
+        let Content { space, end } = &mut *self.content.lock();
         space.write(*end, &(bytes.len() as u32).to_le_bytes());
         space.write(*end + LENGTH_BYTES, &bytes);
         std::mem::replace(end, *end + LENGTH_BYTES + bytes.len() as u64)
@@ -46,7 +48,7 @@ impl<T: Serialize + DeserializeOwned> Log<T> {
 
     /// The value at a position, unless that is the end. Moves the position to the next value.
     pub fn next(&self, at: &mut u64) -> Option<T> {
-        let (space, end) = &mut *self.lock();
+        let Content { space, end } = &mut *self.content.lock();
         if at == end {
             return None;
         }

@@ -9,7 +9,7 @@ use super::space::Space;
 use crate::format::{Id, random};
 use holdfast_types::InodeId;
 use holdfast_types::prng::mix;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 const SLOTS_MIN: u64 = 64;
 const SLOT_BYTES_MAX: usize = 1 + 32 + 8;
@@ -38,7 +38,8 @@ impl<const K: usize> Table<K> {
     fn read(&mut self, slot: u64) -> Option<([u8; K], u64)> {
         let bytes = &mut [0; SLOT_BYTES_MAX][..Self::SLOT_BYTES];
         self.space.read(slot * Self::SLOT_BYTES as u64, bytes);
-        let (key, value) = (bytes[1..].first_chunk()?, bytes.last_chunk()?);
+        let key = bytes[1..].first_chunk()?;
+        let value = bytes.last_chunk()?;
         (bytes[0] == 1).then(|| (*key, u64::from_le_bytes(*value)))
     }
 
@@ -72,17 +73,13 @@ impl<const K: usize> Table<K> {
 }
 
 impl<const K: usize> Map<K> {
-    fn lock(&self) -> MutexGuard<'_, Table<K>> {
-        self.0.lock()
-    }
-
     pub fn get(&self, key: &[u8; K]) -> Option<u64> {
-        self.lock().find(key).1
+        self.0.lock().find(key).1
     }
 
     /// Derives a key's value from its old one, and returns that.
     pub fn update(&self, key: &[u8; K], derive: impl FnOnce(Option<u64>) -> u64) -> Option<u64> {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         let (slot, old) = table.find(key);
         let new = derive(old);
         if old != Some(new) {
@@ -101,8 +98,8 @@ impl<const K: usize> Map<K> {
 
     /// In any order. The map must not change meanwhile.
     fn keys(&self) -> impl Iterator<Item = [u8; K]> + '_ {
-        let slots = self.lock().slots;
-        (0..slots).filter_map(|slot| Some(self.lock().read(slot)?.0))
+        let slots = self.0.lock().slots;
+        (0..slots).filter_map(|slot| Some(self.0.lock().read(slot)?.0))
     }
 }
 
@@ -117,7 +114,9 @@ impl Set {
     }
 
     pub fn extend(&self, ids: impl IntoIterator<Item = Id>) {
-        ids.into_iter().for_each(|id| _ = self.insert(&id));
+        for id in ids {
+            self.insert(&id);
+        }
     }
 
     pub fn contains(&self, id: &Id) -> bool {

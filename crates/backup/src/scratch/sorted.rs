@@ -37,7 +37,9 @@ impl<K: Ord + Serialize + DeserializeOwned, V: Serialize + DeserializeOwned> Sor
     fn end_run(&mut self) {
         let start = self.log.end();
         self.pending.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        self.pending.drain(..).for_each(|pair| _ = self.log.push(&pair));
+        for pair in self.pending.drain(..) {
+            self.log.push(&pair);
+        }
         self.runs.push(start..self.log.end());
     }
 

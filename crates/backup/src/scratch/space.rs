@@ -45,7 +45,8 @@ pub fn temporary_directory() -> PathBuf {
 fn pieces(offset: u64, length: usize) -> impl Iterator<Item = (u64, usize, Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {
-        let (at, start) = (offset + done as u64, done);
+        let at = offset + done as u64;
+        let start = done;
         let within = (at % PAGE_BYTES as u64) as usize;
         done = length.min(start + PAGE_BYTES - within);
         (start < length).then_some((at / PAGE_BYTES as u64, within, start..done))
@@ -125,13 +126,18 @@ mod tests {
 
     #[test]
     fn bytes_survive_their_eviction_even_if_the_file_becomes_unwritable() {
-        let (mut space, stride) = (Space::default(), FRAMES * PAGE_BYTES as u64);
+        let mut space = Space::default();
+        let stride = FRAMES * PAGE_BYTES as u64;
         let offset = |number: u8| u64::from(number) * stride + 1000;
-        (0..4).for_each(|number| space.write(offset(number), &[number; 100]));
+        for number in 0..4 {
+            space.write(offset(number), &[number; 100]);
+        }
         assert!(space.backing.unwritten.is_empty() && space.frames.len() == 2);
         let descriptor = std::os::fd::AsRawFd::as_raw_fd(space.backing.file.as_ref().unwrap());
         space.backing.file = Some(File::open(format!("/proc/self/fd/{descriptor}")).unwrap());
-        (2..6).for_each(|number| space.write(offset(number), &[number + 10; 100]));
+        for number in 2..6 {
+            space.write(offset(number), &[number + 10; 100]);
+        }
         for (number, expected) in [0, 1, 12, 13, 14, 15, 0].into_iter().enumerate().cycle().take(14) {
             let mut found = [99; 100];
             space.read(offset(number as u8), &mut found);

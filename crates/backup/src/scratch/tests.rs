@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[test]
 fn a_map_keeps_the_last_value_of_each_key() {
-    let (map, mut model, mut prng) = (Map::<32>::default(), BTreeMap::new(), Prng::new(1));
+    let map = Map::<32>::default();
+    let mut model = BTreeMap::new();
+    let mut prng = Prng::new(1);
     let key = |number: u64| -> [u8; 32] { [number.to_le_bytes(); 4].as_flattened().try_into().unwrap() };
     for value in 0..40_000 {
         let number = prng.below(50_000);
@@ -18,7 +20,9 @@ fn a_map_keeps_the_last_value_of_each_key() {
 
 #[test]
 fn a_set_tells_neighbouring_inodes_apart() {
-    let (set, mut model, mut prng) = (Inodes::default(), BTreeSet::new(), Prng::new(1));
+    let set = Inodes::default();
+    let mut model = BTreeSet::new();
+    let mut prng = Prng::new(1);
     for _ in 0..1000 {
         let inode = InodeId(u64::MAX - prng.below(2000));
         assert_eq!(set.contains(inode), model.contains(&inode));
@@ -29,9 +33,12 @@ fn a_set_tells_neighbouring_inodes_apart() {
 #[test]
 fn any_number_of_pairs_is_sorted() {
     for count in [0, 5, 8192, 8193, 20_000] {
-        let (mut sorter, mut prng) = (Sorter::new(), Prng::new(count));
+        let mut sorter = Sorter::new();
+        let mut prng = Prng::new(count);
         let mut pairs: Vec<(u64, u64)> = (0..count).map(|value| (prng.next_u64(), value)).collect();
-        pairs.iter().for_each(|(key, value)| sorter.push(*key, *value));
+        for (key, value) in pairs.iter() {
+            sorter.push(*key, *value);
+        }
         pairs.sort_unstable();
         assert!(sorter.finish().eq(pairs), "{count}");
     }

@@ -30,7 +30,8 @@ const INODES: usize = 128;
 pub async fn apply(
     reader: &Arc<Reader>,
     manifest: &Manifest,
-    (editor, inventory): (Arc<dyn Editor>, &Inventory),
+    editor: Arc<dyn Editor>,
+    inventory: &Inventory,
     spare: &FileName,
     control: &Control,
 ) -> Result<Rows> {
@@ -64,9 +65,11 @@ pub async fn apply(
 type Window = Vec<(Step, Bytes)>;
 
 fn windows(reader: &Arc<Reader>, steps: Log<Step>) -> BoxStream<'static, Result<Window>> {
-    let (reader, mut at) = (Arc::clone(reader), 0);
+    let reader = Arc::clone(reader);
+    let mut at = 0;
     let next = move || {
-        let (mut window, mut bytes) = (Vec::new(), 0);
+        let mut window = Vec::new();
+        let mut bytes = 0;
         while bytes < WINDOW_BYTES {
             let Some(step) = steps.next(&mut at) else { break };
             bytes += STEP_BYTES_MIN;
@@ -127,8 +130,10 @@ struct Tree<'a> {
     editor: Arc<dyn Editor>,
     inventory: &'a Inventory,
     rows: Rows,
-    /// The name of the directory with the parked inodes, and its number once it exists.
-    parking: (&'a FileName, Option<InodeId>),
+    /// The name of the directory with the parked inodes.
+    parking_name: &'a FileName,
+    /// That directory, once it exists.
+    parking: Option<InodeId>,
     /// 1 for the inodes that are there now.
     parked: Map<8>,
     /// A set: the directories whose entries have changed, and so their times.
@@ -154,8 +159,19 @@ fn has_same_attributes(old: &Held, new: &Held) -> bool {
 
 impl<'a> Tree<'a> {
     fn new(editor: Arc<dyn Editor>, inventory: &'a Inventory, spare: &'a FileName) -> Self {
-        let (rows, parked, touched, linked, directories, current, tasks) = Default::default();
-        Self { editor, inventory, rows, parking: (spare, None), parked, touched, linked, directories, current, tasks }
+        Self {
+            editor,
+            inventory,
+            rows: Default::default(),
+            parking_name: spare,
+            parking: None,
+            parked: Default::default(),
+            touched: Default::default(),
+            linked: Default::default(),
+            directories: Default::default(),
+            current: Default::default(),
+            tasks: Default::default(),
+        }
     }
 
     async fn remove(&mut self, Removal { name, parks }: Removal) -> Result<(), FileError> {
@@ -164,10 +180,10 @@ impl<'a> Tree<'a> {
             return self.editor.remove(name.parent, name.name, name.is_directory).await;
         }
         let parking = match self.parking {
-            (_, Some(directory)) => directory,
-            (spare, None) => {
+            Some(directory) => directory,
+            None => {
                 self.touched.insert(&key(self.editor.root()), 0);
-                *self.parking.1.insert(self.editor.make_directory(self.editor.root(), spare.clone()).await?)
+                *self.parking.insert(self.editor.make_directory(self.editor.root(), self.parking_name.clone()).await?)
             }
         };
         self.parked.insert(&key(name.local), 1);
@@ -181,7 +197,7 @@ impl<'a> Tree<'a> {
         match step {
             Step::Entry { entry, atime, old, is_named } => {
                 let trail = entry.name.as_ref().map(|name| self.trail_of(name)).unwrap_or_default();
-                self.enter((entry, atime), (old, is_named), trail.clone()).await.map_err(failed(&trail))?;
+                self.enter(entry, atime, old, is_named, trail.clone()).await.map_err(failed(&trail))?;
             }
             Step::Segment(segment, changed) => self.write(segment, changed, data).await?,
             Step::Punch(range) => {
@@ -217,8 +233,10 @@ impl<'a> Tree<'a> {
 
     async fn enter(
         &mut self,
-        (entry, atime): (Entry, Timestamp),
-        (old, is_named): (Option<InodeId>, bool),
+        entry: Entry,
+        atime: Timestamp,
+        old: Option<InodeId>,
+        is_named: bool,
         trail: Trail,
     ) -> Result<(), FileError> {
         let parent = self.parent();
@@ -234,7 +252,8 @@ impl<'a> Tree<'a> {
         if entry.linked {
             self.linked.insert(&key(entry.inode), local.0);
         }
-        let (new, old) = (Held { entry, atime, local, parent }, old.and_then(|old| Some(self.inventory.inode(old)?.0)));
+        let new = Held { entry, atime, local, parent };
+        let old = old.and_then(|old| Some(self.inventory.inode(old)?.0));
         self.rows.push(&Row::Inode(new.clone()));
         let size = old.as_ref().map_or(0, |old| old.entry.size);
         if size > new.entry.size {
@@ -261,7 +280,7 @@ impl<'a> Tree<'a> {
     async fn name(&mut self, local: InodeId, name: &FileName) -> Result<(), FileError> {
         let parent = self.parent();
         self.touched.insert(&key(parent), 0);
-        match self.parking.1.filter(|_| self.parked.insert(&key(local), 0) == Some(1)) {
+        match self.parking.filter(|_| self.parked.insert(&key(local), 0) == Some(1)) {
             Some(parking) => self.editor.rename((parking, parked_name(local)), (parent, name.clone())).await,
             None => self.editor.link(local, parent, name.clone()).await,
         }
@@ -304,8 +323,11 @@ impl<'a> Tree<'a> {
 
     /// The current inode is the root.
     async fn finish(mut self) -> Result<Rows> {
-        if let (spare, Some(_)) = self.parking {
-            self.editor.remove(self.editor.root(), spare.clone(), true).await.map_err(failed(&Trail::default()))?;
+        if self.parking.is_some() {
+            self.editor
+                .remove(self.editor.root(), self.parking_name.clone(), true)
+                .await
+                .map_err(failed(&Trail::default()))?;
         }
         self.end_current().await?;
         self.wait_for(0).await?;
@@ -318,7 +340,8 @@ impl Unfinished {
     async fn open(&mut self, editor: &dyn Editor) -> Result<()> {
         if !self.is_open {
             editor.open(self.new.local).await.map_err(failed(&self.trail))?;
-            (self.is_open, self.is_changed) = (true, true);
+            self.is_open = true;
+            self.is_changed = true;
         }
         Ok(())
     }

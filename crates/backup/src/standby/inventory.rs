@@ -134,7 +134,8 @@ impl Inventory {
     /// Reads and hashes a whole tree.
     pub async fn survey(source: Arc<dyn Source>, keys: &Keys, control: &Control) -> Result<Self> {
         let inventory = Self { is_surveyed: true, ..Self::default() };
-        let (mut directories, mut current) = (Vec::new(), source.root().inode);
+        let mut directories = Vec::new();
+        let mut current = source.root().inode;
         let mut progress = Progress { phase: Phase::Verify, done: 0, total: 0, inodes: 0 };
         let mut changes = changes(Arc::clone(&source), Walk::new(source), IfDamaged::Empty);
         while let Some((change, _)) = changes.try_next().await? {

@@ -71,8 +71,16 @@ pub struct Planner<'a> {
 
 impl<'a> Planner<'a> {
     pub fn new(inventory: &'a Inventory, root: InodeId) -> Self {
-        let (steps, needed, staying, linked) = Default::default();
-        Self { inventory, root, steps, directories: Vec::new(), file: None, needed, staying, linked }
+        Self {
+            inventory,
+            root,
+            steps: Default::default(),
+            directories: Vec::new(),
+            file: None,
+            needed: Default::default(),
+            staying: Default::default(),
+            linked: Default::default(),
+        }
     }
 
     pub fn take(&mut self, record: Record, atime: Timestamp) {

@@ -15,27 +15,29 @@ fn sample() -> Volume {
 }
 
 fn flip(world: &World, path: &str, at: usize) {
-    let mut bytes = world.objects()[path].to_vec();
+    let mut bytes = world.objects.lock()[path].to_vec();
     bytes[at] ^= 4;
-    world.objects().insert(path.into(), bytes.into());
+    world.objects.lock().insert(path.into(), bytes.into());
 }
 
 fn path_holding(world: &World, bytes: &[u8]) -> Option<String> {
     let holds = |object: &Bytes| object.windows(bytes.len()).any(|window| window == bytes);
-    world.objects().iter().find(|(_, object)| holds(object)).map(|(path, _)| path.clone())
+    world.objects.lock().iter().find(|(_, object)| holds(object)).map(|(path, _)| path.clone())
 }
 
 #[tokio::test]
 async fn any_damaged_object_is_reported_and_the_next_backup_is_whole() {
-    let (start, volume) = (World::new(10_000), sample());
+    let start = World::new(10_000);
+    let volume = sample();
     let id = start.open().await.back_up(&volume).await.unwrap().backup.id;
-    let objects = start.objects().clone();
+    let objects = start.objects.lock().clone();
     for (path, bytes) in objects.into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
         for kind in 0..5 {
-            let (mut world, context) = (start.fork(), format!("{path}, kind {kind}"));
+            let mut world = start.fork();
+            let context = format!("{path}, kind {kind}");
             match kind {
-                0 => _ = world.objects().remove(&path),
-                1 => _ = world.objects().insert(path.clone(), bytes.slice(..bytes.len() - 1)),
+                0 => _ = world.objects.lock().remove(&path),
+                1 => _ = world.objects.lock().insert(path.clone(), bytes.slice(..bytes.len() - 1)),
                 2 => flip(&world, &path, 0),
                 3 => flip(&world, &path, bytes.len() / 2),
                 _ => flip(&world, &path, bytes.len() - 1),
@@ -70,12 +72,14 @@ async fn any_damaged_object_is_reported_and_the_next_backup_is_whole() {
 
 #[tokio::test]
 async fn lost_markers_are_reported_and_replaced_and_cost_no_backup() {
-    let (start, volume) = (World::new(10_000), sample());
+    let start = World::new(10_000);
+    let volume = sample();
     let id = start.open().await.back_up(&volume).await.unwrap().backup.id;
     for folders in [&["backups"][..], &["confirmed"], &["backups", "confirmed"]] {
         for by_prune in [true, false] {
-            let (world, lost) = (start.fork(), Vec::from_iter(folders.iter().map(|folder| format!("{folder}/{id}"))));
-            world.objects().retain(|path, _| !lost.contains(path));
+            let world = start.fork();
+            let lost = Vec::from_iter(folders.iter().map(|folder| format!("{folder}/{id}")));
+            world.objects.lock().retain(|path, _| !lost.contains(path));
             let process = world.open().await;
             assert_eq!(process.verify().await.to_replace, lost);
             assert_eq!(process.ids().await.contains(&id), lost.len() == 1);
@@ -92,15 +96,17 @@ async fn lost_markers_are_reported_and_replaced_and_cost_no_backup() {
 
 #[tokio::test]
 async fn rules_remove_no_backup_in_favour_of_a_damaged_one() {
-    let (start, old, mut new) = (World::new(10_000), sample(), sample());
+    let start = World::new(10_000);
+    let old = sample();
+    let mut new = sample();
     let first = start.open().await.back_up(&old).await.unwrap().backup.id;
-    let before = start.objects().clone();
+    let before = start.objects.lock().clone();
     new.file("new", &noise(2, 3000));
     let second = start.open().await.back_up(&new).await.unwrap().backup.id;
-    let added = Vec::from_iter(start.objects().clone().into_iter().filter(|(path, _)| !before.contains_key(path)));
+    let added = Vec::from_iter(start.objects.lock().clone().into_iter().filter(|(path, _)| !before.contains_key(path)));
     for (path, _) in added.into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
         let world = start.fork();
-        world.objects().remove(&path);
+        world.objects.lock().remove(&path);
         let process = world.open().await;
         match process.prune_by(Keep::default(), Duration::ZERO).await {
             Ok(pruned) => assert_eq!(pruned.damaged, [second], "{path}"),
@@ -117,21 +123,23 @@ async fn a_repository_is_started_only_where_none_is_expected_and_nothing_is_left
     process.back_up(&sample()).await.unwrap();
     world.options.expected = Some(process.bucket.id());
     assert!(!world.open().await.bucket.is_new());
-    let (mut empty, mut other) = (World::new(10_000), World::new(10_000));
+    let mut empty = World::new(10_000);
+    let mut other = World::new(10_000);
     other.open().await;
     for (place, objects) in [(&mut empty, 0), (&mut other, 2)] {
         place.options = world.options.clone();
         assert!(matches!(place.try_open().await, Err(Error::OtherRepository { .. })));
-        assert_eq!(place.objects().len(), objects);
+        assert_eq!(place.objects.lock().len(), objects);
     }
     world.options.expected = None;
-    world.objects().retain(|path, _| path.starts_with("packs/"));
+    world.objects.lock().retain(|path, _| path.starts_with("packs/"));
     assert!(matches!(world.try_open().await, Err(Error::Damaged(_))));
 }
 
 #[tokio::test]
 async fn damage_names_its_files_and_a_new_backup_repairs_the_old_one() {
-    let (world, volume) = (World::new(10_000), sample());
+    let world = World::new(10_000);
+    let volume = sample();
     let process = world.open().await;
     let id = process.back_up(&volume).await.unwrap().backup.id;
     let path = path_holding(&world, &noise(0, 16)).unwrap();
@@ -141,7 +149,7 @@ async fn damage_names_its_files_and_a_new_backup_repairs_the_old_one() {
     let (salvaged, restored) = process.restore(id, true).await.unwrap();
     assert_eq!((restored.affected.count, salvaged.contents().last()), (2, volume.contents().last()));
     process.prune(&[]).await.unwrap();
-    assert!(world.objects().contains_key(&path), "the only copy stays for a repair");
+    assert!(world.objects.lock().contains_key(&path), "the only copy stays for a repair");
     assert_eq!(process.back_up(&volume).await.unwrap().bytes_read, 30_000);
     assert!(process.holds(id, &volume).await);
 }
@@ -164,7 +172,8 @@ async fn encryption_hides_names_and_data_and_refuses_other_keys() {
         world.options = Options { key: key.map(Vec::from), ..world.options.clone() };
         world
     };
-    let (plain, volume) = (World::new(10_000), sample());
+    let plain = World::new(10_000);
+    let volume = sample();
     let encrypted = with_key(&plain, Some("right"));
     for (world, is_visible) in [(&plain, true), (&encrypted, false)] {
         let process = world.open().await;

@@ -37,7 +37,7 @@ fn load(file: &str, key: &str) -> World {
     world.options = Options { key: (key != "-").then(|| key.into()), ..Options::default() };
     for (path, hex) in text.lines().filter_map(|line| line.strip_prefix(key)?.trim_start().split_once('=')) {
         let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-        world.objects().insert(path.into(), (0..hex.len()).step_by(2).map(byte).collect());
+        world.objects.lock().insert(path.into(), (0..hex.len()).step_by(2).map(byte).collect());
     }
     world
 }
@@ -55,7 +55,9 @@ fn released_history() -> [Volume; 2] {
     let time = Timestamp { seconds: 1_000_000_000, nanos: 0 };
     for (inode, mode) in [(ROOT, 0o755), (file, 0o4755), (tree, 0o750), (symlink, 0o777), (fifo, 0o600)] {
         let node = volume.change(inode);
-        (node.owner, node.atime, node.mtime) = (if inode == file { (mode, 1, 2) } else { (mode, 0, 0) }, time, time);
+        node.owner = if inode == file { (mode, 1, 2) } else { (mode, 0, 0) };
+        node.atime = time;
+        node.mtime = time;
     }
     let first = volume.clone();
     volume.change(file).write(5000, b"patched");
@@ -69,7 +71,8 @@ async fn repositories_of_release_0_2_verify_restore_and_accept_backups() {
         let mut world = load("release-0.2.0.txt", stored);
         world.options.key = key.map(Into::into);
         let process = world.open().await;
-        let (ids, verified) = (process.ids().await, process.verify().await);
+        let ids = process.ids().await;
+        let verified = process.verify().await;
         assert!(ids.len() == 2 && verified.sound == ids && verified.to_replace.is_empty(), "{verified:?}");
         for (id, volume) in ids.iter().zip(released_history()) {
             assert_eq!(process.restore(*id, false).await.unwrap().0.contents(), volume.contents());
@@ -106,16 +109,20 @@ async fn repositories_of_format_1_verify_restore_and_accept_backups() {
 #[tokio::test]
 async fn a_later_format_is_refused() {
     let world = World::new(1 << 20);
-    world.objects().extend(CONFIGS.map(|path| (path.to_owned(), Bytes::from(r#"{"format":3}"#))));
+    world.objects.lock().extend(CONFIGS.map(|path| (path.to_owned(), Bytes::from(r#"{"format":3}"#))));
     assert!(matches!(world.try_open().await, Err(Error::Format(3))));
 }
 
 /// Replaces the records of a sound backup with a tree of these blobs.
 async fn forge(process: &Process, records: Root, blobs: Vec<(Id, Bytes)>) -> BackupId {
-    let (bucket, mut volume, mut pack) = (&process.bucket, Volume::new(), PackBuilder::default());
+    let bucket = &process.bucket;
+    let mut volume = Volume::new();
+    let mut pack = PackBuilder::default();
     volume.file("a", b"data");
     let id = process.back_up(&volume).await.unwrap().backup.id;
-    blobs.into_iter().for_each(|(id, plain)| pack.add(id, &bucket.keys().seal_blob(&plain)));
+    for (id, plain) in blobs {
+        pack.add(id, &bucket.keys().seal_blob(&plain));
+    }
     let (name, bytes) = pack.finish(bucket.keys(), RunId(0));
     bucket.put(Folder::Packs.path(name), bytes).await.unwrap();
     let mut manifest = bucket.manifest(id).await.unwrap();
@@ -131,7 +138,8 @@ async fn forged_records_are_refused() {
         let (name, (mode, uid, gid, mtime, linked, open, version)) = (text.map(name), Default::default());
         Record::Entry(Entry { name, inode: InodeId(1), node, mode, uid, gid, size, mtime, linked, open, version })
     };
-    let (root, file) = (entry(None, NewNode::Directory, 0), |size| entry(Some("a"), NewNode::File, size));
+    let root = entry(None, NewNode::Directory, 0);
+    let file = |size| entry(Some("a"), NewNode::File, size);
     let content = process.bucket.keys().id(b"data");
     let data = |index| Record::Segment(Segment::whole(index, Blocks::from_iter([0]), content));
     let cases = [
@@ -161,7 +169,8 @@ async fn forged_records_are_refused() {
 #[tokio::test]
 async fn a_few_forged_blobs_cannot_unfold_into_many() {
     let process = World::new(1 << 20).open().await;
-    let (keys, mut blobs) = (process.bucket.keys(), vec![(Id([0; 32]), Bytes::from("leaf"))]);
+    let keys = process.bucket.keys();
+    let mut blobs = vec![(Id([0; 32]), Bytes::from("leaf"))];
     for height in 0..9 {
         let node = Bytes::from(blobs[height].0.0.repeat(256));
         blobs.push((keys.id(&node), node));
@@ -175,11 +184,13 @@ async fn a_few_forged_blobs_cannot_unfold_into_many() {
 #[tokio::test]
 async fn only_a_backup_starts_a_repository_and_a_prune_deletes_only_its_own() {
     let folder = tempfile::tempdir().unwrap();
-    let (path, reading) = (folder.path().join("new/repository"), Options::default());
+    let path = folder.path().join("new/repository");
+    let reading = Options::default();
     let url = path.to_str().unwrap();
     assert!(matches!(Repository::open(url, &reading).await, Err(Error::NoRepository(_))) && !path.exists());
     let repository = Repository::open(url, &Options { create: true, ..Options::default() }).await.unwrap();
-    let (staged, foreign) = (path.join("packs/0123456789abcdef-00#1"), path.join("packs/notes#1"));
+    let staged = path.join("packs/0123456789abcdef-00#1");
+    let foreign = path.join("packs/notes#1");
     for file in [&staged, &foreign] {
         std::fs::File::create(file).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     }

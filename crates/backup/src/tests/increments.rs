@@ -20,10 +20,15 @@ async fn newest_holds(process: &Process, volume: &Volume) -> bool {
 #[tokio::test]
 async fn every_backup_of_a_random_history_restores_while_others_are_pruned() {
     for seed in 0..20 {
-        let (world, mut prng, mut volume) = (World::new(60_000), Prng::new(seed), Volume::new());
-        let (process, mut kept) = (world.open().await, Vec::new());
+        let world = World::new(60_000);
+        let mut prng = Prng::new(seed);
+        let mut volume = Volume::new();
+        let process = world.open().await;
+        let mut kept = Vec::new();
         for _ in 0..10 {
-            (0..prng.below(25)).for_each(|_| volume.mutate(&mut prng));
+            for _ in 0..prng.below(25) {
+                volume.mutate(&mut prng);
+            }
             kept.push((process.back_up(&volume).await.unwrap().backup.id, volume.clone()));
             if kept.len() > 2 {
                 let (id, _) = kept.remove(prng.below(3) as usize);
@@ -35,14 +40,16 @@ async fn every_backup_of_a_random_history_restores_while_others_are_pruned() {
         }
         assert_eq!(process.verify().await.sound.len(), 2);
         process.prune(&process.ids().await).await.unwrap();
-        assert_eq!(world.objects().len(), 2, "only the configuration is left");
+        assert_eq!(world.objects.lock().len(), 2, "only the configuration is left");
     }
 }
 
 #[tokio::test]
 async fn scattered_pages_cost_little_more_than_their_size_in_each_backup() {
     const SIZE: u64 = 16 << 20;
-    let (process, mut prng, mut volume) = (World::new(4 << 20).open().await, Prng::new(1), Volume::new());
+    let process = World::new(4 << 20).open().await;
+    let mut prng = Prng::new(1);
+    let mut volume = Volume::new();
     let file = volume.file("table", &noise(0, SIZE as usize));
     cost(&process, &volume).await;
     for (page, shift) in [(8192, 0), (4096, 0), (8192, 100)].repeat(4) {
@@ -66,7 +73,8 @@ async fn scattered_pages_cost_little_more_than_their_size_in_each_backup() {
 
 #[tokio::test]
 async fn only_the_changed_segments_of_a_file_are_read() {
-    let (process, mut volume) = (World::new(4 << 20).open().await, Volume::new());
+    let process = World::new(4 << 20).open().await;
+    let mut volume = Volume::new();
     let file = volume.file("table", &noise(0, 4 << 20));
     assert_eq!(cost(&process, &volume).await.1, 4 << 20);
     assert_eq!(cost(&process, &volume).await.1, 0, "and it passes the stamps on");
@@ -80,7 +88,8 @@ async fn only_the_changed_segments_of_a_file_are_read() {
 
 #[tokio::test]
 async fn a_write_that_only_the_stamp_shows_is_backed_up() {
-    let (process, mut volume) = (World::new(4 << 20).open().await, Volume::new());
+    let process = World::new(4 << 20).open().await;
+    let mut volume = Volume::new();
     let file = volume.file("table", &noise(0, 4 << 20));
     cost(&process, &volume).await;
     volume.touch(file).write(5, b"new");
@@ -92,14 +101,22 @@ async fn a_write_that_only_the_stamp_shows_is_backed_up() {
 async fn a_change_of_few_small_files_costs_little_although_all_were_read() {
     const FILES: u64 = 5000;
     const SIZE: u64 = 2048;
-    let (process, mut prng, mut volume) = (World::new(4 << 20).open().await, Prng::new(1), Volume::new());
+    let process = World::new(4 << 20).open().await;
+    let mut prng = Prng::new(1);
+    let mut volume = Volume::new();
     let time = |prng: &mut Prng| Timestamp { seconds: 1_800_000_000, nanos: prng.below(1_000_000_000) as u32 };
     let files: Vec<InodeId> = (0..FILES).map(|n| volume.file(&format!("file-{n}"), &noise(n, SIZE as usize))).collect();
-    files.iter().for_each(|file| volume.touch(*file).mtime = time(&mut prng));
+    for file in files.iter() {
+        volume.touch(*file).mtime = time(&mut prng);
+    }
     cost(&process, &volume).await;
     assert!(matches!(cost(&process, &volume).await, (0..500, 0)), "nothing has changed");
-    files.iter().for_each(|file| volume.touch(*file).atime = time(&mut prng));
-    files.iter().step_by(100).for_each(|file| volume.change(*file).write(0, &noise(prng.next_u64(), SIZE as usize)));
+    for file in files.iter() {
+        volume.touch(*file).atime = time(&mut prng);
+    }
+    for file in files.iter().step_by(100) {
+        volume.change(*file).write(0, &noise(prng.next_u64(), SIZE as usize));
+    }
     let (sent, read) = cost(&process, &volume).await;
     assert!(sent * 100 < FILES * SIZE * 3 && read * 100 == FILES * SIZE, "sent {sent}, read {read}");
     assert!(newest_holds(&process, &volume).await);
@@ -107,7 +124,8 @@ async fn a_change_of_few_small_files_costs_little_although_all_were_read() {
 
 #[tokio::test]
 async fn equal_data_is_stored_once_and_compressed() {
-    let (world, mut volume) = (World::new(1 << 20), Volume::new());
+    let world = World::new(1 << 20);
+    let mut volume = Volume::new();
     for file in ["a", "b", "c"] {
         volume.file(file, &[noise(1, 1 << 20), b"text ".repeat(200_000)].concat());
     }
@@ -116,8 +134,10 @@ async fn equal_data_is_stored_once_and_compressed() {
 
 #[tokio::test]
 async fn overwritten_data_is_freed_with_the_backups_that_held_it() {
-    let (world, mut volume) = (World::new(1 << 20), Volume::new());
-    let (process, file) = (world.open().await, volume.file("a", &noise(0, 1 << 20)));
+    let world = World::new(1 << 20);
+    let mut volume = Volume::new();
+    let process = world.open().await;
+    let file = volume.file("a", &noise(0, 1 << 20));
     for round in 1..=8 {
         let old = process.ids().await;
         volume.change(file).write(0, &noise(round, 120_000 * round as usize));
@@ -129,7 +149,8 @@ async fn overwritten_data_is_freed_with_the_backups_that_held_it() {
 
 #[tokio::test]
 async fn deep_directories_need_no_stack() {
-    let (process, mut volume) = (World::new(1 << 20).open().await, Volume::new());
+    let process = World::new(1 << 20).open().await;
+    let mut volume = Volume::new();
     (0..10_000).fold(ROOT, |parent, _| volume.add(parent, name("deep"), NewNode::Directory));
     process.back_up(&volume).await.unwrap();
     assert!(newest_holds(&process, &volume).await);

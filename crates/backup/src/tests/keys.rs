@@ -13,21 +13,23 @@ fn with_key(world: &World, key: &str) -> World {
 
 #[tokio::test]
 async fn only_the_new_key_opens_the_old_backups_and_nothing_else_is_rewritten() {
-    let (old, mut volume) = (with_key(&World::new(1 << 20), "\u{feff}old"), Volume::new());
+    let old = with_key(&World::new(1 << 20), "\u{feff}old");
+    let mut volume = Volume::new();
     volume.file("a", b"data");
     let running = old.open().await;
-    let (first, before) = (running.back_up(&volume).await.unwrap().backup.id, old.objects().clone());
+    let first = running.back_up(&volume).await.unwrap().backup.id;
+    let before = old.objects.lock().clone();
     assert!(matches!(with_key(&old, "wrong").change_key("new").await, Err(Error::Key(_))));
     with_key(&old, "old").change_key("new").await.unwrap();
-    assert!(old.objects().iter().all(|(path, bytes)| CONFIGS.contains(&&path[..]) != (before[path] == *bytes)));
+    assert!(old.objects.lock().iter().all(|(path, bytes)| CONFIGS.contains(&&path[..]) != (before[path] == *bytes)));
     assert!(matches!(old.try_open().await, Err(Error::Key(text)) if text.contains("was changed")));
     let second = running.back_up(&volume).await.unwrap().backup.id;
 
     // An interruption may leave either copy behind, or damaged.
     for (path, left) in [(CONFIGS[0], before[CONFIGS[0]].clone()), (CONFIGS[1], "torn".into())] {
-        old.objects().insert(path.into(), left);
+        old.objects.lock().insert(path.into(), left);
         old.change_key("new").await.unwrap();
-        let objects = old.objects();
+        let objects = old.objects.lock();
         assert!(objects[CONFIGS[0]] == objects[CONFIGS[1]] && objects[path] != before[path]);
     }
     with_key(&old, "new").change_key("newer").await.unwrap();

@@ -7,7 +7,7 @@ use crate::format::{CONFIGS, seeded};
 use crate::{ABANDON_AFTER, Backup, BackupId, Error, Keep, Live, Origin, Result, VolumeKey};
 use holdfast_types::prng::Prng;
 use holdfast_types::{ClusterId, VolumeId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,22 +47,23 @@ async fn restore(process: &Process, known: &Mutex<Known>, id: BackupId) -> Resul
 }
 
 impl Life {
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock()
-    }
-
     async fn start_backup(&mut self) -> Running<Result<()>> {
         let (key, volume) = &mut self.live[self.prng.below(2) as usize];
         if self.prng.chance(1, 5) {
-            (key.id.0, *volume) = (key.id.0 + 1, Volume::new());
+            key.id.0 += 1;
+            *volume = Volume::new();
         }
-        (0..self.prng.below(4)).for_each(|_| volume.mutate(&mut self.prng));
+        for _ in 0..self.prng.below(4) {
+            volume.mutate(&mut self.prng);
+        }
         let file = volume.file(&self.prng.below(4).to_string(), &noise(self.prng.below(12), 3000));
-        let (mut snapshot, known) = (volume.clone(), Arc::clone(&self.known));
+        let mut snapshot = volume.clone();
+        let known = Arc::clone(&self.known);
         snapshot.touch(file).is_damaged = self.prng.chance(1, 5);
         let number = VolumeId(known.lock().snapshots.len() as u64);
         known.lock().snapshots.push(volume.clone());
-        let (cluster, source) = (key.cluster, key.id);
+        let cluster = key.cluster;
+        let source = key.id;
         let origin =
             Origin { cluster, source, family: source, snapshot: number, volume: NAME.into(), ..Origin::default() };
         let back_up = |process: Process| async move {
@@ -78,7 +79,8 @@ impl Life {
     }
 
     async fn start_restore(&mut self) -> Running<Result<()>> {
-        let (key, known) = (self.prng.pick(&self.live).0, Arc::clone(&self.known));
+        let key = self.prng.pick(&self.live).0;
+        let known = Arc::clone(&self.known);
         let by_name = move |process: Process| async move {
             let listing = process.bucket.listing().await?;
             if listing.backups.iter().any(|backup| backup.origin.key() == key) {
@@ -116,9 +118,12 @@ impl Life {
             1 => Trouble { failing: Some(self.prng.between(40, 200)), ..Trouble::default() },
             _ => Trouble::default(),
         };
-        let (is_troubled, has_damage) = (trouble.capacity.is_some() || trouble.failing.is_some(), is_harmed);
-        *self.world.trouble() = trouble;
-        let (mut running, mut waiting, stride) = (Vec::new(), 7, *self.prng.pick(&[5, 30, 200]));
+        let is_troubled = trouble.capacity.is_some() || trouble.failing.is_some();
+        let has_damage = is_harmed;
+        *self.world.trouble.lock() = trouble;
+        let mut running = Vec::new();
+        let mut waiting = 7;
+        let stride = *self.prng.pick(&[5, 30, 200]);
         while waiting > 0 || !running.is_empty() {
             if waiting > 0 && running.len() < 3 {
                 running.push(self.start(has_damage).await);
@@ -135,11 +140,12 @@ impl Life {
                 Some(Err(Error::Damaged(cause))) if has_damage || cause.contains("it is partial") => {}
                 Some(Err(error)) => panic!("seed {}: {error}", self.seed),
             }
-            let newest = self.known().acknowledged.last().copied();
+            let newest = self.known.lock().acknowledged.last().copied();
             if let Some(id) = newest.filter(|_| !is_harmed && self.prng.chance(stride, 1000)) {
                 is_harmed = self
                     .world
-                    .objects()
+                    .objects
+                    .lock()
                     .remove(&format!("{}/{id}", self.prng.pick(&["backups", "confirmed"])))
                     .is_some();
             }
@@ -148,13 +154,14 @@ impl Life {
             }
         }
         self.world.deliver();
-        *self.world.trouble() = Trouble::default();
+        *self.world.trouble.lock() = Trouble::default();
     }
 
     /// For each volume, the newest snapshot that can be restored. Also the complete backups that cannot.
     async fn restorable(&self, process: &Process) -> (BTreeMap<VolumeKey, VolumeId>, Vec<BackupId>) {
         let listing = process.bucket.listing().await.unwrap();
-        let (mut newest, mut failed) = (BTreeMap::new(), listing.unreadable);
+        let mut newest = BTreeMap::new();
+        let mut failed = listing.unreadable;
         for backup in listing.backups.iter().filter(|backup| !backup.is_partial()) {
             match restore(process, &self.known, backup.id).await {
                 Ok(_) => promise(&mut newest, &backup.origin),
@@ -166,9 +173,10 @@ impl Life {
 
     /// Checks the promises, and then removes what is damaged, as an operator would.
     async fn check_and_repair(&self, is_harmed: bool) {
-        let (process, seed) = (self.world.open().await, self.seed);
+        let process = self.world.open().await;
+        let seed = self.seed;
         let (newest, failed) = self.restorable(&process).await;
-        for (volume, promised) in &self.known().promised {
+        for (volume, promised) in &self.known.lock().promised {
             assert!(newest.get(volume) >= Some(promised), "seed {seed}: {volume:?} has lost its last backup");
         }
         let damaged: Vec<BackupId> = process.verify().await.damaged.into_iter().map(|(id, ..)| id).collect();
@@ -181,25 +189,25 @@ impl Life {
     async fn harm(&mut self) -> bool {
         let mut reading = self.world.clone();
         reading.options.create = false;
-        let (path, bytes) = self.prng.pick(&Vec::from_iter(self.world.objects().clone())).clone();
+        let (path, bytes) = self.prng.pick(&Vec::from_iter(self.world.objects.lock().clone())).clone();
         if bytes.is_empty() || self.prng.chance(1, 2) {
-            self.world.objects().remove(&path);
+            self.world.objects.lock().remove(&path);
         } else {
             let mut flipped = bytes.to_vec();
             flipped[self.prng.below(bytes.len() as u64) as usize] ^= 1;
-            self.world.objects().insert(path.clone(), flipped.into());
+            self.world.objects.lock().insert(path.clone(), flipped.into());
         }
         let process = reading.open().await;
         let (verified, (newest, failed)) = (process.verify().await, self.restorable(&process).await);
         if verified.damaged.is_empty() && verified.to_replace.is_empty() {
             let is_spare =
                 !["manifests/", "backups/", "confirmed/", CONFIGS[0]].iter().any(|start| path.starts_with(start));
-            let has_excuse = self.world.objects().keys().any(|path| path.starts_with("aborted/"));
+            let has_excuse = self.world.objects.lock().keys().any(|path| path.starts_with("aborted/"));
             assert!((is_spare || has_excuse) && failed.is_empty(), "seed {}: {path} is not reported", self.seed);
-            self.world.objects().insert(path, bytes);
+            self.world.objects.lock().insert(path, bytes);
             return false;
         }
-        self.known().promised = newest;
+        self.known.lock().promised = newest;
         true
     }
 }

@@ -43,10 +43,25 @@ impl Generated {
     }
 
     fn stat(self, inode: InodeId, kind: FileKind) -> Stat {
-        let (mode, uid, gid, rdev, atime, mtime, sparse, xattrs, content) = Default::default();
         let size = if inode == LARGE { self.large_bytes() } else { SMALL_BYTES };
         let version = Some([self.edition_of(inode); 12]);
-        Stat { inode, kind, mode, uid, gid, rdev, links: 2, size, atime, mtime, sparse, xattrs, version, content }
+        Stat {
+            inode,
+            kind,
+            mode: Default::default(),
+            uid: Default::default(),
+            gid: Default::default(),
+            rdev: Default::default(),
+            links: 2,
+            size,
+            atime: Default::default(),
+            mtime: Default::default(),
+            sparse: Default::default(),
+            xattrs: Default::default(),
+            version,
+            generation: Default::default(),
+            truncations: Default::default(),
+        }
     }
 }
 
@@ -137,7 +152,8 @@ impl Sink for Discard {
 /// Runs a command, and prints the peak of resident memory meanwhile. That includes what earlier commands have left.
 async fn measured<T>(command: &str, work: impl Future<Output = crate::Result<T>>) -> T {
     std::fs::write("/proc/self/clear_refs", "5").expect("the peak can be reset");
-    let (begun, result) = (Instant::now(), work.await.unwrap());
+    let begun = Instant::now();
+    let result = work.await.unwrap();
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let kib = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next()?.parse::<u64>().ok());
     let bytes = kib.expect("a peak") * 1024;
@@ -148,11 +164,14 @@ async fn measured<T>(command: &str, work: impl Future<Output = crate::Result<T>>
 
 async fn work(files: u64) {
     let folder = tempfile::tempdir().unwrap();
-    let (options, control) = (Options { create: true, ..Options::default() }, Control::default());
+    let options = Options { create: true, ..Options::default() };
+    let control = Control::default();
     let store = Location::Directory(folder.path().into()).connect(&options).await.unwrap();
-    let (bucket, mut ids) = (Arc::new(Bucket::open(store, &options).await.unwrap()), Vec::new());
+    let bucket = Arc::new(Bucket::open(store, &options).await.unwrap());
+    let mut ids = Vec::new();
     // This size gets the largest packs.
-    let (origin, labels) = (Origin { bytes: 1024 * GIB, ..Origin::default() }, Default::default());
+    let origin = Origin { bytes: 1024 * GIB, ..Origin::default() };
+    let labels = Default::default();
     for (edition, command, changed) in [(0, "first backup", files), (1, "increment", files.div_ceil(100))] {
         let source = Generated { files, edition };
         let create = crate::create::create(&bucket, Arc::new(source), &origin, &labels, &control);
@@ -165,7 +184,8 @@ async fn work(files: u64) {
     let pruned = measured("prune", crate::prune::prune(&bucket, &wanted, &control)).await;
     assert_eq!(pruned.removed, wanted.expired);
     assert_eq!(measured("verify", crate::verify::verify(&bucket, &ids, false, &control)).await.sound, ids);
-    let (manifest, sink) = (bucket.manifest(ids[0]).await.unwrap(), Arc::new(Discard::default()));
+    let manifest = bucket.manifest(ids[0]).await.unwrap();
+    let sink = Arc::new(Discard::default());
     let restore = crate::restore::restore(&bucket, &manifest, None, Arc::clone(&sink) as _, false, &control);
     assert_eq!(measured("restore", restore).await.inodes, files + 2);
     assert_eq!(sink.0.load(Relaxed), files * SMALL_BYTES + Generated { files, edition: 1 }.large_bytes());

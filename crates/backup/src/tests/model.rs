@@ -37,18 +37,29 @@ pub struct Node {
 
 impl Node {
     fn new(node: NewNode) -> Self {
-        let (size, blocks, atime, mtime, xattrs, open) = Default::default();
-        Self { node, owner: (0o644, 0, 0), size, blocks, atime, mtime, xattrs, open, is_damaged: false }
+        Self {
+            node,
+            owner: (0o644, 0, 0),
+            size: Default::default(),
+            blocks: Default::default(),
+            atime: Default::default(),
+            mtime: Default::default(),
+            xattrs: Default::default(),
+            open: Default::default(),
+            is_damaged: false,
+        }
     }
 
     pub fn write(&mut self, mut offset: u64, mut data: &[u8]) {
         while !data.is_empty() {
-            let (index, within) = (offset / BLOCK_BYTES, offset as usize % BLOCK);
+            let index = offset / BLOCK_BYTES;
+            let within = offset as usize % BLOCK;
             let mut block = self.blocks.get(&index).map_or_else(|| vec![0; BLOCK], |block| block.to_vec());
             let length = data.len().min(BLOCK - within);
             block[within..within + length].copy_from_slice(&data[..length]);
             self.blocks.insert(index, block.into());
-            (offset, data) = (offset + length as u64, &data[length..]);
+            offset += length as u64;
+            data = &data[length..];
         }
         self.size = self.size.max(offset);
     }
@@ -126,7 +137,8 @@ impl Volume {
         let mut all = self.paths();
         let (path, inode) = prng.pick(&all).clone();
         all.retain(|(_, other)| self.nodes[other].0.node == NewNode::Directory);
-        let (parent, new) = (prng.pick(&all).1, FileName::new(&[0xff, b'a' + prng.below(12) as u8]).unwrap());
+        let parent = prng.pick(&all).1;
+        let new = FileName::new(&[0xff, b'a' + prng.below(12) as u8]).unwrap();
         let old = path.split_last().map(|(name, above)| (all.iter().find(|(path, _)| path == above).unwrap().1, name));
         match (prng.below(10), old) {
             (0 | 1, _) | (_, None) => _ = self.add(parent, new, NewNode::Directory),
@@ -140,7 +152,9 @@ impl Volume {
                 // What had the new name gets the old one.
                 let displaced = self.child(parent, &new).filter(|other| !self.is_below(from, *other));
                 self.add_name(parent, new, inode);
-                displaced.into_iter().for_each(|other| self.add_name(from, name.clone(), other));
+                if let Some(other) = displaced {
+                    self.add_name(from, name.clone(), other);
+                }
             }
         }
     }
@@ -168,7 +182,8 @@ impl Volume {
                 self.nodes.iter().filter(|(_, (node, _))| node.node == wanted).map(|(id, _)| *id).collect();
             (!all.is_empty()).then(|| *prng.pick(&all))
         };
-        let (parent, file) = (any(NewNode::Directory).unwrap(), any(NewNode::File));
+        let parent = any(NewNode::Directory).unwrap();
+        let file = any(NewNode::File);
         let new = FileName::new(&[0xff, b'a' + prng.below(12) as u8]).unwrap();
         let offset = *prng.pick(&[0, 0, (1 << 20) - 30_000, 1 << 40]) + prng.below(60_000);
         let time = Timestamp::from_nanos(i128::from(prng.next_u64() as i64));
@@ -200,7 +215,9 @@ impl Volume {
     }
 
     pub fn contents_of(&self, top: InodeId) -> Vec<(usize, Option<FileName>, usize, Arc<Node>)> {
-        let (mut all, mut first, mut open) = (Vec::new(), BTreeMap::new(), vec![(0, None, top)]);
+        let mut all = Vec::new();
+        let mut first = BTreeMap::new();
+        let mut open = vec![(0, None, top)];
         while let Some((depth, name, inode)) = open.pop() {
             let position = *first.entry(inode).or_insert(all.len());
             all.push((depth, name, position, Arc::clone(&self.nodes[&inode].0)));
@@ -212,7 +229,8 @@ impl Volume {
 
     /// The path of each name, and of the root.
     pub fn paths(&self) -> Vec<(Vec<FileName>, InodeId)> {
-        let (mut all, mut open) = (Vec::new(), vec![(Vec::new(), ROOT)]);
+        let mut all = Vec::new();
+        let mut open = vec![(Vec::new(), ROOT)];
         while let Some((path, inode)) = open.pop() {
             let children = self.names.get(&inode).into_iter().flatten();
             open.extend(children.map(|(name, child)| ([&path[..], std::slice::from_ref(name)].concat(), *child)));
@@ -238,7 +256,8 @@ impl Volume {
             sparse: (node.blocks.len() as u64) < node.size.div_ceil(BLOCK_BYTES),
             xattrs: !node.xattrs.is_empty(),
             version: noise(inode.0 << 32 | changes, 12).try_into().ok(),
-            content: (0, 0),
+            generation: 0,
+            truncations: 0,
         }
     }
 }
@@ -250,7 +269,9 @@ impl Source for Volume {
 
     fn list<'a>(&'a self, directory: InodeId, found: Visitor<'a>) -> Answer<'a, ()> {
         let entries = self.names.get(&directory).into_iter().flatten().rev();
-        entries.for_each(|(name, inode)| found(name.clone(), self.stat(*inode)));
+        for (name, inode) in entries {
+            found(name.clone(), self.stat(*inode));
+        }
         ready(())
     }
 
@@ -272,7 +293,8 @@ impl Source for Volume {
     }
 
     fn stamp(&self, file: &Stat, index: u64) -> Option<Stamp> {
-        let (mut hasher, blocks) = (blake3::Hasher::new(), SEGMENT_BYTES / BLOCK_BYTES);
+        let mut hasher = blake3::Hasher::new();
+        let blocks = SEGMENT_BYTES / BLOCK_BYTES;
         hasher.update(
             [file.inode.0, index, file.size.min((index + 1) * SEGMENT_BYTES)].map(u64::to_le_bytes).as_flattened(),
         );
@@ -313,7 +335,9 @@ impl Sink for Mutex<Volume> {
     }
 
     fn close(&self, inode: InodeId, extend_to: Option<u64>) -> Answer<'_, ()> {
-        extend_to.into_iter().for_each(|size| self.lock().change(inode).size = size);
+        if let Some(size) = extend_to {
+            self.lock().change(inode).size = size;
+        }
         ready(())
     }
 
@@ -325,8 +349,10 @@ impl Sink for Mutex<Volume> {
     fn finish<'a>(&'a self, inode: InodeId, entry: &'a Entry, atime: Timestamp) -> Answer<'a, ()> {
         let mut volume = self.lock();
         let node = volume.change(inode);
-        (node.owner, node.atime, node.mtime, node.open) =
-            ((entry.mode, entry.uid, entry.gid), atime, entry.mtime, entry.open);
+        node.owner = (entry.mode, entry.uid, entry.gid);
+        node.atime = atime;
+        node.mtime = entry.mtime;
+        node.open = entry.open;
         ready(())
     }
 

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 #[tokio::test]
 async fn a_damaged_file_gives_a_partial_backup_that_displaces_no_complete_one() {
-    let (process, mut volume) = (World::new(1 << 20).open().await, Volume::new());
+    let process = World::new(1 << 20).open().await;
+    let mut volume = Volume::new();
     volume.file("sound", &noise(0, 5000));
-    let (complete, before) = (process.back_up(&volume).await.unwrap().backup.id, volume.clone());
+    let complete = process.back_up(&volume).await.unwrap().backup.id;
+    let before = volume.clone();
     let file = volume.file("unlucky", &noise(1, 5000));
     volume.change(file).write(1 << 20, b"beyond the damage");
     volume.add_name(ROOT, name("unlucky-too"), file);

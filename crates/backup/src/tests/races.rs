@@ -12,7 +12,9 @@ fn volume(files: impl IntoIterator<Item = u64>) -> Volume {
     for file in files {
         let inode = volume.file(&format!("{file:02}"), &noise(file, 3000));
         // Other files have had this number.
-        (0..file).for_each(|_| _ = volume.change(inode));
+        for _ in 0..file {
+            volume.change(inode);
+        }
     }
     volume
 }
@@ -20,7 +22,8 @@ fn volume(files: impl IntoIterator<Item = u64>) -> Volume {
 /// A repository with an old backup, and a newer one that needs half of each of the old one's packs.
 async fn two_backups() -> (World, BackupId, (BackupId, Volume)) {
     seeded::start(1);
-    let (world, half) = (World::new(10_000), volume((0..8).step_by(2)));
+    let world = World::new(10_000);
+    let half = volume((0..8).step_by(2));
     let process = world.open().await;
     let old = process.back_up(&volume(0..8)).await.unwrap().backup.id;
     (world, old, (process.back_up(&half).await.unwrap().backup.id, half))
@@ -40,15 +43,17 @@ async fn check(world: &World, kept: &(BackupId, Volume), context: &str) {
     // A prune that has aborted such a backup may only be paused, so its marker must stay.
     let unconfirmed = process.bucket.listing().await.unwrap().backups.into_iter().filter(|one| one.is_unconfirmed);
     let needed: Vec<String> = unconfirmed.map(|backup| format!("aborted/{}", backup.id)).collect();
-    assert_eq!(world.objects().keys().filter(is_marker).find(|path| !needed.contains(path)), None, "{context}");
+    assert_eq!(world.objects.lock().keys().filter(is_marker).find(|path| !needed.contains(path)), None, "{context}");
 }
 
 #[tokio::test]
 async fn a_killed_backup_is_whole_or_not_listed_and_is_resumed() {
     let (start, _, kept) = two_backups().await;
-    let (new, mut least_sent) = (volume(10..40), u64::MAX);
+    let new = volume(10..40);
+    let mut least_sent = u64::MAX;
     for steps in 0.. {
-        let (world, copy) = (start.fork(), new.clone());
+        let world = start.fork();
+        let copy = new.clone();
         let mut running = Running::start(&world, |process| async move { process.back_up(&copy).await }).await;
         if running.run(steps).await.is_some() {
             break;
@@ -69,7 +74,8 @@ async fn a_killed_backup_is_whole_or_not_listed_and_is_resumed() {
 async fn a_killed_command_is_not_taken_for_a_loss() {
     let (start, old, kept) = two_backups().await;
     for steps in 0.. {
-        let (world, copy) = (start.fork(), kept.1.clone());
+        let world = start.fork();
+        let copy = kept.1.clone();
         let mut backup = Running::start(&world, |process| async move { process.back_up(&copy).await }).await;
         let mut prune = Running::start(&world, |process| async move { process.prune(&[old]).await }).await;
         let has_ended = prune.run(steps).await.is_some();
@@ -92,7 +98,8 @@ async fn a_backup_and_a_prune_may_be_paused_at_any_step_of_the_other() {
     let new = volume(0..10);
     for backup_is_paused in [true, false] {
         for steps in 0.. {
-            let (world, copy) = (start.fork(), new.clone());
+            let world = start.fork();
+            let copy = new.clone();
             let mut backup = Running::start(&world, |process| async move { process.back_up(&copy).await }).await;
             let mut prune = Running::start(&world, |process| async move { process.prune(&[old]).await }).await;
             let (created, pruned) = if backup_is_paused {
@@ -117,8 +124,10 @@ async fn backups_restores_and_prunes_may_interleave_and_die() {
     let new = volume(0..10);
     for seed in 0..200 {
         seeded::start(!seed);
-        let (world, mut prng) = (start.fork(), Prng::new(seed));
-        let (copy, wanted) = (new.clone(), kept.clone());
+        let world = start.fork();
+        let mut prng = Prng::new(seed);
+        let copy = new.clone();
+        let wanted = kept.clone();
         let back_up = |process: Process| async move { process.back_up(&copy).await.map(|made| Some(made.backup.id)) };
         let prune = move |process: Process| async move { process.prune(&[old]).await.map(|_| None) };
         let restore = |process: Process| async move {
@@ -127,7 +136,8 @@ async fn backups_restores_and_prunes_may_interleave_and_die() {
         };
         let mut all = vec![Running::start(&world, back_up).await, Running::start(&world, restore).await];
         all.extend([Running::start(&world, prune).await, Running::start(&world, prune).await]);
-        let (mut created, stride) = (None, *prng.pick(&[3, 12, 50]));
+        let mut created = None;
+        let stride = *prng.pick(&[3, 12, 50]);
         while !all.is_empty() {
             let at = prng.below(all.len() as u64) as usize;
             let result = all[at].run(prng.between(1, stride)).await;
@@ -148,7 +158,8 @@ async fn backups_restores_and_prunes_may_interleave_and_die() {
 async fn an_aborted_backup_that_is_killed_leaves_nothing() {
     let (start, _, kept) = two_backups().await;
     for (steps, more) in (0..).flat_map(|steps| [(steps, 1), (steps, 4)]) {
-        let (world, copy) = (start.fork(), kept.1.clone());
+        let world = start.fork();
+        let copy = kept.1.clone();
         let mut backup = Running::start(&world, |process| async move { process.back_up(&copy).await }).await;
         let None = backup.run(steps).await else { break };
         world.open().await.prune(&[]).await.unwrap();

@@ -6,7 +6,8 @@ use crate::{BackupId, Error};
 
 /// An old backup, and a new one that needs half of each of its packs. `dead` more bytes are only in the old one.
 async fn two_backups(dead: usize) -> (World, BackupId, (BackupId, Volume)) {
-    let (world, mut volume) = (World::new(10_000), Volume::new());
+    let world = World::new(10_000);
+    let mut volume = Volume::new();
     let mut files = Vec::from_iter((0..40).map(|n| volume.file(&format!("{n:02}"), &noise(n, 3000))).step_by(2));
     files.push(volume.file("large", &noise(99, dead)));
     let process = world.open().await;
@@ -22,7 +23,7 @@ async fn a_prune_makes_the_room_that_it_needs() {
     for (dead, room) in [(20_000, 0), (0, 7000)] {
         let (world, old, (new, volume)) = two_backups(dead).await;
         let process = world.open().await;
-        world.trouble().capacity = Some(world.bytes() + room);
+        world.trouble.lock().capacity = Some(world.bytes() + room);
         let mut larger = volume.clone();
         larger.file("more", &noise(100, 50_000));
         assert!(matches!(process.back_up(&larger).await, Err(Error::Full { .. })));
@@ -36,7 +37,7 @@ async fn a_prune_makes_the_room_that_it_needs() {
 async fn a_prune_says_so_if_it_has_no_room_at_all() {
     let (world, old, (new, volume)) = two_backups(0).await;
     let process = world.open().await;
-    world.trouble().capacity = Some(world.bytes() - 1);
+    world.trouble.lock().capacity = Some(world.bytes() - 1);
     let pruned = process.prune(&[old]).await.unwrap();
     assert!(pruned.removed == [old] && pruned.lacked_room && process.holds(new, &volume).await, "{pruned:?}");
 }

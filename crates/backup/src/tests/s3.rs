@@ -12,11 +12,13 @@ use std::sync::Arc;
 type Habit = fn(usize, &str) -> Option<(u16, &'static str)>;
 
 fn serve(mut stream: TcpStream, objects: &mut BTreeMap<String, Vec<u8>>, heads: &mut Vec<String>, habit: Habit) {
-    let (mut reader, mut head) = (BufReader::new(&stream), String::new());
+    let mut reader = BufReader::new(&stream);
+    let mut head = String::new();
     while reader.read_line(&mut head).unwrap() > 2 {}
     let head = head.to_lowercase();
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-    let (mut body, path) = (vec![0; length.unwrap_or(0)], head.split(' ').nth(1).unwrap_or_default().to_owned());
+    let mut body = vec![0; length.unwrap_or(0)];
+    let path = head.split(' ').nth(1).unwrap_or_default().to_owned();
     reader.read_exact(&mut body).unwrap();
     let refusal = |(status, code)| (status, format!("<Error><Code>{code}</Code></Error>").into_bytes());
     let (status, answer) = match habit(heads.len(), &head) {
@@ -35,11 +37,15 @@ fn serve(mut stream: TcpStream, objects: &mut BTreeMap<String, Vec<u8>>, heads: 
 
 /// Starts a repository. Also returns the heads of the requests.
 async fn start(habit: Habit) -> (Result<()>, Vec<String>) {
-    let (listener, heads) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(Mutex::new(Vec::new())));
-    let (endpoint, seen) = (Some(format!("http://{}", listener.local_addr().unwrap())), Arc::clone(&heads));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let heads = Arc::new(Mutex::new(Vec::new()));
+    let endpoint = Some(format!("http://{}", listener.local_addr().unwrap()));
+    let seen = Arc::clone(&heads);
     std::thread::spawn(move || {
         let mut objects = BTreeMap::new();
-        listener.incoming().for_each(|stream| serve(stream.unwrap(), &mut objects, &mut seen.lock(), habit));
+        for stream in listener.incoming() {
+            serve(stream.unwrap(), &mut objects, &mut seen.lock(), habit);
+        }
     });
     let variables = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name.into(), "dummy".into())).into();
     let options = Options { create: true, endpoint, variables, ..Options::default() };

@@ -49,7 +49,8 @@ fn add_name(volume: &mut Volume, parent: InodeId, name: FileName, inode: InodeId
 fn create(volume: &mut Volume, parent: InodeId, name: FileName, node: NewNode) -> InodeId {
     assert!(volume.child(parent, &name).is_none(), "the name is taken");
     let takes_policy = matches!(node, NewNode::File | NewNode::Directory);
-    let (directory, inode) = (volume.change(parent).clone(), volume.add(parent, name, node));
+    let directory = volume.change(parent).clone();
+    let inode = volume.add(parent, name, node);
     (volume.change(inode).xattrs, volume.change(inode).open) =
         (directory.xattrs, directory.open.filter(|_| takes_policy));
     volume.change(parent).mtime = NOW;
@@ -84,8 +85,10 @@ impl Sink for Mounted {
     fn finish<'a>(&'a self, inode: InodeId, entry: &'a Entry, atime: Timestamp) -> Answer<'a, ()> {
         self.call(|volume| {
             let node = volume.change(inode);
-            (node.owner.0, node.atime, node.mtime, node.open) =
-                (entry.mode, atime, entry.mtime, entry.open.or(node.open));
+            node.owner.0 = entry.mode;
+            node.atime = atime;
+            node.mtime = entry.mtime;
+            node.open = entry.open.or(node.open);
         })
     }
 
@@ -140,7 +143,9 @@ impl Editor for Mounted {
     fn reset<'a>(&'a self, inode: InodeId, entry: &'a Entry, may_have_policy: bool) -> Answer<'a, ()> {
         self.call(|volume| {
             let node = volume.change(inode);
-            (node.owner.1, node.owner.2, node.open) = (entry.uid, entry.gid, node.open.filter(|_| !may_have_policy));
+            node.owner.1 = entry.uid;
+            node.owner.2 = entry.gid;
+            node.open = node.open.filter(|_| !may_have_policy);
             node.xattrs.clear();
         })
     }
@@ -161,7 +166,8 @@ impl Follower {
 
     /// Returns the calls that it has made, and the bytes that it has written.
     async fn apply(&mut self, process: &Process, id: BackupId, calls_max: u64) -> Result<(u64, u64)> {
-        let (reader, control) = (Reader::open(&process.bucket).await?, Control::default());
+        let reader = Reader::open(&process.bucket).await?;
+        let control = Control::default();
         let inventory = match self.inventory.take() {
             Some(bytes) => {
                 let mut decoder = Decoder::default();
@@ -170,13 +176,15 @@ impl Follower {
             }
             None => Inventory::survey(Arc::new(self.volume.clone()), reader.keys(), &control).await?,
         };
-        let (volume, calls, bytes) = (Mutex::new(self.volume.clone()), AtomicU64::new(0), AtomicU64::new(0));
-        let (mounted, manifest) =
-            (Arc::new(Mounted { volume, calls_max, calls, bytes }), process.bucket.manifest(id).await?);
+        let volume = Mutex::new(self.volume.clone());
+        let calls = AtomicU64::new(0);
+        let bytes = AtomicU64::new(0);
+        let mounted = Arc::new(Mounted { volume, calls_max, calls, bytes });
+        let manifest = process.bucket.manifest(id).await?;
         self.turns += 1;
         let spare = name(&format!("spare-{}", self.turns));
         let rows =
-            apply(&reader, &manifest, (Arc::clone(&mounted) as Arc<dyn Editor>, &inventory), &spare, &control).await;
+            apply(&reader, &manifest, Arc::clone(&mounted) as Arc<dyn Editor>, &inventory, &spare, &control).await;
         self.volume = mounted.volume.lock().clone();
         self.inventory = Some(rows?.encode().flatten().collect());
         Ok((mounted.calls.load(SeqCst), mounted.bytes.load(SeqCst)))
@@ -201,8 +209,10 @@ async fn each_point_equals_its_source_through_kills_prunes_and_replacements() {
     let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1000 } else { 20 };
     let mut kills = 0;
     for seed in 0..seeds {
-        let (process, mut prng) = (World::new(1 << 20).open().await, Prng::new(seed));
-        let (mut source, mut own) = (Volume::new(), Volume::new());
+        let process = World::new(1 << 20).open().await;
+        let mut prng = Prng::new(seed);
+        let mut source = Volume::new();
+        let mut own = Volume::new();
         change(&mut own, &mut prng);
         let mut follower = Follower::new(own);
         for round in 0..12 {
@@ -212,11 +222,13 @@ async fn each_point_equals_its_source_through_kills_prunes_and_replacements() {
                 source = Volume::new();
             }
             change(&mut source, &mut prng);
-            let (older, id) = (process.ids().await, process.back_up(&source).await.unwrap().backup.id);
+            let older = process.ids().await;
+            let id = process.back_up(&source).await.unwrap().backup.id;
             if prng.chance(1, 2) {
                 process.prune(&older).await.unwrap();
             }
-            let (point, calls_max) = (follower.clone(), if prng.chance(1, 3) { prng.below(30) } else { u64::MAX });
+            let point = follower.clone();
+            let calls_max = if prng.chance(1, 3) { prng.below(30) } else { u64::MAX };
             match follower.apply(&process, id, calls_max).await {
                 Ok(_) => assert!(follower.volume.contents() == source.contents(), "seed {seed}, round {round}"),
                 Err(error) => {
@@ -235,7 +247,8 @@ async fn each_point_equals_its_source_through_kills_prunes_and_replacements() {
 
 #[tokio::test]
 async fn a_backup_costs_what_has_changed_even_if_its_base_is_pruned() {
-    let (process, mut source) = (World::new(1 << 20).open().await, Volume::new());
+    let process = World::new(1 << 20).open().await;
+    let mut source = Volume::new();
     let [left, right] = ["left", "right"].map(|text| source.add(ROOT, name(text), NewNode::Directory));
     for number in 0..50 {
         let file = source.add([left, right][number % 2], name(&format!("{}", number / 2)), NewNode::File);
@@ -253,7 +266,8 @@ async fn a_backup_costs_what_has_changed_even_if_its_base_is_pruned() {
     for segment in 0..3 {
         source.change(table).write((segment << 20) + 8192, &noise(segment, 8192));
     }
-    let (older, id) = (process.ids().await, process.back_up(&source).await.unwrap().backup.id);
+    let older = process.ids().await;
+    let id = process.back_up(&source).await.unwrap().backup.id;
     process.prune(&older).await.unwrap();
     let before = process.bucket.traffic().received;
     let (calls, bytes) = follower.apply(&process, id, u64::MAX).await.unwrap();
@@ -267,7 +281,8 @@ async fn a_backup_costs_what_has_changed_even_if_its_base_is_pruned() {
 
 #[tokio::test]
 async fn a_survey_replaces_what_is_damaged_in_the_standby() {
-    let (process, mut source) = (World::new(1 << 20).open().await, Volume::new());
+    let process = World::new(1 << 20).open().await;
+    let mut source = Volume::new();
     let file = source.file("file", &noise(1, 3 << 20));
     let mut follower = Follower { volume: source.clone(), inventory: None, turns: 0 };
     follower.volume.touch(file).is_damaged = true;
@@ -277,15 +292,17 @@ async fn a_survey_replaces_what_is_damaged_in_the_standby() {
 
 #[tokio::test]
 async fn a_backup_that_lacks_data_is_never_applied() {
-    let (world, mut source) = (World::new(1 << 20), Volume::new());
-    let (process, file) = (world.open().await, source.file("file", &noise(1, 3 << 20)));
+    let world = World::new(1 << 20);
+    let mut source = Volume::new();
+    let process = world.open().await;
+    let file = source.file("file", &noise(1, 3 << 20));
     let id = process.back_up(&source).await.unwrap().backup.id;
     let packs =
-        Vec::from_iter(world.objects().keys().filter(|path| path.starts_with(&Folder::Packs.path(""))).cloned());
+        Vec::from_iter(world.objects.lock().keys().filter(|path| path.starts_with(&Folder::Packs.path(""))).cloned());
     assert!(packs.len() > 1);
     for pack in packs {
         let damaged = world.fork();
-        damaged.objects().remove(&pack);
+        damaged.objects.lock().remove(&pack);
         let result = Follower::new(Volume::new()).apply(&damaged.open().await, id, u64::MAX).await;
         assert!(matches!(result, Err(Error::Damaged(_))), "{pack}");
     }

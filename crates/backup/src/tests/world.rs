@@ -10,7 +10,7 @@ use crate::{Control, Created, Keep, Options, Prune, Pruned, Restored, Verified};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use tokio::task::JoinHandle;
 /// A repository's objects, and the options to open it with.
 #[derive(Clone)]
 pub struct World {
-    objects: Arc<Mutex<BTreeMap<String, Bytes>>>,
-    trouble: Arc<Mutex<Trouble>>,
+    pub objects: Arc<Mutex<BTreeMap<String, Bytes>>>,
+    pub trouble: Arc<Mutex<Trouble>>,
     pub options: Options,
 }
 
@@ -66,31 +66,24 @@ impl World {
 
     pub fn fork(&self) -> Self {
         Self {
-            objects: Arc::new(Mutex::new(self.objects().clone())),
+            objects: Arc::new(Mutex::new(self.objects.lock().clone())),
             trouble: Arc::default(),
             options: self.options.clone(),
         }
     }
 
-    pub fn trouble(&self) -> MutexGuard<'_, Trouble> {
-        self.trouble.lock()
-    }
-
     /// Lets the delayed writes arrive.
     pub fn deliver(&self) {
-        self.objects().extend(self.trouble().delayed.drain(..));
-    }
-
-    pub fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Bytes>> {
-        self.objects.lock()
+        self.objects.lock().extend(self.trouble.lock().delayed.drain(..));
     }
 
     pub fn bytes(&self) -> usize {
-        self.objects().values().map(Bytes::len).sum()
+        self.objects.lock().values().map(Bytes::len).sum()
     }
 
     fn connect(&self) -> Arc<Connection> {
-        let (allowed, waiting) = (watch::Sender::new(u64::MAX), watch::Sender::new(0));
+        let allowed = watch::Sender::new(u64::MAX);
+        let waiting = watch::Sender::new(0);
         Arc::new(Connection { world: self.clone(), steps: AtomicU64::new(0), allowed, waiting })
     }
 
@@ -100,9 +93,9 @@ impl World {
 
     pub async fn try_open(&self) -> Result<Process> {
         let connection = self.connect();
-        let trouble = std::mem::take(&mut *self.trouble());
+        let trouble = std::mem::take(&mut *self.trouble.lock());
         let bucket = Bucket::open(Arc::clone(&connection) as Arc<dyn Store>, &self.options).await?;
-        *self.trouble() = trouble;
+        *self.trouble.lock() = trouble;
         Ok(Process { bucket: Arc::new(bucket), connection })
     }
 
@@ -140,7 +133,8 @@ impl Process {
         only: Option<&Selection>,
         salvage: bool,
     ) -> Result<(Volume, Restored)> {
-        let (manifest, sink) = (self.bucket.manifest(id).await?, Arc::new(Mutex::new(Volume::new())));
+        let manifest = self.bucket.manifest(id).await?;
+        let sink = Arc::new(Mutex::new(Volume::new()));
         let restored =
             crate::restore::restore(&self.bucket, &manifest, only, sink.clone(), salvage, &Control::default()).await?;
         let volume = sink.lock().clone();
@@ -233,7 +227,7 @@ impl Connection {
         async move {
             self.step().await;
             let (failure, takes_effect) = self.next_failure();
-            let result = takes_effect.then(|| work(&mut self.world.objects()));
+            let result = takes_effect.then(|| work(&mut self.world.objects.lock()));
             result.filter(|_| !failure).ok_or_else(refused)
         }
         .boxed()
@@ -241,7 +235,7 @@ impl Connection {
 
     /// Whether the next request fails, and whether it takes effect.
     fn next_failure(&self) -> (bool, bool) {
-        let mut trouble = self.world.trouble();
+        let mut trouble = self.world.trouble.lock();
         trouble.requests += 1;
         let is_one_of = |times: u64| trouble.failing.is_some_and(|each| trouble.requests.is_multiple_of(each * times));
         (is_one_of(1), !is_one_of(2))
@@ -264,12 +258,12 @@ impl Store for Connection {
     fn put<'a>(&'a self, path: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<()>> {
         async move {
             let torn = bytes.slice(..bytes.len() / 2);
-            let capacity = self.world.trouble().capacity;
+            let capacity = self.world.trouble.lock().capacity;
             if capacity.is_some_and(|capacity| self.world.bytes() + bytes.len() > capacity) {
                 return Err(Error::Full { object: path.into(), reason: "it is full".into() });
             }
             if let Err(error) = self.with(|objects| _ = objects.insert(path.into(), torn)).await {
-                self.world.trouble().delayed.push((path.into(), bytes));
+                self.world.trouble.lock().delayed.push((path.into(), bytes));
                 return Err(error);
             }
             self.with(|objects| _ = objects.get_mut(path).map(|object| *object = bytes)).await

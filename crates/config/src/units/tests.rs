@@ -78,7 +78,8 @@ fn any_number_with_a_released_unit_is_exact_or_overflows() {
 #[test]
 fn random_text_is_refused_or_reads_back_as_it_is_shown() {
     let words = ["1", "0", "18446744073709551615", "1000", ".", " ", "+", "s", "ms", "m", "y", "G", "iB", "µ", "-"];
-    let (mut prng, mut accepted) = (Prng::new(7), 0);
+    let mut prng = Prng::new(7);
+    let mut accepted = 0;
     for _ in 0..20_000 {
         let text: String = (0..prng.below(6)).map(|_| *prng.pick(&words)).collect();
         if let Ok(span) = text.parse::<Span>() {

@@ -205,7 +205,9 @@ fn record_sum<'a>(id: u128, header: &RecordHeader, payload: impl Iterator<Item =
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&id.to_le_bytes());
     hasher.update(&header.as_bytes()[4..]);
-    payload.for_each(|part| hasher.update(part));
+    for part in payload {
+        hasher.update(part);
+    }
     hasher.finalize()
 }
 

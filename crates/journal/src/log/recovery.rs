@@ -150,7 +150,8 @@ fn open_segments<D: Disk>(
         match SegmentHeader::decode(&header) {
             Found::Unknown(format) => return Err(JournalError::UnknownFormat { file: slot.name, format }),
             Found::Valid(header) if header.id.get() != segments.facts.id => {
-                let (found, expected) = (header.id.get(), segments.facts.id);
+                let found = header.id.get();
+                let expected = segments.facts.id;
                 return Err(JournalError::Foreign { file: slot.name, found, expected });
             }
             Found::Valid(header) if header.sequence.get() >= head_sequence => {

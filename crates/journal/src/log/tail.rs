@@ -46,7 +46,8 @@ impl Tail {
             let start = memory.as_ptr().align_offset(BLOCK_BYTES as usize);
             memory.resize(start, 0);
             memory.extend_from_slice(&self.memory[self.start..]);
-            (self.memory, self.start) = (memory, start);
+            self.memory = memory;
+            self.start = start;
         }
         let place = self.memory.as_ptr();
         add(&mut self.memory);

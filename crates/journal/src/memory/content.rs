@@ -187,7 +187,8 @@ impl Content {
 
     /// Flips the lowest bit of a byte in both copies.
     pub(super) fn flip_bit(&mut self, offset: u64) {
-        let (number, within) = (offset / PAGE_BYTES, (offset % PAGE_BYTES) as usize);
+        let number = offset / PAGE_BYTES;
+        let within = (offset % PAGE_BYTES) as usize;
         for pages in [&mut self.seen, &mut self.durable] {
             Arc::make_mut(pages.entry(number).or_insert_with(|| Arc::clone(&ZERO_PAGE)))[within] ^= 1;
         }

@@ -359,7 +359,9 @@ impl State {
         }
         self.incarnation += 1;
         self.down = false;
-        (self.crash_at_operation, self.crash_at_sync, self.fail_sync) = (None, None, None);
+        self.crash_at_operation = None;
+        self.crash_at_sync = None;
+        self.fail_sync = None;
         for file in self.files.values_mut() {
             file.handles = 0;
         }

@@ -68,10 +68,13 @@ impl ReadRing {
             return None;
         }
         self.next_id += 1;
-        let (id, buffer_bytes, base) = (self.next_id, buffer.len(), buffer.as_mut_ptr());
+        let id = self.next_id;
+        let buffer_bytes = buffer.len();
+        let base = buffer.as_mut_ptr();
         let entry = |Part { file, offset, within }: &Part<'_>| {
             assert!(within.start <= within.end && within.end <= buffer_bytes, "a part lies outside its buffer");
-            let (into, length) = (base.wrapping_add(within.start), u32::try_from(within.len()).expect("below 4 GiB"));
+            let into = base.wrapping_add(within.start);
+            let length = u32::try_from(within.len()).expect("below 4 GiB");
             opcode::Read::new(types::Fd(file.as_raw_fd()), into, length).offset(*offset).build().user_data(id)
         };
         let entries: Vec<squeue::Entry> = parts.iter().map(entry).collect();
@@ -156,7 +159,8 @@ mod tests {
     #[tokio::test]
     async fn a_hung_read_delays_no_other_and_its_completion_wakes_the_task() {
         let Ok(mut ring) = ReadRing::new() else { return };
-        let (buffers, file) = (Buffers::new(0), digits());
+        let buffers = Buffers::new(0);
+        let file = digits();
         let (pipe, mut writer) = io::pipe().expect("a pipe");
         let hung = ring.start(buffers.take(2), &[part(&file, 9, 0..1), part(&pipe, 0, 1..2)]).expect("started");
         let whole = ring.start(buffers.take(4), &[part(&file, 5, 0..2), part(&file, 1, 2..4)]).expect("started");
@@ -171,7 +175,8 @@ mod tests {
     #[tokio::test]
     async fn a_full_or_failed_ring_takes_no_read() {
         let Ok(mut ring) = ReadRing::new() else { return };
-        let (buffers, file) = (Buffers::new(0), digits());
+        let buffers = Buffers::new(0);
+        let file = digits();
         let start = |ring: &mut ReadRing| ring.start(buffers.take(1), &[part(&file, 0, 0..1)]);
         assert_eq!((0..100).filter_map(|_| start(&mut ring)).count(), ENTRIES as usize);
         while !ring.reads.is_empty() {

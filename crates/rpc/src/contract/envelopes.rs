@@ -136,10 +136,12 @@ struct Node {
 impl Node {
     async fn start() -> Self {
         let (sender, calls) = mpsc::unbounded_channel();
-        let (any, handler) = ("127.0.0.1:0".parse::<Address>().expect("an address"), Arc::new(Forward(sender)));
+        let any = "127.0.0.1:0".parse::<Address>().expect("an address");
+        let handler = Arc::new(Forward(sender));
         let bound = Server::bind(Transport::Tls, &any, server_identity(), handler, ServerOptions::default()).await;
         let server = bound.expect("bound");
-        let (addresses, expected) = (vec![server.local_address().clone()], Some(server_identity().me()));
+        let addresses = vec![server.local_address().clone()];
+        let expected = Some(server_identity().me());
         let options = PeerOptions { lanes: 1, ..PeerOptions::default() };
         let peer = Peer::new(client_identity(), Transport::Tls, addresses, expected, options);
         Self { peer, calls, _server: server }

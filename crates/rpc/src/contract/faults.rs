@@ -96,7 +96,8 @@ async fn doomed_server(world: &mut World, way: Way) -> (tokio::runtime::Runtime,
     world.stop().await;
     let doomed = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
     let bind = {
-        let (address, recorder) = (address.clone(), world.recorder.clone());
+        let address = address.clone();
+        let recorder = world.recorder.clone();
         let bind = async move {
             let options = ServerOptions::default();
             crate::Server::bind(way.transport(), &address, server_identity(), recorder, options).await
@@ -241,7 +242,8 @@ async fn a_panicking_handler_costs_its_connection_and_no_other(way: Way) {
         let expected = Some(server_identity().me());
         Peer::new(super::client_identity(), way.transport(), addresses, expected, PeerOptions::default())
     };
-    let (one, other) = (peer(), peer());
+    let one = peer();
+    let other = peer();
     echo(&other, "fine").await.expect("answered");
     let error = echo(&one, "panic").await.expect_err("no answer");
     assert!(error.may_have_executed(), "{error}");

@@ -72,13 +72,16 @@ async fn another_server_than_expected_is_refused(way: Way) {
 
 /// Covers one DNS name that resolves to all servers.
 async fn name_with_several_addresses_reaches_the_expected_server(way: Way) {
-    let (world, mut other) = (World::start(way).await, World::start(way).await);
+    let world = World::start(way).await;
+    let mut other = World::start(way).await;
     other.stop().await;
     let address = super::any_address();
     other.serve(&address, identity(Role::Storage, 5), ServerOptions::default()).await;
     let places = [&other, &world].map(|world| world.address().to_string().parse::<SocketAddr>().expect("numbers"));
-    let (names, name) = (Names::Known(places.into()), "servers.invalid:4100".parse().expect("an address"));
-    let (expected, options) = (Expect::Exactly(who(Role::Storage, 4)), PeerOptions::default());
+    let names = Names::Known(places.into());
+    let name = "servers.invalid:4100".parse().expect("an address");
+    let expected = Expect::Exactly(who(Role::Storage, 4));
+    let options = PeerOptions::default();
     let peer = Peer::found_by(names, client_identity(), way.transport(), vec![name], expected, options);
     echo(&peer, "hello").await.expect("answered");
     assert!(other.recorder.see(|seen| seen.requests.is_empty()), "another one was asked");
@@ -145,7 +148,8 @@ async fn a_broken_frame_costs_its_connection_alone() {
     let mut hello = Header::new(FrameKind::Hello, CLUSTER, 9);
     hello.method = Role::Client as u16;
     let mut request = Header::new(FrameKind::Request, CLUSTER, 9);
-    (request.method, request.request) = (1, 1);
+    request.method = 1;
+    request.request = 1;
     request.describe(b"message", b"payload".len()).expect("short");
     let whole = [&hello.encode()[..], &request.encode(), b"message", b"payload"].concat();
     let mut prng = Prng::new(6);
@@ -159,7 +163,8 @@ async fn a_broken_frame_costs_its_connection_alone() {
                 bytes[at] ^= 1 << prng.below(8);
             }
             _ => {
-                let (from, to) = (prng.below(200) as usize, prng.below(200) as usize);
+                let from = prng.below(200) as usize;
+                let to = prng.below(200) as usize;
                 bytes.copy_within(from.min(to)..from.max(to), 0);
             }
         }
@@ -263,8 +268,8 @@ fn squatted_local_socket_falls_back_to_the_network() {
 }
 
 async fn server_with(options: ServerOptions) -> crate::Server {
-    let (address, handler) =
-        ("127.0.0.1:0".parse().expect("an address"), std::sync::Arc::new(super::Recorder::default()));
+    let address = "127.0.0.1:0".parse().expect("an address");
+    let handler = std::sync::Arc::new(super::Recorder::default());
     crate::Server::bind(Transport::Tls, &address, super::server_identity(), handler, options).await.expect("bound")
 }
 
@@ -279,7 +284,8 @@ fn a_credential_at_its_connection_limit_keeps_no_other_out() {
         let options = ServerOptions { credential_connections_max: 1, ..ServerOptions::default() };
         let server = server_with(options).await;
         let peer = |id| peer_of(&server, identity(Role::Client, id));
-        let (first, second) = (peer(1 << 32), peer(1 << 32));
+        let first = peer(1 << 32);
+        let second = peer(1 << 32);
         echo(&first, "in").await.expect("admitted");
         assert!(echo(&second, "out").await.expect_err("over the limit").is_connection_closed());
         echo(&peer(1 << 33), "in").await.expect("another credential");

@@ -41,7 +41,8 @@ fn random(seed: u64, length: usize) -> Bytes {
 async fn the_largest_frame_travels_whole(way: Way) {
     let world = World::start(way).await;
     let peer = world.peer();
-    let (message, payload) = (random(1, MESSAGE_BYTES_MAX as usize), random(2, PAYLOAD_BYTES_MAX as usize));
+    let message = random(1, MESSAGE_BYTES_MAX as usize);
+    let payload = random(2, PAYLOAD_BYTES_MAX as usize);
     let answer = peer.call(ECHO, message.clone(), payload.clone(), LONG).await.expect("answered");
     assert!(answer.message == message && answer.payload == payload);
 }
@@ -51,7 +52,8 @@ async fn sizes_around_every_boundary_travel_whole(way: Way) {
     let peer = world.peer();
     for size in [0usize, 1, 4096, 8 << 10, 16 << 10, 64 << 10, 128 << 10, 256 << 10, 1 << 20] {
         for (m, p) in [(size, 0), (size + 1, 7), (7, size), (size, size + 1), (3, size.saturating_sub(97))] {
-            let (message, payload) = (random(m as u64, m), random(p as u64 + 1, p));
+            let message = random(m as u64, m);
+            let payload = random(p as u64 + 1, p);
             let answer = peer.call(ECHO, message.clone(), payload.clone(), LONG).await.expect("answered");
             assert!(answer.message == message && answer.payload == payload, "{m} + {p}");
         }
@@ -82,9 +84,12 @@ async fn many_requests_are_in_flight_on_several_lanes(way: Way) {
 async fn callbacks_run_once_per_call(way: Way) {
     let world = World::start(way).await;
     let peer = world.peer();
-    let (right, all) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let right = Arc::new(AtomicUsize::new(0));
+    let all = Arc::new(AtomicUsize::new(0));
     for n in 0..500 {
-        let (right, all, message) = (right.clone(), all.clone(), text(&n.to_string()));
+        let right = right.clone();
+        let all = all.clone();
+        let message = text(&n.to_string());
         peer.call_then(ECHO, message.clone(), Bytes::new(), LONG, move |answer| {
             right.fetch_add(usize::from(answer.is_ok_and(|a| a.message == message)), Ordering::SeqCst);
             all.fetch_add(1, Ordering::SeqCst);
@@ -123,7 +128,8 @@ async fn calls_beyond_the_limit_wait(way: Way) {
     let chunk = Bytes::from(vec![1; 4 << 20]);
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..6 {
-        let (peer, chunk) = (peer.clone(), chunk.clone());
+        let peer = peer.clone();
+        let chunk = chunk.clone();
         tasks.spawn(async move { peer.call(HOLD, Bytes::new(), chunk, LONG).await });
     }
     let held = || world.recorder.see(|seen| seen.held.len());

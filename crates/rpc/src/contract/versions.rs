@@ -11,7 +11,8 @@ contract!(each_end_learns_the_other_build, builds_without_a_common_level_are_nam
 async fn each_end_learns_the_other_build(way: Way) {
     let world = World::start(way).await;
     let newer = Build { commit: Commit::new("abc1234"), highest: Level(9), ..Build::THIS };
-    let (identity, expected) = (client_identity().running(newer), Some(server_identity().me()));
+    let identity = client_identity().running(newer);
+    let expected = Some(server_identity().me());
     let options = PeerOptions { local: way == Way::Local, ..PeerOptions::default() };
     let peer = Peer::new(identity, way.transport(), vec![world.address()], expected, options);
     assert_eq!(peer.build(), None);

@@ -8,7 +8,7 @@ use crate::{Cork, Request, RpcError, ServerOptions, TraceContext};
 use bytes::Bytes;
 use holdfast_types::limits::PAYLOAD_BYTES_MAX;
 use holdfast_types::prng::Prng;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -56,12 +56,14 @@ async fn a_full_socket_keeps_every_senders_frames_whole_and_in_order(way: Way) {
     const FRAMES: usize = 400;
     // The server stops reading after the first request that it holds.
     let world = World::start_with(way, ServerOptions { bytes_max: 0, ..ServerOptions::default() }).await;
-    let (peer, bytes) = (world.peer(), random(100_000));
+    let peer = world.peer();
+    let bytes = random(100_000);
     let payload = |sender: usize, n: usize| bytes.slice(sender + n..(sender + n + n * 7919 % 90_000 + 4096));
     echo(&peer, "connect").await.expect("answered");
     std::thread::scope(|scope| {
         for sender in 0..SENDERS {
-            let (peer, payload) = (&peer, &payload);
+            let peer = &peer;
+            let payload = &payload;
             let send = move |n| peer.call_then(HOLD, text(&sender.to_string()), payload(sender, n), LONG, drop);
             scope.spawn(move || (0..FRAMES).for_each(send));
         }
@@ -80,7 +82,8 @@ async fn a_full_socket_keeps_every_senders_frames_whole_and_in_order(way: Way) {
 
 async fn pieces_arrive_as_one_payload(way: Way) {
     let world = World::start(way).await;
-    let (peer, whole) = (world.peer(), random(1 << 20));
+    let peer = world.peer();
+    let whole = random(1 << 20);
     let call = async |first: Bytes, pieces: Vec<Bytes>| {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         peer.request_pieces_then(request(ECHO, text("m"), first), pieces, |answer| drop(sender.send(answer)));
@@ -99,14 +102,16 @@ async fn a_link_does_not_keep_a_closed_socket_open(way: Way) {
     let patient = crate::PeerOptions { idle_timeout: 2 * LONG, heartbeat: 2 * LONG, ..Default::default() };
     let peer = world.peer_with(patient);
     echo(&peer, "connect").await.expect("answered");
-    let (ours, theirs) = (peer.link().expect("connected"), world.recorder.see(|seen| seen.connected[0].1.clone()));
+    let ours = peer.link().expect("connected");
+    let theirs = world.recorder.see(|seen| seen.connected[0].1.clone());
     theirs.close();
     until("the client notices", || !ours.is_open()).await;
 }
 
 /// Such a call does not wake the timers.
 async fn a_deadline_beyond_the_next_heartbeat_expires(way: Way) {
-    let (world, heartbeat) = (World::start(way).await, Duration::from_millis(20));
+    let world = World::start(way).await;
+    let heartbeat = Duration::from_millis(20);
     let peer = world.peer_with(crate::PeerOptions { heartbeat, ..Default::default() });
     echo(&peer, "connect").await.expect("answered");
     let error = peer.call(HOLD, text("x"), Bytes::new(), 3 * heartbeat).await.expect_err("held");
@@ -127,20 +132,19 @@ struct Script {
 }
 
 impl Socket {
-    fn script(&self) -> MutexGuard<'_, Script> {
-        self.0.lock()
-    }
-
     fn allow(&self, room: usize) {
-        let mut script = self.script();
+        let mut script = self.0.lock();
         script.room = room;
-        script.waker.take().into_iter().for_each(Waker::wake);
+        if let Some(waker) = script.waker.take() {
+            waker.wake();
+        }
     }
 
     /// The messages of the frames that have been written.
     async fn messages(&self) -> Vec<Bytes> {
-        let bytes = self.script().writes.concat();
-        let (mut reader, mut messages) = (Reader::new(&bytes[..]), Vec::new());
+        let bytes = self.0.lock().writes.concat();
+        let mut reader = Reader::new(&bytes[..]);
+        let mut messages = Vec::new();
         while let Ok(header) = reader.header(|| ()).await {
             messages.push(reader.bodies(&header, || ()).await.expect("a whole frame").0);
         }
@@ -150,7 +154,7 @@ impl Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut script = self.script();
+        let mut script = self.0.lock();
         script.error.take().map_or(Ok(()), Err)?;
         let length = bytes.len().min(script.room);
         if length == 0 {
@@ -173,11 +177,13 @@ impl AsyncWrite for Socket {
 
 /// A connection over a scripted socket, and its task, which has lent out the writer.
 fn scripted(room: usize) -> (Arc<Shared>, Socket, tokio::task::JoinHandle<io::Result<()>>) {
-    let (bounds, socket) = (Bounds { bytes_max: 1 << 20, heartbeat: LONG, idle_timeout: LONG }, Socket::default());
+    let bounds = Bounds { bytes_max: 1 << 20, heartbeat: LONG, idle_timeout: LONG };
+    let socket = Socket::default();
     let shared = Shared::new(client_identity(), "script".into(), bounds, Shared::semaphore(&bounds), Arc::default());
     shared.up(server_identity().me(), server_identity().build());
     socket.allow(room);
-    let (owner, writer) = (shared.clone(), Writer::new(Box::new(socket.clone())));
+    let owner = shared.clone();
+    let writer = Writer::new(Box::new(socket.clone()));
     let mut task = Box::pin(async move { owner.run_writer(writer).await });
     assert!(task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     (shared, socket, tokio::spawn(task))
@@ -195,13 +201,15 @@ async fn corked_frames_leave_in_one_write_and_a_cork_holds_only_so_many() {
     let inner = Cork::insert();
     cast(&shared, "b");
     drop(inner);
-    assert_eq!(socket.script().writes.len(), 0);
+    assert_eq!(socket.0.lock().writes.len(), 0);
     drop(outer);
-    assert_eq!(socket.script().writes.len(), 1);
+    assert_eq!(socket.0.lock().writes.len(), 1);
     assert_eq!(socket.messages().await, ["a", "b"]);
     let _cork = Cork::insert();
-    (0..100).for_each(|_| cast(&shared, "c"));
-    assert_eq!(socket.script().writes.len(), 1 + 3);
+    for _ in 0..100 {
+        cast(&shared, "c");
+    }
+    assert_eq!(socket.0.lock().writes.len(), 1 + 3);
 }
 
 #[test]
@@ -209,8 +217,10 @@ fn a_write_can_stop_at_any_byte_and_shutdown_waits_for_the_rest() {
     run(async {
         for room in 0..220 {
             let (shared, socket, task) = scripted(room);
-            ["a", "b", "c"].into_iter().for_each(|message| cast(&shared, message));
-            assert_eq!(socket.script().writes.concat().len(), room);
+            for message in ["a", "b", "c"] {
+                cast(&shared, message);
+            }
+            assert_eq!(socket.0.lock().writes.concat().len(), room);
             shared.drain();
             socket.allow(usize::MAX);
             task.await.expect("joined").expect("shut down");
@@ -223,11 +233,11 @@ fn a_write_can_stop_at_any_byte_and_shutdown_waits_for_the_rest() {
 fn a_senders_failed_write_ends_the_connection() {
     run(async {
         let (shared, socket, task) = scripted(usize::MAX);
-        socket.script().error = Some(io::ErrorKind::BrokenPipe.into());
+        socket.0.lock().error = Some(io::ErrorKind::BrokenPipe.into());
         cast(&shared, "a");
         cast(&shared, "b");
         shared.drain();
         assert_eq!(task.await.expect("joined").expect_err("failed").kind(), io::ErrorKind::BrokenPipe);
-        assert!(socket.script().writes.is_empty());
+        assert!(socket.0.lock().writes.is_empty());
     });
 }

@@ -28,9 +28,11 @@ struct Pair {
 
 /// Connects us to rustls over a pipe that holds `capacity` bytes.
 async fn pair(we_dial: bool, suite: SupportedCipherSuite, capacity: usize) -> Pair {
-    let (cluster, me) = (ClusterId(5), PeerIdentity { role: Role::Storage, id: 1 });
+    let cluster = ClusterId(5);
+    let me = PeerIdentity { role: Role::Storage, id: 1 };
     let identity = Authority::create(cluster).expect("keys").issue(me).expect("issued").identity().expect("usable");
-    let (configs, name) = (identity.tls(), Expect::Exactly(me).server_name(cluster));
+    let configs = identity.tls();
+    let name = Expect::Exactly(me).server_name(cluster);
     let mut client =
         ClientConfig::builder_with_provider(CryptoProvider { cipher_suites: vec![suite], ..provider() }.into())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -43,7 +45,8 @@ async fn pair(we_dial: bool, suite: SupportedCipherSuite, capacity: usize) -> Pa
     if we_dial {
         // As release 0.1.0 does.
         let mut server = (*configs.server).clone();
-        (server.session_storage, server.send_tls13_tickets) = (ServerSessionMemoryCache::new(4), 2);
+        server.session_storage = ServerSessionMemoryCache::new(4);
+        server.send_tls13_tickets = 2;
         let party = UnbufferedClientConnection::new(Arc::new(client), name).expect("valid");
         let accept = TlsAcceptor::from(Arc::new(server)).accept(theirs);
         let (agreed, rustls) = tokio::join!(handshake::run(party, &mut ours), accept);
@@ -64,7 +67,8 @@ async fn usual_pair() -> Pair {
 
 /// Sends random bytes that end with zeros, which look like padding, and reads them in pieces of `step` bytes.
 async fn carry(from: &mut (impl AsyncWrite + Unpin), to: &mut (impl AsyncRead + Unpin), length: usize, step: usize) {
-    let (mut sent, mut received) = (vec![0; length], vec![1; length]);
+    let mut sent = vec![0; length];
+    let mut received = vec![1; length];
     Prng::new(length as u64).fill(&mut sent[..length.saturating_sub(3)]);
     let write = async {
         from.write_all(&sent).await?;

@@ -155,7 +155,8 @@ impl<S: Clone + Ord> States<S> {
         answered: &[&Call<M::Input, M::Output>],
         unanswered: &[&Call<M::Input, M::Output>],
     ) -> Option<Self> {
-        let (mut uses, mut written) = (BTreeMap::<S, Uses>::new(), vec![None; answered.len()]);
+        let mut uses = BTreeMap::<S, Uses>::new();
+        let mut written = vec![None; answered.len()];
         for (at, call) in answered.iter().enumerate().chain(unanswered.iter().enumerate()) {
             let state = || model.step(&model.initial(), &call.input, None);
             match (model.effect(&call.input), &call.returned) {
@@ -237,7 +238,8 @@ where
 {
     let (answered, unanswered): (Vec<_>, Vec<_>) = calls.iter().copied().partition(|call| call.returned.is_some());
     let root = Node { prefix: 0, beyond: vec![], taken: vec![], state: model.initial(), parent: None };
-    let (nodes, seen) = (vec![root], BTreeMap::new());
+    let nodes = vec![root];
+    let seen = BTreeMap::new();
     let states = if uses_rules { States::of(model, &answered, &unanswered) } else { None };
     let mut search = Search { model, answered, unanswered, states, nodes, seen, best: 0, steps: 0 };
     // The unexpanded nodes of this round. Each round takes one more unanswered call.
@@ -326,10 +328,13 @@ where
         // In reverse, because the last node pushed is expanded first and invocation order is the best guess.
         for call in candidates.into_iter().rev() {
             self.steps += 1;
-            let (node, record) = (&self.nodes[from], self.answered[call]);
+            let node = &self.nodes[from];
+            let record = self.answered[call];
             let output = record.returned.as_ref().map(|answer| &answer.output);
             let Some(state) = self.model.step(&node.state, &record.input, output) else { continue };
-            let (mut prefix, mut beyond, taken) = (node.prefix, node.beyond.clone(), node.taken.clone());
+            let mut prefix = node.prefix;
+            let mut beyond = node.beyond.clone();
+            let taken = node.taken.clone();
             let at = beyond.partition_point(|other| *other < call);
             beyond.insert(at, call);
             while beyond.first() == Some(&prefix) {
@@ -347,7 +352,8 @@ where
         let any_may_tell = self.unanswered.iter().any(|call| self.model.effect(&call.input) == Effect::Any);
         let mut found = Vec::new();
         for call in 0..self.unanswered.len() {
-            let (node, record) = (&self.nodes[from], self.unanswered[call]);
+            let node = &self.nodes[from];
+            let record = self.unanswered[call];
             if record.invoked > before {
                 break;
             }

@@ -18,7 +18,8 @@ fn two() -> (Plain, Actor, Actor) {
     let mut world = Plain::new(1);
     let steady = LinkConfig { latency: Latency::exactly(10 * MS), ..LinkConfig::default() };
     world.network().set_default(steady);
-    let (a, b) = (world.add_actor(Clock::exact()), world.add_actor(Clock::exact()));
+    let a = world.add_actor(Clock::exact());
+    let b = world.add_actor(Clock::exact());
     (world, a, b)
 }
 
@@ -85,8 +86,11 @@ fn crashed_senders_messages_all_arrive_or_none() {
     let mut seen = BTreeSet::new();
     for seed in 0..20 {
         let mut world = Plain::new(seed);
-        let (a, b) = (world.add_actor(Clock::exact()), world.add_actor(Clock::exact()));
-        (1..=3).for_each(|n| world.send(a, b, n));
+        let a = world.add_actor(Clock::exact());
+        let b = world.add_actor(Clock::exact());
+        for n in 1..=3 {
+            world.send(a, b, n);
+        }
         world.crash(a);
         seen.insert(run(&mut world, at(1000)).into_iter().filter(|e| e.contains('m')).collect::<Vec<_>>());
     }
@@ -133,8 +137,11 @@ fn streams_keep_order_and_datagrams_need_not() {
     let order = |datagram, repeat_ppm| {
         let mut world = Plain::new(9);
         world.network().set_default(LinkConfig { datagram, repeat_ppm, loss_ppm: 0, ..LinkConfig::default() });
-        let (a, b) = (world.add_actor(Clock::exact()), world.add_actor(Clock::exact()));
-        (0..100).for_each(|n| world.send(a, b, n));
+        let a = world.add_actor(Clock::exact());
+        let b = world.add_actor(Clock::exact());
+        for n in 0..100 {
+            world.send(a, b, n);
+        }
         run(&mut world, at(1000))
     };
     let sorted: Vec<String> = (0..100).map(|n| format!("a1 m{n}")).collect();
@@ -147,8 +154,11 @@ fn streams_keep_order_and_datagrams_need_not() {
 fn lossy_stream_breaks_and_notifies() {
     let mut world = Plain::new(9);
     world.network().set_default(LinkConfig { loss_ppm: 100_000, ..LinkConfig::default() });
-    let (a, b) = (world.add_actor(Clock::exact()), world.add_actor(Clock::exact()));
-    (0..100).for_each(|n| world.send(a, b, n));
+    let a = world.add_actor(Clock::exact());
+    let b = world.add_actor(Clock::exact());
+    for n in 0..100 {
+        world.send(a, b, n);
+    }
     let events = run(&mut world, at(1000));
     let broken = events.iter().filter(|e| e.contains('b')).count();
     assert!(events.len() - broken < 95 && broken >= 2, "{events:?}");

@@ -102,7 +102,8 @@ impl Segments {
             return;
         }
         // Copies, because a slice would keep its whole buffer alive.
-        let (end, value) = (Bytes::copy_from_slice(end), value.map(Bytes::copy_from_slice));
+        let end = Bytes::copy_from_slice(end);
+        let value = value.map(Bytes::copy_from_slice);
         self.insert(Bytes::copy_from_slice(start), Segment { end, value, used: true, dead: 0 });
     }
 

@@ -49,9 +49,11 @@ impl Iterator for CountedPairs {
     type Item = Result<Pair, StoreError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (pair, mut passed) = (self.0.next(), self.1.clone());
+        let pair = self.0.next();
+        let mut passed = self.1.clone();
         if let Some(Ok((key, _))) = &pair {
-            (passed.end, self.1.start) = (Bound::Included(key.clone()), Bound::Excluded(key.clone()));
+            passed.end = Bound::Included(key.clone());
+            self.1.start = Bound::Excluded(key.clone());
         }
         self.charge(passed);
         pair
@@ -60,9 +62,11 @@ impl Iterator for CountedPairs {
 
 impl DoubleEndedIterator for CountedPairs {
     fn next_back(&mut self) -> Option<Self::Item> {
-        let (pair, mut passed) = (self.0.next_back(), self.1.clone());
+        let pair = self.0.next_back();
+        let mut passed = self.1.clone();
         if let Some(Ok((key, _))) = &pair {
-            (passed.start, self.1.end) = (Bound::Included(key.clone()), Bound::Excluded(key.clone()));
+            passed.start = Bound::Included(key.clone());
+            self.1.end = Bound::Excluded(key.clone());
         }
         self.charge(passed);
         pair
@@ -117,7 +121,9 @@ const CHURN: [(&str, Round); 6] = [
         table.set(key(1, holdfast_types::prng::mix(round)), None);
     }),
     ("the head of a queue that outgrows the cache", |table, round| {
-        (0..3).for_each(|number| table.set(key(1, 3 * round + number), Some(round)));
+        for number in 0..3 {
+            table.set(key(1, 3 * round + number), Some(round));
+        }
         let (head, _) = table.scan(1).next().unwrap().unwrap();
         assert_eq!(head, key(1, round));
         table.set(head, None);
@@ -167,13 +173,19 @@ fn a_directory_that_is_filled_and_emptied_costs_no_more_with_use() {
         let table = Counted::new(64 << 10);
         let cycle = |number: u64| {
             let cookies = number * ENTRIES..(number + 1) * ENTRIES;
-            cookies.clone().for_each(|cookie| table.set(key(1, cookie), Some(0)));
+            for cookie in cookies.clone() {
+                table.set(key(1, cookie), Some(0));
+            }
             if lists_when_full {
                 assert_eq!(table.scan(1).count() as u64, ENTRIES);
             }
-            cookies.clone().for_each(|cookie| table.set(key(1, cookie), None));
+            for cookie in cookies.clone() {
+                table.set(key(1, cookie), None);
+            }
             assert_eq!(table.scan(1).count(), 0);
-            cookies.for_each(|other| assert_eq!(table.view().range(KeyRange::prefix(key(2, 2 * other))).count(), 0));
+            for other in cookies {
+                assert_eq!(table.view().range(KeyRange::prefix(key(2, 2 * other))).count(), 0);
+            }
             table.segments();
             table.work.steps.swap(0, Ordering::Relaxed)
         };
@@ -186,9 +198,13 @@ fn a_directory_that_is_filled_and_emptied_costs_no_more_with_use() {
 fn removed_rows_leave_nothing_in_the_cache() {
     let table = Counted::new(1 << 20);
     table.scan(1).count();
-    (0..100).for_each(|number| table.set(key(1, number), Some(number)));
+    for number in 0..100 {
+        table.set(key(1, number), Some(number));
+    }
     assert_eq!(table.segments(), 101);
-    (0..100).for_each(|number| table.set(key(1, number * 37 % 100), None));
+    for number in 0..100 {
+        table.set(key(1, number * 37 % 100), None);
+    }
     assert_eq!(table.segments(), 1);
 }
 
@@ -231,7 +247,9 @@ fn scans_return_the_same_rows_as_the_table() {
 #[test]
 fn long_scan_returns_every_row_and_caches_only_its_beginning() {
     let table = Counted::new(16 << 20);
-    (0..5000).for_each(|number| table.set(key(1, number), Some(number)));
+    for number in 0..5000 {
+        table.set(key(1, number), Some(number));
+    }
     assert!(table.scan(1).map(|pair| pair.unwrap().0).eq((0..5000).map(|number| key(1, number))));
     assert!(table.segments() < 2500);
 }
@@ -240,7 +258,9 @@ fn long_scan_returns_every_row_and_caches_only_its_beginning() {
 fn keys_of_the_maximum_length_are_found() {
     let table = Counted::new(1 << 20);
     let keys = [1, 0xff].map(|last| Bytes::from([vec![1; KEY_BYTES_MAX - 1], vec![last]].concat()));
-    keys.iter().for_each(|key| table.set(key.clone(), Some(1)));
+    for key in keys.iter() {
+        table.set(key.clone(), Some(1));
+    }
     for _ in 0..2 {
         assert!(table.scan(1).map(|pair| pair.unwrap().0).eq(keys.clone()));
         assert_eq!(table.view().range(KeyRange::prefix_after(vec![1], keys[0].clone())).count(), 1);

@@ -75,7 +75,8 @@ pub fn flush() {
 fn build(role: &str, settings: &Settings) -> Result<Pipeline, StartError> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).thread_name("otlp").enable_all().build()?;
-    let (connector, timeout) = (connector(settings)?, settings.timeout);
+    let connector = connector(settings)?;
+    let timeout = settings.timeout;
     // One retry covers a connection that the collector has closed. More would delay the exit.
     let retries = RetryPolicy::recommended().with_max_retries(1);
     let builder = opentelemetry_otlp::SpanExporter::builder();

@@ -159,7 +159,8 @@ impl Drop for Span {
 impl Recording {
     #[cold]
     fn finish(self, context: TraceContext) {
-        let (now, wall) = (Instant::now(), SystemTime::now());
+        let now = Instant::now();
+        let wall = SystemTime::now();
         let at = |instant: Instant| wall.checked_sub(now.saturating_duration_since(instant)).unwrap_or(wall);
         self.pipeline.processor.on_end(SpanData {
             span_context: sampled(context),

@@ -21,7 +21,9 @@ async fn a_repeated_request_needs_the_same_source_but_not_its_existence() {
     volumes.register_node("a").await.expect("written down");
     volumes.attach("source", "a", Access::SingleNodeWriter, false).await.expect("attached");
     let id = snapshot_id(&Snapshots::of(&volumes).take("source", "s").await.expect("taken"));
-    let (clones, wanted, source) = (Clones::of(&volumes), spec("clone", 100, 0), Source::Snapshot(id.clone()));
+    let clones = Clones::of(&volumes);
+    let wanted = spec("clone", 100, 0);
+    let source = Source::Snapshot(id.clone());
     let made = clones.create(&wanted, &source).await.expect("made");
     assert!(volumes.attachments(&made).expect("read").is_empty());
     assert_eq!(volumes.managed(&made).expect("read").source.as_ref(), Some(&source));
@@ -60,7 +62,8 @@ async fn a_retry_or_the_sweep_deletes_the_temporary_snapshot_of_an_interrupted_c
     for (after, takes_effect) in (0..9).flat_map(|after| [(after, false), (after, true)]) {
         for is_retried in [true, false] {
             let (cluster, volumes, source) = world().await;
-            let (clones, wanted) = (Clones::of(&volumes), spec("clone", 100, 0));
+            let clones = Clones::of(&volumes);
+            let wanted = spec("clone", 100, 0);
             cluster.cut(Some(Cut { after, takes_effect }));
             let first = clones.create(&wanted, &source).await;
             assert!(matches!(first, Ok(_) | Err(VolumeError::Unavailable { .. })), "{first:?}");
@@ -84,8 +87,10 @@ async fn a_retry_or_the_sweep_deletes_the_temporary_snapshot_of_an_interrupted_c
 #[tokio::test]
 async fn two_processes_make_one_clone() {
     let (cluster, one, source) = world().await;
-    let (other, wanted) = (Volumes::new(cluster.clone(), "test"), spec("clone", 100, 0));
-    let (one, other) = (Clones::of(&one), Clones::of(&other));
+    let other = Volumes::new(cluster.clone(), "test");
+    let wanted = spec("clone", 100, 0);
+    let one = Clones::of(&one);
+    let other = Clones::of(&other);
     let (first, second) = tokio::join!(one.create(&wanted, &source), other.create(&wanted, &source));
     assert_eq!(first.expect("made").record, second.expect("the same").record);
     assert_eq!(cluster.snapshot_names(), [""; 0]);
@@ -97,7 +102,8 @@ async fn a_volume_gets_its_replicas_and_a_clone_cannot_change_them() {
     let with = |name, replicas| VolumeSpec { replicas: Some(replicas), ..spec(name, 0, 0) };
     assert_eq!(volumes.create(&with("usual", 3)).await.expect("made").record.replicas(), None);
     assert_eq!(volumes.create(&with("scratch", 1)).await.expect("made").record.replicas(), Some(1));
-    let (clones, source) = (Clones::of(&volumes), Source::Volume("usual".into()));
+    let clones = Clones::of(&volumes);
+    let source = Source::Volume("usual".into());
     let error = clones.create(&with("clone", 1), &source).await.expect_err("refused").to_string();
     assert!(error.contains("its source's number of replicas"), "{error}");
     clones.create(&with("clone", 3), &source).await.expect("made");

@@ -96,11 +96,13 @@ async fn concurrent_attach_and_delete_never_both_succeed() {
         volumes.create(&spec(&name)).await.expect("made");
         // Separate plugins, coordinated only by the cluster.
         let [one, other] = [(); 2].map(|()| Volumes::new(cluster.clone(), "test"));
-        let (of_one, of_other) = (name.clone(), name.clone());
+        let of_one = name.clone();
+        let of_other = name.clone();
         let attached =
             tokio::spawn(async move { one.attach(&of_one, "a", Access::SingleNodeWriter, false).await.is_ok() });
         let deleted = tokio::spawn(async move { other.delete(&of_other, &[]).await.is_ok() });
-        let (attached, deleted) = (attached.await.expect("no panic"), deleted.await.expect("no panic"));
+        let attached = attached.await.expect("no panic");
+        let deleted = deleted.await.expect("no panic");
         assert_ne!(attached, deleted, "round {round}");
         assert_eq!(volumes.get(&name).await.is_ok(), attached);
         deletions += u32::from(deleted);
@@ -241,7 +243,8 @@ async fn paged_list_returns_each_volume_once() {
         volumes.create(&spec(&format!("v{n}"))).await.expect("made");
     }
     for size in 1..9 {
-        let (mut names, mut after) = (Vec::new(), String::new());
+        let mut names = Vec::new();
+        let mut after = String::new();
         loop {
             let (page, next) = volumes.list(&after, size).await.expect("listed");
             assert!(page.len() <= size);

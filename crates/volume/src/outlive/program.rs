@@ -39,7 +39,8 @@ pub(super) fn install(program: &Path, home: &Path) -> Result<(), OutliveError> {
     let libraries = libraries(program)?;
     let contents = libraries.iter().map(|library| content(library).map_err(cannot("read", library)));
     let name = format!("{LIBRARIES}-{}", digest(&contents.collect::<Result<String, _>>()?));
-    let (directory, link) = (home.join(&name), home.join(LIBRARIES));
+    let directory = home.join(&name);
+    let link = home.join(LIBRARIES);
     make(&directory)?;
     for library in &libraries {
         copy(library, &directory.join(library.file_name().unwrap_or_default()), false)?;
@@ -78,7 +79,8 @@ mod tests {
     #[test]
     fn program_copy_is_replaced_only_when_it_differs() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (home, copy) = (folder.path(), folder.path().join(PROGRAM));
+        let home = folder.path();
+        let copy = folder.path().join(PROGRAM);
         let installed = |program: &str| {
             install(Path::new(program), home).expect("installed");
             assert_eq!(content(&copy).expect("there"), content(Path::new(program)).expect("there"));

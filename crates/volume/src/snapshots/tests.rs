@@ -39,7 +39,8 @@ async fn a_name_that_is_used_again_never_yields_the_earlier_object() {
 #[tokio::test]
 async fn an_administrators_snapshots_are_read_only_and_other_orchestrators_hidden() {
     let (cluster, volumes) = world().await;
-    let (snapshots, others) = (Snapshots::of(&volumes), Volumes::new(cluster.clone(), "other"));
+    let snapshots = Snapshots::of(&volumes);
+    let others = Volumes::new(cluster.clone(), "other");
     let nightly = cluster.snapshot("a", "nightly", Default::default()).await.expect("taken");
     assert_eq!(snapshots.get("a@nightly").await.expect("found by its name"), nightly);
     assert!(matches!(snapshots.delete("a@nightly").await, Err(VolumeError::SnapshotKept { .. })));
@@ -73,7 +74,8 @@ async fn an_interrupted_snapshot_is_taken_once() {
 async fn two_processes_give_a_name_to_one_volume() {
     let (cluster, one) = world().await;
     let other = Volumes::new(cluster.clone(), "test");
-    let (one, other) = (Snapshots::of(&one), Snapshots::of(&other));
+    let one = Snapshots::of(&one);
+    let other = Snapshots::of(&other);
     let (of_a, of_b) = tokio::join!(one.take("a", "s"), other.take("b", "s"));
     assert_ne!(of_a.is_ok(), of_b.is_ok(), "{of_a:?} {of_b:?}");
     let (first, second) = tokio::join!(one.take("a", "t"), other.take("a", "t"));

@@ -15,13 +15,13 @@ async fn with_db() -> Served {
 }
 
 fn is_mounted(served: &Served) -> bool {
-    served.memory.state().mounted.contains("db")
+    served.memory.state.lock().mounted.contains("db")
 }
 
 #[tokio::test]
 async fn known_volumes_are_listed_but_not_removed_during_an_outage() {
     let served = with_db().await;
-    served.memory.state().is_down = true;
+    served.memory.state.lock().is_down = true;
     let served = served.restarted().await;
     let got = served.must("Get", json!({ "Name": "db" })).await;
     assert!(got["Volume"]["Status"]["error"].as_str().is_some_and(|error| error.contains("no leader")), "{got}");
@@ -30,22 +30,22 @@ async fn known_volumes_are_listed_but_not_removed_during_an_outage() {
     assert!(served.refused("Remove", json!({ "Name": "db" })).await.contains("no leader"));
     served.must("Get", json!({ "Name": "db" })).await;
 
-    served.memory.state().is_down = false;
-    served.memory.state().failing.insert("usage", "the leader has changed");
+    served.memory.state.lock().is_down = false;
+    served.memory.state.lock().failing.insert("usage", "the leader has changed");
     served.must("Get", json!({ "Name": "db" })).await;
 }
 
 #[tokio::test]
 async fn mount_and_unknown_get_wait_out_an_outage() {
     let served = with_db().await;
-    let unseen = Volume { name: "unseen".into(), ..served.memory.state().volumes["db"].clone() };
-    served.memory.state().volumes.insert("unseen".into(), unseen);
+    let unseen = Volume { name: "unseen".into(), ..served.memory.state.lock().volumes["db"].clone() };
+    served.memory.state.lock().volumes.insert("unseen".into(), unseen);
     for (call, body) in [("Mount", db("one")), ("Get", json!({ "Name": "unseen" }))] {
-        let before = served.memory.state().unanswered;
-        served.memory.state().is_down = true;
+        let before = served.memory.state.lock().unanswered;
+        served.memory.state.lock().is_down = true;
         tokio::join!(served.must(call, body), async {
-            wait_until(|| served.memory.state().unanswered > before + 1).await;
-            served.memory.state().is_down = false;
+            wait_until(|| served.memory.state.lock().unanswered > before + 1).await;
+            served.memory.state.lock().is_down = false;
         });
     }
 }
@@ -72,11 +72,11 @@ async fn a_copy_leaves_a_running_containers_mount_in_place() {
 async fn an_unmatched_unmount_leaves_a_running_container_its_volume() {
     let served = with_db().await;
     served.must("Mount", db("one")).await;
-    served.memory.state().in_use.insert("db".into());
+    served.memory.state.lock().in_use.insert("db".into());
     served.must("Unmount", db("one")).await;
     assert!(served.refused("Remove", json!({ "Name": "db" })).await.contains("in use by 1"));
     assert!(is_mounted(&served));
-    served.memory.state().in_use.clear();
+    served.memory.state.lock().in_use.clear();
     assert!(!is_mounted(&served.restarted().await), "the engine sends no second Unmount");
 }
 
@@ -94,8 +94,8 @@ async fn a_container_stopped_during_plugin_downtime_is_counted_once() {
 async fn a_fenced_container_does_not_keep_the_guest_mount_of_a_copy() {
     let served = with_db().await;
     served.must("Mount", db("zombie")).await;
-    served.memory.state().mounted.clear();
-    served.memory.state().held_elsewhere.insert("db".into());
+    served.memory.state.lock().mounted.clear();
+    served.memory.state.lock().held_elsewhere.insert("db".into());
     served.must("Mount", db("zombie")).await;
     served.must("Mount", db("starting")).await;
     served.must("Unmount", db("zombie")).await;
@@ -108,8 +108,8 @@ async fn a_fenced_container_does_not_keep_the_guest_mount_of_a_copy() {
 async fn the_mount_check_detaches_lost_guests() {
     let served = with_db().await;
     served.must("Mount", db("one")).await;
-    served.memory.state().with_silent_guest.insert("db".into());
-    assert!(served.restarted().await.memory.state().with_silent_guest.is_empty());
+    served.memory.state.lock().with_silent_guest.insert("db".into());
+    assert!(served.restarted().await.memory.state.lock().with_silent_guest.is_empty());
 }
 
 #[tokio::test]
@@ -123,7 +123,8 @@ async fn a_name_claimed_in_an_outage_is_created_or_released() {
         "/volumes/unanswered": "no description",
     });
     with_engine(answers, async |_, _| {
-        let (served, start) = (Served::new().await, Instant::now());
+        let served = Served::new().await;
+        let start = Instant::now();
         let names = [("db", true), ("used", false), ("local", false), ("invalid", true), ("unanswered", true)];
         let mut catalog = Catalog::open(&served.folder.path().join("state"));
         for (name, _) in names {
@@ -137,7 +138,7 @@ async fn a_name_claimed_in_an_outage_is_created_or_released() {
             assert_eq!(mounted["Err"] == "", name == "db", "{mounted}");
             assert_eq!(served.call("Get", json!({ "Name": name })).await["Err"] == "", stays, "{name}");
         }
-        let volumes = served.memory.state().volumes.clone();
+        let volumes = served.memory.state.lock().volumes.clone();
         assert_eq!((volumes.len(), volumes["db"].access), (1, Access::SingleWriter));
     })
     .await;

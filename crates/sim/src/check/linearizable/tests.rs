@@ -220,10 +220,14 @@ fn step_limit_gives_undecided() {
 fn many_overlapping_reads_and_unanswered_writes_are_decided_quickly() {
     let run = |last| {
         let mut history = Registers::new();
-        (0..40).for_each(|n| _ = history.invoke(WorldTime(0), n, RegisterInput::Write(n)));
+        for n in 0..40 {
+            history.invoke(WorldTime(0), n, RegisterInput::Write(n));
+        }
         for value in (0..40).rev().chain([last]) {
             let reads: Vec<_> = (0..30).map(|n| history.invoke(WorldTime(1), 100 + n, RegisterInput::Read)).collect();
-            reads.into_iter().for_each(|read| history.returned(WorldTime(1), read, RegisterOutput::Value(Some(value))));
+            for read in reads {
+                history.returned(WorldTime(1), read, RegisterOutput::Value(Some(value)));
+            }
         }
         search(&Register::default(), &history.calls().iter().collect::<Vec<_>>(), 10_000)
     };
@@ -233,9 +237,13 @@ fn many_overlapping_reads_and_unanswered_writes_are_decided_quickly() {
 
 #[test]
 fn the_rules_for_reads_and_writes_change_no_verdict() {
-    let (mut prng, model, mut fine) = (Prng::new(12), Register::default(), 0);
+    let mut prng = Prng::new(12);
+    let model = Register::default();
+    let mut fine = 0;
     for round in 0..5000 {
-        let (mut history, mut open, mut written) = (Registers::new(), vec![None; 5], vec![None]);
+        let mut history = Registers::new();
+        let mut open = [None; 5];
+        let mut written = vec![None];
         for moment in (0..prng.between(8, 30)).map(WorldTime) {
             let client = prng.below(5) as usize;
             match open[client].take() {
@@ -276,7 +284,9 @@ fn many_overlapping_answered_writes_are_decided_quickly() {
             let read = history.invoke(WorldTime(1), 100, RegisterInput::Read);
             history.returned(WorldTime(1), read, RegisterOutput::Value(Some(value)));
         }
-        writes.into_iter().for_each(|write| history.returned(WorldTime(2), write, RegisterOutput::Done));
+        for write in writes {
+            history.returned(WorldTime(2), write, RegisterOutput::Done);
+        }
         search(&Register::default(), &history.calls().iter().collect::<Vec<_>>(), 100_000)
     };
     assert_eq!(run(1), Verdict::Linearizable);
