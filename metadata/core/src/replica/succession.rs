@@ -3,7 +3,7 @@
 //! The follower forgets that leader, so that it grants pre-votes, and campaigns without waiting for its election
 //! timeout. A false alarm deposes no leader, because followers that still hear it refuse the pre-vote.
 
-use super::{ELECTION_TICKS_MIN, Replica};
+use super::Replica;
 use crate::machine::Machine;
 use holdfast_types::ServerId;
 use raft::INVALID_ID;
@@ -33,7 +33,7 @@ impl<M: Machine> Replica<M> {
         let ahead = voters.iter().filter(|voter| **voter != server.0 && **voter < self.config.id.0).count() as u64;
         let term = self.node.raft.term;
         let turn = self.ticks + ahead * TURN_TICKS;
-        self.succession = Some(Succession { term, turn, end: self.ticks + ELECTION_TICKS_MIN as u64 });
+        self.succession = Some(Succession { term, turn, end: self.ticks + self.node.raft.election_timeout() as u64 });
         self.node.raft.become_follower(term, INVALID_ID);
         self.draw_election();
         if self.is_campaign_due() {
