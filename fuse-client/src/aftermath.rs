@@ -11,7 +11,7 @@ use crate::options::Options;
 use crate::supervisor::Keeper;
 use crate::survival::Found;
 use holdfast_client::LostFile;
-use holdfast_client::memory::Kind;
+use holdfast_client::recovery_journal::Kind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

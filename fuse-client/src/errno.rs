@@ -18,6 +18,7 @@ pub fn of_client(error: &ClientError) -> Errno {
         | ClientError::Damaged
         | ClientError::Refused { .. }
         | ClientError::Protocol { .. }
+        | ClientError::StaleWrite
         | ClientError::Dropped
         | ClientError::OutcomeUnknown
         | ClientError::Internal => Errno::IO,

@@ -5,7 +5,7 @@
 //! writes back mapped pages at their own offsets through any handle of the file, even one that appends.
 
 use crate::journal::Store;
-use holdfast_client::memory::{Key, Kind, Memory};
+use holdfast_client::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_client::{HandleId, OpenMode, Reopened};
 use holdfast_types::InodeId;
 use parking_lot::Mutex;
@@ -99,7 +99,7 @@ impl Handles {
     }
 
     /// Restores the previous worker's open files. Returns their client handles.
-    pub fn restore(&self, memory: &Memory) -> Vec<Reopened> {
+    pub fn restore(&self, memory: &JournalRecords) -> Vec<Reopened> {
         let mut table = self.0.lock();
         let mut handles = Vec::new();
         for (Key(_, number, _), value) in memory.of(Kind::Handle) {

@@ -117,7 +117,7 @@ fn describe(text: &mut String, file: &LostFile, name: &str) {
     let _ = write!(
         text,
         "\n{name}\n    {path} ({}); size {} on this mount, {} in the cluster\n",
-        file.inode, file.size, file.published
+        file.inode, file.size, file.committed
     );
     let mut ranges: Vec<(u64, u64)> = file.pieces.iter().map(|(at, piece)| (*at, at + piece.len() as u64)).collect();
     ranges.sort_unstable();
@@ -223,14 +223,14 @@ mod tests {
                 inode: InodeId(7),
                 path: Some(Bytes::from_static(b"db/../wal 1")),
                 size: 12_288,
-                published: 4096,
+                committed: 4096,
                 pieces,
             },
             LostFile {
                 inode: InodeId(8),
                 path: None,
                 size: 5,
-                published: 0,
+                committed: 0,
                 pieces: vec![(0, Bytes::from_static(b"hello"))],
             },
         ]

@@ -295,7 +295,7 @@ fn mount_options(config: &Config) -> (MountOptions, Registry, Arc<KernelInvalida
     options.write_buffer_bytes = config.options.write_buffer_bytes;
     options.read_cache_bytes = config.options.cache_bytes;
     options.writeback_delay = Some(config.options.delay_of_each_cache());
-    options.times_above = config.options.writeback_cache;
+    options.kernel_write_back = config.options.writeback_cache;
     options.relatime = config.options.relatime;
     options.zone.clone_from(&config.options.zone);
     options.dirsync = config.options.dirsync;
@@ -429,7 +429,7 @@ async fn heed<V: Volume>(
     };
     while let Some(notice) = notices.recv().await {
         match notice {
-            Notice::StopCaching { event } => stop_caching(&fs, invalidator.clone(), event).await,
+            Notice::VolumeRecalled { event } => stop_caching(&fs, invalidator.clone(), event).await,
             // The receiver is gone only when the session is about to end.
             Notice::WriteBack { event } if fs.write_back().is_enabled() => _ = write_back.send(event),
             Notice::WriteBack { event } => fs.volume().written_back(event),
@@ -438,7 +438,7 @@ async fn heed<V: Volume>(
                 crate::pool::run(move || fs.write_back_mappings(inode));
             }
             Notice::Grown { event, files } => fs.raise_sizes(event, files),
-            Notice::StartCaching => {
+            Notice::VolumeGranted => {
                 tracing::info!("volume lease granted: caching starts");
                 fs.start_caching();
             }

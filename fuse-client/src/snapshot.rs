@@ -4,7 +4,7 @@
 //! neither. So a mount asks for a writable session, and takes this one refusal as the answer.
 
 use crate::journal::Store;
-use holdfast_client::memory::{Key, Kind};
+use holdfast_client::recovery_journal::{Key, Kind};
 use holdfast_client::{ClientError, MountError};
 use holdfast_wire::snapshot::READ_ONLY;
 

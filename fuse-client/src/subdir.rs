@@ -6,7 +6,7 @@
 use crate::error::Error;
 use crate::journal::{LogError, Store};
 use holdfast_client::Client;
-use holdfast_client::memory::{Key, Kind};
+use holdfast_client::recovery_journal::{Key, Kind};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::FileKind;
 

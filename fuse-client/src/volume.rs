@@ -66,7 +66,7 @@ pub trait Volume: Send + Sync + 'static {
     fn is_over(&self) -> bool {
         false
     }
-    /// Reports that the kernel's cache is empty, as `Notice::StopCaching` with this event requested.
+    /// Reports that the kernel's cache is empty, as `Notice::VolumeRecalled` with this event requested.
     fn invalidated(&self, event: u64);
     /// Reports that the kernel has written back its dirty pages, as `Notice::WriteBack` with this event requested.
     fn written_back(&self, _event: u64) {}

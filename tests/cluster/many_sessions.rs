@@ -57,7 +57,7 @@ async fn connect(file: &ClusterFile, of: usize, host: usize) -> Client {
     tokio::spawn(async move {
         while let Some(notice) = notices.recv().await {
             // There is no kernel cache.
-            if let Notice::StopCaching { event } = notice {
+            if let Notice::VolumeRecalled { event } = notice {
                 heeds.invalidated(event);
             }
         }

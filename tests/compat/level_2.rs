@@ -96,7 +96,10 @@ fn responses() -> Vec<(&'static str, Response)> {
     let deleted = DeletedVolume { record: samples::volume(), order: 1, at: now, seconds_left: 2, bytes: 3, inodes: 4 };
     vec![
         ("deleted", Response::Deleted(DeletedPage { retention_seconds: 5, volumes: vec![deleted] })),
-        ("resumed", Response::Resumed(Box::new(Resumed { root, caching: true, now, event: 1, unapplied_from, gone }))),
+        (
+            "resumed",
+            Response::Resumed(Box::new(Resumed { root, holds_volume: true, now, event: 1, unapplied_from, gone })),
+        ),
         ("resumable", Response::Resumable(vec![resumable])),
         ("heard-v2", Response::HeardV2 { version: MapVersion(7), now, level: Level(6), extensions: extensions() }),
         ("status-v2", Response::StatusV2(Box::new(status))),
@@ -288,9 +291,9 @@ fn check_size_batch(fixtures: &mut Fixtures) {
     let (generation, mtime) = (holdfast_types::Generation(2), Timestamp { seconds: 4, nanos: 5 });
     let size =
         SizeCommit { inode: InodeId(7), generation, size: 3, mtime, release: true, clear_set_ids: false, sparse: true };
-    fixtures.check("mutation.publish-all", &Mutation::PublishAll { sizes: vec![size] });
+    fixtures.check("mutation.publish-all", &Mutation::CommitSizes { sizes: vec![size] });
     let results = vec![Ok(samples::attributes()), Err(NamespaceError::Stale)];
-    fixtures.check("outcome.published", &Outcome::Published(results));
+    fixtures.check("outcome.published", &Outcome::SizesCommitted(results));
 }
 
 fn check_blocks(fixtures: &mut Fixtures) {

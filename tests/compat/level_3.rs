@@ -139,12 +139,12 @@ fn replay(fixtures: &mut Fixtures) {
         origin: SessionId(10),
         batch: Some(Sequence(3)),
         inodes: vec![InodeId(7)],
-        if_alone: vec![InodeId(8)],
+        if_volume_held: vec![InodeId(8)],
         entries: vec![(InodeId(1), FileName::new(b"a").expect("a name"))],
         written: vec![InodeId(9)],
     };
     fixtures.check("mutation.regain", &Mutation::Regain(Box::new(regain)));
-    fixtures.check("outcome.regained", &Outcome::Regained(Regained { is_batch_applied: true, was_alone: false }));
+    fixtures.check("outcome.regained", &Outcome::Regained(Regained { is_batch_applied: true, held_volume: false }));
 }
 
 fn staging(fixtures: &mut Fixtures) {

@@ -11,13 +11,14 @@ use holdfast_wire::admin::{
     HeldTable, Holders, Holding, InodeFacts, RebuildStatus, ServerPlace, ServerRecord, ServerStatus, SessionState,
     SessionStatus, ShardStatus, SlowIn, Slowness, StoragePlace, StorageStatus, TableCheck, WholeFile,
 };
+use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
-use holdfast_wire::early::EarlyChange;
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::group::{
     CheckedChunk, ChunkDigest, Contender, CopyRun, Difference, GroupBody, GroupChange, GroupMessage, KeyRange, Origin,
     ScrubResult,
 };
-use holdfast_wire::lease::{Leased, Recall, Recalled};
+use holdfast_wire::lease::{Leased, ReadRecall, Recalled};
 use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace};
 use holdfast_wire::map::{ClusterMap, DiskRecord, MapDelta, MapUpdate, NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{
@@ -168,7 +169,7 @@ pub fn envelope(request: Request) -> Envelope {
         sequence: Sequence(20),
         answered_below: Sequence(19),
         term: Term(5),
-        aside: vec![InodeId(500)],
+        bypassed: vec![InodeId(500)],
         request,
     }
 }
@@ -178,7 +179,7 @@ pub fn answer(result: Result<Response, MetadataError>) -> Answer {
         term: Term(5),
         applied: LogIndex(1000),
         result,
-        leased: Some(Leased { but: vec![InodeId(501)], quiet: Some(InodeId(502)) }),
+        leased: Some(Leased { but: vec![InodeId(501)], data: Some(InodeId(502)) }),
         delegated: Some(LogIndex(999)),
     }
 }
@@ -275,7 +276,7 @@ fn cluster_requests() -> Named<Request> {
         ("attach", Request::Attach { volume: volume(), client: client(), read_only: true }),
         ("detach", Request::Detach),
         ("renew", Request::Renew { seen: 4, wait: true, recalled: 7, unused: vec![InodeId(9)] }),
-        ("stopped-caching", Request::StoppedCaching { event: 4, open: vec![(InodeId(500), Access::Write)] }),
+        ("stopped-caching", Request::ReleaseVolume { event: 4, open: vec![(InodeId(500), Access::Write)] }),
     ]
 }
 
@@ -367,7 +368,7 @@ fn mutations() -> Named<Mutation> {
         ),
         (
             "publish",
-            Mutation::Publish {
+            Mutation::CommitSize {
                 inode,
                 generation,
                 size: 4096,
@@ -397,9 +398,9 @@ fn mutations() -> Named<Mutation> {
         ("remove-acl", Mutation::SetAcl { inode, default: true, value: None, clear_set_group_id: false }),
         (
             "early",
-            Mutation::Early {
+            Mutation::AsyncOps {
                 first: 5,
-                changes: vec![EarlyChange {
+                changes: vec![AsyncOp {
                     stamp: Timestamp { seconds: 7, nanos: 8 },
                     inode: InodeId(900),
                     mutation: Mutation::RemoveDirectory { parent, name: name("d") },
@@ -440,13 +441,17 @@ fn responses() -> Named<Response> {
         volume_gone: false,
         whole: 4095,
     };
-    let events = vec![(1, Event::StopCaching), (2, Event::StartCaching), (3, Event::Ended { reason: "fenced".into() })];
+    let events = vec![
+        (1, Event::RecallVolume),
+        (2, Event::GrantVolume),
+        (3, Event::Ended { reason: EndReason::Other("fenced".into()) }),
+    ];
     let recalls = [
         Recalled::Entry { directory: InodeId(1), name: name("a") },
         Recalled::Inode(InodeId(500)),
         Recalled::Everything,
     ];
-    let recalls = recalls.into_iter().zip(8..).map(|(what, number)| Recall { number, what }).collect();
+    let recalls = recalls.into_iter().zip(8..).map(|(what, number)| ReadRecall { number, what }).collect();
     vec![
         ("done", Response::Done),
         ("inodes", Response::Inodes(vec![facts])),
@@ -468,10 +473,16 @@ fn responses() -> Named<Response> {
             Response::VolumeFacts(vec![VolumeFacts { record: volume(), labels_version: 3, labels: labels() }]),
         ),
         ("status", Response::Status(Box::new(cluster_status()))),
-        ("attached", Response::Attached { root: attributes(), caching: true, now, event: 2 }),
+        ("attached", Response::Attached { root: attributes(), holds_volume: true, now, event: 2 }),
         (
             "renewed",
-            Response::Renewed { events, recalls, wanted: vec![(InodeId(503), LogIndex(900))], caching: false, now },
+            Response::Renewed {
+                events,
+                recalls,
+                wanted: vec![(InodeId(503), LogIndex(900))],
+                holds_volume: false,
+                now,
+            },
         ),
     ]
 }
@@ -502,7 +513,7 @@ fn outcomes() -> Named<Outcome> {
         ("outcome-renamed", Outcome::Renamed { moved: attributes(), replaced: Some(attributes()), orphan: false }),
         ("outcome-directory", Outcome::Directory { entries: vec![entry], end: true, parent: InodeId(1) }),
         ("outcome-bytes", Outcome::Bytes(Bytes::from_static(b"target"))),
-        ("outcome-early", Outcome::Early { refused: vec![(3, NamespaceError::Exists)], limited: true }),
+        ("outcome-early", Outcome::AsyncOps { refused: vec![(3, NamespaceError::Exists)], limited: true }),
         ("outcome-numbers", Outcome::Numbers { first: InodeId(900), count: 1024 }),
         ("outcome-aborted", Outcome::Aborted),
         ("outcome-names", Outcome::Names(vec![Bytes::from_static(b"user.a")])),
@@ -520,7 +531,7 @@ fn errors() -> Named<MetadataError> {
         ("unavailable", MetadataError::Unavailable { reason: text() }),
         ("stale-sequence", MetadataError::StaleSequence),
         ("backpressure", MetadataError::Backpressure),
-        ("session-ended", MetadataError::SessionEnded { reason: text() }),
+        ("session-ended", MetadataError::SessionEnded { reason: EndReason::Other(text()) }),
         ("superseded", MetadataError::Superseded { by: InstanceGeneration(4) }),
         ("no-volume", MetadataError::NoVolume { name: text() }),
         ("volume-exists", MetadataError::VolumeExists { name: text() }),
@@ -808,7 +819,7 @@ fn cluster_status() -> ClusterStatus {
         mount_point: "/mnt".into(),
         instance: "db-0".into(),
         instance_generation: InstanceGeneration(3),
-        state: SessionState::Attached { caching: true },
+        state: SessionState::Attached { holds_volume: true },
         since: Timestamp::from_nanos(8),
     };
     let silent = SessionStatus { state: SessionState::Silent { since: Timestamp::from_nanos(9) }, ..session.clone() };

@@ -142,7 +142,7 @@ impl Lookup {
                     if kind == LockKind::Exclusive { "exclusive" } else { "shared" },
                 )
             },
-            Holding::Alone => Report { inode: 0, ..with("volume", "exclusive") },
+            Holding::VolumeLease => Report { inode: 0, ..with("volume", "exclusive") },
             Holding::Delegated => with("delegated", "exclusive"),
             Holding::Change => with("change", "exclusive"),
         }

@@ -53,8 +53,8 @@ impl<'a> SessionReport<'a> {
     pub fn new(status: &'a SessionStatus, names: &'a BTreeMap<VolumeId, String>) -> Self {
         let (state, silent_seconds, reason) = match &status.state {
             SessionState::Attaching => ("attaching", None, None),
-            SessionState::Attached { caching: true } => ("alone", None, None),
-            SessionState::Attached { caching: false } => ("shared", None, None),
+            SessionState::Attached { holds_volume: true } => ("alone", None, None),
+            SessionState::Attached { holds_volume: false } => ("shared", None, None),
             SessionState::Silent { since } => ("silent", Some(seconds_since(*since)), None),
             SessionState::Ending { reason } => ("ending", None, Some(reason.as_str())),
         };

@@ -11,7 +11,7 @@ use holdfast_backup::{BackupId, VolumeKey, keep_contents};
 use holdfast_client::{Cluster, RequestError, Schedules};
 use holdfast_config::Span;
 use holdfast_types::{ShardId, escape, readable};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response, create_volume};
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::scheduler::StandbyStatus;
@@ -139,7 +139,7 @@ async fn create(cluster: &Cluster, new: &NewStandby, prompt: Prompt, output: Out
     let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
     let name = &new.name;
     settings(new, None)?;
-    ask_map(cluster).await?.level().require(Level::V3, "a standby")?;
+    ask_map(cluster).await?.level().require(Feature::Standbys)?;
     require_target(schedules, &new.from).await?;
     let is_new = !new.replace && create_empty(cluster, new).await?;
     // First, because a promotion after this makes the request fail.

@@ -1,7 +1,7 @@
 //! The calls of a file system, and their replies.
 //!
 //! The caller has checked permissions. Every call waits until the session is attached. A namespace change is durable
-//! when it is answered, or under a write lease after the next [`Call::Fsync`] ([`holdfast_wire::early`]).
+//! when it is answered, or under a write lease after the next [`Call::Fsync`] ([`holdfast_wire::async_ops`]).
 
 use bytes::{Bytes, BytesMut};
 use holdfast_types::{FileName, InodeId, SessionId, Timestamp};
@@ -256,7 +256,7 @@ pub enum Call {
         /// The writer lacks the privilege to keep set-id bits.
         clear_set_ids: bool,
     },
-    /// Sets the time of an open file's last write ([`crate::Config::times_above`]), to be committed with its size.
+    /// Sets the time of an open file's last write ([`crate::Config::kernel_write_back`]), to be committed with its size.
     /// Reply: `Done`, at once.
     SetWriteTime {
         /// The file.

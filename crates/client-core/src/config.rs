@@ -3,7 +3,7 @@
 use holdfast_types::limits::WRITEBACK_DELAY;
 use holdfast_types::size::{KIB, MIB};
 use holdfast_types::{InjectedBugs, ServerId};
-use holdfast_wire::early::EARLY_LEFT_MAX;
+use holdfast_wire::async_ops::ASYNC_OPS_MAX;
 use holdfast_wire::metadata::ClientRecord;
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub struct Config {
     pub mutations_in_flight: usize,
     /// The most uncommitted asynchronous directory operations; further calls wait for the service. 0: all are
     /// synchronous (`dirsync`).
-    pub early_changes: usize,
+    pub async_ops_max: usize,
     /// How far a stream is read ahead, at the most.
     pub read_ahead_bytes: u64,
     /// Bytes of one data request at the most; a stream is cut at multiples of it. A power of two, at most a chunk.
@@ -48,14 +48,14 @@ pub struct Config {
     /// After the session's end, calls block until they are cancelled, for programs that take an error worse than a
     /// halt.
     pub block_when_over: bool,
-    /// Keep a recovery journal ([`crate::Effect::Remember`]).
-    pub remember: bool,
+    /// Keep a recovery journal ([`crate::Effect::Journal`]).
+    pub keeps_journal: bool,
     /// The kernel caches answers on a shared volume too, and the shell carries out [`crate::Effect::Expire`].
-    pub told_above: bool,
+    pub expires_kernel_cache: bool,
     /// Programs may map files, and the shell carries out [`crate::Notice::WriteBackMappings`].
     pub writes_back_mappings: bool,
     /// Writes come late from the kernel's write-back cache, so only [`crate::Call::SetWriteTime`] sets the mtime.
-    pub times_above: bool,
+    pub kernel_write_back: bool,
     /// Reading a file sets its `atime` as mount(8) says for `relatime`. Else it never does (`noatime`).
     pub relatime: bool,
     /// Where the mount runs, as in [`holdfast_wire::map::KERNEL_LABEL`]. Reads prefer storage nodes that run there too.
@@ -84,16 +84,16 @@ impl Config {
             flush_bytes_in_flight: 16 * MIB,
             flush_requests_in_flight: 4096,
             mutations_in_flight: 256,
-            early_changes: EARLY_LEFT_MAX,
+            async_ops_max: ASYNC_OPS_MAX,
             read_ahead_bytes: 8 * MIB,
             request_bytes: 1024 * KIB,
             writeback_delay: WRITEBACK_DELAY,
             flush_on_close: false,
             block_when_over: false,
-            remember: false,
-            told_above: false,
+            keeps_journal: false,
+            expires_kernel_cache: false,
             writes_back_mappings: false,
-            times_above: false,
+            kernel_write_back: false,
             relatime: true,
             kernel: None,
             host_epoch: None,

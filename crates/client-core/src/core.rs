@@ -6,14 +6,15 @@ use crate::effect::{Effect, Input};
 use crate::error::{ClientError, End};
 use crate::journal::LostFile;
 use crate::lease::Phase;
-use crate::memory::Memory;
 use crate::ops::kernel::{self, PageLease, Privileges};
 use crate::ops::mount::Mount;
 use crate::ops::{answer, atime, dispatch, end, lease, pause, recover, request, session, settle, sync};
+use crate::recovery_journal::JournalRecords;
 use crate::sink::{Service, Timer};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{FileName, InodeId, Instant, SessionId};
 use holdfast_wire::codec::CodecError;
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::namespace::Attributes;
 use std::time::Duration;
 
@@ -48,13 +49,13 @@ impl ClientCore {
     /// As [`ClientCore::new`].
     pub fn successor(
         config: Config,
-        memory: Memory,
+        journaled: JournalRecords,
         handles: Vec<Reopened>,
         now: Instant,
         seed: u64,
     ) -> Result<Self, CodecError> {
-        let mut core = Self::new(Config { remember: true, ..config }, now, seed);
-        recover::load(&mut core.mount, memory, handles)?;
+        let mut core = Self::new(Config { keeps_journal: true, ..config }, now, seed);
+        recover::load(&mut core.mount, journaled, handles)?;
         Ok(core)
     }
 
@@ -160,7 +161,8 @@ impl ClientCore {
 
     /// Under the volume lease: how long the kernel may cache the answers given now. Otherwise zero.
     pub fn cache_ttl(&self, now: Instant) -> Duration {
-        if self.mount.leases.has_volume() { self.mount.leases.session_left(now) } else { Duration::ZERO }
+        let leases = &self.mount.leases;
+        if leases.has(Scope::Volume, Rights::CACHE_ALL) { leases.session_left(now) } else { Duration::ZERO }
     }
 
     /// On a shared volume: how long the kernel may cache these attributes. The shell must pass them on before it
@@ -213,12 +215,12 @@ impl ClientCore {
     }
 
     /// The number of the newest asynchronous directory operation (0: none), and how many are uncommitted.
-    pub fn early_changes(&self) -> (u64, usize) {
+    pub fn async_ops(&self) -> (u64, usize) {
         (self.mount.log.newest(), self.mount.log.len())
     }
 
     /// Whether an uncommitted asynchronous directory operation changes an inode.
-    pub fn has_early_change(&self, inode: InodeId) -> bool {
+    pub fn has_async_op(&self, inode: InodeId) -> bool {
         self.mount.log.changes(inode)
     }
 
@@ -233,10 +235,11 @@ impl ClientCore {
     }
 
     /// The inodes of a shared volume whose writes the mount would buffer at this time.
-    pub fn has_to_itself(&self, now: Instant) -> impl Iterator<Item = InodeId> + '_ {
+    pub fn buffering_inodes(&self, now: Instant) -> impl Iterator<Item = InodeId> + '_ {
         let leases = &self.mount.leases;
         let is_live = !leases.session_left(now).is_zero();
-        leases.table.inodes().map(|(inode, _)| inode).filter(move |inode| is_live && leases.is_delegated(*inode))
+        let inodes = leases.table.inodes().map(|(inode, _)| inode);
+        inodes.filter(move |inode| is_live && leases.table.own(*inode, Rights::BUFFER_DATA).is_some())
     }
 
     #[cfg(test)]

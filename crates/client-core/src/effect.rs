@@ -3,8 +3,8 @@
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
 use crate::journal::LostFile;
-use crate::memory::Change;
 use crate::payload::{ChunkCall, ChunkReply};
+use crate::recovery_journal::Change;
 use holdfast_types::{FileName, InodeId, Instant, ServerId, SessionId};
 use holdfast_wire::metadata::{Answer, Envelope};
 
@@ -26,7 +26,7 @@ pub enum Input {
         /// What is asked.
         call: Call,
     },
-    /// A call for a kernel request. With [`crate::Config::remember`], a new worker is given it again under the same
+    /// A call for a kernel request. With [`crate::Config::keeps_journal`], a new worker is given it again under the same
     /// number.
     Request {
         /// Number of the request, above 0. Calls of one request follow one another.
@@ -59,7 +59,7 @@ pub enum Input {
     },
     /// Time has passed: at least once when the time of `SetTimer` is reached.
     Tick,
-    /// The kernel cache is empty, as `Notice::StopCaching` with this event asked.
+    /// The kernel cache is empty, as `Notice::VolumeRecalled` with this event asked.
     Invalidated {
         /// Of which notice.
         event: u64,
@@ -100,7 +100,7 @@ pub enum Failure {
 #[derive(Debug)]
 pub enum Effect {
     /// Changes to the recovery journal. The shell writes them all before it carries out any other effect of the step.
-    Remember(Vec<Change>),
+    Journal(Vec<Change>),
     /// Send a request to a metadata server. Exactly one `MetadataAnswer` is expected, at the deadline at the latest.
     SendMetadata {
         /// Name of the message.
@@ -127,7 +127,7 @@ pub enum Effect {
         ticket: Ticket,
     },
     /// Invalidate the kernel cache before sending any request of this step or a later one. Only with
-    /// [`crate::Config::told_above`].
+    /// [`crate::Config::expires_kernel_cache`].
     Expire(Expired),
     /// A call is answered.
     Complete {
@@ -151,14 +151,14 @@ pub enum Notice {
     /// The volume lease is recalled, and [`crate::ClientCore::cache_ttl`] is zero from now on. Invalidate the kernel's
     /// names, attributes and pages, write back its mapped pages, and then pass `Invalidated`. Each event is announced
     /// once, and calls go on meanwhile.
-    StopCaching {
+    VolumeRecalled {
         /// To be repeated in `Invalidated`.
         event: u64,
     },
     /// The mount has the volume lease again.
-    StartCaching,
+    VolumeGranted,
     /// A snapshot is being taken. Have the kernel write back its dirty pages, and then pass `WrittenBack`. Only with
-    /// [`crate::Config::times_above`].
+    /// [`crate::Config::kernel_write_back`].
     WriteBack {
         /// To be repeated in `WrittenBack`.
         event: u64,
@@ -170,7 +170,7 @@ pub enum Notice {
         inode: InodeId,
     },
     /// Other hosts have extended files that are open here. Raise the kernel's sizes, and then pass `Raised`: their
-    /// calls wait for that. Only with [`crate::Config::told_above`].
+    /// calls wait for that. Only with [`crate::Config::expires_kernel_cache`].
     Grown {
         /// To be repeated in `Raised`.
         event: u64,

@@ -1,5 +1,6 @@
 //! Why a call fails. The table from these to errno is in `fuse-client/src/errno.rs`.
 
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::namespace::NamespaceError;
 
 /// Why a call fails.
@@ -44,6 +45,9 @@ pub enum ClientError {
         /// What it did.
         detail: &'static str,
     },
+    /// A storage node has refused a change whose sequence number is below the session's floor (EIO).
+    #[error("protocol error: the write's sequence number is stale")]
+    StaleWrite,
     /// A fault of this client: a panic, which its log tells of (EIO). What was sent may take effect.
     #[error("internal error in this client; see its log")]
     Internal,
@@ -59,8 +63,20 @@ pub enum ClientError {
 #[derive(Debug)]
 pub(crate) enum End {
     /// The service did not open or attach the session.
-    Refused(String),
-    Ended(String),
+    Refused(EndReason),
+    Ended(EndReason),
+}
+
+impl End {
+    /// An end on whose reason nothing depends.
+    pub fn other(text: &str) -> Self {
+        Self::Ended(EndReason::Other(text.into()))
+    }
+
+    /// A refusal that is not the service's.
+    pub fn refused(text: &str) -> Self {
+        Self::Refused(EndReason::Other(text.into()))
+    }
 }
 
 impl ClientError {
@@ -80,6 +96,7 @@ impl ClientError {
             | Self::BadHandle
             | Self::Refused { .. }
             | Self::Protocol { .. }
+            | Self::StaleWrite
             | Self::Dropped
             | Self::OutcomeUnknown
             | Self::Internal => false,

@@ -1,4 +1,4 @@
-//! The recovery journal: what a new worker needs to continue this one's session. See [`crate::memory`].
+//! The recovery journal: what a new worker needs to continue this one's session. See [`crate::recovery_journal`].
 //!
 //! * A sequence number is journaled before it is sent, and until its answer is processed.
 //! * The reply to a call is journaled until its kernel request is answered, because a new worker repeats the call.

@@ -1,7 +1,6 @@
 //! The session, and the leases that let the mount act without a message. See [`holdfast_wire::lease`].
 
 mod clock;
-pub(crate) mod compat;
 mod demand;
 mod holder;
 mod read;
@@ -10,6 +9,8 @@ mod table;
 mod uses;
 
 pub(crate) use demand::Wait;
-pub(crate) use holder::{Cover, Leases, WRITE_LEASES_MAX};
+pub(crate) use holder::Leases;
+#[cfg(test)]
+pub(crate) use holder::WRITE_LEASES_MAX;
 pub(crate) use session::{Phase, Session};
-pub(crate) use table::{Scope, State};
+pub(crate) use table::{Lease, State, WhenRecalled};

@@ -3,7 +3,7 @@
 //! A shell passes [`Input`]s and the time to [`ClientCore`] and carries out the [`Effect`]s. The same core runs in
 //! `holdfast-client` and in the simulator. Imports run in one direction:
 //! ```text
-//! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock, pause ─▶ lease, rpc ─▶ sink ─▶ journal
+//! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock, pause ─▶ rpc ─▶ compat ─▶ lease ─▶ sink ─▶ journal
 //! ```
 //! Invariants:
 //! * Every accepted call is completed exactly once.
@@ -18,9 +18,10 @@ pub mod call;
 pub mod config;
 pub mod effect;
 pub mod error;
-pub mod memory;
 pub mod payload;
+pub mod recovery_journal;
 
+mod compat;
 mod core;
 mod file;
 mod journal;
@@ -42,6 +43,6 @@ pub use config::Config;
 pub use effect::{Effect, Expired, Failure, GrownFile, Input, Notice, Ticket};
 pub use error::ClientError;
 pub use journal::LostFile;
-pub use memory::Memory;
 pub use ops::kernel::{CAPABILITY_XATTR, PageLease, Privileges};
 pub use payload::{ChunkCall, ChunkReply, Distance, Replica, Route};
+pub use recovery_journal::JournalRecords;

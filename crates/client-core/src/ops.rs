@@ -3,6 +3,7 @@
 //! A step never calls back into a module above it. It returns a value, touches a file, or puts a call on the ready
 //! queue, and [`settle`] follows up before the input's effects leave the core.
 
+mod acquire;
 pub(crate) mod answer;
 mod append;
 mod async_ops;
@@ -27,6 +28,7 @@ pub(crate) mod pause;
 mod prefetch;
 mod purpose;
 mod read;
+mod recall;
 pub(crate) mod recover;
 mod remove;
 mod repeat;

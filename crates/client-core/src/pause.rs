@@ -8,7 +8,7 @@
 //! Invariant: only a leader's answer ends `Paused`. The state outlives the worker and the session.
 
 use crate::journal::Journal;
-use crate::memory::{Key, Kind, Memory};
+use crate::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_wire::codec::CodecError;
 
 const PAUSED: Key = Key(Kind::Session, 8, 0);
@@ -32,8 +32,8 @@ pub(crate) struct Pause {
 }
 
 impl Pause {
-    pub fn restore(memory: &Memory) -> Result<Self, CodecError> {
-        let number = memory.get(PAUSED).map(|value| value.read()).transpose()?;
+    pub fn restore(journaled: &JournalRecords) -> Result<Self, CodecError> {
+        let number = journaled.get(PAUSED).map(|value| value.read()).transpose()?;
         let state = number.map_or(State::Running, |number| State::Paused { number, is_reported: false });
         Ok(Self { state, ended: 0 })
     }

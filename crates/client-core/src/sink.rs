@@ -9,10 +9,10 @@ use crate::config::Config;
 use crate::effect::{Effect, Expired, Notice, Ticket};
 use crate::error::ClientError;
 use crate::journal::{CachedReply, Journal, Loss, Origin};
-use crate::memory::{Key, Kind};
+use crate::recovery_journal::{Key, Kind};
 use holdfast_types::prng::Prng;
 use holdfast_types::{Epoch, FileName, GroupId, InjectedBug, InodeId, Instant, ShardId};
-use holdfast_wire::lease::{Recall, Recalled};
+use holdfast_wire::lease::{Recall, Scope};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -70,14 +70,14 @@ impl Sink {
     pub fn new(config: &Config, now: Instant, seed: u64) -> Self {
         Self {
             calls: Calls::default(),
-            journal: Journal::new(config.remember),
+            journal: Journal::new(config.keeps_journal),
             now,
             prng: Prng::new(seed),
             effects: Vec::new(),
             timers: BTreeSet::new(),
             timer_set: None,
             tickets: 0,
-            expires: config.told_above && !config.bugs.has(InjectedBug::KernelCacheOutlivesRecall),
+            expires: config.expires_kernel_cache && !config.bugs.has(InjectedBug::KernelCacheOutlivesRecall),
         }
     }
 
@@ -89,7 +89,7 @@ impl Sink {
     pub fn end_step(&mut self, effects: &mut Vec<Effect>) {
         let changes = self.journal.take_changes();
         if !changes.is_empty() {
-            effects.push(Effect::Remember(changes));
+            effects.push(Effect::Journal(changes));
         }
         effects.append(&mut self.effects);
         let next = self.timers.first().map(|(at, _)| *at);
@@ -198,10 +198,9 @@ impl Sink {
     pub fn expire_recalled(&mut self, recalls: &[Recall]) {
         let mut entries = Vec::new();
         for recall in recalls {
-            match &recall.what {
-                Recalled::Everything => return self.expire(Expired::All),
-                Recalled::Inode(inode) => entries.push((*inode, None)),
-                Recalled::Entry { directory, name } => entries.push((*directory, Some(name.clone()))),
+            match recall.scope {
+                Scope::Volume => return self.expire(Expired::All),
+                Scope::Inode(inode) => entries.push((inode, recall.entry.clone())),
             }
         }
         self.expire_with_entries(entries);

@@ -1,12 +1,12 @@
 //! The core against a small service of its own: what callers were promised, under loss, delay and reordering.
 
 mod access;
+mod async_ops;
 mod batches;
 mod block_map;
 mod caching;
 mod closes;
 mod delegations;
-mod early;
 mod fake;
 mod fallocate;
 mod files;

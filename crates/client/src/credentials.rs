@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, RequestError};
 use holdfast_types::ShardId;
 use holdfast_wire::credential::{Credential, CredentialId};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use std::time::Duration;
 /// [`RequestError`].
 pub async fn has_credentials(cluster: &Cluster, timeout: Duration) -> Result<bool, RequestError> {
     match cluster.request(ShardId::CLUSTER, Request::StatusV2, timeout).await {
-        Ok(Response::StatusV2(status)) => Ok(status.level >= Level::V2),
+        Ok(Response::StatusV2(status)) => Ok(status.level.has(Feature::Credentials)),
         Ok(other) => Err(unexpected(&other)),
         Err(RequestError::Unsupported { .. }) => Ok(false),
         Err(error) => Err(error),

@@ -191,7 +191,7 @@ impl Flights {
         if matches!(message.purpose, Purpose::Upkeep(_) | Purpose::Attach) {
             return Flight { message, owner: None, span: Span::default() };
         }
-        let batch_trace = self.batch_trace.take_if(|_| message.name == "early");
+        let batch_trace = self.batch_trace.take_if(|_| message.is_async_batch);
         let owner = match &self.calling {
             _ if batch_trace.is_some() => None,
             Some((id, waiter, _)) => Some((*id, waiter.trace)),
@@ -278,7 +278,7 @@ mod tests {
 
     fn write(inode: Option<u64>) -> Message {
         let (purpose, inode, sent) = (Purpose::Change(GroupId(0)), inode.map(InodeId), Instant::now() - 9 * SECOND);
-        Message { to: node(1), name: "write", purpose, inode, is_held: false, sent }
+        Message { to: node(1), name: "write", purpose, inode, is_held: false, is_async_batch: false, sent }
     }
 
     fn begin_fsync(flights: &mut Flights) {

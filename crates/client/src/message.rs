@@ -36,6 +36,8 @@ pub(crate) struct Message {
     pub inode: Option<InodeId>,
     /// The server holds it by design, so it is never slow.
     pub is_held: bool,
+    /// It commits asynchronous directory operations, whose calls have returned.
+    pub is_async_batch: bool,
     pub sent: Instant,
 }
 
@@ -62,6 +64,7 @@ impl Message {
         Self {
             to: PeerIdentity { role: Role::Metadata, id: server.0 },
             name,
+            is_async_batch: matches!(request, Request::Mutate(Mutation::AsyncOps { .. })),
             purpose,
             inode,
             is_held,
@@ -80,7 +83,7 @@ impl Message {
         };
         let purpose = if op.is_change() { Purpose::Change(group) } else { Purpose::Read(group) };
         let to = PeerIdentity { role: Role::Storage, id: call.node.0 };
-        Self { to, name: op.into(), purpose, inode, is_held: false, sent: Instant::now() }
+        Self { to, name: op.into(), purpose, inode, is_async_batch: false, is_held: false, sent: Instant::now() }
     }
 
     /// The server and stage that account for most of the time until `now`.
@@ -126,7 +129,7 @@ fn inode_of_mutation(mutation: &Mutation) -> Option<InodeId> {
         | Mutation::Resize { inode, .. }
         | Mutation::Count { inode, .. }
         | Mutation::Reserve { inode, .. }
-        | Mutation::Publish { inode, .. }
+        | Mutation::CommitSize { inode, .. }
         | Mutation::Open { inode, .. }
         | Mutation::Guard { inode, .. }
         | Mutation::Close { inode, .. }

@@ -158,7 +158,15 @@ mod tests {
         let begun = metrics.begun(&Call::GetAttributes { inode: InodeId::ROOT }, TraceContext::default());
         metrics.ended(begun, &Blame::default(), Some(&ClientError::TimedOut));
         let (to, purpose) = (PeerIdentity { role: Role::Storage, id: 2 }, Purpose::Read(GroupId(0)));
-        let message = Message { to, name: "read", purpose, inode: None, is_held: false, sent: Instant::now() };
+        let message = Message {
+            to,
+            name: "read",
+            purpose,
+            inode: None,
+            is_held: false,
+            is_async_batch: false,
+            sent: Instant::now(),
+        };
         metrics.message(&message, Duration::ZERO, message.cause(message.sent, None, None), true);
         metrics.sent(Some(Route { distance: Distance::Zone, replica: Replica::Fallback }));
         let text = text(&registry);

@@ -21,8 +21,8 @@ use crate::transport::{Boxed, ChunkSend, Outcome, Transport};
 use crate::waits::{self, Waits};
 use expiries::Expiries;
 use holdfast_client_core::{
-    Call, CallId, ClientCore, ClientError, Effect, Failure, Input, LostFile, Memory, Notice, PageLease, Reopened,
-    Reply, Ticket,
+    Call, CallId, ClientCore, ClientError, Effect, Failure, Input, JournalRecords, LostFile, Notice, PageLease,
+    Reopened, Reply, Ticket,
 };
 use holdfast_rpc::{Cork, Role};
 use holdfast_types::{FileName, InodeId, SessionId};
@@ -41,7 +41,7 @@ use timer::Timer;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
-/// Events that concern the whole mount, in order. The owner must read them: `StopCaching` waits for an answer.
+/// Events that concern the whole mount, in order. The owner must read them: `VolumeRecalled` waits for an answer.
 pub type Notices = mpsc::UnboundedReceiver<Notice>;
 
 type Done = Box<dyn FnOnce(Result<Reply, ClientError>) + Send>;
@@ -104,13 +104,13 @@ impl Client {
     pub fn resume(
         cluster: &ClusterFile,
         options: MountOptions,
-        memory: Memory,
+        journaled: JournalRecords,
         handles: Vec<Reopened>,
     ) -> Result<(Self, Notices), MountError> {
         let (mut config, transport) = prepare(cluster, &options)?;
-        servers::restore(&memory, &mut config, &*transport)?;
+        servers::restore(&journaled, &mut config, &*transport)?;
         let flights = Flights::new(&handles);
-        let core = ClientCore::successor(config, memory, handles, now(), random_u128() as u64)?;
+        let core = ClientCore::successor(config, journaled, handles, now(), random_u128() as u64)?;
         Ok(Self::begin(core, flights, transport, options))
     }
 
@@ -225,7 +225,7 @@ impl Client {
     /// How long the kernel may cache a reply given now (its entry and attribute timeouts). Zero: not at all.
     ///
     /// The adapter must read this and write its reply under a shared lock, which it takes exclusively when it handles
-    /// `Notice::StopCaching`. No reply with a timeout is then written after the invalidation has begun.
+    /// `Notice::VolumeRecalled`. No reply with a timeout is then written after the invalidation has begun.
     pub fn cache_ttl(&self) -> Duration {
         self.shared.lock().core.cache_ttl(now())
     }
@@ -266,7 +266,7 @@ impl Client {
         self.shared.lock().core.is_exclusive()
     }
 
-    /// Answers `Notice::StopCaching`: the kernel's cache has been invalidated.
+    /// Answers `Notice::VolumeRecalled`: the kernel's cache has been invalidated.
     pub fn invalidated(&self, event: u64) {
         let state = self.shared.lock();
         self.shared.step(state, Input::Invalidated { event });
@@ -299,7 +299,7 @@ impl Client {
 
     /// The number of asynchronous directory operations that have returned but are not yet committed.
     pub fn changes_left(&self) -> usize {
-        self.shared.lock().core.early_changes().1
+        self.shared.lock().core.async_ops().1
     }
 
     /// Evicts the cached file data that has not been used since the last call.
@@ -376,7 +376,7 @@ impl Shared {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Expire(what) => expired.push(what),
-                Effect::Remember(changes) => {
+                Effect::Journal(changes) => {
                     if let Some(journal) = &self.journal {
                         journal.remember(changes);
                     }

@@ -3,7 +3,7 @@
 use crate::metrics::Metrics;
 use crate::traces::RequestTraces;
 use crate::waits::Wait;
-use holdfast_client_core::memory::Change;
+use holdfast_client_core::recovery_journal::Change;
 use holdfast_client_core::{ClientError, Expired};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::metadata::ClientRecord;
@@ -38,8 +38,8 @@ pub struct MountOptions {
     pub dirsync: bool,
     /// See [`crate::Config::flush_on_close`].
     pub flush_on_close: bool,
-    /// See [`crate::Config::times_above`].
-    pub times_above: bool,
+    /// See [`crate::Config::kernel_write_back`].
+    pub kernel_write_back: bool,
     /// See [`crate::Config::zone`].
     pub zone: Option<String>,
     /// Where calls and messages are counted.
@@ -82,7 +82,7 @@ impl MountOptions {
             relatime: true,
             dirsync: false,
             flush_on_close: false,
-            times_above: false,
+            kernel_write_back: false,
             zone: None,
             metrics: Arc::new(Metrics::unseen()),
             traces: Arc::default(),
@@ -104,5 +104,5 @@ pub enum MountError {
     Client(#[from] ClientError),
     /// The recovery journal cannot be decoded, because another release wrote it.
     #[error("cannot read the previous worker's recovery journal: {0}")]
-    Memory(#[from] CodecError),
+    Journal(#[from] CodecError),
 }

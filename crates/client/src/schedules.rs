@@ -57,7 +57,7 @@ impl<'a> Schedules<'a> {
 
     /// The id of the repository that each target remembers. `None` below feature level 3.
     pub async fn repositories(self) -> Result<Option<BTreeMap<String, String>>, RequestError> {
-        match self.ask_level_3(ScheduleRequest::Repositories).await? {
+        match self.ask_if_available(ScheduleRequest::Repositories).await? {
             Some(Response::Schedules(ScheduleAnswer::Repositories(all))) => Ok(Some(all)),
             Some(other) => Err(unexpected(&other)),
             None => Ok(None),
@@ -76,7 +76,7 @@ impl<'a> Schedules<'a> {
 
     /// The tasks that belong to targets. There are none below feature level 3.
     pub async fn of_targets(self) -> Result<Vec<TaskStatus>, RequestError> {
-        match self.ask_level_3(ScheduleRequest::TargetTasks).await? {
+        match self.ask_if_available(ScheduleRequest::TargetTasks).await? {
             Some(Response::Schedules(ScheduleAnswer::Tasks(all))) => Ok(all),
             Some(other) => Err(unexpected(&other)),
             None => Ok(Vec::new()),
@@ -182,7 +182,7 @@ impl<'a> Schedules<'a> {
     }
 
     async fn standby_page(self, after: VolumeId) -> Result<Vec<StandbyStatus>, RequestError> {
-        match self.ask_level_3(ScheduleRequest::Standbys { after }).await? {
+        match self.ask_if_available(ScheduleRequest::Standbys { after }).await? {
             Some(Response::Schedules(ScheduleAnswer::Standbys(page))) => Ok(page),
             Some(other) => Err(unexpected(&other)),
             None => Ok(Vec::new()),
@@ -193,8 +193,8 @@ impl<'a> Schedules<'a> {
         self.ask(ScheduleRequest::ChangeStandby { volume, change }).await
     }
 
-    /// `None` below that feature level.
-    async fn ask_level_3(self, request: ScheduleRequest) -> Result<Option<Response>, RequestError> {
+    /// `None` if the cluster lacks the request's feature.
+    async fn ask_if_available(self, request: ScheduleRequest) -> Result<Option<Response>, RequestError> {
         match self.ask(request).await {
             Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => Ok(None),
             answer => answer.map(Some),

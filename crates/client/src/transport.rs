@@ -19,7 +19,7 @@ use holdfast_wire::chunk::{self, ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::codec;
 use holdfast_wire::envelope::{self, Enclosed};
 use holdfast_wire::kind::Kind;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{self, Answer, Envelope, MetadataError};
 use holdfast_wire::namespace;
@@ -191,7 +191,8 @@ pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, Strin
 /// Sends a report to each connected server that understands it, without waiting for answers.
 fn report_paths(servers: &MetadataPeers, report: PathReport) {
     let message = codec::encode(&AdminRequest::ReportPaths(report));
-    for peer in servers.all().iter().filter(|peer| peer.build().is_some_and(|build| build.speaks(Level::V2))) {
+    for peer in servers.all().iter().filter(|peer| peer.build().is_some_and(|build| build.knows(Feature::PathReports)))
+    {
         peer.call_then(Kind::Admin as u16, message.clone(), Bytes::new(), REPORT_DEADLINE, drop);
     }
 }
@@ -297,7 +298,7 @@ impl Transport for Sockets {
     fn learn_nodes(&self, update: &MapUpdate) {
         self.paths.learn(update);
         if let MapUpdate::Full(map) = update {
-            self.has_envelopes.fetch_or(map.level() >= Level::V2, Ordering::Relaxed);
+            self.has_envelopes.fetch_or(map.level().has(Feature::Envelopes), Ordering::Relaxed);
         }
     }
 

@@ -77,7 +77,7 @@ impl FakeCluster {
             mount_point: "/mnt".into(),
             instance: instance.into(),
             instance_generation: InstanceGeneration(generation),
-            state: SessionState::Attached { caching: true },
+            state: SessionState::Attached { holds_volume: true },
             since: Timestamp::default(),
         });
         Ok(id)

@@ -401,7 +401,7 @@ pub enum Holding {
     },
     /// The volume lease. The mount handles creates, opens and locks itself, and the service learns of them later or
     /// never.
-    Alone,
+    VolumeLease,
     /// A delegation on a shared volume. Other sessions wait until it is returned.
     Delegated,
     /// For waiters only: the session will change the inode or one of its names once leases and delegations are
@@ -665,7 +665,7 @@ pub enum SessionState {
     /// Attached to its volume.
     Attached {
         /// It has the volume lease. Otherwise it shares the volume and works through the servers.
-        caching: bool,
+        holds_volume: bool,
     },
     /// Parked: it has not renewed within its TTL, and loses what it holds as soon as another session needs it.
     Silent {

@@ -10,7 +10,7 @@
 //! ```
 
 use crate::frame::{Header, TraceContext};
-use crate::level::Level;
+use crate::level::{Feature, Level};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -81,6 +81,11 @@ impl Build {
     /// Whether it understands the messages and data of a level.
     pub fn speaks(&self, level: Level) -> bool {
         level <= self.highest
+    }
+
+    /// Whether it knows the messages of a feature.
+    pub fn knows(&self, feature: Feature) -> bool {
+        self.speaks(feature.level())
     }
 
     /// The highest level that both builds speak.

@@ -88,6 +88,11 @@ pub fn volume_subject(name: &str) -> String {
     format!("volume {name}")
 }
 
+/// The name of the volume in a [`volume_subject`]. `None` for any other subject.
+pub fn volume_in(subject: &str) -> Option<&str> {
+    subject.strip_prefix(&volume_subject(""))
+}
+
 /// The state of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupState {

@@ -1,14 +1,15 @@
 //! Leases: a session's rights to answer calls without the metadata service. `docs/leases.md` explains the model.
 //!
-//! ```text
-//! client                                leader of shard 1
-//!   Query, Mutate ──────────────────────▶
-//!   ◀──────────── Answer { leased }       grants read leases on what the answer shows
-//!   Mutate(Acquire) ────────────────────▶ grants write leases
-//!   Renew { term, recalled } ───────────▶ restarts the session's TTL, and acknowledges recalls of read leases
-//!   ◀──────────── Renewed { recalls, wanted }   recalls; held until there is something to report
-//!   Mutate(Release) ────────────────────▶ turns write leases into read leases
-//! ```
+//! Both cores work with one [`Grant`], one [`Recall`] and one [`Release`]. The frozen messages have a form of each for
+//! each kind of lease, and the module `compat` of each core translates:
+//!
+//! | lease | grant | recall | release |
+//! | --- | --- | --- | --- |
+//! | read | `Answer::leased` | `Renewed::recalls` | `Renew::recalled` |
+//! | delegation | `Answer::delegated` | `Renewed::wanted` | `Release`; at level 1 `ReturnDelegation` |
+//! | write | the answer to `Acquire` | `Renewed::wanted` | `Release` |
+//! | volume | `holds_volume`, `Event::GrantVolume` | `Event::RecallVolume` | `ReleaseVolume` |
+//!
 //! * A read lease is in the leader's memory. It is valid for [`holdfast_types::limits::LEASE_TTL`] from when the
 //!   session sent its last answered renewal, and only within the leader's term.
 //! * A write lease is in the log. It ends when the session releases it or is fenced.
@@ -16,6 +17,7 @@
 //! * A session releases its least recently used read leases by asking for their recall. Otherwise a new grant could
 //!   cross the release in flight, and the leader would forget a lease that the client still relies on.
 
+use crate::open::Access;
 use holdfast_types::{FileName, InodeId};
 use serde::{Deserialize, Serialize};
 
@@ -26,8 +28,8 @@ pub const UNUSED_MAX: usize = 1024;
 pub const BATCH_MAX: usize = 1024;
 
 /// What a lease lets its holder do without a message: a set of bits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rights(u8);
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rights(u16);
 
 impl Rights {
     /// No lease.
@@ -46,6 +48,14 @@ impl Rights {
     pub const LOCK: Self = Self(1 << 5);
     /// Change attributes and directory entries, and commit the changes later.
     pub const CHANGE: Self = Self(1 << 6);
+    /// Cache the names, attributes and data of every answer, without a read lease on each inode.
+    pub const CACHE_ALL: Self = Self(1 << 7);
+    /// Keep the only record of open files: the service makes none, even when it runs a create.
+    pub const TRACK_OPENS: Self = Self(1 << 8);
+    /// Count down the volume's limits.
+    pub const COUNT_QUOTA: Self = Self(1 << 9);
+    /// Keep other sessions from attaching, so that none can see a change before its answer arrives.
+    pub const EXCLUDE_SESSIONS: Self = Self(1 << 10);
 
     /// A read lease.
     pub const READ: Self = Self(Self::CACHE_NAMES.0 | Self::CACHE_DATA.0);
@@ -53,6 +63,8 @@ impl Rights {
     pub const DELEGATION: Self = Self(Self::READ.0 | Self::BUFFER_DATA.0);
     /// A write lease.
     pub const WRITE: Self = Self((1 << 7) - 1);
+    /// The write lease of a whole volume.
+    pub const VOLUME: Self = Self((1 << 11) - 1);
 
     /// Whether these rights include all of `rights`.
     pub fn has(self, rights: Self) -> bool {
@@ -64,9 +76,75 @@ impl Rights {
     pub fn within(self, rights: Self) -> Self {
         Self(self.0 & rights.0)
     }
+
+    /// The rights that are in either set.
+    #[must_use]
+    pub fn with(self, rights: Self) -> Self {
+        Self(self.0 | rights.0)
+    }
 }
 
-/// Which parts of an answer may be cached.
+/// What a lease covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// The volume, with all its inodes.
+    Volume,
+    /// One inode.
+    Inode(InodeId),
+}
+
+impl From<InodeId> for Scope {
+    fn from(inode: InodeId) -> Self {
+        Self::Inode(inode)
+    }
+}
+
+/// The leader gives a session a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Grant {
+    /// What the lease covers.
+    pub scope: Scope,
+    /// What it allows.
+    pub rights: Rights,
+    /// Tells it from other grants of the scope. 0 if the holder cannot know it, as for an inherited lease.
+    pub seq: u64,
+}
+
+/// The leader asks a session to give up a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Recall {
+    /// What is recalled. With the rights of a read lease, the volume stands for all read leases.
+    pub scope: Scope,
+    /// The rights to give up.
+    pub rights: Rights,
+    /// The number that the release must name.
+    pub seq: u64,
+    /// Of a directory's read lease: the holder gives up only this entry, the directory's attributes, and the knowledge
+    /// that its cached listing is complete.
+    pub entry: Option<FileName>,
+}
+
+impl Recall {
+    /// Whether it concerns read leases. The holder has nothing to commit, so its next renewal is the release.
+    pub fn is_of_read_lease(&self) -> bool {
+        Rights::READ.has(self.rights)
+    }
+}
+
+/// A session gives up a lease that the log records, after it has committed all that it buffered under it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Release {
+    /// What the lease covered.
+    pub scope: Scope,
+    /// The rights that are given up.
+    pub rights: Rights,
+    /// As in the recall, or else as in the grant.
+    pub seq: u64,
+    /// The files in the scope that are open, for the service to record.
+    pub open: Vec<(InodeId, Access)>,
+}
+
+/// The read leases that come with an answer: which parts of it may be cached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leased {
     /// Everything may be cached except what concerns these inodes.
@@ -76,19 +154,19 @@ pub struct Leased {
     /// the lease.
     ///
     /// For a listing, the directory stands for all the leased files in it. After a `Release`, all leased files count.
-    pub quiet: Option<InodeId>,
+    pub data: Option<InodeId>,
 }
 
-/// The leader's request to stop serving something from the cache.
+/// The [`Recall`] of a read lease, as it is sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recall {
+pub struct ReadRecall {
     /// The recall's number, counted from 1 in each term.
     pub number: u64,
     /// What is recalled.
     pub what: Recalled,
 }
 
-/// The scope of a recall.
+/// The scope of a [`ReadRecall`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Recalled {
     /// One entry of a directory, the directory's attributes, and the knowledge that its cached listing is complete. Its

@@ -2,6 +2,7 @@
 //!
 //! The same numbers have two uses. A build speaks a range of *protocol levels* ([`crate::build::Build`]). A cluster has
 //! one replicated *feature level*, and nothing that needs a higher level is proposed or stored.
+//! Code asks for a named capability, a [`Feature`]. Only this module knows which level brings which.
 //!
 //! Invariants:
 //! * A cluster's feature level only rises, and only while every server speaks the new level.
@@ -29,19 +30,160 @@ impl Level {
         Self(number).max(Self::V1)
     }
 
+    /// Whether a cluster at this level may use `feature`.
+    pub fn has(self, feature: Feature) -> bool {
+        self >= feature.level()
+    }
+
     /// Checks that a cluster at this level may use `feature`.
     ///
     /// # Errors
     /// [`LevelTooLow`], which names the command that raises the level.
-    pub fn require(self, needed: Self, feature: &str) -> Result<(), LevelTooLow> {
-        if self >= needed {
+    pub fn require(self, feature: Feature) -> Result<(), LevelTooLow> {
+        if self.has(feature) {
             return Ok(());
         }
+        let (needed, name) = feature.definition();
         let reason = format!(
-            "{feature} needs feature level {needed}, and the cluster is at level {self}. Upgrade every server, then run: holdfast admin \
+            "{name} needs feature level {needed}, and the cluster is at level {self}. Upgrade every server, then run: holdfast admin \
              upgrade finalize"
         );
         Err(LevelTooLow(reason))
+    }
+}
+
+/// A capability that release 0.1.0 lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    // ---- level 2 ----
+    /// Write leases on inodes, and asynchronous directory operations under them.
+    WriteLeases,
+    /// Holes cost nothing, because the metadata counts the blocks of a file.
+    BlockCounts,
+    /// Several size commits in one mutation.
+    SizeCommitBatches,
+    /// A size reservation beyond a lowered limit, for writes that were acknowledged before.
+    Overdrafts,
+    /// A rename that leaves a whiteout.
+    Whiteouts,
+    /// A mount goes on under a new session after its old one was ended for silence.
+    Resume,
+    /// Any in-sync member serves reads.
+    MemberReads,
+    /// Several chunk requests in one frame.
+    Envelopes,
+    /// Further purges join those that are sent to a group.
+    PurgeBatches,
+    /// Mounts report the quality of their network paths.
+    PathReports,
+    /// Snapshots, clones and rollbacks.
+    Snapshots,
+    /// Restoring a volume from a backup.
+    VolumeRestores,
+    /// Scheduled snapshots and backups.
+    Schedules,
+    /// Issued credentials, which own their sessions.
+    Credentials,
+    /// The metadata servers sign certificates.
+    ServerSigning,
+    /// Deleted volumes can be undeleted.
+    RetainedVolumes,
+    /// Volumes with their own number of replicas.
+    ReplicaCounts,
+    /// A group restarts although no in-sync member has returned.
+    GroupRecovery,
+    /// The cluster's events are in the log.
+    RecordedEvents,
+    /// Metadata servers report each other's runs, which exposes a rolled-back directory.
+    Witnesses,
+    /// A change time that a wrong clock has set may go back.
+    ClockCorrection,
+
+    // ---- level 3 ----
+    /// Programs and shared memory keep other hosts out, and any call can wait for that.
+    Guards,
+    /// A removal fails if its directory has moved.
+    ConditionalRemovals,
+    /// A mount that resumes commits its buffered changes.
+    Replay,
+    /// A create or a truncation commits a small file's content with it.
+    StagedContent,
+    /// A change of the mode that only clears the set-id bits.
+    RelativeModes,
+    /// A size commit that leaves the modification time alone.
+    UntimedSizeCommits,
+    /// A size commit that another host's has overtaken still advances the modification time.
+    OrderedWriteTimes,
+    /// A change of size waits for other sessions' reservations, and is recorded within a block too.
+    ExactResizes,
+    /// Mounts learn the sizes that other hosts give to their open files.
+    GrowthAnnouncements,
+    /// Purges visit the chunks that truncations, orphans and former members of a family have left.
+    LeftoverPurges,
+    /// A metadata restore marks the bytes that storage no longer has.
+    LostTails,
+    /// A snapshot skips or fences silent mounts.
+    SnapshotsPastSilence,
+    /// Schedules name times of day.
+    TimesOfDay,
+    /// A backup target remembers its repository.
+    TargetRepositories,
+    /// Backup targets have schedules of their own.
+    TargetTasks,
+    /// Volumes that follow the backups of another.
+    Standbys,
+    /// Storage nodes keep committed positions of the metadata logs, and vouch for a restarted server.
+    Watermarks,
+}
+
+impl Feature {
+    /// The lowest level that has it.
+    pub fn level(self) -> Level {
+        self.definition().0
+    }
+
+    /// Its level, and its name in an error. `apply` depends on the level, so that of a released feature never changes.
+    fn definition(self) -> (Level, &'static str) {
+        match self {
+            Self::WriteLeases => (Level::V2, "a write lease"),
+            Self::BlockCounts => (Level::V2, "counting the blocks of a file"),
+            Self::SizeCommitBatches => (Level::V2, "a batch of size commits"),
+            Self::Overdrafts => (Level::V2, "a reservation beyond a limit"),
+            Self::Whiteouts => (Level::V2, "RENAME_WHITEOUT"),
+            Self::Resume => (Level::V2, "resuming a mount"),
+            Self::MemberReads => (Level::V2, "reading from any member"),
+            Self::Envelopes => (Level::V2, "an envelope"),
+            Self::PurgeBatches => (Level::V2, "a batch of purges"),
+            Self::PathReports => (Level::V2, "a report of paths"),
+            Self::Snapshots => (Level::V2, "a snapshot"),
+            Self::VolumeRestores => (Level::V2, "a restore"),
+            Self::Schedules => (Level::V2, "a schedule"),
+            Self::Credentials => (Level::V2, "managing credentials"),
+            Self::ServerSigning => (Level::V2, "signing on the metadata servers"),
+            Self::RetainedVolumes => (Level::V2, "keeping deleted volumes"),
+            Self::ReplicaCounts => (Level::V2, "a volume with its own number of replicas"),
+            Self::GroupRecovery => (Level::V2, "restarting a group from a disk that is not in sync"),
+            Self::RecordedEvents => (Level::V2, "recording events"),
+            Self::Witnesses => (Level::V2, "a report of runs"),
+            Self::ClockCorrection => (Level::V2, "correcting a change time"),
+            Self::Guards => (Level::V3, "guarding an open file"),
+            Self::ConditionalRemovals => (Level::V3, "a conditional removal"),
+            Self::Replay => (Level::V3, "replaying buffered changes"),
+            Self::StagedContent => (Level::V3, "staging a file's content"),
+            Self::RelativeModes => (Level::V3, "a relative change of the mode"),
+            Self::UntimedSizeCommits => (Level::V3, "a size commit without a time"),
+            Self::OrderedWriteTimes => (Level::V3, "ordering the times of writes"),
+            Self::ExactResizes => (Level::V3, "recording every change of size"),
+            Self::GrowthAnnouncements => (Level::V3, "announcing file sizes"),
+            Self::LeftoverPurges => (Level::V3, "purging leftover chunks"),
+            Self::LostTails => (Level::V3, "marking lost bytes"),
+            Self::SnapshotsPastSilence => (Level::V3, "a snapshot with a silent mount"),
+            Self::TimesOfDay => (Level::V3, "a schedule with a time of day"),
+            Self::TargetRepositories => (Level::V3, "remembering a target's repository"),
+            Self::TargetTasks => (Level::V3, "a schedule of verifications or metadata backups"),
+            Self::Standbys => (Level::V3, "a standby"),
+            Self::Watermarks => (Level::V3, "a watermark"),
+        }
     }
 }
 
@@ -62,9 +204,9 @@ mod tests {
 
     #[test]
     fn a_feature_above_the_level_names_the_remedy() {
-        assert_eq!(Level::V2.require(Level::V2, "this"), Ok(()));
-        let error = Level::from_stored(0).require(Level::V2, "this").unwrap_err().to_string();
-        assert!(error.contains("this needs feature level 2, and the cluster is at level 1"), "{error}");
+        assert_eq!(Level::V2.require(Feature::Snapshots), Ok(()));
+        let error = Level::from_stored(0).require(Feature::Snapshots).unwrap_err().to_string();
+        assert!(error.contains("a snapshot needs feature level 2, and the cluster is at level 1"), "{error}");
         assert!(error.ends_with("holdfast admin upgrade finalize"), "{error}");
     }
 }

@@ -10,6 +10,7 @@
 pub mod acl;
 pub mod admin;
 pub mod allocation;
+pub mod async_ops;
 pub mod authority;
 pub mod blocks;
 pub mod build;
@@ -20,7 +21,7 @@ pub mod compat;
 pub mod credential;
 mod cron;
 pub mod deletion;
-pub mod early;
+pub mod end_reason;
 pub mod envelope;
 pub mod events;
 pub mod evidence;

@@ -10,8 +10,9 @@
 
 use crate::admin::{ServerPlace, StoragePlace};
 use crate::credential::{Credential, CredentialId, MapAccess, NewCredential, Publication};
+use crate::end_reason::EndReason;
 use crate::extensions::Extensions;
-use crate::lease::{Leased, Recall};
+use crate::lease::{Leased, ReadRecall};
 use crate::level::Level;
 use crate::map::MapUpdate;
 use crate::namespace::{
@@ -40,7 +41,7 @@ pub struct Envelope {
     /// The term that granted the session's leases, or 0. A mutation that names a term is applied only in that term.
     pub term: Term,
     /// Inodes that the session does not serve from its cache until this mutation is answered, so they need no recall.
-    pub aside: Vec<InodeId>,
+    pub bypassed: Vec<InodeId>,
     /// The request.
     pub request: Request,
 }
@@ -54,7 +55,7 @@ impl Envelope {
             sequence: Sequence(0),
             answered_below: Sequence(0),
             term: Term(0),
-            aside: Vec::new(),
+            bypassed: Vec::new(),
             request,
         }
     }
@@ -267,8 +268,9 @@ pub enum Request {
         /// Up to [`crate::lease::UNUSED_MAX`] inodes that the session no longer caches, for the leader to recall.
         unused: Vec<InodeId>,
     },
-    /// Releases the volume lease after `Event::StopCaching`: all is flushed and caching has stopped. Answer: `Done`.
-    StoppedCaching {
+    /// Releases the volume lease after `Event::RecallVolume`: all is flushed, and the caches are empty. Answer: `Done`.
+    #[strum(serialize = "stopped_caching")]
+    ReleaseVolume {
         /// The event that is answered.
         event: u64,
         /// The session's open inodes and their access modes. Recorded as by `Open`, regardless of other openers.
@@ -498,14 +500,14 @@ pub struct DiskState {
 /// An event that a session must act on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// Recalls the volume lease for another session: flush, drop the cache, stop caching, then send `StoppedCaching`.
-    StopCaching,
+    /// Recalls the volume lease for another session: flush, drop the caches, then send `ReleaseVolume`.
+    RecallVolume,
     /// Grants the volume lease to the volume's only session.
-    StartCaching,
+    GrantVolume,
     /// The session has ended.
     Ended {
-        /// Why, for the user.
-        reason: String,
+        /// Why.
+        reason: EndReason,
     },
     // ---- protocol level 2 ----
     /// An administrator is listing locks: record those that were granted under write leases, then send
@@ -569,23 +571,23 @@ pub enum Response {
         /// The root directory's attributes.
         root: Attributes,
         /// The session has the volume lease.
-        caching: bool,
+        holds_volume: bool,
         /// The leader's clock.
         now: Timestamp,
         /// Events up to this number predate the attachment.
         event: u64,
     },
     /// The session is valid for another TTL, counted from when it sent the renewal. So are the leases that it was
-    /// granted in this answer's term. Leases from other terms are void.
+    /// granted in this answer's term. Leases from other terms are void. [`crate::lease`] explains the fields.
     Renewed {
         /// Events above `seen`, in order, with their numbers.
         events: Vec<(u64, Event)>,
         /// The recalls above `recalled`.
-        recalls: Vec<Recall>,
-        /// Recalled delegations, each with the index of its grant. Every answer lists all that are outstanding.
+        recalls: Vec<ReadRecall>,
+        /// Recalled write leases and delegations, each with the index of its grant. Every answer lists all that are outstanding.
         wanted: Vec<(InodeId, LogIndex)>,
         /// The session has the volume lease.
-        caching: bool,
+        holds_volume: bool,
         /// The leader's clock.
         now: Timestamp,
     },
@@ -655,8 +657,8 @@ pub enum MetadataError {
     /// The session has ended.
     #[error("session is over: {reason}")]
     SessionEnded {
-        /// Why, for the user.
-        reason: String,
+        /// Why.
+        reason: EndReason,
     },
     /// A greater generation of the same instance is attached.
     #[error("superseded by generation {by}")]

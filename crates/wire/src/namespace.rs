@@ -6,6 +6,7 @@ use crate::blocks::Count;
 use crate::chunk::ByteRange;
 use crate::growth::Growth;
 use crate::guard::{Guard, Intent};
+use crate::level::Feature;
 use crate::lock::{HeldLock, Lock};
 use crate::open::{Access, OpenPolicy};
 use bytes::Bytes;
@@ -101,7 +102,7 @@ pub enum NewNode {
     Written(Staged),
 }
 
-/// A file's content that its session has stored before committing it. See [`crate::early`].
+/// A file's content that its session has stored before committing it. See [`crate::async_ops`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Staged {
     /// The generation that [`Mutation::Stage`] has named.
@@ -372,7 +373,7 @@ pub struct AccessTime {
     pub ctime: Timestamp,
 }
 
-/// A change to a namespace. Applied exactly once per `(session, sequence)`.
+/// A change to a namespace. Applied exactly once per `(session, sequence)`. The `strum` names are released metric labels.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum Mutation {
@@ -457,7 +458,8 @@ pub enum Mutation {
         least: u64,
     },
     /// Commits a size: the data up to `size` is durable, and the file grows to at least that. Answer: `Attributes`.
-    Publish {
+    #[strum(serialize = "publish")]
+    CommitSize {
         /// Which inode.
         inode: InodeId,
         /// The generation that was written. If a truncation has started a new one, the size stays unchanged.
@@ -546,19 +548,20 @@ pub enum Mutation {
         /// Which lock.
         lock: Lock,
     },
-    /// Commits, in order, changes that the holder of the volume lease has already answered. Answer: `Early`.
-    Early {
+    /// Commits, in order, changes that the holder of write leases has already answered. Answer: `AsyncOps`.
+    #[strum(serialize = "early")]
+    AsyncOps {
         /// The session's number for the first change.
         first: u64,
-        /// At most [`crate::early::EARLY_CHANGES_MAX`].
-        changes: Vec<EarlyChange>,
+        /// At most [`crate::async_ops::ASYNC_BATCH_MAX`].
+        changes: Vec<AsyncOp>,
     },
     /// Requests inode numbers for asynchronous creates. Answer: `Numbers`, possibly with none.
     TakeNumbers {
         /// The maximum number wanted.
         count: u32,
     },
-    /// Returns a delegation, after the session has committed all its writes to the file. Answer: `Done`.
+    /// `Release` of one delegation below feature level 2. It records no open, and brings no read lease. Answer: `Done`.
     ReturnDelegation {
         /// Which inode.
         inode: InodeId,
@@ -596,8 +599,9 @@ pub enum Mutation {
         /// The file does not grow as the mount knows it, so all blocks above the size are freed.
         is_cut: bool,
     },
-    /// Several `Publish` in one commit. Each succeeds or fails by itself. Answer: `Published`.
-    PublishAll {
+    /// Several `CommitSize` in one commit. Each succeeds or fails by itself. Answer: `SizesCommitted`.
+    #[strum(serialize = "publish_all")]
+    CommitSizes {
         /// At most [`SIZE_COMMITS_MAX`].
         sizes: Vec<SizeCommit>,
     },
@@ -617,7 +621,7 @@ pub enum Mutation {
     /// Requests a generation in which the session may store content for these files before it commits their creates or
     /// truncations. The leader purges what is still uncommitted when the session ends. Answer: `Staged`.
     Stage {
-        /// At most [`crate::early::EARLY_CHANGES_MAX`].
+        /// At most [`crate::async_ops::ASYNC_BATCH_MAX`].
         inodes: Vec<InodeId>,
     },
     /// Truncates a file to zero and gives it staged content. Releases the session's size reservation. Only as an
@@ -642,10 +646,10 @@ pub enum Mutation {
     },
 }
 
-/// Maximum files in one [`Mutation::PublishAll`]. Estimated to apply in a few milliseconds.
+/// Maximum files in one [`Mutation::CommitSizes`]. Estimated to apply in a few milliseconds.
 pub const SIZE_COMMITS_MAX: usize = 256;
 
-/// The fields of a [`Mutation::Publish`].
+/// The fields of a [`Mutation::CommitSize`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SizeCommit {
     /// Which inode.
@@ -666,18 +670,18 @@ pub struct SizeCommit {
 
 impl From<SizeCommit> for Mutation {
     fn from(SizeCommit { inode, generation, size, mtime, release, clear_set_ids, sparse }: SizeCommit) -> Self {
-        Self::Publish { inode, generation, size, mtime, release, clear_set_ids, sparse }
+        Self::CommitSize { inode, generation, size, mtime, release, clear_set_ids, sparse }
     }
 }
 
 /// A change that the mount has already answered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EarlyChange {
+pub struct AsyncOp {
     /// The timestamp that the change sets.
     pub stamp: Timestamp,
     /// The new inode's number for a `Create`; otherwise 0.
     pub inode: InodeId,
-    /// The change. A `Create` with `open` lets the session write the first [`crate::early::BOUND_FIRST`] bytes.
+    /// The change. A `Create` with `open` lets the session write the first [`crate::async_ops::BOUND_FIRST`] bytes.
     pub mutation: Mutation,
 }
 
@@ -694,35 +698,38 @@ impl Mutation {
         )
     }
 
-    /// What makes this mutation need feature level 2, if it does.
-    pub fn level_2_feature(&self) -> Option<&'static str> {
+    /// The features that the cluster must have for this mutation, the oldest first.
+    pub fn features(&self) -> impl Iterator<Item = Feature> {
+        self.level_2_feature().into_iter().chain(self.level_3_feature())
+    }
+
+    fn level_2_feature(&self) -> Option<Feature> {
         match self {
-            Self::Acquire { .. } | Self::Release { .. } => Some("a write lease"),
-            Self::Count { .. } | Self::Resize { .. } => Some("counting the blocks of a file"),
-            Self::PublishAll { .. } => Some("a batch of size commits"),
-            _ => self.leaves_whiteout().then_some("RENAME_WHITEOUT"),
+            Self::Acquire { .. } | Self::Release { .. } => Some(Feature::WriteLeases),
+            Self::Count { .. } | Self::Resize { .. } => Some(Feature::BlockCounts),
+            Self::CommitSizes { .. } => Some(Feature::SizeCommitBatches),
+            _ => self.leaves_whiteout().then_some(Feature::Whiteouts),
         }
     }
 
-    /// What makes this mutation need feature level 3, if it does.
-    pub fn level_3_feature(&self) -> Option<&'static str> {
+    fn level_3_feature(&self) -> Option<Feature> {
         match self {
-            Self::Guard { .. } => Some("guarding an open file"),
+            Self::Guard { .. } => Some(Feature::Guards),
             Self::RemoveFoundDirectory { .. } | Self::Rename { mode: RenameMode::ReplaceFound(_), .. } => {
-                Some("a conditional removal")
+                Some(Feature::ConditionalRemovals)
             }
-            Self::Regain(_) => Some("replaying buffered changes"),
+            Self::Regain(_) => Some(Feature::Replay),
             Self::Stage { .. } | Self::Rewrite { .. } | Self::Create { node: NewNode::Written(_), .. } => {
-                Some("staging a file's content")
+                Some(Feature::StagedContent)
             }
             Self::SetAttributes { set, .. } | Self::Resize { set, .. } if set.only_clears_set_ids() => {
-                Some("a relative change of the mode")
+                Some(Feature::RelativeModes)
             }
-            Self::Publish { mtime: MTIME_UNCHANGED, .. } => Some("a size commit without a time"),
-            Self::PublishAll { sizes } if sizes.iter().any(|size| size.mtime == MTIME_UNCHANGED) => {
-                Some("a size commit without a time")
+            Self::CommitSize { mtime: MTIME_UNCHANGED, .. } => Some(Feature::UntimedSizeCommits),
+            Self::CommitSizes { sizes } if sizes.iter().any(|size| size.mtime == MTIME_UNCHANGED) => {
+                Some(Feature::UntimedSizeCommits)
             }
-            Self::Early { changes, .. } => changes.iter().find_map(|change| change.mutation.level_3_feature()),
+            Self::AsyncOps { changes, .. } => changes.iter().find_map(|change| change.mutation.level_3_feature()),
             _ => None,
         }
     }
@@ -857,7 +864,7 @@ pub enum Outcome {
         holder: SessionId,
     },
     /// The asynchronous directory operations were applied.
-    Early {
+    AsyncOps {
         /// The changes that failed, by position. Any entry indicates a fault, since they were guaranteed to succeed.
         refused: Vec<(u32, NamespaceError)>,
         /// The volume has a byte limit, so the session must reserve space for each file.
@@ -892,8 +899,8 @@ pub enum Outcome {
         /// The first of the requested blocks that did not count before.
         added: Vec<ByteRange>,
     },
-    /// The result of each part of a `PublishAll`, in order.
-    Published(Vec<Result<Attributes, NamespaceError>>),
+    /// The result of each part of a `CommitSizes`, in order.
+    SizesCommitted(Vec<Result<Attributes, NamespaceError>>),
     /// Of `AwaitGrowth`. Needs feature level 3.
     Grown(Growth),
     /// Of `Regain`. Needs feature level 3.
@@ -922,20 +929,20 @@ impl Outcome {
             | Self::Usage(_)
             | Self::Locked { .. }
             | Self::OpenElsewhere { .. }
-            | Self::Early { .. }
+            | Self::AsyncOps { .. }
             | Self::Numbers { .. }
             | Self::Regained(_)
             | Self::Aborted
             | Self::Leases(_)
             | Self::Unpaused { .. }
             | Self::Grown(_)
-            | Self::Published(_)
+            | Self::SizesCommitted(_)
             | Self::Staged { .. }
             | Self::Conflict(_) => (None, None, &[]),
         };
-        let published = if let Self::Published(results) = self { results.as_slice() } else { &[] };
+        let committed = if let Self::SizesCommitted(results) = self { results.as_slice() } else { &[] };
         let listed = entries.iter().filter_map(|entry| entry.attributes.as_ref());
-        one.into_iter().chain(other).chain(listed).chain(published.iter().flatten())
+        one.into_iter().chain(other).chain(listed).chain(committed.iter().flatten())
     }
 
     /// The attributes in a query's outcome, for adjusting them.
@@ -1138,13 +1145,4 @@ impl VolumeRecord {
     pub fn limits(&self) -> Limits {
         Limits { bytes: self.bytes_max, inodes: self.inodes_max }
     }
-}
-
-/// How a session is attached to its volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attachment {
-    /// Which session.
-    pub session: SessionId,
-    /// The session has the volume lease, and may cache names, attributes and data.
-    pub caching: bool,
 }

@@ -62,7 +62,7 @@ impl Request {
             | Self::ReportUses(_)
             | Self::Detach
             | Self::Renew { .. }
-            | Self::StoppedCaching { .. }
+            | Self::ReleaseVolume { .. }
             | Self::Query(_)
             | Self::Mutate(_) => Roles::MOUNT,
             Self::CreateVolume { .. } => Roles::CREATE,

@@ -20,7 +20,7 @@ pub struct Regain {
     /// The changed inodes. Those that do not exist are skipped.
     pub inodes: Vec<InodeId>,
     /// More inodes, which count only if `origin` held the volume lease. A new worker does not know whether it did.
-    pub if_alone: Vec<InodeId>,
+    pub if_volume_held: Vec<InodeId>,
     /// The entries that are removed, moved or replaced. A new worker does not know their inodes.
     pub entries: Vec<(InodeId, FileName)>,
     /// The files whose content changes. No other session may guard one, as it does while it runs the file.
@@ -33,5 +33,5 @@ pub struct Regained {
     /// The unanswered batch was applied, and must not be sent again.
     pub is_batch_applied: bool,
     /// The ended session held the volume lease.
-    pub was_alone: bool,
+    pub held_volume: bool,
 }

@@ -15,15 +15,6 @@ pub const CLAIMED_MAX: usize = 50_000;
 /// The most uses that the holder of a volume lease reports. Each may cost a row write in one Raft command.
 pub const USES_MAX: usize = 8_192;
 
-/// How every end reason begins that allows a resume.
-pub const SILENT: &str = "silent";
-/// The end reason for an administrator's fence.
-pub const FENCED: &str = "fenced by an administrator";
-/// How the end reason for a higher generation begins.
-pub const SUPERSEDED: &str = "superseded by generation";
-/// The end reason of a session that did not attach in time.
-pub const NEVER_ATTACHED: &str = "opened but never attached";
-
 /// A request to attach a new session in place of an ended one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resume {
@@ -43,7 +34,7 @@ pub struct Resumed {
     /// The root directory's attributes.
     pub root: Attributes,
     /// The session has the volume lease.
-    pub caching: bool,
+    pub holds_volume: bool,
     /// The leader's clock.
     pub now: Timestamp,
     /// Events up to this number predate the attachment.

@@ -7,6 +7,7 @@
 //! ```
 //! A run stays open across elections, and its number identifies its result. So none is skipped and none is repeated.
 
+use crate::level::Feature;
 use crate::namespace::Labels;
 use crate::schedule::{Began, Rules, check_target_name};
 use crate::snapshot::Snapshot;
@@ -161,6 +162,13 @@ pub struct TaskStatus {
     pub error: Option<String>,
 }
 
+impl TaskStatus {
+    /// Whether the last run found its target without the repository. The frozen row keeps an error only as text.
+    pub fn is_repository_missing(&self) -> bool {
+        self.error.as_ref().is_some_and(|error| error.starts_with(REPOSITORY_MISSING))
+    }
+}
+
 /// A standby, and how it fares.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyStatus {
@@ -289,12 +297,12 @@ impl ScheduleRequest {
         }
     }
 
-    /// What it does, if that needs feature level 3.
-    pub fn level_3_feature(&self) -> Option<&'static str> {
+    /// The feature that it needs besides [`Feature::Schedules`].
+    pub fn feature(&self) -> Option<Feature> {
         match self {
-            Self::Repositories | Self::SetRepository { .. } => Some("remembering a target's repository"),
-            Self::TargetTasks | Self::SetTargetTask { .. } => Some("a schedule of verifications or metadata backups"),
-            Self::Standbys { .. } | Self::ChangeStandby { .. } => Some("a standby"),
+            Self::Repositories | Self::SetRepository { .. } => Some(Feature::TargetRepositories),
+            Self::TargetTasks | Self::SetTargetTask { .. } => Some(Feature::TargetTasks),
+            Self::Standbys { .. } | Self::ChangeStandby { .. } => Some(Feature::Standbys),
             _ => None,
         }
     }

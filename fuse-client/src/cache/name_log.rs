@@ -7,7 +7,7 @@ use super::invalidate::{Name, TIMEOUT_MARGIN};
 use crate::journal::Store;
 use bytes::Bytes;
 use holdfast_client::RecoveryJournal;
-use holdfast_client::memory::{Change, Key, Kind};
+use holdfast_client::recovery_journal::{Change, Key, Kind};
 use holdfast_types::InodeId;
 use holdfast_types::limits::LEASE_TTL;
 use std::collections::VecDeque;

@@ -1,7 +1,7 @@
 //! The lock owners that may hold locks, and the handle through which each one locked.
 
 use crate::journal::Store;
-use holdfast_client::memory::{Key, Kind, Memory};
+use holdfast_client::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_types::InodeId;
 use holdfast_wire::lock::{Lock, LockSpace};
 use parking_lot::Mutex;
@@ -39,7 +39,7 @@ impl Lockers {
     }
 
     /// Restores the owners that the previous worker recorded.
-    pub(super) fn restore(&self, memory: &Memory) {
+    pub(super) fn restore(&self, memory: &JournalRecords) {
         let mut lockers = self.owners.lock();
         for (Key(_, inode, handle), value) in memory.of(Kind::Locker) {
             let owners: Vec<(LockSpace, u64)> = value.read().unwrap_or_default();

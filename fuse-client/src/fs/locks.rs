@@ -20,7 +20,7 @@ use super::waiting::Patience;
 use crate::device::{Answer, Reply};
 use crate::journal::Store;
 use crate::volume::Volume;
-use holdfast_client::memory::Memory;
+use holdfast_client::recovery_journal::JournalRecords;
 use holdfast_client::{Call, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace};
@@ -171,7 +171,7 @@ impl Locks {
     }
 
     /// Restores the owners that the previous worker recorded.
-    pub fn restore(&self, memory: &Memory) {
+    pub fn restore(&self, memory: &JournalRecords) {
         self.lockers.restore(memory);
     }
 

@@ -5,7 +5,7 @@
 //! * The requests with `O_APPEND` for one file are written one at a time, in the order of their arrival.
 
 use crate::journal::Store;
-use holdfast_client::memory::{Key, Kind};
+use holdfast_client::recovery_journal::{Key, Kind};
 use holdfast_types::InodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -141,14 +141,14 @@ impl WriteBack {
         let mut bytes = 0;
         for LatePages { inode, offset, data } in late {
             let at = lost.iter().rposition(|file| file.inode == inode).unwrap_or_else(|| {
-                lost.push(LostFile { inode, path: None, size: 0, published: 0, pieces: Vec::new() });
+                lost.push(LostFile { inode, path: None, size: 0, committed: 0, pieces: Vec::new() });
                 lost.len() - 1
             });
             bytes += data.len() as u64;
             lost[at].size = lost[at].size.max(offset + data.len() as u64);
             lost[at].pieces.push((offset, data));
         }
-        lost.retain(|file| !file.pieces.is_empty() || file.size > file.published);
+        lost.retain(|file| !file.pieces.is_empty() || file.size > file.committed);
         bytes
     }
 }

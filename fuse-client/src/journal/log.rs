@@ -12,7 +12,7 @@
 
 use crate::memfd::{Arena, Place, Region};
 use bytes::Bytes;
-use holdfast_client::memory::{Change, Key, Kind, Memory, Value};
+use holdfast_client::recovery_journal::{Change, JournalRecords, Key, Kind, Value};
 use holdfast_types::checksum::crc32;
 use holdfast_wire::codec::{self, CodecError};
 use serde::{Deserialize, Serialize};
@@ -123,7 +123,7 @@ impl Log {
     ///
     /// # Errors
     /// [`LogError`].
-    pub fn adopt(region: Arc<Region>, arena: Arc<Arena>, buffers: usize) -> Result<(Self, Memory), LogError> {
+    pub fn adopt(region: Arc<Region>, arena: Arc<Arena>, buffers: usize) -> Result<(Self, JournalRecords), LogError> {
         match region.load(0) {
             FORMAT if region.load(BUFFERS) == buffers as u64 => {}
             ABANDONED => return Err(LogError::Abandoned),
@@ -144,7 +144,7 @@ impl Log {
                             memory.remove(&key);
                         }
                     }
-                    Written::Clear => memory.retain(|key, _| key.is_above()),
+                    Written::Clear => memory.retain(|key, _| key.belongs_to_shell()),
                 }
             }
         }
@@ -173,11 +173,14 @@ impl Log {
     }
 
     /// Resolves the records' references into the arena. A block stays allocated while it is referenced.
-    fn find_data(&self, memory: std::collections::BTreeMap<Key, (Bytes, Vec<Piece>)>) -> Result<Memory, LogError> {
+    fn find_data(
+        &self,
+        memory: std::collections::BTreeMap<Key, (Bytes, Vec<Piece>)>,
+    ) -> Result<JournalRecords, LogError> {
         let placed = |piece: &Piece| if let Piece::Placed(place) = piece { Some(*place) } else { None };
         let places: Vec<Place> = memory.values().flat_map(|(_, pieces)| pieces.iter().filter_map(placed)).collect();
         let mut found = self.arena.find_again(&places).ok_or(LogError::Damaged { at: self.start })?.into_iter();
-        let mut all = Memory::default();
+        let mut all = JournalRecords::default();
         for (key, (message, pieces)) in memory {
             let data = pieces.into_iter().filter_map(|piece| match piece {
                 Piece::Placed(_) => found.next(),
@@ -212,7 +215,7 @@ impl Log {
     ///
     /// # Errors
     /// If they do not fit. Nothing is written then.
-    pub fn append(&mut self, changes: &[Change], memory: &Memory) -> std::io::Result<()> {
+    pub fn append(&mut self, changes: &[Change], memory: &JournalRecords) -> std::io::Result<()> {
         let written: Vec<Written> = changes.iter().map(|change| self.written(change)).collect();
         let entry = codec::encode(&written);
         if self.at + entry.len() + 16 > self.limit.min(self.length) {
@@ -239,7 +242,7 @@ impl Log {
     ///
     /// # Errors
     /// As [`Log::append`].
-    pub fn trim(&mut self, memory: &Memory) -> std::io::Result<()> {
+    pub fn trim(&mut self, memory: &JournalRecords) -> std::io::Result<()> {
         let is_idle = std::mem::replace(&mut self.trimmed, self.at) == self.at;
         if is_idle && self.at >= self.compacted + IDLE_GROWTH_MIN { self.copy(memory) } else { Ok(()) }
     }
@@ -250,7 +253,7 @@ impl Log {
     }
 
     /// Compacts the live records into the other half, and makes that one active.
-    fn copy(&mut self, memory: &Memory) -> std::io::Result<()> {
+    fn copy(&mut self, memory: &JournalRecords) -> std::io::Result<()> {
         let old_half = self.half;
         let old_at = self.at;
         self.half = 1 - old_half;
@@ -281,11 +284,11 @@ mod tests {
         Key(Kind::Bytes, first, second)
     }
 
-    fn same(left: &Memory, right: &Memory) -> bool {
+    fn same(left: &JournalRecords, right: &JournalRecords) -> bool {
         left.iter().eq(right.iter())
     }
 
-    fn adopted(region: &Arc<Region>, arena: &Arc<Arena>) -> Memory {
+    fn adopted(region: &Arc<Region>, arena: &Arc<Arena>) -> JournalRecords {
         let arena = Arena::adopt(arena.file().try_clone().expect("held")).expect("mapped");
         let region = Region::adopt(region.file().try_clone().expect("held")).expect("mapped");
         Log::adopt(Arc::new(region), arena, 0).expect("whole").1
@@ -296,7 +299,7 @@ mod tests {
         use std::os::unix::fs::MetadataExt;
         let arena = Arena::new(1 << 20).expect("memory");
         let region = Arc::new(Region::new("record", Log::bytes(0, 1 << 20)).expect("memory"));
-        let (mut log, mut memory) = (Log::new(region.clone(), arena.clone(), 0), Memory::default());
+        let (mut log, mut memory) = (Log::new(region.clone(), arena.clone(), 0), JournalRecords::default());
         for round in 0..1000u64 {
             let change = Change::Put(key(1, round % 3), Value::of(&round, vec![arena.keep(&[7; 1000])]));
             log.append(std::slice::from_ref(&change), &memory).expect("room");
@@ -316,7 +319,7 @@ mod tests {
         let arena = Arena::new(4 << 20).expect("memory");
         let region = Arc::new(Region::new("record", Log::bytes(0, 1 << 20)).expect("memory"));
         let mut log = Log::new(region.clone(), arena.clone(), 0);
-        let (mut memory, mut prng, mut halves) = (Memory::default(), Prng::new(3), 0);
+        let (mut memory, mut prng, mut halves) = (JournalRecords::default(), Prng::new(3), 0);
         for round in 0..3000u64 {
             let mut changes = Vec::new();
             for _ in 0..prng.between(1, 4) {
@@ -354,8 +357,8 @@ mod tests {
         let region = Arc::new(Region::new("record", Log::bytes(0, 1 << 20)).expect("memory"));
         let mut log = Log::new(region.clone(), arena.clone(), 0);
         let first = Change::Put(key(1, 1), Value::of(&7u64, vec![Bytes::from_static(b"one")]));
-        log.append(std::slice::from_ref(&first), &Memory::default()).expect("room");
-        let mut memory = Memory::default();
+        log.append(std::slice::from_ref(&first), &JournalRecords::default()).expect("room");
+        let mut memory = JournalRecords::default();
         memory.apply(first);
         let at = log.place();
         let second = [Change::Remove(key(1, 1)), Change::Put(key(2, 2), Value::of("two", Vec::new()))];
@@ -384,7 +387,7 @@ mod tests {
         let region = Arc::new(Region::new("record", Log::bytes(0, 1 << 20)).expect("memory"));
         let mut log = Log::new(region.clone(), arena.clone(), 0);
         let at = log.place();
-        log.append(&[Change::Clear], &Memory::default()).expect("room");
+        log.append(&[Change::Clear], &JournalRecords::default()).expect("room");
         region.write(at + 8, &[9]);
         assert!(matches!(Log::adopt(region.clone(), arena.clone(), 0), Err(LogError::Damaged { .. })));
         assert!(

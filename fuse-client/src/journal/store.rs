@@ -9,7 +9,7 @@ use crate::device::{BUFFER_BYTES, RequestLog, THREADS, Unanswered, decode, is_an
 use crate::memfd::{Arena, Region, Window};
 use bytes::Bytes;
 use holdfast_client::RecoveryJournal;
-use holdfast_client::memory::{Change, Key, Kind, Memory, Value};
+use holdfast_client::recovery_journal::{Change, JournalRecords, Key, Kind, Value};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::HashSet;
@@ -28,7 +28,7 @@ pub struct Store {
 #[derive(Debug)]
 struct State {
     log: Log,
-    memory: Memory,
+    memory: JournalRecords,
     /// Requests that were answered before their threads finished dispatching them.
     answered: HashSet<u64>,
     /// Requests of the previous worker that will be served again, and may be in the journal.
@@ -47,7 +47,7 @@ impl Store {
         let recorded = usize::try_from(write_buffer_bytes).map_err(|_| std::io::ErrorKind::OutOfMemory)?;
         let region = Arc::new(Region::new("holdfast-record", Log::bytes(THREADS * BUFFER_BYTES, recorded))?);
         let log = Log::new(region.clone(), arena.clone(), THREADS * BUFFER_BYTES);
-        Ok(Self::over(region, arena, log, Memory::default()))
+        Ok(Self::over(region, arena, log, JournalRecords::default()))
     }
 
     /// Opens the previous worker's store from the files that the supervisor held.
@@ -61,7 +61,7 @@ impl Store {
         Ok(Self::over(region, arena, log, memory))
     }
 
-    fn over(region: Arc<Region>, arena: Arc<Arena>, log: Log, memory: Memory) -> Arc<Self> {
+    fn over(region: Arc<Region>, arena: Arc<Arena>, log: Log, memory: JournalRecords) -> Arc<Self> {
         let state = State { log, memory, answered: HashSet::new(), again: HashSet::new(), broken: false };
         Arc::new(Self { region, arena, state: Mutex::new(state) })
     }
@@ -77,7 +77,7 @@ impl Store {
     }
 
     /// A copy of all live records.
-    pub fn memory(&self) -> Memory {
+    pub fn memory(&self) -> JournalRecords {
         self.state.lock().memory.clone()
     }
 

@@ -8,7 +8,7 @@ use crate::mount::{self, Mount};
 use crate::supervisor::{Keeper, NAMESPACE_OF};
 use bytes::Bytes;
 use holdfast_client::Reopened;
-use holdfast_client::memory::{Key, Kind};
+use holdfast_client::recovery_journal::{Key, Kind};
 use rustix::fd::AsFd;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};

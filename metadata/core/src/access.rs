@@ -16,7 +16,8 @@ use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::authority::{AuthorityRequest, Holder};
 use holdfast_wire::credential::{Caller, CredentialId, Role, Scope};
 use holdfast_wire::deletion::INLINE_LABEL;
-use holdfast_wire::level::Level;
+use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, Envelope, MetadataError, Request};
 use holdfast_wire::namespace::{Labels, Mutation, NamespaceError, VolumeRecord};
 use holdfast_wire::open::Access;
@@ -110,7 +111,7 @@ pub(crate) fn as_understood(cluster: &Cluster, from: Caller, envelope: &Envelope
             reason: format!("{DENIED}: storage node {node} was removed from the cluster; use a new id"),
         },
         (_, Some(id)) if envelope.session != SessionId::NONE && cluster.valid_credential(id).is_err() => {
-            MetadataError::SessionEnded { reason }
+            MetadataError::SessionEnded { reason: EndReason::Denied(reason) }
         }
         _ => MetadataError::Denied { reason },
     }
@@ -157,7 +158,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
                 Some(_) | None => Ok(()),
             }
         }
-        Request::StoppedCaching { open, .. } => {
+        Request::ReleaseVolume { open, .. } => {
             door.keep_to_reading(session, open);
             door.session(session).map(drop)
         }
@@ -269,7 +270,7 @@ impl Door<'_> {
         } else if owner.is_some() || machine.live.contains_key(&session) {
             Err(self.foreign(session))
         } else {
-            Err(MetadataError::SessionEnded { reason: "over for long".into() })
+            Err(MetadataError::SessionEnded { reason: EndReason::Other("over for long".into()) })
         }
     }
 
@@ -390,7 +391,7 @@ impl Door<'_> {
         check_role(self.cluster, self.from, ("a schedule", Roles::PROVISION))?;
         self.has_schedules()?;
         if schedule.has_times() {
-            self.cluster.machine.level().require(Level::V3, "a schedule with a time of day")?;
+            self.cluster.machine.level().require(Feature::TimesOfDay)?;
         }
         Ok(())
     }
@@ -399,7 +400,7 @@ impl Door<'_> {
         if !self.cluster.is_ready_to_lead() || self.cluster.machine.groups.is_empty() {
             return Err(not_yet("the feature level"));
         }
-        Ok(self.cluster.machine.level().require(Level::V2, "a schedule")?)
+        Ok(self.cluster.machine.level().require(Feature::Schedules)?)
     }
 
     fn asks_about_schedules(&self, request: &ScheduleRequest) -> Result<(), MetadataError> {

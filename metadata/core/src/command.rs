@@ -12,6 +12,7 @@ use holdfast_types::{
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::credential::{CredentialId, NewCredential, Publication};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::family::Family;
 use holdfast_wire::level::Level;
@@ -51,13 +52,13 @@ pub(crate) enum VolumesCommand {
     /// Attaches a session. Waits while another session holds the volume lease or is ending.
     Attach { session: SessionId, volume: VolumeRecord, client: ClientRecord, read_only: bool },
     /// Recalls a session's volume lease.
-    Recall { session: SessionId },
+    RecallVolume { session: SessionId },
     /// Records that the session released the volume lease, and which inodes it has open.
-    StoppedCaching { session: SessionId, event: u64, open: Vec<(InodeId, Access)> },
+    ReleaseVolume { session: SessionId, event: u64, open: Vec<(InodeId, Access)> },
     /// Grants the volume lease to a volume's only session.
-    StartCaching { session: SessionId },
+    GrantVolume { session: SessionId },
     /// Ends sessions, including ones that never attached. Their resources are not yet released.
-    End { sessions: Vec<(SessionId, String)> },
+    End { sessions: Vec<(SessionId, EndReason)> },
     /// Releases up to `rows` rows of a session whose fence the storage nodes now enforce.
     EndStep { session: SessionId, rows: u32 },
     /// Parks sessions after a long silence (true), or unparks them (false).

@@ -2,7 +2,7 @@
 //! their contexts.
 
 use crate::access;
-use crate::admission::{Admission, Shards};
+use crate::admission::{ServerAdmission, Shards};
 use crate::api::{Caller, Config, Counters, Effect, Input, Recovered, StartError, validate};
 use crate::builds::Builds;
 use crate::clock::Clock;
@@ -11,6 +11,7 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::lead::ClusterLead;
 use crate::cluster::space::Space;
 use crate::command::VolumesCommand;
+use crate::disk_space::DiskSpace;
 use crate::forwards::{Forwards, ShardRequest};
 use crate::handover::Handover;
 use crate::health::Overview;
@@ -20,7 +21,6 @@ use crate::monitor::{self, Condition, Monitor, Sources};
 use crate::peers::{self, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
-use crate::room::Room;
 use crate::screen::Screen;
 use crate::volumes::Volumes;
 use crate::volumes::context::VolumesContext;
@@ -50,7 +50,7 @@ pub struct MetadataCore {
     builds: Builds,
     pub(crate) cluster: Replica<Cluster>,
     pub(crate) volumes: Replica<Volumes>,
-    admission: Admission,
+    admission: ServerAdmission,
     cluster_lead: ClusterLead,
     volumes_lead: VolumesLead,
     volumes_pending: Pending,
@@ -64,7 +64,7 @@ pub struct MetadataCore {
     forwards: Forwards,
     peers: Peers,
     handover: Handover,
-    room: Room,
+    room: DiskSpace,
     space: Space,
     monitor: Monitor,
     /// The effects of the current step.
@@ -87,7 +87,7 @@ impl MetadataCore {
         validate(&config)?;
         let mut cluster = Replica::new(ShardId::CLUSTER, &config, recovered.cluster)?;
         let mut volumes = Replica::new(ShardId::VOLUMES, &config, recovered.volumes)?;
-        let admission = Admission::new(&config, recovered.history, Shards(&mut cluster, &mut volumes), now)?;
+        let admission = ServerAdmission::new(&config, recovered.history, Shards(&mut cluster, &mut volumes), now)?;
         Ok(Self {
             builds: Builds::new(config.id, config.build),
             clock: Clock::new(now, cluster.stamp().max(volumes.stamp())),
@@ -108,7 +108,7 @@ impl MetadataCore {
             screen: Screen::default(),
             peers: Peers::default(),
             handover: Handover::default(),
-            room: Room::default(),
+            room: DiskSpace::default(),
             space: Space::default(),
             out: Vec::new(),
         })

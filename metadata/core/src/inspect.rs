@@ -82,12 +82,12 @@ pub enum VolumesEntry {
         generation: InstanceGeneration,
     },
     /// Recalls the volume lease.
-    Recall {
+    RecallVolume {
         /// The holder.
         session: SessionId,
     },
     /// A session released the volume lease.
-    StoppedCaching {
+    ReleaseVolume {
         /// The former holder.
         session: SessionId,
         /// The event that it answers.
@@ -96,7 +96,7 @@ pub enum VolumesEntry {
         open: Vec<(InodeId, Access)>,
     },
     /// Grants the volume lease.
-    StartCaching {
+    GrantVolume {
         /// The new holder.
         session: SessionId,
     },
@@ -197,11 +197,9 @@ fn entry_of(command: VolumesCommand, only: Option<VolumeId>) -> Option<VolumesEn
         VolumesCommand::RaiseGeneration { instance, generation, .. } => {
             VolumesEntry::RaiseGeneration { instance, generation }
         }
-        VolumesCommand::Recall { session } => VolumesEntry::Recall { session },
-        VolumesCommand::StoppedCaching { session, event, open } => {
-            VolumesEntry::StoppedCaching { session, event, open }
-        }
-        VolumesCommand::StartCaching { session } => VolumesEntry::StartCaching { session },
+        VolumesCommand::RecallVolume { session } => VolumesEntry::RecallVolume { session },
+        VolumesCommand::ReleaseVolume { session, event, open } => VolumesEntry::ReleaseVolume { session, event, open },
+        VolumesCommand::GrantVolume { session } => VolumesEntry::GrantVolume { session },
         VolumesCommand::End { sessions } => {
             VolumesEntry::End { sessions: sessions.into_iter().map(|(session, _)| session).collect() }
         }

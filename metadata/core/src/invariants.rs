@@ -422,11 +422,11 @@ impl Namespace {
 
     /// A volume lease has at most one holder, every opener's session exists, and a delegated file has one opener.
     fn check_sessions(&mut self, view: &dyn View) -> Applied<()> {
-        let mut caching: BTreeMap<VolumeId, u32> = BTreeMap::new();
-        for row in self.sessions.values().filter(|row| row.caching && row.phase == Phase::Attached) {
-            *caching.entry(row.volume).or_default() += 1;
+        let mut volume_leases: BTreeMap<VolumeId, u32> = BTreeMap::new();
+        for row in self.sessions.values().filter(|row| row.lease.is_held() && row.phase == Phase::Attached) {
+            *volume_leases.entry(row.volume).or_default() += 1;
         }
-        for (volume, _) in caching.iter().filter(|(_, count)| **count > 1) {
+        for (volume, _) in volume_leases.iter().filter(|(_, count)| **count > 1) {
             self.wrong.push(format!("{volume}: more than one session holds the volume lease"));
         }
         for (volume, inode, session) in &self.openers {

@@ -19,7 +19,7 @@ use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{Generation, InodeId, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::family::{Ancestry, Family, Readers};
 use holdfast_wire::inventory::StoredVersion;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -154,7 +154,7 @@ pub(crate) fn on_orphan_deleted(
     row: &InodeRow,
 ) -> Applied<()> {
     let Some(member) = txn.get::<MemberRow>(&versions::member(volume))? else { return Ok(()) };
-    if inode >= member.new_from || row.purge_end() == 0 || txn.level()? < Level::V3 {
+    if inode >= member.new_from || row.purge_end() == 0 || !txn.level()?.has(Feature::LeftoverPurges) {
         return Ok(());
     }
     let Some(FamilyRow { family, .. }) = txn.get(&versions::family(member.family))? else { return Ok(()) };

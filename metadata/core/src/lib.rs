@@ -27,6 +27,7 @@ mod cluster;
 mod command;
 pub mod compat;
 mod core;
+mod disk_space;
 mod error;
 mod forwards;
 pub mod fsck;
@@ -46,7 +47,6 @@ mod replies;
 pub mod report;
 mod requests;
 pub mod restore;
-mod room;
 mod screen;
 mod tables;
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! This server's dealings with the other metadata servers: whose messages count, which addresses the shell must know,
 //! and the changes of both shards' Raft membership.
 
-use crate::admission::Admission;
+use crate::admission::ServerAdmission;
 use crate::api::{Config, Effect, ticks};
 use crate::cluster::Cluster;
 use crate::cluster::servers::is_gone;
@@ -92,7 +92,12 @@ impl Peers {
     }
 
     /// Sends the shell the server addresses when they change.
-    pub(crate) fn tell_addresses(&mut self, cluster: &Replica<Cluster>, admission: &Admission, out: &mut Vec<Effect>) {
+    pub(crate) fn tell_addresses(
+        &mut self,
+        cluster: &Replica<Cluster>,
+        admission: &ServerAdmission,
+        out: &mut Vec<Effect>,
+    ) {
         let (known_at, known) = admission.addresses_beyond(cluster.applied_index());
         let version = (cluster.machine.version(), known_at);
         if version == self.told.0 {

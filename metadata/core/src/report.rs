@@ -38,9 +38,9 @@ pub enum Report {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recalled {
     /// Read leases on names, attributes and data.
-    Memory,
-    /// A file delegation.
-    File,
+    Read,
+    /// A write lease or a delegation.
+    Write,
 }
 
 impl Recalled {
@@ -50,8 +50,8 @@ impl Recalled {
     /// The metric label.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Memory => Self::NAMES[0],
-            Self::File => Self::NAMES[1],
+            Self::Read => Self::NAMES[0],
+            Self::Write => Self::NAMES[1],
         }
     }
 }

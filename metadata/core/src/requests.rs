@@ -108,7 +108,7 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::RaiseGeneration { .. }
         | Request::Detach
         | Request::Renew { .. }
-        | Request::StoppedCaching { .. }
+        | Request::ReleaseVolume { .. }
         | Request::Query(_)
         | Request::Mutate(_)
         | Request::InspectInodes { .. }

@@ -5,7 +5,7 @@ use crate::cluster::Cluster;
 use crate::cluster::standby_rules::rights_of;
 use holdfast_types::VolumeId;
 use holdfast_wire::credential::{Caller, CredentialId};
-use holdfast_wire::health::{Health, volume_subject};
+use holdfast_wire::health::{Health, volume_in};
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{Answer, Request, Response};
 use std::collections::BTreeMap;
@@ -54,10 +54,8 @@ fn screen(response: &mut Response, cluster: &Cluster, sees: impl Fn(VolumeId) ->
         Response::StatusV2(status) => {
             status.status.sessions.retain(|session| sees(session.volume));
             if let Ok(Some(mut health)) = status.extensions.get::<Health>() {
-                let prefix = volume_subject("");
                 let is_seen = |name| cluster.volume_named(name).is_some_and(|record| sees(record.id));
-                let shown =
-                    health.findings.iter().filter(|finding| finding.subject.strip_prefix(&prefix).is_none_or(is_seen));
+                let shown = health.findings.iter().filter(|finding| volume_in(&finding.subject).is_none_or(is_seen));
                 health.findings = shown.cloned().collect();
                 status.extensions.set(&health);
             }

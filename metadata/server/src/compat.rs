@@ -7,7 +7,7 @@ use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::build::Build;
 use holdfast_wire::codec;
 use holdfast_wire::compat::{OLD_FSCK, result_for};
-use holdfast_wire::level::{Level, LevelTooLow};
+use holdfast_wire::level::{Feature, Level, LevelTooLow};
 use holdfast_wire::metadata::Answer;
 use holdfast_wire::peer::PeerMessage;
 
@@ -45,5 +45,5 @@ pub(crate) fn may_sign(level: Level) -> bool {
 
 /// Like [`may_sign`], with the remedy for the operator.
 pub(crate) fn require_signing(level: Level) -> Result<(), LevelTooLow> {
-    level.require(SIGNING, "signing on the metadata servers")
+    level.require(Feature::ServerSigning)
 }

@@ -388,8 +388,8 @@ mod tests {
             took,
         };
         metrics.reported(&Report::TakenOver(Box::new(takeover)));
-        metrics.reported(&Report::Recalled { what: Recalled::File, took });
-        let over = MetadataError::SessionEnded { reason: "fenced by an administrator".into() };
+        metrics.reported(&Report::Recalled { what: Recalled::Write, took });
+        let over = MetadataError::SessionEnded { reason: holdfast_wire::end_reason::EndReason::Fenced };
         metrics.refused(&over);
         let text = text(&registry);
         for line in [

@@ -136,7 +136,7 @@ pub fn to_volumes(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("apnmc", Request::Resume(Box::new(resume))),
         ("apnmc", Request::Detach),
         ("apnmc", Request::Renew { seen: 0, wait: false, recalled: 0, unused: Vec::new() }),
-        ("apnmc", Request::StoppedCaching { event: 0, open: Vec::new() }),
+        ("apnmc", Request::ReleaseVolume { event: 0, open: Vec::new() }),
         ("apnmc", Request::ReportUses(UseReport { event: 0, uses: None })),
         ("apnmc", Request::Query(Query::ReadDirectory { inode: InodeId::ROOT, after: 0, limit: 9, plus: true })),
         ("apnmc", Request::Mutate(Mutation::Unlink { parent: InodeId::ROOT, name: super::file_name(), open: None })),

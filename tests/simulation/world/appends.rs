@@ -84,8 +84,8 @@ impl Logs {
     /// Checks an outgoing mutation: a size commit must not extend a log past an unfinished append.
     pub(super) fn check_told(&self, mutation: &Mutation) -> Result<(), String> {
         match mutation {
-            Mutation::Publish { inode, size, .. } => self.check_size(*inode, *size),
-            Mutation::PublishAll { sizes } => sizes.iter().try_for_each(|size| self.check_size(size.inode, size.size)),
+            Mutation::CommitSize { inode, size, .. } => self.check_size(*inode, *size),
+            Mutation::CommitSizes { sizes } => sizes.iter().try_for_each(|size| self.check_size(size.inode, size.size)),
             _ => Ok(()),
         }
     }

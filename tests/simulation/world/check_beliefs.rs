@@ -26,11 +26,11 @@ impl Sim {
             let alone = !core.cache_ttl(now).is_zero();
             for other in (0..self.clients.len()).filter(|other| *other != at) {
                 let Some((others, there)) = self.believer(other) else { continue };
-                if alone && (others.keeps(there, InodeId::ROOT) || others.has_to_itself(there).next().is_some()) {
+                if alone && (others.keeps(there, InodeId::ROOT) || others.buffering_inodes(there).next().is_some()) {
                     return Err(format!("client {at} holds the volume lease while client {other} uses its cache"));
                 }
-                let has = |inode: &InodeId| others.has_to_itself(there).any(|file| file == *inode);
-                if let Some(file) = core.has_to_itself(now).find(|file| others.keeps(there, *file) || has(file)) {
+                let has = |inode: &InodeId| others.buffering_inodes(there).any(|file| file == *inode);
+                if let Some(file) = core.buffering_inodes(now).find(|file| others.keeps(there, *file) || has(file)) {
                     return Err(format!("client {at} holds the delegation of {file} while client {other} caches it"));
                 }
             }

@@ -122,7 +122,7 @@ impl Sim {
         for (key, (index, _)) in &timeline.names.first {
             let record = self.record.mutations.get(key);
             let answered = record.and_then(|record| record.returned.as_ref()).map_or(u64::MAX, |(order, ..)| *order);
-            let early = record.is_some_and(|record| matches!(record.mutation, Mutation::Early { .. }));
+            let early = record.is_some_and(|record| matches!(record.mutation, Mutation::AsyncOps { .. }));
             open.entry(key.0).or_default().push(Change { index: *index, answered, early });
         }
         open.values_mut().for_each(|all| all.sort_unstable_by_key(|change| change.index));

@@ -48,7 +48,7 @@ impl Timeline {
             place += 1;
         });
         self.follow(place, &mut names);
-        if let VolumesEntry::Mutate { session, sequence, mutation: Mutation::Early { first, changes }, .. } = entry
+        if let VolumesEntry::Mutate { session, sequence, mutation: Mutation::AsyncOps { first, changes }, .. } = entry
             && names.first.get(&(*session, *sequence)).is_some_and(|(at, _)| *at == index)
         {
             let numbers = (0..changes.len() as u64).map(|n| ((*session, first + n), index * PLACES + n));
@@ -117,8 +117,8 @@ fn without_times(outcome: &Outcome) -> Outcome {
             }
             Outcome::Directory { entries, end, parent }
         }
-        Outcome::Published(results) => {
-            Outcome::Published(results.into_iter().map(|result| result.map(timeless)).collect())
+        Outcome::SizesCommitted(results) => {
+            Outcome::SizesCommitted(results.into_iter().map(|result| result.map(timeless)).collect())
         }
         // The core's own invariants check usage totals.
         Outcome::Usage(_) | Outcome::Done => Outcome::Done,
@@ -129,7 +129,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
         | Outcome::Names(_)
         | Outcome::Locked { .. }
         | Outcome::OpenElsewhere { .. }
-        | Outcome::Early { .. }
+        | Outcome::AsyncOps { .. }
         | Outcome::Numbers { .. }
         | Outcome::Regained(_)
         | Outcome::Staged { .. }

@@ -136,8 +136,8 @@ impl Sim {
 fn writes(mutation: &Mutation, outcome: &Outcome) -> Vec<InodeId> {
     match mutation {
         Mutation::Open { access: Access::Write, .. }
-        | Mutation::Publish { .. }
-        | Mutation::PublishAll { .. }
+        | Mutation::CommitSize { .. }
+        | Mutation::CommitSizes { .. }
         | Mutation::SetAttributes { .. }
         | Mutation::Resize { .. }
         | Mutation::Link { .. }

@@ -5,7 +5,7 @@ use super::metadata::slot_of;
 use super::net::Body;
 use super::script::{Script, State};
 use super::{Local, Phase, Sim, VOLUME};
-use holdfast_client_core::memory::{Change, Kind, Memory};
+use holdfast_client_core::recovery_journal::{Change, JournalRecords, Kind};
 use holdfast_client_core::{
     Call, CallId, ChunkReply, ClientCore, ClientError, Config, Effect, Failure, GrownFile, HandleId, Input, LostFile,
     Notice, OpenMode, Reopened, Reply, Ticket,
@@ -47,7 +47,7 @@ pub(super) struct Mount {
     pub(super) calls: BTreeMap<CallId, (usize, usize)>,
     config: Config,
     /// The recovery journal, which outlives the worker.
-    memory: Memory,
+    memory: JournalRecords,
     /// Handles that applications hold.
     open: BTreeMap<HandleId, (InodeId, OpenMode)>,
     /// Number of earlier workers, and steps taken by the current one.
@@ -140,11 +140,11 @@ impl Sim {
             flush_bytes_in_flight: 128 * KIB,
             flush_requests_in_flight: 16,
             mutations_in_flight: 16,
-            early_changes: *self.prng.pick(&[0, 4, 100]),
+            async_ops_max: *self.prng.pick(&[0, 4, 100]),
             read_ahead_bytes: 64 * KIB,
             request_bytes: 64 * KIB,
-            remember: self.prng.chance(3, 4),
-            told_above: true,
+            keeps_journal: self.prng.chance(3, 4),
+            expires_kernel_cache: true,
             read_only: self.clients[at].script.is_read_only(),
             writes_back_mappings: self.setup.runs_programs,
             kernel: Some(format!("{}/1", self.clients[at].host)),
@@ -164,7 +164,7 @@ impl Sim {
             call_next: 1,
             calls: BTreeMap::new(),
             config,
-            memory: Memory::default(),
+            memory: JournalRecords::default(),
             open: BTreeMap::new(),
             restarts: 0,
             steps: 0,
@@ -197,7 +197,7 @@ impl Sim {
             invoked: order,
             invoked_at: now,
             seen,
-            early: mount.core.early_changes().0,
+            early: mount.core.async_ops().0,
             returned: None,
         });
         mount.kernel.used(&mount.open, &call);
@@ -205,7 +205,7 @@ impl Sim {
             self.stats.believed += 1;
             return self.client_effect(at, Effect::Complete { id, result });
         }
-        let input = match mount.config.remember {
+        let input = match mount.config.keeps_journal {
             true => Input::Request { request: id.0, id, call },
             false => Input::Call { id, call },
         };
@@ -231,7 +231,7 @@ impl Sim {
         (self.stats.served, self.stats.read) =
             (self.stats.served + served.0 - before.0, self.stats.read + served.1 - before.1);
         mount.steps += 1;
-        let may_die = self.phase == Phase::Hostile && mount.config.remember && self.setup.kills_workers;
+        let may_die = self.phase == Phase::Hostile && mount.config.keeps_journal && self.setup.kills_workers;
         let one_in = if mount.steps < YOUNG { KILLED_YOUNG_ONE_IN } else { KILLED_ONE_IN };
         let killed_at = (may_die && self.prng.chance(1, one_in)).then(|| self.prng.below(effects.len() as u64 + 1));
         let done = killed_at.map_or(usize::MAX, |at| at as usize);
@@ -247,14 +247,14 @@ impl Sim {
     /// Restarts a mount's worker, which keeps unflushed writes and drops the read cache.
     pub(super) fn forget_what_was_read(&mut self, at: usize) {
         let running = self.world.is_running(self.clients[at].actor);
-        if running && self.clients[at].mount.as_ref().is_some_and(|mount| mount.config.remember) {
+        if running && self.clients[at].mount.as_ref().is_some_and(|mount| mount.config.keeps_journal) {
             self.resume(at);
         }
     }
 
     /// Whether a client's mount has a recovery journal, from which a new worker can resume.
     pub(super) fn is_remembered(&self, at: usize) -> bool {
-        self.clients[at].mount.as_ref().is_some_and(|mount| mount.config.remember)
+        self.clients[at].mount.as_ref().is_some_and(|mount| mount.config.keeps_journal)
     }
 
     /// Resumes a mount in a new worker after the old one was killed. The new worker may be killed too. Messages already
@@ -295,7 +295,7 @@ impl Sim {
         let now = self.world.local_now(actor);
         let Some(mount) = &mut self.clients[at].mount else { return };
         match effect {
-            Effect::Remember(changes) => changes.into_iter().for_each(|change| mount.memory.apply(change)),
+            Effect::Journal(changes) => changes.into_iter().for_each(|change| mount.memory.apply(change)),
             Effect::SendMetadata { ticket, server, envelope, deadline } => {
                 let to = self.servers[slot_of(server)].actor;
                 let what = match self.metadata_asked(&envelope.request, envelope.session, envelope.sequence) {
@@ -339,7 +339,7 @@ impl Sim {
                     mount.kernel.used(&mount.open, call);
                     mount.kernel.changed(&mount.core, call);
                     mount.kernel.told(now, &mount.core, &result);
-                    let (early, unmade) = mount.core.early_changes();
+                    let (early, unmade) = mount.core.async_ops();
                     let synced = result.is_ok() && matches!(call, Call::Fsync { .. }) && mount.core.longer_files() > 0;
                     if unmade > 0 {
                         self.answered_with_changes_unmade(at);
@@ -363,7 +363,7 @@ impl Sim {
     /// In the home workload, loses some commits of asynchronous operations, so that recalls meet uncommitted ones.
     fn loses(&mut self, request: &Request) -> bool {
         let is_hostile = self.setup.visit_one_in.is_some() && !self.setup.directed && self.phase == Phase::Hostile;
-        is_hostile && matches!(request, Request::Mutate(Mutation::Early { .. })) && self.prng.chance(1, 10)
+        is_hostile && matches!(request, Request::Mutate(Mutation::AsyncOps { .. })) && self.prng.chance(1, 10)
     }
 
     /// Records a request before it is sent.
@@ -373,7 +373,7 @@ impl Sim {
             Request::Mutate(mutation) => {
                 self.logs.check_told(mutation)?;
                 self.stats.size_batches +=
-                    u64::from(matches!(mutation, Mutation::PublishAll { sizes } if sizes.len() > 1));
+                    u64::from(matches!(mutation, Mutation::CommitSizes { sizes } if sizes.len() > 1));
                 if let Mutation::Stage { inodes } = mutation {
                     self.stats.staged += inodes.len() as u64;
                 }
@@ -408,7 +408,7 @@ impl Sim {
     fn noticed(&mut self, at: usize, notice: Notice) {
         let actor = self.clients[at].actor;
         match notice {
-            Notice::StopCaching { event } => {
+            Notice::VolumeRecalled { event } => {
                 if self.clients[at].mount.as_ref().is_some_and(Mount::is_exclusive) {
                     return self.fail(format!("client {at} is exclusive, but its volume lease was recalled"));
                 }
@@ -449,7 +449,7 @@ impl Sim {
                 let worker = (mount.number, mount.restarts);
                 self.world.after(actor, RAISE_TIME, Local::Raise { worker, event, files });
             }
-            Notice::StartCaching => {
+            Notice::VolumeGranted => {
                 // Later changes pass through the kernel, which keeps its own cache current.
                 if let Some(mount) = &mut self.clients[at].mount {
                     mount.kernel = Kernel::default();
@@ -529,7 +529,7 @@ impl Sim {
         }
         let exclusive = self.clients[at].mount.as_ref().is_some_and(Mount::is_exclusive);
         match answer.result {
-            Ok(Response::Attached { caching: false, .. }) if exclusive => {
+            Ok(Response::Attached { holds_volume: false, .. }) if exclusive => {
                 return self.fail(format!("client {at} is exclusive, but was admitted beside other mounts"));
             }
             Err(MetadataError::MountedElsewhere { .. }) => self.stats.mounts_refused += 1,

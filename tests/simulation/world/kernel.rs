@@ -41,7 +41,7 @@ impl Kernel {
     pub(super) fn changed(&mut self, core: &ClientCore, call: &Call) {
         let removes = matches!(call, Call::Unlink { .. } | Call::RemoveDirectory { .. } | Call::Rename { .. });
         if removes || matches!(call, Call::Create { .. } | Call::SetAttributes { .. }) {
-            self.0.retain(|inode, _| !core.has_early_change(*inode));
+            self.0.retain(|inode, _| !core.has_async_op(*inode));
         }
     }
 

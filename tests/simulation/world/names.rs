@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_metadata_core::inspect::VolumesEntry;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{FileName, Generation, InodeId, InstanceGeneration, Sequence, SessionId, Timestamp};
-use holdfast_wire::early::EarlyChange;
+use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
@@ -271,7 +271,7 @@ impl Inode {
 /// A session attached to the volume.
 #[derive(Clone, Debug, Default)]
 struct Session {
-    caching: bool,
+    holds_volume: bool,
     told_to_stop: bool,
     event: u64,
     ending: bool,
@@ -350,16 +350,16 @@ impl Names {
                 self.sessions.values_mut().for_each(|row| row.ending |= is_lesser(&row.instance, &least));
                 self.raise(&least);
             }
-            VolumesEntry::Recall { session } => {
-                if let Some(row) = self.live(*session).filter(|row| row.caching && !row.told_to_stop) {
+            VolumesEntry::RecallVolume { session } => {
+                if let Some(row) = self.live(*session).filter(|row| row.holds_volume && !row.told_to_stop) {
                     row.told_to_stop = true;
                     row.event += 1;
                 }
             }
-            VolumesEntry::StoppedCaching { session, event, open } => {
-                let answers = |row: &&mut Session| row.caching && row.told_to_stop && row.event == *event;
+            VolumesEntry::ReleaseVolume { session, event, open } => {
+                let answers = |row: &&mut Session| row.holds_volume && row.told_to_stop && row.event == *event;
                 if let Some(row) = self.live(*session).filter(answers) {
-                    (row.caching, row.told_to_stop) = (false, false);
+                    (row.holds_volume, row.told_to_stop) = (false, false);
                     for (inode, access) in open {
                         if let Some(inode) = self.inodes.get_mut(inode) {
                             inode.opened(*session, *access);
@@ -367,12 +367,12 @@ impl Names {
                     }
                 }
             }
-            VolumesEntry::StartCaching { session } => self.start_caching(*session),
+            VolumesEntry::GrantVolume { session } => self.start_caching(*session),
             VolumesEntry::End { sessions } => {
                 for session in sessions {
                     match self.sessions.get_mut(session) {
                         Some(row) => {
-                            self.ended_alone.extend(row.caching.then_some(*session));
+                            self.ended_alone.extend(row.holds_volume.then_some(*session));
                             row.ending = true;
                         }
                         None => drop(self.ended.insert(*session)),
@@ -422,7 +422,7 @@ impl Names {
         if self.generations.get(&instance.0).is_some_and(|least| instance.1 < *least) {
             return;
         }
-        let in_the_way = |other: &Session| other.caching || other.ending || is_lesser(&other.instance, instance);
+        let in_the_way = |other: &Session| other.holds_volume || other.ending || is_lesser(&other.instance, instance);
         if self.sessions.values().any(in_the_way) {
             return;
         }
@@ -434,8 +434,9 @@ impl Names {
             self.next = InodeId::ROOT.0 + 1;
             self.touched.insert(InodeId::ROOT);
         }
-        let caching = self.sessions.is_empty();
-        self.sessions.insert(session, Session { caching, read_only, instance: instance.clone(), ..Session::default() });
+        let holds_volume = self.sessions.is_empty();
+        self.sessions
+            .insert(session, Session { holds_volume, read_only, instance: instance.clone(), ..Session::default() });
     }
 
     /// Attaches a session with the open files and locks that its mount held.
@@ -458,15 +459,15 @@ impl Names {
 
     fn start_caching(&mut self, session: SessionId) {
         let alone = self.sessions.len() == 1;
-        let Some(row) = self.live(session).filter(|row| alone && !row.caching) else { return };
-        row.caching = true;
+        let Some(row) = self.live(session).filter(|row| alone && !row.holds_volume) else { return };
+        row.holds_volume = true;
         row.told_to_stop = false;
         row.event += 1;
     }
 
     /// Releases an ended session's state in inode order: locks first, then open files, then size reservations.
     fn end_step(&mut self, session: SessionId, rows: usize) {
-        let Some(caching) = self.sessions.get(&session).map(|row| row.caching) else { return };
+        let Some(holds_volume) = self.sessions.get(&session).map(|row| row.holds_volume) else { return };
         let mut left = rows.max(1);
         let ids: Vec<InodeId> = self.inodes.keys().copied().collect();
         for inode in self.inodes.values_mut() {
@@ -490,7 +491,7 @@ impl Names {
                 && let Some(reach) = inode.unbind(session)
             {
                 inode.stale_bound = inode.stale_bound.max(reach);
-                if (caching || inode.leased == Some(session))
+                if (holds_volume || inode.leased == Some(session))
                     && inode.links > 0
                     && inode.trim.is_none()
                     && bound > inode.size
@@ -533,21 +534,21 @@ impl Names {
     ) {
         let Some(floor) = self.unanswered((session, sequence, answered_below)) else { return };
         let Some(row) = self.live(session) else { return };
-        let (read_only, caching) = (row.read_only, row.caching);
-        if self.waits(session, caching, mutation) {
+        let (read_only, holds_volume) = (row.read_only, row.holds_volume);
+        if self.waits(session, holds_volume, mutation) {
             // The session waits and retries.
             return;
         }
         self.check_leases(index, session, mutation);
         let result = match mutation {
             _ if read_only && !mutation.is_harmless() => Err(NamespaceError::ReadOnly),
-            Mutation::Early { changes, .. } if caching || self.level_2 => {
-                Ok(self.early((session, caching), changes, between))
+            Mutation::AsyncOps { changes, .. } if holds_volume || self.level_2 => {
+                Ok(self.early((session, holds_volume), changes, between))
             }
             Mutation::Regain(regain) => self.regain(index, session, regain),
-            _ => self.change(session, caching, mutation),
+            _ => self.change(session, holds_volume, mutation),
         };
-        if !caching {
+        if !holds_volume {
             self.delegate((session, index), mutation, &result);
         }
         self.floors.insert(session, floor);
@@ -555,9 +556,9 @@ impl Names {
     }
 
     /// Whether a reservation or a truncation must wait for the end of its file.
-    fn waits(&mut self, session: SessionId, caching: bool, mutation: &Mutation) -> bool {
+    fn waits(&mut self, session: SessionId, holds_volume: bool, mutation: &Mutation) -> bool {
         let is_reserved_elsewhere = |file: &Inode| {
-            !caching && file.bounds.iter().any(|(holder, bound)| *holder != session && *bound > file.size)
+            !holds_volume && file.bounds.iter().any(|(holder, bound)| *holder != session && *bound > file.size)
         };
         match mutation {
             Mutation::Reserve { inode, generation, .. } => self.inodes.get(inode).is_some_and(|file| {
@@ -567,7 +568,7 @@ impl Names {
                 self.level_3
                     && set.size.is_some()
                     && self.live(session).is_some_and(|row| !row.read_only)
-                    && self.may_truncate(session, caching, *inode, set).is_ok()
+                    && self.may_truncate(session, holds_volume, *inode, set).is_ok()
                     && self.inodes.get(inode).is_some_and(is_reserved_elsewhere)
             }
             _ => false,
@@ -576,10 +577,10 @@ impl Names {
 
     /// Gives a resumed session the write leases for its replay.
     fn regain(&mut self, index: u64, session: SessionId, regain: &Regain) -> Result<Outcome> {
-        let was_alone = self.ended_alone.contains(&regain.origin);
+        let held_volume = self.ended_alone.contains(&regain.origin);
         if self.admitted.contains(&index) {
             let named = regain.entries.iter().flat_map(|(parent, name)| [Some(*parent), self.entry(*parent, name)]);
-            let listed = regain.inodes.iter().chain(regain.if_alone.iter().filter(|_| was_alone));
+            let listed = regain.inodes.iter().chain(regain.if_volume_held.iter().filter(|_| held_volume));
             let inodes: BTreeSet<InodeId> = listed.copied().chain(named.flatten()).collect();
             for id in &inodes {
                 let Some(inode) = self.inodes.get_mut(id) else { continue };
@@ -594,8 +595,8 @@ impl Names {
             return Err(NamespaceError::Stale);
         }
         let answer = regain.batch.and_then(|sequence| self.first.get(&(regain.origin, sequence)));
-        let is_batch_applied = matches!(answer, Some((_, Ok(Outcome::Early { .. }))));
-        Ok(Outcome::Regained(Regained { is_batch_applied, was_alone }))
+        let is_batch_applied = matches!(answer, Some((_, Ok(Outcome::AsyncOps { .. }))));
+        Ok(Outcome::Regained(Regained { is_batch_applied, held_volume }))
     }
 
     /// Notes a mutation that changes an inode while another session holds its write lease.
@@ -613,11 +614,11 @@ impl Names {
             Mutation::SetAttributes { inode, .. }
             | Mutation::Resize { inode, .. }
             | Mutation::Count { inode, .. }
-            | Mutation::Publish { inode, .. }
+            | Mutation::CommitSize { inode, .. }
             | Mutation::SetXattr { inode, .. }
             | Mutation::RemoveXattr { inode, .. }
             | Mutation::SetLock { inode, .. } => vec![Some(*inode)],
-            Mutation::PublishAll { sizes } => sizes.iter().map(|size| Some(size.inode)).collect(),
+            Mutation::CommitSizes { sizes } => sizes.iter().map(|size| Some(size.inode)).collect(),
             _ => Vec::new(),
         };
         if let Some(inode) = changed.into_iter().flatten().find(|inode| self.is_leased_elsewhere(session, *inode)) {
@@ -705,8 +706,8 @@ impl Names {
 
     fn early(
         &mut self,
-        (session, caching): (SessionId, bool),
-        changes: &[EarlyChange],
+        (session, holds_volume): (SessionId, bool),
+        changes: &[AsyncOp],
         between: Between<'_>,
     ) -> Outcome {
         let mut refused = Vec::new();
@@ -714,19 +715,19 @@ impl Names {
             self.given = Some(early.inode);
             refused.extend(self.change(session, true, &early.mutation).err().map(|error| (place, error)));
             self.given = None;
-            if let Some(new) = self.inodes.get_mut(&early.inode).filter(|_| !caching) {
+            if let Some(new) = self.inodes.get_mut(&early.inode).filter(|_| !holds_volume) {
                 new.leased = Some(session);
             }
             between(self);
         }
-        Outcome::Early { refused, limited: false }
+        Outcome::AsyncOps { refused, limited: false }
     }
 
-    fn change(&mut self, session: SessionId, caching: bool, mutation: &Mutation) -> Result<Outcome> {
+    fn change(&mut self, session: SessionId, holds_volume: bool, mutation: &Mutation) -> Result<Outcome> {
         match mutation {
-            Mutation::Early { .. } | Mutation::Regain(_) => Err(NamespaceError::Invalid),
+            Mutation::AsyncOps { .. } | Mutation::Regain(_) => Err(NamespaceError::Invalid),
             Mutation::TakeNumbers { count } => {
-                let (first, count) = (InodeId(self.next), if caching || self.level_2 { *count } else { 0 });
+                let (first, count) = (InodeId(self.next), if holds_volume || self.level_2 { *count } else { 0 });
                 self.next += u64::from(count);
                 Ok(Outcome::Numbers { first, count })
             }
@@ -754,7 +755,7 @@ impl Names {
                     return Err(NamespaceError::Invalid);
                 }
                 let inode = Self::made(node, *mode & !*umask, *uid, *gid);
-                self.create((session, caching), (*parent, name), inode, *exclusive, *open)
+                self.create((session, holds_volume), (*parent, name), inode, *exclusive, *open)
             }
             Mutation::Link { inode, parent, name } => self.link(session, *inode, *parent, name),
             Mutation::Unlink { parent, name, open } => self.unlink(session, *parent, name, *open),
@@ -770,11 +771,11 @@ impl Names {
                 self.rename(session, (*from_parent, from_name), (*to_parent, to_name), *mode, *open)
             }
             Mutation::SetAttributes { inode, set } => {
-                self.may_truncate(session, caching, *inode, set)?;
+                self.may_truncate(session, holds_volume, *inode, set)?;
                 self.set_attributes(session, *inode, set, false)
             }
             Mutation::Resize { inode, set, is_cut, .. } => {
-                self.may_truncate(session, caching, *inode, set)?;
+                self.may_truncate(session, holds_volume, *inode, set)?;
                 self.set_attributes(session, *inode, set, *is_cut)
             }
             Mutation::Count { inode, count } => {
@@ -801,15 +802,15 @@ impl Names {
                 *held = (*held).max(*bound);
                 self.answer(session, *inode)
             }
-            Mutation::Publish { inode, generation, size, release, clear_set_ids, sparse, .. } => {
+            Mutation::CommitSize { inode, generation, size, release, clear_set_ids, sparse, .. } => {
                 self.publish(session, *inode, generation.0, (*size, *release, *clear_set_ids, *sparse))
             }
-            Mutation::PublishAll { sizes } => {
+            Mutation::CommitSizes { sizes } => {
                 let results = sizes.iter().map(|size| {
-                    self.change(session, caching, &(*size).into())?;
+                    self.change(session, holds_volume, &(*size).into())?;
                     self.attributes(session, size.inode).ok_or(NamespaceError::Stale)
                 });
-                Ok(Outcome::Published(results.collect()))
+                Ok(Outcome::SizesCommitted(results.collect()))
             }
             Mutation::Acquire { .. } | Mutation::Release { .. } => Ok(self.lease(session, mutation)),
             // Times are not compared.
@@ -820,7 +821,7 @@ impl Names {
                 }
                 Ok(Outcome::Done)
             }
-            Mutation::Open { inode, access } => self.open(session, caching, *inode, *access),
+            Mutation::Open { inode, access } => self.open(session, holds_volume, *inode, *access),
             Mutation::Close { inode, keep_reading: true } => {
                 if let Some(found) = self.inodes.get_mut(inode) {
                     found.closed_for_writing(session);
@@ -969,9 +970,9 @@ impl Names {
 
     // ---- open policy ----
 
-    fn open(&mut self, session: SessionId, caching: bool, inode: InodeId, access: Access) -> Result<Outcome> {
+    fn open(&mut self, session: SessionId, holds_volume: bool, inode: InodeId, access: Access) -> Result<Outcome> {
         let found = self.inode(inode)?;
-        if let Some(holder) = found.holder_now(session, access).filter(|_| !caching) {
+        if let Some(holder) = found.holder_now(session, access).filter(|_| !holds_volume) {
             return Ok(Outcome::OpenElsewhere { inode, holder });
         }
         found.opened(session, access);
@@ -991,9 +992,15 @@ impl Names {
     }
 
     /// Truncating by name counts as a write.
-    fn may_truncate(&mut self, session: SessionId, caching: bool, inode: InodeId, set: &SetAttributes) -> Result<()> {
+    fn may_truncate(
+        &mut self,
+        session: SessionId,
+        holds_volume: bool,
+        inode: InodeId,
+        set: &SetAttributes,
+    ) -> Result<()> {
         let found = self.inode(inode)?;
-        let writes = caching || found.openers.get(&session) == Some(&Access::Write);
+        let writes = holds_volume || found.openers.get(&session) == Some(&Access::Write);
         let busy = set.size.is_some() && !writes && found.holder_now(session, Access::Write).is_some();
         if busy { Err(NamespaceError::Busy) } else { Ok(()) }
     }
@@ -1022,7 +1029,7 @@ impl Names {
 
     fn create(
         &mut self,
-        (session, caching): (SessionId, bool),
+        (session, holds_volume): (SessionId, bool),
         (parent, name): (InodeId, &FileName),
         mut inode: Inode,
         exclusive: bool,
@@ -1034,7 +1041,7 @@ impl Names {
                 return Err(NamespaceError::Exists);
             }
             let found = self.inode(there)?;
-            if let Some(access) = open.filter(|_| found.kind == FileKind::File && !caching) {
+            if let Some(access) = open.filter(|_| found.kind == FileKind::File && !holds_volume) {
                 if let Some(holder) = found.holder_now(session, access) {
                     return Ok(Outcome::OpenElsewhere { inode: there, holder });
                 }
@@ -1048,7 +1055,7 @@ impl Names {
         inode.open = inherited;
         if let Some(access) = open.filter(|_| inode.kind == FileKind::File) {
             inode.bounds.insert(session, BOUND_FIRST);
-            if !caching {
+            if !holds_volume {
                 inode.opened(session, access);
             }
         }

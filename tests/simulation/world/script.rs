@@ -513,8 +513,9 @@ impl Sim {
                 self.clients[at].script.read_slots(handle, offset, length);
             }
             // A new worker knows of refused writes, but not why they were refused.
-            (_, Err(ClientError::Protocol { .. })) if self.may_meet_loss(&self.record.calls[record]) => {}
-            (_, Err(ClientError::Protocol { .. } | ClientError::NoSpace)) => {
+            (_, Err(ClientError::Protocol { .. } | ClientError::StaleWrite))
+                if self.may_meet_loss(&self.record.calls[record]) => {}
+            (_, Err(ClientError::Protocol { .. } | ClientError::StaleWrite | ClientError::NoSpace)) => {
                 return self.fail(format!("client {at}: {call:?} failed: {result:?}"));
             }
             (Call::Lookup { parent, name }, Err(ClientError::Namespace(NamespaceError::NotFound))) => {

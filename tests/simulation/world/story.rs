@@ -95,9 +95,9 @@ impl Sim {
                 }
                 Some(
                     other @ (VolumesEntry::Attach { .. }
-                    | VolumesEntry::Recall { .. }
-                    | VolumesEntry::StoppedCaching { .. }
-                    | VolumesEntry::StartCaching { .. }
+                    | VolumesEntry::RecallVolume { .. }
+                    | VolumesEntry::ReleaseVolume { .. }
+                    | VolumesEntry::GrantVolume { .. }
                     | VolumesEntry::Snapshot { .. }
                     | VolumesEntry::End { .. }
                     | VolumesEntry::EndStep { .. }),
@@ -116,10 +116,10 @@ fn concerns(mutation: &Mutation, inode: InodeId) -> bool {
         | Mutation::Resize { inode: of, .. }
         | Mutation::Count { inode: of, .. }
         | Mutation::Reserve { inode: of, .. }
-        | Mutation::Publish { inode: of, .. }
+        | Mutation::CommitSize { inode: of, .. }
         | Mutation::Open { inode: of, .. }
         | Mutation::Close { inode: of, .. } => *of == inode,
-        Mutation::PublishAll { sizes } => sizes.iter().any(|size| size.inode == inode),
+        Mutation::CommitSizes { sizes } => sizes.iter().any(|size| size.inode == inode),
         Mutation::Unlink { open, .. } | Mutation::Rename { open, .. } => *open == Some(inode),
         _ => false,
     }

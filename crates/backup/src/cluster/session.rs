@@ -114,7 +114,7 @@ async fn watch(client: Client, mut notices: Notices) -> Result<(), ClientError> 
     let mut verdict = Ok(());
     while let Some(notice) = notices.recv().await {
         match notice {
-            Notice::StopCaching { event } => client.invalidated(event),
+            Notice::VolumeRecalled { event } => client.invalidated(event),
             Notice::WriteLost { error, .. } | Notice::ChangeLost { error, .. } => verdict = verdict.and(Err(error)),
             Notice::Dropped { .. } => verdict = verdict.and(Err(ClientError::Dropped)),
             Notice::SessionOver { unmounted: true, lost_bytes: 0, lost_changes: 0, .. } => return verdict,

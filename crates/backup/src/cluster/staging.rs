@@ -11,7 +11,7 @@ use crate::format::random;
 use crate::volume::Sink;
 use futures_util::future::BoxFuture;
 use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, check_new_volume_name};
 use holdfast_wire::open::OpenPolicy;
@@ -36,7 +36,7 @@ impl<'a> Staging<'a> {
         check_new_volume_name(wanted).map_err(Error::Invalid)?;
         let cluster = Cluster::connect(file)?;
         let level = ask_map(&cluster).await?.level();
-        level.require(Level::V2, "a restore").map_err(|error| Error::Invalid(error.to_string()))?;
+        level.require(Feature::VolumeRestores).map_err(|error| Error::Invalid(error.to_string()))?;
         let mut is_taken = false;
         for volume in volumes(&cluster).await? {
             is_taken |= volume.record.name == wanted;

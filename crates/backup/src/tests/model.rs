@@ -8,7 +8,7 @@ use holdfast_client::ClientError;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId, Timestamp};
-use holdfast_wire::early::kind_of;
+use holdfast_wire::async_ops::kind_of;
 use holdfast_wire::namespace::NewNode;
 use holdfast_wire::open::{OpenPolicy, OpenRule};
 use parking_lot::Mutex;

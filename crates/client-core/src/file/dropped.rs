@@ -9,7 +9,7 @@
 
 use crate::call::HandleId;
 use crate::journal::Journal;
-use crate::memory::{Key, Kind, Memory};
+use crate::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_types::InodeId;
 use holdfast_wire::codec::CodecError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,9 +27,9 @@ pub(crate) struct Dropped {
 
 impl Dropped {
     /// What the previous worker had on record.
-    pub fn recover(memory: &Memory) -> Result<Self, CodecError> {
-        let handles = memory.all_of(Kind::Session, HANDLES).map(|(key, value)| Ok((HandleId(key.2), value.read()?)));
-        let files = memory.all_of(Kind::Session, FILES).map(|(key, _)| InodeId(key.2)).collect();
+    pub fn recover(journaled: &JournalRecords) -> Result<Self, CodecError> {
+        let handles = journaled.all_of(Kind::Session, HANDLES).map(|(key, value)| Ok((HandleId(key.2), value.read()?)));
+        let files = journaled.all_of(Kind::Session, FILES).map(|(key, _)| InodeId(key.2)).collect();
         Ok(Self { handles: handles.collect::<Result<_, CodecError>>()?, files })
     }
 

@@ -6,7 +6,7 @@
 
 use crate::call::HandleId;
 use crate::journal::Journal;
-use crate::memory::{Key, Kind, Memory};
+use crate::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_types::InodeId;
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::guard::Guard;
@@ -67,9 +67,9 @@ pub(crate) struct Guards {
 }
 
 impl Guards {
-    pub fn restore(memory: &Memory) -> Result<Self, CodecError> {
+    pub fn restore(journaled: &JournalRecords) -> Result<Self, CodecError> {
         let mut files = BTreeMap::new();
-        for (Key(_, _, inode), value) in memory.all_of(Kind::Session, GUARDS) {
+        for (Key(_, _, inode), value) in journaled.all_of(Kind::Session, GUARDS) {
             files.insert(InodeId(*inode), Entry { uses: value.read()?, recorded: Recorded::Unknown });
         }
         Ok(Self { files, touched: BTreeSet::new() })

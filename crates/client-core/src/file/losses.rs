@@ -11,7 +11,7 @@ use super::dropped::Dropped;
 use crate::call::HandleId;
 use crate::error::ClientError;
 use crate::journal::{Journal, Loss};
-use crate::memory::{Key, Kind, Memory};
+use crate::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_types::InodeId;
 use holdfast_wire::codec::CodecError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,12 +106,12 @@ pub(crate) struct MountLosses {
 
 impl MountLosses {
     /// Reads the previous worker's records.
-    pub fn restore(memory: &Memory) -> Result<Self, CodecError> {
-        let mut losses = Self { dropped: Dropped::recover(memory)?, ..Self::default() };
-        if let Some(value) = memory.get(UNSYNCED) {
+    pub fn restore(journaled: &JournalRecords) -> Result<Self, CodecError> {
+        let mut losses = Self { dropped: Dropped::recover(journaled)?, ..Self::default() };
+        if let Some(value) = journaled.get(UNSYNCED) {
             losses.unsynced = Some(value.read::<Loss>()?.into());
         }
-        for (Key(_, _, inode), value) in memory.all_of(Kind::Session, UNTOLD) {
+        for (Key(_, _, inode), value) in journaled.all_of(Kind::Session, UNTOLD) {
             losses.untold.insert(InodeId(*inode), value.read::<Loss>()?.into());
         }
         Ok(losses)

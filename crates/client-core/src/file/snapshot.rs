@@ -6,7 +6,7 @@ use super::state::File;
 use super::writeback::Flush;
 use crate::journal::{FileRecord, FileState, Journal, Loss, StoredWrite};
 use crate::lease::Leases;
-use crate::memory::{Key, Kind, Memory};
+use crate::recovery_journal::{JournalRecords, Key, Kind};
 use bytes::Bytes;
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence, Timestamp};
 use holdfast_wire::chunk::ByteRange;
@@ -81,11 +81,11 @@ fn state_of(file: &File, leases: &Leases) -> FileState {
         is_reserved: file.size.is_reserved(),
         is_recorded_writer: file.open.is_recorded_writer(),
         uncommitted_end: file.size.uncommitted_end(),
-        is_size_recoverable: file.is_size_recoverable() && leases.covered(inode, Rights::DEFER_SIZE),
+        is_size_recoverable: file.is_size_recoverable() && leases.covers(inode, Rights::DEFER_SIZE),
         clear_set_ids: attributes.clear_set_ids,
         sparse: attributes.sparse,
-        is_unrecorded: file.is_unrecorded() && !leases.covered(inode, Rights::OPEN),
-        delegated: leases.table.excluding(inode, Rights::BUFFER_DATA).map(|lease| LogIndex(lease.seq)),
+        is_unrecorded: file.is_unrecorded() && !leases.covers(inode, Rights::OPEN),
+        lease_seq: leases.table.own(inode, Rights::BUFFER_DATA).map(|lease| LogIndex(lease.seq)),
         error: file.losses.pending().map(Loss::of),
     }
 }
@@ -123,9 +123,9 @@ pub(crate) fn restore_bytes(file: &mut File, at: u64, data: &[Bytes], since: Ins
 
 /// Turns restored bytes into a contended write that storage has, except where they were overwritten since. Sending them
 /// again could undo another host's write. Call it for the newest write first.
-pub(crate) fn restore_stored(file: &mut File, memory: &Memory, write: &StoredWrite) {
+pub(crate) fn restore_stored(file: &mut File, journaled: &JournalRecords, write: &StoredWrite) {
     let written = ByteRange::new(write.start, write.start + write.data.len() as u64);
-    let records = memory.all_of(Kind::Bytes, file.inode().0);
+    let records = journaled.all_of(Kind::Bytes, file.inode().0);
     for (at, piece) in records.flat_map(|(key, value)| value.data.iter().map(|piece| (key.2, piece))) {
         let part = ByteRange::new(at, at + piece.len() as u64).within(written);
         if part.is_empty() {

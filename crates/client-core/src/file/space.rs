@@ -21,13 +21,13 @@ use super::reclaim::Reclaim;
 use super::state::File;
 use super::table::Files;
 use crate::call::{Call, CallId, HandleId, ZeroMode};
-use crate::lease::{Leases, Scope};
+use crate::lease::{Leases, State};
 use crate::sink::{Sink, Timer};
 use holdfast_types::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
 use holdfast_types::{InodeId, Instant};
 use holdfast_wire::chunk::ByteRange;
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::namespace::VolumeUsage;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -176,7 +176,8 @@ impl Space {
 
     /// Whether the mount counts down the volume's limit.
     fn counts_volume(&self, leases: &Leases) -> bool {
-        self.is_exclusive || (leases.has_volume() && self.volume_epoch == leases.cache_epoch())
+        self.is_exclusive
+            || (leases.has(Scope::Volume, Rights::COUNT_QUOTA) && self.volume_epoch == leases.cache_epoch())
     }
 
     /// The most that a file may reserve beyond its need. Most of the rest stays for other files.
@@ -207,7 +208,7 @@ impl Space {
     /// Charges a need, covered or not. Returns whether it was.
     pub fn charge(&mut self, need: Need, file: Option<&File>, leases: &Leases) -> bool {
         let is_covered = self.covers(need, file, leases);
-        let growth = if leases.is_shared() { 0 } else { self.growth(need, file) };
+        let growth = if leases.covers(Scope::Volume, Rights::COUNT_QUOTA) { self.growth(need, file) } else { 0 };
         self.volume.charged += u128::from(growth);
         self.pool.charged += u128::from(need.pool_bytes);
         if growth > 0 {
@@ -224,7 +225,7 @@ impl Space {
         let (inode, is_unlimited) = (file.inode(), !self.is_limited && !is_limited);
         let may = match self.counts_volume(leases) {
             true => is_unlimited || may_overdraw,
-            false => is_unlimited && leases.table.rights(Scope::Inode(inode)).has(Rights::CHANGE),
+            false => is_unlimited && leases.table.is(inode, State::Held) && leases.covers(inode, Rights::CHANGE),
         };
         if may {
             let promised = self.promised.entry(inode).or_default();
@@ -316,7 +317,7 @@ impl Space {
     }
 
     pub fn on_renewal(&mut self, leases: &Leases, now: Instant) {
-        self.is_query_due |= leases.has_volume() || now >= self.queried_at + QUERY_PAUSE;
+        self.is_query_due |= leases.has(Scope::Volume, Rights::COUNT_QUOTA) || now >= self.queried_at + QUERY_PAUSE;
     }
 
     /// Returns whether to send a query. To be called at the end of a step, when the files show all that was charged.

@@ -16,8 +16,8 @@ use crate::error::ClientError;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{Generation, InodeId, Instant, LogIndex, Sequence, Timestamp};
+use holdfast_wire::async_ops::empty;
 use holdfast_wire::chunk::ByteRange;
-use holdfast_wire::early::empty;
 use holdfast_wire::namespace::{
     AccessTime, Attributes, FileKind, Mutation, NamespaceError, Outcome, SetAttributes, SizeCommit, Staged,
     without_set_ids,

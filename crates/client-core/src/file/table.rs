@@ -238,7 +238,7 @@ impl Files {
         let lost = self.files.values_mut().filter(|file| !file.is_gone()).filter(loses).map(|file| {
             let mut pieces: Vec<_> = file.data.in_flight_within(0, u64::MAX).collect();
             file.data.overlay_dirty(0, u64::MAX, |at, piece| pieces.push((at, piece)));
-            LostFile { inode: file.inode(), path: None, size: file.length(), published: file.surviving_size(), pieces }
+            LostFile { inode: file.inode(), path: None, size: file.length(), committed: file.surviving_size(), pieces }
         });
         lost.collect()
     }

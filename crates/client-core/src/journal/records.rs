@@ -1,7 +1,7 @@
 //! The journal's records. Workers of other releases read them, so the order of fields and variants is frozen.
 
 use crate::error::ClientError;
-use crate::memory::{Key, Kind};
+use crate::recovery_journal::{Key, Kind};
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, Generation, LogIndex, MapVersion, Sequence, SessionId};
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
@@ -81,7 +81,7 @@ pub(crate) struct FileState {
     /// It was opened under a read lease, and the service does not know.
     pub is_unrecorded: bool,
     /// The `seq` of its write lease or delegation.
-    pub delegated: Option<LogIndex>,
+    pub lease_seq: Option<LogIndex>,
     /// An error that some call has yet to report.
     pub error: Option<Loss>,
 }

@@ -2,7 +2,7 @@
 
 use super::lost::LostFile;
 use super::records::{CachedReply, NUMBERS, OVER, Origin, OverRecord, final_result};
-use crate::memory::{Change, Key, Kind, Value};
+use crate::recovery_journal::{Change, Key, Kind, Value};
 use bytes::Bytes;
 use holdfast_types::Sequence;
 use holdfast_wire::metadata::Answer;

@@ -1,15 +1,23 @@
 //! Answers what the mount may do without a message, from its leases of all scopes.
 //!
+//! A caller names the rights that it needs, and never the kind of lease that gives them. It asks in one of three ways:
+//!
+//! | question | true | needed to |
+//! | --- | --- | --- |
+//! | [`Leases::may`] | as `has`, until the lease expires | answer from the caches |
+//! | [`Leases::has`] | until a recall takes the rights | buffer a change |
+//! | [`Leases::covers`] | until the lease is released | know that no other host has seen what was buffered |
+//!
 //! Expiry guards only reads from the caches. Fences guard writes.
 
 use super::demand::Demand;
 use super::read::ReadLeases;
-use super::table::{LeaseTable, Scope, State};
+use super::table::{LeaseTable, State, WhenRecalled};
 use super::uses::Uses;
 use crate::sink::{Sink, Timer};
 use holdfast_types::limits::{LEASE_RENEWAL, LEASE_TTL, SESSION_RENEWAL, SESSION_TTL};
-use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, LogIndex, Term};
-use holdfast_wire::lease::{Leased, Rights};
+use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, Term};
+use holdfast_wire::lease::{Grant, Leased, Rights, Scope};
 use holdfast_wire::metadata::{Answer, Request};
 use holdfast_wire::resume::Use;
 use std::time::Duration;
@@ -20,15 +28,6 @@ pub(crate) const WRITE_LEASES_MAX: usize = 1 << 17;
 const IDLE: Duration = Duration::from_secs(3);
 /// The interval between two searches for idle leases.
 const SWEEP: Duration = Duration::from_secs(1);
-
-/// The unexpired lease under which the caches may answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cover {
-    None,
-    Volume,
-    /// Each cached inode has a read lease.
-    Read,
-}
 
 /// Calls that were answered from the caches on a shared volume.
 #[derive(Clone, Copy, Default)]
@@ -54,7 +53,6 @@ pub(crate) struct Leases {
     invalidating: Option<u64>,
     /// The service has granted the volume lease again, and the answer to its release is still in flight.
     is_regranted: bool,
-    volume_released_at: Instant,
     is_sweep_set: bool,
     bugs: InjectedBugs,
 }
@@ -66,55 +64,59 @@ impl Leases {
 
     // ---- questions ----
 
-    /// The rights that the volume lease or the inode's own lease gives now.
-    pub fn rights(&self, inode: InodeId) -> Rights {
-        let scope = if self.is_shared() { Scope::Inode(inode) } else { Scope::Volume };
+    /// The rights on a scope that the leases in the log give now.
+    pub fn rights(&self, scope: impl Into<Scope>) -> Rights {
         if self.is_active { self.table.rights(scope) } else { Rights::NONE }
     }
 
-    /// Whether the mount has `rights` on an inode, and has renewed lately enough to answer from its caches.
-    pub fn may(&self, inode: InodeId, rights: Rights, now: Instant) -> bool {
-        self.rights(inode).has(rights) && self.cover(now) != Cover::None
+    /// Whether the mount has `rights` on a scope.
+    pub fn has(&self, scope: impl Into<Scope>, rights: Rights) -> bool {
+        self.rights(scope).has(rights)
     }
 
-    pub fn cover(&self, now: Instant) -> Cover {
-        let lasts = || !self.read.left(now).is_zero() || self.bugs.has(InjectedBug::ServedAfterLease);
-        match self.volume() {
-            Some(State::Held) if !self.session_left(now).is_zero() => Cover::Volume,
-            None if self.is_active && lasts() => Cover::Read,
-            _ => Cover::None,
+    /// Whether the mount has `rights` on a scope, and has renewed lately enough to answer from its caches. Whatever
+    /// is in the name cache has a read lease, which gives [`Rights::CACHE_NAMES`].
+    pub fn may(&self, scope: impl Into<Scope>, rights: Rights, now: Instant) -> bool {
+        let held = self.rights(scope);
+        if self.read_ttl(now).is_some() {
+            return held.with(Rights::CACHE_NAMES).has(rights);
         }
+        held.has(rights.with(Rights::CACHE_ALL)) && !self.session_left(now).is_zero()
     }
 
-    /// The state of the volume lease.
-    pub fn volume(&self) -> Option<State> {
-        self.table.get(Scope::Volume).map(|lease| lease.state)
-    }
-
-    /// Whether the volume lease is in use, expired or not.
-    pub fn has_volume(&self) -> bool {
-        self.is_active && self.volume() == Some(State::Held)
-    }
-
-    /// Whether other sessions may be using the volume.
-    pub fn is_shared(&self) -> bool {
-        self.volume().is_none()
+    /// Whether other sessions cannot have seen what the mount did under `rights`, though the lease may drain. The
+    /// volume lease counts until its release is answered, because no call waits for that release.
+    pub fn covers(&self, scope: impl Into<Scope>, rights: Rights) -> bool {
+        self.table.covering(scope).is_some_and(|lease| {
+            lease.rights.has(rights) && (lease.state != State::Releasing || lease.scope == Scope::Volume)
+        })
     }
 
     /// Whether other sessions may be writing to a file.
     pub fn is_contended(&self, inode: InodeId) -> bool {
-        self.is_shared() && !self.is_delegated(inode)
+        !self.covers(inode, Rights::BUFFER_DATA)
     }
 
-    /// Whether the inode's own lease keeps other sessions out of its data.
-    pub fn is_delegated(&self, inode: InodeId) -> bool {
-        self.table.rights(Scope::Inode(inode)).has(Rights::BUFFER_DATA)
+    /// Whether the mount has a lease in the log, on any scope.
+    pub fn has_any(&self) -> bool {
+        self.has(Scope::Volume, Rights::WRITE) || self.table.inode_count() > 0
     }
 
-    /// Whether other sessions cannot have seen what the mount did to an inode under `rights`, though the lease may
-    /// drain.
-    pub fn covered(&self, inode: InodeId, rights: Rights) -> bool {
-        !self.is_shared() || self.table.excluding(inode, rights).is_some()
+    /// Whether the caches rest on read leases, expired or not.
+    pub fn needs_read_leases(&self) -> bool {
+        !self.covers(Scope::Volume, Rights::CACHE_ALL)
+    }
+
+    /// How long the read leases last. `None` if they have expired, or the caches do not rest on them.
+    pub fn read_ttl(&self, now: Instant) -> Option<Duration> {
+        let left = self.read.left(now);
+        let lasts = !left.is_zero() || self.bugs.has(InjectedBug::ServedAfterLease);
+        (self.is_active && self.needs_read_leases() && lasts).then_some(left)
+    }
+
+    /// Whether the caches are kept current: no other host can change anything, or recalls announce it.
+    pub fn are_caches_current(&self, now: Instant) -> bool {
+        self.has(Scope::Volume, Rights::CACHE_ALL) || self.read_ttl(now).is_some()
     }
 
     /// How long the session is certain to stay live.
@@ -136,11 +138,11 @@ impl Leases {
         if cache_epoch != self.cache_epoch {
             return None;
         }
-        if self.has_volume() {
+        if self.has(Scope::Volume, Rights::CACHE_ALL) {
             return Some(Leased::default());
         }
         let is_of_leader = answer.term == self.read.term() || self.bugs.has(InjectedBug::DeposedLeaderTrusted);
-        let holds = self.cover(now) == Cover::Read && is_of_leader && !self.read.is_outdated(request, sent_at, answer);
+        let holds = self.read_ttl(now).is_some() && is_of_leader && !self.read.is_outdated(request, sent_at, answer);
         answer.leased.as_ref().filter(|_| holds).cloned()
     }
 
@@ -158,7 +160,7 @@ impl Leases {
 
     /// How long the service may hold the next renewal, and whether it should: not if the lease is short already.
     pub fn renewal_hold(&self, now: Instant) -> (Duration, bool) {
-        let (left, hold) = match self.is_shared() {
+        let (left, hold) = match self.needs_read_leases() {
             true => (self.read.left(now), LEASE_RENEWAL),
             false => (self.session_until.since(now), SESSION_RENEWAL),
         };
@@ -189,85 +191,77 @@ impl Leases {
         if self.bugs.has(InjectedBug::LeaseFromReceipt) { now } else { sent_at }
     }
 
-    // ---- the volume lease ----
+    // ---- grants, recalls and releases ----
 
     /// Returns whether the grant takes effect now.
-    pub fn grant_volume(&mut self, now: Instant) -> bool {
-        if let Some(state) = self.volume() {
-            self.is_regranted = state == State::Releasing;
-            return false;
+    pub fn grant(&mut self, grant: Grant, now: Instant) -> bool {
+        let takes_effect = self.table.grant(grant, now);
+        match grant.scope {
+            Scope::Volume if takes_effect => self.cache_epoch += 1,
+            Scope::Volume => self.is_regranted = self.table.is(Scope::Volume, State::Releasing),
+            Scope::Inode(_) => {}
         }
-        self.table.grant(Scope::Volume, Rights::WRITE, 0, now);
-        self.next_epoch();
-        true
+        takes_effect
     }
 
-    /// Whether a renewal that was sent at this time, and says that the mount has the volume lease, is a new grant.
-    pub fn is_new_grant(&self, sent_at: Instant) -> bool {
-        self.is_shared() && sent_at > self.volume_released_at
-    }
-
-    /// Starts to drain the volume lease. Returns whether it was held, or `None` if it was recalled before.
-    pub fn recall_volume(&mut self, seq: u64) -> Option<bool> {
-        let is_repeated = matches!(self.volume(), Some(State::Draining | State::Releasing));
-        let was_held = self.table.recall(Scope::Volume, seq);
-        self.is_regranted = false;
-        if is_repeated {
-            return None;
+    /// Starts to drain a lease. For an inode, `seq` counts only if the table lacks it.
+    pub fn recall(&mut self, scope: Scope, seq: u64) -> WhenRecalled {
+        let found = self.table.recall(scope, seq);
+        if scope == Scope::Volume {
+            self.is_regranted = false;
+            if found != WhenRecalled::Ending {
+                self.invalidating = (found == WhenRecalled::InUse).then_some(seq);
+                self.cache_epoch += 1;
+            }
         }
-        self.invalidating = was_held.then_some(seq);
-        self.next_epoch();
-        Some(was_held)
-    }
-
-    fn next_epoch(&mut self) {
-        self.cache_epoch += 1;
-        self.table.supersede();
+        found
     }
 
     pub fn on_invalidated(&mut self, seq: u64) {
         self.invalidating.take_if(|awaited| *awaited == seq);
     }
 
-    /// The `seq` of the volume lease, if it is draining and the kernel cache is empty.
-    pub fn releasable_volume(&self) -> Option<u64> {
-        let lease = self.table.get(Scope::Volume)?;
-        (lease.state == State::Draining && self.invalidating.is_none()).then_some(lease.seq)
+    /// Whether a release must wait until the kernel cache is empty.
+    pub fn awaits_invalidation(&self) -> bool {
+        self.invalidating.is_some()
     }
 
-    /// Whether this release of the volume lease is in flight, and no newer recall has outdated it.
-    pub fn is_releasing_volume(&self, seq: u64) -> bool {
-        self.table.get(Scope::Volume).is_some_and(|lease| (lease.state, lease.seq) == (State::Releasing, seq))
-    }
-
-    /// Returns whether the service has granted the lease again meanwhile.
-    pub fn on_volume_released(&mut self, at: LogIndex, now: Instant) -> bool {
-        self.table.released(Scope::Volume, at);
-        self.volume_released_at = now;
+    /// Returns whether the service has granted the volume lease again while its release was in flight.
+    pub fn take_regrant(&mut self) -> bool {
         std::mem::take(&mut self.is_regranted)
     }
 
-    /// Notes an open or a lock that the service does not see because of the volume lease.
+    /// Notes an open or a lock, unless the service will see it.
     pub fn note_use(&mut self, inode: InodeId, used: Use) {
-        if !self.is_shared() {
+        if self.covers(inode, Rights::TRACK_OPENS) {
             self.uses.add(inode, used);
         }
     }
 
+    /// Counts a call about names or attributes that the cache has answered.
+    pub fn note_name_hit(&mut self) {
+        self.hits.names += u64::from(self.needs_read_leases());
+    }
+
     // ---- write leases ----
+
+    /// Whether a new inode can be covered by a write lease.
+    pub fn can_inherit(&self) -> bool {
+        self.covers(Scope::Volume, Rights::CHANGE) || self.table.inode_count() < WRITE_LEASES_MAX
+    }
 
     /// The inodes to request write leases for, if a request is due.
     pub fn next_request(&mut self, may_acquire: bool) -> Option<Vec<InodeId>> {
         let may = may_acquire && self.table.inode_count() < WRITE_LEASES_MAX;
         self.demand.next_request(|inode| {
-            let lease = self.table.get(Scope::Inode(*inode));
+            let lease = self.table.get(*inode);
             may && lease.is_none_or(|lease| lease.state == State::Held && lease.rights != Rights::WRITE)
         })
     }
 
     /// Whether a child's lease may go with its directory's. A subdirectory that was just used may still be in use.
     pub fn is_spare(&self, inode: InodeId, is_directory: bool, now: Instant) -> bool {
-        let lease = self.table.get(Scope::Inode(inode));
+        let lease = self.table.get(inode);
         lease.is_some_and(|lease| lease.state == State::Held && (!is_directory || now.since(lease.used) >= SWEEP))
     }
 

@@ -31,6 +31,8 @@ pub(crate) struct ReadLeases {
     is_polling: bool,
     /// Evicted inodes whose recall the last renewal has asked for.
     offered: BTreeSet<InodeId>,
+    /// Those that the answer in hand has recalled.
+    returning: BTreeSet<InodeId>,
     /// The last of those to be recalled, and when. No change follows such a recall, so a log index cannot tell the
     /// answers before it from those after it.
     returned: (BTreeSet<InodeId>, Instant),
@@ -78,10 +80,16 @@ impl ReadLeases {
 
     /// Returns whether a recall only takes back an inode that was offered.
     pub fn take_offer(&mut self, inode: InodeId) -> bool {
-        self.offered.remove(&inode)
+        let was_offered = self.offered.remove(&inode);
+        if was_offered {
+            self.returning.insert(inode);
+        }
+        was_offered
     }
 
-    pub fn on_returned(&mut self, inodes: BTreeSet<InodeId>, now: Instant) {
+    /// The recalls of one answer are carried out.
+    pub fn on_recalls_done(&mut self, now: Instant) {
+        let inodes = std::mem::take(&mut self.returning);
         if !inodes.is_empty() {
             let (_, before) = std::mem::replace(&mut self.returned, (inodes, now));
             self.dropped_at = self.dropped_at.max(before);
@@ -90,8 +98,8 @@ impl ReadLeases {
 
     /// Keeps the recalls that are new, and counts them as carried out.
     pub fn accept(&mut self, recalls: &mut Vec<Recall>) {
-        recalls.retain(|recall| recall.number > self.recalled);
-        self.recalled = recalls.iter().map(|recall| recall.number).fold(self.recalled, u64::max);
+        recalls.retain(|recall| recall.seq > self.recalled);
+        self.recalled = recalls.iter().map(|recall| recall.seq).fold(self.recalled, u64::max);
     }
 
     /// Whether the leases in an answer may have been dropped or returned while the request was in flight.

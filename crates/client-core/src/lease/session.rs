@@ -35,7 +35,6 @@ pub(crate) struct Session {
     id: Option<SessionId>,
     record: Option<SessionRecord>,
     root: Option<Attributes>,
-    event_seen: u64,
 }
 
 impl Session {
@@ -96,17 +95,6 @@ impl Session {
         Reply::Mounted { volume: self.volume().clone(), session: self.id(), root }
     }
 
-    pub fn event_seen(&self) -> u64 {
-        self.event_seen
-    }
-
-    /// Returns whether an event is new.
-    pub fn see_event(&mut self, number: u64) -> bool {
-        let is_new = number > self.event_seen;
-        self.event_seen = self.event_seen.max(number);
-        is_new
-    }
-
     pub fn open(&mut self) {
         self.phase = Phase::Opening;
     }
@@ -120,8 +108,9 @@ impl Session {
         self.record.iter_mut().for_each(|record| record.map_min = record.map_min.max(version));
     }
 
-    pub fn on_attached(&mut self, root: Attributes, event: u64) {
-        (self.phase, self.root, self.event_seen) = (Phase::Live, Some(root), event);
+    pub fn on_attached(&mut self, root: Attributes) {
+        self.phase = Phase::Live;
+        self.root = Some(root);
     }
 
     pub fn unmount(&mut self) {

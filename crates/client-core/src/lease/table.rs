@@ -7,17 +7,11 @@
 //! * The leader's record covers every right in this table. It may list more: the leader recalls those like any other,
 //!   and they pass through here without rights.
 //! * A grant on an inode counts only if the log has it after the inode's last release, and no release is pending.
+//! * While the table has the volume lease, no lease on an inode has rights.
 
 use holdfast_types::{InodeId, Instant, LogIndex};
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Grant, Rights, Scope};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// What a lease covers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Scope {
-    Volume,
-    Inode(InodeId),
-}
 
 /// See the diagram above.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,12 +23,23 @@ pub(crate) enum State {
     Releasing,
 }
 
+/// What a recall has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WhenRecalled {
+    /// The mount was using the lease.
+    InUse,
+    /// The mount did not know of the lease, and has nothing to commit under it.
+    Unknown,
+    /// The lease was recalled before.
+    Ending,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Lease {
     pub scope: Scope,
     /// As granted.
     pub rights: Rights,
-    /// Differs between two grants of the same scope. A release names it.
+    /// The number that its release names.
     pub seq: u64,
     pub state: State,
     /// When the mount last used a right that a read lease lacks.
@@ -65,20 +70,30 @@ pub(crate) struct LeaseTable {
 }
 
 impl LeaseTable {
-    pub fn get(&self, scope: Scope) -> Option<Lease> {
-        match scope {
+    /// The lease on exactly this scope.
+    pub fn get(&self, scope: impl Into<Scope>) -> Option<Lease> {
+        match scope.into() {
             Scope::Volume => self.volume,
             Scope::Inode(inode) => self.inodes.get(&inode).copied(),
         }
     }
 
+    /// The lease that covers a scope: the volume's, or else its own.
+    pub fn covering(&self, scope: impl Into<Scope>) -> Option<Lease> {
+        self.volume.or_else(|| self.get(scope))
+    }
+
     fn put(&mut self, lease: Lease) {
-        let Scope::Inode(inode) = lease.scope else { return self.volume = Some(lease) };
-        self.inodes.insert(inode, lease);
-        if lease.state == State::Draining {
-            self.draining.insert(inode);
-        } else {
-            self.draining.remove(&inode);
+        match lease.scope {
+            Scope::Volume => self.volume = Some(lease),
+            Scope::Inode(inode) => {
+                self.inodes.insert(inode, lease);
+                if lease.state == State::Draining {
+                    self.draining.insert(inode);
+                } else {
+                    self.draining.remove(&inode);
+                }
+            }
         }
     }
 
@@ -95,32 +110,46 @@ impl LeaseTable {
         self.draining.iter().copied()
     }
 
-    /// The rights that the lease on exactly this scope gives now.
-    pub fn rights(&self, scope: Scope) -> Rights {
-        self.get(scope).map_or(Rights::NONE, |lease| lease.usable())
+    /// The rights on a scope that no recall has taken yet.
+    pub fn rights(&self, scope: impl Into<Scope>) -> Rights {
+        self.covering(scope).map_or(Rights::NONE, |lease| lease.usable())
     }
 
-    /// An inode's lease, if it has `rights` and still keeps other hosts out.
-    pub fn excluding(&self, inode: InodeId, rights: Rights) -> Option<Lease> {
-        self.get(Scope::Inode(inode)).filter(|lease| lease.rights.has(rights) && lease.state != State::Releasing)
+    /// An inode's own lease, if it has `rights` and still keeps other hosts out.
+    pub fn own(&self, inode: InodeId, rights: Rights) -> Option<Lease> {
+        self.get(inode).filter(|lease| lease.rights.has(rights) && lease.state != State::Releasing)
     }
 
-    /// Whether an inode has a lease with rights in this state.
-    pub fn is(&self, inode: InodeId, state: State) -> bool {
-        self.inodes.get(&inode).is_some_and(|lease| lease.state == state && lease.rights != Rights::NONE)
+    /// Whether exactly this scope has a lease with rights in this state.
+    pub fn is(&self, scope: impl Into<Scope>, state: State) -> bool {
+        self.get(scope).is_some_and(|lease| lease.state == state && lease.rights != Rights::NONE)
     }
 
-    /// Whether a grant that holds at `at` may be used.
+    /// Whether exactly this scope has a lease with rights that is draining or being released.
+    pub fn is_ending(&self, scope: impl Into<Scope>) -> bool {
+        self.get(scope).is_some_and(|lease| lease.state != State::Held && lease.rights != Rights::NONE)
+    }
+
+    /// Whether a grant on an inode that holds at `at` may be used.
     pub fn admits(&self, inode: InodeId, at: LogIndex) -> bool {
         let released = self.released.iter().filter_map(|period| period.get(&inode).copied());
-        self.inodes.get(&inode).is_none_or(|lease| lease.state == State::Held)
+        self.volume.is_none()
+            && self.inodes.get(&inode).is_none_or(|lease| lease.state == State::Held)
             && at > released.fold(self.released_floor, LogIndex::max)
     }
 
-    /// Adds a lease, or gives an existing one these rights.
-    pub fn grant(&mut self, scope: Scope, rights: Rights, seq: u64, now: Instant) {
+    /// Adds a lease, or gives an existing one these rights. Returns false if the volume lease covers it already.
+    pub(super) fn grant(&mut self, grant: Grant, now: Instant) -> bool {
+        if self.volume.is_some() {
+            return false;
+        }
+        let Grant { scope, rights, seq } = grant;
         let new = Lease { scope, rights, seq, state: State::Held, used: now };
         self.put(self.get(scope).map_or(new, |old| Lease { rights, used: now, ..old }));
+        if scope == Scope::Volume {
+            self.supersede();
+        }
+        true
     }
 
     /// Keeps a lease from becoming idle.
@@ -128,21 +157,32 @@ impl LeaseTable {
         self.inodes.entry(inode).and_modify(|lease| lease.used = now);
     }
 
-    /// Starts to drain a lease, which this table need not know. Returns whether it had rights in use until now.
-    pub fn recall(&mut self, scope: Scope, seq: u64) -> bool {
-        let unknown = Lease { scope, rights: Rights::NONE, seq, state: State::Held, used: Instant(0) };
-        let lease = self.get(scope).unwrap_or(unknown);
-        match (scope, lease.state) {
+    /// Starts to drain a lease, which this table need not know.
+    pub(super) fn recall(&mut self, scope: Scope, seq: u64) -> WhenRecalled {
+        let known = self.get(scope);
+        match (scope, known) {
             // The leader accepts only the release that names its newest recall of the volume.
-            (Scope::Volume, _) => self.put(Lease { state: State::Draining, seq, ..lease }),
-            (Scope::Inode(_), State::Held) => self.put(Lease { state: State::Draining, ..lease }),
-            (Scope::Inode(_), State::Draining | State::Releasing) => {}
+            (Scope::Volume, _) => {
+                self.put(Lease { scope, rights: Rights::VOLUME, seq, state: State::Draining, used: Instant(0) });
+                self.supersede();
+            }
+            (Scope::Inode(_), None) => {
+                self.put(Lease { scope, rights: Rights::NONE, seq, state: State::Draining, used: Instant(0) });
+            }
+            (Scope::Inode(_), Some(lease)) if lease.state == State::Held => {
+                self.put(Lease { state: State::Draining, ..lease });
+            }
+            (Scope::Inode(_), Some(_)) => {}
         }
-        lease.state == State::Held && lease.rights != Rights::NONE
+        match known.map(|lease| lease.state) {
+            Some(State::Held) => WhenRecalled::InUse,
+            Some(State::Draining | State::Releasing) => WhenRecalled::Ending,
+            None => WhenRecalled::Unknown,
+        }
     }
 
     /// The volume lease covers everything from now on: no inode's lease keeps its rights, and all are to be released.
-    pub(super) fn supersede(&mut self) {
+    fn supersede(&mut self) {
         for (inode, lease) in &mut self.inodes {
             lease.rights = Rights::NONE;
             if lease.state == State::Held {
@@ -152,9 +192,18 @@ impl LeaseTable {
         }
     }
 
-    /// The release of a drained lease is sent.
-    pub fn release(&mut self, scope: Scope) {
-        self.get(scope).into_iter().for_each(|lease| self.put(Lease { state: State::Releasing, ..lease }));
+    /// The release of a drained lease is sent. Returns the lease.
+    pub fn release(&mut self, scope: Scope) -> Option<Lease> {
+        let lease = self.get(scope)?;
+        self.put(Lease { state: State::Releasing, ..lease });
+        Some(lease)
+    }
+
+    /// The release has failed, and must be sent again.
+    pub fn release_failed(&mut self, scope: Scope) {
+        if let Some(lease) = self.get(scope) {
+            self.put(Lease { state: State::Draining, ..lease });
+        }
     }
 
     /// The release was committed at `at`. Returns the rights that the lease had.
@@ -171,7 +220,7 @@ impl LeaseTable {
 
     /// The last writer closes a file. Returns whether that ends a delegation.
     pub fn closed(&mut self, inode: InodeId) -> bool {
-        let ends = self.rights(Scope::Inode(inode)) == Rights::DELEGATION && self.is(inode, State::Held);
+        let ends = self.rights(inode) == Rights::DELEGATION && self.is(inode, State::Held);
         ends && self.inodes.remove(&inode).is_some()
     }
 
@@ -204,23 +253,25 @@ mod tests {
     #[test]
     fn the_volume_lease_loses_its_rights_at_once_and_answers_the_newest_recall() {
         let mut table = LeaseTable::default();
-        table.grant(Scope::Volume, Rights::WRITE, 0, Instant(0));
-        assert!(table.recall(Scope::Volume, 4) && table.rights(Scope::Volume) == Rights::NONE);
+        table.grant(Grant { scope: Scope::Volume, rights: Rights::VOLUME, seq: 0 }, Instant(0));
+        assert_eq!(table.rights(F), Rights::VOLUME);
+        assert_eq!(table.recall(Scope::Volume, 4), WhenRecalled::InUse);
+        assert_eq!(table.rights(F), Rights::NONE);
         table.release(Scope::Volume);
-        assert!(!table.recall(Scope::Volume, 5));
+        assert_eq!(table.recall(Scope::Volume, 5), WhenRecalled::Ending);
         assert_eq!(table.get(Scope::Volume).map(|lease| (lease.state, lease.seq)), Some((State::Draining, 5)));
     }
 
     #[test]
     fn a_lease_loses_its_rights_in_two_steps() {
         let mut table = LeaseTable::default();
-        table.grant(FILE, Rights::WRITE, 3, Instant(0));
+        table.grant(Grant { scope: FILE, rights: Rights::WRITE, seq: 3 }, Instant(0));
         assert!(!table.closed(F) && table.rights(FILE) == Rights::WRITE);
-        assert!(table.recall(FILE, 3) && !table.recall(FILE, 3));
+        assert_eq!([table.recall(FILE, 3), table.recall(FILE, 3)], [WhenRecalled::InUse, WhenRecalled::Ending]);
         assert_eq!(table.rights(FILE), Rights::DELEGATION);
-        assert!(table.excluding(F, Rights::LOCK).is_some());
+        assert!(table.own(F, Rights::LOCK).is_some());
         table.release(FILE);
-        assert!(table.rights(FILE) == Rights::NONE && table.excluding(F, Rights::LOCK).is_none());
+        assert!(table.rights(FILE) == Rights::NONE && table.own(F, Rights::LOCK).is_none());
         assert_eq!(table.released(FILE, LogIndex(9)), Rights::WRITE);
     }
 

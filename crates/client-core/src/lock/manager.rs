@@ -17,8 +17,8 @@ use super::table::{Asking, Owner, Table, owners_of, unlock_all};
 use crate::call::{Call, CallId, Reply};
 use crate::error::{ClientError, End};
 use crate::journal::Journal;
-use crate::lease::{Leases, State};
-use crate::memory::{Key, Kind};
+use crate::lease::{Lease, Leases, State};
+use crate::recovery_journal::{Key, Kind};
 use crate::sink::{Calls, Sink};
 use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, SessionId};
 use holdfast_wire::lease::Rights;
@@ -106,10 +106,10 @@ impl Locks {
         if self.hand_overs.contains(inode) || self.owes_hand_over(inode, leases) {
             return None;
         }
-        if !leases.rights(inode).has(Rights::LOCK) {
+        if !leases.has(inode, Rights::LOCK) {
             return Some(Decider::Service);
         }
-        if leases.is_shared() && self.inherited.contains(&inode) {
+        if self.inherited.contains(&inode) && !leases.has(inode, Rights::EXCLUDE_SESSIONS) {
             return None;
         }
         (leases.may(inode, Rights::LOCK, now) && !self.is_busy(inode)).then_some(Decider::Local)
@@ -294,11 +294,13 @@ impl Locks {
 
     /// Whether the lease under which a file's locks were granted is draining.
     fn owes_hand_over(&self, inode: InodeId, leases: &Leases) -> bool {
-        let of_volume = matches!(leases.volume(), Some(State::Held | State::Draining));
-        let of_inode = || leases.table.excluding(inode, Rights::LOCK).is_some();
+        let is_owed = |lease: Lease| {
+            let is_forgotten = self.bugs.has(InjectedBug::LocksNotHandedOver) && lease.scope == inode.into();
+            lease.rights.has(Rights::LOCK) && lease.state != State::Releasing && !is_forgotten
+        };
         self.has_unrecorded(inode)
-            && (of_volume || (of_inode() && !self.bugs.has(InjectedBug::LocksNotHandedOver)))
-            && !leases.rights(inode).has(Rights::LOCK)
+            && leases.table.covering(inode).is_some_and(is_owed)
+            && !leases.has(inode, Rights::LOCK)
     }
 
     /// Whether a file's locks were granted here. If a request for them is in flight, the service has decided so far.
@@ -320,7 +322,8 @@ impl Locks {
     /// calls on those files wait meanwhile. Returns the files on which calls wait: the service sees those only once it
     /// decides, so their leases must go.
     pub fn begin_inspection(&mut self, number: u64, leases: &Leases) -> Vec<InodeId> {
-        let is_leased = |inode: &InodeId| leases.is_shared() && leases.rights(*inode).has(Rights::LOCK);
+        let is_leased =
+            |inode: &InodeId| leases.table.own(*inode, Rights::LOCK).is_some() && leases.has(*inode, Rights::LOCK);
         let waits = self.local_waits.iter().filter(|call| is_leased(&call.inode));
         if !self.inspection.begin(number, waits.clone().map(|call| call.id)) {
             return Vec::new();
@@ -367,7 +370,7 @@ impl Locks {
                 self.table.forget(inode);
             }
             // No other session had a lock, so this is a fault. The owner relies on the lock and cannot be told.
-            _ => return Err(End::Ended("a locally granted lock was lost when its lease was recalled".into())),
+            _ => return Err(End::other("a locally granted lock was lost when its lease was recalled")),
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Asynchronous directory operations that are answered and not yet committed. See [`holdfast_wire::early`].
+//! Asynchronous directory operations that are answered and not yet committed. See [`holdfast_wire::async_ops`].
 //!
 //! ```text
 //! predicted and answered ──▶ queued ──▶ sent, one batch at a time ──▶ committed
@@ -12,9 +12,9 @@ use super::cache::NameCache;
 use super::changes::{Counts, names_of};
 use crate::call::{Call, CallId};
 use crate::journal::Journal;
-use crate::memory::{Key, Kind};
+use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, Instant, LogIndex};
-use holdfast_wire::early::{EARLY_CHANGES_MAX, EarlyChange, NUMBERS_MAX};
+use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, NUMBERS_MAX};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Attributes, Mutation, Outcome, Query};
 use std::collections::VecDeque;
@@ -26,7 +26,7 @@ const NUMBERS_PAUSE: Duration = Duration::from_secs(1);
 
 struct Entry {
     number: u64,
-    change: EarlyChange,
+    change: AsyncOp,
     /// What it changes.
     inodes: Vec<InodeId>,
 }
@@ -113,7 +113,7 @@ impl AsyncLog {
     }
 
     /// The operations that are not sent yet, and the inodes that any uncommitted one is known to change.
-    pub fn uncommitted(&self) -> (impl Iterator<Item = &EarlyChange>, impl Iterator<Item = InodeId>) {
+    pub fn uncommitted(&self) -> (impl Iterator<Item = &AsyncOp>, impl Iterator<Item = InodeId>) {
         (self.queue.iter().map(|entry| &entry.change), self.inodes.iter())
     }
 
@@ -122,7 +122,7 @@ impl AsyncLog {
         *self = Self { newest: self.newest, ..Self::default() };
     }
 
-    pub fn push(&mut self, number: u64, change: EarlyChange, inodes: Vec<InodeId>) {
+    pub fn push(&mut self, number: u64, change: AsyncOp, inodes: Vec<InodeId>) {
         self.newest = number;
         inodes.iter().for_each(|inode| self.inodes.add(*inode));
         self.queue.push_back(Entry { number, change, inodes });
@@ -136,7 +136,7 @@ impl AsyncLog {
         match request {
             _ if self.is_empty() => false,
             Request::Mutate(
-                Mutation::Early { .. }
+                Mutation::AsyncOps { .. }
                 | Mutation::TakeNumbers { .. }
                 | Mutation::Stage { .. }
                 | Mutation::Acquire { .. }
@@ -151,9 +151,9 @@ impl AsyncLog {
             Request::Mutate(Mutation::Reserve { inode, .. } | Mutation::Count { inode, .. }) => {
                 self.changes(*inode) || is_limited
             }
-            Request::Mutate(Mutation::PublishAll { sizes }) => sizes.iter().any(|size| self.changes(size.inode)),
+            Request::Mutate(Mutation::CommitSizes { sizes }) => sizes.iter().any(|size| self.changes(size.inode)),
             Request::Mutate(
-                Mutation::Publish { inode, .. }
+                Mutation::CommitSize { inode, .. }
                 | Mutation::Open { inode, .. }
                 | Mutation::Guard { inode, .. }
                 | Mutation::Close { inode, .. }
@@ -239,12 +239,12 @@ impl AsyncLog {
 
     /// Whether the next batch is full. The log holds `len_max` operations.
     pub fn is_full(&self, len_max: usize) -> bool {
-        self.queue.len() >= EARLY_CHANGES_MAX.min(len_max / 2)
+        self.queue.len() >= ASYNC_BATCH_MAX.min(len_max / 2)
     }
 
     /// The queued operations that fit the next batch.
-    pub fn next_changes(&self) -> impl Iterator<Item = &EarlyChange> {
-        self.queue.iter().take(EARLY_CHANGES_MAX).map(|entry| &entry.change)
+    pub fn next_changes(&self) -> impl Iterator<Item = &AsyncOp> {
+        self.queue.iter().take(ASYNC_BATCH_MAX).map(|entry| &entry.change)
     }
 
     /// A batch of the next `count` operations, unless one is in flight. `complete` gives each its final form.
@@ -252,15 +252,15 @@ impl AsyncLog {
         &mut self,
         count: usize,
         journal: &mut Journal,
-        mut complete: impl FnMut(&mut EarlyChange, &mut Journal),
+        mut complete: impl FnMut(&mut AsyncOp, &mut Journal),
     ) -> Option<Mutation> {
         let first = self.queue.front().filter(|_| self.batch.is_empty() && count > 0)?.number;
         self.batch = self.queue.drain(..count).collect();
         for Entry { number, change, .. } in &mut self.batch {
-            journal.remove(Key(Kind::Early, *number, 0));
+            journal.remove(Key(Kind::AsyncOp, *number, 0));
             complete(change, journal);
         }
-        Some(Mutation::Early { first, changes: self.batch.iter().map(|entry| entry.change.clone()).collect() })
+        Some(Mutation::AsyncOps { first, changes: self.batch.iter().map(|entry| entry.change.clone()).collect() })
     }
 
     /// The batch was applied at `at`. Returns its operations, the inodes that now have none uncommitted, and the index
@@ -270,7 +270,7 @@ impl AsyncLog {
         at: LogIndex,
         found_limit: Option<bool>,
         names: &mut NameCache,
-    ) -> (Vec<EarlyChange>, Vec<InodeId>, LogIndex) {
+    ) -> (Vec<AsyncOp>, Vec<InodeId>, LogIndex) {
         (self.committed_at, self.found_limit) = (at, found_limit.unwrap_or(self.found_limit));
         let (batch, mut settled) = (std::mem::take(&mut self.batch), Vec::new());
         let last = provisional(batch.last().map_or(0, |entry| entry.number));

@@ -43,11 +43,11 @@ impl Changed {
             | Mutation::Resize { inode, .. }
             | Mutation::Rewrite { inode, .. }
             | Mutation::Count { inode, .. }
-            | Mutation::Publish { inode, .. }
+            | Mutation::CommitSize { inode, .. }
             | Mutation::SetXattr { inode, .. }
             | Mutation::RemoveXattr { inode, .. }
             | Mutation::SetAcl { inode, .. } => inodes.push(*inode),
-            Mutation::PublishAll { sizes } => inodes.extend(sizes.iter().map(|size| size.inode)),
+            Mutation::CommitSizes { sizes } => inodes.extend(sizes.iter().map(|size| size.inode)),
             Mutation::SetAccessTimes { .. }
             | Mutation::Reserve { .. }
             | Mutation::Open { .. }
@@ -55,7 +55,7 @@ impl Changed {
             | Mutation::Close { .. }
             | Mutation::ReturnDelegation { .. }
             | Mutation::SetLock { .. }
-            | Mutation::Early { .. }
+            | Mutation::AsyncOps { .. }
             | Mutation::TakeNumbers { .. }
             | Mutation::Stage { .. }
             | Mutation::Acquire { .. }

@@ -110,7 +110,7 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
             }
             names.forget_attributes(*inode, at);
         }
-        (_, Outcome::Attributes { .. } | Outcome::Counted { .. } | Outcome::Published(_)) => {
+        (_, Outcome::Attributes { .. } | Outcome::Counted { .. } | Outcome::SizesCommitted(_)) => {
             outcome.attributes().for_each(|attributes| names.put_attributes(attributes, at));
         }
         _ => {}

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use holdfast_types::limits::{LINKS_MAX, PATH_BYTES_MAX};
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::acl::DEFAULT;
-use holdfast_wire::early::empty;
+use holdfast_wire::async_ops::empty;
 use holdfast_wire::namespace::{
     Attributes, FileKind, Mutation, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, without_set_ids,
 };

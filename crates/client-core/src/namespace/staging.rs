@@ -13,7 +13,7 @@
 
 use crate::file::ClosedContent;
 use crate::journal::Journal;
-use crate::memory::{Key, Kind, Memory};
+use crate::recovery_journal::{JournalRecords, Key, Kind};
 use bytes::Bytes;
 use holdfast_types::{Generation, InodeId, Instant};
 use holdfast_wire::codec::CodecError;
@@ -79,9 +79,9 @@ pub(crate) struct Staging {
 
 impl Staging {
     /// Takes over the content that the previous worker had not committed. It is written again.
-    pub fn restore(memory: &Memory, now: Instant) -> Result<Self, CodecError> {
+    pub fn restore(journaled: &JournalRecords, now: Instant) -> Result<Self, CodecError> {
         let mut staging = Self::default();
-        for (Key(_, inode, _), value) in memory.of(Kind::Staged) {
+        for (Key(_, inode, _), value) in journaled.of(Kind::Staged) {
             let content = ClosedContent { pieces: value.data.clone(), number: 0, mtime: value.read()? };
             staging.bytes += content.size();
             staging.closed += 1;

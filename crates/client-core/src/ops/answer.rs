@@ -3,20 +3,22 @@
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
-    append, async_ops, atime, blocks, cache, close, dispatch, growth, guards, lease, lock, lookup, open, read,
+    acquire, append, async_ops, atime, blocks, cache, close, dispatch, growth, guards, lease, lock, lookup, open, read,
 };
 use super::{pause, prefetch, recover, remove, request, resume, seek, session, setattr, size, stage, write, zero};
 use crate::call::Reply;
+use crate::compat;
 use crate::effect::{Failure, Ticket};
 use crate::error::{ClientError, End};
 use crate::file::Allocated;
-use crate::memory::{Key, Kind};
 use crate::payload::ChunkReply;
-use crate::rpc::{BELOW_FLOOR, MetadataRequest, StorageRequest};
+use crate::recovery_journal::{Key, Kind};
+use crate::rpc::{MetadataRequest, StorageRequest};
 use crate::sink::WaitFor;
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
-use holdfast_wire::lease::Leased;
+use holdfast_wire::lease::{Leased, Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 
@@ -26,7 +28,10 @@ pub(crate) fn metadata(cx: &mut Mount, ticket: Ticket, result: Result<Answer, Fa
     let MetadataRequest { request, tag, sequence, sent_at, .. } = done;
     cx.changes.end(&tag.changed);
     let leased = cx.leases.cacheable((&request, tag.cache_epoch, sent_at), &answer, cx.now());
-    let may_change = || cx.leases.is_shared() && cx.metadata.requests().any(|pending| pending.tag.is_unannounced);
+    let may_change = || {
+        !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS)
+            && cx.metadata.requests().any(|pending| pending.tag.is_unannounced)
+    };
     let leased = leased.filter(|_| !may_change());
     match tag.purpose {
         Purpose::Session(purpose) => of_session(cx, purpose, (request, sequence, sent_at), answer, leased),
@@ -50,35 +55,34 @@ fn of_session(
         SessionPurpose::Open => session::on_opened(cx, answer.result)?,
         SessionPurpose::Attach => session::on_attached(cx, sent_at, answer)?,
         SessionPurpose::Renew { .. } => session::on_renewed(cx, sent_at, answer)?,
-        SessionPurpose::PollRecalls => session::on_polled(cx, answer.result),
-        SessionPurpose::Detach => return Err(End::Ended("unmounted".into())),
+        SessionPurpose::PollRecalls => session::on_polled(cx, answer),
+        SessionPurpose::Detach => return Err(End::other("unmounted")),
         SessionPurpose::Map { is_subscription } => {
             let update = if let Ok(Response::Map(update)) = answer.result { Some(update) } else { None };
             if cx.metadata.cluster.on_map(update, is_subscription) {
                 cx.storage.on_map(cx.metadata.cluster.map());
                 request::send_chunks(cx);
-                if cx.metadata.cluster.has_level_2() {
+                if cx.metadata.cluster.has(Feature::BlockCounts) {
                     cx.files.count_blocks();
                 }
                 cx.sink.calls.wake(&WaitFor::Map);
             }
-            if cx.resume.is_some() && cx.metadata.cluster.lacks_level_2() {
+            if cx.resume.is_some() && cx.metadata.cluster.lacks(Feature::Resume) {
                 // A new worker began to resume before it had the map. Servers of release 0.1.0 would never answer.
-                return Err(End::Refused("that needs feature level 2".into()));
+                return Err(End::refused("that needs feature level 2"));
             }
             if is_subscription {
                 request::subscribe_map(cx);
             }
         }
         SessionPurpose::ReportUses => cx.leases.uses.report_answered(),
-        SessionPurpose::ReleaseVolume { seq } => session::on_volume_released(cx, seq, &answer),
         SessionPurpose::Acquire => {
             if let Request::Mutate(Mutation::Acquire { inodes }) = request {
                 lease::on_acquired(cx, &inodes, listed().collect(), answer.applied);
             }
         }
         SessionPurpose::Regain => resume::on_regained(cx, &answer),
-        SessionPurpose::Release => lease::on_released(cx, request, listed().collect(), answer.applied, leased),
+        SessionPurpose::Release(releases) => lease::on_released(cx, releases, &answer, listed().collect(), leased),
         SessionPurpose::Replay(origin) => recover::on_replayed(cx, &request, sequence, origin, &answer),
         SessionPurpose::RecoveryRenew => recover::on_renewed(cx, answer),
         SessionPurpose::ListLeases => cx.recovery.on_leases(listed().collect()),
@@ -97,6 +101,7 @@ fn of_namespace(
     leased: Option<Leased>,
 ) -> Result<(), End> {
     let (at, is_mutation) = (answer.applied, matches!(request, Request::Mutate(_)));
+    let delegation = compat::delegation_in(&answer);
     let mut result = match answer.result {
         Ok(Response::Outcome(outcome)) => Ok(outcome),
         Ok(_) => Err(ClientError::Protocol { detail: "the reply does not match the request" }),
@@ -113,26 +118,25 @@ fn of_namespace(
             request::enter(cx, request, Tagged { has_waited: true, ..tag });
             return Ok(());
         }
-        if is_mutation && (cx.leases.has_volume() || cx.leases.table.inode_count() > 0) {
+        if is_mutation && cx.leases.has_any() {
             outcome.attributes().for_each(|shown| cx.session.clock.catch_up_with(shown.ctime, cx.sink.now()));
         }
     }
     cache::learn(cx, (&request, &tag), at, &result, leased.as_ref());
-    lease::follow_demand(cx, &request, result.as_ref().ok());
+    acquire::follow_demand(cx, &request, result.as_ref().ok());
     if let Request::Query(Query::ReadDirectory { inode, after: 0, .. }) = &request {
         prefetch::find_subdirectories(cx, *inode);
     }
     let is_create = tag.purpose.is_create();
     let opens = is_mutation && (is_create || matches!(tag.purpose, Purpose::Open(..) | Purpose::Reopen(_)));
-    let delegated = answer.delegated.filter(|_| opens).zip(inode_of(&result));
     continue_with(cx, tag, &request, at, result)?;
     if is_create && !cx.metadata.requests().any(|pending| pending.tag.purpose.is_create()) {
         cx.files.on_creates_done();
     }
-    if let Some((seq, inode)) = delegated {
+    if let Some(grant) = delegation.filter(|_| opens) {
         // A woken open may keep the delegation from being used.
         dispatch::drain(cx);
-        lease::on_delegated(cx, inode, seq, at);
+        lease::on_delegated(cx, grant, at);
     }
     Ok(())
 }
@@ -255,7 +259,7 @@ pub(crate) fn storage(cx: &mut Mount, ticket: Ticket, result: Result<ChunkReply,
     // A write that an earlier recovery has replayed is still in the journal only if it succeeded.
     let was_stored = matches!((done.tag, &done.op), (StoragePurpose::Replay, ChunkOp::Write { .. }))
         && !done.is_contended
-        && result.as_ref().is_err_and(|error| *error == BELOW_FLOOR);
+        && matches!(result, Err(ClientError::StaleWrite));
     journal_change(cx, &done, result.is_ok() || was_stored);
     match done.tag {
         StoragePurpose::Flush { inode, start, .. } => write::on_flushed(cx, inode, start, result.map(drop)),

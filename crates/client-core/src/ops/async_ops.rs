@@ -11,36 +11,28 @@ use crate::error::ClientError;
 use crate::file::File;
 use crate::journal::Journal;
 use crate::journal::{CachedReply, Counter};
-use crate::lease::{Cover, Scope, WRITE_LEASES_MAX};
-use crate::memory::{Key, Kind};
 use crate::namespace::{Changed, Create, Predictor, learn, provisional};
+use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, LogIndex};
-use holdfast_wire::early::{BOUND_FIRST, EarlyChange, created};
-use holdfast_wire::lease::Rights;
+use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST, created};
+use holdfast_wire::lease::{Grant, Rights, Scope};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
 use holdfast_wire::open::Access;
 
 /// Returns the outcome if the mutation is now an asynchronous operation. Otherwise the caller sends it.
 pub(super) fn try_answer(cx: &mut Mount, id: CallId, mutation: &Mutation) -> Option<Outcome> {
-    if cx.config.read_only || cx.log.len() >= cx.config.early_changes || cx.is_recovering() {
+    if cx.config.read_only || cx.log.len() >= cx.config.async_ops_max || cx.is_recovering() {
         return None;
     }
     let (now, changed) = (cx.now(), Changed::by(mutation, &mut cx.names));
-    let is_leased = match cx.leases.is_shared() {
-        true => {
-            (1..WRITE_LEASES_MAX).contains(&cx.leases.table.inode_count())
-                && changed.all().all(|inode| cx.leases.may(inode, Rights::CHANGE, now))
-        }
-        false => cx.leases.cover(now) == Cover::Volume,
-    };
-    let mut change =
-        is_leased.then(|| EarlyChange { stamp: cx.stamp(), inode: InodeId(0), mutation: mutation.clone() })?;
+    let is_leased = cx.leases.can_inherit() && changed.all().all(|inode| cx.leases.may(inode, Rights::CHANGE, now));
+    let mut change = is_leased.then(|| AsyncOp { stamp: cx.stamp(), inode: InodeId(0), mutation: mutation.clone() })?;
     let outcome = predict(cx, &mut change)?;
     enter(cx, id, change, &changed, &outcome);
     Some(outcome)
 }
 
-fn predict(cx: &mut Mount, change: &mut EarlyChange) -> Option<Outcome> {
+fn predict(cx: &mut Mount, change: &mut AsyncOp) -> Option<Outcome> {
     let (now, delay) = (cx.now(), cx.config.writeback_delay);
     let is_at_rest = |inode, is_set| cx.files.get(inode).is_none_or(|file| file.is_at_rest(is_set, delay, now));
     let may_truncate = matches!(&change.mutation, Mutation::SetAttributes { inode, set }
@@ -67,14 +59,14 @@ fn predict(cx: &mut Mount, change: &mut EarlyChange) -> Option<Outcome> {
     }
 }
 
-fn enter(cx: &mut Mount, id: CallId, change: EarlyChange, changed: &Changed, outcome: &Outcome) {
+fn enter(cx: &mut Mount, id: CallId, change: AsyncOp, changed: &Changed, outcome: &Outcome) {
     let (now, number) = (cx.now(), cx.sink.journal.issue(Counter::AsyncOperation));
     let mut inodes: Vec<InodeId> = changed.all().chain(outcome.attributes().map(|shown| shown.inode)).collect();
     inodes.sort_unstable();
     inodes.dedup();
     inodes.iter().for_each(|inode| cx.leases.table.used(*inode, now));
-    if change.inode != InodeId(0) && cx.leases.is_shared() {
-        cx.leases.table.grant(Scope::Inode(change.inode), Rights::WRITE, 0, now);
+    if change.inode != InodeId(0) {
+        cx.leases.grant(Grant { scope: Scope::Inode(change.inode), rights: Rights::WRITE, seq: 0 }, now);
     }
     learn::mutation(&mut cx.names, &change.mutation, outcome, provisional(number));
     outcome.attributes().for_each(|attributes| cx.atimes.follow(attributes));
@@ -94,7 +86,7 @@ fn enter(cx: &mut Mount, id: CallId, change: EarlyChange, changed: &Changed, out
         Mutation::SetAttributes { inode, set } if set.mtime.is_some() => cx.staging.on_mtime_set(*inode),
         _ => {}
     }
-    cx.sink.journal.put(Key(Kind::Early, number, 0), &change);
+    cx.sink.journal.put(Key(Kind::AsyncOp, number, 0), &change);
     // At index 0, any later answer of the service about the file is newer.
     let reply = |call| CachedReply::Answered { call, at: LogIndex(0), result: Ok(outcome.clone()) };
     cx.sink.cache_reply(id, provisional(number).0, reply);
@@ -110,7 +102,7 @@ pub(super) fn send_batch(cx: &mut Mount) {
     let (is_awaited, is_in_round) = (cx.awaits_batches() || cx.log.has_requests(), cx.staging.is_in_round());
     // What a round has stored has lingered before the round.
     let has_lingered = !is_in_round && cx.staging.has_stored() && stage::sendable(cx) > 0;
-    let is_full = !is_in_round && cx.log.is_full(cx.config.early_changes) && !stage::awaits_close(cx);
+    let is_full = !is_in_round && cx.log.is_full(cx.config.async_ops_max) && !stage::awaits_close(cx);
     let is_urgent = is_awaited || has_lingered || is_full;
     if !cx.log_linger.ends(&mut cx.sink, is_urgent) {
         return;
@@ -122,7 +114,7 @@ pub(super) fn send_batch(cx: &mut Mount) {
         return;
     }
     let is_limited = cx.is_limited();
-    let complete = |change: &mut EarlyChange, journal: &mut Journal| {
+    let complete = |change: &mut AsyncOp, journal: &mut Journal| {
         let Some(inode) = change.empties() else { return };
         if let Some(content) = cx.staging.on_sent(inode, journal) {
             change.add_content(content);
@@ -142,7 +134,7 @@ pub(super) fn send_batch(cx: &mut Mount) {
 }
 
 pub(super) fn on_committed(cx: &mut Mount, at: LogIndex, result: Result<Outcome, ClientError>) {
-    let found_limit = if let Ok(Outcome::Early { limited, .. }) = result { Some(limited) } else { None };
+    let found_limit = if let Ok(Outcome::AsyncOps { limited, .. }) = result { Some(limited) } else { None };
     let (batch, settled, at) = cx.log.on_commit(at, found_limit, &mut cx.names);
     for change in batch.iter().filter(|change| matches!(change.mutation, Mutation::Create { open: Some(_), .. })) {
         if !cx.log.found_limit() {
@@ -153,7 +145,7 @@ pub(super) fn on_committed(cx: &mut Mount, at: LogIndex, result: Result<Outcome,
     batch.iter().for_each(|change| stage::on_committed(cx, change, at));
     settled.into_iter().for_each(|inode| refresh_file(cx, inode, at));
     let refused: Vec<(usize, ClientError)> = match result {
-        Ok(Outcome::Early { refused, .. }) => {
+        Ok(Outcome::AsyncOps { refused, .. }) => {
             refused.into_iter().map(|(i, error)| (i as usize, error.into())).collect()
         }
         Ok(_) => vec![(0, ClientError::Protocol { detail: "unexpected reply to asynchronous directory operations" })],

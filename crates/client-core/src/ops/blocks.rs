@@ -15,12 +15,13 @@ use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{ChunkIndex, InodeId};
 use holdfast_wire::blocks::whole_blocks;
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 
 /// Whether a call may make or reserve a hole, so that it must wait until the feature level is known.
-pub(super) fn needs_level(cx: &Mount, call: &Call) -> bool {
+pub(super) fn needs_map(cx: &Mount, call: &Call) -> bool {
     let length = |inode| cx.files.get(inode).map_or(0, |file| file.length());
-    cx.metadata.cluster.level().is_none()
+    !cx.metadata.cluster.has_map()
         && (matches!(call, Call::Zero { .. } | Call::Allocate { .. })
             || Need::of(call, &cx.files).is_some_and(|need| need.start > Some(length(need.inode))))
 }
@@ -84,7 +85,7 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
         return cx.sink.fail(id, NamespaceError::TooLarge);
     }
     // If the previous worker got as far as the request's next step, another host may have truncated the file since.
-    if length == 0 || !cx.metadata.cluster.has_level_2() || cx.recovery.has_zeroing(&cx.sink, id) {
+    if length == 0 || !cx.metadata.cluster.has(Feature::BlockCounts) || cx.recovery.has_zeroing(&cx.sink, id) {
         return cx.sink.complete(id, Ok(Reply::Done));
     }
     if !write::take_space(cx, id, call) {

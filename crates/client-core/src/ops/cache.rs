@@ -4,10 +4,10 @@ use super::mount::Mount;
 use super::purpose::Tagged;
 use crate::error::ClientError;
 use crate::file::{Content, File};
-use crate::lease::{Cover, State};
+use crate::lease::State;
 use crate::namespace::{committed, learn};
 use holdfast_types::{InjectedBug, InodeId, LogIndex};
-use holdfast_wire::lease::{Leased, Rights};
+use holdfast_wire::lease::{Leased, Rights, Scope};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
 use holdfast_wire::open::XATTR_PREFIX;
@@ -35,7 +35,7 @@ pub(super) fn is_unsettled(cx: &Mount, inode: InodeId) -> bool {
 
 /// What the service would say of an inode now, if a read lease tells. No recall announces the end of a trim.
 pub(super) fn leased_attributes(cx: &mut Mount, inode: InodeId) -> Option<(Attributes, LogIndex)> {
-    if cx.leases.cover(cx.now()) != Cover::Read || is_unsettled(cx, inode) {
+    if cx.leases.read_ttl(cx.now()).is_none() || is_unsettled(cx, inode) {
         return None;
     }
     let (attributes, at) = cx.names.attributes_at(inode)?;
@@ -45,7 +45,7 @@ pub(super) fn leased_attributes(cx: &mut Mount, inode: InodeId) -> Option<(Attri
 /// Refreshes a file's attributes from its read lease, if it has one.
 pub(super) fn refresh_from_lease(cx: &mut Mount, inode: InodeId) -> bool {
     let Some((attributes, at)) = leased_attributes(cx, inode) else { return false };
-    if cx.leases.is_delegated(inode) {
+    if cx.leases.has(inode, Rights::BUFFER_DATA) {
         update_leased_file(cx, attributes, at);
     } else {
         update_file(cx, &attributes, at);
@@ -63,8 +63,7 @@ pub(super) fn update_leased_file(cx: &mut Mount, cached: Attributes, at: LogInde
 
 /// A number that names the inode's lease under which its data may be cached. The file's attributes are then current.
 pub(super) fn data_lease(cx: &mut Mount, inode: InodeId) -> Option<u64> {
-    if cx.leases.is_delegated(inode) {
-        let lease = cx.leases.table.excluding(inode, Rights::BUFFER_DATA)?;
+    if let Some(lease) = cx.leases.table.own(inode, Rights::BUFFER_DATA) {
         return (!cx.leases.session_left(cx.now()).is_zero()).then_some(lease.seq | OF_WRITE_LEASE);
     }
     let lease = cx.names.data_lease(inode)?;
@@ -74,8 +73,7 @@ pub(super) fn data_lease(cx: &mut Mount, inode: InodeId) -> Option<u64> {
 
 /// The file of an inode, which is added if it is not in use.
 pub(super) fn file<'a>(cx: &'a mut Mount, attributes: &Attributes, at: LogIndex) -> &'a mut File {
-    let is_recalled =
-        [State::Draining, State::Releasing].iter().any(|state| cx.leases.table.is(attributes.inode, *state));
+    let is_recalled = cx.leases.table.is_ending(attributes.inode);
     cx.files.ensure(attributes, committed(at), is_recalled, cx.sink.now())
 }
 
@@ -113,10 +111,10 @@ pub(super) fn learn(
     leased: Option<&Leased>,
 ) {
     if leased.is_none() && matches!(request, Request::Mutate(_)) {
-        if cx.leases.has_volume() {
+        if cx.leases.has(Scope::Volume, Rights::CACHE_ALL) {
             // It was sent before the grant and applied at some time since, so anything cached may predate it.
             cx.names.clear_to(at);
-        } else if tag.is_aside
+        } else if tag.bypasses_cache
             && tag.changed.all().next().is_some()
             && !matches!(result, Err(ClientError::Namespace(_)))
         {
@@ -158,17 +156,18 @@ pub(super) fn learn(
         cx.files.get_mut(*inode).into_iter().for_each(File::on_xattr_set);
     }
     leased.into_iter().for_each(|leased| learn_data_leases(cx, leased, outcome, at));
-    if !cx.leases.has_volume() {
+    if !cx.leases.has(Scope::Volume, Rights::CACHE_ALL) {
         // No recall announces the last close of an orphan.
         outcome.attributes().filter(|shown| shown.links == 0).for_each(|orphan| cx.names.forget(orphan.inode, at));
     }
 }
 
 fn learn_data_leases(cx: &mut Mount, leased: &Leased, outcome: &Outcome, at: LogIndex) {
-    let covers_all = leased.quiet.is_some() && matches!(outcome, Outcome::Directory { .. });
+    let covers_all = leased.data.is_some() && matches!(outcome, Outcome::Directory { .. });
     let files = outcome.attributes().filter(|shown| shown.kind == FileKind::File).map(|shown| shown.inode);
-    for inode in files.filter(|inode| leased.quiet == Some(*inode) || (covers_all && !leased.but.contains(inode))) {
-        let is_new = cx.leases.is_shared() && cx.names.grant_data_lease(inode, at) && !cx.leases.is_delegated(inode);
+    for inode in files.filter(|inode| leased.data == Some(*inode) || (covers_all && !leased.but.contains(inode))) {
+        let is_new =
+            cx.leases.needs_read_leases() && cx.names.grant_data_lease(inode, at) && cx.leases.is_contended(inode);
         if is_new && !cx.config.bugs.has(InjectedBug::BytesOutliveRecall) {
             cx.pages.remove_file(inode);
         }

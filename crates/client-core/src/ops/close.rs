@@ -12,7 +12,8 @@ use crate::file::{Record, Then};
 use crate::lease::State;
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
-use holdfast_wire::level::Level;
+use holdfast_wire::lease::Scope;
+use holdfast_wire::level::Feature;
 
 pub(super) fn flush(cx: &mut Mount, id: CallId, handle: HandleId) {
     let Some((file, mode, _)) = cx.files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
@@ -48,7 +49,7 @@ fn close_writer(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
 /// Whether a crash could leave a file with neither its old nor its new content, if its writes were flushed as usual.
 fn is_torn_by_crash(cx: &Mount, inode: InodeId) -> bool {
     // Below level 3, every new file would wait. The level is unknown for a moment after mounting.
-    let is_promised = cx.metadata.cluster.level().is_none_or(|level| level >= Level::V3);
+    let is_promised = !cx.metadata.cluster.lacks(Feature::StagedContent);
     is_promised && cx.files.get(inode).is_some_and(|file| file.is_torn_by_crash(cx.config.request_bytes))
 }
 
@@ -82,7 +83,7 @@ fn answer(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
 
 /// A close must not overtake the release of the volume lease, which may list the file as open.
 pub(super) fn may_send(cx: &Mount) -> bool {
-    cx.session.is_live() && cx.leases.volume() != Some(State::Releasing)
+    cx.session.is_live() && !cx.leases.table.is(Scope::Volume, State::Releasing)
 }
 
 /// Tells the service when a file's last writer or last handle is gone, and then forgets the file.

@@ -85,7 +85,7 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
         }
         _ if !cx.session.is_attached() || cx.is_recovering() => return cx.sink.calls.park(WaitFor::Session, id, call),
         _ if cx.pause.holds_calls() && call.is_change() => return cx.sink.calls.pause(id, call),
-        _ if blocks::needs_level(cx, &call) => return cx.sink.calls.park(WaitFor::Map, id, call),
+        _ if blocks::needs_map(cx, &call) => return cx.sink.calls.park(WaitFor::Map, id, call),
         _ => {}
     }
     if !repeat::answer(cx, id, &call) {

@@ -8,26 +8,28 @@ use crate::error::{ClientError, End};
 use crate::file::File;
 use crate::journal::OverRecord;
 use crate::lease::Phase;
+use holdfast_wire::end_reason::EndReason;
 
 pub(crate) fn session(cx: &mut Mount, end: End) {
     let reason = match end {
         End::Ended(reason) => reason,
-        End::Refused(reason) if cx.resume.is_some() => format!("cannot resume: {reason}"),
+        End::Refused(reason) if cx.resume.is_some() => EndReason::Other(format!("cannot resume: {reason}")),
         End::Refused(reason) => {
-            cx.sink.fail_all(&ClientError::Refused { reason: reason.clone() });
+            cx.sink.fail_all(&ClientError::Refused { reason: reason.to_string() });
             reason
         }
     };
     if resume::is_possible(cx, &reason) {
-        return resume::begin(cx, reason);
+        return resume::begin(cx, &reason);
     }
+    let reason = reason.to_string();
     // The end may arrive as an event before the answer to `Detach`. Nothing was left to flush then.
     let unmounted = *cx.session.phase() == Phase::Detaching || cx.recovery.was_leaving();
     let error = ClientError::SessionOver { reason: reason.clone() };
     let lost_changes = cx.recovery.uncommitted().unwrap_or(cx.log.len());
     recover::restore(cx);
     let (session, lost_bytes) = (cx.session.id(), cx.files.iter().map(File::unsafe_bytes).sum());
-    let lost = sync::lost_files(cx, cx.config.times_above);
+    let lost = sync::lost_files(cx, cx.config.kernel_write_back);
     cx.sink.journal.end_session(&OverRecord { session, reason: reason.clone(), unmounted }, &lost);
     for id in cx.sink.calls.unmounts() {
         let error = if unmounted { cx.losses.for_unmount() } else { Some(error.clone()) };

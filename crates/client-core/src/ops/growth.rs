@@ -15,17 +15,19 @@ use crate::effect::{GrownFile, Notice};
 use crate::sink::Timer;
 use holdfast_types::InodeId;
 use holdfast_types::limits::LEASE_RENEWAL;
-use holdfast_wire::level::Level;
+use holdfast_wire::lease::{Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 
 /// Sends the next request, if one is due. A request stays after the last close, so that opens cost no message.
 pub(super) fn watch(cx: &mut Mount) {
-    let is_possible = cx.config.told_above
+    let is_possible = cx.config.expires_kernel_cache
         && cx.session.is_attached()
         && !cx.is_recovering()
-        && cx.metadata.cluster.level() >= Some(Level::V3);
-    let is_needed = cx.leases.is_shared() && (cx.files.is_opening_any() || cx.files.iter().next().is_some());
+        && cx.metadata.cluster.has(Feature::GrowthAnnouncements);
+    let has_files = cx.files.is_opening_any() || cx.files.iter().next().is_some();
+    let is_needed = has_files && !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS);
     if is_possible && let Some(seen) = cx.growth.begin_request(is_needed) {
         request::session(cx, Request::Query(Query::AwaitGrowth { seen }), SessionPurpose::AwaitGrowth);
     }

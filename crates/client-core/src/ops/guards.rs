@@ -11,22 +11,22 @@ use super::{cache, open_wait, request};
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::error::ClientError;
 use crate::file::{File, Record};
-use crate::lease::State;
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 
 /// Whether another host could use the volume, and the service knows guards.
 pub(super) fn are_available(cx: &Mount) -> bool {
-    !cx.config.client.exclusive && cx.metadata.cluster.has_level_3()
+    !cx.config.client.exclusive && cx.metadata.cluster.has(Feature::Guards)
 }
 
 /// Starts `Call::Execute`.
 pub(super) fn execute(cx: &mut Mount, id: CallId, handle: HandleId) {
     let Some((inode, _)) = cx.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
-    if cx.metadata.cluster.level().is_none() {
+    if !cx.metadata.cluster.has_map() {
         return cx.sink.calls.park(WaitFor::Map, id, Call::Execute { handle });
     }
     if !are_available(cx) {
@@ -39,8 +39,7 @@ pub(super) fn execute(cx: &mut Mount, id: CallId, handle: HandleId) {
         // A process of this host has it open for writing, so the kernel would refuse too.
         return cx.sink.fail(id, NamespaceError::TextBusy);
     }
-    let has_write_lease = holds_write_lease(cx, inode) && cx.leases.may(inode, Rights::OPEN, cx.now());
-    if has_write_lease || has_no_writers(cx, inode) {
+    if cx.leases.may(inode, Rights::OPEN, cx.now()) || has_no_writers(cx, inode) {
         start_program(cx, id, inode, handle);
     } else {
         send(cx, inode, Some(Guard::Program), Some((id, handle)));
@@ -50,12 +49,6 @@ pub(super) fn execute(cx: &mut Mount, id: CallId, handle: HandleId) {
 /// Whether a read lease shows that no other host has the file open for writing.
 fn has_no_writers(cx: &mut Mount, inode: InodeId) -> bool {
     cx.names.data_lease(inode).is_some() && cache::leased_attributes(cx, inode).is_some()
-}
-
-/// Whether the mount has a write lease on the file or the volume that is not recalled.
-fn holds_write_lease(cx: &Mount, inode: InodeId) -> bool {
-    let is_held = cx.leases.is_shared() && cx.leases.table.is(inode, State::Held);
-    cx.leases.has_volume() || (is_held && cx.leases.rights(inode).has(Rights::OPEN))
 }
 
 fn start_program(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
@@ -90,7 +83,7 @@ pub(super) fn record(cx: &mut Mount, inode: InodeId) -> bool {
 /// Records the guard of a file whose open under a read lease is to be recorded. Returns whether a request is in flight
 /// that records both.
 pub(super) fn record_with_open(cx: &mut Mount, inode: InodeId) -> bool {
-    !holds_write_lease(cx, inode) && record(cx, inode)
+    !cx.leases.has(inode, Rights::OPEN) && record(cx, inode)
 }
 
 pub(super) fn on_answer(
@@ -114,7 +107,8 @@ pub(super) fn on_answer(
             }
         }
         (Ok(_), _) => {
-            if let Some(file) = cx.files.get_mut(inode).filter(|_| guard.is_some() && cx.leases.is_shared()) {
+            let is_recorded = guard.is_some() && !cx.leases.covers(inode, Rights::TRACK_OPENS);
+            if let Some(file) = cx.files.get_mut(inode).filter(|_| is_recorded) {
                 file.open.note(Record::Yes, false);
             }
             if let Some((id, handle)) = caller.filter(|(id, _)| cx.sink.calls.is_pending(*id)) {
@@ -148,8 +142,8 @@ pub(super) fn advance(cx: &mut Mount, inode: InodeId) {
         return;
     }
     let guard = cx.guards.needed(inode);
-    let awaits_open_record = file.is_some_and(File::is_unrecorded) && !cx.leases.covered(inode, Rights::OPEN);
-    let is_covered = holds_write_lease(cx, inode) || (awaits_open_record && has_no_writers(cx, inode));
+    let awaits_open_record = file.is_some_and(File::is_unrecorded) && !cx.leases.covers(inode, Rights::OPEN);
+    let is_covered = cx.leases.has(inode, Rights::OPEN) || (awaits_open_record && has_no_writers(cx, inode));
     if guard.is_none() || !is_covered {
         send(cx, inode, guard, None);
     }

@@ -4,7 +4,7 @@
 
 use super::cache;
 use super::mount::Mount;
-use crate::lease::{Cover, State};
+use crate::lease::State;
 use crate::namespace::Found;
 use bytes::Bytes;
 use holdfast_types::{FileName, InodeId, Instant};
@@ -40,27 +40,26 @@ pub struct Privileges {
 }
 
 pub(crate) fn privileges(cx: &mut Mount, inode: InodeId) -> Option<Privileges> {
-    let is_cached = cx.leases.has_volume() || cx.leases.cover(cx.now()) == Cover::Read;
+    let is_cached = cx.leases.are_caches_current(cx.now());
     let (file, name) = (cx.files.get(inode)?, Bytes::from_static(CAPABILITY_XATTR));
     let base = file.base();
     Some(Privileges {
         mode: if file.size.attributes().clear_set_ids { without_set_ids(base.mode) } else { base.mode },
         gid: base.gid,
         capability: base.xattrs && !(is_cached && cx.names.xattr(inode, &name) == Some(None)),
-        current: cx.leases.rights(inode).has(Rights::BUFFER_DATA) && !file.is_blocked(),
+        current: cx.leases.has(inode, Rights::BUFFER_DATA) && !file.is_blocked(),
     })
 }
 
 pub(crate) fn buffered_length(cx: &Mount, inode: InodeId) -> Option<u64> {
     let file = cx.files.get(inode)?;
     let is_recalled = file.is_blocked() || cx.mappings.delayed_recall(inode).is_some();
-    (cx.leases.rights(inode).has(Rights::BUFFER_DATA) && !is_recalled).then(|| file.length())
+    (cx.leases.has(inode, Rights::BUFFER_DATA) && !is_recalled).then(|| file.length())
 }
 
 pub(crate) fn serves(cx: &Mount, now: Instant, inode: InodeId) -> bool {
-    let cover = cx.leases.cover(now);
-    (cover == Cover::Volume || (cover == Cover::Read && !cache::is_unsettled(cx, inode)))
-        && cx.names.peek(inode).is_some()
+    let is_settled = cx.leases.has(inode, Rights::EXCLUDE_SESSIONS) || !cache::is_unsettled(cx, inode);
+    cx.leases.may(inode, Rights::CACHE_NAMES, now) && is_settled && cx.names.peek(inode).is_some()
 }
 
 pub(crate) fn page_lease(cx: &Mount, now: Instant, inode: InodeId) -> PageLease {
@@ -70,7 +69,7 @@ pub(crate) fn page_lease(cx: &Mount, now: Instant, inode: InodeId) -> PageLease 
         // Pages that a mapping fills now must be written back when a lock is released.
         return PageLease::None;
     }
-    if cx.leases.volume() == Some(State::Held) || cx.leases.is_delegated(inode) || is_pending {
+    if cx.leases.table.rights(inode).has(Rights::BUFFER_DATA) || is_pending {
         PageLease::Exclusive
     } else if serves(cx, now, inode) {
         PageLease::Shared
@@ -83,15 +82,17 @@ pub(crate) fn attribute_timeout(cx: &Mount, now: Instant, attributes: &Attribute
     let inode = attributes.inode;
     // No recall announces the end of a trim.
     let is_settled = attributes.trim_from.is_none() && !cache::is_unsettled(cx, inode);
-    let is_leased = cx.config.told_above && cx.leases.cover(now) == Cover::Read && is_settled;
-    let Some(mut shown) = cx.names.peek(inode).filter(|_| is_leased).cloned() else { return Duration::ZERO };
+    let Some(ttl) = cx.leases.read_ttl(now).filter(|_| cx.config.expires_kernel_cache && is_settled) else {
+        return Duration::ZERO;
+    };
+    let Some(mut shown) = cx.names.peek(inode).cloned() else { return Duration::ZERO };
     // Only local changes that other hosts cannot see without a recall may be cached.
-    if cx.leases.is_delegated(inode) {
+    if cx.leases.has(inode, Rights::BUFFER_DATA) {
         cache::show(cx, &mut shown)
     } else {
         cx.atimes.show(&mut shown)
     }
-    if shown == *attributes { cx.leases.read.left(now) } else { Duration::ZERO }
+    if shown == *attributes { ttl } else { Duration::ZERO }
 }
 
 pub(crate) fn name(
@@ -101,9 +102,7 @@ pub(crate) fn name(
     name: &FileName,
 ) -> Option<(Option<InodeId>, Duration)> {
     let is_settled = !cx.leases.table.is(parent, State::Releasing) && !cx.changes.is_locked(parent, name);
-    if !cx.config.told_above || cx.leases.cover(now) != Cover::Read || !is_settled {
-        return None;
-    }
+    let ttl = cx.leases.read_ttl(now).filter(|_| cx.config.expires_kernel_cache && is_settled)?;
     let found = cx.names.entry(parent, name);
-    (found != Found::Unknown).then(|| (found.inode(), cx.leases.read.left(now)))
+    (found != Found::Unknown).then(|| (found.inode(), ttl))
 }

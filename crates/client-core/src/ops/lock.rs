@@ -3,15 +3,15 @@
 
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose};
-use super::{cache, lease, mappings, open_wait, request};
+use super::{acquire, cache, lease, mappings, open_wait, request};
 use crate::call::{Call, CallId, Reply};
 use crate::error::{ClientError, End};
 use crate::file::Files;
-use crate::lease::Scope;
 use crate::lock::{Decider, LockCall, Next};
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_wire::guard::Intent;
+use holdfast_wire::level::Feature;
 use holdfast_wire::lock::Lock;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Query};
@@ -26,7 +26,7 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call, kind: Option<FileKin
         (None, _) => cx.sink.calls.park(WaitFor::LockDecider, id, call),
         (Some(Decider::Service), Some(set)) => {
             if lock.kind.is_some() {
-                lease::missed(cx, inode);
+                acquire::missed(cx, inode);
             }
             cx.locks.enqueue(set).into_iter().for_each(|set| send(cx, set));
         }
@@ -63,7 +63,7 @@ pub(super) fn on_answer(cx: &mut Mount, call: LockCall, result: Result<Outcome, 
             cx.locks.wait_remotely(call, query);
         }
         // Another host uses the file as shared memory.
-        Next::Reply(Err(ClientError::Namespace(NamespaceError::Busy))) if cx.metadata.cluster.has_level_3() => {
+        Next::Reply(Err(ClientError::Namespace(NamespaceError::Busy))) if cx.metadata.cluster.has(Feature::Guards) => {
             open_wait::begin(cx, call.id, call.call(), call.inode, Intent::Lock);
         }
         Next::Reply(reply) => cx.sink.complete(call.id, reply),
@@ -101,7 +101,7 @@ pub(super) fn on_inspection(cx: &mut Mount, number: u64) {
 
 fn release_lease(cx: &mut Mount, inode: InodeId) {
     if !mappings::delay_recall(cx, inode) {
-        lease::recall(cx, inode, 0);
+        lease::give_up(cx, inode);
     }
 }
 
@@ -112,7 +112,7 @@ pub(super) fn settle(cx: &mut Mount) {
         if exists(&cx.files, call.inode) { cx.locks.wait_locally(call) } else { start(cx, call.id, call.call(), None) }
     }
     for inode in cx.locks.hidden_waits() {
-        if cx.leases.is_shared() && cx.leases.table.get(Scope::Inode(inode)).is_some() {
+        if cx.leases.table.get(inode).is_some() {
             release_lease(cx, inode);
         }
     }

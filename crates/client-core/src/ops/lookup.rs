@@ -5,12 +5,13 @@ use super::purpose::Purpose;
 use super::{cache, prefetch, request};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
-use crate::lease::{Cover, State};
+use crate::lease::State;
 use crate::namespace::Found;
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_types::limits::BLOCK_BYTES;
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Attributes, NamespaceError, Outcome, Query, VolumeUsage};
 use holdfast_wire::open::XATTR_PREFIX;
 
@@ -20,7 +21,6 @@ const LIST_ENTRIES: u32 = 512;
 const LIST_ENTRIES_MAX: u32 = 10_000;
 
 pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
-    let cover = cx.leases.cover(cx.now());
     let mut query = match call.clone() {
         Call::Lookup { parent, name } => Query::Lookup { parent, name },
         Call::GetAttributes { inode } => Query::GetAttributes { inode },
@@ -34,17 +34,17 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
         other => unreachable!("{other:?} is no query"),
     };
     prefetch::on_query(cx, &query);
-    if cover != Cover::None
+    if cx.leases.may(Scope::Volume, Rights::CACHE_NAMES, cx.now())
         && let Some(result) = from_cache(cx, &query)
     {
-        cx.leases.hits.names += u64::from(cover == Cover::Read);
+        cx.leases.note_name_hit();
         return reply(cx, id, result);
     }
     if let Some(directory) = prefetch::listing_for(cx, &query) {
         return cx.sink.calls.park(WaitFor::Listing(directory), id, call);
     }
     if let Query::ReadDirectory { inode, after, limit, plus } = &mut query {
-        if cx.leases.has_volume() || cover == Cover::Read {
+        if cx.leases.are_caches_current(cx.now()) {
             // A large page pays only if the cache serves the next calls from it.
             let is_kept = cx.names.extends_listing(*inode, *after, *limit as usize);
             let fits = cx.names.listing_entries_max() as u64 >= prefetch::LISTED_MAX;
@@ -58,7 +58,9 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
 
 /// Whether a request in flight may have changed an inode. No other host sees that first while the mount has its lease.
 fn is_changing(cx: &Mount, inode: InodeId) -> bool {
-    cx.leases.is_shared() && cache::is_unsettled(cx, inode) && !cx.leases.rights(inode).has(Rights::CHANGE)
+    !cx.leases.covers(inode, Rights::EXCLUDE_SESSIONS)
+        && cache::is_unsettled(cx, inode)
+        && !cx.leases.has(inode, Rights::CHANGE)
 }
 
 fn from_cache(cx: &mut Mount, query: &Query) -> Option<Result<Outcome, ClientError>> {
@@ -68,7 +70,8 @@ fn from_cache(cx: &mut Mount, query: &Query) -> Option<Result<Outcome, ClientErr
     let outcome = match query {
         Query::Lookup { parent, name } => {
             let is_locked = !cx.changes.is_empty() && cx.changes.is_locked(*parent, name);
-            if cx.leases.is_shared() && (is_locked || cx.leases.table.is(*parent, State::Releasing)) {
+            let is_unsettled = is_locked || cx.leases.table.is(*parent, State::Releasing);
+            if is_unsettled && !cx.leases.covers(*parent, Rights::EXCLUDE_SESSIONS) {
                 return None;
             }
             match cx.names.entry(*parent, name) {
@@ -92,7 +95,7 @@ fn from_cache(cx: &mut Mount, query: &Query) -> Option<Result<Outcome, ClientErr
         _ => return None,
     };
     // No recall announces a file's first recount.
-    let is_recounted = |shown: &Attributes| shown.awaits_recount() && cx.metadata.cluster.has_level_2();
+    let is_recounted = |shown: &Attributes| shown.awaits_recount() && cx.metadata.cluster.has(Feature::BlockCounts);
     let is_current = !outcome.attributes().any(|shown| is_changing(cx, shown.inode) || is_recounted(shown));
     is_current.then_some(Ok(outcome))
 }
@@ -119,9 +122,9 @@ pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientEr
             Outcome::Locked { in_the_way, .. } => Reply::Locked { granted: in_the_way.is_none() },
             Outcome::Conflict(conflict) => Reply::Conflict(conflict),
             Outcome::OpenElsewhere { .. } => return Err(NamespaceError::Busy.into()),
-            Outcome::Early { .. }
+            Outcome::AsyncOps { .. }
             | Outcome::Counted { .. }
-            | Outcome::Published(_)
+            | Outcome::SizesCommitted(_)
             | Outcome::Numbers { .. }
             | Outcome::Regained(_)
             | Outcome::Staged { .. }

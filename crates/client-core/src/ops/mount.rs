@@ -2,9 +2,10 @@
 
 use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
+use crate::compat::Adapter;
 use crate::config::Config;
 use crate::file::{Buffer, Files, GrowthWatch, Guards, Mappings, MountLosses, Pages, Reads, Seeks, Space};
-use crate::lease::{Leases, Session, State};
+use crate::lease::{Leases, Session};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging, Walk};
 use crate::pause::{Pause, SnapshotFlush};
@@ -12,6 +13,7 @@ use crate::recovery::{Attempt, Recovery};
 use crate::rpc::{MetadataRpc, StorageRpc};
 use crate::sink::Sink;
 use holdfast_types::{Instant, Timestamp};
+use holdfast_wire::lease::Scope;
 
 pub(crate) struct Mount {
     pub config: Config,
@@ -20,6 +22,7 @@ pub(crate) struct Mount {
     pub storage: StorageRpc<StoragePurpose>,
     pub session: Session,
     pub leases: Leases,
+    pub adapter: Adapter,
     pub names: NameCache,
     pub changes: Changes,
     pub walk: Walk,
@@ -53,6 +56,7 @@ impl Mount {
             storage: StorageRpc::new(&config),
             session: Session::default(),
             leases: Leases::new(config.bugs),
+            adapter: Adapter::default(),
             names: NameCache::new(config.metadata_cache_entries),
             changes: Changes::default(),
             walk: Walk::default(),
@@ -109,7 +113,7 @@ impl Mount {
 
     /// Whether another host, or an unmount, waits for everything to be committed.
     pub fn is_draining(&self) -> bool {
-        matches!(self.leases.volume(), Some(State::Draining | State::Releasing)) || self.session.is_leaving()
+        self.leases.table.is_ending(Scope::Volume) || self.session.is_leaving()
     }
 
     /// Whether a call, another host or a snapshot may be waiting for a batch. Any pending call counts, because calls

@@ -7,11 +7,11 @@ use crate::call::{Call, CallId, HandleId, OpenMode, Reopened, Reply};
 use crate::error::ClientError;
 use crate::file::{File, RECORD_AFTER, Record};
 use crate::journal::Counter;
-use crate::lease::{Cover, State};
+use crate::lease::State;
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::Use;
@@ -24,7 +24,7 @@ pub(super) fn create(cx: &mut Mount, id: CallId, call: Call) {
         let mutation = Mutation::CreateUnnamed { parent, mode, umask, uid, gid };
         return request::mutate(cx, mutation, Purpose::Create(id, Box::new(call)));
     }
-    if cx.leases.volume() == Some(State::Releasing) && matches!(call, Call::Create { open: Some(_), .. }) {
+    if cx.leases.table.is(Scope::Volume, State::Releasing) && matches!(call, Call::Create { open: Some(_), .. }) {
         // The release does not list the file, and a create that overtook it would not be recorded either.
         return cx.sink.calls.park(WaitFor::VolumeRelease, id, call);
     }
@@ -59,7 +59,7 @@ pub(super) fn on_created(cx: &mut Mount, id: CallId, call: Call, basis: Basis, r
         return cx.sink.complete(id, Ok(Reply::Created { attributes, new, handle: None }));
     }
     let (inode, is_old) = (attributes.inode, basis.1 != cx.leases.cache_epoch());
-    let is_leased = cx.leases.has_volume() || cx.log.is_creating(inode);
+    let is_leased = cx.leases.has(inode, Rights::TRACK_OPENS) || cx.log.is_creating(inode);
     let file = cache::file(cx, &attributes, basis.0);
     if file.open.is_closing() {
         // The file existed. The close may undo this open's record, so the call starts again after it.
@@ -103,7 +103,7 @@ pub(super) fn on_created_opened(
 }
 
 pub(super) fn open(cx: &mut Mount, id: CallId, inode: InodeId, mode: OpenMode) {
-    open_or_ask(cx, id, inode, mode, !mode.write && cx.leases.cover(cx.now()) == Cover::Read);
+    open_or_ask(cx, id, inode, mode, !mode.write && cx.leases.may(inode, Rights::CACHE_NAMES, cx.now()));
 }
 
 /// `may_get_lease`: a query may bring a read lease, which spares the open and the close a commit each.
@@ -142,8 +142,11 @@ fn open_or_ask(cx: &mut Mount, id: CallId, inode: InodeId, mode: OpenMode, may_g
 }
 
 fn needs_no_record(cx: &Mount, inode: InodeId, mode: OpenMode) -> bool {
-    cx.leases.has_volume()
-        || (cx.leases.is_shared() && cx.files.get(inode).is_some_and(|file| file.open.covers(mode.write)))
+    if cx.leases.covers(inode, Rights::TRACK_OPENS) {
+        // While that lease drains, its release may no longer list the file.
+        return cx.leases.has(inode, Rights::TRACK_OPENS);
+    }
+    cx.files.get(inode).is_some_and(|file| file.open.covers(mode.write))
 }
 
 pub(super) fn send_open(cx: &mut Mount, inode: InodeId, access: Access, purpose: Purpose) {
@@ -192,7 +195,7 @@ fn finish(cx: &mut Mount, id: CallId, mut attributes: Attributes, at: LogIndex, 
             cx.files.get_mut(inode).into_iter().for_each(|file| file.open.on_found_unwritten());
         }
     }
-    let keep_cache = match cx.leases.rights(inode).has(Rights::OPEN) {
+    let keep_cache = match cx.leases.has(inode, Rights::OPEN) {
         // Pages from before the grant may be older than other hosts' writes.
         true => cx.names.open(inode),
         false => {
@@ -217,7 +220,7 @@ fn add_handle(cx: &mut Mount, attributes: &mut Attributes, at: LogIndex, mode: O
 
 /// Reports an open that the service does not know of, and that no release will report. Returns whether there is one.
 pub(super) fn record(cx: &mut Mount, inode: InodeId) -> bool {
-    let is_due = |file: &&mut File| file.is_unrecorded() && !cx.leases.covered(inode, Rights::OPEN);
+    let is_due = |file: &&mut File| file.is_unrecorded() && !cx.leases.covers(inode, Rights::OPEN);
     let Some(file) = cx.files.get_mut(inode).filter(is_due) else { return false };
     if file.open.begin_record() {
         send_open(cx, inode, Access::Read, Purpose::RecordOpen(inode));

@@ -7,24 +7,24 @@ use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose};
 use super::request;
 use crate::call::CallId;
+use crate::compat::Renewal;
 use crate::effect::Notice;
 use crate::file::{File, Then};
 use crate::journal::SESSION;
 use crate::rpc::backoff;
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InjectedBug;
-use holdfast_wire::metadata::{Event, MetadataError, Request, Response};
+use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 
-/// Follows the events of a renewal.
-pub(super) fn on_events(cx: &mut Mount, events: &[(u64, Event)]) {
-    let newest = |kind: Event| events.iter().filter(|(_, event)| *event == kind).map(|(number, _)| *number).max();
+/// Follows what the answer to a renewal asks for a snapshot.
+pub(super) fn on_renewal(cx: &mut Mount, renewal: &Renewal) {
     // A new worker does not have the buffered writes yet.
-    if let Some(event) = newest(Event::Flush).filter(|number| !cx.is_recovering() && cx.flush.begin(*number)) {
-        if cx.config.times_above { cx.sink.notify(Notice::WriteBack { event }) } else { flush(cx, event) }
+    if let Some(event) = renewal.flush.filter(|number| !cx.is_recovering() && cx.flush.begin(*number)) {
+        if cx.config.kernel_write_back { cx.sink.notify(Notice::WriteBack { event }) } else { flush(cx, event) }
     }
     let held_calls = cx.pause.holds_calls();
-    cx.pause.on_renewal(newest(Event::Pause));
+    cx.pause.on_renewal(renewal.pause);
     match (held_calls, cx.pause.holds_calls()) {
         (false, true) => cx.files.touch_where(has_changes),
         (true, false) => cx.sink.calls.wake(&WaitFor::Unpause),

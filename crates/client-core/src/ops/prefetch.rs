@@ -5,10 +5,10 @@
 use super::mount::Mount;
 use super::purpose::Purpose;
 use super::request;
-use crate::lease::{Cover, Wait};
+use crate::lease::Wait;
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::namespace::{Attributes, FileKind, Query};
 
 /// The smallest directory that is listed to save lookups, in entries.
@@ -58,7 +58,7 @@ fn saves_lookups(cx: &Mount, inode: InodeId) -> bool {
         return !demand.is_paused(inode, Wait::Unlisted, now);
     }
     // Creates need to know the free names of a leased directory, however small it is.
-    let is_worth = size >= LISTED_MIN || (cx.leases.is_shared() && cx.leases.rights(inode).has(Rights::CHANGE));
+    let is_worth = size >= LISTED_MIN || (cx.leases.needs_read_leases() && cx.leases.has(inode, Rights::CHANGE));
     let streak = u64::from(demand.streak(inode, Wait::Unlisted, now));
     let fits = size <= LISTED_MAX.max(cx.names.listing_entries_max() as u64);
     is_worth && fits && streak >= 3 + size / ENTRIES_PER_LOOKUP
@@ -66,7 +66,7 @@ fn saves_lookups(cx: &Mount, inode: InodeId) -> bool {
 
 /// Sends the listings that a walk has paid for.
 pub(super) fn advance(cx: &mut Mount) {
-    while cx.leases.cover(cx.now()) != Cover::None {
+    while cx.leases.may(Scope::Volume, Rights::CACHE_NAMES, cx.now()) {
         let is_small = |known: &Attributes| known.size <= AHEAD_ENTRIES_MAX;
         let is_wanted = |inode| {
             cx.names.peek(inode).is_some_and(is_small) && !cx.names.is_complete(inode) && !cx.log.changes(inode)
@@ -87,7 +87,7 @@ fn list(cx: &mut Mount, inode: InodeId, after: u64) {
 pub(super) fn on_listed(cx: &mut Mount, inode: InodeId, after: u64) {
     cx.walk.on_answer(inode);
     let has_pages = cx.names.peek(inode).is_some_and(|known| known.size > LISTED_MAX);
-    let goes_on = has_pages && cx.leases.cover(cx.now()) != Cover::None;
+    let goes_on = has_pages && cx.leases.may(inode, Rights::CACHE_NAMES, cx.now());
     if let Some(next) = cx.names.listed_to(inode).filter(|next| goes_on && *next > after) {
         list(cx, inode, next);
     }

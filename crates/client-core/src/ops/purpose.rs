@@ -10,6 +10,7 @@ use crate::sink::Calls;
 use holdfast_types::limits::LEASE_RENEWAL;
 use holdfast_types::{ChunkIndex, Generation, InodeId, Sequence, Term};
 use holdfast_wire::guard::Guard;
+use holdfast_wire::lease::Release;
 use holdfast_wire::lock::Lock;
 use holdfast_wire::namespace::{Outcome, SetAttributes};
 use std::time::Duration;
@@ -87,13 +88,10 @@ pub(crate) enum SessionPurpose {
         is_subscription: bool,
     },
     ReportUses,
-    ReleaseVolume {
-        seq: u64,
-    },
     Acquire,
     /// The request for the write leases of a replay.
     Regain,
-    Release,
+    Release(Vec<Release>),
     /// A request of the previous worker's.
     Replay(Option<Origin>),
     /// A renewal while those are unanswered.
@@ -156,10 +154,10 @@ impl Purpose {
     /// Renewals keep the session alive, other hosts wait for releases and for what holds those up, and long polls must
     /// be in place when their event comes. There are few of each at a time.
     pub fn is_urgent(&self) -> bool {
-        use SessionPurpose::{Flushed, Paused, PollRecalls, RecoveryRenew, Release, ReleaseVolume, Renew, ReportUses};
+        use SessionPurpose::{Flushed, Paused, PollRecalls, RecoveryRenew, Release, Renew, ReportUses};
         matches!(
             self,
-            Self::Session(Renew { .. } | RecoveryRenew | PollRecalls | ReleaseVolume { .. } | ReportUses | Release)
+            Self::Session(Renew { .. } | RecoveryRenew | PollRecalls | ReportUses | Release(_))
                 | Self::Session(SessionPurpose::AwaitGrowth | Flushed | Paused)
                 | Self::RecordOpen(_)
                 | Self::Guard { .. }
@@ -181,7 +179,7 @@ pub(crate) struct Tagged {
     pub term: Term,
     pub changed: Changed,
     /// The volume is shared, and the mount serves nothing of `changed` until the answer. That spares it a recall.
-    pub is_aside: bool,
+    pub bypasses_cache: bool,
     /// It began under the volume lease, which has ended. The leader may apply it without recalling leases granted since.
     pub is_unannounced: bool,
     /// It has waited for the asynchronous operations before it.
@@ -205,7 +203,7 @@ impl Tag for Tagged {
     }
 
     fn leases(&self) -> (Term, Vec<InodeId>) {
-        (self.term, self.changed.all().filter(|_| self.is_aside).collect())
+        (self.term, self.changed.all().filter(|_| self.bypasses_cache).collect())
     }
 }
 

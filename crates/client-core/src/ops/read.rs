@@ -10,12 +10,12 @@ use super::{atime, cache, request, seek};
 use crate::call::{Call, CallId, Data, HandleId, Reply};
 use crate::error::ClientError;
 use crate::file::{Read, Then, View};
-use crate::lease::Cover;
 use crate::sink::WaitFor;
 use bytes::Bytes;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, Epoch, GroupId, InodeId};
 use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::lease::Rights;
 
 /// Returns the inode of a read or a search with the call, unless that has failed or must wait.
 fn admit(cx: &mut Mount, id: CallId, call: Call) -> Option<(InodeId, Call)> {
@@ -33,15 +33,17 @@ fn admit(cx: &mut Mount, id: CallId, call: Call) -> Option<(InodeId, Call)> {
 /// Starts a read or a search.
 pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     let Some((inode, call)) = admit(cx, id, call) else { return };
-    let (now, cover) = (cx.now(), cx.leases.cover(cx.now()));
+    let now = cx.now();
+    let caches_all = cx.leases.may(inode, Rights::CACHE_ALL, now);
     if let Call::Read { handle, offset, length } = call {
         let lease = cache::data_lease(cx, inode);
-        if cover == Cover::Volume || lease.is_some() {
+        if caches_all || lease.is_some() {
             return begin(cx, id, (handle, offset, length), lease, false);
         }
         let file = cx.files.get_mut(inode).expect("a handle keeps its file");
-        let lacks_lease =
-            cover == Cover::Read && cx.names.data_lease(inode).is_none() && !cx.leases.is_delegated(inode);
+        let lacks_lease = cx.leases.may(inode, Rights::CACHE_NAMES, now)
+            && cx.names.data_lease(inode).is_none()
+            && cx.leases.is_contended(inode);
         if lacks_lease && !file.open.has_writers() && file.poll.take_turn(now) {
             // The other hosts may have stopped writing.
             return request::attributes(cx, inode, Purpose::Size(id, Box::new(call)));
@@ -53,7 +55,7 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
             return begin(cx, id, (handle, offset, length), None, true);
         }
     }
-    if cover == Cover::Volume || cache::refresh_from_lease(cx, inode) {
+    if caches_all || cache::refresh_from_lease(cx, inode) {
         on_size(cx, id, call);
     } else {
         request::attributes(cx, inode, Purpose::Size(id, Box::new(call)));
@@ -78,9 +80,9 @@ pub(super) fn on_size(cx: &mut Mount, id: CallId, call: Call) {
 
 fn begin(cx: &mut Mount, id: CallId, request: (HandleId, u64, u32), lease: Option<u64>, is_size_old: bool) {
     let ((handle, offset, length), cache_epoch) = (request, cx.leases.cache_epoch());
-    let is_cached = lease.is_some() || cx.leases.cover(cx.now()) == Cover::Volume;
     let (file, _, stream) = cx.files.by_handle(handle).expect("admitted");
     let (inode, is_contended) = (file.inode(), cx.leases.is_contended(file.inode()));
+    let is_cached = lease.is_some() || cx.leases.may(inode, Rights::CACHE_ALL, cx.sink.now());
     let view = View { cache_epoch, lease, is_cached, is_contended, is_size_old };
     let end = offset.saturating_add(u64::from(length)).min(view.size(file));
     if offset >= end {
@@ -134,7 +136,8 @@ pub(super) fn on_fetched(cx: &mut Mount, number: u64, view: (GroupId, Epoch), re
     }
     reads.into_iter().for_each(|read| on_filled(cx, read));
     let is_current = cx.files.get(inode).is_some_and(|file| file.base().generation == fetch.generation);
-    let is_leased = cx.leases.has_volume() || (lease.is_some() && cache::data_lease(cx, inode) == lease);
+    let is_leased =
+        cx.leases.has(inode, Rights::CACHE_ALL) || (lease.is_some() && cache::data_lease(cx, inode) == lease);
     if fetch.view.is_cached && fetch.view.cache_epoch == cx.leases.cache_epoch() && is_leased && is_current {
         fetch.cache(&mut cx.pages);
     }

@@ -12,20 +12,21 @@ use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{cache, lease, lock, mappings, open, request, session, write};
 use crate::call::{Call, CallId, Reopened};
+use crate::compat;
 use crate::effect::{Expired, Notice};
 use crate::file::{Guards, MountLosses, Record, snapshot};
 use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
-use crate::lease::Scope;
 use crate::lock::unlock_all;
-use crate::memory::{Key, Kind, Memory};
 use crate::namespace::Staging;
 use crate::pause::Pause;
 use crate::recovery::{Attempt, Recovery, Stage};
+use crate::recovery_journal::{JournalRecords, Key, Kind};
 use crate::rpc::StorageRequest;
 use crate::sink::{Calls, Timer, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::codec::CodecError;
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Grant, Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::lock::{HeldLock, Lock, LockSpace};
 use holdfast_wire::metadata::{Answer, Request, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
@@ -36,42 +37,42 @@ use std::time::Duration;
 const RENEW_PAUSE: Duration = Duration::from_millis(20);
 
 /// Reads the journal into a new mount.
-pub(crate) fn load(cx: &mut Mount, memory: Memory, handles: Vec<Reopened>) -> Result<(), CodecError> {
-    if let Some(numbers) = memory.get(NUMBERS) {
+pub(crate) fn load(cx: &mut Mount, journaled: JournalRecords, handles: Vec<Reopened>) -> Result<(), CodecError> {
+    if let Some(numbers) = journaled.get(NUMBERS) {
         cx.sink.journal.restore_numbers(numbers.read()?);
     }
-    (cx.sink.calls, cx.losses) = (Calls::recover(&memory)?, MountLosses::restore(&memory)?);
-    cx.pause = Pause::restore(&memory)?;
-    cx.guards = Guards::restore(&memory)?;
-    let lost = memory.unquarantined();
-    if let Some((held, replay)) = Attempt::recorded(&memory)? {
+    (cx.sink.calls, cx.losses) = (Calls::recover(&journaled)?, MountLosses::restore(&journaled)?);
+    cx.pause = Pause::restore(&journaled)?;
+    cx.guards = Guards::restore(&journaled)?;
+    let lost = journaled.unquarantined();
+    if let Some((held, replay)) = Attempt::recorded(&journaled)? {
         // The previous worker was resuming, which this one repeats from the start.
-        memory.of(Kind::Mutation).for_each(|(key, _)| cx.sink.journal.remove(*key));
+        journaled.of(Kind::Mutation).for_each(|(key, _)| cx.sink.journal.remove(*key));
         (cx.config.nonce, cx.resume) = (held.nonce, Some(Attempt::new(held, replay, handles, lost)));
         return Ok(());
     }
     cx.leases.uses.set_unknown();
-    if let Some(over) = memory.get(OVER) {
-        let (OverRecord { session, reason, unmounted }, lost) = (over.read()?, memory.lost());
+    if let Some(over) = journaled.get(OVER) {
+        let (OverRecord { session, reason, unmounted }, lost) = (over.read()?, journaled.lost());
         let lost_bytes = lost.iter().map(LostFile::bytes).sum();
         cx.session.end(session, reason.clone(), unmounted);
         cx.sink.notify(Notice::SessionOver { reason, unmounted, lost_bytes, lost, lost_changes: 0 });
-    } else if let Some(record) = memory.get(SESSION) {
+    } else if let Some(record) = journaled.get(SESSION) {
         session::adopt(cx, record.read()?);
         if !lost.is_empty() {
             let reason = "the mount has since resumed under this session".into();
             cx.sink.notify(Notice::Dropped { session: cx.session.id(), reason, lost, changes: 0 });
         }
-        queue_changes(cx, &memory)?;
-        cx.staging = Staging::restore(&memory, cx.now())?;
-        cx.recovery = Recovery::new(memory, handles)?;
+        queue_changes(cx, &journaled)?;
+        cx.staging = Staging::restore(&journaled, cx.now())?;
+        cx.recovery = Recovery::new(journaled, handles)?;
     }
     Ok(())
 }
 
 /// Queues the asynchronous operations that were not sent.
-pub(super) fn queue_changes(cx: &mut Mount, memory: &Memory) -> Result<(), CodecError> {
-    for (Key(_, number, _), value) in memory.of(Kind::Early) {
+pub(super) fn queue_changes(cx: &mut Mount, journaled: &JournalRecords) -> Result<(), CodecError> {
+    for (Key(_, number, _), value) in journaled.of(Kind::AsyncOp) {
         cx.log.push(*number, value.read()?, Vec::new());
     }
     Ok(())
@@ -97,8 +98,8 @@ pub(super) fn advance(cx: &mut Mount) {
     }
     // Only the map tells whether the servers know write leases. Those of release 0.1.0 refuse a request that they
     // cannot decode in the same way as when they stop, so it would be retried for ever.
-    if cx.session.is_attached() && cx.metadata.cluster.level().is_some() && cx.recovery.begin_listing() {
-        if cx.metadata.cluster.has_level_2() {
+    if cx.session.is_attached() && cx.metadata.cluster.has_map() && cx.recovery.begin_listing() {
+        if cx.metadata.cluster.has(Feature::WriteLeases) {
             request::session(cx, Request::Query(Query::ListLeases), SessionPurpose::ListLeases);
         } else {
             cx.recovery.on_leases(Vec::new());
@@ -140,8 +141,10 @@ pub(super) fn on_replayed(
     origin: Option<Origin>,
     answer: &Answer,
 ) {
-    if let (Request::Mutate(Mutation::Early { changes, .. }), Ok(Response::Outcome(Outcome::Early { refused, .. }))) =
-        (request, &answer.result)
+    if let (
+        Request::Mutate(Mutation::AsyncOps { changes, .. }),
+        Ok(Response::Outcome(Outcome::AsyncOps { refused, .. })),
+    ) = (request, &answer.result)
     {
         for (change, error) in refused.iter().filter_map(|(i, error)| Some((changes.get(*i as usize)?, *error))) {
             cx.sink.notify(Notice::ChangeLost { change: (&change.mutation).into(), error: error.into() });
@@ -168,7 +171,7 @@ pub(crate) fn renew(cx: &mut Mount) {
 pub(super) fn on_renewed(cx: &mut Mount, answer: Answer) {
     cx.recovery.set_renewal(None);
     let is_new_leader = cx.leases.read.follow(answer.term);
-    let mut recalls = if let Ok(Response::Renewed { recalls, .. }) = answer.result { recalls } else { Vec::new() };
+    let mut recalls = answer.result.map(compat::read_recalls).unwrap_or_default();
     cx.sink.expire_recalled(&recalls);
     cx.leases.read.accept(&mut recalls);
     if is_new_leader || !recalls.is_empty() { renew(cx) } else { cx.sink.timer_in(RENEW_PAUSE, Timer::RecoveryRenew) }
@@ -176,17 +179,17 @@ pub(super) fn on_renewed(cx: &mut Mount, answer: Answer) {
 
 /// Restores files, handles, leases, bytes and locks. Returns the locks that the service may have and no caller holds.
 pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
-    let (mut left, now, is_shared) = (cx.recovery.finish(), cx.now(), cx.leases.is_shared());
+    let (mut left, now) = (cx.recovery.finish(), cx.now());
     // From this step on, the records of files and locks have what these answers said.
     cx.metadata.settle(&mut cx.sink, left.answered);
     cx.guards.distrust();
     cx.guards.inodes().for_each(|inode| _ = cx.files.touch(inode));
-    for (Key(_, inode, _), value) in left.memory.of(Kind::File) {
+    for (Key(_, inode, _), value) in left.journaled.of(Kind::File) {
         let Ok(FileRecord { base, state }) = value.read() else { continue };
-        let mtime = left.memory.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());
+        let mtime = left.journaled.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());
         snapshot::restore(cache::file(cx, &base, LogIndex(0)), &state, mtime);
-        if let Some(seq) = state.delegated.filter(|_| is_shared) {
-            cx.leases.table.grant(Scope::Inode(base.inode), Rights::DELEGATION, seq.0, now);
+        if let Some(seq) = state.lease_seq {
+            cx.leases.grant(Grant { scope: Scope::Inode(base.inode), rights: Rights::DELEGATION, seq: seq.0 }, now);
         }
     }
     for (attributes, at) in left.named.into_values() {
@@ -199,7 +202,8 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
     }
     for handle in left.handles {
         let Some(file) = cx.files.add_handle(handle, now) else { continue };
-        file.open.note(if is_shared { Record::Yes } else { Record::No }, is_shared && handle.mode.write);
+        let is_recorded = !cx.leases.covers(handle.inode, Rights::TRACK_OPENS);
+        file.open.note(if is_recorded { Record::Yes } else { Record::No }, is_recorded && handle.mode.write);
         if handle.mode.write {
             file.losses.inherit(handle.handle);
             // The journal does not say what the previous worker has sent.
@@ -208,17 +212,15 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
     }
     // The cache that made the leases useful is gone. Their releases commit what the previous worker left under them.
     for inode in left.leases.unwrap_or_default() {
-        if is_shared {
-            cx.leases.table.grant(Scope::Inode(inode), Rights::WRITE, 0, now);
-        }
+        cx.leases.grant(Grant { scope: Scope::Inode(inode), rights: Rights::WRITE, seq: 0 }, now);
         cx.locks.on_lease_inherited(inode);
         if !mappings::delay_recall(cx, inode) {
-            lease::recall(cx, inode, 0);
+            lease::give_up(cx, inode);
         }
     }
     // The bytes have waited long enough.
     let since = Instant(now.0.saturating_sub(cx.config.writeback_delay.as_nanos() as u64));
-    for (Key(_, inode, at), value) in left.memory.of(Kind::Bytes) {
+    for (Key(_, inode, at), value) in left.journaled.of(Kind::Bytes) {
         let is_through = write::is_through(cx, InodeId(*inode));
         let Some(file) = cx.files.get_mut(InodeId(*inode)).filter(|file| !file.is_gone()) else { continue };
         snapshot::restore_bytes(file, *at, &value.data, since, is_through);
@@ -230,10 +232,12 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
     for write in left.contended.values().rev() {
         cx.files.snapshots.on_stored(&mut cx.sink.journal, write.chunk.inode, write.sequence);
         let Some(file) = cx.files.touch(write.chunk.inode) else { continue };
-        snapshot::restore_stored(file, &left.memory, write);
+        snapshot::restore_stored(file, &left.journaled, write);
     }
     cx.files.touch_all().for_each(|file| cx.buffer.recount(file));
-    for (Key(kind, inode, number), value) in left.memory.of(Kind::RangeLocks).chain(left.memory.of(Kind::WholeLocks)) {
+    for (Key(kind, inode, number), value) in
+        left.journaled.of(Kind::RangeLocks).chain(left.journaled.of(Kind::WholeLocks))
+    {
         let owner =
             (InodeId(*inode), if *kind == Kind::RangeLocks { LockSpace::Range } else { LockSpace::Whole }, *number);
         let held: Vec<HeldLock> = value.read().unwrap_or_default();

@@ -2,25 +2,26 @@
 
 use super::mount::Mount;
 use super::purpose::Purpose;
-use super::{async_ops, cache, lease, lookup, request};
+use super::{acquire, async_ops, cache, lookup, request};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
 use crate::file::{File, Record, Then};
-use crate::lease::{Cover, State};
+use crate::lease::State;
 use crate::namespace::Found;
 use crate::sink::WaitFor;
 use holdfast_types::{FileName, InodeId, LogIndex};
 use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query, RenameMode};
 
 /// A file that replaces another must be durable first, and so must one that a crash could leave empty.
 pub(super) fn rename(cx: &mut Mount, id: CallId, call: Call) {
     let Call::Rename { from_parent: parent, from_name: name, mode, .. } = &call else { return };
     // An older server could not decode a whiteout, and a mutation is never given up.
-    if matches!(mode, RenameMode::Whiteout { .. }) && !cx.metadata.cluster.has_level_2() {
-        return match cx.metadata.cluster.level() {
-            None => cx.sink.calls.park(WaitFor::Map, id, call),
-            Some(_) => cx.sink.fail(id, NamespaceError::Invalid),
+    if matches!(mode, RenameMode::Whiteout { .. }) && !cx.metadata.cluster.has(Feature::Whiteouts) {
+        return match cx.metadata.cluster.has_map() {
+            false => cx.sink.calls.park(WaitFor::Map, id, call),
+            true => cx.sink.fail(id, NamespaceError::Invalid),
         };
     }
     let source = leased_entry(cx, *parent, name);
@@ -38,8 +39,13 @@ fn is_unsafe(cx: &Mount, file: &File) -> bool {
 }
 
 fn leased_entry(cx: &mut Mount, parent: InodeId, name: &FileName) -> Found {
-    let is_leased = cx.leases.cover(cx.now()) == Cover::Read && !cx.leases.table.is(parent, State::Releasing);
-    if is_leased || !cx.leases.is_shared() { cx.names.entry(parent, name) } else { Found::Unknown }
+    let is_leased =
+        cx.leases.may(parent, Rights::CACHE_NAMES, cx.now()) && !cx.leases.table.is(parent, State::Releasing);
+    if is_leased || cx.leases.covers(parent, Rights::EXCLUDE_SESSIONS) {
+        cx.names.entry(parent, name)
+    } else {
+        Found::Unknown
+    }
 }
 
 pub(super) fn on_source(cx: &mut Mount, id: CallId, call: Call, source: Option<InodeId>) {
@@ -60,13 +66,13 @@ pub(super) fn remove(cx: &mut Mount, id: CallId, call: Call) {
     if let Call::Unlink { parent, name }
     | Call::RemoveDirectory { parent, name, .. }
     | Call::Rename { from_parent: parent, from_name: name, .. } = &call
-        && lease::awaits_for_removal(cx, *parent, name)
+        && acquire::awaits_for_removal(cx, *parent, name)
     {
         return cx.sink.calls.park(WaitFor::Leases, id, call);
     }
     let Some(call) = cx.changes.lock_names(&mut cx.sink.calls, id, call) else { return };
     let Some((parent, name)) = target_of(&call) else { return };
-    let is_leased = cx.leases.rights(parent).has(Rights::CHANGE);
+    let is_leased = cx.leases.has(parent, Rights::CHANGE);
     let found = if is_leased { cx.names.entry(parent, name) } else { Found::Unknown };
     // The request must name an inode that is open here. The service may lose its record meanwhile, and would purge it.
     if found == Found::Unknown && (is_leased || cx.files.iter().any(|file| file.open.is_open())) {
@@ -81,7 +87,7 @@ pub(super) fn on_target(cx: &mut Mount, id: CallId, call: Call, target: Option<I
     if !cx.sink.calls.is_pending(id) {
         return cx.changes.unlock_names(&mut cx.sink.calls, id);
     }
-    // The request sets the cached target aside, so no recall comes for it, and opens of it must wait here.
+    // The request bypasses the cached target, so no recall comes for it, and opens of it must wait here.
     let target = target.or_else(|| target_of(&call).and_then(|(parent, name)| cx.names.entry(parent, name).inode()));
     // An open in flight may be answered before the removal is applied.
     let open = target.filter(|inode| cx.files.is_open(*inode) || cx.files.is_opening(*inode));
@@ -107,7 +113,7 @@ pub(super) fn on_target(cx: &mut Mount, id: CallId, call: Call, target: Option<I
         return on_removed(cx, id, guarded, LogIndex(0), Ok(outcome));
     }
     let mutation = match found {
-        Some(found) if cx.metadata.cluster.has_level_3() => unless_moved(mutation, found),
+        Some(found) if cx.metadata.cluster.has(Feature::ConditionalRemovals) => unless_moved(mutation, found),
         _ => mutation,
     };
     request::mutate(cx, mutation, Purpose::Remove(id, guarded));
@@ -159,7 +165,7 @@ fn on_unlinked(cx: &mut Mount, attributes: &Attributes, is_orphan: bool, at: Log
         Some(file) if is_orphan => {
             // Without a handle, a close may have followed the removal, and another host may be what keeps the orphan.
             file.open.note(if file.open.is_open() { Record::Yes } else { Record::Maybe }, false);
-            if !file.open.is_open() && cx.leases.is_delegated(inode) && !is_wanted {
+            if !file.open.is_open() && cx.leases.table.own(inode, Rights::BUFFER_DATA).is_some() && !is_wanted {
                 // No host has it open, so its buffered writes are of no use. A flush in flight may take long.
                 let is_prompt = !file.data.is_flushing();
                 cache::on_gone(cx, inode);

@@ -12,13 +12,13 @@ use super::recover;
 use crate::call::Reopened;
 use crate::file::{File, retained};
 use crate::journal::{Counter, FileRecord, FileState, LostFile};
-use crate::memory::{Change, Key, Kind, Memory, Value};
 use crate::namespace::Staging;
 use crate::recovery::{KeptFile, Recovery, Replay};
+use crate::recovery_journal::{Change, JournalRecords, Key, Kind, Value};
 use bytes::Bytes;
 use holdfast_types::{InodeId, LogIndex, Timestamp};
-use holdfast_wire::early::{EarlyChange, STAGED_BYTES_MAX};
-use holdfast_wire::level::Level;
+use holdfast_wire::async_ops::{AsyncOp, STAGED_BYTES_MAX};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::replay::Regained;
@@ -27,11 +27,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Collects the changes of the ended session. `changed`: what its asynchronous operations change. `written`: the files
 /// with unsafe bytes that may be acknowledged. Returns `None` if there are none, or not all of them can be replayed.
 pub(super) fn collect(cx: &Mount, changed: &BTreeSet<InodeId>, written: &BTreeSet<InodeId>) -> Option<Replay> {
-    let lacks_level = cx.metadata.cluster.level().is_some_and(|level| level < Level::V3);
     let files = || written.iter().filter_map(|inode| cx.files.get(*inode)).filter(|file| !file.is_gone());
     let lacks_bytes = files().any(|file| !file.is_replayable());
     // The kernel's write-back cache has changes that the mount has never seen.
-    if lacks_level || lacks_bytes || cx.config.times_above {
+    if cx.metadata.cluster.lacks(Feature::Replay) || lacks_bytes || cx.config.kernel_write_back {
         return None;
     }
     let written: BTreeSet<InodeId> = files().map(File::inode).collect();
@@ -39,21 +38,21 @@ pub(super) fn collect(cx: &Mount, changed: &BTreeSet<InodeId>, written: &BTreeSe
     let uncommitted = cx.files.iter().filter(|file| file.needs_commit(false)).map(File::inode);
     let leased = uncommitted.chain(written.iter().copied()).filter(is_leased);
     let inodes: BTreeSet<InodeId> = changed.iter().copied().chain(leased).collect();
-    let if_alone: BTreeSet<InodeId> = written.difference(&inodes).copied().collect();
-    if inodes.is_empty() && if_alone.is_empty() {
+    let if_volume_held: BTreeSet<InodeId> = written.difference(&inodes).copied().collect();
+    if inodes.is_empty() && if_volume_held.is_empty() {
         return None;
     }
     let sent = cx.metadata.requests().find_map(|pending| match &pending.request {
         // A batch without a number holds a size reservation, which ends with its session.
-        Request::Mutate(Mutation::Early { first: 1.., changes }) => {
+        Request::Mutate(Mutation::AsyncOps { first: 1.., changes }) => {
             // Only the old session could commit what it has staged. The files still have those bytes.
-            Some((pending.sequence, changes.iter().cloned().map(EarlyChange::without_data).collect()))
+            Some((pending.sequence, changes.iter().cloned().map(AsyncOp::without_data).collect()))
         }
         _ => None,
     });
     let queued = cx.log.uncommitted().0.cloned().collect();
     let (origin, sent) = (cx.session.id(), sent.unwrap_or_default());
-    Some(Replay { origin, sent, queued, inodes, if_alone, written })
+    Some(Replay { origin, sent, queued, inodes, if_volume_held, written })
 }
 
 /// Adds the bytes that the leader trims with the session. They are older than those that are not stored.
@@ -79,14 +78,14 @@ pub(super) fn begin(cx: &mut Mount, replay: &Replay, (regained, at): (Regained, 
     let mut records: Vec<(Key, Value)> = Vec::new();
     for change in replay.changes(regained) {
         let number = cx.sink.journal.issue(Counter::AsyncOperation);
-        records.push((Key(Kind::Early, number, 0), Value::of(change, Vec::new())));
+        records.push((Key(Kind::AsyncOp, number, 0), Value::of(change, Vec::new())));
     }
     let writers: BTreeSet<InodeId> =
         files.handles.iter().filter(|open| open.mode.write).map(|open| open.inode).collect();
     let is_replayed = |file: &LostFile| replay.written.contains(&file.inode) && !files.gone.contains(&file.inode);
     let lost: BTreeMap<InodeId, LostFile> =
         files.lost.into_iter().filter(is_replayed).map(|file| (file.inode, file)).collect();
-    for inode in replay.changes(regained).filter_map(EarlyChange::empties) {
+    for inode in replay.changes(regained).filter_map(AsyncOp::empties) {
         if let Some(pieces) = lost.get(&inode).and_then(whole_content) {
             // The file's time is committed with its bytes, which are written again all the same.
             records.push((Key(Kind::Staged, inode.0, 0), Value::of(&None::<Timestamp>, pieces)));
@@ -106,7 +105,7 @@ pub(super) fn begin(cx: &mut Mount, replay: &Replay, (regained, at): (Regained, 
             clear_set_ids: uncommitted.clear_set_ids,
             sparse: uncommitted.sparse,
             is_unrecorded: false,
-            delegated: (!is_gone && replay.covers(inode, regained)).then_some(at),
+            lease_seq: (!is_gone && replay.covers(inode, regained)).then_some(at),
             error: None,
         };
         records.push((Key(Kind::File, inode.0, 0), Value::of(&FileRecord { base, state }, Vec::new())));
@@ -117,14 +116,14 @@ pub(super) fn begin(cx: &mut Mount, replay: &Replay, (regained, at): (Regained, 
             records.push((Key(Kind::Bytes, inode.0, offset), Value::of(&(), vec![bytes])));
         }
     }
-    let mut memory = Memory::default();
+    let mut journaled = JournalRecords::default();
     for (key, value) in records {
         cx.sink.journal.put_value(key, &value);
-        memory.apply(Change::Put(key, value));
+        journaled.apply(Change::Put(key, value));
     }
-    recover::queue_changes(cx, &memory).expect("this worker has encoded the records");
-    cx.staging = Staging::restore(&memory, cx.now()).expect("this worker has encoded the records");
-    cx.recovery = Recovery::of_replay(memory, files.handles);
+    recover::queue_changes(cx, &journaled).expect("this worker has encoded the records");
+    cx.staging = Staging::restore(&journaled, cx.now()).expect("this worker has encoded the records");
+    cx.recovery = Recovery::of_replay(journaled, files.handles);
 }
 
 /// The bytes of a new or emptied file, if its operation can commit them.

@@ -5,13 +5,13 @@ use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose, Tagged};
 use crate::effect::Expired;
 use crate::file::Question;
-use crate::lease::{Cover, Leases, State};
+use crate::lease::{Leases, State};
 use crate::namespace::Changed;
 use crate::rpc::StorageRequest;
 use bytes::Bytes;
 use holdfast_types::{ChunkIndex, Epoch, Generation, GroupId, InjectedBug, InodeId, Sequence, Term};
 use holdfast_wire::chunk::ChunkOp;
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, Query, SetAttributes};
 
@@ -70,18 +70,19 @@ pub(super) fn is_recalled(leases: &Leases, file: Option<InodeId>) -> bool {
 /// Tags a request. On a shared volume, what a mutation changes is not served until its answer, because other hosts may
 /// see the change before that.
 pub(super) fn tag(cx: &mut Mount, request: &Request, purpose: Purpose) -> Tagged {
-    let (mut changed, is_aside) = (Changed::default(), cx.leases.is_shared());
+    let bypasses_cache = !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS);
+    let mut changed = Changed::default();
     if let Request::Mutate(mutation) = request {
         changed = Changed::by(mutation, &mut cx.names);
         cx.changes.begin(&changed);
-        if is_aside {
+        if bypasses_cache {
             cx.sink.expire(Expired::Inodes(changed.all().collect()));
             if let Mutation::SetAttributes { inode, set: SetAttributes { size: Some(_), .. } }
             | Mutation::Resize { inode, .. }
-            | Mutation::Publish { inode, .. } = mutation
+            | Mutation::CommitSize { inode, .. } = mutation
             {
                 cx.names.end_data_lease(*inode);
-            } else if let Mutation::PublishAll { sizes } = mutation {
+            } else if let Mutation::CommitSizes { sizes } = mutation {
                 sizes.iter().for_each(|size| cx.names.end_data_lease(size.inode));
             }
         }
@@ -90,7 +91,7 @@ pub(super) fn tag(cx: &mut Mount, request: &Request, purpose: Purpose) -> Tagged
     let confirms = matches!(purpose, Purpose::Session(SessionPurpose::Renew { .. } | SessionPurpose::RecoveryRenew));
     let term = if confirms { cx.leases.read.term() } else { Term(0) };
     let cache_epoch = cx.leases.cache_epoch();
-    Tagged { purpose, cache_epoch, term, changed, is_aside, is_unannounced: false, has_waited: false }
+    Tagged { purpose, cache_epoch, term, changed, bypasses_cache, is_unannounced: false, has_waited: false }
 }
 
 pub(super) fn subscribe_map(cx: &mut Mount) {
@@ -112,7 +113,7 @@ pub(super) fn chunk(
     payload: Vec<Bytes>,
     purpose: StoragePurpose,
 ) -> Option<Sequence> {
-    let is_contended = op.is_change() && !cx.leases.rights(inode).has(Rights::BUFFER_DATA);
+    let is_contended = op.is_change() && !cx.leases.has(inode, Rights::BUFFER_DATA);
     let request = StorageRequest::new(cx.session.group(inode, index), op, payload, is_contended, purpose);
     let sequence = cx.storage.start(&mut cx.sink.journal, request);
     send_chunks(cx);
@@ -148,7 +149,7 @@ fn read_term(cx: &mut Mount, number: u64, view: Option<(GroupId, Epoch)>) -> Opt
     let holds = if lease.is_some() {
         cache::data_lease(cx, inode) == lease
     } else {
-        cx.leases.cover(cx.now()) == Cover::Volume
+        cx.leases.may(inode, Rights::CACHE_ALL, cx.now())
     };
     let file = cx.files.get(inode).filter(|_| holds)?;
     let basis = (file.version(), cx.leases.cache_epoch(), lease);

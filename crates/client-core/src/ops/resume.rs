@@ -20,47 +20,48 @@ use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
 use crate::file::{File, Record, Then, WriteAttributes};
 use crate::journal::{OVER, OverRecord};
-use crate::memory::{Key, Kind};
 use crate::namespace::Changed;
 use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, REPLAY};
+use crate::recovery_journal::{Key, Kind};
 use crate::rpc::Tag;
 use crate::sink::WaitFor;
 use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence};
-use holdfast_wire::level::Level;
+use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::lock::Lock;
 use holdfast_wire::metadata::{Answer, Request, Response};
 use holdfast_wire::namespace::{Attributes, Mutation, Outcome};
 use holdfast_wire::open::Access;
-use holdfast_wire::permission::DENIED;
-use holdfast_wire::resume::{Claim, FENCED, NEVER_ATTACHED, SILENT, SUPERSEDED};
+use holdfast_wire::resume::Claim;
 use std::collections::BTreeSet;
 
 /// Whether the mount might resume after its session has ended for this reason.
-pub(super) fn is_possible(cx: &Mount, reason: &str) -> bool {
+pub(super) fn is_possible(cx: &Mount, reason: &EndReason) -> bool {
     let is_mounted = cx.session.is_live() || cx.is_recovering();
-    let is_final =
-        reason == FENCED || reason.starts_with(SUPERSEDED) || reason.starts_with(DENIED) || cx.recovery.was_leaving();
-    cx.resume.is_some() || (is_mounted && !is_final && !cx.metadata.cluster.lacks_level_2())
+    let is_final = matches!(reason, EndReason::Fenced | EndReason::Superseded(_) | EndReason::Denied(_))
+        || cx.recovery.was_leaving();
+    cx.resume.is_some() || (is_mounted && !is_final && !cx.metadata.cluster.lacks(Feature::Resume))
 }
 
-pub(super) fn begin(cx: &mut Mount, reason: String) {
+pub(super) fn begin(cx: &mut Mount, reason: &EndReason) {
     let Some(mut attempt) = cx.resume.take() else {
-        let attempt = suspend(cx, reason);
+        let attempt = suspend(cx, reason.to_string());
         let obstacle = if attempt.held().claim.is_too_large() {
             Some("cannot resume: the mount held too many files and locks")
         } else {
             // That cache ignores the sizes that the mount reports, so it would go on showing the dropped data.
-            let is_stale = cx.config.times_above && !attempt.held().dropped.is_empty();
+            let is_stale = cx.config.kernel_write_back && !attempt.held().dropped.is_empty();
             is_stale.then_some("cannot resume: changes were dropped under the kernel's write-back cache")
         };
         return start_over(cx, attempt, obstacle);
     };
     // The new session may have been admitted and have fallen silent too, perhaps before the answer arrived.
-    let was_admitted = reason.starts_with(SILENT);
+    let was_admitted = reason.is_silence();
     if was_admitted {
         cx.sink.calls.resolve(Sequence(u64::MAX));
-    } else if reason != NEVER_ATTACHED {
-        return start_over(cx, attempt, Some(&reason));
+    } else if *reason != EndReason::NeverAttached {
+        return start_over(cx, attempt, Some(&reason.to_string()));
     }
     attempt.retry(nonce(cx), was_admitted.then(|| cx.session.id()));
     start_over(cx, attempt, None);
@@ -87,7 +88,7 @@ fn suspend(cx: &mut Mount, reason: String) -> Box<Attempt> {
     mark_lost_writes(cx, &refused, &handles);
     cx.losses.add_dropped(std::iter::empty(), cx.buffer.has_failed_sync());
 
-    let mut lost = sync::lost_files(cx, cx.config.times_above);
+    let mut lost = sync::lost_files(cx, cx.config.kernel_write_back);
     let replay = replay::collect(cx, &changed, &written);
     if replay.is_some() {
         replay::add_retained(cx, &mut lost);
@@ -147,7 +148,7 @@ fn mark_doubts(cx: &mut Mount) {
 /// The inodes that asynchronous directory operations have changed without a confirmed commit.
 fn uncommitted(cx: &mut Mount) -> BTreeSet<InodeId> {
     let sent = cx.metadata.requests().flat_map(|pending| match &pending.request {
-        Request::Mutate(Mutation::Early { changes, .. }) => changes.as_slice(),
+        Request::Mutate(Mutation::AsyncOps { changes, .. }) => changes.as_slice(),
         _ => &[],
     });
     let (queued, known) = cx.log.uncommitted();
@@ -216,7 +217,7 @@ pub(super) fn advance(cx: &mut Mount) {
     let Some(attempt) = &mut cx.resume else { return };
     for inode in attempt.begin_reopening() {
         // Readers may have leased these files' data meanwhile. Only an open recalls that.
-        if cx.leases.is_shared() {
+        if !cx.leases.covers(inode, Rights::EXCLUDE_SESSIONS) {
             open::send_open(cx, inode, Access::Write, Purpose::Reopen(inode));
         }
     }
@@ -227,9 +228,9 @@ pub(super) fn advance(cx: &mut Mount) {
 
 /// Asks for the write leases of the replay, once the map has told whether the leader knows that request.
 fn regain(cx: &mut Mount) {
-    let (Some(attempt), Some(level)) = (&mut cx.resume, cx.metadata.cluster.level()) else { return };
+    let Some(attempt) = cx.resume.as_mut().filter(|_| cx.metadata.cluster.has_map()) else { return };
     let Some(regain) = attempt.begin_regaining() else { return };
-    if level >= Level::V3 && attempt.has_all_bytes() {
+    if cx.metadata.cluster.has(Feature::Replay) && attempt.has_all_bytes() {
         request::session(cx, Request::Mutate(regain), SessionPurpose::Regain);
     } else {
         give_up_replay(cx);
@@ -303,7 +304,8 @@ fn restore_files(cx: &mut Mount, files: Vec<KeptFile>, handles: Vec<Reopened>, g
     }
     for handle in handles {
         let Some(file) = cx.files.add_handle(handle, cx.sink.now()) else { continue };
-        file.open.note(if cx.leases.is_shared() { Record::Yes } else { Record::Maybe }, handle.mode.write);
+        let tracks_opens = cx.leases.covers(handle.inode, Rights::TRACK_OPENS);
+        file.open.note(if tracks_opens { Record::Maybe } else { Record::Yes }, handle.mode.write);
     }
     gone.iter().for_each(|inode| cache::on_gone(cx, *inode));
 }

@@ -6,11 +6,11 @@ use super::{cache, request};
 use crate::call::{CallId, HandleId, Reply, Seek};
 use crate::error::ClientError;
 use crate::file::{Allocated, File, Question};
-use crate::lease::Cover;
+use holdfast_wire::lease::{Rights, Scope};
 
 /// Begins once the file's size is current.
 pub(super) fn begin(cx: &mut Mount, id: CallId, request: (HandleId, u64, Seek)) {
-    let is_leased = cx.leases.cover(cx.now()) == Cover::Volume;
+    let is_leased = cx.leases.may(Scope::Volume, Rights::CACHE_ALL, cx.now());
     let Some((file, ..)) = cx.files.by_handle(request.0) else { return cx.sink.fail(id, ClientError::BadHandle) };
     if request.1 >= file.length() {
         return cx.sink.complete(id, Ok(Reply::Position(None)));

@@ -9,13 +9,14 @@ use crate::file::{Change, Content, Then, counting};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{
     Attributes, FileKind, Mutation, NamespaceError, ONLY_CLEARS_SET_IDS, Outcome, SetAttributes,
 };
 use holdfast_wire::open::Access;
 
 pub(super) fn start(cx: &mut Mount, id: CallId, inode: InodeId, mut set: SetAttributes) {
-    if !cx.metadata.cluster.has_level_3() {
+    if !cx.metadata.cluster.has(Feature::RelativeModes) {
         set.mode = set.mode.map(|mode| mode & !ONLY_CLEARS_SET_IDS);
     }
     if set.atime.is_some() {
@@ -25,11 +26,8 @@ pub(super) fn start(cx: &mut Mount, id: CallId, inode: InodeId, mut set: SetAttr
         return enqueue(cx, id, inode, set);
     }
     // A truncate must be ordered with later writes, so it needs a file even if none is open.
-    match cx
-        .names
-        .attributes_at(inode)
-        .filter(|_| cx.leases.has_volume() || cx.leases.may(inode, Rights::OPEN, cx.now()))
-    {
+    let is_leased = cx.leases.has(inode, Rights::OPEN) && cx.leases.are_caches_current(cx.now());
+    match cx.names.attributes_at(inode).filter(|_| is_leased) {
         Some((attributes, at)) => truncate(cx, id, &attributes, at, set),
         None => request::attributes(cx, inode, Purpose::Truncate(id, Box::new(set))),
     }
@@ -46,7 +44,7 @@ fn enqueue(cx: &mut Mount, id: CallId, inode: InodeId, set: SetAttributes) {
     // The file's queue waits for its uncommitted asynchronous operations. Another one need not.
     let (now, delay) = (cx.now(), cx.config.writeback_delay);
     let is_idle = cx.files.get(inode).is_some_and(|file| file.queue.is_idle() && file.is_at_rest(true, delay, now));
-    if set.size.is_none() && is_idle && cx.config.early_changes > 0 && cx.leases.may(inode, Rights::CHANGE, now) {
+    if set.size.is_none() && is_idle && cx.config.async_ops_max > 0 && cx.leases.may(inode, Rights::CHANGE, now) {
         return run(cx, id, inode, set, false);
     }
     if !write::take_space(cx, id, Call::SetAttributes { inode, set: set.clone() }) {
@@ -88,7 +86,7 @@ pub(super) fn on_set(cx: &mut Mount, id: CallId, inode: InodeId, is_part: bool, 
         cx.space.on_refused(inode);
     }
     if matches!(result, Err(ClientError::Namespace(NamespaceError::Busy)))
-        && cx.metadata.cluster.has_level_3()
+        && cx.metadata.cluster.has(Feature::Guards)
         && let Some(call @ Call::SetAttributes { .. }) = cx.sink.calls.get(id).cloned()
     {
         // The host that is in the way of this truncation may be dead, or have just closed the file.

@@ -24,7 +24,7 @@ pub(crate) fn run(cx: &mut Mount) {
         admit_writers(cx);
         while let Some(inode) = cx.files.next_touched() {
             if mappings::advance(cx, inode) {
-                lease::recall(cx, inode, 0);
+                lease::give_up(cx, inode);
             }
             advance_file(cx, inode);
             guards::advance(cx, inode);

@@ -2,16 +2,16 @@
 
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
-use super::{append, blocks, cache, close, lease, request, setattr, sync, write, zero};
+use super::{acquire, append, blocks, cache, close, request, setattr, sync, write, zero};
 use crate::error::ClientError;
 use crate::file::{Change, Commit, File, Need, Op, Policy, Step, Then};
 use crate::journal::CachedReply;
-use crate::lease::{Scope, State};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Sequence};
+use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::chunk::ChunkOp;
-use holdfast_wire::early::EarlyChange;
 use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, NamespaceError, Outcome, SizeCommit};
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub(super) fn policy(cx: &Mount, inode: InodeId) -> Policy {
         now: cx.now(),
         writeback_delay: cx.config.writeback_delay,
         rights: cx.leases.rights(inode),
-        is_delegation: cx.leases.table.rights(Scope::Inode(inode)) == Rights::DELEGATION,
+        is_delegation: cx.leases.table.rights(inode) == Rights::DELEGATION,
         may_close: close::may_send(cx),
         is_reclaiming: cx.space.reclaim.is_active() || cx.pause.holds_calls(),
         is_refused: cx.space.reclaim.is_refused(inode),
@@ -51,13 +51,13 @@ pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
             let is_missed = !must_release && !file.syncs().is_empty() && policy.rights == Rights::DELEGATION;
             let (size, commit) =
                 policy.begin_commit(file, must_release, cx.config.bugs.has(InjectedBug::SizeAheadOfBytes));
-            let size = with_own_time(size, file, cx.metadata.cluster.has_level_3());
+            let size = with_own_time(size, file, cx.metadata.cluster.has(Feature::UntimedSizeCommits));
             // A new worker completes this commit. If it also extended the file again, it could undo a later truncate.
             for sync in file.syncs().iter().filter(|sync| matches!(sync.then, Then::Grown) && sync.end <= size.size) {
                 cx.sink.cache_reply(sync.id, u64::MAX, |_| CachedReply::Zeroed { size: None });
             }
             if is_missed {
-                lease::missed(cx, inode);
+                acquire::missed(cx, inode);
             }
             request::mutate(cx, size.into(), Purpose::File(inode, FilePurpose::Commit(commit)));
         }
@@ -81,8 +81,8 @@ fn is_batched(cx: &Mount, inode: InodeId) -> bool {
     cx.files.get(inode).is_some_and(is_finished)
         && !cx.log.changes(inode)
         && !cx.space.reclaim.is_active()
-        && cx.leases.covered(inode, Rights::DEFER_SIZE)
-        && cx.metadata.cluster.has_level_2()
+        && cx.leases.covers(inode, Rights::DEFER_SIZE)
+        && cx.metadata.cluster.has(Feature::SizeCommitBatches)
 }
 
 /// Sends the next batch of size commits, if one is due.
@@ -96,20 +96,20 @@ pub(super) fn send_batch(cx: &mut Mount) {
             && matches!(policy.next_step(file), Some(Step::Commit))
         {
             let (size, commit) = policy.begin_commit(file, false, runs_ahead);
-            sizes.push(with_own_time(size, file, cx.metadata.cluster.has_level_3()));
+            sizes.push(with_own_time(size, file, cx.metadata.cluster.has(Feature::UntimedSizeCommits)));
             commits.push((inode, commit));
         }
     }
     if !sizes.is_empty() {
         cx.sizes.set_in_flight(true);
-        request::mutate(cx, Mutation::PublishAll { sizes }, Purpose::SizeBatch(commits));
+        request::mutate(cx, Mutation::CommitSizes { sizes }, Purpose::SizeBatch(commits));
     }
 }
 
 pub(super) fn on_batch_committed(cx: &mut Mount, commits: &[(InodeId, Commit)], result: Result<Outcome, ClientError>) {
     cx.sizes.set_in_flight(false);
     let results = match result {
-        Ok(Outcome::Published(results)) if results.len() == commits.len() => {
+        Ok(Outcome::SizesCommitted(results)) if results.len() == commits.len() => {
             results.into_iter().map(|result| Ok(Outcome::Attributes { attributes: result? })).collect()
         }
         Ok(_) => vec![Err(ClientError::Protocol { detail: "unexpected reply to size commits" }); commits.len()],
@@ -121,7 +121,7 @@ pub(super) fn on_batch_committed(cx: &mut Mount, commits: &[(InodeId, Commit)], 
 }
 
 pub(super) fn on_committed(cx: &mut Mount, inode: InodeId, commit: &Commit, result: Result<Outcome, ClientError>) {
-    let is_leased = cx.leases.is_delegated(inode) || cx.leases.volume() == Some(State::Held);
+    let is_leased = cx.leases.table.rights(inode).has(Rights::BUFFER_DATA);
     if let Some(error) =
         cx.files.touch(inode).and_then(|file| file.on_committed(commit, result, is_leased, cx.sink.now()))
     {
@@ -167,8 +167,8 @@ pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), Cli
             // The limit was lowered after the writes were acknowledged. No limit refuses an asynchronous operation.
             let (end, stamp) =
                 (file.block_view().reservable(file.data.dirty().end()), cx.session.clock.stamp(cx.sink.now()));
-            let changes = vec![EarlyChange { stamp, inode: InodeId(0), mutation: file.begin_reserve(end, end) }];
-            request::mutate(cx, Mutation::Early { first: 0, changes }, Purpose::File(inode, FilePurpose::Overdraw));
+            let changes = vec![AsyncOp { stamp, inode: InodeId(0), mutation: file.begin_reserve(end, end) }];
+            request::mutate(cx, Mutation::AsyncOps { first: 0, changes }, Purpose::File(inode, FilePurpose::Overdraw));
         }
         error if file.data.dirty().end() > file.limit() => {
             cx.space.on_refused(inode);
@@ -233,8 +233,8 @@ pub(super) fn on_checked(cx: &mut Mount, inode: InodeId, sequence: Sequence, sur
 }
 
 /// Leaves the time out of a commit that follows no write. The cached time would undo another host's change.
-fn with_own_time(size: SizeCommit, file: &File, has_level_3: bool) -> SizeCommit {
-    if has_level_3 && file.size.attributes().mtime.is_none() {
+fn with_own_time(size: SizeCommit, file: &File, may_omit: bool) -> SizeCommit {
+    if may_omit && file.size.attributes().mtime.is_none() {
         SizeCommit { mtime: MTIME_UNCHANGED, ..size }
     } else {
         size

@@ -16,13 +16,14 @@ use crate::namespace::Wait;
 use crate::rpc::StorageRequest;
 use crate::sink::Timer;
 use holdfast_types::{ChunkIndex, ChunkKey, Generation, InodeId, LogIndex};
+use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, STAGED_BYTES_MAX};
 use holdfast_wire::chunk::ChunkOp;
-use holdfast_wire::early::{EARLY_CHANGES_MAX, EarlyChange, STAGED_BYTES_MAX};
 use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, Outcome};
 
 pub(super) fn is_enabled(cx: &Mount) -> bool {
-    cx.metadata.cluster.has_level_3()
+    cx.metadata.cluster.has(Feature::StagedContent)
 }
 
 /// Whether a file's truncation to zero may be an asynchronous operation, which waits for the new content.
@@ -46,7 +47,7 @@ pub(super) fn on_close(cx: &mut Mount, inode: InodeId) -> bool {
         return false;
     }
     let mut content = file.closed_content();
-    if cx.config.times_above {
+    if cx.config.kernel_write_back {
         // The kernel's time need not lie between the operation and now, which the leader assumes for the ctime.
         content.mtime = None;
     }
@@ -74,7 +75,7 @@ fn is_log_awaited(cx: &Mount) -> bool {
         || cx.is_recovering()
         || cx.pause.holds_calls()
         || cx.buffer.next_waiting().is_some()
-        || cx.log.len() >= cx.config.early_changes / 2
+        || cx.log.len() >= cx.config.async_ops_max / 2
         || cx.leases.table.draining().any(|inode| cx.log.changes(inode))
 }
 
@@ -88,9 +89,9 @@ fn wait_of(cx: &Mount, inode: InodeId) -> Wait {
 
 /// How many of the queued operations may be sent now. A timer causes another look if time alone frees the next one.
 pub(super) fn sendable(cx: &mut Mount) -> usize {
-    let is_ready = |change: &&EarlyChange| change.empties().is_none_or(|inode| wait_of(cx, inode) == Wait::Nothing);
+    let is_ready = |change: &&AsyncOp| change.empties().is_none_or(|inode| wait_of(cx, inode) == Wait::Nothing);
     let count = cx.log.next_changes().take_while(is_ready).count();
-    let blocker = cx.log.next_changes().nth(count).and_then(EarlyChange::empties);
+    let blocker = cx.log.next_changes().nth(count).and_then(AsyncOp::empties);
     if let Some(Wait::Close(until)) = blocker.map(|inode| wait_of(cx, inode)) {
         cx.sink.timer_at(until, Timer::Batch);
     }
@@ -99,19 +100,19 @@ pub(super) fn sendable(cx: &mut Mount) -> usize {
 
 /// Whether the next operation waits for its file's `close`. No later one can be committed before that.
 pub(super) fn awaits_close(cx: &Mount) -> bool {
-    let next = cx.log.next_changes().next().and_then(EarlyChange::empties);
+    let next = cx.log.next_changes().next().and_then(AsyncOp::empties);
     next.is_some_and(|inode| matches!(wait_of(cx, inode), Wait::Close(_)))
 }
 
 /// Begins a round, unless one is in flight or too few files wait for one. Returns whether it did.
 pub(super) fn begin_round(cx: &mut Mount) -> bool {
     // Behind an open file, such as git's index during a checkout, a small round costs a commit and gains no time.
-    let least = if awaits_close(cx) { EARLY_CHANGES_MAX } else { 1 };
+    let least = if awaits_close(cx) { ASYNC_BATCH_MAX } else { 1 };
     if cx.staging.is_in_round() || cx.staging.closed() < least {
         return false;
     }
     let due = cx.staging.inodes().filter(|inode| wait_of(cx, *inode) == Wait::Round);
-    let inodes: Vec<InodeId> = due.take(EARLY_CHANGES_MAX).collect();
+    let inodes: Vec<InodeId> = due.take(ASYNC_BATCH_MAX).collect();
     if inodes.is_empty() {
         return false;
     }
@@ -150,9 +151,9 @@ pub(super) fn on_written(cx: &mut Mount, inode: InodeId, generation: Generation,
 }
 
 /// An asynchronous operation was committed at `at`.
-pub(super) fn on_committed(cx: &mut Mount, change: &EarlyChange, at: LogIndex) {
+pub(super) fn on_committed(cx: &mut Mount, change: &AsyncOp, at: LogIndex) {
     let Some(inode) = change.empties() else { return };
-    let (adopted, is_cacheable) = (cx.staging.on_committed(inode), cx.leases.rights(inode).has(Rights::BUFFER_DATA));
+    let (adopted, is_cacheable) = (cx.staging.on_committed(inode), cx.leases.has(inode, Rights::BUFFER_DATA));
     let is_truncation = !matches!(change.mutation, Mutation::Create { .. });
     match &adopted {
         Some((staged, _)) => cx.names.adopt_staged(inode, staged),

@@ -16,11 +16,12 @@ use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId};
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
 use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
 
 pub(super) fn is_through(cx: &Mount, inode: InodeId) -> bool {
-    !cx.leases.rights(inode).has(Rights::BUFFER_DATA)
+    !cx.leases.has(inode, Rights::BUFFER_DATA)
 }
 
 pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
@@ -105,13 +106,13 @@ pub(super) fn buffer(cx: &mut Mount, id: CallId, call: Call) {
     let is_through = is_through(cx, inode);
     let may_buffer = !is_through && mode.durable == Durability::Buffered;
     let is_answered = need.is_none_or(|need| charge(cx, need)) && may_buffer;
-    let (is_limited, may_overdraw) = (cx.is_limited(), cx.metadata.cluster.has_level_2());
+    let (is_limited, may_overdraw) = (cx.is_limited(), cx.metadata.cluster.has(Feature::Overdrafts));
     let file = cx.files.touch(inode).expect("a handle keeps its file");
     if cx.sink.journal.is_on() {
         file.data.enable_journal();
     }
     let is_first = !is_through && file.size.attributes().mtime.is_none();
-    let by = WriteAttributes { mtime: (!cx.config.times_above).then_some(stamp), clear_set_ids, sparse: false };
+    let by = WriteAttributes { mtime: (!cx.config.kernel_write_back).then_some(stamp), clear_set_ids, sparse: false };
     // It may be an `RWF_APPEND`, which the next worker would repeat at the new end.
     let starts_at_end = offset == file.length() && !cx.config.client.exclusive;
     let number = file.write(offset, data.clone(), by, is_through, now);
@@ -132,7 +133,7 @@ pub(super) fn buffer(cx: &mut Mount, id: CallId, call: Call) {
     }
     let polls = cx.leases.is_contended(inode) && file.open.is_recorded_writer() && file.poll.take_turn(now);
     cache::on_changed(cx, inode, (offset, end), &Content::Bytes(offset, data), is_through.then_some(number));
-    if is_first && cx.leases.is_shared() {
+    if is_first && cx.leases.needs_read_leases() {
         // Only the first write outdates the times in the kernel cache.
         cx.sink.expire(Expired::Inodes(vec![inode]));
     }

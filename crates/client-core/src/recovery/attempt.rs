@@ -4,7 +4,7 @@ use super::replay::{REPLAY, Replay};
 use crate::call::Reopened;
 use crate::file::WriteAttributes;
 use crate::journal::{Journal, LostFile};
-use crate::memory::{Key, Kind, Memory};
+use crate::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_types::{InodeId, LogIndex, SessionId};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::namespace::{Attributes, Mutation};
@@ -78,12 +78,12 @@ impl Attempt {
     }
 
     /// Reads what [`Self::record`] has written.
-    pub fn recorded(memory: &Memory) -> Result<Option<(Held, Option<Replay>)>, CodecError> {
-        if let Some(value) = memory.get(REPLAY) {
+    pub fn recorded(journaled: &JournalRecords) -> Result<Option<(Held, Option<Replay>)>, CodecError> {
+        if let Some(value) = journaled.get(REPLAY) {
             let (held, replay) = value.read()?;
             return Ok(Some((held, Some(replay))));
         }
-        memory.get(HELD).map(|value| Ok((value.read()?, None))).transpose()
+        journaled.get(HELD).map(|value| Ok((value.read()?, None))).transpose()
     }
 
     /// Writes what a new worker needs to repeat the attempt.

@@ -3,7 +3,7 @@
 use crate::call::{CallId, Reopened};
 use crate::error::ClientError;
 use crate::journal::{CachedReply, FileRecord, LEAVING, Loss, Origin, StoredWrite, WAITING, final_result};
-use crate::memory::{Key, Kind, Memory, Value};
+use crate::recovery_journal::{JournalRecords, Key, Kind, Value};
 use crate::rpc::StorageRequest;
 use crate::sink::Sink;
 use bytes::Bytes;
@@ -34,7 +34,7 @@ pub(crate) enum Stage {
 /// Everything that is restored in the last step. It stays in the journal until then, because this worker may die too.
 #[derive(Default)]
 pub(crate) struct Inheritance {
-    pub memory: Memory,
+    pub journaled: JournalRecords,
     pub handles: Vec<Reopened>,
     /// The mutations that are answered.
     pub answered: Vec<Sequence>,
@@ -72,12 +72,12 @@ pub(crate) struct Recovery {
 
 impl Recovery {
     /// Fails unless every record can be read, so that a worker of another release finds out before it acts.
-    pub fn new(memory: Memory, handles: Vec<Reopened>) -> Result<Self, CodecError> {
+    pub fn new(journaled: JournalRecords, handles: Vec<Reopened>) -> Result<Self, CodecError> {
         let mut new = Self { stage: Stage::Begin, ..Self::default() };
-        for (&Key(kind, request, second), value) in memory.iter() {
+        for (&Key(kind, request, second), value) in journaled.iter() {
             match kind {
                 Kind::Mutation => _ = value.read::<(Option<Origin>, Mutation)>()?,
-                Kind::Stopped => _ = value.read::<Request>()?,
+                Kind::VolumeRelease => _ = value.read::<Request>()?,
                 Kind::Change if matches!(second, 0 | WAITING) => _ = value.read::<(ChunkOp, bool)>()?,
                 Kind::File => _ = value.read::<FileRecord>()?,
                 Kind::Written => _ = value.read::<Timestamp>()?,
@@ -91,14 +91,14 @@ impl Recovery {
                 _ => {}
             }
         }
-        (new.inheritance.memory, new.inheritance.handles) = (memory, handles);
+        (new.inheritance.journaled, new.inheritance.handles) = (journaled, handles);
         Ok(new)
     }
 
     /// The recovery of a replay, from records that this worker has made. Its session is attached, and has no request
     /// to settle.
-    pub fn of_replay(memory: Memory, handles: Vec<Reopened>) -> Self {
-        let inheritance = Inheritance { memory, handles, ..Inheritance::default() };
+    pub fn of_replay(journaled: JournalRecords, handles: Vec<Reopened>) -> Self {
+        let inheritance = Inheritance { journaled, handles, ..Inheritance::default() };
         Self { stage: Stage::Settling, inheritance, is_all_called: true, ..Self::default() }
     }
 
@@ -110,30 +110,30 @@ impl Recovery {
         self.stage != Stage::Done
     }
 
-    fn memory(&self) -> &Memory {
-        &self.inheritance.memory
+    fn journaled(&self) -> &JournalRecords {
+        &self.inheritance.journaled
     }
 
     /// Whether the previous worker had sent `Detach`.
     pub fn was_leaving(&self) -> bool {
-        self.memory().get(LEAVING).is_some()
+        self.journaled().get(LEAVING).is_some()
     }
 
     /// The number of acknowledged asynchronous operations that may be uncommitted, until the recovery is done.
     pub fn uncommitted(&self) -> Option<usize> {
-        self.is_active().then(|| self.memory().changes_lost())
+        self.is_active().then(|| self.journaled().changes_lost())
     }
 
     /// Whether the previous worker has left nothing that a sync would wait for.
     pub fn is_clean(&self) -> bool {
-        let memory = self.memory();
+        let journaled = self.journaled();
         let is_committed = |(key, value): (&Key, &Value)| {
-            let has_mtime = memory.get(Key(Kind::Written, key.1, 0)).is_some();
+            let has_mtime = journaled.get(Key(Kind::Written, key.1, 0)).is_some();
             value.read::<FileRecord>().is_ok_and(|record| !record.state.needs_commit(has_mtime))
         };
-        memory.of(Kind::Bytes).chain(memory.of(Kind::Change)).next().is_none()
-            && memory.changes_lost() == 0
-            && memory.of(Kind::File).all(is_committed)
+        journaled.of(Kind::Bytes).chain(journaled.of(Kind::Change)).next().is_none()
+            && journaled.changes_lost() == 0
+            && journaled.of(Kind::File).all(is_committed)
     }
 
     /// Unsent asynchronous operations come after the old requests, and before anything else.
@@ -147,22 +147,23 @@ impl Recovery {
 
     /// The files that were opened under read leases, without a record at the service.
     pub fn unrecorded(&self) -> Vec<InodeId> {
-        let records = self.memory().of(Kind::File).filter_map(|(_, value)| value.read::<FileRecord>().ok());
+        let records = self.journaled().of(Kind::File).filter_map(|(_, value)| value.read::<FileRecord>().ok());
         records.filter(|record| record.state.is_unrecorded).map(|record| record.base.inode).collect()
     }
 
     /// Returns the requests that may still be in flight.
     pub fn begin_settling(&mut self) -> (Vec<Unanswered>, Vec<ChunkChange>) {
-        let memory = std::mem::take(&mut self.inheritance.memory);
-        let mutations = memory.of(Kind::Mutation).filter_map(|(key, value)| {
+        let journaled = std::mem::take(&mut self.inheritance.journaled);
+        let mutations = journaled.of(Kind::Mutation).filter_map(|(key, value)| {
             let (origin, mutation) = value.read().ok()?;
             Some((Some(Sequence(key.1)), Request::Mutate(mutation), origin))
         });
-        let releases = memory.of(Kind::Stopped).filter_map(|(_, value)| Some((None, value.read().ok()?, None)));
+        let releases =
+            journaled.of(Kind::VolumeRelease).filter_map(|(_, value)| Some((None, value.read().ok()?, None)));
         let (requests, mut changes) = (mutations.chain(releases).collect::<Vec<_>>(), Vec::<ChunkChange>::new());
-        for (&Key(_, sequence, slot), value) in memory.of(Kind::Change).filter(|(key, _)| key.2 != 1) {
+        for (&Key(_, sequence, slot), value) in journaled.of(Kind::Change).filter(|(key, _)| key.2 != 1) {
             let Ok((op, is_contended)) = value.read::<(ChunkOp, bool)>() else { continue };
-            if memory.get(Key(Kind::Change, sequence, 1)).is_some() {
+            if journaled.get(Key(Kind::Change, sequence, 1)).is_some() {
                 self.add_contended(Sequence(sequence), &op, &value.data);
             } else if slot == WAITING && changes.iter().all(|(_, earlier, ..)| earlier.chunk() != op.chunk()) {
                 // It waits for nothing, so a worker of release 0.1.0 has run since, and has taken over its bytes.
@@ -171,8 +172,8 @@ impl Recovery {
                 changes.push((Sequence(sequence), op, is_contended, value.data.clone()));
             }
         }
-        (self.stage, self.unanswered, self.inheritance.memory) =
-            (Stage::Settling, requests.len() + changes.len(), memory);
+        (self.stage, self.unanswered, self.inheritance.journaled) =
+            (Stage::Settling, requests.len() + changes.len(), journaled);
         (requests, changes)
     }
 

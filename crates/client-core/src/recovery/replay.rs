@@ -3,9 +3,9 @@
 //! The bytes themselves are in the attempt's lost files, so that the shell quarantines them if there is no replay.
 
 use crate::call::Reopened;
-use crate::memory::{Key, Kind};
+use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, Sequence, SessionId};
-use holdfast_wire::early::EarlyChange;
+use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::replay::{Regain, Regained};
 use serde::{Deserialize, Serialize};
@@ -20,13 +20,13 @@ pub(crate) struct Replay {
     /// The session that made the changes.
     pub origin: SessionId,
     /// The asynchronous directory operations that were sent and not answered, with the sequence of their batch.
-    pub sent: (Option<Sequence>, Vec<EarlyChange>),
+    pub sent: (Option<Sequence>, Vec<AsyncOp>),
     /// Those that come after them.
-    pub queued: Vec<EarlyChange>,
+    pub queued: Vec<AsyncOp>,
     /// The inodes that those operations change, and the files with buffered data, sizes or times.
     pub inodes: BTreeSet<InodeId>,
     /// The files whose writes were buffered if `origin` had the volume lease, and written through otherwise.
-    pub if_alone: BTreeSet<InodeId>,
+    pub if_volume_held: BTreeSet<InodeId>,
     /// The files that have lost bytes if there is no replay.
     pub written: BTreeSet<InodeId>,
 }
@@ -51,7 +51,7 @@ impl Replay {
             origin: self.origin,
             batch: self.sent.0,
             inodes: self.inodes.iter().copied().collect(),
-            if_alone: self.if_alone.iter().copied().collect(),
+            if_volume_held: self.if_volume_held.iter().copied().collect(),
             entries: entries.into_iter().collect(),
             written: written.into_iter().collect(),
         }))
@@ -59,7 +59,7 @@ impl Replay {
 
     /// Whether the new session holds the write lease of an inode, or will inherit it.
     pub fn covers(&self, inode: InodeId, regained: Regained) -> bool {
-        self.inodes.contains(&inode) || (regained.was_alone && self.if_alone.contains(&inode))
+        self.inodes.contains(&inode) || (regained.held_volume && self.if_volume_held.contains(&inode))
     }
 
     /// The files whose bytes are dropped nonetheless: those that were written through, and the open ones that are `gone`
@@ -71,7 +71,7 @@ impl Replay {
     }
 
     /// The operations to commit, in order.
-    pub fn changes(&self, regained: Regained) -> impl Iterator<Item = &EarlyChange> {
+    pub fn changes(&self, regained: Regained) -> impl Iterator<Item = &AsyncOp> {
         let sent = if regained.is_batch_applied { &[] } else { self.sent.1.as_slice() };
         sent.iter().chain(&self.queued)
     }

@@ -1,7 +1,7 @@
 //! The cluster map, and the presumed leader of each shard.
 
 use holdfast_types::{MapVersion, ServerId, ShardId};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::Request;
 
@@ -27,24 +27,24 @@ impl Cluster {
         &self.map
     }
 
-    /// The feature level. `None` until the first map arrives.
-    pub fn level(&self) -> Option<Level> {
-        (self.map.version > MapVersion(0)).then(|| self.map.level())
+    /// Whether the first map has arrived, which tells the cluster's features.
+    pub fn has_map(&self) -> bool {
+        self.map.version > MapVersion(0)
     }
 
-    /// Whether the cluster is known to be at feature level 2 or above.
-    pub fn has_level_2(&self) -> bool {
-        self.map.level() >= Level::V2
+    /// The feature level. It is the lowest until the first map arrives.
+    pub fn level(&self) -> Level {
+        self.map.level()
     }
 
-    /// Whether the cluster is known to be at feature level 3 or above.
-    pub fn has_level_3(&self) -> bool {
-        self.map.level() >= Level::V3
+    /// Whether the cluster is known to have a feature.
+    pub fn has(&self, feature: Feature) -> bool {
+        self.level().has(feature)
     }
 
-    /// Whether the cluster is known to be below feature level 2.
-    pub fn lacks_level_2(&self) -> bool {
-        self.level().is_some_and(|level| level < Level::V2)
+    /// Whether the cluster is known to lack a feature.
+    pub fn lacks(&self, feature: Feature) -> bool {
+        self.has_map() && !self.has(feature)
     }
 
     pub fn servers(&self) -> &[ServerId] {
@@ -76,7 +76,7 @@ impl Cluster {
 
     /// The request that waits for a newer map.
     pub fn subscribe(&self) -> Request {
-        Request::GetMap { have: self.map.version, wait: self.level().is_some() }
+        Request::GetMap { have: self.map.version, wait: self.has_map() }
     }
 
     /// The request for the current map, unless one is in flight.

@@ -7,14 +7,16 @@ use super::cluster::Cluster;
 use super::refusal;
 use super::retry::{Retries, backoff};
 use crate::call::CallId;
+use crate::compat;
 use crate::config::Config;
 use crate::effect::{Effect, Failure, Notice, Ticket};
 use crate::error::End;
 use crate::journal::{Counter, LEAVING};
-use crate::memory::{Key, Kind};
+use crate::recovery_journal::{Key, Kind};
 use crate::sink::{Calls, Service, Sink, Timer};
 use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
 use holdfast_types::{InjectedBug, InjectedBugs, InodeId, Instant, Sequence, ServerId, SessionId, ShardId, Term};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{NamespaceError, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,7 +38,7 @@ pub(crate) trait Tag {
     fn caller(&self) -> Option<CallId>;
     /// Whether an aborted mutation need not be submitted again.
     fn is_abandoned(&self, calls: &Calls) -> bool;
-    /// [`Envelope::term`] and [`Envelope::aside`].
+    /// [`Envelope::term`] and [`Envelope::bypassed`].
     fn leases(&self) -> (Term, Vec<InodeId>);
 }
 
@@ -212,14 +214,14 @@ impl<T: Tag> MetadataRpc<T> {
         let server = self.cluster.leader(shard);
         (pending.sent, pending.sent_at) = (Some((ticket, server)), sink.now());
         self.by_ticket.insert(ticket, number);
-        let (term, aside) = pending.tag.leases();
+        let (term, bypassed) = pending.tag.leases();
         let envelope = Envelope {
             shard,
             session: if shard == ShardId::CLUSTER { SessionId::NONE } else { self.session },
             sequence: pending.sequence.unwrap_or_default(),
             answered_below: self.unanswered.first().copied().unwrap_or(Sequence(sink.journal.peek(Counter::Mutation))),
             term,
-            aside,
+            bypassed,
             request: pending.request.clone(),
         };
         let deadline = sink.now() + pending.hold.unwrap_or(if pending.attempts == 0 { ATTEMPT_FIRST } else { ATTEMPT });
@@ -306,13 +308,13 @@ impl<T: Tag> MetadataRpc<T> {
                     Request::OpenSession { .. } | Request::Attach { .. } | Request::Resume(_)
                 ) =>
             {
-                return Err(End::Ended(reason.clone()));
+                return Err(End::Ended(EndReason::Denied(reason.clone())));
             }
             _ => {}
         }
         let done = self.requests.remove(&number).expect("answered once");
-        if let Request::StoppedCaching { event, .. } = done.request {
-            sink.journal.remove(Key(Kind::Stopped, event, 0));
+        if let Some(key) = compat::release_key(&done.request) {
+            sink.journal.remove(key);
         }
         if let Some(sequence) = done.sequence.filter(|_| !done.is_replay) {
             self.settle(sink, [sequence]);
@@ -369,10 +371,11 @@ fn journal<T: Tag>(sink: &mut Sink, pending: &MetadataRequest<T>) {
             let origin = pending.tag.caller().and_then(|id| sink.origin(id));
             sink.journal.put(Key(Kind::Mutation, sequence.0, 0), &(origin, mutation));
         }
-        (request @ Request::StoppedCaching { event, .. }, _) => {
-            sink.journal.put(Key(Kind::Stopped, *event, 0), request)
-        }
         (Request::Detach, _) => sink.journal.put(LEAVING, &()),
-        _ => {}
+        (request, _) => {
+            if let Some(key) = compat::release_key(request) {
+                sink.journal.put(key, request);
+            }
+        }
     }
 }

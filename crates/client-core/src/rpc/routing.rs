@@ -12,7 +12,7 @@ use crate::payload::{Distance, Replica, Route};
 use holdfast_types::prng::mix;
 use holdfast_types::size::KIB;
 use holdfast_types::{ChunkKey, Epoch, GroupId, InjectedBug, Instant, MemberId, NodeId};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::{ClusterMap, KERNEL_LABEL, NodeRecord, View, ZONE_LABEL};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -102,7 +102,7 @@ impl Routing {
         (chunk, length): (ChunkKey, u32),
     ) -> MemberId {
         // Members of release 0.1.0 serve no reads.
-        if map.level() < Level::V2 || self.ahead.contains_key(&group) {
+        if !map.level().has(Feature::MemberReads) || self.ahead.contains_key(&group) {
             return view.primary;
         }
         let is_fit = |node: NodeId| {
@@ -156,6 +156,7 @@ impl Routing {
 mod tests {
     use super::*;
     use holdfast_types::{ChunkIndex, DiskId, Generation, Incarnation, InodeId, ServerId, SnapshotNumber, VolumeId};
+    use holdfast_wire::level::Level;
     use holdfast_wire::metadata::ClientRecord;
     use std::collections::BTreeSet;
 

@@ -14,8 +14,8 @@ use crate::config::Config;
 use crate::effect::{Effect, Failure, Ticket};
 use crate::error::{ClientError, End};
 use crate::journal::{Counter, Journal, SessionRecord, WAITING};
-use crate::memory::{Key, Kind};
 use crate::payload::{ChunkCall, ChunkReply, Replica};
+use crate::recovery_journal::{Key, Kind};
 use crate::sink::{Service, Sink, Timer};
 use bytes::Bytes;
 use holdfast_types::limits::CHUNK_BYTES;
@@ -36,9 +36,6 @@ const MAP_MISMATCHES_FREE: u32 = 6;
 const DAMAGED_READS_MAX: u32 = 6;
 /// The attempts after which a change that is damaged in transit fails.
 const DAMAGED_WRITES_MAX: u32 = 20;
-
-/// The group's floor is above the change, so this session has had its answer before.
-pub(crate) const BELOW_FLOOR: ClientError = ClientError::Protocol { detail: "the write's sequence number is stale" };
 
 const _: () = assert!(CHUNK_BYTES <= u32::MAX as u64, "offsets within a chunk travel as u32");
 
@@ -435,9 +432,9 @@ fn judge<T>(
         Refusal::Damaged if request.attempts < DAMAGED_WRITES_MAX => {}
         Refusal::BadBlock | Refusal::Damaged => return fail(ClientError::Damaged),
         Refusal::NoSpace => return fail(ClientError::NoSpace),
-        Refusal::SessionEnded => return Err(End::Ended("a storage node reports that the session is over".into())),
+        Refusal::SessionEnded => return Err(End::other("a storage node reports that the session is over")),
         Refusal::Unknown => return violation("the outcome of the write is unknown"),
-        Refusal::StaleSequence => return fail(BELOW_FLOOR),
+        Refusal::StaleSequence => return fail(ClientError::StaleWrite),
         Refusal::Forbidden => return fail(ClientError::Refused { reason: refusal.to_string() }),
         Refusal::Malformed => return violation("a storage node rejected the request as invalid"),
     }

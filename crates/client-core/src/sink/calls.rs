@@ -6,7 +6,7 @@
 
 use crate::call::{Call, CallId};
 use crate::journal::{Journal, Origin};
-use crate::memory::{Key, Kind, Memory};
+use crate::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_types::{FileName, InodeId, Instant, Sequence};
 use holdfast_wire::codec::CodecError;
 use std::collections::BTreeMap;
@@ -169,8 +169,8 @@ impl Calls {
     // ---- across workers and sessions ----
 
     /// The state of a new worker, which is about to be given the previous worker's requests.
-    pub fn recover(memory: &Memory) -> Result<Self, CodecError> {
-        let ended_at = memory.get(ENDED_AT).map_or(Ok(0), |value| value.read())?;
+    pub fn recover(journaled: &JournalRecords) -> Result<Self, CodecError> {
+        let ended_at = journaled.get(ENDED_AT).map_or(Ok(0), |value| value.read())?;
         Ok(Self { replayed_to: u64::MAX, ended_at, ..Self::default() })
     }
 

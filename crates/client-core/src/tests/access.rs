@@ -103,7 +103,7 @@ fn before_it_stops_caching_and_before_it_leaves_the_service_is_told() {
     let mut world = world();
     let (inode, handle) = written(&mut world, "f");
     world.read(handle, 0, 10).unwrap();
-    world.service.events.push((1, Event::StopCaching));
+    world.service.events.push((1, Event::RecallVolume));
     world.run_until("it asks to forget", |w| !w.notices.is_empty());
     world.step(Input::Invalidated { event: 1 });
     world.run_until("it has stopped", |w| w.service.stopped.is_some());
@@ -122,7 +122,7 @@ fn before_it_stops_caching_and_before_it_leaves_the_service_is_told() {
 fn reads_that_go_on_do_not_keep_another_host_waiting() {
     let mut world = world();
     let mut files: Vec<(InodeId, HandleId)> = (0..200).map(|n| written(&mut world, &format!("f{n}"))).collect();
-    world.service.events.push((1, Event::StopCaching));
+    world.service.events.push((1, Event::RecallVolume));
     world.run_until("it asks to forget", |w| !w.notices.is_empty());
     world.step(Input::Invalidated { event: 1 });
     let mut reading = Vec::new();

@@ -1,6 +1,6 @@
 //! Many small files share commits and round trips, and nothing that waits is delayed for that.
 
-use super::early::{ROOT, WRITE, create, early, made};
+use super::async_ops::{ROOT, WRITE, create, early, made};
 use super::world::{World, name};
 use crate::{Call, Input, Notice, OpenMode, Reply};
 use holdfast_types::InodeId;

@@ -118,8 +118,8 @@ fn what_a_dead_leader_holds_is_asked_elsewhere_as_soon_as_one_request_shows_its_
     world.ask(make_directory(InodeId::ROOT, name("d"))).expect("made");
     assert!(world.now.since(started) < Duration::from_millis(1500), "{:?}", world.now.since(started));
     // The renewal that waits for news waited at the dead one.
-    world.service.events.push((1, Event::StopCaching));
-    world.run_until("news", |w| w.notices.contains(&Notice::StopCaching { event: 1 }));
+    world.service.events.push((1, Event::RecallVolume));
+    world.run_until("news", |w| w.notices.contains(&Notice::VolumeRecalled { event: 1 }));
     assert!(world.now.since(started) < Duration::from_millis(2000), "{:?}", world.now.since(started));
 }
 
@@ -243,8 +243,8 @@ fn one_read_of_a_file_confirms_the_view_for_those_that_follow() {
     world.ask(Call::SetAttributes { inode, set }).expect("cut");
     assert_eq!(world.reads_alone(handle, &[700, 300]), [false, true]);
     // Beside others the same is so from when nobody else writes to it.
-    world.service.events.push((1, Event::StopCaching));
-    world.run_until("news", |w| w.notices.contains(&Notice::StopCaching { event: 1 }));
+    world.service.events.push((1, Event::RecallVolume));
+    world.run_until("news", |w| w.notices.contains(&Notice::VolumeRecalled { event: 1 }));
     world.step(Input::Invalidated { event: 1 });
     world.run_until("it shares", |w| w.service.stopped.is_some());
     world.run_for(Duration::from_millis(100));

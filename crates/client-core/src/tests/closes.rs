@@ -1,6 +1,6 @@
 //! What a crash of the host leaves of closed files: the old or the new content, and a new file whole or absent.
 
-use super::early::{ROOT, WRITE, early, make, rename};
+use super::async_ops::{ROOT, WRITE, early, make, rename};
 use super::world::{World, name};
 use crate::{Call, ClientError, HandleId, Input, Notice, Reply};
 use holdfast_types::size::{KIB, MIB};
@@ -330,7 +330,7 @@ fn a_closed_file_is_old_or_new_whenever_the_worker_is_killed() {
 
 #[test]
 fn a_recall_and_a_snapshot_find_closed_files_whole_and_do_not_wait_for_open_ones() {
-    for event in [Event::StopCaching, Event::Pause] {
+    for event in [Event::RecallVolume, Event::Pause] {
         let (mut world, data) = (early(1, false), [7; SMALL]);
         let before = world.now;
         create(&mut world, "open");
@@ -339,7 +339,7 @@ fn a_recall_and_a_snapshot_find_closed_files_whole_and_do_not_wait_for_open_ones
             Event::Pause => world.service.snapshot = Some((1, event)),
             _ => {
                 world.service.events.push((1, event));
-                world.run_until("the recall", |w| w.notices.iter().any(|n| matches!(n, Notice::StopCaching { .. })));
+                world.run_until("the recall", |w| w.notices.iter().any(|n| matches!(n, Notice::VolumeRecalled { .. })));
                 world.step(Input::Invalidated { event: 1 });
             }
         }

@@ -9,8 +9,8 @@ use std::time::Duration;
 /// A session that shares its volume, and has the new file `a` open.
 pub fn delegated(seed: u64) -> (World, InodeId, HandleId) {
     let mut service = Service::new();
-    (service.caching, service.leases, service.delegates) = (false, true, true);
-    let mut world = World::with(seed, Config { remember: true, ..config() }, service);
+    (service.holds_volume, service.leases, service.delegates) = (false, true, true);
+    let mut world = World::with(seed, Config { keeps_journal: true, ..config() }, service);
     world.mount();
     world.run_for(Duration::from_millis(100));
     let (inode, handle) = world.create("a");

@@ -7,10 +7,11 @@ use holdfast_types::{
     ChunkIndex, ChunkKey, DiskId, Epoch, FileName, Generation, GroupId, Incarnation, InodeId, LogIndex, MapVersion,
     MemberId, NodeId, OpNumber, Sequence, ServerId, SessionId, ShardId, SnapshotNumber, Term, Timestamp, VolumeId,
 };
+use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
-use holdfast_wire::early::{BOUND_FIRST, EarlyChange};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::guard::{Guard, Intent};
-use holdfast_wire::lease::{Leased, Recall};
+use holdfast_wire::lease::{Leased, ReadRecall};
 use holdfast_wire::lock::Lock;
 use holdfast_wire::map::{ClusterMap, MapUpdate, NodeRecord, View};
 use holdfast_wire::metadata::{Answer, Envelope, Event, MetadataError, Request, Response};
@@ -47,13 +48,13 @@ pub struct Service {
     pub floor: Sequence,
     /// Of mutations that may have to wait for other sessions each one whose sequence is a multiple of this is aborted; 0: none.
     pub aborts: u64,
-    pub caching: bool,
+    pub holds_volume: bool,
     pub events: Vec<(u64, Event)>,
     pub stopped: Option<Vec<(InodeId, Access)>>,
     /// What is answered to a session that does not cache may be kept.
     pub leases: bool,
     /// Nobody else writes to any file.
-    pub quiet: bool,
+    pub leases_data: bool,
     /// Files that are opened for writing are delegated.
     pub delegates: bool,
     pub delegated: BTreeMap<InodeId, LogIndex>,
@@ -72,7 +73,7 @@ pub struct Service {
     pub holds_map: bool,
     pub term: u64,
     /// What is to be forgotten, and up to which number it is.
-    pub recalls: Vec<Recall>,
+    pub recalls: Vec<ReadRecall>,
     pub recalled: u64,
     /// Leases that were given back.
     pub unused: Vec<InodeId>,
@@ -146,7 +147,7 @@ pub struct Service {
     /// They are not made.
     pub stall_early: bool,
     /// The early change that is being made.
-    making: Option<EarlyChange>,
+    making: Option<AsyncOp>,
     /// Of each read, whether it asked for no round to the other members.
     pub reads_alone: Vec<bool>,
 }
@@ -164,11 +165,11 @@ impl Service {
             floor: Sequence(0),
             aborts: 0,
             reads_alone: Vec::new(),
-            caching: true,
+            holds_volume: true,
             events: Vec::new(),
             stopped: None,
             leases: false,
-            quiet: true,
+            leases_data: true,
             delegates: false,
             delegated: BTreeMap::new(),
             wants_back: false,
@@ -300,7 +301,7 @@ impl Service {
     fn length(&self, inode: InodeId) -> u64 {
         let row = &self.inodes[&inode];
         let of = |key: &ChunkKey| (key.inode, key.generation) == (inode, row.attributes.generation);
-        let told = self.ends.iter().filter(|(key, _)| self.caching && of(key));
+        let told = self.ends.iter().filter(|(key, _)| self.holds_volume && of(key));
         told.map(|(key, end)| key.index.0 * CHUNK_BYTES + end).chain([row.attributes.size]).max().unwrap_or(0)
     }
 
@@ -391,7 +392,8 @@ impl Service {
         if self.recalled < self.change_waits {
             return None;
         }
-        if self.refused == Some(envelope.sequence) || self.stall_early && matches!(mutation, Mutation::Early { .. }) {
+        if self.refused == Some(envelope.sequence) || self.stall_early && matches!(mutation, Mutation::AsyncOps { .. })
+        {
             return answer(self.index, Err(MetadataError::Unavailable { reason: "stalled".into() }));
         }
         self.index += 1;
@@ -415,10 +417,10 @@ impl Service {
         match mutation {
             Mutation::Reserve { .. } => true,
             Mutation::Create { .. } | Mutation::Unlink { .. } | Mutation::Rename { .. } | Mutation::SetXattr { .. } => {
-                !self.caching
+                !self.holds_volume
             }
             Mutation::Open { inode, .. } | Mutation::SetAttributes { inode, .. } | Mutation::Resize { inode, .. } => {
-                !self.caching && !self.is_opener(*inode)
+                !self.holds_volume && !self.is_opener(*inode)
             }
             _ => false,
         }
@@ -467,7 +469,7 @@ impl Service {
             }
             _ => None,
         };
-        self.leases.then(|| Leased { but: Vec::new(), quiet: file.filter(|_| self.quiet) })
+        self.leases.then(|| Leased { but: Vec::new(), data: file.filter(|_| self.leases_data) })
     }
 
     /// The answer to a wait that cannot be held any longer.
@@ -492,7 +494,7 @@ impl Service {
         for inode in unused {
             self.unused.push(*inode);
             let number = self.recalls.last().map_or(self.recalled, |last| last.number) + 1;
-            self.recalls.push(Recall { number, what: holdfast_wire::lease::Recalled::Inode(*inode) });
+            self.recalls.push(ReadRecall { number, what: holdfast_wire::lease::Recalled::Inode(*inode) });
         }
     }
 
@@ -526,7 +528,7 @@ impl Service {
             Request::GetMap { .. } => Response::Map(MapUpdate::Unchanged),
             Request::Attach { .. } => Response::Attached {
                 root: self.attributes(InodeId::ROOT).expect("the root"),
-                caching: self.caching,
+                holds_volume: self.holds_volume,
                 now: self.now,
                 event: 0,
             },
@@ -543,11 +545,11 @@ impl Service {
                     }
                 }
                 let (recalls, wanted) = (self.recalls.clone(), self.wanted());
-                Response::Renewed { events, recalls, wanted, caching: self.caching, now: self.now }
+                Response::Renewed { events, recalls, wanted, holds_volume: self.holds_volume, now: self.now }
             }
-            Request::StoppedCaching { event, open } => {
-                if self.events.last().is_some_and(|(number, e)| number == event && *e == Event::StopCaching) {
-                    self.caching = false;
+            Request::ReleaseVolume { event, open } => {
+                if self.events.last().is_some_and(|(number, e)| number == event && *e == Event::RecallVolume) {
+                    self.holds_volume = false;
                     self.stopped = Some(open.clone());
                     for (inode, _) in open {
                         self.inodes.get_mut(inode).expect("open inodes exist").opener = true;
@@ -604,10 +606,11 @@ impl Service {
     }
 
     fn resume(&self, claim: &Claim) -> Result<Response, MetadataError> {
-        let unapplied_from = self.resumes.ok_or(MetadataError::SessionEnded { reason: "cannot resume".into() })?;
+        let unapplied_from =
+            self.resumes.ok_or(MetadataError::SessionEnded { reason: EndReason::Other("cannot resume".into()) })?;
         let gone: BTreeSet<InodeId> = claim.inodes().filter(|inode| !self.inodes.contains_key(inode)).collect();
         let (root, gone) = (self.attributes(InodeId::ROOT)?, gone.into_iter().collect());
-        let resumed = Resumed { root, caching: self.caching, now: self.now, event: 0, unapplied_from, gone };
+        let resumed = Resumed { root, holds_volume: self.holds_volume, now: self.now, event: 0, unapplied_from, gone };
         Ok(Response::Resumed(Box::new(resumed)))
     }
 
@@ -700,7 +703,7 @@ impl Service {
                     if *exclusive {
                         return Err(NamespaceError::Exists);
                     }
-                    self.inodes.get_mut(&inode).expect("named").opener |= open.is_some() && !self.caching;
+                    self.inodes.get_mut(&inode).expect("named").opener |= open.is_some() && !self.holds_volume;
                     return Ok(Outcome::Created { attributes: self.attributes(inode)?, new: false, inherited: false });
                 }
                 let kind = if *node == NewNode::Directory { FileKind::Directory } else { FileKind::File };
@@ -713,7 +716,7 @@ impl Service {
                     if self.bytes_max == u64::MAX {
                         row.bound = if self.making.is_some() { BOUND_FIRST } else { 64 << 20 };
                     }
-                    row.opener = !self.caching;
+                    row.opener = !self.holds_volume;
                 }
                 self.entries.insert((*parent, name.clone()), (inode, self.index));
                 self.change_directory(*parent, 1);
@@ -814,7 +817,7 @@ impl Service {
                 row.bound = row.bound.max(*bound);
                 attributes(self.attributes(*inode)?)
             }
-            Mutation::Publish { inode, generation, size, mtime, release, sparse, clear_set_ids } => {
+            Mutation::CommitSize { inode, generation, size, mtime, release, sparse, clear_set_ids } => {
                 let row = self.inodes.get_mut(inode).ok_or(NamespaceError::Stale)?;
                 if row.attributes.generation == *generation {
                     if *size > row.attributes.size && row.bound < *size {
@@ -832,11 +835,11 @@ impl Service {
                 }
                 attributes(self.attributes(*inode)?)
             }
-            Mutation::PublishAll { sizes } => {
+            Mutation::CommitSizes { sizes } => {
                 assert!(self.map.feature_level >= 2, "release 0.1.0 cannot decode it");
                 let results =
                     sizes.iter().map(|size| self.mutate(&(*size).into()).and_then(|_| self.attributes(size.inode)));
-                Ok(Outcome::Published(results.collect()))
+                Ok(Outcome::SizesCommitted(results.collect()))
             }
             Mutation::SetAccessTimes { times } => {
                 self.access_times += 1;
@@ -892,8 +895,8 @@ impl Service {
                 let was_held = |inode: &InodeId| self.write_leases.as_mut().is_some_and(|held| held.remove(inode));
                 Ok(Outcome::Leases(released.filter(was_held).collect()))
             }
-            Mutation::Early { first, changes } => {
-                assert!(self.caching || self.write_leases.is_some(), "early changes need a lease");
+            Mutation::AsyncOps { first, changes } => {
+                assert!(self.holds_volume || self.write_leases.is_some(), "early changes need a lease");
                 let (now, mut refused) = (self.now, Vec::new());
                 for (place, early) in (0..).zip(changes) {
                     self.early.push(first + u64::from(place));
@@ -904,7 +907,7 @@ impl Service {
                     refused.extend(self.mutate(&early.mutation).err().map(|error| (place, error)));
                 }
                 (self.now, self.making) = (now, None);
-                Ok(Outcome::Early { refused, limited: self.bytes_max < u64::MAX })
+                Ok(Outcome::AsyncOps { refused, limited: self.bytes_max < u64::MAX })
             }
             Mutation::Regain(_) => self.regained.map(Outcome::Regained).ok_or(NamespaceError::Stale),
             Mutation::Stage { inodes } => {

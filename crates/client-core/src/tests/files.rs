@@ -417,9 +417,9 @@ fn a_time_that_was_set_is_not_overwritten_by_an_older_write() {
 
 #[test]
 fn appends_go_to_the_end_one_after_the_other() {
-    for caching in [true, false] {
+    for holds_volume in [true, false] {
         let mut service = Service::new();
-        service.caching = caching;
+        service.holds_volume = holds_volume;
         let mut world = World::with(9, config(), service);
         world.mount();
         let (inode, first) = world.create("a");

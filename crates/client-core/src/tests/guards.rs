@@ -4,18 +4,18 @@ use super::fake::Service;
 use super::world::{World, config};
 use crate::{Call, ClientError, Config, HandleId, Notice, OpenMode, Reply};
 use holdfast_types::{InodeId, Sequence};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::guard::Guard;
-use holdfast_wire::lease::{Recall, Recalled};
+use holdfast_wire::lease::{ReadRecall, Recalled};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::NamespaceError;
-use holdfast_wire::resume::SILENT;
 use std::time::Duration;
 
 /// A mount of a shared volume, with a new file that is open for writing and delegated.
 fn world() -> (World, InodeId, HandleId) {
     let mut service = Service::new();
-    (service.caching, service.leases, service.quiet, service.delegates) = (false, true, true, true);
-    let mut world = World::with(1, Config { remember: true, writes_back_mappings: true, ..config() }, service);
+    (service.holds_volume, service.leases, service.leases_data, service.delegates) = (false, true, true, true);
+    let mut world = World::with(1, Config { keeps_journal: true, writes_back_mappings: true, ..config() }, service);
     world.mount();
     world.run_for(Duration::from_millis(100));
     let (inode, handle) = world.create("a");
@@ -72,7 +72,7 @@ fn a_program_is_recorded_before_a_recall_is_acknowledged_even_by_a_new_worker() 
         if is_killed {
             world.kill();
         }
-        world.service.recalls.push(Recall { number: 5, what: Recalled::Inode(inode) });
+        world.service.recalls.push(ReadRecall { number: 5, what: Recalled::Inode(inode) });
         world.run_until("the acknowledgement", |world| world.service.recalled == 5);
         assert_eq!(world.service.guards.get(&inode), Some(&Guard::Program), "killed: {is_killed}");
     }
@@ -86,7 +86,7 @@ fn a_guard_is_recorded_again_after_a_resume_and_cleared_while_a_reader_stays() {
     world.run_until("it is recorded", |world| world.service.guards.contains_key(&inode));
     world.service.guards.clear();
     world.service.resumes = Some(Sequence(u64::MAX));
-    world.end_session(SILENT);
+    world.end_session(EndReason::Expired);
     world.run_until("it is recorded again", |world| world.service.guards.contains_key(&inode));
     world.ask(Call::Release { handle }).expect("it ends");
     world.run_until("it is cleared", |world| world.service.guards.is_empty());
@@ -96,7 +96,7 @@ fn a_guard_is_recorded_again_after_a_resume_and_cleared_while_a_reader_stays() {
 #[test]
 fn a_file_that_another_host_writes_does_not_run() {
     let (mut world, inode, handle) = world();
-    world.service.quiet = false;
+    world.service.leases_data = false;
     world.ask(Call::Release { handle }).expect("closed");
     let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else {
         panic!("not opened")

@@ -218,7 +218,7 @@ impl Herd {
                     self.post(at, Event::Tick(client, at));
                 }
                 Effect::Notify(notice) => assert!(!matches!(notice, Notice::SessionOver { .. }), "{notice:?}"),
-                Effect::Remember(_) | Effect::SendChunk { .. } | Effect::Expire(_) => {
+                Effect::Journal(_) | Effect::SendChunk { .. } | Effect::Expire(_) => {
                     unreachable!("nobody has a file open, or goes on after us")
                 }
             }

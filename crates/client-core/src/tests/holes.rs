@@ -32,9 +32,10 @@ struct Image {
 
 impl Image {
     fn new(seed: u64, kind: Kind, bytes_max: u64) -> Self {
-        let (mut config, mut service) = (Config { remember: true, ..config() }, Service::new());
+        let (mut config, mut service) = (Config { keeps_journal: true, ..config() }, Service::new());
         (config.client.exclusive, service.bytes_max) = (kind == Kind::Exclusive, bytes_max);
-        (service.caching, service.delegates) = (matches!(kind, Kind::Exclusive | Kind::Sole), kind == Kind::Delegated);
+        (service.holds_volume, service.delegates) =
+            (matches!(kind, Kind::Exclusive | Kind::Sole), kind == Kind::Delegated);
         let mut world = World::with(seed, config, service);
         world.mount();
         let (inode, handle) = world.create("image");

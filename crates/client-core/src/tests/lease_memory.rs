@@ -1,12 +1,12 @@
 //! The mount's tables stay within their limits, however many files it has leases on.
 
-use super::early::{ROOT, create, made};
+use super::async_ops::{ROOT, create, made};
 use super::fake::Service;
 use super::world::{World, config};
 use crate::lease::WRITE_LEASES_MAX;
 use crate::{Call, Config, OpenMode, Reply};
 use holdfast_types::InodeId;
-use holdfast_wire::early::EARLY_LEFT_MAX;
+use holdfast_wire::async_ops::ASYNC_OPS_MAX;
 use holdfast_wire::lease::BATCH_MAX;
 use holdfast_wire::namespace::NewNode;
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ fn check(world: &mut World) -> usize {
     assert!(names <= 2 * mount.config.metadata_cache_entries + FLOORS, "{names} entries in the name cache");
     assert!(leases <= WRITE_LEASES_MAX + BATCH_MAX, "{leases} write leases");
     assert!(mount.leases.table.release_count() <= 2 * (WRITE_LEASES_MAX + BATCH_MAX));
-    assert!(mount.log.len() <= EARLY_LEFT_MAX && mount.files.iter().count() <= FILES_PER_DIRECTORY);
+    assert!(mount.log.len() <= ASYNC_OPS_MAX && mount.files.iter().count() <= FILES_PER_DIRECTORY);
     leases
 }
 
@@ -36,9 +36,9 @@ fn tables_stay_within_their_limits_with_many_leased_files() {
     let is_long = std::env::var_os("HOLDFAST_TEST_LONG").is_some();
     let (count, entries) = if is_long { (4000, config().metadata_cache_entries) } else { (20, 2000) };
     let mut service = Service::new();
-    (service.caching, service.leases, service.write_leases) = (false, true, Some(BTreeSet::new()));
+    (service.holds_volume, service.leases, service.write_leases) = (false, true, Some(BTreeSet::new()));
     service.xattrs_unknown = false;
-    let config = Config { early_changes: EARLY_LEFT_MAX, metadata_cache_entries: entries, ..config() };
+    let config = Config { async_ops_max: ASYNC_OPS_MAX, metadata_cache_entries: entries, ..config() };
     let mut world = World::with(1, config, service);
     world.mount();
     world.run_for(Duration::from_millis(100));

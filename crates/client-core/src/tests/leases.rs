@@ -5,7 +5,7 @@ use super::world::{World, config, name};
 use crate::{Call, ClientError, Config, HandleId, Notice, OpenMode, Reply, Seek};
 use holdfast_types::InodeId;
 use holdfast_types::limits::LEASE_TTL;
-use holdfast_wire::lease::{Recall, Recalled};
+use holdfast_wire::lease::{ReadRecall, Recalled};
 use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::SetAttributes;
 use std::time::Duration;
@@ -19,7 +19,7 @@ fn shared(seed: u64) -> (World, InodeId) {
 
 fn shared_with(seed: u64, config: Config) -> (World, InodeId) {
     let mut service = Service::new();
-    (service.caching, service.leases) = (false, true);
+    (service.holds_volume, service.leases) = (false, true);
     let mut world = World::with(seed, config, service);
     world.mount();
     // It may keep what a leader says once it has renewed with it.
@@ -60,20 +60,20 @@ fn names_and_attributes_are_asked_once_until_they_are_called_back() {
     }
     // Another host is about to make `b`: the answer to the recall follows at once, and nothing older is taken up again.
     let what = Recalled::Entry { directory: ROOT, name: name("b") };
-    world.service.recalls.push(Recall { number: 5, what });
+    world.service.recalls.push(ReadRecall { number: 5, what });
     let begun = world.now;
     world.run_until("the answer", |world| world.service.recalled == 5);
     assert!(world.now.since(begun) < Duration::from_millis(60), "{:?}", world.now.since(begun));
     world.service.index += 1;
     assert!(is_known(&mut world, lookup("a")), "what does not change stays");
     assert!(!is_known(&mut world, lookup("b")) && !is_known(&mut world, list()));
-    world.service.recalls.push(Recall { number: 6, what: Recalled::Inode(inode) });
+    world.service.recalls.push(ReadRecall { number: 6, what: Recalled::Inode(inode) });
     world.run_until("the answer", |world| world.service.recalled == 6);
     world.service.index += 1;
     assert!(
         !is_known(&mut world, Call::GetAttributes { inode }) && is_known(&mut world, Call::GetAttributes { inode })
     );
-    world.service.recalls.push(Recall { number: 7, what: Recalled::Everything });
+    world.service.recalls.push(ReadRecall { number: 7, what: Recalled::Everything });
     world.run_until("the answer", |world| world.service.recalled == 7);
     world.service.index += 1;
     assert!(!is_known(&mut world, lookup("a")));
@@ -104,20 +104,20 @@ fn the_bytes_of_a_quiet_file_are_read_once_until_somebody_writes_to_it() {
     assert_eq!(read(&mut world, handle), (content.clone(), 1));
     assert_eq!(read(&mut world, handle), (content.clone(), 0));
     // Another host is about to write, and does; what it has written is there at once, and every time.
-    world.service.quiet = false;
-    world.service.recalls.push(Recall { number: 5, what: Recalled::Inode(inode) });
+    world.service.leases_data = false;
+    world.service.recalls.push(ReadRecall { number: 5, what: Recalled::Inode(inode) });
     world.run_until("the answer", |world| world.service.recalled == 5);
     for round in 2..5 {
         world.service.index += 1;
         world.service.append(inode, &[round; 10]);
         content.extend([round; 10]);
-        world.service.recalls.push(Recall { number: u64::from(round) + 10, what: Recalled::Inode(inode) });
+        world.service.recalls.push(ReadRecall { number: u64::from(round) + 10, what: Recalled::Inode(inode) });
         world.run_until("the answer", |world| world.service.recalled == u64::from(round) + 10);
         world.service.index += 1;
         let (found, messages) = read(&mut world, handle);
         assert!(found == content && messages > 0, "round {round}: {messages} messages");
     }
-    world.service.quiet = true;
+    world.service.leases_data = true;
     world.run_for(Duration::from_secs(2));
     assert_eq!(read(&mut world, handle), (content.clone(), 1));
     assert_eq!(read(&mut world, handle), (content, 0), "nobody writes to it any more");
@@ -137,8 +137,8 @@ fn a_read_that_has_met_another_hosts_write_begins_anew() {
     world.hold_reads = true;
     let under_way = world.start(Call::Read { handle, offset: 0, length: 2_000_000 });
     world.run_for(Duration::from_millis(10));
-    world.service.quiet = false;
-    world.service.recalls.push(Recall { number: 5, what: Recalled::Inode(inode) });
+    world.service.leases_data = false;
+    world.service.recalls.push(ReadRecall { number: 5, what: Recalled::Inode(inode) });
     world.run_until("the answer", |world| world.service.recalled == 5);
     world.service.index += 1;
     for chunk in world.service.chunks.values_mut() {
@@ -174,7 +174,7 @@ fn a_file_is_opened_for_reading_without_a_word_until_somebody_wants_it_or_it_sta
     }
     // Another host is about to remove it: first of all it is on record that it is open here.
     let handle = open(&mut world);
-    world.service.recalls.push(Recall { number: 5, what: Recalled::Inode(inode) });
+    world.service.recalls.push(ReadRecall { number: 5, what: Recalled::Inode(inode) });
     world.run_until("a record", |world| world.service.inodes[&inode].opener);
     assert!(world.service.recalled < 5, "given up before");
     world.run_until("the answer", |world| world.service.recalled == 5);
@@ -206,7 +206,7 @@ fn an_answer_from_before_a_recall_is_not_kept() {
     let early = world.start(lookup("z"));
     world.run_for(Duration::from_millis(10));
     let what = Recalled::Entry { directory: ROOT, name: name("z") };
-    world.service.recalls.push(Recall { number: 1, what });
+    world.service.recalls.push(ReadRecall { number: 1, what });
     world.run_until("the answer", |world| world.service.recalled == 1);
     world.release_reads();
     assert!(world.wait(early).is_err(), "there was none when it was asked for");
@@ -298,14 +298,14 @@ fn a_read_asks_storage_alone_while_nobody_has_changed_the_file() {
         assert_eq!(world.read(handle, 3, 100).expect("read"), b"");
     }
     assert_eq!(world.service.queries, before);
-    world.service.recalls.push(Recall { number: 1, what: Recalled::Inode(inode) });
+    world.service.recalls.push(ReadRecall { number: 1, what: Recalled::Inode(inode) });
     world.run_until("the answer", |world| world.service.recalled == 1);
     world.service.append(inode, b"two");
     world.service.index += 1;
     assert_eq!(world.read(handle, 0, 100).expect("read"), b"onetwo");
     assert!(world.service.queries > before);
     // While the end of a file is being removed, nobody is told when that is done: it is asked about each time.
-    world.service.recalls.push(Recall { number: 2, what: Recalled::Inode(inode) });
+    world.service.recalls.push(ReadRecall { number: 2, what: Recalled::Inode(inode) });
     world.run_until("the answer", |world| world.service.recalled == 2);
     let attributes = &mut world.service.inodes.get_mut(&inode).expect("there").attributes;
     (attributes.trim_from, attributes.cuts) = (Some(3), attributes.cuts + 1);
@@ -319,12 +319,12 @@ fn a_read_asks_storage_alone_while_nobody_has_changed_the_file() {
 fn a_quiet_files_views_are_confirmed_anew_each_time_that_it_falls_quiet() {
     let (mut world, inode) = shared(9);
     world.service.append(inode, &vec![1; 4 << 20]);
-    world.service.recalls.push(Recall { number: 5, what: Recalled::Inode(inode) });
+    world.service.recalls.push(ReadRecall { number: 5, what: Recalled::Inode(inode) });
     world.run_until("the answer", |world| world.service.recalled == 5);
     world.service.index += 1;
     let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else { panic!() };
     assert_eq!(world.reads_alone(handle, &[900, 500]), [false, true]);
-    world.service.recalls.push(Recall { number: 6, what: Recalled::Inode(inode) });
+    world.service.recalls.push(ReadRecall { number: 6, what: Recalled::Inode(inode) });
     world.run_until("the answer", |world| world.service.recalled == 6);
     world.service.index += 1;
     // It is not asked all the time whether a file has fallen quiet.
@@ -370,9 +370,9 @@ fn a_file_that_was_removed_before_its_open_was_recorded_is_stale_and_not_zeros()
     world.service.inodes.remove(&inode);
     world.service.chunks.clear();
     world.run_for(Duration::from_secs(2));
-    world.service.caching = true;
-    world.service.events.push((1, Event::StartCaching));
-    world.run_until("the volume lease", |world| world.notices.contains(&Notice::StartCaching));
+    world.service.holds_volume = true;
+    world.service.events.push((1, Event::GrantVolume));
+    world.run_until("the volume lease", |world| world.notices.contains(&Notice::VolumeGranted));
     assert_eq!(world.read(handle, 0, 4), Err(ClientError::Stale));
     assert_eq!(world.ask(Call::Seek { handle, offset: 0, seek: Seek::Data }), Err(ClientError::Stale));
 }

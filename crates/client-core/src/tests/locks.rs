@@ -21,7 +21,7 @@ fn world(locked: bool) -> (World, InodeId) {
     let mut config = config();
     config.soft = Some(Duration::from_secs(20));
     let mut service = Service::new();
-    service.caching = false;
+    service.holds_volume = false;
     let mut world = World::with(1, config, service);
     world.mount();
     let (inode, _) = world.create("f");
@@ -204,8 +204,8 @@ fn before_another_host_comes_the_service_has_every_lock_on_record() {
         assert_eq!(world.ask(ask(inode, 2, (20, 29), SHARED, false)), yes);
         assert_eq!(world.ask(ask(inode, 7, ALL, None, false)), yes);
         let waiting = world.start(ask(inode, 3, (25, 25), EXCLUSIVE, true));
-        world.service.events.push((1, Event::StopCaching));
-        world.run_until("the notice", |w| w.notices.contains(&Notice::StopCaching { event: 1 }));
+        world.service.events.push((1, Event::RecallVolume));
+        world.run_until("the notice", |w| w.notices.contains(&Notice::VolumeRecalled { event: 1 }));
         // Nobody decides now.
         let late = world.start(ask(inode, 4, (30, 30), EXCLUSIVE, false));
         world.step(Input::Invalidated { event: 1 });
@@ -226,17 +226,17 @@ fn before_another_host_comes_the_service_has_every_lock_on_record() {
         );
         // Alone again: what was given back here goes first when somebody comes once more.
         world.loss = 0;
-        world.service.caching = true;
-        world.service.events.push((2, Event::StartCaching));
-        world.run_until("caching", |w| w.notices.contains(&Notice::StartCaching));
+        world.service.holds_volume = true;
+        world.service.events.push((2, Event::GrantVolume));
+        world.run_until("caching", |w| w.notices.contains(&Notice::VolumeGranted));
         world.wait(waiting).expect("nobody of another host is in the way");
         let sent = world.service.locks.len();
         assert_eq!(world.at_once(ask(inode, 1, ALL, None, false)), yes);
         assert_eq!(world.at_once(ask(inode, 5, (0, 9), EXCLUSIVE, false)), yes);
         world.service.stopped = None;
         world.loss = if seed % 2 == 0 { 0 } else { 40 };
-        world.service.events.push((3, Event::StopCaching));
-        world.run_until("the notice", |w| w.notices.contains(&Notice::StopCaching { event: 3 }));
+        world.service.events.push((3, Event::RecallVolume));
+        world.run_until("the notice", |w| w.notices.contains(&Notice::VolumeRecalled { event: 3 }));
         world.step(Input::Invalidated { event: 3 });
         world.run_until("the answer", |w| w.service.stopped.is_some());
         let said: Vec<_> = world.service.locks[sent..].iter().map(|l| (l.owner, l.kind)).collect();
@@ -255,8 +255,8 @@ fn a_lock_on_a_file_that_is_gone_costs_nobody_his_session() {
     world.ask(Call::Release { handle }).expect("closed");
     world.ask(Call::Unlink { parent: InodeId::ROOT, name: name("g") }).expect("removed");
     world.run_until("it is gone", |w| !w.service.inodes.contains_key(&inode));
-    world.service.events.push((1, Event::StopCaching));
-    world.run_until("the notice", |w| w.notices.contains(&Notice::StopCaching { event: 1 }));
+    world.service.events.push((1, Event::RecallVolume));
+    world.run_until("the notice", |w| w.notices.contains(&Notice::VolumeRecalled { event: 1 }));
     world.step(Input::Invalidated { event: 1 });
     world.run_until("the answer", |w| w.service.stopped.is_some());
     assert!(!world.core.is_over(), "{:?}", world.notices);
@@ -362,7 +362,7 @@ fn a_wait_for_a_removed_file_is_not_granted_under_a_new_lease() {
     world.run_until("it is gone", |world| !world.service.inodes.contains_key(&inode));
     // This answer makes the mount forget the first owner's lock.
     assert_eq!(world.ask(ask(inode, 3, ALL, None, false)), Err(NamespaceError::Stale.into()));
-    world.service.caching = true;
-    world.service.events.push((1, Event::StartCaching));
+    world.service.holds_volume = true;
+    world.service.events.push((1, Event::GrantVolume));
     assert_eq!(world.wait(waiting), Err(NamespaceError::Stale.into()));
 }

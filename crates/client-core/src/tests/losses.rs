@@ -10,7 +10,7 @@ const FULL: Result<Reply, ClientError> = Err(ClientError::NoSpace);
 const DONE: Result<Reply, ClientError> = Ok(Reply::Done);
 
 fn with_file() -> (World, InodeId, HandleId) {
-    let mut world = World::with(1, Config { remember: true, ..config() }, Service::new());
+    let mut world = World::with(1, Config { keeps_journal: true, ..config() }, Service::new());
     world.mount();
     let (inode, handle) = world.create("f");
     (world, inode, handle)

@@ -98,8 +98,8 @@ fn what_a_file_is_open_for_is_on_record_and_its_last_writer_is_missed() {
 
 /// Ends caching: the kernel has dropped everything, and the service is being told.
 fn begin_to_tell(world: &mut World, event: u64) {
-    world.service.events.push((event, Event::StopCaching));
-    world.run_until("the notice", |world| world.notices.contains(&Notice::StopCaching { event }));
+    world.service.events.push((event, Event::RecallVolume));
+    world.run_until("the notice", |world| world.notices.contains(&Notice::VolumeRecalled { event }));
     world.step(Input::Invalidated { event });
 }
 
@@ -123,9 +123,9 @@ fn what_is_created_while_the_service_is_told_what_is_open_is_on_record_as_well()
 fn a_writer_that_was_closed_while_caching_is_missed_when_caching_ends() {
     let (mut world, inode) = world();
     let (_reader, writer) = (opened(&mut world, inode, false), opened(&mut world, inode, true));
-    world.service.caching = true;
-    world.service.events.push((1, Event::StartCaching));
-    world.run_until("caching", |world| world.notices.contains(&Notice::StartCaching));
+    world.service.holds_volume = true;
+    world.service.events.push((1, Event::GrantVolume));
+    world.run_until("caching", |world| world.notices.contains(&Notice::VolumeGranted));
     world.ask(Call::Release { handle: writer }).expect("closed");
     world.run_for(Duration::from_secs(1));
     world.service.opens.clear();

@@ -1,10 +1,11 @@
 //! The flush and the pause for a snapshot.
 
-use super::early::{ROOT, WRITE, create, early, made};
+use super::async_ops::{ROOT, WRITE, create, early, made};
 use super::fake::Service;
 use super::world::{World, config, name};
 use crate::{Call, CallId, ClientError, Config, HandleId, Input, Notice, Reply};
 use holdfast_types::{InodeId, MapVersion, Sequence};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::{NewNode, SetAttributes};
 use std::time::Duration;
@@ -13,7 +14,8 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// A file with "old" in a buffer that no timer flushes.
 fn buffered(config: Config) -> (World, InodeId, HandleId) {
-    let mut world = World::with(1, Config { writeback_delay: 500 * SECOND, remember: true, ..config }, Service::new());
+    let mut world =
+        World::with(1, Config { writeback_delay: 500 * SECOND, keeps_journal: true, ..config }, Service::new());
     world.mount();
     let (inode, handle) = world.create("f");
     world.write(handle, 0, "old").expect("buffered");
@@ -84,7 +86,7 @@ fn a_pause_outlives_the_session() {
     ask(&mut world, 1, Event::Pause);
     let held = world.start(write(handle, "new"));
     world.service.resumes = Some(Sequence(u64::MAX));
-    world.end_session("silent while another session wanted the volume");
+    world.end_session(EndReason::Expired);
     world.step(Input::Tick);
     world.run_until("the resume", |world| world.notices.iter().any(|notice| matches!(notice, Notice::Resumed { .. })));
     assert_waits(&mut world, held, SECOND);
@@ -153,7 +155,7 @@ fn a_flush_leaves_the_report_of_a_loss_to_the_applications() {
 
 #[test]
 fn a_flush_waits_for_the_write_back_cache_of_the_kernel() {
-    let (mut world, _, handle) = buffered(Config { times_above: true, ..config() });
+    let (mut world, _, handle) = buffered(Config { kernel_write_back: true, ..config() });
     world.service.snapshot = Some((1, Event::Flush));
     world.run_for(SECOND);
     assert_eq!(world.notices.iter().filter(|notice| **notice == Notice::WriteBack { event: 1 }).count(), 1);

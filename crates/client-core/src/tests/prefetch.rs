@@ -1,6 +1,6 @@
 //! What the mount fetches before it is asked: listings, and the blocks around random reads.
 
-use super::early::{ROOT, create, made, rename};
+use super::async_ops::{ROOT, create, made, rename};
 use super::fake::Service;
 use super::world::{World, config, name};
 use crate::{Call, Config, OpenMode, Reply};
@@ -15,8 +15,8 @@ fn cold(fill: impl FnOnce(&mut World)) -> World {
     fill(&mut first);
     first.ask(Call::Unmount).expect("flushed");
     let mut service: Service = first.service;
-    (service.caching, service.leases, service.write_leases) = (false, true, Some([].into()));
-    let mut world = World::with(2, Config { nonce: 100, early_changes: 1000, ..config() }, service);
+    (service.holds_volume, service.leases, service.write_leases) = (false, true, Some([].into()));
+    let mut world = World::with(2, Config { nonce: 100, async_ops_max: 1000, ..config() }, service);
     world.mount();
     world.run_for(Duration::from_millis(100));
     world.stat(ROOT);

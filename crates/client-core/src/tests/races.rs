@@ -31,9 +31,9 @@ struct Race {
 }
 
 impl Race {
-    fn new(seed: u64, config: Config, caching: bool) -> Self {
+    fn new(seed: u64, config: Config, holds_volume: bool) -> Self {
         let mut service = Service::new();
-        service.caching = caching;
+        service.holds_volume = holds_volume;
         let mut world = World::with(seed, config, service);
         world.mount();
         let (inode, handle) = world.create("a");

@@ -1,9 +1,10 @@
 //! A mount that resumes under a new session without its write leases reports every acknowledged change that it has dropped.
 
-use super::early::{ROOT, WRITE, create, early, made, make, rename};
+use super::async_ops::{ROOT, WRITE, create, early, made, make, rename};
 use super::world::World;
 use crate::{Call, ClientError, HandleId, Input, Notice, Reply};
 use holdfast_types::{InodeId, Sequence};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::NewNode;
 use std::time::Duration;
@@ -16,7 +17,7 @@ pub(super) fn end(world: &mut World, unapplied_from: Sequence) {
     assert!(world.cut);
     world.run_for(Duration::from_secs(15));
     world.service.resumes = Some(unapplied_from);
-    world.end_session("silent while another session wanted the volume");
+    world.end_session(EndReason::Expired);
     world.step(Input::Tick);
     // The fake does not tell sessions apart, so let the old requests get lost.
     world.run_for(Duration::from_millis(10));
@@ -120,10 +121,10 @@ fn an_unmount_that_waits_for_a_refused_resume_fails() {
     for killed_after in [None, Some(1), Some(2)] {
         let mut world = early(5, true);
         overwritten(&mut world);
-        world.end_session("silent while another session wanted the volume");
+        world.end_session(EndReason::Expired);
         let unmount = world.start(Call::Unmount);
         assert!(!world.completed.contains_key(&unmount));
-        world.end_session("cannot resume: another host has changed the volume");
+        world.end_session(EndReason::Other("cannot resume: another host has changed the volume".into()));
         world.killed_at = killed_after.map(|effects| world.effects + effects);
         world.step(Input::Tick);
         let result = world.wait(unmount);

@@ -1,6 +1,6 @@
 //! A mount that gets its write leases back commits what it had buffered under its ended session, exactly once.
 
-use super::early::{ROOT, WRITE, create, early, made, make, rename};
+use super::async_ops::{ROOT, WRITE, create, early, made, make, rename};
 use super::fake::Service;
 use super::reconnect::{DONE, DROPPED, end, fsync};
 use super::world::{World, config, name};
@@ -13,7 +13,7 @@ use holdfast_wire::namespace::{NewNode, SetAttributes, SetTime};
 use holdfast_wire::replay::Regained;
 use std::time::Duration;
 
-const GRANTED: Regained = Regained { is_batch_applied: false, was_alone: true };
+const GRANTED: Regained = Regained { is_batch_applied: false, held_volume: true };
 const TIME: Timestamp = Timestamp { seconds: 5, nanos: 6 };
 
 /// Ends the session, and removes what the leader trims with it.
@@ -72,9 +72,9 @@ fn buffered_changes_are_replayed_without_an_error() {
         assert_eq!(world.read(handle, 0, 9).expect("read"), b"still");
         assert_replayed(&mut world, (inode, handle), "after the resume");
         assert!(world.memory.lost().is_empty());
-        world.service.caching = false;
-        world.service.events.push((1, Event::StopCaching));
-        world.run_until("the recall", |world| world.notices.contains(&Notice::StopCaching { event: 1 }));
+        world.service.holds_volume = false;
+        world.service.events.push((1, Event::RecallVolume));
+        world.run_until("the recall", |world| world.notices.contains(&Notice::VolumeRecalled { event: 1 }));
         world.step(Input::Invalidated { event: 1 });
         world.run_until("the release", |world| world.service.stopped.is_some());
         assert_eq!(world.service.locks, [lock], "the service learns of the lock on the new file");
@@ -98,17 +98,17 @@ fn a_worker_killed_at_any_moment_of_a_replay_loses_no_change_and_makes_none_twic
 
 #[test]
 fn a_new_worker_replays_only_what_it_knows_to_have_been_buffered() {
-    for was_alone in [true, false] {
+    for held_volume in [true, false] {
         let mut world = early(3, true);
         let (inode, handle) = new_file(&mut world, "log", b"old");
         world.ask(Call::SyncAll).expect("durable");
         world.cut = true;
         world.write(handle, 0, &b"new"[..]).expect("buffered");
         world.kill();
-        fence(&mut world, Regained { was_alone, ..GRANTED });
-        assert_eq!(world.ask(fsync(inode, Some(handle))), if was_alone { DONE } else { DROPPED });
+        fence(&mut world, Regained { held_volume, ..GRANTED });
+        assert_eq!(world.ask(fsync(inode, Some(handle))), if held_volume { DONE } else { DROPPED });
         world.run_for(Duration::from_secs(3));
-        assert_eq!(world.service.content(inode), if was_alone { b"new" } else { b"old" });
+        assert_eq!(world.service.content(inode), if held_volume { b"new" } else { b"old" });
     }
 }
 
@@ -159,7 +159,7 @@ fn a_stream_commits_its_size_so_that_it_stays_replayable() {
 #[test]
 fn a_regained_lease_grants_no_lock_that_a_reader_holds() {
     let mut service = Service::new();
-    (service.caching, service.leases, service.delegates) = (false, true, true);
+    (service.holds_volume, service.leases, service.delegates) = (false, true, true);
     // The mount keeps the lease until the kernel has written the file's mapped pages back.
     let mut world = World::with(7, Config { writes_back_mappings: true, ..config() }, service);
     world.mount();
@@ -167,7 +167,7 @@ fn a_regained_lease_grants_no_lock_that_a_reader_holds() {
     let (inode, handle) = world.create("db");
     world.cut = true;
     world.write(handle, 0, &b"new"[..]).expect("buffered");
-    fence(&mut world, Regained { was_alone: false, ..GRANTED });
+    fence(&mut world, Regained { held_volume: false, ..GRANTED });
     (world.service.regained_leases, world.service.locked_elsewhere) = (vec![inode], true);
     let lock = Lock { space: LockSpace::Range, owner: 1, pid: 1, start: 0, end: 0, kind: Some(LockKind::Exclusive) };
     assert_eq!(world.ask(Call::SetLock { inode, lock, wait: false }), Ok(Reply::Locked { granted: false }));

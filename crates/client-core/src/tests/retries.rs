@@ -128,7 +128,7 @@ fn whoever_looks_for_a_leader_leaves_a_dead_server_when_another_request_shows_it
 #[test]
 fn those_who_wait_for_locks_keep_no_others_waiting() {
     let mut service = Service::new();
-    service.caching = false;
+    service.holds_volume = false;
     let mut world = World::with(4, config(), service);
     world.mount();
     let (inode, _) = world.create("f");

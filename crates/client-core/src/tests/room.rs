@@ -9,7 +9,7 @@ use holdfast_wire::namespace::{NamespaceError, SetAttributes};
 use std::time::Duration;
 
 fn mounted(seed: u64, exclusive: bool, (bytes_max, pool): (u64, u64)) -> World {
-    let (mut config, mut service) = (Config { early_changes: 100, remember: true, ..config() }, Service::new());
+    let (mut config, mut service) = (Config { async_ops_max: 100, keeps_journal: true, ..config() }, Service::new());
     (config.client.exclusive, service.bytes_max, service.pool) = (exclusive, bytes_max, pool);
     service.xattrs_unknown = false;
     let mut world = World::with(seed, config, service);

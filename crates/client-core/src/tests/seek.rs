@@ -113,9 +113,9 @@ fn a_file_with_a_hole_says_that_it_may_have_some() {
 
 #[test]
 fn zeroing_a_large_range_asks_only_for_the_chunks_that_hold_data() {
-    for caching in [true, false] {
+    for holds_volume in [true, false] {
         let mut world = World::new(5);
-        world.service.caching = caching;
+        world.service.holds_volume = holds_volume;
         world.mount();
         let (inode, handle) = world.create("f");
         // More of them in one group than one answer covers.
@@ -148,7 +148,7 @@ fn no_byte_is_ever_said_to_be_in_a_hole() {
     for seed in 0..60 {
         let mut prng = Prng::new(seed);
         let mut world = World::new(seed);
-        world.service.caching = prng.chance(1, 2);
+        world.service.holds_volume = prng.chance(1, 2);
         world.mount();
         let (inode, handle) = world.create("f");
         let mut model = vec![0u8; 3 * CHUNK_BYTES as usize];

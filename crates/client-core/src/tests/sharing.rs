@@ -5,15 +5,15 @@ use super::world::{World, config, name};
 use crate::{Call, ClientError, Config, HandleId, Input, Notice, OpenMode, Reply};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, GroupId, InodeId};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::SetAttributes;
 use holdfast_wire::open::Access;
-use holdfast_wire::resume::FENCED;
 use std::time::Duration;
 
 pub(super) fn uncached(seed: u64) -> World {
     let mut service = Service::new();
-    service.caching = false;
+    service.holds_volume = false;
     let mut world = World::with(seed, config(), service);
     world.mount();
     world
@@ -30,8 +30,8 @@ fn before_it_says_that_it_stopped_everything_is_flushed_and_dropped() {
         world.write(handle, 10, vec![5; 200_000]).expect("write");
         world.write(closed, 0, vec![6; 10]).expect("write");
         world.ask(Call::Release { handle: closed }).expect("close");
-        world.service.events.push((1, Event::StopCaching));
-        world.run_until("the notice", |w| w.notices.contains(&Notice::StopCaching { event: 1 }));
+        world.service.events.push((1, Event::RecallVolume));
+        world.run_until("the notice", |w| w.notices.contains(&Notice::VolumeRecalled { event: 1 }));
         assert!(world.core.cache_ttl(world.now).is_zero());
         // A page that the kernel writes back while it invalidates.
         world.write(handle, 0, vec![4; 10]).expect("written through");
@@ -59,7 +59,7 @@ fn uncached_everything_is_asked_and_written_through() {
     let mut world = uncached(1);
     let (inode, handle) = world.create("a");
     world.write(handle, 0, &b"hello"[..]).expect("write");
-    assert_eq!(world.service.content(inode), b"hello", "durable and published before the reply");
+    assert_eq!(world.service.content(inode), b"hello", "durable and committed before the reply");
     // Somebody else appends and renames.
     let key = *world.service.chunks.keys().next().expect("stored");
     world.service.chunks.get_mut(&key).expect("stored").extend_from_slice(b" you");
@@ -99,9 +99,9 @@ fn alone_again_it_caches_again_and_believes_nothing_older() {
     world.write(handle, 0, &b"one"[..]).expect("write");
     // A question from before is under way when caching starts.
     let early = world.start(Call::GetAttributes { inode });
-    world.service.caching = true;
-    world.service.events.push((1, Event::StartCaching));
-    world.run_until("caching", |w| w.notices.contains(&Notice::StartCaching));
+    world.service.holds_volume = true;
+    world.service.events.push((1, Event::GrantVolume));
+    world.run_until("caching", |w| w.notices.contains(&Notice::VolumeGranted));
     world.wait(early).expect("answered");
     // A change from before, answered late, would end what is known once more.
     world.run_for(Duration::from_millis(100));
@@ -121,13 +121,13 @@ fn an_ended_session_fails_what_waits_and_says_what_is_lost() {
     world.mount();
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 5000]).expect("buffered");
-    world.service.events.push((1, Event::Ended { reason: FENCED.into() }));
+    world.service.events.push((1, Event::Ended { reason: EndReason::Fenced }));
     world.run_until("the end", |w| {
-        w.notices.iter().any(|n| matches!(n, Notice::SessionOver { lost_bytes: 5000, reason, .. } if reason == FENCED))
+        w.notices.iter().any(|n| matches!(n, Notice::SessionOver { lost_bytes: 5000, reason, .. } if *reason == EndReason::Fenced.to_string()))
     });
     let Some(Notice::SessionOver { lost, .. }) = world.notices.last() else { panic!("{:?}", world.notices) };
     let [file] = lost.as_slice() else { panic!("{lost:?}") };
-    assert_eq!((file.inode, file.path.as_deref(), file.size, file.published), (inode, Some(&b"a"[..]), 5000, 0));
+    assert_eq!((file.inode, file.path.as_deref(), file.size, file.committed), (inode, Some(&b"a"[..]), 5000, 0));
     assert_eq!(file.pieces.iter().map(|(_, bytes)| bytes.len()).sum::<usize>(), 5000);
     assert!(world.ask(Call::Fsync { inode, handle: None, data_only: false }).is_err());
     assert!(world.write(handle, 0, vec![1; 5]).is_err());
@@ -141,7 +141,7 @@ fn calls_of_an_ended_session_wait_for_their_cancellation_where_that_is_asked_for
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 5000]).expect("buffered");
     let early = world.start(Call::Fsync { inode, handle: None, data_only: false });
-    world.end_session(FENCED);
+    world.end_session(EndReason::Fenced);
     world.step(Input::Tick);
     let late = world.start(Call::GetAttributes { inode });
     world.run_for(Duration::from_secs(5));
@@ -165,7 +165,7 @@ fn a_session_that_ends_before_sizes_are_published_has_not_unmounted_well() {
     let leaving = world.start(Call::Unmount);
     world.run_until("the bytes are stored", |w| w.core.buffered_bytes() == 0);
     assert!(!world.completed.contains_key(&leaving));
-    world.end_session(FENCED);
+    world.end_session(EndReason::Fenced);
     world.step(Input::Tick);
     assert!(world.wait(leaving).is_err(), "nobody will ever see these bytes");
     assert!(matches!(world.notices.last(), Some(Notice::SessionOver { lost_bytes: 5000, .. })), "{:?}", world.notices);
@@ -211,7 +211,7 @@ fn appends_go_where_the_end_is_when_their_turn_comes() {
                 want.extend_from_slice(&data);
                 world.start(Call::Write { handle, offset: 0, data: data.into(), clear_set_ids: false });
             }
-            world.run_until("both are published", |w| w.service.inodes[&inode].attributes.size == want.len() as u64);
+            world.run_until("both are committed", |w| w.service.inodes[&inode].attributes.size == want.len() as u64);
             assert_eq!(world.service.content(inode), want);
         }
     }
@@ -275,7 +275,7 @@ fn a_read_shows_nothing_that_was_written_above_a_cut_and_is_not_published() {
         world.write(handle, 0, &b"hello"[..]).expect("write");
         world.stat(inode);
         let read = world.start(Call::Read { handle, offset: 0, length });
-        // Before storage is asked another host cuts the file, and a third one's write beyond the new end is made and not yet published.
+        // Before storage is asked another host cuts the file, and a third one's write beyond the new end is made and not yet committed.
         let cut = |world: &mut World| {
             world.service.index += 1;
             let row = world.service.inodes.get_mut(&inode).expect("there");
@@ -307,9 +307,9 @@ fn what_was_asked_before_caching_began_is_not_kept() {
     // Another host writes and leaves; then this one is alone.
     world.service.index += 1;
     world.service.inodes.get_mut(&inode).expect("there").attributes.size = 9;
-    world.service.caching = true;
-    world.service.events.push((1, Event::StartCaching));
-    world.run_until("caching", |w| w.notices.contains(&Notice::StartCaching));
+    world.service.holds_volume = true;
+    world.service.events.push((1, Event::GrantVolume));
+    world.run_until("caching", |w| w.notices.contains(&Notice::VolumeGranted));
     world.release_reads();
     assert!(matches!(world.wait(early), Ok(Reply::Attributes(a)) if a.size == 5));
     assert_eq!(world.stat(inode).size, 9, "the older answer was kept");
@@ -331,14 +331,14 @@ fn what_is_written_before_it_is_known_what_others_left_goes_to_what_they_left() 
         assert_eq!(old.len(), 1);
         world.service.chunks.retain(|key, _| key.generation.0 != 1);
         world.hold_reads = true;
-        world.service.caching = true;
-        world.service.events.push((1, Event::StartCaching));
-        world.run_until("caching", |w| w.notices.contains(&Notice::StartCaching));
+        world.service.holds_volume = true;
+        world.service.events.push((1, Event::GrantVolume));
+        world.run_until("caching", |w| w.notices.contains(&Notice::VolumeGranted));
         let read = read_first.then(|| world.start(Call::Read { handle, offset: 0, length: 100 }));
         let write = world.start(Call::Write { handle, offset: 2, data: b"XY"[..].into(), clear_set_ids: false });
-        world.service.caching = false;
-        world.service.events.push((2, Event::StopCaching));
-        world.run_until("the notice", |w| w.notices.contains(&Notice::StopCaching { event: 2 }));
+        world.service.holds_volume = false;
+        world.service.events.push((2, Event::RecallVolume));
+        world.run_until("the notice", |w| w.notices.contains(&Notice::VolumeRecalled { event: 2 }));
         world.step(Input::Invalidated { event: 2 });
         world.run_for(Duration::from_millis(50));
         assert!(!world.service.chunks.keys().any(|key| old.contains(key)), "written to a content that is no more");
@@ -357,7 +357,7 @@ fn what_is_written_before_it_is_known_what_others_left_goes_to_what_they_left() 
 #[test]
 fn an_append_that_has_its_place_does_not_wait_for_other_files_flushes() {
     let mut service = Service::new();
-    service.caching = false;
+    service.holds_volume = false;
     let mut world = World::with(1, Config { flush_requests_in_flight: 1, ..config() }, service);
     world.mount();
     let ((_, other), (log, _)) = (world.create("other"), world.create("log"));

@@ -2,22 +2,22 @@
 
 use super::fake::Service;
 use super::world::{World, config, name};
-use crate::memory::{Change, Kind};
+use crate::recovery_journal::{Change, Kind};
 use crate::{Call, CallId, ClientError, Config, Durability, HandleId, Input, Notice, OpenMode, Reply, ZeroMode};
 use holdfast_types::prng::Prng;
 use holdfast_types::{InjectedBug, InjectedBugs, InodeId};
-use holdfast_wire::lease::{Recall, Recalled};
+use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::lease::{ReadRecall, Recalled};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::{NewNode, RenameMode, SetAttributes};
-use holdfast_wire::resume::FENCED;
 use std::ops::Range;
 use std::time::Duration;
 
-pub(super) fn survivor(seed: u64, caching: bool) -> World {
+pub(super) fn survivor(seed: u64, holds_volume: bool) -> World {
     let mut service = Service::new();
-    service.caching = caching;
-    World::with(seed, Config { remember: true, ..config() }, service)
+    service.holds_volume = holds_volume;
+    World::with(seed, Config { keeps_journal: true, ..config() }, service)
 }
 
 /// A creation that fails if it is made twice.
@@ -143,18 +143,18 @@ fn story_beside_others(world: &mut World) {
 }
 
 /// Tells a story, and then as often as it has effects, killed after another one of them each time.
-fn kill_anywhere(story: fn(&mut World), caching: bool, least: u64) {
-    let mut world = survivor(1, caching);
+fn kill_anywhere(story: fn(&mut World), holds_volume: bool, least: u64) {
+    let mut world = survivor(1, holds_volume);
     story(&mut world);
     let effects = world.effects;
     assert!(effects > least, "{effects}");
     for killed_at in 0..effects {
-        let mut world = survivor(1, caching);
+        let mut world = survivor(1, holds_volume);
         world.killed_at = Some(killed_at);
         let told = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| story(&mut world)));
         if let Err(panic) = told {
             eprintln!(
-                "killed at {killed_at} of {effects}, caching {caching}:\n{}",
+                "killed at {killed_at} of {effects}, volume lease {holds_volume}:\n{}",
                 world.trace[world.trace.len().saturating_sub(60)..].join("\n")
             );
             std::panic::resume_unwind(panic);
@@ -165,9 +165,9 @@ fn kill_anywhere(story: fn(&mut World), caching: bool, least: u64) {
 
 #[test]
 fn a_client_that_is_killed_after_any_effect_goes_on_as_if_nothing_had_happened() {
-    for caching in [true, false] {
-        kill_anywhere(story, caching, 80);
-        kill_anywhere(zeros, caching, 10);
+    for holds_volume in [true, false] {
+        kill_anywhere(story, holds_volume, 80);
+        kill_anywhere(zeros, holds_volume, 10);
     }
     kill_anywhere(full_disk, true, 20);
 }
@@ -188,7 +188,7 @@ fn what_was_lost_with_a_session_is_told_until_somebody_has_kept_it() {
     assert_eq!((at_hand.len(), at_hand[0].inode, at_hand[0].size), (1, inode, 5003), "whoever gives the mount up");
     let session = world.memory.session();
     assert!(session.is_some());
-    world.end_session(FENCED);
+    world.end_session(EndReason::Fenced);
     world.step(Input::Tick);
     let told = world.notices.last().cloned().expect("told");
     let Notice::SessionOver { lost, lost_bytes: 5000, .. } = &told else { panic!("{told:?}") };
@@ -209,7 +209,7 @@ fn what_was_lost_with_a_session_is_told_until_somebody_has_kept_it() {
 fn a_number_that_is_not_remembered_is_noticed() {
     let bugs = InjectedBugs::of([InjectedBug::SequenceNotJournaled]);
     let noticed = (0..200).any(|killed_at| {
-        let mut world = World::with(1, Config { remember: true, bugs, ..config() }, Service::new());
+        let mut world = World::with(1, Config { keeps_journal: true, bugs, ..config() }, Service::new());
         world.killed_at = Some(killed_at);
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| story(&mut world))).is_err()
     });
@@ -231,7 +231,7 @@ fn what_an_earlier_life_had_opened_under_a_lease_is_on_record_before_that_is_giv
     }
     let handle = open(&mut world, inode, OpenMode::default());
     assert!(!world.service.inodes[&inode].opener);
-    world.service.recalls.push(Recall { number: 3, what: Recalled::Inode(inode) });
+    world.service.recalls.push(ReadRecall { number: 3, what: Recalled::Inode(inode) });
     world.kill();
     world.run_until("a record", |world| world.service.inodes[&inode].opener);
     assert!(world.service.recalled < 3, "given up before");
@@ -264,17 +264,17 @@ fn a_file_takes_the_place_of_another_when_its_bytes_are_safe_whoever_sees_to_it(
 
 #[test]
 fn who_goes_on_may_be_killed_as_well() {
-    for caching in [true, false] {
-        let mut world = survivor(1, caching);
+    for holds_volume in [true, false] {
+        let mut world = survivor(1, holds_volume);
         story(&mut world);
         let effects = world.effects;
         for killed_at in (0..effects).step_by(7) {
             for after in (0..24).step_by(5) {
-                let mut world = survivor(1, caching);
+                let mut world = survivor(1, holds_volume);
                 (world.killed_at, world.killed_after) = (Some(killed_at), Some(after));
                 let told = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| story(&mut world)));
                 if let Err(panic) = told {
-                    eprintln!("killed at {killed_at} of {effects} and {after} later, caching {caching}");
+                    eprintln!("killed at {killed_at} of {effects} and {after} later, volume lease {holds_volume}");
                     std::panic::resume_unwind(panic);
                 }
             }
@@ -289,7 +289,7 @@ fn what_an_earlier_life_kept_under_leases_is_given_up_at_once() {
     world.service.leases = true;
     world.mount();
     world.run_for(Duration::from_millis(100));
-    world.service.recalls.push(Recall { number: 3, what: Recalled::Inode(InodeId::ROOT) });
+    world.service.recalls.push(ReadRecall { number: 3, what: Recalled::Inode(InodeId::ROOT) });
     world.service.change_waits = 3;
     let call = Call::Create {
         parent: InodeId::ROOT,
@@ -351,7 +351,7 @@ fn another_host_is_admitted_only_after_the_next_core_has_flushed() {
         world.mount();
         let (inode, handle) = world.create("a");
         world.write(handle, 0, vec![7; 100_000]).expect("buffered");
-        world.service.events.push((1, Event::StopCaching));
+        world.service.events.push((1, Event::RecallVolume));
         world.run_for(Duration::from_micros(seed * 100));
         world.kill();
         for _ in 0..200 {
@@ -367,8 +367,8 @@ fn another_host_is_admitted_only_after_the_next_core_has_flushed() {
 }
 
 /// A mount of a level 1 cluster whose worker has just died. The new worker does not get the map for a second.
-fn restarted_at_level_1(caching: bool) -> (World, InodeId) {
-    let mut world = survivor(1, caching);
+fn restarted_at_level_1(holds_volume: bool) -> (World, InodeId) {
+    let mut world = survivor(1, holds_volume);
     world.service.map.feature_level = 1;
     world.mount();
     let (inode, _) = make(&mut world, "f", NewNode::File, None);
@@ -380,8 +380,8 @@ fn restarted_at_level_1(caching: bool) -> (World, InodeId) {
 
 #[test]
 fn a_new_worker_recovers_against_servers_of_level_1() {
-    for caching in [true, false] {
-        let (mut world, inode) = restarted_at_level_1(caching);
+    for holds_volume in [true, false] {
+        let (mut world, inode) = restarted_at_level_1(holds_volume);
         world.service.holds_map = false;
         assert_eq!(world.stat(inode).inode, inode);
     }
@@ -390,7 +390,7 @@ fn a_new_worker_recovers_against_servers_of_level_1() {
 #[test]
 fn a_new_worker_does_not_wait_to_resume_at_level_1() {
     let (mut world, inode) = restarted_at_level_1(true);
-    world.end_session("silent while another session wanted the volume");
+    world.end_session(EndReason::Expired);
     world.service.holds_map = false;
     let result = world.ask(Call::GetAttributes { inode });
     assert!(matches!(&result, Err(ClientError::SessionOver { reason }) if reason.contains("level 2")), "{result:?}");
@@ -470,8 +470,8 @@ fn a_hole_in_a_wholly_overwritten_write_survives_two_restarts() {
 /// Starts a contended append that takes two requests. The first is in flight, and the second waits for its turn.
 fn half_sent_append() -> (World, InodeId, CallId) {
     let mut service = Service::new();
-    service.caching = false;
-    let mut world = World::with(1, Config { remember: true, request_bytes: 4096, ..config() }, service);
+    service.holds_volume = false;
+    let mut world = World::with(1, Config { keeps_journal: true, request_bytes: 4096, ..config() }, service);
     world.mount();
     let (inode, _) = world.create("log");
     let handle = open(&mut world, inode, OpenMode { write: true, append: true, ..OpenMode::default() });

@@ -1,7 +1,7 @@
 //! One client core, one service, and a network between them that loses, delays and reorders by seed.
 
 use super::fake::Service;
-use crate::memory::{Change, Kind, Memory};
+use crate::recovery_journal::{Change, JournalRecords, Kind};
 use crate::{
     Call, CallId, ChunkReply, ClientCore, ClientError, Config, Effect, Failure, HandleId, Input, Notice, OpenMode,
     Reopened, Reply, Ticket,
@@ -11,6 +11,7 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, Generation, InodeId, Instant, Sequence, ServerId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, Refusal};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{Answer, ClientRecord, Envelope, Request};
 use holdfast_wire::namespace::{Attributes, NewNode, Query};
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,7 +70,7 @@ pub struct World {
     pub in_flight_max: u64,
     config: Config,
     /// What outlives the core.
-    pub memory: Memory,
+    pub memory: JournalRecords,
     /// Calls without an answer, and open handles, as whoever made them knows them.
     calls: BTreeMap<CallId, Call>,
     handles: BTreeMap<HandleId, (InodeId, OpenMode)>,
@@ -88,7 +89,7 @@ const TICKETS: u64 = 1 << 40;
 /// The usual one; but what changes names asks the service, whose answers most tests are about.
 pub fn config() -> Config {
     let servers = vec![ServerId(1), ServerId(2), ServerId(3)];
-    Config { early_changes: 0, ..Config::new("main", ClientRecord::default(), servers, 99) }
+    Config { async_ops_max: 0, ..Config::new("main", ClientRecord::default(), servers, 99) }
 }
 
 pub fn name(text: &str) -> FileName {
@@ -105,7 +106,7 @@ impl World {
         Self {
             core: ClientCore::new(config.clone(), now, seed),
             config,
-            memory: Memory::default(),
+            memory: JournalRecords::default(),
             calls: BTreeMap::new(),
             handles: BTreeMap::new(),
             lives: 0,
@@ -149,7 +150,7 @@ impl World {
             self.trace.push(format!("{:?} {effect:?}", self.now).chars().take(200).collect());
             let of_life = |ticket: Ticket| Ticket(ticket.0 + self.lives * TICKETS);
             match effect {
-                Effect::Remember(changes) => changes.into_iter().for_each(|change| self.memory.apply(change)),
+                Effect::Journal(changes) => changes.into_iter().for_each(|change| self.memory.apply(change)),
                 Effect::SendMetadata { ticket, server, envelope, deadline } => {
                     let ticket = of_life(ticket);
                     self.sent_metadata += 1;
@@ -379,7 +380,7 @@ impl World {
         let id = CallId(self.call_next);
         self.call_next += 1;
         self.calls.insert(id, call.clone());
-        self.step(match self.config.remember {
+        self.step(match self.config.keeps_journal {
             true => Input::Request { request: id.0, id, call },
             false => Input::Call { id, call },
         });
@@ -424,11 +425,11 @@ impl World {
         }
     }
 
-    pub fn end_session(&mut self, reason: &str) {
+    pub fn end_session(&mut self, reason: EndReason) {
         // The fence has settled the session's writes.
         self.writing.clear();
         self.outstanding.clear();
-        crate::ops::end::session(self.core.mount(), crate::error::End::Ended(reason.into()));
+        crate::ops::end::session(self.core.mount(), crate::error::End::Ended(reason));
     }
 
     pub fn mount(&mut self) {

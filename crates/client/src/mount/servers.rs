@@ -3,8 +3,8 @@
 
 use crate::options::RecoveryJournal;
 use crate::transport::Transport;
-use holdfast_client_core::memory::{Change, Key, Value};
-use holdfast_client_core::{Config, Memory};
+use holdfast_client_core::recovery_journal::{Change, Key, Value};
+use holdfast_client_core::{Config, JournalRecords};
 use holdfast_types::{MapVersion, ServerId};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::map::ClusterMap;
@@ -27,8 +27,12 @@ impl RecordedServers {
 }
 
 /// Puts the servers that the previous worker has recorded before those of the cluster file.
-pub(super) fn restore(memory: &Memory, config: &mut Config, transport: &dyn Transport) -> Result<(), CodecError> {
-    let Some(value) = memory.get(Key::METADATA_SERVERS) else { return Ok(()) };
+pub(super) fn restore(
+    journaled: &JournalRecords,
+    config: &mut Config,
+    transport: &dyn Transport,
+) -> Result<(), CodecError> {
+    let Some(value) = journaled.get(Key::METADATA_SERVERS) else { return Ok(()) };
     let recorded: BTreeMap<ServerId, String> = value.read()?;
     transport.learn(&recorded);
     let others = config.servers.iter().filter(|server| !recorded.contains_key(server));

@@ -20,17 +20,17 @@ pub(super) fn prepare(
     config.read_cache_bytes = options.read_cache_bytes.unwrap_or(config.read_cache_bytes);
     config.writeback_delay = options.writeback_delay.unwrap_or(config.writeback_delay);
     if options.dirsync {
-        config.early_changes = 0;
+        config.async_ops_max = 0;
     }
     config.flush_on_close = options.flush_on_close;
     config.host_epoch = crate::clock::host_epoch();
-    config.times_above = options.times_above;
+    config.kernel_write_back = options.kernel_write_back;
     config.relatime = options.relatime;
     config.kernel = holdfast_rpc::kernel_label();
     config.zone.clone_from(&options.zone);
     config.block_when_over = options.block_when_over;
-    config.remember = options.journal.is_some();
-    config.told_above = options.invalidator.is_some();
+    config.keeps_journal = options.journal.is_some();
+    config.expires_kernel_cache = options.invalidator.is_some();
     config.writes_back_mappings = options.invalidator.is_some();
     Ok((config, transport))
 }

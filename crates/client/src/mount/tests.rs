@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 /// The state of the stub metadata service.
 #[derive(Default)]
 struct Stub {
-    /// Send the session a `StopCaching` event.
+    /// Send the session a `RecallVolume` event.
     recall: AtomicBool,
     stopped: AtomicBool,
     lookups: AtomicU64,
@@ -77,7 +77,7 @@ async fn respond(stub: Arc<Stub>, request: Request, timeout: Duration) -> Result
         }
         Request::OpenSession { volume: name, .. } => Err(MetadataError::NoVolume { name }),
         Request::Attach { .. } => {
-            Ok(Response::Attached { root: root(), caching: true, now: Timestamp::default(), event: 0 })
+            Ok(Response::Attached { root: root(), holds_volume: true, now: Timestamp::default(), event: 0 })
         }
         Request::Renew { seen, wait, .. } => {
             let recalled = || seen == 0 && stub.recall.load(Ordering::SeqCst);
@@ -86,13 +86,13 @@ async fn respond(stub: Arc<Stub>, request: Request, timeout: Duration) -> Result
                 tokio::time::sleep(Duration::from_millis(2)).await;
                 waited += Duration::from_millis(2);
             }
-            let events = if recalled() { vec![(1, Event::StopCaching)] } else { Vec::new() };
-            let caching = !stub.stopped.load(Ordering::SeqCst);
+            let events = if recalled() { vec![(1, Event::RecallVolume)] } else { Vec::new() };
+            let holds_volume = !stub.stopped.load(Ordering::SeqCst);
             Ok(Response::Renewed {
                 events,
                 recalls: Vec::new(),
                 wanted: Vec::new(),
-                caching,
+                holds_volume,
                 now: Timestamp::default(),
             })
         }
@@ -100,7 +100,7 @@ async fn respond(stub: Arc<Stub>, request: Request, timeout: Duration) -> Result
             tokio::time::sleep(timeout / 2).await;
             Ok(Response::Map(MapUpdate::Unchanged))
         }
-        Request::StoppedCaching { event: 1, .. } => {
+        Request::ReleaseVolume { event: 1, .. } => {
             stub.stopped.store(true, Ordering::SeqCst);
             Ok(Response::Done)
         }
@@ -197,7 +197,7 @@ async fn recall_is_acknowledged_after_confirmation() {
     let (client, mut notices) = Client::start(config("main"), transport(&stub)).await.expect("mounts");
     stub.recall.store(true, Ordering::SeqCst);
     let notice = tokio::time::timeout(Duration::from_secs(20), notices.recv()).await.expect("in time");
-    assert_eq!(notice, Some(Notice::StopCaching { event: 1 }));
+    assert_eq!(notice, Some(Notice::VolumeRecalled { event: 1 }));
     assert_eq!(client.cache_ttl(), Duration::ZERO);
     assert!(!stub.stopped.load(Ordering::SeqCst));
     client.invalidated(1);

@@ -39,7 +39,7 @@ use holdfast_types::{InjectedBug, Instant, LogIndex, NodeId, ServerId, ShardId, 
 use holdfast_wire::build::Build;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::{HistoryReport, Mark, Run, ShardHistory, Trust};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::peer::PeerMessage;
 use resume::{Outlook, Resume};
 use roster::Roster;
@@ -106,7 +106,7 @@ struct Peer {
 
 /// One server's progress from its start to its admission to Raft. Also sends the reports that its peers need.
 #[derive(Debug)]
-pub(crate) struct Admission {
+pub(crate) struct ServerAdmission {
     me: (ServerId, u64),
     nonce: u64,
     phase: Phase,
@@ -133,7 +133,7 @@ pub(crate) struct Admission {
     trusting: bool,
 }
 
-impl Admission {
+impl ServerAdmission {
     /// # Errors
     /// [`StartError::RolledBack`] if a log is older than the history and no peer can make up for it.
     pub(crate) fn new(config: &Config, history: History, shards: Shards<'_>, now: Instant) -> Result<Self, StartError> {
@@ -403,7 +403,7 @@ impl Admission {
     /// running witness.
     pub(crate) fn connected(&mut self, from: Caller, build: Build, level: Level) {
         let Caller::Server(from) = from else { return };
-        let released = !build.speaks(Level::V2) && level < Level::V2;
+        let released = !build.knows(Feature::Witnesses) && !level.has(Feature::Witnesses);
         if from != self.me.0 && (released || self.peers.contains_key(&from)) {
             self.peers.entry(from).or_default().released = released;
         }

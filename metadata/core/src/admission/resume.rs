@@ -7,7 +7,7 @@ use super::witnesses::{Obstacle, Survivor, Witnesses};
 use crate::api::ticks;
 use crate::cluster::Cluster;
 use holdfast_types::ServerId;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ impl Resume {
         waited: u64,
     ) -> Outlook {
         let Some(delay) = self.delay else { return Outlook::Never };
-        if machine.level() < Level::V3 {
+        if !machine.level().has(Feature::Watermarks) {
             return Outlook::LevelTooLow;
         }
         let alive = machine.present().filter(|(_, row)| row.record.alive).map(|(node, _)| *node).collect();

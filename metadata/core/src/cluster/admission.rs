@@ -69,14 +69,14 @@ struct Refusal {
 
 /// The leader's admission state.
 #[derive(Debug, Default)]
-pub(super) struct Admission {
+pub(super) struct NodeAdmission {
     successions: BTreeMap<NodeId, Succession>,
     duplicates: BTreeMap<NodeId, Refusal>,
     /// Nodes that are ahead of the metadata, each with the process that proved it.
     ahead: BTreeMap<NodeId, (Incarnations, Refusal)>,
 }
 
-impl Admission {
+impl NodeAdmission {
     /// Decides whether the sender of a heartbeat may act as its node.
     pub(super) fn admit(
         &mut self,
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn copy_at_another_address_is_refused_while_the_node_runs() {
-        let mut admission = Admission::default();
+        let mut admission = NodeAdmission::default();
         assert!(admission.admit(&beat("b:1", 2), None, incumbent(1, true), 0).is_err());
         assert!(admission.refusals(0)[0].1.contains("already runs at a:1"));
         assert_eq!(admission.refusals(ticks(NODE_TTL) + 1), []);
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn returning_process_displaces_a_copy_at_its_address() {
-        let mut admission = Admission::default();
+        let mut admission = NodeAdmission::default();
         admission.admit(&beat("a:1", 2), None, incumbent(1, true), 0).unwrap();
         // These may be the last heartbeats of a process that was killed.
         for tick in [1, 2] {
@@ -252,20 +252,20 @@ mod tests {
         let disks = vec![DiskEvidence { disk: DISK, earlier, groups: Vec::new() }];
         let evidence = NodeEvidence { map_seen: MapVersion(0), disks };
         let heard = || incumbent(2, true).map(|incumbent| Incumbent { evidence: Some(&evidence), ..incumbent });
-        let mut admission = Admission::default();
+        let mut admission = NodeAdmission::default();
         let answer = admission.admit(&beat("a:1", 1), None, heard(), 0);
         assert!(matches!(answer, Err(MetadataError::Unavailable { .. })), "{answer:?}");
         admission.admit(&beat("a:1", 1), None, heard(), ticks(NODE_HEARTBEAT)).expect("it still runs");
 
         // The late heartbeat is the first that this leader gets.
-        let mut admission = Admission::default();
+        let mut admission = NodeAdmission::default();
         admission.admit(&beat("a:1", 1), None, incumbent(2, true), 0).unwrap();
         admission.admit(&beat("a:1", 2), Some(&evidence), incumbent(1, true), 1).expect("it is the newer one");
     }
 
     #[test]
     fn a_node_that_was_ahead_stays_refused() {
-        let mut admission = Admission::default();
+        let mut admission = NodeAdmission::default();
         admission.refuse_ahead(&beat("a:1", 1), 0);
         assert!(admission.admit(&beat("a:1", 1), None, None, 1000).is_err());
         assert!(admission.rolled_back(1000).is_some());

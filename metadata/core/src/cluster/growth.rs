@@ -7,7 +7,7 @@ use super::steps::blocked_groups;
 use crate::command::{ClusterCommand, SetCommand};
 use holdfast_types::{GroupRange, MemberId, SetId};
 use holdfast_wire::admin::StoragePlace;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{Labels, Limits};
@@ -33,7 +33,7 @@ pub(super) fn create_volume(
         return Err(MetadataError::Unavailable { reason });
     }
     let set = replicas.map_or(SetId::DEFAULT, |replicas| SetId::with(replicas, machine.settings.replicas));
-    let (range, views) = match machine.level().require(Level::V2, "a volume with its own number of replicas") {
+    let (range, views) = match machine.level().require(Feature::ReplicaCounts) {
         Ok(()) => groups(live, set)?,
         Err(_) if set == SetId::DEFAULT => (machine.formed(), Vec::new()),
         Err(error) => return Err(error.into()),

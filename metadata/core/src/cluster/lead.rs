@@ -29,7 +29,7 @@ use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::evidence::{NodeEvidence, Risk};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::Watermark;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, check_new_volume_name};
@@ -157,7 +157,9 @@ impl ClusterLead {
         let by = from.credential().unwrap_or(CredentialId(0));
         let scope = |cx: &ClusterContext<'_>| cx.replica.machine.credentials.get(by).map(|row| row.scope.clone());
         match request {
-            Request::OpenSession { volume, client, read_only, nonce } if cx.replica.machine.level() >= Level::V2 => {
+            Request::OpenSession { volume, client, read_only, nonce }
+                if cx.replica.machine.level().has(Feature::Credentials) =>
+            {
                 let command = AccessCommand::OpenSession { by, volume, client, read_only, nonce };
                 self.propose_access(cx, waiter, command);
             }
@@ -202,7 +204,7 @@ impl ClusterLead {
             Request::LimitVolume { name, limits } => {
                 self.propose_for(cx, asker, ClusterCommand::LimitVolume { name, limits });
             }
-            Request::DeleteVolume { name, seen } if cx.replica.machine.level() < Level::V2 => {
+            Request::DeleteVolume { name, seen } if !cx.replica.machine.level().has(Feature::RetainedVolumes) => {
                 self.propose_for(cx, asker, ClusterCommand::DeleteVolume { name, seen });
             }
             Request::DeleteVolume { name, seen } => {
@@ -307,7 +309,7 @@ impl ClusterLead {
             | Request::RaiseGeneration { .. }
             | Request::Detach
             | Request::Renew { .. }
-            | Request::StoppedCaching { .. }
+            | Request::ReleaseVolume { .. }
             | Request::Query(_)
             | Request::Mutate(_)
             | Request::InspectInodes { .. }
@@ -355,7 +357,7 @@ impl ClusterLead {
             }
             SnapshotRequest::Create(_) | SnapshotRequest::Measure { .. } => unreachable!("never routed to shard 0"),
         };
-        match cx.replica.machine.level().require(Level::V2, "a snapshot") {
+        match cx.replica.machine.level().require(Feature::Snapshots) {
             Ok(()) => self.propose(cx, purpose, ClusterCommand::Snapshot(command)),
             Err(error) if cx.replica.is_ready_to_lead() => cx.refuse(asker, error.into()),
             Err(_) => cx.refuse(asker, MetadataError::Unavailable { reason: "the leader is new; try again".into() }),
@@ -364,7 +366,7 @@ impl ClusterLead {
 
     fn schedule_request(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, request: Box<ScheduleRequest>) {
         let asker = waiter.asker;
-        match request.level_3_feature().map(|feature| cx.replica.machine.level().require(Level::V3, feature)) {
+        match request.feature().map(|feature| cx.replica.machine.level().require(feature)) {
             Some(Err(error)) if cx.replica.is_ready_to_lead() => return cx.refuse(asker, error.into()),
             Some(Err(_)) => {
                 return cx.refuse(asker, MetadataError::Unavailable { reason: "the leader is new; try again".into() });
@@ -416,7 +418,7 @@ impl ClusterLead {
         let views: Vec<ViewChange> = accepted.map(|(change, _)| change).collect();
         let replaces =
             views.iter().flat_map(|change| &change.steps).any(|step| matches!(step, ViewStep::Replace { .. }));
-        match cx.replica.machine.level().require(Level::V2, "restarting a group from a disk that is not in sync") {
+        match cx.replica.machine.level().require(Feature::GroupRecovery) {
             Err(error) if replaces => cx.refuse(asker, error.into()),
             Ok(()) | Err(_) => self.propose_for(cx, asker, ClusterCommand::Update { nodes: Vec::new(), views }),
         }
@@ -468,14 +470,14 @@ impl ClusterLead {
     }
 
     fn propose_on_deleted(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, command: ClusterCommand) {
-        match cx.replica.machine.level().require(Level::V2, "keeping deleted volumes") {
+        match cx.replica.machine.level().require(Feature::RetainedVolumes) {
             Ok(()) => self.propose_for(cx, asker, command),
             Err(error) => cx.refuse(asker, error.into()),
         }
     }
 
     fn propose_access(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, command: AccessCommand) {
-        if let Err(error) = cx.replica.machine.level().require(Level::V2, "managing credentials") {
+        if let Err(error) = cx.replica.machine.level().require(Feature::Credentials) {
             let reason = "the leader is new, or the pool is not formed yet; try again".into();
             let is_known = cx.replica.is_ready_to_lead() && !cx.replica.machine.groups.is_empty();
             return cx
@@ -601,7 +603,7 @@ impl ClusterLead {
                 if self.retention.is_reclaimable(machine) {
                     extensions.set(&Reclaimable);
                 }
-                if machine.level() >= Level::V3 {
+                if machine.level().has(Feature::Watermarks) {
                     extensions.set(&Watermark([cx.replica.applied_end(), cx.volumes_applied]));
                 }
                 Response::HeardV2 {

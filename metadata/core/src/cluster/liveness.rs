@@ -3,7 +3,7 @@
 //! Silence is counted in this server's ticks, starting no earlier than its leadership.
 
 use super::Cluster;
-use super::admission::{Admission, INCUMBENT_TICKS, Incumbent};
+use super::admission::{INCUMBENT_TICKS, Incumbent, NodeAdmission};
 use super::context::ClusterContext;
 use super::frozen::Frozen;
 use super::gone::{DiskIncarnation, Gone, HEARTBEAT_TICKS};
@@ -28,7 +28,7 @@ pub(super) struct Heartbeats {
     heard: BTreeMap<NodeId, Heard>,
     gone: Gone,
     frozen: Frozen,
-    admission: Admission,
+    admission: NodeAdmission,
 }
 
 /// What a heartbeat has told the leader.
@@ -118,7 +118,7 @@ impl Heartbeats {
     }
 
     /// The refused nodes.
-    pub(super) fn admission(&self) -> &Admission {
+    pub(super) fn admission(&self) -> &NodeAdmission {
         &self.admission
     }
 }

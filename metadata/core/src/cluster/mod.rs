@@ -79,7 +79,7 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::evidence::NodeEvidence;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::{Labels, VolumeRecord};
@@ -261,7 +261,7 @@ impl Cluster {
         let before = &self.groups.get(group).expect("the group's view is being changed").view;
         let row =
             views::next_last_writable(self.last_writable.get(&group), (before, next), steps, self.min_in_sync(group));
-        if let Some(row) = row.filter(|_| self.level() >= Level::V2) {
+        if let Some(row) = row.filter(|_| self.level().has(Feature::GroupRecovery)) {
             txn.put(rows::last_writable(group), &row);
             self.last_writable.insert(group, row);
         } else if self.last_writable.remove(&group).is_some() {

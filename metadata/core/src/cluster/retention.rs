@@ -19,7 +19,7 @@ use holdfast_wire::deletion::{DeletedPage, DeletedVolume};
 use holdfast_wire::events::{Actor, ClusterEvent, Phase};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::health::{Severity, volume_subject};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -103,7 +103,11 @@ impl Retention {
         };
         let later = machine.deleted.rows().range(after..).filter(|(id, _)| **id > after);
         DeletedPage {
-            retention_seconds: if machine.level() >= Level::V2 { machine.deleted.retention().seconds } else { 0 },
+            retention_seconds: if machine.level().has(Feature::RetainedVolumes) {
+                machine.deleted.retention().seconds
+            } else {
+                0
+            },
             volumes: later.take(LISTED_MAX).map(describe).collect(),
         }
     }

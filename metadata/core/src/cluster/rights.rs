@@ -15,7 +15,7 @@ use holdfast_wire::credential::{
     Credential, CredentialId, MapAccess, NODE_VOLUMES_MAX, Role, SESSIONS_MAX, Scope, Standing,
 };
 use holdfast_wire::deletion::INLINE_LABEL;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::{MapUpdate, SessionGrant};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::permission::DENIED;
@@ -180,7 +180,9 @@ impl Cluster {
 
     /// Whether a live session is from before the upgrade, and its owner can be recorded now.
     pub(crate) fn lacks_owner(&self, session: SessionId) -> bool {
-        self.level() >= Level::V2 && self.credentials.owner(session).is_none() && self.live.contains_key(&session)
+        self.level().has(Feature::Credentials)
+            && self.credentials.owner(session).is_none()
+            && self.live.contains_key(&session)
     }
 
     /// The live sessions that have an owner.

@@ -19,7 +19,7 @@ use holdfast_types::VolumeId;
 use holdfast_types::checksum::crc32;
 use holdfast_wire::codec;
 use holdfast_wire::credential::{CredentialId, Standing};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::schedule::{Rules, Schedule, TARGET_LABEL};
 use holdfast_wire::scheduler::{
@@ -149,7 +149,7 @@ pub(super) fn has_tasks(machine: &Cluster) -> bool {
 pub(super) fn is_due(cx: &ClusterContext<'_>) -> bool {
     let machine = &cx.replica.machine;
     let period = LOOK_TICKS * (1 + machine.volumes.len() / VOLUMES_PER_LOOK) as u64;
-    cx.clock.ticks().is_multiple_of(period) && machine.level() >= Level::V2
+    cx.clock.ticks().is_multiple_of(period) && machine.level().has(Feature::Schedules)
 }
 
 /// The leader's next command, if there is one.

@@ -114,9 +114,9 @@ pub(super) fn with_sessions(
 fn session_standing(sessions: &BTreeMap<SessionId, SessionRow>, session: SessionId) -> SessionState {
     let Some(row) = sessions.get(&session) else { return SessionState::Attaching };
     match (&row.phase, row.parked) {
-        (Phase::Ending { reason }, _) => SessionState::Ending { reason: reason.clone() },
+        (Phase::Ending { reason }, _) => SessionState::Ending { reason: reason.to_string() },
         (Phase::Attached, Some(since)) => SessionState::Silent { since },
-        (Phase::Attached, None) => SessionState::Attached { caching: row.caching },
+        (Phase::Attached, None) => SessionState::Attached { holds_volume: row.lease.is_held() },
     }
 }
 

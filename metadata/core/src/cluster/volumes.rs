@@ -8,7 +8,7 @@ use crate::tables::cluster::{self as rows, VolumeEntryRow};
 use crate::txn::Txn;
 use holdfast_types::{GroupRange, ShardId, SnapshotNumber, VolumeId};
 use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{
     Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name, labels_bytes,
@@ -192,7 +192,9 @@ impl Cluster {
 
     /// Whether a volume would keep its data if it were deleted now.
     pub(crate) fn is_retained(&self, entry: &VolumeEntryRow) -> bool {
-        self.level() >= Level::V2 && self.deleted.retention().seconds > 0 && !entry.labels.contains_key(INLINE_LABEL)
+        self.level().has(Feature::RetainedVolumes)
+            && self.deleted.retention().seconds > 0
+            && !entry.labels.contains_key(INLINE_LABEL)
     }
 
     pub(super) fn undelete_volume(&mut self, txn: &mut Txn<'_>, volume: VolumeId, name: &str) -> Applied<Response> {

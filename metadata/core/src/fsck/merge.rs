@@ -350,17 +350,17 @@ pub(super) fn by_session(check: &mut Check<'_>) -> Applied<()> {
             check.found(format!("{volume}/{number}: no session will purge the content that {session} has staged"));
         }
     }
-    let mut caching: BTreeMap<VolumeId, u32> = BTreeMap::new();
+    let mut volume_leases: BTreeMap<VolumeId, u32> = BTreeMap::new();
     for pair in view.range(KeyRange::prefix(vec![session::SESSION])) {
         let (key, value) = pair?;
         if let Some(row) = check.row::<SessionRow>(&key, &value)
-            && row.caching
+            && row.lease.is_held()
             && row.phase == Phase::Attached
         {
-            *caching.entry(row.volume).or_default() += 1;
+            *volume_leases.entry(row.volume).or_default() += 1;
         }
     }
-    for (volume, _) in caching.into_iter().filter(|(_, sessions)| *sessions > 1) {
+    for (volume, _) in volume_leases.into_iter().filter(|(_, sessions)| *sessions > 1) {
         check.found(format!("{volume}: more than one session holds the volume lease"));
     }
     Ok(())

@@ -227,7 +227,7 @@ fn only_files_without_holes_are_listed_in_pages() {
         world.mutate(s, Mutation::Reserve { inode, generation, bound: 8 << 20, least: size }).unwrap();
         let sparse = number == 1;
         let (mtime, clear_set_ids) = (file.mtime, false);
-        let publish = Mutation::Publish { inode, generation, size, mtime, release: true, clear_set_ids, sparse };
+        let publish = Mutation::CommitSize { inode, generation, size, mtime, release: true, clear_set_ids, sparse };
         world.mutate(s, publish).unwrap();
         whole.extend((size > 0 && !sparse).then_some((inode, size)));
     }

@@ -7,7 +7,7 @@ use super::code::Code;
 use super::observation::Observation;
 use holdfast_types::readable;
 use holdfast_wire::health::{Finding, volume_subject};
-use holdfast_wire::scheduler::{REPOSITORY_MISSING, Task, TaskStatus};
+use holdfast_wire::scheduler::{Task, TaskStatus};
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let of_tasks = seen.tasks.iter().filter_map(|status| of_task(status, seen.certificates.is_some()));
@@ -15,7 +15,9 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
 }
 
 fn of_target(status: &TaskStatus) -> Option<Finding> {
-    status.error.as_ref().filter(|error| error.starts_with(REPOSITORY_MISSING))?;
+    if !status.is_repository_missing() {
+        return None;
+    }
     let subject = format!("backup target {}", status.target.as_ref()?);
     let summary = format!("{subject} no longer holds its repository");
     let action = "Mount its disk on every metadata server. If the repository is gone for good, set the target again with \

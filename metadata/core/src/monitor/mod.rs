@@ -23,10 +23,10 @@ pub(crate) use usage::{deleted_replicas, usage, used};
 use crate::api::{Caller, Effect, ticks};
 use crate::clock::Clock;
 use crate::cluster::Cluster;
+use crate::disk_space::DiskSpace;
 use crate::health::{self, Certificates, Code, Observation, Overview, server_subject};
 use crate::replica::Replica;
 use crate::report::{Cause, Report, Takeover};
-use crate::room::Room;
 use crate::volumes::Volumes;
 use changes::Changes;
 use disks::Disks;
@@ -35,7 +35,7 @@ use holdfast_types::{LogIndex, NodeId, ServerId, Term};
 use holdfast_wire::admin::{AdminRequest, ServerPlace};
 use holdfast_wire::events::{Actor, ClusterEvent, EventPage};
 use holdfast_wire::health::{DiskReports, Finding, Health, Severity};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::refusals::Refusals;
@@ -63,7 +63,7 @@ const FROM_HEARTBEATS: [Code; 5] =
 pub(crate) struct Sources<'a> {
     pub(crate) cluster: &'a Replica<Cluster>,
     pub(crate) volumes: &'a Replica<Volumes>,
-    pub(crate) room: &'a Room,
+    pub(crate) room: &'a DiskSpace,
     pub(crate) clock: Clock,
 }
 
@@ -124,13 +124,13 @@ impl Monitor {
 
     /// The recorded events after a position, and those that wait here.
     pub(crate) fn events(&self, cluster: &Replica<Cluster>, after: u64) -> EventPage {
-        let complete = cluster.is_ready_to_lead() && cluster.machine.level() >= Level::V2;
+        let complete = cluster.is_ready_to_lead() && cluster.machine.level().has(Feature::RecordedEvents);
         EventPage { recorded: cluster.machine.events.after(after), pending: self.outbox.all(), complete }
     }
 
     /// The next events to record, if the feature level allows it.
     pub(crate) fn unrecorded(&self, cluster: &Cluster) -> Option<Vec<ClusterEvent>> {
-        (cluster.level() >= Level::V2).then(|| self.outbox.batch())?
+        cluster.level().has(Feature::RecordedEvents).then(|| self.outbox.batch())?
     }
 
     /// Sees a request that a leader is about to handle.

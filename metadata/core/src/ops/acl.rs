@@ -12,7 +12,7 @@ use crate::tables::mark;
 use bytes::Bytes;
 use holdfast_types::InodeId;
 use holdfast_wire::acl::{self, ACCESS, Acl, DEFAULT};
-use holdfast_wire::early;
+use holdfast_wire::async_ops;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 
 const PERMISSIONS: u16 = 0o777;
@@ -71,7 +71,7 @@ impl Op<'_, '_> {
         let list = self.txn.get_raw(&mark::xattr(self.volume, parent, DEFAULT))?;
         // A list that was stored is well-formed.
         let Some((bytes, acl)) = list.and_then(|bytes| Some((bytes.clone(), Acl::parse(&bytes)?))) else {
-            row.mode = early::masked(row.kind, row.mode, umask);
+            row.mode = async_ops::masked(row.kind, row.mode, umask);
             return Ok(Vec::new());
         };
         let (access, mode) = acl.inherited(row.mode);

@@ -15,7 +15,7 @@ use holdfast_types::InodeId;
 use holdfast_wire::allocation::Allocation;
 use holdfast_wire::blocks::Count;
 use holdfast_wire::chunk::ByteRange;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 
 /// Applies `Mutation::Count`.
@@ -81,7 +81,7 @@ pub(crate) fn grow(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow, size
 
 /// Sets the `sparse` flag. From feature level 2, a hole that no mount has reported counts as used.
 pub(super) fn set_sparse(op: &Op<'_, '_>, row: &mut InodeRow) -> Applied<()> {
-    if !row.sparse && op.txn.level()? >= Level::V2 {
+    if !row.sparse && op.txn.level()?.has(Feature::BlockCounts) {
         row.set_allocation(Allocation::Full);
     }
     row.sparse = true;
@@ -89,8 +89,10 @@ pub(super) fn set_sparse(op: &Op<'_, '_>, row: &mut InodeRow) -> Applied<()> {
 }
 
 /// Follows a size commit. `is_counted`: the mount has had its writes counted, which those of release 0.1.0 never do.
-pub(super) fn on_published(op: &mut Op<'_, '_>, inode: InodeId, row: &InodeRow, is_counted: bool) -> Applied<()> {
-    if (row.allocation().is_mapped() && !is_counted) || (row.awaits_recount() && op.txn.level()? >= Level::V2) {
+pub(super) fn on_size_committed(op: &mut Op<'_, '_>, inode: InodeId, row: &InodeRow, is_counted: bool) -> Applied<()> {
+    if (row.allocation().is_mapped() && !is_counted)
+        || (row.awaits_recount() && op.txn.level()?.has(Feature::BlockCounts))
+    {
         request_recount(op, inode)?;
     }
     Ok(())
@@ -145,8 +147,8 @@ pub(crate) fn recounted(op: &mut Op<'_, '_>, found: &Recounted) -> Applied<()> {
 
 pub(super) fn charge(op: &mut Op<'_, '_>, before: inode::Charges, row: &InodeRow, overdraws: bool) -> Applied<()> {
     let given = if overdraws { Some(InodeId(0)) } else { op.given };
-    let (volume, session, caching, stamp) = (op.volume, op.session, op.caching, op.stamp);
-    Op { txn: &mut *op.txn, volume, session, caching, stamp, given }.charge(before, row.charges(), 0)
+    let (volume, session, rights, stamp) = (op.volume, op.session, op.rights, op.stamp);
+    Op { txn: &mut *op.txn, volume, session, rights, stamp, given }.charge(before, row.charges(), 0)
 }
 
 /// Gives a file a map, unless it has one.

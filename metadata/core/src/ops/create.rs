@@ -8,7 +8,8 @@ use crate::tables::{mark, volume};
 use bytes::Bytes;
 use holdfast_types::limits::PATH_BYTES_MAX;
 use holdfast_types::{FileName, Generation, InodeId};
-use holdfast_wire::early::{self, BOUND_FIRST};
+use holdfast_wire::async_ops::{self, BOUND_FIRST};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, Outcome};
 use holdfast_wire::open::Access;
 
@@ -36,7 +37,7 @@ impl Op<'_, '_> {
                 return Err(NamespaceError::Exists.into());
             }
             let row = self.inode_of(parent, &entry)?;
-            if let Some(access) = new.open.filter(|_| row.kind == FileKind::File && !self.caching) {
+            if let Some(access) = new.open.filter(|_| row.kind == FileKind::File && !self.rights.has(Rights::OPEN)) {
                 if let Some(refused) = self.opened_elsewhere(entry.inode, access)? {
                     return Ok(refused);
                 }
@@ -63,7 +64,7 @@ impl Op<'_, '_> {
         }
         if let Some(access) = new.open.filter(|_| row.kind == FileKind::File) {
             self.bind_first(inode, &mut row)?;
-            if !self.caching {
+            if !self.rights.has(Rights::OPEN) {
                 self.add_opener(inode, access)?;
             }
         }
@@ -118,9 +119,9 @@ impl Op<'_, '_> {
         if let NewNode::Symlink(target) = new.node {
             check_target(target)?;
         }
-        let (kind, rdev, size) = early::kind_of(new.node);
+        let (kind, rdev, size) = async_ops::kind_of(new.node);
         let is_directory = kind == FileKind::Directory;
-        let (mode, gid) = early::of_directory((directory.mode, directory.gid), kind, (new.mode, new.gid));
+        let (mode, gid) = async_ops::of_directory((directory.mode, directory.gid), kind, (new.mode, new.gid));
         Ok(InodeRow {
             kind,
             mode,

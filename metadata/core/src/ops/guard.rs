@@ -9,7 +9,7 @@ use crate::error::Applied;
 use crate::tables::mark;
 use holdfast_types::{InodeId, SessionId};
 use holdfast_wire::guard::{Guard, Intent};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 
@@ -49,7 +49,7 @@ impl Op<'_, '_> {
 
     /// Refuses a lock on a file that another session uses as shared memory.
     pub(super) fn may_lock(&self, inode: InodeId) -> Applied<()> {
-        if self.txn.level()? < Level::V3
+        if !self.txn.level()?.has(Feature::Guards)
             || obstacles(self.txn, (self.volume, inode), self.session, Intent::Lock)?.is_empty()
         {
             return Ok(());

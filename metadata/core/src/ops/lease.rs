@@ -1,4 +1,4 @@
-//! Grants and releases write leases.
+//! Grants write leases on inodes, and releases every lease that the log records.
 //!
 //! Invariants (checked by `invariants`):
 //! * A leased inode exists, and no other session has it open for writing. Only a replay gets the lease of a file that
@@ -7,12 +7,14 @@
 
 use super::lease_rows::{holder, remove};
 use super::{InodeRow, Op, policy};
+use crate::compat;
 use crate::error::Applied;
 use crate::tables::lease::{self, LeaseRow};
+use crate::tables::session::{self, SessionRow};
 use crate::tables::{inode, lock, mark};
 use bytes::Bytes;
 use holdfast_types::{InodeId, LogIndex, SessionId};
-use holdfast_wire::lease::BATCH_MAX;
+use holdfast_wire::lease::{BATCH_MAX, Release, Rights, Scope};
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 use holdfast_wire::open::{Access, OpenRule};
 
@@ -63,23 +65,57 @@ impl Op<'_, '_> {
         Ok(locks.iter().any(|(key, _)| is_other(SessionId(crate::tables::number_at(key, 3)))))
     }
 
-    /// Releases write leases and delegations, and records the opens that were made under them. Lists the inodes that
-    /// the session had to itself and may go on caching.
+    /// Ends a lease, and records the opens that were made under it. Returns false if the session does not hold it.
+    pub(crate) fn release_lease(&mut self, release: &Release) -> Applied<bool> {
+        let was_held = match release.scope {
+            Scope::Volume => self.end_volume_lease(release.seq)?,
+            // A later delegation is unaffected.
+            Scope::Inode(inode) if release.rights == Rights::DELEGATION => {
+                self.delegation(inode)? == Some(LogIndex(release.seq)) && self.end_delegation(inode)?
+            }
+            Scope::Inode(inode) => {
+                let was_leased = self.end_write_lease(inode)?;
+                self.end_delegation(inode)? || was_leased
+            }
+        };
+        if !was_held {
+            return Ok(false);
+        }
+        for (inode, access) in &release.open {
+            if self.txn.get_raw(&inode::key(self.volume, *inode))?.is_some() {
+                self.add_opener(*inode, *access)?;
+            }
+        }
+        Ok(true)
+    }
+
+    fn end_volume_lease(&mut self, seq: u64) -> Applied<bool> {
+        let key = session::key(self.session);
+        let Some(mut row) = self.txn.get::<SessionRow>(&key)? else { return Ok(false) };
+        let was_held = row.lease.release(seq);
+        if was_held {
+            self.txn.put(key, &row);
+        }
+        Ok(was_held)
+    }
+
+    fn end_write_lease(&mut self, inode: InodeId) -> Applied<bool> {
+        let was_held = self.holds_lease(inode)?;
+        if was_held {
+            remove(self.txn, self.session, self.volume, inode);
+        }
+        Ok(was_held)
+    }
+
+    /// Releases the leases of inodes. Lists those that may become read leases.
     pub(super) fn release_leases(&mut self, inodes: &[(InodeId, Option<Access>)]) -> Applied<Outcome> {
         if inodes.len() > BATCH_MAX {
             return Err(NamespaceError::Invalid.into());
         }
         let mut readable = Vec::new();
         for (inode, open) in inodes.iter().copied() {
-            let was_leased = self.holds_lease(inode)?;
-            if was_leased {
-                remove(self.txn, self.session, self.volume, inode);
-            }
-            if !(self.end_delegation(inode)? || was_leased) {
+            if !self.release_lease(&compat::leases::inode_release(inode, open))? {
                 continue;
-            }
-            if let Some(access) = open {
-                self.add_opener(inode, access)?;
             }
             let row = self.inode(inode)?;
             // The open policy applies to readers too, so they must ask.

@@ -11,7 +11,8 @@ use crate::error::{Applied, Fail};
 use crate::tables::mark;
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp};
-use holdfast_wire::level::Level;
+use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{
     Attributes, FileKind, MTIME_UNCHANGED, NamespaceError, Outcome, SIZE_COMMITS_MAX, SizeCommit, without_set_ids,
@@ -42,7 +43,7 @@ impl Op<'_, '_> {
         if bound > FILE_BYTES_MAX || least > bound {
             return Err(NamespaceError::TooLarge.into());
         }
-        if reserve_waits(&row, self.session, self.caching) {
+        if reserve_waits(&row, self.session, self.rights) {
             return Err(Fail::Wait);
         }
         let before = row.charges();
@@ -54,14 +55,14 @@ impl Op<'_, '_> {
     }
 
     /// Commits the sizes in order. A refusal does not undo the others.
-    pub(super) fn publish_all(&mut self, sizes: &[SizeCommit]) -> Applied<Outcome> {
+    pub(super) fn commit_sizes(&mut self, sizes: &[SizeCommit]) -> Applied<Outcome> {
         if sizes.len() > SIZE_COMMITS_MAX {
             return Err(NamespaceError::Invalid.into());
         }
         let mut results = Vec::with_capacity(sizes.len());
         for size in sizes {
             self.txn.settle();
-            results.push(match self.publish(size) {
+            results.push(match self.commit_size(size) {
                 Ok(attributes) => Ok(attributes),
                 Err(Fail::Refused(MetadataError::Namespace(error))) => {
                     self.txn.undo();
@@ -70,10 +71,10 @@ impl Op<'_, '_> {
                 Err(other) => return Err(other),
             });
         }
-        Ok(Outcome::Published(results))
+        Ok(Outcome::SizesCommitted(results))
     }
 
-    pub(super) fn publish(&mut self, done: &SizeCommit) -> Applied<Attributes> {
+    pub(super) fn commit_size(&mut self, done: &SizeCommit) -> Applied<Attributes> {
         let inode = done.inode;
         let before = self.file(inode)?;
         let mut row = before.clone();
@@ -89,7 +90,7 @@ impl Op<'_, '_> {
             if done.sparse {
                 block_map::set_sparse(self, &mut row)?;
             }
-            block_map::on_published(self, inode, &row, done.sparse)?;
+            block_map::on_size_committed(self, inode, &row, done.sparse)?;
             if done.release {
                 self.release(inode, &mut row);
             }
@@ -104,7 +105,7 @@ impl Op<'_, '_> {
             // With a write lease or a delegation, ctime is the time of the write, which the writer's host has shown
             // all along. A program that stats twice, such as tar(1), then sees no spurious change. Otherwise ctime is
             // when other hosts can see the write, so it is later than any read of the old bytes.
-            let at = if self.writes_alone(inode)? { row.mtime.min(self.stamp) } else { self.stamp };
+            let at = if self.is_sole_writer(inode)? { row.mtime.min(self.stamp) } else { self.stamp };
             row.ctime = self.ctime_after(row.ctime, at)?;
         }
         self.charge(before.charges(), row.charges(), 0)?;
@@ -113,8 +114,8 @@ impl Op<'_, '_> {
     }
 
     /// Whether no other session can have changed the file since this one wrote.
-    fn writes_alone(&self, inode: InodeId) -> Applied<bool> {
-        Ok(self.caching || self.holds_lease(inode)? || self.is_delegated(inode)?)
+    fn is_sole_writer(&self, inode: InodeId) -> Applied<bool> {
+        Ok(self.rights.has(Rights::BUFFER_DATA) || self.holds_lease(inode)? || self.delegation(inode)?.is_some())
     }
 
     /// A file's mtime after a size commit. From feature level 3, a write that another host's has overtaken moves the time
@@ -124,7 +125,7 @@ impl Op<'_, '_> {
             return Ok(current);
         }
         let is_overtaken = done.mtime < current && current <= self.stamp;
-        if is_overtaken && self.txn.level()? >= Level::V3 && !self.writes_alone(inode)? {
+        if is_overtaken && self.txn.level()?.has(Feature::OrderedWriteTimes) && !self.is_sole_writer(inode)? {
             return Ok(Timestamp::from_nanos(current.as_nanos() + 1));
         }
         Ok(done.mtime)
@@ -147,8 +148,8 @@ impl Op<'_, '_> {
 }
 
 /// Whether a reservation waits: bytes are being removed, or another session may be writing beyond the end.
-pub(crate) fn reserve_waits(row: &InodeRow, session: SessionId, caching: bool) -> bool {
-    row.trim.is_some() || !caching && in_the_way(row, session).next().is_some()
+pub(crate) fn reserve_waits(row: &InodeRow, session: SessionId, rights: Rights) -> bool {
+    row.trim.is_some() || !rights.has(Rights::BUFFER_DATA) && in_the_way(row, session).next().is_some()
 }
 
 /// The other sessions with a reservation above the size.

@@ -10,10 +10,9 @@
 //! * ctime never decreases.
 
 mod acl;
+mod async_ops;
 pub(crate) mod block_map;
-mod compat;
 mod create;
-mod early;
 mod guard;
 mod lease;
 pub(crate) mod lease_rows;
@@ -45,7 +44,8 @@ use crate::tables::{mark, purge};
 use crate::txn::Txn;
 use holdfast_types::limits::{BLOCK_BYTES, LINKS_MAX};
 use holdfast_types::{FileName, InodeId, SessionId, Timestamp, VolumeId};
-use holdfast_wire::level::Level;
+use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Attributes, FileKind, Limits, NamespaceError};
 use holdfast_wire::open::Access;
 
@@ -57,8 +57,8 @@ pub(crate) struct Op<'t, 'a> {
     pub(crate) txn: &'t mut Txn<'a>,
     pub(crate) volume: VolumeId,
     pub(crate) session: SessionId,
-    /// Whether the session holds the volume lease, and so tracks its open files itself.
-    pub(crate) caching: bool,
+    /// The rights that the session is known to have on every inode that the operation touches.
+    pub(crate) rights: Rights,
     pub(crate) stamp: Timestamp,
     /// For an asynchronous operation, the number of the inode to create. Such an operation skips space checks.
     pub(crate) given: Option<InodeId>,
@@ -150,7 +150,7 @@ impl Op<'_, '_> {
 
     /// An inode's ctime after a change at `at`. It never goes back, except from level 2 on if a wrong clock had set it.
     fn ctime_after(&self, ctime: Timestamp, at: Timestamp) -> Applied<Timestamp> {
-        let is_wrong = ctime.is_far_ahead_of(self.stamp) && self.txn.level()? >= Level::V2;
+        let is_wrong = ctime.is_far_ahead_of(self.stamp) && self.txn.level()?.has(Feature::ClockCorrection);
         Ok(if is_wrong { at } else { ctime.max(at) })
     }
 
@@ -159,7 +159,7 @@ impl Op<'_, '_> {
         row.ok_or_else(|| Fail::Broken(format!("{} has no row", self.volume)))
     }
 
-    /// Refuses to grow the tables while too few servers have disk space. See `room.rs`.
+    /// Refuses to grow the tables while too few servers have disk space. See `disk_space.rs`.
     pub(crate) fn needs_room(&self) -> Applied<()> {
         match self.txn.get_raw(&crate::tables::mark::short_of_room())? {
             Some(_) if self.given.is_none() => Err(NamespaceError::NoSpace.into()),

@@ -2,6 +2,7 @@
 
 use super::set_attributes::Resize;
 use super::{Op, block_map, create, squash};
+use crate::compat;
 use crate::error::Applied;
 use holdfast_types::LogIndex;
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, SizeCommit};
@@ -40,11 +41,11 @@ impl Op<'_, '_> {
             Mutation::Reserve { inode, generation, bound, least } => {
                 self.reserve(*inode, *generation, (*bound, *least))
             }
-            &Mutation::Publish { inode, generation, size, mtime, release, clear_set_ids, sparse } => {
+            &Mutation::CommitSize { inode, generation, size, mtime, release, clear_set_ids, sparse } => {
                 let done = SizeCommit { inode, generation, size, mtime, release, clear_set_ids, sparse };
-                Ok(Outcome::Attributes { attributes: self.publish(&done)? })
+                Ok(Outcome::Attributes { attributes: self.commit_size(&done)? })
             }
-            Mutation::PublishAll { sizes } => self.publish_all(sizes),
+            Mutation::CommitSizes { sizes } => self.commit_sizes(sizes),
             Mutation::SetAccessTimes { times } => self.set_access_times(times),
             Mutation::Open { inode, access } => self.open(*inode, *access),
             Mutation::Close { inode, keep_reading: false } => self.closed(*inode),
@@ -56,8 +57,11 @@ impl Op<'_, '_> {
             }
             Mutation::Guard { inode, guard, is_running } => self.guard(*inode, *guard, *is_running),
             Mutation::SetLock { inode, lock } => self.set_lock(*inode, lock),
-            Mutation::ReturnDelegation { inode, since } => self.return_delegation(*inode, *since),
-            Mutation::Early { changes, .. } => self.early(changes, at),
+            Mutation::ReturnDelegation { inode, since } => {
+                self.release_lease(&compat::leases::delegation_release(*inode, *since))?;
+                Ok(Outcome::Done)
+            }
+            Mutation::AsyncOps { changes, .. } => self.apply_async_ops(changes, at),
             Mutation::Acquire { inodes } => self.acquire(inodes, at),
             Mutation::Release { inodes } => self.release_leases(inodes),
             Mutation::Stage { inodes } => self.stage(inodes),

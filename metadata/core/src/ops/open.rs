@@ -10,6 +10,7 @@ use crate::tables::{inode, mark};
 use bytes::Bytes;
 use holdfast_types::{InodeId, LogIndex, SessionId};
 use holdfast_wire::guard::Intent;
+use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 
@@ -25,7 +26,7 @@ impl Op<'_, '_> {
 
     /// The refusal to return if another session's open conflicts.
     pub(super) fn opened_elsewhere(&self, inode: InodeId, access: Access) -> Applied<Option<Outcome>> {
-        if self.caching {
+        if self.rights.has(Rights::OPEN) {
             return Ok(None);
         }
         let holder = match obstacles(self.txn, (self.volume, inode), self.session, Intent::Open(access))?.first() {
@@ -94,17 +95,17 @@ impl Op<'_, '_> {
 
     /// Ends the session's delegation of a file. Returns whether it had one.
     pub(super) fn end_delegation(&mut self, inode: InodeId) -> Applied<bool> {
-        let is_delegated = self.is_delegated(inode)?;
+        let is_delegated = self.delegation(inode)?.is_some();
         if is_delegated {
             self.txn.put_raw(mark::opener(self.volume, inode, self.session), Bytes::from_static(mark::WRITES));
         }
         Ok(is_delegated)
     }
 
-    /// Whether a file is delegated to the session.
-    pub(super) fn is_delegated(&self, inode: InodeId) -> Applied<bool> {
+    /// The index at which a file was delegated to the session, if it is.
+    pub(super) fn delegation(&self, inode: InodeId) -> Applied<Option<LogIndex>> {
         let own = self.txn.get_raw(&mark::opener(self.volume, inode, self.session))?;
-        Ok(own.is_some_and(|value| mark::delegated_since(&value).is_some()))
+        Ok(own.and_then(|value| mark::delegated_since(&value)))
     }
 
     /// Handles the session's last close of a file. It has committed its size and writes no more.

@@ -3,7 +3,7 @@
 use super::{Op, block_map, settle_bounds};
 use crate::error::Applied;
 use holdfast_types::InodeId;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::lost_tail;
 
 impl Op<'_, '_> {
@@ -19,7 +19,7 @@ impl Op<'_, '_> {
     pub(crate) fn extend_over_stored(&mut self, inode: InodeId, size: u64, has_gaps: bool) -> Applied<()> {
         let mut row = self.file(inode)?;
         let before = row.charges();
-        if (has_gaps || row.allocation().is_mapped()) && self.txn.level()? >= Level::V2 {
+        if (has_gaps || row.allocation().is_mapped()) && self.txn.level()?.has(Feature::BlockCounts) {
             block_map::before_resize(self, inode, &mut row, (size, Some(0)), false)?;
             block_map::request_recount(self, inode)?;
         }
@@ -35,7 +35,7 @@ impl Op<'_, '_> {
     /// Has a file's purge visit the chunks up to `end`, which a truncation since the backup may have emptied.
     pub(crate) fn cover_emptied(&mut self, inode: InodeId, end: u64) -> Applied<()> {
         let mut row = self.file(inode)?;
-        if end > row.emptied_end && self.txn.level()? >= Level::V3 {
+        if end > row.emptied_end && self.txn.level()?.has(Feature::LeftoverPurges) {
             row.note_emptied(0, end);
             self.put_inode(inode, &row);
         }

@@ -7,7 +7,8 @@ use crate::tables::{mark, purge};
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::allocation::Allocation;
-use holdfast_wire::level::Level;
+use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{
     ACCESS_TIMES_MAX, AccessTime, FileKind, NamespaceError, Outcome, SetAttributes, SetTime, without_set_ids,
 };
@@ -84,7 +85,10 @@ impl Op<'_, '_> {
             return Err(NamespaceError::TooLarge.into());
         }
         // Another session may be appending at the old size, and would overwrite what is appended at the new one.
-        if !self.caching && in_the_way(row, self.session).next().is_some() && self.txn.level()? >= Level::V3 {
+        if !self.rights.has(Rights::BUFFER_DATA)
+            && in_the_way(row, self.session).next().is_some()
+            && self.txn.level()?.has(Feature::ExactResizes)
+        {
             return Err(Fail::Wait);
         }
         let (end, extent, is_cut) = (row.end(), row.extent(), resize.is_cut || size <= row.size);
@@ -100,7 +104,8 @@ impl Op<'_, '_> {
             row.emptied_end = 0;
             // The truncating session will go on writing, so its reservation carries over to the new generation. That
             // of a file with holes may reach much further than it was charged for.
-            let own = if row.sparse && self.txn.level()? >= Level::V2 { 0 } else { row.bound_of(self.session) };
+            let own =
+                if row.sparse && self.txn.level()?.has(Feature::BlockCounts) { 0 } else { row.bound_of(self.session) };
             for holder in row.bound_sessions() {
                 row.unbind(holder);
                 self.txn.remove(mark::bound(holder, self.volume, inode));
@@ -117,11 +122,11 @@ impl Op<'_, '_> {
             self.release(inode, row);
             self.start_trim(inode, row, from, extent);
         }
-        row.cuts += u64::from(size < row.size || (frees_set_aside && self.txn.level()? >= Level::V3));
+        row.cuts += u64::from(size < row.size || (frees_set_aside && self.txn.level()?.has(Feature::ExactResizes)));
         if size == 0 {
             row.sparse = false;
             row.set_allocation(Allocation::Plain);
-        } else if blocks(size) > blocks(row.size) || (size > row.size && self.txn.level()? >= Level::V3) {
+        } else if blocks(size) > blocks(row.size) || (size > row.size && self.txn.level()?.has(Feature::ExactResizes)) {
             // Also within a block, so that a metadata restore can tell unwritten bytes from truncated ones.
             block_map::set_sparse(self, row)?;
         }

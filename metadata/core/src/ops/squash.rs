@@ -53,13 +53,13 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         | Mutation::Guard { .. }
         | Mutation::Close { .. }
         | Mutation::Reserve { .. }
-        | Mutation::Publish { .. }
-        | Mutation::PublishAll { .. }
+        | Mutation::CommitSize { .. }
+        | Mutation::CommitSizes { .. }
         | Mutation::Count { .. }
         | Mutation::SetAccessTimes { .. }
         | Mutation::SetLock { .. } => true,
         // A lease grants nothing that is not checked when its changes arrive.
-        Mutation::Early { .. }
+        Mutation::AsyncOps { .. }
         | Mutation::TakeNumbers { .. }
         | Mutation::Stage { .. }
         | Mutation::ReturnDelegation { .. }

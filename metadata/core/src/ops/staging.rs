@@ -1,5 +1,5 @@
 //! Content that a mount stores before it commits the create or truncation that it belongs to. See
-//! [`holdfast_wire::early`].
+//! [`holdfast_wire::async_ops`].
 //!
 //! Invariants:
 //! * A staged generation is at most the volume's floor, and was above its file's, so no file gets it in another way.
@@ -12,13 +12,13 @@ use crate::error::Applied;
 use crate::tables::{inode, mark, purge, volume};
 use bytes::Bytes;
 use holdfast_types::{Generation, InodeId};
-use holdfast_wire::early::{EARLY_CHANGES_MAX, STAGED_BYTES_MAX};
+use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, STAGED_BYTES_MAX};
 use holdfast_wire::namespace::{NamespaceError, Outcome, SetAttributes, Staged};
 
 impl Op<'_, '_> {
     /// Applies `Mutation::Stage`.
     pub(super) fn stage(&mut self, inodes: &[InodeId]) -> Applied<Outcome> {
-        if inodes.len() > EARLY_CHANGES_MAX {
+        if inodes.len() > ASYNC_BATCH_MAX {
             return Err(NamespaceError::Invalid.into());
         }
         let mut volume_row = self.volume_row()?;

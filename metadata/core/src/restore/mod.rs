@@ -51,9 +51,10 @@ use holdfast_types::{
     VolumeId,
 };
 use holdfast_wire::admin::{HeldByNode, ServerPlace, StoragePlace};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::family::Family;
 use holdfast_wire::inventory::KnownFamilies;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::namespace::VolumeRecord;
 use holdfast_wire::standby::Standby;
@@ -304,7 +305,7 @@ impl Restoration {
             Some(&session::SESSION) => {
                 let mut row: SessionRow = decode(key, value)?;
                 if row.phase == Phase::Attached {
-                    row.phase = Phase::Ending { reason: ENDED.into() };
+                    row.phase = Phase::Ending { reason: EndReason::Other(ENDED.into()) };
                 }
                 batch.put(key.clone(), row.encode());
             }
@@ -331,10 +332,11 @@ impl Restoration {
         namespace.compare(&self.decided, list, &mut self.outcome)?;
         self.outcome.are_files_compared = true;
         // An older server would not clear the marks.
-        if self.outcome.files_lost > 0 && self.level() < Level::V3 {
-            namespace.raise_level(Level::V3)?;
-            self.settings.feature_level = Level::V3.0;
-            self.outcome.raised_to = Some(Level::V3);
+        if self.outcome.files_lost > 0 && !self.level().has(Feature::LostTails) {
+            let level = Feature::LostTails.level();
+            namespace.raise_level(level)?;
+            self.settings.feature_level = level.0;
+            self.outcome.raised_to = Some(level);
         }
         Ok(())
     }
@@ -455,7 +457,7 @@ impl Restoration {
         // Shard 0 lags shard 1 in a backup that no leader confirmed.
         let mut lost: Vec<VolumeId> = kept.keys().copied().filter(|id| survey.purged.contains(id)).collect();
         let mut rebuilt = families::Rebuilt::default();
-        if self.level() >= Level::V2 {
+        if self.level().has(Feature::Snapshots) {
             let deleted = kept.values().map(|row| &row.entry).filter(|row| !survey.purged.contains(&row.record.id));
             let with_data = entries.values().filter(|row| !row.deleting).chain(deleted);
             let with_data = with_data.map(|row| (row.record.id, row.record.family())).collect();

@@ -2,6 +2,8 @@
 
 use super::{Key, Row};
 use holdfast_types::{InstanceGeneration, SessionId, Timestamp, VolumeId};
+use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::lease::{Grant, Recall, Rights, Scope};
 use holdfast_wire::metadata::ClientRecord;
 use serde::{Deserialize, Serialize};
 
@@ -27,21 +29,94 @@ pub(crate) enum Phase {
     /// Alive.
     Attached,
     /// Ended, but storage nodes may not enforce the fence yet, so its resources are not released.
-    Ending {
-        /// The reason, shown to the user.
-        reason: String,
-    },
+    Ending { reason: EndReason },
 }
 
-/// The last event sent to a session. Each event supersedes the earlier ones, so only the last is kept.
+/// The volume lease, as a session's row records it.
+///
+/// ```text
+/// not held ──grant──▶ held ──recall──▶ recalled, and still held ──release──▶ not held
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Told {
-    /// Nothing yet.
-    Nothing,
-    /// Release the volume lease. Unacknowledged while `caching` is set.
-    Stop,
-    /// The volume lease is granted.
-    Start,
+pub(crate) struct VolumeLease {
+    is_held: bool,
+    /// Counts the grants and recalls since the session attached.
+    seq: u64,
+    last: LeaseChange,
+}
+
+/// The newest change of a [`VolumeLease`]. It supersedes the earlier ones, so the session is told only of this one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LeaseChange {
+    None,
+    Recall,
+    Grant,
+}
+
+impl VolumeLease {
+    /// The state of a session that attaches, with or without the lease.
+    pub(crate) fn new(is_held: bool) -> Self {
+        Self { is_held, seq: 0, last: LeaseChange::None }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn held_after(seq: u64, last: LeaseChange) -> Self {
+        Self { is_held: true, seq, last }
+    }
+
+    pub(crate) fn is_held(&self) -> bool {
+        self.is_held
+    }
+
+    /// The session's rights on the whole volume. They last until the release.
+    pub(crate) fn rights(&self) -> Rights {
+        if self.is_held { Rights::VOLUME } else { Rights::NONE }
+    }
+
+    /// The number of the newest grant or recall.
+    pub(crate) fn seq(&self) -> u64 {
+        self.seq
+    }
+
+    /// As [`Self::seq`], but without a recall that awaits its release.
+    pub(crate) fn seq_before_recall(&self) -> u64 {
+        if self.is_held && self.last == LeaseChange::Recall { self.seq - 1 } else { self.seq }
+    }
+
+    /// The grant, unless it is recalled.
+    pub(crate) fn current_grant(&self) -> Option<Grant> {
+        let is_current = self.is_held && self.last != LeaseChange::Recall;
+        is_current.then_some(Grant { scope: Scope::Volume, rights: Rights::VOLUME, seq: self.seq })
+    }
+
+    /// The recall, released or not, unless a grant has followed it.
+    pub(crate) fn current_recall(&self) -> Option<Recall> {
+        let recall = Recall { scope: Scope::Volume, rights: Rights::VOLUME, seq: self.seq, entry: None };
+        (self.last == LeaseChange::Recall).then_some(recall)
+    }
+
+    pub(crate) fn grant(&mut self) {
+        *self = Self { is_held: true, seq: self.seq + 1, last: LeaseChange::Grant };
+    }
+
+    /// Returns whether there was a grant to recall.
+    pub(crate) fn recall(&mut self) -> bool {
+        if self.current_grant().is_none() {
+            return false;
+        }
+        self.seq += 1;
+        self.last = LeaseChange::Recall;
+        true
+    }
+
+    /// Returns whether the lease ends. Only a release that names the newest recall counts.
+    pub(crate) fn release(&mut self, seq: u64) -> bool {
+        if !self.is_held || self.last != LeaseChange::Recall || seq != self.seq {
+            return false;
+        }
+        self.is_held = false;
+        true
+    }
 }
 
 /// A session.
@@ -51,12 +126,7 @@ pub(crate) struct SessionRow {
     pub(crate) client: ClientRecord,
     pub(crate) read_only: bool,
     pub(crate) phase: Phase,
-    /// Whether it holds the volume lease, including while a recall is unacknowledged.
-    pub(crate) caching: bool,
-    /// Number of the last event.
-    pub(crate) event: u64,
-    /// What the last event was.
-    pub(crate) told: Told,
+    pub(crate) lease: VolumeLease,
     /// When the session was parked. It loses nothing until another session needs what it holds, or a day passes.
     pub(crate) parked: Option<Timestamp>,
 }
@@ -66,7 +136,7 @@ impl Row for SessionRow {}
 /// An ended session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EndedRow {
-    pub(crate) reason: String,
+    pub(crate) reason: EndReason,
 }
 
 impl Row for EndedRow {}
@@ -135,13 +205,11 @@ mod tests {
             volume: VolumeId(1),
             client: ClientRecord { host: "h".into(), ..ClientRecord::default() },
             read_only: false,
-            phase: Phase::Ending { reason: "silent".into() },
-            caching: true,
-            event: 4,
-            told: Told::Stop,
+            phase: Phase::Ending { reason: EndReason::Expired },
+            lease: VolumeLease::held_after(4, LeaseChange::Recall),
             parked: Some(Timestamp::default()),
         });
-        super::super::assert_round_trip(EndedRow { reason: "silent".into() });
+        super::super::assert_round_trip(EndedRow { reason: EndReason::Expired });
         let least = InstanceGeneration(7);
         super::super::assert_round_trip(GenerationRow { least, raised: Timestamp::default() });
         super::super::assert_round_trip(EndedFloorRow { floor: SessionId(8) });

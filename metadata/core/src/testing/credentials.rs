@@ -8,11 +8,12 @@ use crate::command::VolumesCommand;
 use holdfast_types::{InodeId, InstanceGeneration, MapVersion, NodeId, SessionId, ShardId, Timestamp, VolumeId};
 use holdfast_wire::build::Build;
 use holdfast_wire::credential::{CredentialId, NewCredential, Publication, SESSIONS_MAX, Scope};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{
-    EarlyChange, Labels, Limits, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord,
+    AsyncOp, Labels, Limits, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord,
 };
 use holdfast_wire::open::Access;
 use holdfast_wire::refusals::{BURST, INTERVAL};
@@ -153,14 +154,11 @@ fn a_reader_neither_writes_nor_displaces_a_writer() {
         "write",
     );
     let session = mount_as(&mut world, reader, "main", ClientRecord::default(), true);
-    let change = EarlyChange {
-        stamp: Timestamp::default(),
-        inode: InodeId(2),
-        mutation: create(ROOT, "f", NewNode::File, false),
-    };
+    let change =
+        AsyncOp { stamp: Timestamp::default(), inode: InodeId(2), mutation: create(ROOT, "f", NewNode::File, false) };
     for mutation in [
         change.mutation.clone(),
-        Mutation::Early { first: 1, changes: vec![change] },
+        Mutation::AsyncOps { first: 1, changes: vec![change] },
         Mutation::Acquire { inodes: vec![ROOT] },
         Mutation::Open { inode: ROOT, access: Access::Write },
     ] {
@@ -200,11 +198,11 @@ fn a_lease_does_not_get_a_squashed_mount_around_the_service() {
         set(roots, Some(7), None),
         set(ROOT, None, Some(0o777)),
     ] {
-        let changes = vec![EarlyChange { stamp: Timestamp::default(), inode: first, mutation: mutation.clone() }];
+        let changes = vec![AsyncOp { stamp: Timestamp::default(), inode: first, mutation: mutation.clone() }];
         let refused = vec![(0, NamespaceError::NotPermitted)];
         assert_eq!(
-            mutate(&mut world, own, Mutation::Early { first: 1, changes }),
-            Ok(Outcome::Early { refused, limited: false })
+            mutate(&mut world, own, Mutation::AsyncOps { first: 1, changes }),
+            Ok(Outcome::AsyncOps { refused, limited: false })
         );
         assert_eq!(mutate(&mut world, own, mutation), Err(NamespaceError::NotPermitted.into()));
     }
@@ -276,7 +274,7 @@ fn only_its_own_valid_credential_resumes_a_mount() {
     let mut world = World::formed(1, 3);
     let [own, other] = ["own", "other"].map(|name| issue(&mut world, name, mounts(MAIN, false, false)));
     let (previous, client) = (mount(&mut world, own, "main"), ClientRecord::default());
-    world.command(1, VolumesCommand::End { sessions: vec![(previous, "silent for a test".into())] });
+    world.command(1, VolumesCommand::End { sessions: vec![(previous, EndReason::Expired)] });
     world.until("it is released", |world| world.core(1).volumes.machine.sessions().is_empty());
     let [(own_session, volume), (other_session, _)] =
         [own, other].map(|from| open(&mut world, from, "main", &client, false).unwrap());

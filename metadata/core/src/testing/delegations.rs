@@ -7,6 +7,7 @@ use crate::report::{Cause, Report, Takeover};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
 use holdfast_types::{InodeId, LogIndex, SessionId, ShardId};
 use holdfast_wire::admin::Holding;
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query};
 use holdfast_wire::open::Access;
@@ -32,8 +33,13 @@ impl World {
     /// Returns every delegation, for tests of shared access.
     pub(super) fn return_all(&mut self) {
         let leader = self.leader(VOLUMES).expect("a leader exists");
-        let delegated = self.core(leader).volumes.machine.delegated();
-        let held: Vec<_> = delegated.iter().map(|((_, inode), (holder, since))| (*holder, *inode, *since)).collect();
+        let delegations = self.core(leader).volumes.machine.leases().all().filter_map(|(scope, lease)| match scope {
+            Scope::Inode(inode) if lease.rights == Rights::DELEGATION => {
+                Some((lease.session, inode, LogIndex(lease.seq)))
+            }
+            Scope::Inode(_) | Scope::Volume => None,
+        });
+        let held: Vec<_> = delegations.collect();
         for (holder, inode, since) in held {
             self.mutate(holder, Mutation::ReturnDelegation { inode, since }).expect("returned");
         }

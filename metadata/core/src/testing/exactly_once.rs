@@ -105,7 +105,7 @@ fn append_waits_under_one_sequence_until_its_deadline() {
     assert_eq!(world.take(asked).map(outcome), Some(Ok(Outcome::Aborted)));
     let mtime = holdfast_types::Timestamp::default();
     let (release, clear_set_ids, sparse) = (true, false, false);
-    let publish = Mutation::Publish { inode, generation, size: 10, mtime, release, clear_set_ids, sparse };
+    let publish = Mutation::CommitSize { inode, generation, size: 10, mtime, release, clear_set_ids, sparse };
     world.mutate(a, publish).expect("published");
     assert!(matches!(world.mutate(b, reserve), Ok(Outcome::Attributes { .. })), "anew");
     world.check();

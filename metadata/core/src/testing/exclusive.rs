@@ -21,7 +21,7 @@ fn attach(world: &mut World, client: ClientRecord, living: &[SessionId]) -> Resu
     loop {
         world.run(ticks(Duration::from_secs(1)));
         if let Some(answer) = world.take(request) {
-            assert!(matches!(answer.result?, Response::Attached { caching: true, .. }));
+            assert!(matches!(answer.result?, Response::Attached { holds_volume: true, .. }));
             return Ok(session);
         }
         living.iter().for_each(|session| assert_eq!(renew(world, *session, 0), Ok((vec![], true))));

@@ -62,8 +62,8 @@ fn a_stuck_write_delays_only_the_fences_of_its_volume() {
 #[test]
 fn waiter_gets_the_volume_once_its_holder_is_fenced() {
     let mut world = World::formed(3, 3);
-    let (held, caching) = world.attach();
-    assert!(caching);
+    let (held, holds_volume) = world.attach();
+    assert!(holds_volume);
     let client = ClientRecord::default();
     let (second, volume) = world.open(client.clone());
     let attach = Request::Attach { volume, client, read_only: false };
@@ -76,13 +76,13 @@ fn waiter_gets_the_volume_once_its_holder_is_fenced() {
         let of = |session: &SessionStatus| (session.id == held).then(|| session.state.clone());
         world.status().sessions.iter().find_map(of)
     };
-    assert_eq!(trust(&mut world), Some(SessionState::Attached { caching: true }));
+    assert_eq!(trust(&mut world), Some(SessionState::Attached { holds_volume: true }));
     begin_fence(&mut world, held);
     // Here storage nodes acknowledge maps in their heartbeats.
     let begun = world.now;
     world.until("it is let in", |world| world.answer(waits).is_some());
     assert!(world.now.since(begun) < Duration::from_millis(800), "{:?}", world.now.since(begun));
-    assert!(matches!(world.take(waits).unwrap().result, Ok(Response::Attached { caching: true, .. })));
+    assert!(matches!(world.take(waits).unwrap().result, Ok(Response::Attached { holds_volume: true, .. })));
     assert_eq!(trust(&mut world), None);
     world.check();
 }
@@ -138,8 +138,8 @@ fn new_leader_completes_a_pending_fence() {
         world.run(30);
     }
     world.storage.get_mut(&3).unwrap().deaf = false;
-    let (_, caching) = world.attach();
-    assert!(caching);
+    let (_, holds_volume) = world.attach();
+    assert!(holds_volume);
     let map = world.core(world.leader(CLUSTER).unwrap()).map();
     assert!(!map.sessions.contains_key(&first));
     world.check();

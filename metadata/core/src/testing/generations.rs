@@ -24,7 +24,7 @@ fn later_generation_takes_over_at_once() {
     let begin = world.now;
     let (second, volume) = world.open(client(5));
     let attached = world.call(VOLUMES, second, attach_request(&volume, client(5)));
-    assert!(matches!(attached, Ok(Response::Attached { caching: true, .. })));
+    assert!(matches!(attached, Ok(Response::Attached { holds_volume: true, .. })));
     assert!(world.now.since(begin) < Duration::from_secs(3), "no timeout to wait for");
     assert!(matches!(renew(&mut world, first, 0), Err(MetadataError::SessionEnded { .. })));
     let late = Request::OpenSession { volume: "main".into(), client: client(4), read_only: false, nonce: 99 };
@@ -58,7 +58,7 @@ fn raised_generation_fences_and_refuses_older_sessions() {
     let request = envelope(VOLUMES, other, attach_request(&volume, instance("db-1", 1)));
     let waiting = world.ask_until(leader, Caller::Client, request, Duration::from_secs(60));
     world.run(4);
-    world.call(VOLUMES, first, Request::StoppedCaching { event: 1, open: vec![] }).unwrap();
+    world.call(VOLUMES, first, Request::ReleaseVolume { event: 1, open: vec![] }).unwrap();
     world.until("attached", |world| world.answer(waiting).is_some());
     let raise = |generation| Request::RaiseGeneration {
         volume: volume.id,

@@ -61,7 +61,7 @@ impl Shared {
     fn commit(&mut self, size: u64) -> u64 {
         let (inode, generation, mtime) = (self.file, Generation(1), Timestamp::default());
         let commit =
-            Mutation::Publish { inode, generation, size, mtime, release: true, clear_set_ids: false, sparse: false };
+            Mutation::CommitSize { inode, generation, size, mtime, release: true, clear_set_ids: false, sparse: false };
         self.begin(self.writer, commit)
     }
 

@@ -144,7 +144,7 @@ fn written(world: &mut World, session: SessionId, size: u64, bound: u64) -> Inod
     world.mutate(session, Mutation::Reserve { inode, generation, bound, least: bound }).unwrap();
     let (release, clear_set_ids, sparse) = (false, false, false);
     world
-        .mutate(session, Mutation::Publish { inode, generation, size, mtime, release, clear_set_ids, sparse })
+        .mutate(session, Mutation::CommitSize { inode, generation, size, mtime, release, clear_set_ids, sparse })
         .unwrap();
     inode
 }

@@ -64,7 +64,7 @@ fn share(world: &mut World, liar: Caller, first: SessionId) -> SessionId {
     let attach = envelope(ShardId::VOLUMES, second, Request::Attach { volume, client, read_only: false });
     let waiting = world.ask_as(1, liar, attach);
     world.run(3);
-    let release = Request::StoppedCaching { event: 1, open: Vec::new() };
+    let release = Request::ReleaseVolume { event: 1, open: Vec::new() };
     world.call_as(liar, envelope(ShardId::VOLUMES, first, release)).result.unwrap();
     world.until("attached", |world| world.answer(waiting).is_some());
     second

@@ -8,6 +8,7 @@ use crate::tables::session::{Phase, SessionRow};
 use holdfast_types::{DiskId, GroupId, Incarnation, InodeId, MemberId, NodeId, SessionId, Term};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::build::Build;
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{Limits, NamespaceError, NewNode, VolumeRecord};
@@ -44,7 +45,7 @@ fn attaches(world: &mut World, session: SessionId, volume: &VolumeRecord, client
 }
 
 fn end(world: &mut World, sessions: impl IntoIterator<Item = SessionId>) {
-    let sessions = sessions.into_iter().map(|session| (session, "ended".to_owned())).collect();
+    let sessions = sessions.into_iter().map(|session| (session, EndReason::Other("ended".into()))).collect();
     world.command(1, VolumesCommand::End { sessions });
 }
 
@@ -158,7 +159,7 @@ fn no_session_attaches_beside_one_whose_fence_is_incomplete() {
     world.storage.get_mut(&3).unwrap().deaf = true;
     end(&mut world, [second]);
     world.run(40);
-    assert!(!row(&world, first).unwrap().caching, "the second may still write");
+    assert!(!row(&world, first).unwrap().lease.is_held(), "the second may still write");
     assert!(!attaches(&mut world, third, &volume, ClientRecord::default()));
 }
 
@@ -166,8 +167,8 @@ fn no_session_attaches_beside_one_whose_fence_is_incomplete() {
 fn a_volume_lease_is_not_granted_beside_another_session() {
     let mut world = World::formed(1, 3);
     let (session, _) = two_sessions(&mut world);
-    world.command(1, VolumesCommand::StartCaching { session });
-    assert!(!row(&world, session).unwrap().caching);
+    world.command(1, VolumesCommand::GrantVolume { session });
+    assert!(!row(&world, session).unwrap().lease.is_held());
 }
 
 #[test]
@@ -175,11 +176,15 @@ fn the_release_of_an_earlier_volume_lease_does_not_end_the_current_one() {
     let mut world = World::formed(1, 3);
     let (session, second) = two_sessions(&mut world);
     end(&mut world, [second]);
-    world.until("the lease is granted again", |world| row(world, session).unwrap().caching);
-    world.command(1, VolumesCommand::Recall { session });
-    world.command(1, VolumesCommand::StoppedCaching { session, event: 1, open: Vec::new() });
+    world.until("the lease is granted again", |world| row(world, session).unwrap().lease.is_held());
+    world.command(1, VolumesCommand::RecallVolume { session });
+    world.command(1, VolumesCommand::ReleaseVolume { session, event: 1, open: Vec::new() });
     let now = row(&world, session).unwrap();
-    assert_eq!((now.caching, now.event), (true, 3), "a release would have led to a fourth event, the next grant");
+    assert_eq!(
+        (now.lease.is_held(), now.lease.seq()),
+        (true, 3),
+        "a release would have led to a fourth event, the next grant"
+    );
 }
 
 #[test]
@@ -188,8 +193,8 @@ fn an_exclusive_sessions_volume_lease_is_never_recalled() {
     let client = ClientRecord { exclusive: true, ..ClientRecord::default() };
     let (session, volume) = world.open(client.clone());
     assert!(attaches(&mut world, session, &volume, client));
-    world.command(1, VolumesCommand::Recall { session });
-    assert_eq!(row(&world, session).unwrap().event, 0);
+    world.command(1, VolumesCommand::RecallVolume { session });
+    assert_eq!(row(&world, session).unwrap().lease.seq(), 0);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use super::sessions::two_sessions;
 use super::{World, create, envelope, outcome};
 use crate::api::{Caller, Limits, ticks};
 use holdfast_types::{InodeId, SessionId, ShardId, Timestamp};
-use holdfast_wire::early::{EARLY_CHANGES_MAX, EarlyChange, NUMBERS_MAX};
+use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, NUMBERS_MAX};
 use holdfast_wire::lease::BATCH_MAX;
 use holdfast_wire::metadata::{Envelope, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query};
@@ -30,7 +30,7 @@ fn renew(world: &mut World, session: SessionId) {
 /// Makes a directory of files under write leases, as a mount does, and releases the leases.
 fn fill(world: &mut World, session: SessionId, number: usize) -> InodeId {
     let request = world.mutation(session, create(InodeId::ROOT, &format!("d{number}"), NewNode::Directory, false));
-    let made = outcome(world.call_as(Caller::Client, Envelope { aside: vec![InodeId::ROOT], ..request }));
+    let made = outcome(world.call_as(Caller::Client, Envelope { bypassed: vec![InodeId::ROOT], ..request }));
     let directory = made.unwrap().attributes().next().expect("created").inode;
     let granted = world.mutate(session, Mutation::Acquire { inodes: vec![directory] });
     assert_eq!(granted, Ok(Outcome::Leases(vec![directory])));
@@ -38,13 +38,13 @@ fn fill(world: &mut World, session: SessionId, number: usize) -> InodeId {
         panic!("no inode numbers")
     };
     let files: Vec<InodeId> = (first.0..).take(PAGE).map(InodeId).collect();
-    for batch in files.chunks(EARLY_CHANGES_MAX) {
+    for batch in files.chunks(ASYNC_BATCH_MAX) {
         let change = |inode: &InodeId| {
             let mutation = create(directory, &format!("f{}", inode.0), NewNode::File, false);
-            EarlyChange { stamp: Timestamp::default(), inode: *inode, mutation }
+            AsyncOp { stamp: Timestamp::default(), inode: *inode, mutation }
         };
-        let made = world.mutate(session, Mutation::Early { first: 1, changes: batch.iter().map(change).collect() });
-        assert_eq!(made, Ok(Outcome::Early { refused: Vec::new(), limited: false }));
+        let made = world.mutate(session, Mutation::AsyncOps { first: 1, changes: batch.iter().map(change).collect() });
+        assert_eq!(made, Ok(Outcome::AsyncOps { refused: Vec::new(), limited: false }));
     }
     assert_eq!(world.core(1).volumes.machine.lease_records(), PAGE + 1, "only the leases that are held now");
     for batch in files.chunks(BATCH_MAX).chain([&[directory][..]]) {

@@ -58,8 +58,8 @@ fn lookup(world: &mut World, session: SessionId, text: &str) -> Option<Vec<Inode
 }
 
 /// Starts a mutation on the leader and returns its request number.
-fn begin(world: &mut World, session: SessionId, mutation: Mutation, aside: Vec<InodeId>) -> u64 {
-    let request = Envelope { aside, ..world.mutation(session, mutation) };
+fn begin(world: &mut World, session: SessionId, mutation: Mutation, bypassed: Vec<InodeId>) -> u64 {
+    let request = Envelope { bypassed, ..world.mutation(session, mutation) };
     let leader = world.leader(VOLUMES).unwrap();
     world.ask_until(leader, Caller::Client, request, Duration::from_secs(60))
 }
@@ -241,7 +241,7 @@ fn no_request_waits_for_its_own_session() {
     let f = world.create(first, ROOT, "f", NewNode::File).inode;
     let l = Mutation::Link { inode: f, parent: ROOT, name: name("l") };
     assert_eq!(begin_and_end(&mut world, first, l, vec![f, ROOT]), Some(Leased::default()));
-    // The request releases the leases on the inodes in `aside`. It omits the file, so that lease is recalled.
+    // The request releases the leases on the inodes in `bypassed`. It omits the file, so that lease is recalled.
     let gone = Mutation::Unlink { parent: ROOT, name: name("l"), open: None };
     let unlinked = begin(&mut world, first, gone, vec![ROOT]);
     assert!(done(&mut world, unlinked).is_none());
@@ -253,8 +253,8 @@ fn no_request_waits_for_its_own_session() {
     world.check();
 }
 
-fn begin_and_end(world: &mut World, session: SessionId, mutation: Mutation, aside: Vec<InodeId>) -> Option<Leased> {
-    let request = begin(world, session, mutation, aside);
+fn begin_and_end(world: &mut World, session: SessionId, mutation: Mutation, bypassed: Vec<InodeId>) -> Option<Leased> {
+    let request = begin(world, session, mutation, bypassed);
     done(world, request).expect("nothing conflicts").leased
 }
 
@@ -264,19 +264,19 @@ fn data_lease_lasts_until_another_session_opens_for_writing() {
     let (first, second) = two_sessions(&mut world);
     let [f, g] = ["f", "g"].map(|text| world.create(first, ROOT, text, NewNode::File).inode);
     assert!(renew(&mut world, first, 0).is_empty() && renew(&mut world, second, 0).is_empty());
-    let quiet = |world: &mut World, session, inode| {
-        ask(world, session, Query::GetAttributes { inode }).leased.and_then(|leased| leased.quiet)
+    let data_lease = |world: &mut World, session, inode| {
+        ask(world, session, Query::GetAttributes { inode }).leased.and_then(|leased| leased.data)
     };
-    assert_eq!(quiet(&mut world, second, f), Some(f));
+    assert_eq!(data_lease(&mut world, second, f), Some(f));
     assert_eq!(lookup(&mut world, second, "g"), Some(vec![]));
     // Reading it recalls nothing.
     let opened = begin_and_end(&mut world, first, Mutation::Open { inode: f, access: Access::Read }, vec![]);
-    assert_eq!(opened.and_then(|leased| leased.quiet), Some(f));
+    assert_eq!(opened.and_then(|leased| leased.data), Some(f));
     let mut last = 0;
     for file in [g, f] {
         let opened = begin(&mut world, first, Mutation::Open { inode: file, access: Access::Write }, vec![]);
         assert!(done(&mut world, opened).is_none(), "the other one would go on showing what it was like");
-        assert_eq!(quiet(&mut world, second, file), None);
+        assert_eq!(data_lease(&mut world, second, file), None);
         let (number, what) = renew(&mut world, second, last).pop().expect("called back");
         assert_eq!(what, Recalled::Inode(file));
         last = number;
@@ -284,8 +284,8 @@ fn data_lease_lasts_until_another_session_opens_for_writing() {
         assert!(done(&mut world, opened).is_some());
         world.return_all();
     }
-    assert_eq!(quiet(&mut world, second, g), None, "it is written to");
-    assert_eq!(quiet(&mut world, second, f), None);
+    assert_eq!(data_lease(&mut world, second, g), None, "it is written to");
+    assert_eq!(data_lease(&mut world, second, f), None);
     let rest = |world: &mut World| {
         world.run(ticks(Duration::from_secs(2)));
         renew(world, first, 0);
@@ -295,7 +295,7 @@ fn data_lease_lasts_until_another_session_opens_for_writing() {
     let leased = ask(&mut world, second, Query::GetAttributes { inode: f }).leased;
     assert_eq!(leased, Some(Leased::default()), "what is said of it is kept, its bytes are not");
     begin_and_end(&mut world, first, Mutation::Close { inode: f, keep_reading: true }, vec![]);
-    assert_eq!(quiet(&mut world, second, f), Some(f));
+    assert_eq!(data_lease(&mut world, second, f), Some(f));
     world.check();
 }
 

@@ -4,7 +4,7 @@ use super::{RESERVE, World, create, name};
 use crate::api::{Caller, ticks};
 use holdfast_types::size::{KIB, MIB};
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
-use holdfast_wire::early::EarlyChange;
+use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Limits, Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeUsage};
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub(super) fn reserve(
 
 pub(super) fn publish(world: &mut World, session: SessionId, inode: InodeId, size: u64, release: bool) {
     let mtime = Timestamp { seconds: 9, nanos: 9 };
-    let publish = Mutation::Publish {
+    let publish = Mutation::CommitSize {
         inode,
         generation: Generation(1),
         size,
@@ -212,8 +212,8 @@ fn an_early_reservation_exceeds_a_lowered_limit_from_level_2_on() {
         let inode = world.create(s, ROOT, "a", NewNode::File).inode;
         assert_eq!(reserve(&mut world, s, inode, 2 * MIB, 2 * MIB), Err(NamespaceError::Quota));
         let mutation = Mutation::Reserve { inode, generation: Generation(1), bound: 2 * MIB, least: 2 * MIB };
-        let changes = vec![EarlyChange { stamp: Timestamp::default(), inode: InodeId(0), mutation }];
-        assert_eq!(world.mutate(s, Mutation::Early { first: 0, changes }).is_ok(), expected.is_ok());
+        let changes = vec![AsyncOp { stamp: Timestamp::default(), inode: InodeId(0), mutation }];
+        assert_eq!(world.mutate(s, Mutation::AsyncOps { first: 0, changes }).is_ok(), expected.is_ok());
         assert_eq!(reserve(&mut world, s, inode, 2 * MIB, 2 * MIB), expected);
         assert_eq!(reserve(&mut world, s, inode, 3 * MIB, 3 * MIB), Err(NamespaceError::Quota));
         world.check();

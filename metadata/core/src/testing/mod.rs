@@ -1,12 +1,12 @@
 //! A single-threaded test cluster for this crate, with minimal models of the network, disks and storage nodes.
 
 mod acls;
+mod async_ops;
 mod chaos;
 mod credentials;
 mod delegations;
 mod deleted;
 mod disk;
-mod early;
 mod exactly_once;
 mod exclusive;
 mod fences;
@@ -498,7 +498,7 @@ impl World {
         let (session, volume) = self.open(ClientRecord::default());
         let request = Request::Attach { volume, client: ClientRecord::default(), read_only: false };
         match self.call(ShardId::VOLUMES, session, request) {
-            Ok(Response::Attached { caching, .. }) => (session, caching),
+            Ok(Response::Attached { holds_volume, .. }) => (session, holds_volume),
             other => panic!("not attached: {other:?}"),
         }
     }

@@ -42,7 +42,7 @@ fn truncate(inode: InodeId, size: u64) -> Mutation {
 
 fn publish(inode: InodeId, generation: u64, size: u64, release: bool) -> Mutation {
     let mtime = Timestamp { seconds: 9, nanos: 9 };
-    Mutation::Publish {
+    Mutation::CommitSize {
         inode,
         generation: Generation(generation),
         size,
@@ -56,8 +56,8 @@ fn publish(inode: InodeId, generation: u64, size: u64, release: bool) -> Mutatio
 #[test]
 fn one_server_keeps_a_tree_across_a_restart() {
     let mut world = World::formed(1, 3);
-    let (session, caching) = world.attach();
-    assert!(caching, "it is alone");
+    let (session, holds_volume) = world.attach();
+    assert!(holds_volume, "it is alone");
     let d = world.create(session, ROOT, "d", NewNode::Directory);
     let f = world.create(session, d.inode, "f", NewNode::File);
     assert_eq!((d.links, f.links, f.kind), (2, 1, FileKind::File));

@@ -6,7 +6,7 @@
 use crate::command::{
     ClusterCommand, Command, Measured, Move, NodeChange, Proposal, Purge, Trimmed, ViewChange, ViewStep, VolumesCommand,
 };
-use crate::tables::session::{self, Phase, Told};
+use crate::tables::session::{self, LeaseChange, Phase};
 use crate::tables::{
     Row, absence, answer, applied, cluster, deleted, entry, event, inode, level, lock, mark, members, purge, volume,
 };
@@ -16,6 +16,7 @@ use holdfast_types::{
 };
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::codec;
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::events::{self, Actor, ClusterEvent};
 use holdfast_wire::health::Severity;
 use holdfast_wire::level::Level;
@@ -37,6 +38,14 @@ const OPEN: OpenPolicy = OpenPolicy { rule: OpenRule::SingleWriter, wait: 30 };
 const LIMITS: Limits = Limits { bytes: Some(1 << 40), inodes: None };
 const DISK: DiskRecord = DiskRecord { id: DiskId(2), incarnation: Incarnation(3), capacity: 1 << 41 };
 
+/// The commands that had another name at their release.
+const RENAMED: [(&str, &str); 4] = [
+    ("Incarnations", "Lives"),
+    ("GrantVolume", "StartCaching"),
+    ("RecallVolume", "Recall"),
+    ("ReleaseVolume", "StoppedCaching"),
+];
+
 /// The lines that this build writes for the samples.
 #[derive(Default)]
 struct Lines(String);
@@ -50,7 +59,10 @@ impl Lines {
     fn command(&mut self, command: Command) {
         let text = format!("{command:?}");
         // The fixture has each command's name at the release.
-        let name = text.split(' ').next().unwrap().replace('(', ".").replace("Incarnations", "Lives");
+        let mut name = text.split(' ').next().unwrap().replace('(', ".");
+        for (current, released) in RENAMED {
+            name = name.replace(current, released);
+        }
         let proposal = Proposal { stamp: time(1), command };
         let bytes = codec::encode(&proposal);
         assert_eq!(codec::decode::<Proposal>(&bytes).unwrap(), proposal);
@@ -114,10 +126,10 @@ fn volumes_commands() -> Vec<VolumesCommand> {
     vec![
         C::Mutate { session, sequence, answered_below, term: Term(5), mutation },
         C::Attach { session, volume: record(), client: client(), read_only: true },
-        C::Recall { session },
-        C::StoppedCaching { session, event: 11, open: vec![(inode, Access::Write)] },
-        C::StartCaching { session },
-        C::End { sessions: vec![(session, "fenced".into())] },
+        C::RecallVolume { session },
+        C::ReleaseVolume { session, event: 11, open: vec![(inode, Access::Write)] },
+        C::GrantVolume { session },
+        C::End { sessions: vec![(session, EndReason::Other("fenced".into()))] },
         C::EndStep { session, rows: 64 },
         C::Park { sessions: vec![(session, true)] },
         C::Cleaned { purged: vec![(volume, inode, generation)], trimmed, measured },
@@ -226,14 +238,16 @@ fn volume_and_session_rows(lines: &mut Lines) {
     for row in [volume::DroppedRow::Rows, volume::DroppedRow::Chunks, volume::DroppedRow::Done] {
         lines.row("dropped", volume::dropped(VOLUME), row);
     }
-    let ending = Phase::Ending { reason: "fenced".into() };
-    for (phase, told) in [(Phase::Attached, Told::Nothing), (Phase::Attached, Told::Stop), (ending, Told::Start)] {
+    let ending = Phase::Ending { reason: EndReason::Other("fenced".into()) };
+    for (phase, last) in
+        [(Phase::Attached, LeaseChange::None), (Phase::Attached, LeaseChange::Recall), (ending, LeaseChange::Grant)]
+    {
         let (volume, client, parked) = (VOLUME, client(), Some(time(1)));
-        let row =
-            session::SessionRow { volume, client, read_only: false, phase, caching: true, event: 11, told, parked };
+        let lease = session::VolumeLease::held_after(11, last);
+        let row = session::SessionRow { volume, client, read_only: false, phase, lease, parked };
         lines.row("session", session::key(SESSION), row);
     }
-    lines.row("ended", session::ended(SESSION), session::EndedRow { reason: "fenced".into() });
+    lines.row("ended", session::ended(SESSION), session::EndedRow { reason: EndReason::Other("fenced".into()) });
     lines.row("ended-floor", session::ended_floor(), session::EndedFloorRow { floor: SESSION });
     let row = session::GenerationRow { least: InstanceGeneration(3), raised: time(1) };
     lines.row("generation", session::generation(VOLUME, "db-0"), row);

@@ -12,6 +12,7 @@ use crate::tables::volume::{self, VolumeRow};
 use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
 use holdfast_types::{Generation, InodeId, NodeId, ServerId, SessionId, ShardId, Timestamp};
 use holdfast_wire::admin::{HeldByNode, ServerPlace};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord};
 use std::collections::{BTreeMap, VecDeque};
@@ -124,8 +125,8 @@ fn restore_keeps_data_and_never_reuses_ids() {
         let refused = world.query(session, Query::GetAttributes { inode: ROOT });
         assert!(matches!(refused, Err(MetadataError::SessionEnded { .. })), "{session}: {refused:?}");
     }
-    let (session, caching) = world.attach();
-    assert!(session > map.session_newest && caching, "no other session is left");
+    let (session, holds_volume) = world.attach();
+    assert!(session > map.session_newest && holds_volume, "no other session is left");
     let look = |world: &mut World, text: &str| world.query(session, Query::Lookup { parent: ROOT, name: name(text) });
     assert!(
         matches!(look(&mut world, "kept"), Ok(Outcome::Entry { attributes, .. }) if attributes.inode == kept && attributes.size == 9)
@@ -156,7 +157,7 @@ fn session_opened_after_the_backup_stays_fenced() {
     let (late, _) = world.attach();
     // As many ended sessions as are tracked individually.
     let ended = (10_000..11_024).map(|id| {
-        let row = EndedRow { reason: "over".into() }.encode();
+        let row = EndedRow { reason: EndReason::Other("over".into()) }.encode();
         (session::ended(SessionId(id)).into(), row)
     });
     rows[1].extend(ended);
@@ -179,7 +180,7 @@ fn session_opened_after_the_backup_stays_fenced() {
         }
         // One more ends, so the oldest is dropped. Sessions between them must stay refused.
         let (session, _) = world.attach();
-        world.command(1, VolumesCommand::End { sessions: vec![(session, "gone".into())] });
+        world.command(1, VolumesCommand::End { sessions: vec![(session, EndReason::Other("gone".into()))] });
         world.until("it is over", |world| !world.core(1).volumes.machine.sessions().contains_key(&session));
     }
     world.check();

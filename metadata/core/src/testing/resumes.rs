@@ -5,6 +5,7 @@ use super::{World, envelope, name};
 use crate::api::Caller;
 use crate::command::VolumesCommand;
 use holdfast_types::{InodeId, InstanceGeneration, Sequence, SessionId, ShardId};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome};
@@ -45,7 +46,7 @@ impl Outage {
     }
 
     fn silence(&mut self, session: SessionId) {
-        self.world.command(1, VolumesCommand::End { sessions: vec![(session, "silent for a test".into())] });
+        self.world.command(1, VolumesCommand::End { sessions: vec![(session, EndReason::Expired)] });
         self.world.until("it is released", |world| !world.core(1).volumes.machine.sessions().contains_key(&session));
         self.world.run(4);
     }
@@ -73,7 +74,7 @@ impl Outage {
         self.world.run(4);
         if self.world.answer(asked).is_none() {
             report(self);
-            self.world.call(VOLUMES, self.other, Request::StoppedCaching { event: 2, open: vec![] }).unwrap();
+            self.world.call(VOLUMES, self.other, Request::ReleaseVolume { event: 2, open: vec![] }).unwrap();
         }
         self.world.until("it is answered", |world| world.answer(asked).is_some());
         let result = self.world.take(asked).unwrap().result;
@@ -214,7 +215,7 @@ fn an_open_policy_keeps_a_mount_out_while_a_reader_excludes_it() {
     outage
         .resume_with(|outage| {
             outage.report(4, Some(Vec::new()));
-            outage.world.call(VOLUMES, outage.other, Request::StoppedCaching { event: 4, open: vec![] }).unwrap();
+            outage.world.call(VOLUMES, outage.other, Request::ReleaseVolume { event: 4, open: vec![] }).unwrap();
         })
         .unwrap();
 }
@@ -228,7 +229,7 @@ fn resumed_with_changes() -> (Outage, SessionId, Regain) {
     (
         outage,
         session,
-        Regain { origin, batch: None, inodes, if_alone: Vec::new(), entries: Vec::new(), written: Vec::new() },
+        Regain { origin, batch: None, inodes, if_volume_held: Vec::new(), entries: Vec::new(), written: Vec::new() },
     )
 }
 
@@ -245,7 +246,7 @@ impl Outage {
 
     fn holder(&mut self, inode: InodeId) -> Option<SessionId> {
         let machine = &self.world.core(1).volumes.machine;
-        machine.exclusive((machine.sessions()[&self.other].volume, inode)).map(|lease| lease.session)
+        machine.leases().get(machine.sessions()[&self.other].volume, inode).map(|lease| lease.session)
     }
 
     fn changes_mode(self) -> Self {
@@ -259,7 +260,7 @@ fn a_replay_gets_its_write_leases_although_a_reader_has_the_file_open() {
     let (mut outage, session, mut regain) = resumed_with_changes();
     regain.inodes.clear();
     regain.entries.push((ROOT, name("f")));
-    let granted = Ok(Regained { is_batch_applied: false, was_alone: false });
+    let granted = Ok(Regained { is_batch_applied: false, held_volume: false });
     assert_eq!(outage.regain(session, &regain), granted);
     assert_eq!([outage.holder(ROOT), outage.holder(outage.f)], [Some(session); 2]);
     assert_eq!(outage.regain(session, &regain), granted, "a new worker asks again");
@@ -279,7 +280,7 @@ fn a_change_between_the_resume_and_the_replay_refuses_all_leases() {
     outage.claim.previous = session;
     let resumed = outage.resume_with(|outage| {
         outage.report(4, Some(Vec::new()));
-        outage.world.call(VOLUMES, outage.other, Request::StoppedCaching { event: 4, open: vec![] }).unwrap();
+        outage.world.call(VOLUMES, outage.other, Request::ReleaseVolume { event: 4, open: vec![] }).unwrap();
     });
     assert_eq!(outage.regain(resumed.unwrap().0, &regain), Err(NamespaceError::Stale));
 }
@@ -305,7 +306,7 @@ fn a_mount_that_has_gone_on_cannot_replay() {
 fn a_replay_learns_whether_its_unanswered_batch_was_applied() {
     let mut world = World::formed(1, 3);
     let (previous, _) = world.attach();
-    let batch = || Request::Mutate(Mutation::Early { first: 1, changes: Vec::new() });
+    let batch = || Request::Mutate(Mutation::AsyncOps { first: 1, changes: Vec::new() });
     // The batch with sequence 1 is lost, and a later mutation is applied.
     for (sequence, request) in [(2, batch()), (3, Request::Mutate(Mutation::TakeNumbers { count: 1 }))] {
         let numbered = holdfast_wire::metadata::Envelope {
@@ -321,9 +322,15 @@ fn a_replay_learns_whether_its_unanswered_batch_was_applied() {
     let (session, _) = outage.resume().unwrap();
     for (sequence, is_batch_applied) in [(1, false), (2, true), (3, false)] {
         let (batch, inodes) = (Some(Sequence(sequence)), vec![ROOT]);
-        let regain =
-            Regain { origin: previous, batch, inodes, if_alone: Vec::new(), entries: Vec::new(), written: Vec::new() };
-        assert_eq!(outage.regain(session, &regain), Ok(Regained { is_batch_applied, was_alone: true }));
+        let regain = Regain {
+            origin: previous,
+            batch,
+            inodes,
+            if_volume_held: Vec::new(),
+            entries: Vec::new(),
+            written: Vec::new(),
+        };
+        assert_eq!(outage.regain(session, &regain), Ok(Regained { is_batch_applied, held_volume: true }));
     }
 }
 
@@ -337,7 +344,7 @@ fn a_sole_mount_that_falls_silent_again_before_its_replay_still_replays() {
         outage.silence(outage.claim.previous);
         outage.claim.previous = outage.resume().unwrap().0;
     }
-    let (if_alone, entries, written) = Default::default();
-    let regain = Regain { origin, batch: None, inodes: vec![ROOT], if_alone, entries, written };
+    let (if_volume_held, entries, written) = Default::default();
+    let regain = Regain { origin, batch: None, inodes: vec![ROOT], if_volume_held, entries, written };
     assert!(outage.regain(outage.claim.previous, &regain).is_ok());
 }

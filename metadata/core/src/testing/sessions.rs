@@ -6,6 +6,7 @@ use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
 use holdfast_types::size::MIB;
 use holdfast_types::{Generation, InjectedBug, InjectedBugs, InodeId, Sequence, SessionId, ShardId};
 use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{ClientRecord, Envelope, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, Mutation, NamespaceError, NewNode, Outcome, Query, VolumeRecord};
 use holdfast_wire::open::Access;
@@ -24,7 +25,7 @@ pub(super) fn renew(
     seen: u64,
 ) -> Result<(Vec<(u64, Event)>, bool), MetadataError> {
     match world.call(VOLUMES, session, Request::Renew { seen, wait: false, recalled: 0, unused: Vec::new() })? {
-        Response::Renewed { events, caching, .. } => Ok((events, caching)),
+        Response::Renewed { events, holds_volume, .. } => Ok((events, holds_volume)),
         other => panic!("{other:?}"),
     }
 }
@@ -44,8 +45,8 @@ pub(super) fn begin_attach_as(world: &mut World, client: ClientRecord, patience:
 #[test]
 fn second_session_waits_for_the_volume_lease_release() {
     let mut world = World::formed(3, 3);
-    let (first, caching) = world.attach();
-    assert!(caching);
+    let (first, holds_volume) = world.attach();
+    assert!(holds_volume);
     let f = world.create(first, ROOT, "f", NewNode::File).inode;
     // A renewal waits for an event.
     let leader = world.leader(VOLUMES).unwrap();
@@ -55,19 +56,19 @@ fn second_session_waits_for_the_volume_lease_release() {
     let (second, request) = begin_attach(&mut world, Duration::from_secs(120));
     world.run(4);
     let news = world.take(waiting).expect("told at once").result;
-    let Ok(Response::Renewed { events, caching: false, .. }) = news else { panic!("{news:?}") };
-    assert_eq!(events, [(1, Event::StopCaching)]);
+    let Ok(Response::Renewed { events, holds_volume: false, .. }) = news else { panic!("{news:?}") };
+    assert_eq!(events, [(1, Event::RecallVolume)]);
     // The holder is slow, but keeps renewing.
     for _ in 0..10 {
         world.run(ticks(SESSION_TTL) / 3);
         assert_eq!(renew(&mut world, first, 1).unwrap(), (vec![], false));
         assert!(world.answer(request).is_none());
     }
-    assert!(renew(&mut world, first, 0).unwrap().0 == [(1, Event::StopCaching)], "told again if it was not heard");
-    world.call(VOLUMES, first, Request::StoppedCaching { event: 1, open: vec![(f, Access::Write)] }).unwrap();
+    assert!(renew(&mut world, first, 0).unwrap().0 == [(1, Event::RecallVolume)], "told again if it was not heard");
+    world.call(VOLUMES, first, Request::ReleaseVolume { event: 1, open: vec![(f, Access::Write)] }).unwrap();
     world.run(4);
-    let Ok(Response::Attached { caching, .. }) = world.take(request).expect("attached").result else { panic!() };
-    assert!(!caching);
+    let Ok(Response::Attached { holds_volume, .. }) = world.take(request).expect("attached").result else { panic!() };
+    assert!(!holds_volume);
     // The first session's open files are now recorded.
     let unlink = Mutation::Unlink { parent: ROOT, name: name("f"), open: None };
     assert!(matches!(world.mutate(second, unlink), Ok(Outcome::Removed { orphan: true, .. })));
@@ -75,7 +76,7 @@ fn second_session_waits_for_the_volume_lease_release() {
     // One session is left and regains the volume lease. Its open files are no longer recorded, except the orphan.
     world.call(VOLUMES, second, Request::Detach).unwrap();
     world.run(10);
-    assert_eq!(renew(&mut world, first, 1).unwrap(), (vec![(2, Event::StartCaching)], true));
+    assert_eq!(renew(&mut world, first, 1).unwrap(), (vec![(2, Event::GrantVolume)], true));
     world.mutate(first, Mutation::Close { inode: f, keep_reading: false }).unwrap();
     world.check();
 }
@@ -85,7 +86,7 @@ pub(super) fn two_sessions(world: &mut World) -> (SessionId, SessionId) {
     let (first, _) = world.attach();
     let (second, request) = begin_attach(world, Duration::from_secs(120));
     world.run(4);
-    world.call(VOLUMES, first, Request::StoppedCaching { event: 1, open: vec![] }).unwrap();
+    world.call(VOLUMES, first, Request::ReleaseVolume { event: 1, open: vec![] }).unwrap();
     world.until("attached", |world| world.answer(request).is_some());
     (first, second)
 }
@@ -96,7 +97,7 @@ fn reserve(inode: InodeId, bound: u64) -> Mutation {
 
 fn publish(inode: InodeId, size: u64, release: bool) -> Mutation {
     let mtime = holdfast_types::Timestamp::default();
-    Mutation::Publish { inode, generation: Generation(1), size, mtime, release, clear_set_ids: false, sparse: false }
+    Mutation::CommitSize { inode, generation: Generation(1), size, mtime, release, clear_set_ids: false, sparse: false }
 }
 
 #[test]
@@ -187,7 +188,7 @@ fn waiting_to_attach_does_not_count_as_silence() {
     world.run(10);
     assert_eq!(
         renew(&mut world, session, 0).unwrap().0,
-        [(1, Event::StopCaching)],
+        [(1, Event::RecallVolume)],
         "it is live, and the other one is next"
     );
 }
@@ -268,7 +269,7 @@ fn ended_sessions_writes_beyond_the_end_are_trimmed() {
     let Ok(Outcome::Created { attributes: f, .. }) = world.mutate(first, create(ROOT, "f", NewNode::File, true)) else {
         panic!()
     };
-    let publish = Mutation::Publish {
+    let publish = Mutation::CommitSize {
         inode: f.inode,
         generation: Generation(1),
         size: MIB,
@@ -279,8 +280,8 @@ fn ended_sessions_writes_beyond_the_end_are_trimmed() {
     };
     world.mutate(first, publish).unwrap();
     world.call(VOLUMES, first, Request::Detach).unwrap();
-    let (second, caching) = world.attach();
-    assert!(caching);
+    let (second, holds_volume) = world.attach();
+    assert!(holds_volume);
     let reserve = Mutation::Reserve { inode: f.inode, generation: Generation(1), bound: 2 * MIB, least: 2 * MIB };
     world.mutate(second, reserve).unwrap();
     let now = world.attributes(second, f.inode);
@@ -431,7 +432,7 @@ fn unattached_sessions_leave_bounded_state() {
     let (s, _) = world.attach();
     let leader = world.leader(VOLUMES).unwrap();
     for from in (0..3000).step_by(500) {
-        let ended = (from..from + 500).map(|n| (SessionId(1_000_000 + n), "never attached".to_owned())).collect();
+        let ended = (from..from + 500).map(|n| (SessionId(1_000_000 + n), EndReason::NeverAttached)).collect();
         world.command(leader, crate::command::VolumesCommand::End { sessions: ended });
         world.run(2);
     }
@@ -469,8 +470,8 @@ fn silence_alone_does_not_end_a_session() {
     // It is silent and parked again, so a new session does not wait.
     world.run(ticks(Duration::from_secs(60)));
     let begin = world.now;
-    let (_, caching) = world.attach();
-    assert!(caching && world.now.since(begin) < Duration::from_secs(2));
+    let (_, holds_volume) = world.attach();
+    assert!(holds_volume && world.now.since(begin) < Duration::from_secs(2));
     world.check();
 }
 
@@ -519,7 +520,7 @@ fn a_purged_volume_leaves_nothing_behind() {
     let table = world.table(1, VOLUMES);
     let left = |prefix: u8| holdfast_store::View::range(&table, holdfast_store::KeyRange::prefix(vec![prefix])).count();
     assert_eq!((left(1), left(2), left(3), left(0x0c)), (0, 0, 0, 0));
-    let (_, caching) = world.attach();
-    assert!(caching, "the new volume of that name is empty and usable");
+    let (_, holds_volume) = world.attach();
+    assert!(holds_volume, "the new volume of that name is empty and usable");
     world.check();
 }

@@ -9,7 +9,7 @@ use crate::tables::versions::{FAMILY, MEMBER, VERSIONED};
 use holdfast_store::{KeyRange, View};
 use holdfast_types::prng::Prng;
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp, VolumeId};
-use holdfast_wire::early::EarlyChange;
+use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::family::Family;
 use holdfast_wire::metadata::{ClientRecord, Event, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, Query, SetAttributes, VolumeRecord};
@@ -354,7 +354,7 @@ fn the_purge_of_an_orphan_does_not_reach_a_clone_that_has_the_file() {
     take(&mut world, VolumeId(1), "before", Some(session));
     let (stamp, mutation) =
         (Timestamp { seconds: 2_000_000_000, nanos: 0 }, super::create(ROOT, "f", NewNode::File, false));
-    world.mutate(session, Mutation::Early { first: 1, changes: vec![EarlyChange { stamp, inode, mutation }] }).unwrap();
+    world.mutate(session, Mutation::AsyncOps { first: 1, changes: vec![AsyncOp { stamp, inode, mutation }] }).unwrap();
     let reserve = |generation| Mutation::Reserve { inode, generation: Generation(generation), bound: 9, least: 9 };
     world.mutate(session, reserve(1)).unwrap();
     super::limits::publish(&mut world, session, inode, 9, true);

@@ -3,8 +3,8 @@
 
 use super::{World, create};
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp};
+use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
-use holdfast_wire::early::EarlyChange;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, SetAttributes, Staged};
 
@@ -27,7 +27,7 @@ fn stage(world: &mut World, session: SessionId, inodes: &[InodeId]) -> Staged {
 
 fn create_written(inode: InodeId, content: Staged, is_open: bool) -> Mutation {
     let mutation = create(InodeId::ROOT, &inode.0.to_string(), NewNode::Written(content), is_open);
-    Mutation::Early { first: 1, changes: vec![EarlyChange { stamp: STAMP, inode, mutation }] }
+    Mutation::AsyncOps { first: 1, changes: vec![AsyncOp { stamp: STAMP, inode, mutation }] }
 }
 
 fn truncation() -> SetAttributes {
@@ -36,12 +36,12 @@ fn truncation() -> SetAttributes {
 
 fn rewrite(inode: InodeId, content: Staged) -> Mutation {
     let mutation = Mutation::Rewrite { inode, set: truncation(), content };
-    Mutation::Early { first: 1, changes: vec![EarlyChange { stamp: STAMP, inode: InodeId(0), mutation }] }
+    Mutation::AsyncOps { first: 1, changes: vec![AsyncOp { stamp: STAMP, inode: InodeId(0), mutation }] }
 }
 
 fn refusals(world: &mut World, session: SessionId, mutation: Mutation) -> Vec<(u32, NamespaceError)> {
     match world.mutate(session, mutation) {
-        Ok(Outcome::Early { refused, .. }) => refused,
+        Ok(Outcome::AsyncOps { refused, .. }) => refused,
         other => panic!("{other:?}"),
     }
 }

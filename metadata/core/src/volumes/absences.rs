@@ -15,22 +15,24 @@
 //!   (`replays.rs`) or has gone on without them.
 
 use super::unflushed::holds_writable;
+use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::ops::{Op, find_inode};
 use crate::tables::absence::{self, AbsenceRow, NumberRow, ReplayRow, UncommittedRow, UsesRow, WatchRow};
 use crate::tables::answer::{self, AnswerRow, AnswersRow};
-use crate::tables::session::{self, EndedRow, Phase, SessionRow, Told};
+use crate::tables::session::{self, EndedRow, Phase, SessionRow};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{inode, number_at};
 use crate::txn::{Txn, decode};
 use holdfast_store::KeyRange;
 use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
-use holdfast_wire::level::Level;
+use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, Mutation, Outcome};
 use holdfast_wire::open::Access;
-use holdfast_wire::resume::{Claim, Resumable, Resumed, SILENT, USES_MAX, Use, UseReport};
+use holdfast_wire::resume::{Claim, Resumable, USES_MAX, Use, UseReport};
 use std::collections::BTreeSet;
 
 /// How long a volume is watched after its newest absence: as long as a silent session is parked.
@@ -38,8 +40,6 @@ const WATCH_SECONDS: i64 = 24 * 60 * 60;
 /// How long after an absence no write lease is granted that could keep the mount out. As long as a volume's last mount
 /// waits for parked ones.
 const SPARE_SECONDS: i64 = 5 * 60;
-/// The end reason of a session whose mount left by itself.
-pub(super) const DETACHED: &str = "detached";
 
 // ---- absences ----
 
@@ -48,16 +48,16 @@ pub(super) fn ended(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
     (session, row): (SessionId, &SessionRow),
-    reason: &str,
+    reason: &EndReason,
 ) -> Applied<()> {
     // A mount whose replay is awaited may have used the lease, but that concerns only other absent mounts.
     let watch: Option<WatchRow> = txn.get(&absence::watch(row.volume))?;
     let is_only_absence = watch.is_some_and(|watch| watch.absent == 1) && awaited_absence(txn, session)?.is_some();
-    if row.caching && !is_only_absence {
+    if row.lease.is_held() && !is_only_absence {
         // A mount that did not leave by itself may have used the lease again after a report.
-        volume_lease_ended(txn, context, row.volume, (reason == DETACHED).then_some(session))?;
+        volume_lease_ended(txn, context, row.volume, (*reason == EndReason::Detached).then_some(session))?;
     }
-    if reason.starts_with(SILENT) && txn.level()? >= Level::V2 {
+    if reason.is_silence() && txn.level()?.has(Feature::Resume) {
         begin_absence(txn, context, session, row)?;
     }
     stop_awaiting_replay(txn, session)
@@ -80,12 +80,12 @@ fn begin_absence(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId, r
         volume,
         client: row.client.clone(),
         since,
-        had_volume: row.caching,
+        had_volume: row.lease.is_held(),
         unapplied_from: unapplied_from(txn, session)?,
         resumed: None,
     };
     txn.put(absence::key(session), &absent);
-    if txn.level()? >= Level::V3 {
+    if txn.level()?.has(Feature::Replay) {
         let batches = applied_batches(txn, session)?;
         let since = earlier.map_or(since, |earlier| earlier.since);
         let held_writable = holds_writable(txn, session, row)?;
@@ -122,7 +122,7 @@ fn applied_batches(txn: &Txn<'_>, session: SessionId) -> Applied<Vec<Sequence>> 
     let mut batches = Vec::new();
     for (key, value) in txn.range(range, usize::MAX)? {
         let answer: AnswerRow = decode(&key, &value)?;
-        if matches!(answer.result, Ok(Outcome::Early { .. })) {
+        if matches!(answer.result, Ok(Outcome::AsyncOps { .. })) {
             batches.push(Sequence(number_at(&key, 1)));
         }
     }
@@ -340,8 +340,7 @@ pub(super) fn reported(
     report: &UseReport,
 ) -> Applied<Response> {
     // A late copy of the report on an earlier lease says nothing about this one.
-    let granted = if row.told == Told::Stop { row.event - 1 } else { row.event };
-    if !row.caching || report.event < granted {
+    if !row.lease.is_held() || report.event < row.lease.seq_before_recall() {
         return Ok(Response::Done);
     }
     let uses = report.uses.as_deref().filter(|uses| uses.len() <= USES_MAX);
@@ -371,7 +370,7 @@ pub(super) fn volume_lease_ended(
 // ---- resuming ----
 
 fn refusal(why: impl std::fmt::Display) -> Fail {
-    Fail::Unkept(MetadataError::SessionEnded { reason: format!("cannot resume: {why}") })
+    Fail::Unkept(MetadataError::SessionEnded { reason: EndReason::Other(format!("cannot resume: {why}")) })
 }
 
 /// Checks a claim against the uses recorded so far, and against the attached sessions.
@@ -382,7 +381,7 @@ pub(super) fn check(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord, clai
     let previous = claim.previous;
     let absent = txn.get::<AbsenceRow>(&absence::key(previous))?.filter(|absent| absent.volume == volume);
     let Some(absent) = absent else {
-        return Err(match end_reason(txn, previous)?.filter(|reason| !reason.starts_with(SILENT)) {
+        return Err(match end_reason(txn, previous)?.filter(|reason| !reason.is_silence()) {
             Some(reason) => refusal(reason),
             None => refusal(format_args!("session {} was fenced, or is no longer on record", previous.0)),
         });
@@ -426,7 +425,7 @@ pub(super) fn check(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord, clai
     Ok(())
 }
 
-fn end_reason(txn: &Txn<'_>, session: SessionId) -> Applied<Option<String>> {
+fn end_reason(txn: &Txn<'_>, session: SessionId) -> Applied<Option<EndReason>> {
     Ok(match txn.get::<SessionRow>(&session::key(session))? {
         Some(SessionRow { phase: Phase::Ending { reason }, .. }) => Some(reason),
         Some(_) => None,
@@ -454,7 +453,7 @@ pub(super) fn restore(op: &mut Op<'_, '_>, at: LogIndex, claim: &Claim) -> Appli
     }
     let key = absence::key(claim.previous);
     let absent: AbsenceRow = op.txn.get(&key)?.ok_or_else(|| Fail::Broken("a checked absence is missing".into()))?;
-    if op.txn.level()? >= Level::V3 && !claim.buffered.is_empty() {
+    if op.txn.level()?.has(Feature::Replay) && !claim.buffered.is_empty() {
         op.txn.put(absence::replay(op.session), &ReplayRow::Awaited { previous: claim.previous });
     } else {
         unwatch(op.txn, &absent)?;
@@ -476,15 +475,7 @@ fn gone(txn: &Txn<'_>, volume: VolumeId, claim: &Claim) -> Applied<Vec<InodeId>>
 
 /// Extends the answer to an attach into the answer to a resume.
 pub(super) fn answer(txn: &Txn<'_>, volume: VolumeId, claim: &Claim, attached: Response) -> Applied<Response> {
-    let Response::Attached { root, caching, now, event } = attached else { return Ok(attached) };
     let absent: Option<AbsenceRow> = txn.get(&absence::key(claim.previous))?;
     let unapplied_from = absent.map_or(Sequence(u64::MAX), |absent| absent.unapplied_from);
-    Ok(Response::Resumed(Box::new(Resumed {
-        root,
-        caching,
-        now,
-        event,
-        unapplied_from,
-        gone: gone(txn, volume, claim)?,
-    })))
+    Ok(compat::leases::resumed(attached, unapplied_from, gone(txn, volume, claim)?))
 }

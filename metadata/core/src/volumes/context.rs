@@ -18,8 +18,7 @@ use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::DRIFT_MARGIN;
 use holdfast_types::{InjectedBug, Instant, LogIndex, Sequence, SessionId, Term, Timestamp};
-use holdfast_wire::lease::Leased;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, SetAttributes};
 
@@ -28,7 +27,7 @@ use holdfast_wire::namespace::{Mutation, Outcome, SetAttributes};
 fn may_resize(mutation: &Mutation) -> bool {
     matches!(
         mutation,
-        Mutation::Publish { .. }
+        Mutation::CommitSize { .. }
             | Mutation::Resize { .. }
             | Mutation::SetAttributes { set: SetAttributes { size: Some(_), .. }, .. }
     )
@@ -64,9 +63,9 @@ impl VolumesContext<'_> {
         self.cluster.machine.level()
     }
 
-    /// Checks that this shard has the feature level that a feature needs.
-    pub(super) fn require_level(&self, needed: Level, feature: &str) -> Result<(), MetadataError> {
-        self.volumes.machine.level().require(needed, feature).map_err(|error| match self.level() >= needed {
+    /// Checks that this shard has a feature.
+    pub(super) fn require(&self, feature: Feature) -> Result<(), MetadataError> {
+        self.volumes.machine.level().require(feature).map_err(|error| match self.level().has(feature) {
             // This shard follows shard 0 through its own log, a moment later.
             true => MetadataError::Unavailable { reason: "the feature level is rising; try again".into() },
             false => error.into(),
@@ -91,18 +90,11 @@ impl VolumesContext<'_> {
 
     /// Answers a request. `at` is the index at which the answer holds, by default the applied index.
     pub(super) fn answer(&mut self, asker: Asker, at: Option<LogIndex>, result: Result<Response, MetadataError>) {
-        self.answer_leased(asker, at, result, (None, None));
+        self.send(asker, replies::answer(self.volumes, at, result));
     }
 
-    /// Like `answer`, but also sets [`Answer::leased`] and [`Answer::delegated`].
-    pub(super) fn answer_leased(
-        &mut self,
-        asker: Asker,
-        at: Option<LogIndex>,
-        result: Result<Response, MetadataError>,
-        (leased, delegated): (Option<Leased>, Option<LogIndex>),
-    ) {
-        self.replies.send(asker, Answer { leased, delegated, ..replies::answer(self.volumes, at, result) }, self.out);
+    pub(super) fn send(&mut self, asker: Asker, answer: Answer) {
+        self.replies.send(asker, answer, self.out);
     }
 
     /// Sends one answer to all the requests that wait for a mutation.

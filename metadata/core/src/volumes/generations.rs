@@ -13,8 +13,8 @@ use crate::tables::session::{self, GenerationRow, Phase, SessionRow};
 use crate::tables::volume;
 use crate::txn::Txn;
 use holdfast_types::{InstanceGeneration, SessionId, VolumeId};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
-use holdfast_wire::resume::SUPERSEDED;
 
 /// Instances remembered per volume. At the limit, the least recently raised instance without a session is forgotten. An
 /// orchestrator that gives each start of a container a new name never reuses the old names, so they need no record.
@@ -33,11 +33,6 @@ impl Superseded {
     pub(super) fn is(&self, row: &SessionRow) -> bool {
         row.volume == self.volume && is_lesser(&row.client, &self.instance, self.generation)
     }
-}
-
-/// The end reason for a higher generation.
-pub(super) fn superseded(by: InstanceGeneration) -> String {
-    format!("{SUPERSEDED} {by}")
 }
 
 /// An instance's lowest admitted generation.
@@ -93,7 +88,7 @@ pub(super) fn raise_and_end(
     raise(txn, context, volume, instance, generation)?;
     for (id, mut row) in others(txn, volume, SessionId::NONE)? {
         if is_lesser(&row.client, instance, generation) && row.phase == Phase::Attached {
-            let reason = superseded(generation);
+            let reason = EndReason::Superseded(generation);
             absences::ended(txn, context, (id, &row), &reason)?;
             row.phase = Phase::Ending { reason };
             txn.put(session::key(id), &row);

@@ -19,7 +19,7 @@ use crate::replies::Waiter;
 use crate::tables::mark;
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, VolumeId};
 use holdfast_wire::growth::{GROWN_FILES_MAX, Growth};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Response};
 use holdfast_wire::namespace::{Attributes, Outcome};
 use holdfast_wire::open::Access;
@@ -123,7 +123,7 @@ pub(super) struct Announcements {
 impl Announcements {
     /// Takes a session's request, which confirms the announcements up to `seen`.
     pub(super) fn watch(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, session: SessionId, seen: LogIndex) {
-        let admitted = cx.require_level(Level::V3, "announcing file sizes").and_then(|()| cx.session_state(session));
+        let admitted = cx.require(Feature::GrowthAnnouncements).and_then(|()| cx.session_state(session));
         if let Err(error) = admitted {
             return cx.refuse(waiter.asker, error);
         }
@@ -209,8 +209,8 @@ impl Announcements {
         volume: VolumeId,
     ) -> Vec<(SessionId, Access)> {
         let (machine, inode) = (&cx.volumes.machine, resized.file.inode);
-        let has_volume = machine.sessions().get(&resized.by).is_some_and(|row| row.caching);
-        if self.watchers.is_empty() || has_volume || machine.exclusive((volume, inode)).is_some() {
+        let is_leased = machine.leases().covering(volume, inode).is_some();
+        if self.watchers.is_empty() || is_leased {
             return Vec::new();
         }
         // The next read reports a table error.

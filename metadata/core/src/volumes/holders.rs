@@ -16,6 +16,7 @@ use crate::tables::mark;
 use crate::txn::{Txn, decode};
 use holdfast_types::{FileName, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::admin::{HOLDERS_MAX, Held, Holders, Holding};
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::lock::{HeldLock, LockSpace};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::NamespaceError;
@@ -45,7 +46,7 @@ impl Inspector<'_> {
     /// The holders of the inode at `path`.
     pub(super) fn holders(&self, volume: VolumeId, path: &[FileName]) -> Result<Vec<Holders>, MetadataError> {
         self.cx.look(|txn| {
-            let alone = self.alone(volume);
+            let volume_lease = self.volume_lease(volume);
             let mut inode = InodeId::ROOT;
             if txn.get_raw(&inode::key(volume, inode))?.is_none() {
                 // The volume was never mounted.
@@ -55,19 +56,19 @@ impl Inspector<'_> {
                 let entry: Option<EntryRow> = txn.get(&entry::key(volume, inode, name))?;
                 let leased = txn.get::<LeaseRow>(&lease::key(volume, inode))?;
                 let leased = leased.map(|lease| self.held(lease.session, Holding::Delegated, Some(lease.since)));
-                match (entry, alone.or(leased)) {
+                match (entry, volume_lease.or(leased)) {
                     (Some(entry), _) => inode = entry.inode,
                     (None, None) => return Err(NamespaceError::NotFound.into()),
                     // The holder of a write lease may have created it without committing it yet.
-                    (None, Some(alone)) => {
+                    (None, Some(holder)) => {
                         let (inode, open, wanted) = (InodeId(0), OpenPolicy::default(), Vec::new());
-                        return Ok(vec![Holders { inode, open, held: vec![alone], wanted }]);
+                        return Ok(vec![Holders { inode, open, held: vec![holder], wanted }]);
                     }
                 }
             }
             let mut holders = self.lockers(txn, volume, inode)?;
             let locks = std::mem::replace(&mut holders.held, self.openers(txn, volume, inode)?);
-            holders.held.extend(self.readers(volume, inode).chain(locks).chain(alone));
+            holders.held.extend(self.readers(volume, inode).chain(locks).chain(volume_lease));
             let opens = self.open_waits.of(volume, inode);
             let opens = opens.map(|(session, access)| (session, Holding::Open(access)));
             holders.wanted.extend(opens.chain(self.leases.waiting_on((volume, inode))).take(HOLDERS_MAX));
@@ -91,11 +92,11 @@ impl Inspector<'_> {
                 found.push(Holders { inode: InodeId(0), open: OpenPolicy::default(), held, wanted });
             }
             // The next request continues after the last entry, which therefore must not be inode 0.
-            let alone = self.alone(volume).filter(|_| after < InodeId::ROOT);
-            if alone.is_some() || !found.is_empty() {
+            let volume_lease = self.volume_lease(volume).filter(|_| after < InodeId::ROOT);
+            if volume_lease.is_some() || !found.is_empty() {
                 after = InodeId::ROOT;
                 let mut root = self.lockers(txn, volume, after)?;
-                root.held.extend(alone);
+                root.held.extend(volume_lease);
                 found.push(root);
             }
             let told = |found: &[Holders]| found.iter().map(|one| one.held.len() + one.wanted.len()).sum::<usize>();
@@ -142,19 +143,18 @@ impl Inspector<'_> {
             let nanos = u128::from(ticks) * TICK.as_nanos();
             Timestamp::from_nanos(self.cx.stamp().as_nanos() - nanos as i128)
         };
-        readers.map(move |(session, bytes, [has, left])| Held {
+        readers.map(move |(session, rights, [has, left])| Held {
             session,
-            what: Holding::Kept { bytes },
+            what: Holding::Kept { bytes: rights.has(Rights::CACHE_DATA) },
             since: Some(ago(has)),
             left_ms: milliseconds(left),
         })
     }
 
     /// The holder of the volume lease, even if it is silent.
-    fn alone(&self, volume: VolumeId) -> Option<Held> {
-        let mut sessions = self.cx.volumes.machine.sessions().iter();
-        let alone = sessions.find(|(_, row)| row.volume == volume && row.caching).map(|(session, _)| *session);
-        alone.map(|session| self.held(session, Holding::Alone, None))
+    fn volume_lease(&self, volume: VolumeId) -> Option<Held> {
+        let lease = self.cx.volumes.machine.leases().get(volume, Scope::Volume)?;
+        Some(self.held(lease.session, Holding::VolumeLease, None))
     }
 
     /// An inode's held and awaited locks.

@@ -2,7 +2,7 @@
 //!
 //! All state here is in memory and starts empty on each new leader. Anything that must survive is in the log.
 
-use super::absences::{self, DETACHED};
+use super::absences;
 use super::context::VolumesContext;
 use super::following::Following;
 use super::generations::Superseded;
@@ -10,7 +10,7 @@ use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
 use super::leases::{LeaseManager, MutationRequest, Visibility};
-use super::leasing::{Leasing, delegated_to, view};
+use super::leasing::{Leasing, delegation_in, view};
 use super::liveness::Liveness;
 use super::locks::LockWaits;
 use super::measuring::Measuring;
@@ -23,6 +23,7 @@ use super::snapshotting::Snapshotting;
 use super::waiting::Waiting;
 use crate::api::ChunkFailure;
 use crate::command::VolumesCommand;
+use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::replica::{Event, Outcome, describe};
 use crate::replies::{self, Waiter};
@@ -32,12 +33,12 @@ use holdfast_store::Batch;
 use holdfast_types::limits::NAME_BYTES_MAX;
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::chunk::ChunkAnswer;
-use holdfast_wire::level::Level;
+use holdfast_wire::end_reason::{EndReason, Wanted};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome as Output, Query};
 use holdfast_wire::open::OpenRule;
 use holdfast_wire::peer::PoolSpace;
-use holdfast_wire::resume::FENCED;
 use holdfast_wire::snapshot::SnapshotRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -61,7 +62,7 @@ pub(crate) struct VolumesLead {
 
 impl VolumesLead {
     pub(crate) fn volumes_request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, envelope: Envelope) {
-        let Envelope { session, sequence, answered_below, term, request, aside, .. } = envelope;
+        let Envelope { session, sequence, answered_below, term, request, bypassed, .. } = envelope;
         let lists = matches!(request, Request::ListHolders { .. } | Request::ListLocks { .. } | Request::ListResumable);
         if lists
             || matches!(
@@ -88,17 +89,11 @@ impl VolumesLead {
         self.open_waits.heard_of_opener(cx, session);
         match request {
             Request::Mutate(mutation) => {
-                let (needed, feature) =
-                    mutation.level_2_feature().map_or((Level::V1, ""), |feature| (Level::V2, feature));
-                if let Err(error) = cx.require_level(needed, feature) {
-                    return cx.refuse(waiter.asker, error);
-                }
-                if let Some(Err(error)) = mutation.level_3_feature().map(|feature| cx.require_level(Level::V3, feature))
-                {
+                if let Err(error) = mutation.features().try_for_each(|feature| cx.require(feature)) {
                     return cx.refuse(waiter.asker, error);
                 }
                 let command = VolumesCommand::Mutate { session, sequence, answered_below, term, mutation };
-                self.mutate(cx, waiter, MutationRequest { session, sequence, command, aside });
+                self.mutate(cx, waiter, MutationRequest { session, sequence, command, bypassed });
             }
             Request::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
             Request::Query(query) => cx.volumes_read(ReadFor::Query(waiter, session, query)),
@@ -121,12 +116,12 @@ impl VolumesLead {
                 cx.propose_volumes(Purpose::Answer(waiter.asker), VolumesCommand::ReportUses { session, report });
             }
             Request::ReportUses(_) => cx.answer(waiter.asker, None, Ok(Response::Done)),
-            Request::StoppedCaching { event, open } => {
-                let command = VolumesCommand::StoppedCaching { session, event, open };
+            Request::ReleaseVolume { event, open } => {
+                let command = VolumesCommand::ReleaseVolume { session, event, open };
                 cx.propose_volumes(Purpose::Answer(waiter.asker), command);
             }
             Request::Detach => {
-                let command = VolumesCommand::End { sessions: vec![(session, DETACHED.into())] };
+                let command = VolumesCommand::End { sessions: vec![(session, EndReason::Detached)] };
                 cx.propose_volumes(Purpose::End(Leaving { waiter, session, forced: false }), command);
             }
             _ => unreachable!("already answered, or never routed to shard 1"),
@@ -134,7 +129,7 @@ impl VolumesLead {
     }
 
     fn snapshot_request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, request: SnapshotRequest) {
-        if let Err(error) = cx.require_level(Level::V2, "a snapshot") {
+        if let Err(error) = cx.require(Feature::Snapshots) {
             return cx.refuse(waiter.asker, error);
         }
         match request {
@@ -162,7 +157,7 @@ impl VolumesLead {
         }
         let session = cx.look(|txn| absences::latest(txn, session)).unwrap_or(session);
         self.waiting.request_end(cx, session);
-        let command = VolumesCommand::End { sessions: vec![(session, FENCED.into())] };
+        let command = VolumesCommand::End { sessions: vec![(session, EndReason::Fenced)] };
         cx.propose_volumes(Purpose::End(Leaving { waiter, session, forced: true }), command);
     }
 
@@ -247,16 +242,16 @@ impl VolumesLead {
                     }
                     _ => self.leasing.end_change(cx, &self.lock_waits, change.as_deref(), Some(&output)),
                 };
-                let delegated = delegated_to(cx, session, &output);
-                cx.counters.delegations += u64::from(delegated == Some(output.at));
+                let delegation = delegation_in(cx, session, &output);
+                cx.counters.delegations += u64::from(delegation.is_some_and(|grant| grant.seq == output.at.0));
                 if let Ok(Response::Outcome(Output::Locked { in_the_way: Some(holder), .. })) = &output.result
                     && *holder != session
                 {
                     self.lock_waits.refused(session, *holder, cx.ticks);
                 }
                 let waiters = cx.pending.end_mutation((session, sequence));
-                let answer =
-                    Answer { leased, delegated, ..replies::answer(cx.volumes, Some(output.at), output.result.clone()) };
+                let answer = replies::answer(cx.volumes, Some(output.at), output.result.clone());
+                let answer = compat::leases::with_grants(answer, leased, delegation);
                 match &output.result {
                     Ok(Response::Outcome(Output::Attributes { attributes: file }))
                         if may_resize && !output.repeated =>
@@ -339,7 +334,8 @@ impl VolumesLead {
                     Visibility::Current => self.answer_query(cx, waiter, session, &query, Ok(response)),
                     Visibility::Blocked(file) => self.leasing.await_release(cx, waiter, session, query, file),
                     Visibility::Committed(since) => {
-                        cx.answer_leased(waiter.asker, None, Ok(response), (None, Some(since)));
+                        let answer = replies::answer(cx.volumes, None, Ok(response));
+                        cx.send(waiter.asker, compat::leases::as_committed(answer, since));
                     }
                 },
                 Err(Fail::Refused(error) | Fail::Unkept(error)) => {
@@ -412,7 +408,8 @@ impl VolumesLead {
         let leased = self
             .leasing
             .with_leases(cx, |leases, view, out| leases.grants(view, out).for_query(session, query, &answer));
-        cx.answer_leased(waiter.asker, None, answer, (leased, None));
+        let answer = replies::answer(cx.volumes, None, answer);
+        cx.send(waiter.asker, Answer { leased, ..answer });
     }
 
     fn query(&self, cx: &VolumesContext<'_>, session: SessionId, query: &Query) -> Applied<Response> {
@@ -466,10 +463,10 @@ impl VolumesLead {
         self.leasing.tick_renewals(cx);
         self.waiting.tick_waiting(cx, |cx| {
             [
-                (self.cleaner.at_ends_of_files(cx), "the end of a file"),
-                (self.lock_waits.holders_wanted(cx), "a lock of its"),
-                (self.open_waits.openers_wanted(cx), "to open a file that it has open"),
-                (self.leasing.manager().blocking_holders(&view(cx)), "a file or directory that it was writing to"),
+                (self.cleaner.at_ends_of_files(cx), Wanted::EndOfFile),
+                (self.lock_waits.holders_wanted(cx), Wanted::Lock),
+                (self.open_waits.openers_wanted(cx), Wanted::Open),
+                (self.leasing.manager().blocking_holders(&view(cx)), Wanted::WriteLease),
             ]
         });
         self.cleaner.tick();
@@ -496,7 +493,7 @@ impl VolumesLead {
             if done {
                 self.limits.insert(record.id, record.limits_version);
                 if record.open.rule == OpenRule::Exclusive {
-                    self.leasing.with_leases(cx, |leases, view, out| leases.recall_volume(view, record.id, out));
+                    self.leasing.with_leases(cx, |leases, view, out| leases.recall_read_leases(view, record.id, out));
                 }
             } else {
                 let (volume, version) = (record.id, record.limits_version);

@@ -11,11 +11,12 @@ use super::leases::{
 use super::locks::LockWaits;
 use super::pending::ReadFor;
 use crate::api::Effect;
+use crate::compat::leases::Renewal;
 use crate::machine::Output;
 use crate::replies::Waiter;
-use crate::tables::session::{Phase, SessionRow, Told};
-use holdfast_types::{InodeId, LogIndex, SessionId, Term, Timestamp};
-use holdfast_wire::lease::Leased;
+use crate::tables::session::Phase;
+use holdfast_types::{InodeId, SessionId, Term, Timestamp};
+use holdfast_wire::lease::{Grant, Leased, Rights, Scope};
 use holdfast_wire::metadata::{Event, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,12 +54,12 @@ impl Leasing {
         let machine = &cx.volumes.machine;
         let mut unreported = match request {
             Request::ListHolders { volume, .. } | Request::ListLocks { volume, after: InodeId(0), .. } => {
-                machine.write_lease_holders(volume)
+                machine.leases().inode_holders(volume, Rights::LOCK)
             }
             _ => BTreeSet::new(),
         };
         // The answer names the holder of the volume lease in any case.
-        unreported.retain(|session| machine.sessions().get(session).is_some_and(|row| !row.caching));
+        unreported.retain(|session| machine.sessions().get(session).is_some_and(|row| !row.lease.is_held()));
         let is_heard = |session: &SessionId| {
             let row = machine.sessions().get(session);
             row.is_some_and(|row| row.phase == Phase::Attached && !cx.is_session_silent(*session, row))
@@ -238,7 +239,7 @@ impl Leasing {
             && !self.leases.has_recalls_to_send(&view(cx), session)
             && !self.inspections.has_unsent(session)
             && self.requests.get(&session).is_none_or(|(_, is_sent)| *is_sent);
-        if hold && events_after(row, seen).is_empty() && !waiter.is_due(cx.now) {
+        if hold && row.lease.seq() <= seen && !waiter.is_due(cx.now) {
             self.renewing.push(Renewing { waiter, session, seen });
         } else {
             self.answer_renewal(cx, &Renewing { waiter, session, seen });
@@ -250,17 +251,15 @@ impl Leasing {
         if let Err(error) = cx.session_state(renewing.session) {
             return cx.refuse(asker, error);
         }
-        let (recalls, wanted) = self.with_leases(cx, |leases, view, _| leases.send_recalls(view, renewing.session));
+        let recalls = self.with_leases(cx, |leases, view, _| leases.send_recalls(view, renewing.session));
         let Some(row) = cx.volumes.machine.sessions().get(&renewing.session) else { return };
-        let mut events = events_after(row, renewing.seen);
-        events.extend(self.inspections.send(renewing.session));
+        let mut requests = Vec::from_iter(self.inspections.send(renewing.session));
         if let Some((event, is_sent)) = self.requests.get_mut(&renewing.session) {
-            events.push(event.clone());
+            requests.push(event.clone());
             *is_sent = true;
         }
-        let caching = row.caching && row.told != Told::Stop;
-        let response = Response::Renewed { events, recalls, wanted, caching, now: cx.stamp() };
-        cx.answer(asker, None, Ok(response));
+        let renewal = Renewal { grant: row.lease.current_grant(), recalls, requests, now: cx.stamp() };
+        cx.answer(asker, None, Ok(renewal.into_response(renewing.seen)));
     }
 
     /// Answers the pending renewals that `is_due` selects.
@@ -282,7 +281,7 @@ impl Leasing {
     pub(super) fn tell_sessions(&mut self, cx: &mut VolumesContext<'_>) {
         self.answer_renewals(cx, |cx, renewing| {
             let row = cx.volumes.machine.sessions().get(&renewing.session);
-            row.is_none_or(|row| row.phase != Phase::Attached || !events_after(row, renewing.seen).is_empty())
+            row.is_none_or(|row| row.phase != Phase::Attached || row.lease.seq() > renewing.seen)
         });
     }
 
@@ -292,22 +291,23 @@ impl Leasing {
     }
 }
 
-/// The index at which the file in an answer was delegated to the session that gets the answer.
-pub(super) fn delegated_to(cx: &VolumesContext<'_>, session: SessionId, output: &Output) -> Option<LogIndex> {
+/// The delegation that comes with the answer to a session's mutation.
+pub(super) fn delegation_in(cx: &VolumesContext<'_>, session: SessionId, output: &Output) -> Option<Grant> {
     let Ok(Response::Outcome(Outcome::Attributes { attributes } | Outcome::Created { attributes, .. })) =
         &output.result
     else {
         return None;
     };
     let volume = cx.volumes.machine.sessions().get(&session)?.volume;
-    let (holder, since) = cx.volumes.machine.delegated().get(&(volume, attributes.inode))?;
+    let lease = cx.volumes.machine.leases().delegation(volume, attributes.inode)?;
+    let grant = Grant { scope: Scope::Inode(attributes.inode), rights: lease.rights, seq: lease.seq };
     // The answer may come from the reply cache, and other sessions may have had the file since.
-    (*holder == session && *since <= output.at).then_some(*since)
+    (lease.session == session && lease.seq <= output.at.0).then_some(grant)
 }
 
 /// Whether the holder of an inode's write lease or delegation is silent or gone.
 fn is_holder_silent(cx: &VolumesContext<'_>, place: Place) -> bool {
-    cx.volumes.machine.exclusive(place).is_some_and(|lease| {
+    cx.volumes.machine.leases().get(place.0, place.1).is_some_and(|lease| {
         let row = cx.volumes.machine.sessions().get(&lease.session);
         row.is_none_or(|row| cx.is_session_silent(lease.session, row))
     })
@@ -325,14 +325,4 @@ fn withheld<'a>(locks: &'a LockWaits, view: &'a View<'_>, now: Timestamp) -> imp
         locks.of(place.0, place.1).any(|(waiting, _)| waiting != session)
             || view.read(|txn| absences::is_spared(txn, place, now)).unwrap_or(false)
     }
-}
-
-/// The events that a session has not seen. Only the last one is returned, because it supersedes the earlier ones.
-fn events_after(row: &SessionRow, seen: u64) -> Vec<(u64, Event)> {
-    let event = match row.told {
-        Told::Nothing => return Vec::new(),
-        Told::Stop => Event::StopCaching,
-        Told::Start => Event::StartCaching,
-    };
-    if row.event > seen { vec![(row.event, event)] } else { Vec::new() }
 }

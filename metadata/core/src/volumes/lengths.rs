@@ -18,6 +18,7 @@ use crate::txn::Txn;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, GroupId, GroupRange, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::lease::Rights;
 use std::collections::BTreeSet;
 
 /// The request for a file's end, and the groups to send it to: those of the reserved chunks above the size.
@@ -42,7 +43,7 @@ pub(super) fn groups_of(volume: VolumeId, inode: InodeId, first: u64, end: u64, 
 /// Passes an ended session's reservation to the service if it held a write lease and the length may have grown.
 pub(super) fn hand_over(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow, bound: u64) {
     // No session can have written beyond an unfinished trim.
-    if op.caching && row.links > 0 && row.trim.is_none() && bound > row.size {
+    if op.rights.has(Rights::DEFER_SIZE) && row.links > 0 && row.trim.is_none() && bound > row.size {
         row.bind(SessionId::SERVICE, bound);
         op.txn.put_raw(mark::bound(SessionId::SERVICE, op.volume, inode), mark::writer(op.session));
     }
@@ -58,7 +59,7 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
         };
         let before = row.charges();
         let length = file.length.min(row.bound_of(session));
-        let mut op = Op { txn, volume, session, caching: false, stamp, given: None };
+        let mut op = Op { txn, volume, session, rights: Rights::NONE, stamp, given: None };
         if length > row.size {
             block_map::grow(&mut op, inode, &mut row, length)?;
             // The time of the write is unknown, but no later than now.

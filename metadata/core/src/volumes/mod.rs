@@ -17,6 +17,7 @@ pub(crate) mod growth;
 mod holders;
 mod inspections;
 pub(crate) mod lead;
+mod lease_table;
 mod leases;
 mod leasing;
 mod lengths;
@@ -37,11 +38,13 @@ mod snapshotting;
 mod surveys;
 mod takeovers;
 mod unflushed;
+mod volume_lease;
 mod waiting;
 
 pub(crate) use sessions::make_root;
 
 use crate::command::{Command, FamilyCommand, Trimmed, VolumesCommand};
+use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
 use crate::tables::inode::{self, InodeRow};
@@ -56,12 +59,13 @@ use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
-use holdfast_types::{Generation, InjectedBug, InodeId, LogIndex, SessionId, VolumeId};
-use holdfast_wire::lease::Rights;
-use holdfast_wire::level::Level;
+use holdfast_types::{Generation, InjectedBug, InodeId, SessionId, VolumeId};
+use holdfast_wire::lease::{Grant, Rights, Scope};
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
+use lease_table::LeaseTable;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Shard 1's state machine. Its state is the table, and it caches the decoded rows that the leader reads often.
@@ -74,21 +78,10 @@ pub(crate) struct Volumes {
     level: Option<Level>,
     /// Files in length recovery, with the session that was writing each.
     unmeasured: BTreeMap<(VolumeId, InodeId), SessionId>,
-    /// Delegated files, with the holder and the index of the grant.
-    delegated: BTreeMap<(VolumeId, InodeId), (SessionId, LogIndex)>,
-    write_leases: BTreeMap<(VolumeId, InodeId), (SessionId, LogIndex)>,
+    leases: LeaseTable,
     /// Opens for writing.
     writers: BTreeSet<(VolumeId, InodeId, SessionId)>,
     changed: Changed,
-}
-
-/// A lease that the log records, and that keeps all other sessions from its inode.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Exclusive {
-    pub(crate) session: SessionId,
-    pub(crate) rights: Rights,
-    /// The log index of the grant.
-    pub(crate) seq: LogIndex,
 }
 
 /// What has changed since the leader last looked.
@@ -148,34 +141,15 @@ impl Volumes {
         Err(MetadataError::Unavailable { reason })
     }
 
-    /// Delegated files, with the holder and the index of the grant.
-    pub(crate) fn delegated(&self) -> &BTreeMap<(VolumeId, InodeId), (SessionId, LogIndex)> {
-        &self.delegated
-    }
-
-    /// An inode's write lease or delegation.
-    pub(crate) fn exclusive(&self, place: (VolumeId, InodeId)) -> Option<Exclusive> {
-        let lease =
-            |rights| move |(session, seq): &(SessionId, LogIndex)| Exclusive { session: *session, rights, seq: *seq };
-        let write = self.write_leases.get(&place).map(lease(Rights::WRITE));
-        write.or_else(|| self.delegated.get(&place).map(lease(Rights::DELEGATION)))
-    }
-
-    /// The sessions that hold write leases on inodes of a volume.
-    pub(crate) fn write_lease_holders(&self, volume: VolumeId) -> BTreeSet<SessionId> {
-        let all = (volume, InodeId(0))..=(volume, InodeId(u64::MAX));
-        self.write_leases.range(all).map(|(_, (session, _))| *session).collect()
+    /// The leases that the log records.
+    pub(crate) fn leases(&self) -> &LeaseTable {
+        &self.leases
     }
 
     /// The number of write leases, delegations and writers in memory.
     #[cfg(test)]
     pub(crate) fn lease_records(&self) -> usize {
-        self.write_leases.len() + self.delegated.len() + self.writers.len()
-    }
-
-    /// Whether any inode has a write lease or a delegation.
-    pub(crate) fn has_exclusive(&self) -> bool {
-        !self.write_leases.is_empty() || !self.delegated.is_empty()
+        self.leases.on_inodes() + self.writers.len()
     }
 
     /// Whether a session other than this one has recorded a file as open for writing.
@@ -188,7 +162,7 @@ impl Volumes {
     pub(crate) fn contended_files(&self, session: SessionId, volume: VolumeId) -> impl Iterator<Item = InodeId> + '_ {
         let all = (volume, InodeId(0), SessionId(0))..=(volume, InodeId(u64::MAX), SessionId(u64::MAX));
         let written = self.writers.range(all).filter(move |(_, _, writer)| *writer == session);
-        written.map(|(_, inode, _)| *inode).filter(move |inode| self.exclusive((volume, *inode)).is_none())
+        written.map(|(_, inode, _)| *inode).filter(move |inode| self.leases.get(volume, *inode).is_none())
     }
 
     /// Whether growth is refused because the servers are short of disk space.
@@ -201,6 +175,33 @@ impl Volumes {
         self.level.unwrap_or(Level::V1)
     }
 
+    fn follow_session(&mut self, session: SessionId, row: Option<SessionRow>) {
+        if let Some(old) = self.sessions.remove(&session) {
+            self.leases.remove_of(session, old.volume, Scope::Volume, Rights::VOLUME);
+        }
+        let Some(row) = row else { return };
+        if row.lease.is_held() {
+            let grant = Grant { scope: Scope::Volume, rights: Rights::VOLUME, seq: row.lease.seq_before_recall() };
+            self.leases.insert(row.volume, session, grant);
+        }
+        self.sessions.insert(session, row);
+    }
+
+    fn follow_opener(&mut self, key: &[u8], value: Option<&bytes::Bytes>) {
+        let (volume, inode) = mark::opened_in(key);
+        let session = mark::opener_in(key);
+        if value.is_some_and(|value| !value.is_empty()) {
+            self.writers.insert((volume, inode, session));
+        } else {
+            self.writers.remove(&(volume, inode, session));
+        }
+        let (scope, rights) = (Scope::Inode(inode), Rights::DELEGATION);
+        match value.and_then(|value| mark::delegated_since(value)) {
+            Some(since) => self.leases.insert(volume, session, Grant { scope, rights, seq: since.0 }),
+            None => self.leases.remove_of(session, volume, scope, rights),
+        }
+    }
+
     fn follow_row(&mut self, key: &[u8], value: Option<&bytes::Bytes>) -> Applied<()> {
         self.changed.sessions |= key[0] == session::SESSION;
         if key[0] == lock::LOCK {
@@ -209,11 +210,9 @@ impl Volumes {
         self.changed.openers |= key[0] == mark::OPENER || (key[0] == lease::LEASE && value.is_none());
         self.changed.queues |= matches!(key[0], queue::PURGE | queue::TRIM | volume::DROPPED | versions::FAMILY);
         match (key[0], value) {
-            (session::SESSION, Some(value)) => {
-                self.sessions.insert(SessionId(number_at(key, 0)), decode(key, value)?);
-            }
-            (session::SESSION, None) => {
-                self.sessions.remove(&SessionId(number_at(key, 0)));
+            (session::SESSION, value) => {
+                let row = value.map(|value| decode(key, value)).transpose()?;
+                self.follow_session(SessionId(number_at(key, 0)), row);
             }
             (volume::DROPPED, Some(value)) => {
                 self.dropped.insert(VolumeId(number_at(key, 0)), decode(key, value)?);
@@ -230,24 +229,14 @@ impl Volumes {
             (mark::SHORT_OF_ROOM, value) => self.short_of_room = value.is_some(),
             (lease::LEASE, Some(value)) => {
                 let LeaseRow { session, seq, .. } = decode(key, value)?;
-                self.write_leases.insert(lease::place(key), (session, seq));
+                let (volume, inode) = lease::place(key);
+                self.leases.insert(volume, session, Grant { scope: inode.into(), rights: Rights::WRITE, seq: seq.0 });
             }
-            (lease::LEASE, None) => drop(self.write_leases.remove(&lease::place(key))),
-            (mark::OPENER, value) => {
-                let (file, holder) = (mark::opened_in(key), mark::opener_in(key));
-                if value.is_some_and(|value| !value.is_empty()) {
-                    self.writers.insert((file.0, file.1, holder));
-                } else {
-                    self.writers.remove(&(file.0, file.1, holder));
-                }
-                match value.and_then(|value| mark::delegated_since(value)) {
-                    Some(since) => drop(self.delegated.insert(file, (holder, since))),
-                    None if self.delegated.get(&file).is_some_and(|(known, _)| *known == holder) => {
-                        self.delegated.remove(&file);
-                    }
-                    None => {}
-                }
+            (lease::LEASE, None) => {
+                let (volume, inode) = lease::place(key);
+                self.leases.remove(volume, inode.into(), Rights::WRITE);
             }
+            (mark::OPENER, value) => self.follow_opener(key, value),
             (mark::BOUND, value) if number_at(key, 0) == SessionId::SERVICE.0 => {
                 let file = mark::volume_and_inode(key);
                 self.changed.queues = true;
@@ -330,11 +319,11 @@ impl Machine for Volumes {
                     return self.apply(txn, context, &Command::Volumes(rest.clone()));
                 }
             },
-            VolumesCommand::Recall { session } => sessions::recall(txn, *session)?,
-            VolumesCommand::StoppedCaching { session, event, open } => {
-                sessions::stopped_caching(txn, context, (*session, *event), open)?
+            VolumesCommand::GrantVolume { session } => volume_lease::grant(txn, *session)?,
+            VolumesCommand::RecallVolume { session } => volume_lease::recall(txn, *session)?,
+            VolumesCommand::ReleaseVolume { session, event, open } => {
+                volume_lease::release(txn, context, *session, &compat::leases::volume_release(*event, open))?
             }
-            VolumesCommand::StartCaching { session } => sessions::start_caching(txn, *session)?,
             VolumesCommand::End { sessions } => {
                 let done = sessions::end(txn, context, sessions)?;
                 if context.bugs.has(InjectedBug::ReleasedBeforeFence) {
@@ -379,10 +368,11 @@ impl Machine for Volumes {
 
 fn raise_level(txn: &mut Txn<'_>, to: Level) -> Applied<Response> {
     let from = txn.level()?;
-    if from < Level::V2 && to >= Level::V2 {
+    let gains = |feature| !from.has(feature) && to.has(feature);
+    if gains(Feature::BlockCounts) {
         recount_queue::search_all(txn)?;
     }
-    if from < Level::V3 && to >= Level::V3 {
+    if gains(Feature::LeftoverPurges) {
         families::sweep_chunks_again(txn)?;
     }
     txn.put(level::key(), &LevelRow(from.max(to)));
@@ -419,7 +409,7 @@ fn cleaned(txn: &mut Txn<'_>, purged: &[(VolumeId, InodeId, Generation)], trimme
         let mut row =
             row.ok_or_else(|| Fail::Broken(format!("{}: {} is trimmed but missing", done.volume, done.inode)))?;
         row.trim = None;
-        if txn.level()? >= Level::V3 {
+        if txn.level()?.has(Feature::LeftoverPurges) {
             row.note_emptied(done.from, done.to);
         }
         txn.put(key, &row);

@@ -44,7 +44,7 @@ pub(super) enum Purpose {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Work {
     Recall(SessionId),
-    Start(SessionId),
+    Grant(SessionId),
     End,
     EndStep(SessionId),
     Park,

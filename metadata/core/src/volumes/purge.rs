@@ -394,7 +394,7 @@ impl Cleaner {
         let waits = |session: SessionId, inode: InodeId| {
             let Some(row) = sessions.get(&session) else { return false };
             let file: Option<InodeRow> = txn.get(&inode::key(row.volume, inode)).unwrap_or_default();
-            file.is_some_and(|file| reserve_waits(&file, session, row.caching))
+            file.is_some_and(|file| reserve_waits(&file, session, row.lease.rights()))
         };
         let (kept, ready): (Vec<_>, Vec<_>) = std::mem::take(&mut self.held)
             .into_iter()

@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 /// # Errors
 /// `Stale`, if another session may have changed one of the inodes, or the records to tell are gone.
 pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Applied<Outcome> {
-    if regain.inodes.len() + regain.if_alone.len() > CLAIMED_MAX
+    if regain.inodes.len() + regain.if_volume_held.len() > CLAIMED_MAX
         || regain.entries.len().max(regain.written.len()) > CLAIMED_MAX
     {
         return Err(NamespaceError::Invalid.into());
@@ -54,14 +54,14 @@ pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Appl
         absences::replay_granted(op, at, &leased)?;
     }
     let is_batch_applied = regain.batch.is_some_and(|sequence| batches.contains(&sequence));
-    Ok(Outcome::Regained(Regained { is_batch_applied, was_alone: origin.had_volume }))
+    Ok(Outcome::Regained(Regained { is_batch_applied, held_volume: origin.had_volume }))
 }
 
 /// The inodes that the replay changes.
-fn touched(op: &Op<'_, '_>, regain: &Regain, was_alone: bool) -> Applied<BTreeSet<InodeId>> {
+fn touched(op: &Op<'_, '_>, regain: &Regain, held_volume: bool) -> Applied<BTreeSet<InodeId>> {
     let mut inodes: BTreeSet<InodeId> = regain.inodes.iter().copied().collect();
-    if was_alone {
-        inodes.extend(&regain.if_alone);
+    if held_volume {
+        inodes.extend(&regain.if_volume_held);
     }
     for (parent, name) in &regain.entries {
         let entry: Option<EntryRow> = op.txn.get(&entry::key(op.volume, *parent, name))?;

@@ -15,6 +15,8 @@ use crate::txn::Txn;
 use holdfast_store::KeyRange;
 use holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
 use holdfast_types::{InjectedBug, Sequence, SessionId};
+use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::lease::Rights;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 
@@ -33,9 +35,9 @@ pub(crate) fn live(txn: &Txn<'_>, session: SessionId) -> Applied<SessionRow> {
     }
 }
 
-fn ended_reason(txn: &Txn<'_>, session: SessionId) -> Applied<String> {
+fn ended_reason(txn: &Txn<'_>, session: SessionId) -> Applied<EndReason> {
     let row: Option<EndedRow> = txn.get(&session::ended(session))?;
-    Ok(row.map_or_else(|| format!("session {session} is not attached"), |row| row.reason))
+    Ok(row.map_or_else(|| EndReason::Other(format!("session {session} is not attached")), |row| row.reason))
 }
 
 /// Applies a mutation or returns its cached reply. `None` aborts the sequence unless it was already applied.
@@ -87,8 +89,8 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
     match mutation {
         // Other sessions may wait for these, so they must proceed even while this session waits for others.
         Some(
-            Mutation::Publish { .. }
-            | Mutation::PublishAll { .. }
+            Mutation::CommitSize { .. }
+            | Mutation::CommitSizes { .. }
             | Mutation::Reserve { .. }
             | Mutation::Count { .. }
             | Mutation::Close { .. }
@@ -96,7 +98,7 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
             | Mutation::ReturnDelegation { .. }
             | Mutation::Release { .. }
             | Mutation::Stage { .. }
-            | Mutation::Early { .. },
+            | Mutation::AsyncOps { .. },
         ) => 2 * ANSWERS_PER_SESSION_MAX,
         Some(_) => ANSWERS_PER_SESSION_MAX,
         // The session may need only this abort before it can raise its floor.
@@ -115,14 +117,14 @@ fn apply(
         return Ok(Err(NamespaceError::ReadOnly));
     }
     let volume = row.volume;
-    let mut op = Op { txn, volume, session, caching: row.caching, stamp: context.stamp, given: None };
+    let mut op = Op { txn, volume, session, rights: row.lease.rights(), stamp: context.stamp, given: None };
     let result = match mutation {
         Mutation::Regain(regain) => replays::regain(&mut op, context.index, regain),
         _ => op.mutate(mutation, context.index),
     };
     match result {
         Ok(outcome) => {
-            if !row.caching {
+            if !op.rights.has(Rights::BUFFER_DATA) {
                 op.delegate(mutation, &outcome, context.index)?;
             }
             absences::mutated(txn, context, (session, volume), (mutation, &outcome))?;

@@ -1,8 +1,9 @@
-//! Applies session commands: attaching, the volume lease, parking and ending.
+//! Applies session commands: attaching, parking and ending.
 
 use super::reply_cache::live;
 use super::rows::others;
 use super::{absences, generations, lengths};
+use crate::compat;
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
 use crate::ops::{self, Op, settle_bounds};
@@ -12,15 +13,16 @@ use crate::tables::inode::{self, InodeRow};
 use crate::tables::lease;
 use crate::tables::lock;
 use crate::tables::mark;
-use crate::tables::session::{self, EndedFloorRow, EndedRow, Phase, SessionRow, Told, superseding};
+use crate::tables::session::{self, EndedFloorRow, EndedRow, Phase, SessionRow, VolumeLease, superseding};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Key, number_at, versions};
 use crate::txn::Txn;
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::lease::Rights;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, VolumeRecord};
-use holdfast_wire::open::Access;
-use holdfast_wire::resume::{FENCED, Resume};
+use holdfast_wire::resume::Resume;
 
 /// The number of ended sessions recorded individually. The floor covers older ones.
 const ENDED_KEPT: usize = 1024;
@@ -40,7 +42,7 @@ pub(super) fn attach(
     let floor: EndedFloorRow = txn.get(&session::ended_floor())?.unwrap_or_default();
     let ended: Option<EndedRow> = txn.get(&session::ended(session))?;
     if ended.is_some() || session <= floor.floor {
-        let reason = ended.map_or_else(|| "over for long".into(), |row| row.reason);
+        let reason = ended.map_or_else(|| EndReason::Other("over for long".into()), |row| row.reason);
         return Err(Fail::Unkept(MetadataError::SessionEnded { reason }));
     }
     // Without its row, a former member would use the family's rows as its own.
@@ -56,7 +58,10 @@ pub(super) fn attach(
     }
     // An exclusive session holds the volume lease for as long as it is attached.
     let in_the_way = |row: &SessionRow| {
-        client.exclusive || row.caching || row.phase != Phase::Attached || superseding(client, &row.client).is_some()
+        client.exclusive
+            || row.lease.rights().has(Rights::EXCLUDE_SESSIONS)
+            || row.phase != Phase::Attached
+            || superseding(client, &row.client).is_some()
     };
     if others.iter().any(|(_, row)| in_the_way(row)) {
         return Err(Fail::Wait);
@@ -69,9 +74,7 @@ pub(super) fn attach(
         client: client.clone(),
         read_only,
         phase: Phase::Attached,
-        caching: others.is_empty(),
-        event: 0,
-        told: Told::Nothing,
+        lease: VolumeLease::new(others.is_empty()),
         parked: None,
     };
     txn.put(session::key(session), &row);
@@ -95,7 +98,7 @@ pub(super) fn resume(
     }
     let attached = attach(txn, context, session, record, client, *read_only)?;
     if !is_retry {
-        let mut op = Op { txn, volume, session, caching: false, stamp: context.stamp, given: None };
+        let mut op = Op { txn, volume, session, rights: Rights::NONE, stamp: context.stamp, given: None };
         absences::restore(&mut op, context.index, claim)?;
     }
     absences::answer(txn, volume, claim, attached)
@@ -104,14 +107,7 @@ pub(super) fn resume(
 fn attached(txn: &Txn<'_>, context: &Context<'_>, session: SessionId, row: &SessionRow) -> Applied<Response> {
     let root: Option<InodeRow> = txn.get(&inode::key(row.volume, InodeId::ROOT))?;
     let root = root.ok_or_else(|| Fail::Broken(format!("{} has no root", row.volume)))?;
-    // An unacknowledged recall must be delivered again.
-    let pending = row.caching && row.told == Told::Stop;
-    Ok(Response::Attached {
-        root: root.attributes(InodeId::ROOT, session),
-        caching: row.caching,
-        now: context.stamp,
-        event: if pending { row.event - 1 } else { row.event },
-    })
+    Ok(compat::leases::attached(root.attributes(InodeId::ROOT, session), &row.lease, context.stamp))
 }
 
 pub(crate) fn make_root(txn: &mut Txn<'_>, record: &VolumeRecord, stamp: Timestamp) {
@@ -153,57 +149,11 @@ pub(crate) fn make_root(txn: &mut Txn<'_>, record: &VolumeRecord, stamp: Timesta
     txn.put(volume::key(record.id), &row);
 }
 
-pub(super) fn recall(txn: &mut Txn<'_>, session: SessionId) -> Applied<Response> {
-    let mut row = live(txn, session)?;
-    if row.caching && row.told != Told::Stop && !row.client.exclusive {
-        row.told = Told::Stop;
-        row.event += 1;
-        txn.put(session::key(session), &row);
-    }
-    Ok(Response::Done)
-}
-
-pub(super) fn stopped_caching(
-    txn: &mut Txn<'_>,
-    context: &Context<'_>,
-    (session, event): (SessionId, u64),
-    open: &[(InodeId, Access)],
-) -> Applied<Response> {
-    let mut row = live(txn, session)?;
-    if !row.caching || row.told != Told::Stop || event != row.event {
-        return Ok(Response::Done);
-    }
-    absences::volume_lease_ended(txn, context, row.volume, Some(session))?;
-    row.caching = false;
-    txn.put(session::key(session), &row);
-    for (inode, access) in open {
-        if txn.get_raw(&inode::key(row.volume, *inode))?.is_some() {
-            let mut op = Op { txn, volume: row.volume, session, caching: false, stamp: context.stamp, given: None };
-            op.add_opener(*inode, *access)?;
-        }
-    }
-    Ok(Response::Done)
-}
-
-pub(super) fn start_caching(txn: &mut Txn<'_>, session: SessionId) -> Applied<Response> {
-    let mut row = live(txn, session)?;
-    if row.caching || !others(txn, row.volume, session)?.is_empty() {
-        return Ok(Response::Done);
-    }
-    row.caching = true;
-    row.told = Told::Start;
-    row.event += 1;
-    txn.put(session::key(session), &row);
-    // From now on the session reports which file is open when it removes a name. Existing open records stay until it
-    // closes them, because an unlink sent before it learned of the lease relies on them.
-    Ok(Response::Done)
-}
-
-pub(super) fn end(txn: &mut Txn<'_>, context: &Context<'_>, sessions: &[(SessionId, String)]) -> Applied<Response> {
+pub(super) fn end(txn: &mut Txn<'_>, context: &Context<'_>, sessions: &[(SessionId, EndReason)]) -> Applied<Response> {
     for (session, reason) in sessions {
         // An administrator fences the mount, whichever session it has by now.
-        let session = &if reason == FENCED { absences::latest(txn, *session)? } else { *session };
-        if reason == FENCED {
+        let session = &if *reason == EndReason::Fenced { absences::latest(txn, *session)? } else { *session };
+        if *reason == EndReason::Fenced {
             absences::forget(txn, *session)?;
         }
         match txn.get::<SessionRow>(&session::key(*session))? {
@@ -230,12 +180,12 @@ pub(super) fn end(txn: &mut Txn<'_>, context: &Context<'_>, sessions: &[(Session
 pub(super) fn give_too_early(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    sessions: &[(SessionId, String)],
+    sessions: &[(SessionId, EndReason)],
 ) -> Applied<()> {
     for (session, _) in sessions {
         for (key, _) in txn.prefix(mark::opened_by(*session), usize::MAX)? {
             let (volume, inode) = mark::volume_and_inode(&key);
-            Op { txn, volume, session: *session, caching: false, stamp: context.stamp, given: None }
+            Op { txn, volume, session: *session, rights: Rights::NONE, stamp: context.stamp, given: None }
                 .close(inode, false)?;
         }
     }
@@ -258,20 +208,21 @@ pub(super) fn end_step(
     while left > 0 {
         let Some((key, _)) = txn.prefix(lock::all_by_session(session), 1)?.into_iter().next() else { break };
         let (volume, inode) = mark::volume_and_inode(&key);
-        let mut op = Op { txn, volume, session, caching: false, stamp: context.stamp, given: None };
+        let mut op = Op { txn, volume, session, rights: Rights::NONE, stamp: context.stamp, given: None };
         let dropped = op.drop_locks(inode, left)?;
         ensure!(dropped > 0, "{volume}: {session} counts locks on {inode} and holds none");
         left -= dropped;
     }
     for (key, _) in txn.prefix(mark::opened_by(session), left)? {
         let (volume, inode) = mark::volume_and_inode(&key);
-        Op { txn, volume, session, caching: false, stamp: context.stamp, given: None }.close(inode, false)?;
+        Op { txn, volume, session, rights: Rights::NONE, stamp: context.stamp, given: None }.close(inode, false)?;
         left -= 1;
     }
     for (key, _) in txn.prefix(mark::bounds_of(session), left)? {
         let (volume, inode) = mark::volume_and_inode(&key);
-        let is_leased = row.caching || ops::lease_rows::holder(txn, volume, inode)? == Some(session);
-        make_stale(txn, context, (volume, inode), (session, is_leased))?;
+        let has_write_lease = ops::lease_rows::holder(txn, volume, inode)? == Some(session);
+        let rights = if has_write_lease { Rights::WRITE } else { row.lease.rights() };
+        make_stale(txn, context, (volume, inode), session, rights)?;
         left -= 1;
     }
     // After the reservations, so that no other session sees a file before its length recovery has begun.
@@ -281,7 +232,7 @@ pub(super) fn end_step(
         left -= 1;
     }
     for (key, _) in txn.prefix(mark::staged_by(session), left)? {
-        Op { txn, volume: row.volume, session, caching: false, stamp: context.stamp, given: None }
+        Op { txn, volume: row.volume, session, rights: Rights::NONE, stamp: context.stamp, given: None }
             .discard_staged(&key)?;
         left -= 1;
     }
@@ -306,7 +257,8 @@ fn make_stale(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
     (volume, inode): (VolumeId, InodeId),
-    (session, caching): (SessionId, bool),
+    session: SessionId,
+    rights: Rights,
 ) -> Applied<()> {
     txn.remove(mark::bound(session, volume, inode));
     let row: Option<InodeRow> = txn.get(&inode::key(volume, inode))?;
@@ -317,7 +269,7 @@ fn make_stale(
     let reach = row.unbind(session);
     ensure!(reach > 0, "{volume}: {inode} does not list the size reservation of {session}");
     row.stale_bound = row.stale_bound.max(reach);
-    let mut op = Op { txn, volume, session, caching, stamp: context.stamp, given: None };
+    let mut op = Op { txn, volume, session, rights, stamp: context.stamp, given: None };
     lengths::hand_over(&mut op, inode, &mut row, bound);
     settle_bounds(&mut op, inode, &mut row);
     op.charge(before, row.charges(), 0)?;

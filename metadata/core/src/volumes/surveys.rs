@@ -16,7 +16,7 @@ use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
 use holdfast_wire::family::{Held, Readers};
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::inventory::Listing;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::{Feature, Level};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ impl Survey {
         let range = KeyRange::volume(volume);
         let ops = if row.family.is_empty() {
             vec![ChunkOp::DeleteVolume { volume }]
-        } else if level >= Level::V3 && row.chunks_swept < releases {
+        } else if level.has(Feature::LeftoverPurges) && row.chunks_swept < releases {
             vec![ChunkOp::Survey { range }, ChunkOp::List { range }]
         } else {
             vec![ChunkOp::Survey { range }]

@@ -9,25 +9,25 @@ use crate::api::{Effect, ticks};
 use crate::report::{Cause, Report, Takeover};
 use crate::tables::session::Phase;
 use holdfast_types::{Instant, SessionId, VolumeId};
+use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::ClientRecord;
-use holdfast_wire::resume::{FENCED, SUPERSEDED};
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// Marks the end reason of a silent session whose resources were wanted.
-pub(super) const WANTED: &str = "while another session wanted";
 
 /// How long a takeover request is remembered without being repeated, which allows for a waiter's retries. Not tuned.
 const WISH_TICKS: u64 = ticks(Duration::from_secs(5));
 
 /// The cause of a takeover, or `None` if the reason is not a takeover.
-fn cause(reason: &str) -> Option<Cause> {
-    if reason == FENCED {
-        Some(Cause::Fence)
-    } else if reason.starts_with(SUPERSEDED) {
-        Some(Cause::Generation)
-    } else {
-        reason.contains(WANTED).then_some(Cause::Silence)
+fn cause(reason: &EndReason) -> Option<Cause> {
+    match reason {
+        EndReason::Fenced => Some(Cause::Fence),
+        EndReason::Superseded(_) => Some(Cause::Generation),
+        EndReason::Displaced(_) => Some(Cause::Silence),
+        EndReason::Detached
+        | EndReason::NeverAttached
+        | EndReason::Expired
+        | EndReason::Denied(_)
+        | EndReason::Other(_) => None,
     }
 }
 
@@ -48,7 +48,7 @@ struct EndRequest {
 struct Ending {
     volume: VolumeId,
     client: ClientRecord,
-    reason: String,
+    reason: EndReason,
     by: Option<(SessionId, ClientRecord)>,
     since: Instant,
 }
@@ -105,26 +105,10 @@ impl Takeovers {
         for session in gone {
             let Some(Ending { volume, client, reason, by, since }) = ending.remove(&session) else { continue };
             if let Some(cause) = cause(&reason) {
+                let reason = reason.to_string();
                 let takeover = Takeover { volume, session, client, by, cause, reason, took: now.since(since) };
                 cx.out.push(Effect::Report(Report::TakenOver(Box::new(takeover))));
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::volumes::generations::superseded;
-    use holdfast_types::InstanceGeneration;
-
-    #[test]
-    fn takeover_cause_is_parsed_from_the_reason() {
-        assert_eq!(cause(FENCED), Some(Cause::Fence));
-        assert_eq!(cause(&superseded(InstanceGeneration(7))), Some(Cause::Generation));
-        assert_eq!(cause(&format!("silent {WANTED} the volume")), Some(Cause::Silence));
-        for other in ["detached", "silent for a day", "opened but never attached"] {
-            assert_eq!(cause(other), None, "{other}");
         }
     }
 }

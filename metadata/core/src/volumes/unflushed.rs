@@ -6,6 +6,7 @@ use crate::tables::session::SessionRow;
 use crate::tables::{lease, mark};
 use crate::txn::Txn;
 use holdfast_types::SessionId;
+use holdfast_wire::lease::Rights;
 use holdfast_wire::open::Access;
 
 /// Whether a session holds anything under which its mount buffers or stores a change without asking the leader first.
@@ -13,7 +14,9 @@ pub(super) fn holds_writable(txn: &Txn<'_>, session: SessionId, row: &SessionRow
     if row.read_only {
         return Ok(false);
     }
-    if row.caching || matches!(txn.get(&absence::replay(session))?, Some(ReplayRow::Awaited { .. })) {
+    if row.lease.rights().has(Rights::BUFFER_DATA)
+        || matches!(txn.get(&absence::replay(session))?, Some(ReplayRow::Awaited { .. }))
+    {
         return Ok(true);
     }
     for prefix in [lease::all_of(session), mark::bounds_of(session), mark::staged_by(session)] {

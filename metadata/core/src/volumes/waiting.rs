@@ -17,7 +17,7 @@ mod endings;
 use super::context::VolumesContext;
 use super::generations::Superseded;
 use super::pending::{Leaving, Work};
-use super::takeovers::{Claim, Takeovers, WANTED};
+use super::takeovers::{Claim, Takeovers};
 use crate::api::{TICK, ticks};
 use crate::command::VolumesCommand;
 use crate::replica::Outcome;
@@ -26,8 +26,9 @@ use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
 use attaching::Newcomers;
 use endings::Endings;
 use holdfast_types::{SessionId, VolumeId};
+use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::metadata::{MetadataError, Response};
-use holdfast_wire::resume::{FENCED, NEVER_ATTACHED, Resume, SILENT};
+use holdfast_wire::resume::Resume;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -41,8 +42,8 @@ const UNATTACHED_TICKS_MAX: u64 = ticks(Duration::from_secs(60));
 /// Ticks between scans for silent and unattached sessions.
 const LOOK_TICKS: u64 = 20;
 
-/// The sessions that hold something which others wait for, by kind, each with the words for it.
-pub(super) type Wanted = [(BTreeMap<SessionId, Claim>, &'static str); 4];
+/// The sessions that hold something which others wait for, by what that is.
+pub(super) type Blockers = [(BTreeMap<SessionId, Claim>, Wanted); 4];
 
 /// The leader's in-memory state of sessions.
 #[derive(Debug, Default)]
@@ -126,7 +127,7 @@ impl Waiting {
     /// Ends a silent session that holds up a snapshot, unless it sends a request first.
     pub(super) fn end_for_snapshot(&mut self, cx: &VolumesContext<'_>, session: SessionId) {
         self.takeovers.request_end(cx, session, None, cx.now);
-        self.endings.end_if_silent(session, format!("{SILENT} {WANTED} a snapshot"));
+        self.endings.end_if_silent(session, EndReason::Displaced(Wanted::Snapshot));
         self.look = true;
     }
 
@@ -167,7 +168,7 @@ impl Waiting {
     pub(super) fn tick_waiting(
         &mut self,
         cx: &mut VolumesContext<'_>,
-        wanted: impl FnOnce(&VolumesContext<'_>) -> Wanted,
+        wanted: impl FnOnce(&VolumesContext<'_>) -> Blockers,
     ) {
         let now = cx.now;
         let (due, kept): (Vec<_>, Vec<_>) =
@@ -210,7 +211,7 @@ impl Waiting {
             .map(|(session, _)| (*session, true))
             .collect();
         let ended: Vec<_> =
-            live().filter(|(_, row)| over(row)).map(|(session, _)| (*session, format!("{SILENT} for a day"))).collect();
+            live().filter(|(_, row)| over(row)).map(|(session, _)| (*session, EndReason::Expired)).collect();
         self.to_park = parked;
         ended.into_iter().for_each(|(session, reason)| self.endings.end_if_silent(session, reason));
         let rows = cx.volumes.machine.sessions();
@@ -218,14 +219,14 @@ impl Waiting {
     }
 
     /// Ends the silent sessions whose resources are wanted.
-    fn look_who_is_wanted(&mut self, cx: &VolumesContext<'_>, wanted: Wanted) {
+    fn look_who_is_wanted(&mut self, cx: &VolumesContext<'_>, wanted: Blockers) {
         for (holder, (by, since), what) in
             wanted.into_iter().flat_map(|(all, what)| all.into_iter().map(move |(holder, claim)| (holder, claim, what)))
         {
             self.takeovers.request_end(cx, holder, Some(by), since);
             let row = cx.volumes.machine.sessions().get(&holder).filter(|row| row.phase == Phase::Attached);
             if row.is_some_and(|row| cx.is_session_silent(holder, row)) {
-                self.endings.end_if_silent(holder, format!("{SILENT} {WANTED} {what}"));
+                self.endings.end_if_silent(holder, EndReason::Displaced(what));
             }
         }
         self.takeovers.expire_end_requests(cx.ticks);
@@ -248,7 +249,7 @@ impl Waiting {
         let fenced: Vec<_> = rows
             .iter()
             .filter(|(session, row)| row.phase == Phase::Attached && over(session))
-            .map(|(session, _)| (*session, FENCED.to_owned()))
+            .map(|(session, _)| (*session, EndReason::Fenced))
             .collect();
         let unattached: Vec<SessionId> =
             cluster.live.keys().filter(|session| !rows.contains_key(session)).copied().collect();
@@ -260,7 +261,7 @@ impl Waiting {
             if is_ended(cx, session) {
                 cx.forward_fence(session);
             } else if now > seen + UNATTACHED_TICKS_MAX && !self.newcomers.contains(session) {
-                self.endings.end(session, NEVER_ATTACHED.into());
+                self.endings.end(session, EndReason::NeverAttached);
             }
         }
         self.look |= !fenced.is_empty();
@@ -286,12 +287,12 @@ impl Waiting {
         for (volume, rows) in &volumes {
             if let [(session, row)] = rows.as_slice()
                 && row.phase == Phase::Attached
-                && !row.caching
+                && !row.lease.is_held()
                 && !wanted.contains(volume)
                 // With the lease, a dead host's session would hold up snapshots and mounts.
                 && !cx.is_session_silent(*session, row)
             {
-                cx.propose_own(Work::Start(*session), VolumesCommand::StartCaching { session: *session });
+                cx.propose_own(Work::Grant(*session), VolumesCommand::GrantVolume { session: *session });
             }
             for (session, _) in rows.iter().filter(|(_, row)| matches!(row.phase, Phase::Ending { .. })) {
                 self.drive_ending(cx, *session);
@@ -324,8 +325,7 @@ impl Waiting {
                 continue;
             }
             self.takeovers.request_end(cx, *session, by, begun);
-            let reason = format!("{SILENT} for minutes {WANTED} to cache the volume");
-            self.endings.end_if_silent(*session, reason);
+            self.endings.end_if_silent(*session, EndReason::Displaced(Wanted::VolumeLease));
         }
     }
 

@@ -108,7 +108,7 @@ impl Sim {
     fn cached_by(&self, client: usize) -> Option<InodeId> {
         let now = self.world.local_now(self.clients[client].actor);
         let mount = self.clients[client].mount.as_ref()?;
-        let shared = |inode: &InodeId| mount.core.has_to_itself(now).all(|file| file != *inode);
+        let shared = |inode: &InodeId| mount.core.buffering_inodes(now).all(|file| file != *inode);
         self.clients[client].script.known().filter(|inode| mount.core.keeps(now, *inode) && shared(inode)).last()
     }
 

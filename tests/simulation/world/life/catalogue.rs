@@ -41,7 +41,7 @@ catalogue! {
             PublishVolume InspectVersions CreateReplicated
         ]
         others: [
-            OpenSession Heartbeat Promote Evict ReportGone ReportUnresponsive LeadVolumes ServerArrived Attach Detach Renew StoppedCaching
+            OpenSession Heartbeat Promote Evict ReportGone ReportUnresponsive LeadVolumes ServerArrived Attach Detach Renew ReleaseVolume
             Query Mutate HeartbeatV2 Resume ReportUses GetMapV2 BindSession Snapshot Schedule
         ]
     }

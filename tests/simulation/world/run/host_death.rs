@@ -234,7 +234,7 @@ impl Scenario<'_> {
 pub fn run_host_death(seed: u64) -> Result<Outcome, Failure> {
     run_told(seed, OVER_BY, |sim| {
         let has_reader = seed % 2 == 1;
-        sim.clients[WRITER].tune = |config| Config { early_changes: 100, request_bytes: REQUEST_BYTES, ..config };
+        sim.clients[WRITER].tune = |config| Config { async_ops_max: 100, request_bytes: REQUEST_BYTES, ..config };
         sim.come_to_stay(WRITER)?;
         if has_reader {
             sim.come_to_stay(READER)?;

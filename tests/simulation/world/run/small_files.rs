@@ -73,7 +73,7 @@ fn run_round(sim: &mut Sim, round: usize, reader: usize) -> Result<(), String> {
 pub fn run_small_files(seed: u64, hosts: usize) -> Result<Outcome, Failure> {
     run_told(seed, OVER_BY, |sim| {
         // Without asynchronous operations, a mount beside another has only delegations, and batches no sizes.
-        sim.clients[WRITER].tune = |config| Config { early_changes: 100, ..config };
+        sim.clients[WRITER].tune = |config| Config { async_ops_max: 100, ..config };
         (0..hosts).try_for_each(|host| sim.come_to_stay(host))?;
         (0..ROUNDS).try_for_each(|round| run_round(sim, round, hosts - 1))
     })

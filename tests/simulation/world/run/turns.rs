@@ -105,7 +105,7 @@ fn append_at_once(sim: &mut Sim) -> Result<(), String> {
 /// [`Failure`]: a kernel lacked a size, a call failed or took too long, or a check has failed.
 pub fn run_turns(seed: u64) -> Result<Outcome, Failure> {
     run_told(seed, OVER_BY, |sim| {
-        sim.clients[1].tune = |config| Config { remember: true, ..config };
+        sim.clients[1].tune = |config| Config { keeps_journal: true, ..config };
         (0..2).try_for_each(|host| mount(sim, host))?;
         let (first, inode) = create_open(sim, "f")?;
         let [Reply::Opened { handle: second, .. }] = call(sim, 1, Call::Open { inode, mode: WRITES })?[..] else {

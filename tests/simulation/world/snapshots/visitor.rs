@@ -95,7 +95,7 @@ impl Sim {
                 self.visitor().timer = Some(at);
                 self.world.at_local(actor, at, Local::ClientTimer { due: at });
             }
-            Effect::Notify(Notice::StopCaching { event }) => {
+            Effect::Notify(Notice::VolumeRecalled { event }) => {
                 self.world.at_local(actor, now, Local::Invalidated { event });
             }
             Effect::Notify(Notice::WriteLost { inode, error: ClientError::Damaged }) if self.losses.has_hit(inode) => {}
@@ -104,7 +104,7 @@ impl Sim {
             Effect::Notify(notice @ (Notice::WriteLost { .. } | Notice::ChangeLost { .. })) => {
                 self.fail(format!("snapshots: {notice:?}"));
             }
-            Effect::Notify(_) | Effect::Remember(_) | Effect::Expire(_) => {}
+            Effect::Notify(_) | Effect::Journal(_) | Effect::Expire(_) => {}
         }
     }
 

@@ -46,7 +46,7 @@ pub(super) enum FromReaders<'a> {
     Nothing,
     /// The directory's attributes and this entry.
     Entry(&'a FileName),
-    /// The whole lease. The requester keeps its own only if it has set the inode aside.
+    /// The whole lease. The requester keeps its own only if it bypasses its cache of the inode.
     All,
     /// The whole lease of every other session, because the requester may get a write lease or a delegation.
     AllOfOthers,
@@ -60,8 +60,8 @@ pub(super) enum FromWriter {
     WriteLease,
     /// Another session's write lease or delegation.
     Any,
-    /// Also the requester's own write lease, unless it has set the inode aside. Otherwise it does not know that this is
-    /// the target, and may open or change it meanwhile.
+    /// Also the requester's own write lease, unless it bypasses its cache of the inode. Otherwise it does not know that
+    /// this is the target, and may open or change it meanwhile.
     AnyAndOwn,
 }
 
@@ -129,11 +129,11 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         | Mutation::Resize { inode, .. }
         | Mutation::Rewrite { inode, .. }
         | Mutation::Count { inode, .. }
-        | Mutation::Publish { inode, .. }
+        | Mutation::CommitSize { inode, .. }
         | Mutation::SetXattr { inode, .. }
         | Mutation::RemoveXattr { inode, .. }
         | Mutation::SetAcl { inode, .. } => vec![(Target::Inode(*inode), Use::Change)],
-        Mutation::PublishAll { sizes } => sizes.iter().map(|size| (Target::Inode(size.inode), Use::Change)).collect(),
+        Mutation::CommitSizes { sizes } => sizes.iter().map(|size| (Target::Inode(size.inode), Use::Change)).collect(),
         Mutation::Open { inode, access: Access::Write } => vec![(Target::Inode(*inode), Use::OpenForWriting)],
         Mutation::Open { inode, .. } | Mutation::Guard { inode, guard: Some(_), .. } => {
             vec![(Target::Inode(*inode), Use::Open)]
@@ -141,7 +141,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         Mutation::SetLock { inode, .. } | Mutation::Reserve { inode, .. } => vec![(Target::Inode(*inode), Use::Lock)],
         Mutation::Acquire { inodes } => inodes.iter().map(|inode| (Target::Inode(*inode), Use::Acquire)).collect(),
         Mutation::Regain(regain) => {
-            let inodes = regain.inodes.iter().chain(&regain.if_alone).map(|inode| Target::Inode(*inode));
+            let inodes = regain.inodes.iter().chain(&regain.if_volume_held).map(|inode| Target::Inode(*inode));
             let entries = regain.entries.iter().map(|(parent, name)| Target::Entry(*parent, name));
             inodes.chain(entries).map(|target| (target, Use::Regain)).collect()
         }
@@ -152,7 +152,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         | Mutation::Guard { guard: None, .. }
         | Mutation::ReturnDelegation { .. }
         | Mutation::Release { .. }
-        | Mutation::Early { .. }
+        | Mutation::AsyncOps { .. }
         | Mutation::Stage { .. }
         | Mutation::TakeNumbers { .. } => Vec::new(),
     }

@@ -7,7 +7,7 @@ use crate::machine::Output;
 use crate::ops::{find_inode, policy};
 use crate::tables::session::Phase;
 use holdfast_types::{InjectedBug, InodeId, SessionId};
-use holdfast_wire::lease::Leased;
+use holdfast_wire::lease::{Leased, Rights};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome, Query};
 use holdfast_wire::open::OpenRule;
@@ -76,7 +76,7 @@ impl Grants<'_> {
             cacheable.iter().for_each(|inode| self.table.grant_data(session, (volume, *inode)));
             self.counters.leased_bytes += cacheable.len() as u64;
             leased.but.extend(written);
-            leased.quiet = Some(queried);
+            leased.data = Some(queried);
         }
         Some(leased)
     }
@@ -98,7 +98,7 @@ impl Grants<'_> {
     /// Grants read leases on `inodes`, and on the data of `file` if no other session writes it.
     fn grant(&mut self, session: SessionId, inodes: Vec<InodeId>, file: Option<InodeId>) -> Option<Leased> {
         let row = self.view.machine().sessions().get(&session)?;
-        if row.caching || row.phase != Phase::Attached {
+        if row.lease.rights().has(Rights::CACHE_ALL) || row.phase != Phase::Attached {
             return None;
         }
         let (volume, all, now, config) = (row.volume, inodes.len(), self.view.ticks, self.view.config);
@@ -107,14 +107,14 @@ impl Grants<'_> {
             .into_iter()
             .filter(|inode| !self.table.grant(session, (volume, *inode), now, &config.limits, ignore_changes))
             .collect();
-        let quiet = file.filter(|inode| !but.contains(inode) && self.may_cache_data(session, (volume, *inode)));
-        if let Some(inode) = quiet {
+        let data = file.filter(|inode| !but.contains(inode) && self.may_cache_data(session, (volume, *inode)));
+        if let Some(inode) = data {
             self.table.grant_data(session, (volume, inode));
             self.counters.leased_bytes += 1;
         }
         let any = but.len() < all;
         self.counters.leased += u64::from(any);
-        any.then_some(Leased { but, quiet })
+        any.then_some(Leased { but, data })
     }
 
     /// Whether no other session has a file open for writing, and its open policy excludes no reader. An open for

@@ -115,7 +115,7 @@ impl LeaseManager {
                 return self.queue.push_mutation(waiting);
             }
             let took = view.now.since(waiting.recalled_at);
-            out.push(Decision::Report(Report::Recalled { what: Recalled::Memory, took }));
+            out.push(Decision::Report(Report::Recalled { what: Recalled::Read, took }));
         }
         if let Some(change) = &waiting.change {
             self.read_leases.propose_change(change);
@@ -167,7 +167,7 @@ impl LeaseManager {
 
     /// Recalls and returns an inode whose lease must be released, or whose grant applied, before a mutation proceeds.
     fn recall_writer(&mut self, view: &View<'_>, request: &MutationRequest, out: &mut Decisions<'_>) -> Option<Place> {
-        if !view.machine().has_exclusive() && !self.read_leases.is_granting_any() {
+        if !view.has_inode_leases() && !self.read_leases.is_granting_any() {
             return None;
         }
         let (session, mutation) = (request.session, request.mutation()?);
@@ -180,7 +180,9 @@ impl LeaseManager {
             .filter_map(|(target, used)| Some(((volume, resolve(view, volume, target)?), used)))
             .find(|(place, used)| match conflict(*used).writer {
                 FromWriter::Nothing => false,
-                FromWriter::AnyAndOwn if view.writer_of(*place) == Some(session) => !request.aside.contains(&place.1),
+                FromWriter::AnyAndOwn if view.writer_of(*place) == Some(session) => {
+                    !request.bypassed.contains(&place.1)
+                }
                 _ => {
                     is_recalled_by(view, session, *place, *used) || self.read_leases.is_granting_other(session, *place)
                 }
@@ -195,7 +197,7 @@ impl LeaseManager {
     /// What a mutation changes that read leases may cover. `None` if there is nothing, or no other session.
     fn describe(&self, view: &View<'_>, request: &MutationRequest) -> Option<Change> {
         let (mutation, volume) = (request.mutation()?, view.shared_volume_of(request.session)?);
-        let mut change = self.read_leases.new_change(request.session, volume, request.aside.clone());
+        let mut change = self.read_leases.new_change(request.session, volume, request.bypassed.clone());
         // These two may change nothing, but their answers grant leases.
         let mut matters = matches!(mutation, Mutation::Open { .. } | Mutation::Acquire { .. });
         for (target, used) in uses(mutation) {
@@ -217,10 +219,10 @@ impl LeaseManager {
     /// Marks the inodes that asynchronous operations create as being granted, since they inherit write leases. No
     /// session can have a lease on them yet, so this never waits.
     fn begin_inheriting(&mut self, view: &View<'_>, request: &MutationRequest) -> Option<Change> {
-        let Mutation::Early { changes, .. } = request.mutation()? else { return None };
+        let Mutation::AsyncOps { changes, .. } = request.mutation()? else { return None };
         let volume = view.shared_volume_of(request.session)?;
         let mut change = self.read_leases.new_change(request.session, volume, Vec::new());
-        change.written = changes.iter().map(|early| early.inode).filter(|inode| *inode != InodeId(0)).collect();
+        change.written = changes.iter().map(|change| change.inode).filter(|inode| *inode != InodeId(0)).collect();
         self.read_leases.begin_change(&change);
         self.read_leases.propose_change(&change);
         Some(change)
@@ -309,7 +311,7 @@ impl LeaseManager {
         let (Response::Outcome(outcome), Some(volume)) = (response, view.volume_of(session)) else {
             return Visibility::Current;
         };
-        if !view.machine().has_exclusive() || view.config.bugs.has(InjectedBug::DelegationIgnored) {
+        if !view.has_inode_leases() || view.config.bugs.has(InjectedBug::DelegationIgnored) {
             return Visibility::Current;
         }
         let is_held = |inode: &InodeId| view.is_held_by_other(session, (volume, *inode));
@@ -329,13 +331,13 @@ impl LeaseManager {
     /// file then gets the committed state. Under a write lease only a lookup does, because the kernel locks the
     /// directory meanwhile. Its answer may not be cached, so a `stat` or an open still waits.
     fn stalled_lease(&self, view: &View<'_>, place: Place, is_holder_silent: bool) -> Option<LogIndex> {
-        let lease = view.machine().exclusive(place)?;
+        let lease = view.lease(place)?;
         let is_stalled = if is_holder_silent {
             lease.rights == Rights::DELEGATION
         } else {
             self.recalls.is_overdue(place, view.ticks)
         };
-        is_stalled.then_some(lease.seq)
+        is_stalled.then_some(LogIndex(lease.seq))
     }
 
     /// Queues a query, and recalls the lease that it waits for.
@@ -385,7 +387,8 @@ impl LeaseManager {
         let is_gone =
             |row: &SessionRow| row.parked.is_some_and(|since| wall.as_nanos() - since.as_nanos() > 2 * lease_nanos);
         let forgets = view.config.bugs.has(InjectedBug::OlderLeasesForgotten);
-        let holders = view.machine().sessions().iter().filter(|(_, row)| !is_gone(row) && !row.caching && !forgets);
+        let holders =
+            view.machine().sessions().iter().filter(|(_, row)| !is_gone(row) && uses_read_leases(row) && !forgets);
         self.read_leases.begin(view.replica.term().0, view.ticks, holders.map(|(session, _)| *session));
     }
 
@@ -403,18 +406,17 @@ impl LeaseManager {
         self.read_leases.has_recalls(session) || self.recalls.has_unsent(view, session)
     }
 
-    /// The recalls for the answer to a session's renewal: of read leases, and of write leases and delegations.
-    pub(crate) fn send_recalls(
-        &mut self,
-        view: &View<'_>,
-        session: SessionId,
-    ) -> (Vec<Recall>, Vec<(InodeId, LogIndex)>) {
-        (self.read_leases.recalls_of(session), self.recalls.send(view, session))
+    /// The recalls for the answer to a session's renewal.
+    pub(crate) fn send_recalls(&mut self, view: &View<'_>, session: SessionId) -> Vec<Recall> {
+        let mut recalls = self.read_leases.recalls_of(session);
+        recalls.extend(self.recalls.send(view, session));
+        recalls.extend(view.machine().sessions().get(&session).and_then(|row| row.lease.current_recall()));
+        recalls
     }
 
     /// Recalls all read leases in a volume, whose open policy no longer allows the local opens that they permit.
-    pub(crate) fn recall_volume(&mut self, view: &View<'_>, volume: VolumeId, out: &mut Decisions<'_>) {
-        let rows = view.machine().sessions().iter().filter(|(_, row)| row.volume == volume && !row.caching);
+    pub(crate) fn recall_read_leases(&mut self, view: &View<'_>, volume: VolumeId, out: &mut Decisions<'_>) {
+        let rows = view.machine().sessions().iter().filter(|(_, row)| row.volume == volume && uses_read_leases(row));
         let sessions: Vec<SessionId> = rows.map(|(session, _)| *session).collect();
         sessions.iter().for_each(|session| self.read_leases.recall_all(*session, view.ticks));
         out.push(Decision::WakeRenewals(sessions));
@@ -465,10 +467,14 @@ impl LeaseManager {
         queries.chain(self.queue.mutations().filter_map(move |waiting| waiting.waits_on(place)))
     }
 
-    /// The read leases on an inode: the session, whether it may cache data, and the lease's age and remaining ticks.
-    pub(crate) fn readers(&self, place: Place, now: u64) -> impl Iterator<Item = (SessionId, bool, [u64; 2])> + '_ {
+    /// The read leases on an inode: the session, its rights, and the lease's age and remaining ticks.
+    pub(crate) fn readers(&self, place: Place, now: u64) -> impl Iterator<Item = (SessionId, Rights, [u64; 2])> + '_ {
         self.read_leases.holders(place, now)
     }
+}
+
+fn uses_read_leases(row: &SessionRow) -> bool {
+    !row.lease.rights().has(Rights::CACHE_ALL)
 }
 
 fn resolve(view: &View<'_>, volume: VolumeId, target: Target<'_>) -> Option<InodeId> {
@@ -480,7 +486,7 @@ fn resolve(view: &View<'_>, volume: VolumeId, target: Target<'_>) -> Option<Inod
 
 /// Whether a session's use of an inode recalls another session's write lease or delegation.
 fn is_recalled_by(view: &View<'_>, session: SessionId, place: Place, used: Use<'_>) -> bool {
-    let lease = view.machine().exclusive(place);
+    let lease = view.lease(place);
     lease.is_some_and(|lease| lease.session != session && conflict(used).writer.recalls(lease.rights))
 }
 

@@ -7,8 +7,8 @@
 //! * The leader recalls conflicting leases before it proposes a change, so no client serves stale data afterwards.
 //! * From the proposal of a write lease or a delegation until it is applied, the leader proposes no other session's
 //!   change of the inode.
-//! * A request never waits for its own session's read lease: it names the inodes that the client has set aside, and the
-//!   session's renewals acknowledge the other recalls.
+//! * A request never waits for its own session's read lease: it names the inodes whose cache the client bypasses, and
+//!   the session's renewals acknowledge the other recalls.
 //! * While a session holds the volume lease, the leader looks up and recalls nothing. Another session attaches only
 //!   after the release, and whatever was proposed before the release is applied before it.
 //! * Write leases and delegations are in the log, so a new leader knows them. All state here is in memory.

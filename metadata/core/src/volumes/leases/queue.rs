@@ -16,7 +16,7 @@ pub(crate) struct MutationRequest {
     pub(crate) sequence: Sequence,
     pub(crate) command: VolumesCommand,
     /// Inodes that the session does not serve from its cache until it has the answer.
-    pub(crate) aside: Vec<InodeId>,
+    pub(crate) bypassed: Vec<InodeId>,
 }
 
 impl MutationRequest {

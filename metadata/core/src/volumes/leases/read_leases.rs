@@ -11,7 +11,7 @@ use super::view::Place;
 use crate::api::{Limits, ticks};
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
 use holdfast_types::{FileName, InodeId, SessionId, VolumeId};
-use holdfast_wire::lease::{Recall, Recalled, UNUSED_MAX};
+use holdfast_wire::lease::{Recall, Rights, Scope, UNUSED_MAX};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
@@ -32,7 +32,7 @@ pub(crate) struct Change {
     /// The inodes whose attributes change.
     pub(super) inodes: BTreeSet<InodeId>,
     /// The inodes that the requester does not serve from its cache until it has the answer.
-    aside: Vec<InodeId>,
+    bypassed: Vec<InodeId>,
     /// The entries that change. Their directories are in `inodes`.
     pub(super) names: Vec<(InodeId, FileName)>,
     /// Inodes of which the session may get the write lease or the delegation, so that no other may cache them.
@@ -53,19 +53,18 @@ impl Change {
         self.places().any(|(changed, _)| changed == place)
     }
 
-    /// The session that may keep its lease on a changed inode: the requester, if it has set the inode aside.
+    /// The session that may keep its lease on a changed inode: the requester, if it bypasses its cache.
     fn exempt(&self, inode: InodeId) -> SessionId {
-        if self.aside.contains(&inode) { self.by } else { SessionId::NONE }
+        if self.bypassed.contains(&inode) { self.by } else { SessionId::NONE }
     }
 }
 
 /// A session's read lease on an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Grant {
+struct ReadLease {
     /// The holder's epoch at the time of the grant.
     epoch: u32,
-    /// The session may also cache the file's data.
-    data: bool,
+    rights: Rights,
     /// The tick of the grant.
     since: u32,
 }
@@ -101,7 +100,7 @@ struct PendingRecall {
 impl Holder {
     /// Whether all its leases are recalled. It then has no other recall, and gets no grant until it acknowledges.
     fn is_clearing(&self) -> bool {
-        self.recalls.front().is_some_and(|pending| pending.recall.what == Recalled::Everything)
+        self.recalls.front().is_some_and(|pending| pending.recall.scope == Scope::Volume)
     }
 
     /// Voids all its leases.
@@ -123,7 +122,7 @@ struct Cooldown {
 #[derive(Debug, Default)]
 pub(super) struct ReadLeases {
     /// The leases, including void ones that the sweep has not reached.
-    held: BTreeMap<(VolumeId, InodeId, SessionId), Grant>,
+    held: BTreeMap<(VolumeId, InodeId, SessionId), ReadLease>,
     /// Sessions that have renewed with this leader.
     sessions: BTreeMap<SessionId, Holder>,
     /// Sessions that existed when this term began, and may still use an earlier leader's grants.
@@ -157,13 +156,13 @@ impl ReadLeases {
     }
 
     /// An empty change for the caller to fill in.
-    pub(super) fn new_change(&self, by: SessionId, volume: VolumeId, aside: Vec<InodeId>) -> Change {
+    pub(super) fn new_change(&self, by: SessionId, volume: VolumeId, bypassed: Vec<InodeId>) -> Change {
         let (inodes, names, written) = (BTreeSet::new(), Vec::new(), Vec::new());
-        Change { by, volume, inodes, aside, names, written, term: self.term }
+        Change { by, volume, inodes, bypassed, names, written, term: self.term }
     }
 
     /// The recorded leases on an inode, including void ones.
-    fn held_at(&self, place: Place) -> impl Iterator<Item = (SessionId, Grant)> + '_ {
+    fn held_at(&self, place: Place) -> impl Iterator<Item = (SessionId, ReadLease)> + '_ {
         let (first, last) = ((place.0, place.1, SessionId(0)), (place.0, place.1, SessionId(u64::MAX)));
         self.held.range(first..=last).map(|((_, _, session), grant)| (*session, *grant))
     }
@@ -255,7 +254,7 @@ impl ReadLeases {
         let mut awaited = BTreeMap::new();
         for (place, exempt) in change.places() {
             let inode = &place.1;
-            let is_recalled = |(session, grant): &(SessionId, Grant)| {
+            let is_recalled = |(session, grant): &(SessionId, ReadLease)| {
                 *session != exempt && self.sessions.get(session).is_some_and(|h| !h.expired && h.epoch == grant.epoch)
             };
             let holders: Vec<SessionId> = self.held_at(place).filter(is_recalled).map(|(session, _)| session).collect();
@@ -266,14 +265,9 @@ impl ReadLeases {
             let entry = change.names.iter().find(|(parent, _)| parent == inode);
             let several = change.names.iter().filter(|(parent, _)| parent == inode).count() > 1;
             let cooldown = self.cooldowns.get(&place).is_some_and(|cooldown| cooldown.until > now);
-            let what = match entry {
-                Some((directory, name)) if !cooldown && !several => {
-                    Recalled::Entry { directory: *directory, name: name.clone() }
-                }
-                _ => Recalled::Inode(*inode),
-            };
+            let entry = entry.filter(|_| !cooldown && !several).map(|(_, name)| name);
             for holder in holders {
-                let number = self.recall(holder, what.clone(), place, now);
+                let number = self.recall(holder, place, entry.cloned(), now);
                 awaited.insert(holder, number);
             }
             let by = self.cooldowns.get(&place).map_or(Some(change.by), |before| before.by);
@@ -294,13 +288,12 @@ impl ReadLeases {
         }
     }
 
-    fn recall(&mut self, session: SessionId, what: Recalled, place: Place, now: u64) -> u64 {
+    fn recall(&mut self, session: SessionId, place: Place, entry: Option<FileName>, now: u64) -> u64 {
         let holder = self.sessions.get(&session).expect("the caller has found the holder");
         if holder.is_clearing() || holder.recalls.len() >= RECALLS_MAX {
             return self.clear(session, now);
         }
-        let whole = matches!(what, Recalled::Inode(_)).then_some(place);
-        self.push_recall(session, what, whole, now)
+        self.push_recall(session, Some(place), entry, now)
     }
 
     /// Recalls all leases of a session, if it may hold any.
@@ -315,15 +308,18 @@ impl ReadLeases {
         if let Some(holder) = self.sessions.get_mut(&session) {
             holder.recalls.clear();
         }
-        self.push_recall(session, Recalled::Everything, None, now)
+        self.push_recall(session, None, None, now)
     }
 
-    fn push_recall(&mut self, session: SessionId, what: Recalled, place: Option<Place>, now: u64) -> u64 {
+    /// Recalls one entry of an inode, a whole inode, or without a `place` everything. Returns the recall's number.
+    fn push_recall(&mut self, session: SessionId, place: Option<Place>, entry: Option<FileName>, now: u64) -> u64 {
         self.recall_last += 1;
-        let number = self.recall_last;
+        let scope = place.map_or(Scope::Volume, |(_, inode)| Scope::Inode(inode));
+        let place = place.filter(|_| entry.is_none());
+        let recall = Recall { scope, rights: Rights::READ, seq: self.recall_last, entry };
         let holder = self.sessions.entry(session).or_default();
-        holder.recalls.push_back(PendingRecall { recall: Recall { number, what }, place, until: now + LEASE_TICKS });
-        number
+        holder.recalls.push_back(PendingRecall { recall, place, until: now + LEASE_TICKS });
+        self.recall_last
     }
 
     /// Whether a session has yet to acknowledge a recall or, for 0, to renew with this leader. Expiry ends both waits.
@@ -336,7 +332,7 @@ impl ReadLeases {
 
     /// The sessions that may hold an earlier leader's lease that conflicts with a change.
     pub(super) fn unrenewed_for(&self, change: &Change) -> impl Iterator<Item = SessionId> + '_ {
-        let needless = change.inodes.iter().all(|inode| change.aside.contains(inode)).then_some(change.by);
+        let needless = change.inodes.iter().all(|inode| change.bypassed.contains(inode)).then_some(change.by);
         let any = change.places().next().is_some();
         self.unrenewed.iter().copied().filter(move |session| any && Some(*session) != needless)
     }
@@ -357,7 +353,7 @@ impl ReadLeases {
         let Some(epoch) = self.sessions.get(&session).filter(has_room).map(|holder| holder.epoch) else { return };
         for inode in unused.iter().take(UNUSED_MAX) {
             if self.held.get(&(volume, *inode, session)).is_some_and(|grant| grant.epoch == epoch) {
-                self.push_recall(session, Recalled::Inode(*inode), Some((volume, *inode)), now);
+                self.push_recall(session, Some((volume, *inode)), None, now);
             }
         }
     }
@@ -366,9 +362,9 @@ impl ReadLeases {
     fn acknowledge(&mut self, session: SessionId, recalled: u64) {
         let Some(holder) = self.sessions.get_mut(&session) else { return };
         holder.acknowledged = holder.acknowledged.max(recalled);
-        while holder.recalls.front().is_some_and(|pending| pending.recall.number <= recalled) {
+        while holder.recalls.front().is_some_and(|pending| pending.recall.seq <= recalled) {
             let Some(pending) = holder.recalls.pop_front() else { break };
-            if pending.recall.what == Recalled::Everything {
+            if pending.recall.scope == Scope::Volume {
                 holder.next_epoch();
             }
             let Some((volume, inode)) = pending.place else { continue };
@@ -380,7 +376,7 @@ impl ReadLeases {
 
     /// Drops the leases on a removed inode.
     pub(super) fn remove_inode(&mut self, place: Place) {
-        let holders: Vec<(SessionId, Grant)> = self.held_at(place).collect();
+        let holders: Vec<(SessionId, ReadLease)> = self.held_at(place).collect();
         for (session, grant) in holders {
             self.held.remove(&(place.0, place.1, session));
             if let Some(holder) = self.sessions.get_mut(&session).filter(|holder| holder.epoch == grant.epoch) {
@@ -421,7 +417,7 @@ impl ReadLeases {
             expired += 1;
         }
         let is_over = |holder: &Holder| {
-            holder.recalls.iter().take_while(|pending| pending.until < now).last().map(|o| o.recall.number)
+            holder.recalls.iter().take_while(|pending| pending.until < now).last().map(|o| o.recall.seq)
         };
         let over: Vec<_> =
             self.sessions.iter().filter_map(|(session, holder)| Some((*session, is_over(holder)?))).collect();
@@ -483,23 +479,23 @@ impl ReadLeases {
             return false;
         }
         holder.count += 1;
-        self.held.insert(key, Grant { epoch: holder.epoch, data: false, since: now as u32 });
+        self.held.insert(key, ReadLease { epoch: holder.epoch, rights: Rights::CACHE_NAMES, since: now as u32 });
         true
     }
 
     /// Adds the right to cache data to a lease that was just granted.
     pub(super) fn grant_data(&mut self, session: SessionId, place: Place) {
         if let Some(grant) = self.held.get_mut(&(place.0, place.1, session)) {
-            grant.data = true;
+            grant.rights = Rights::READ;
         }
     }
 
-    /// The valid leases on an inode: the session, whether it may cache data, and the lease's age and remaining ticks.
-    pub(super) fn holders(&self, place: Place, now: u64) -> impl Iterator<Item = (SessionId, bool, [u64; 2])> + '_ {
+    /// The valid leases on an inode: the session, its rights, and the lease's age and remaining ticks.
+    pub(super) fn holders(&self, place: Place, now: u64) -> impl Iterator<Item = (SessionId, Rights, [u64; 2])> + '_ {
         self.held_at(place).filter_map(move |(session, grant)| {
             let holder = self.sessions.get(&session).filter(|h| !h.expired && h.epoch == grant.epoch)?;
             let left = (holder.renewed + LEASE_TICKS).saturating_sub(now);
-            Some((session, grant.data, [now.saturating_sub(u64::from(grant.since)), left]))
+            Some((session, grant.rights, [now.saturating_sub(u64::from(grant.since)), left]))
         })
     }
 
@@ -508,7 +504,7 @@ impl ReadLeases {
         let grant = self.held.get(&(place.0, place.1, session));
         let holder = self.sessions.get(&session);
         grant.zip(holder).is_some_and(|(grant, holder)| {
-            grant.data
+            grant.rights.has(Rights::CACHE_DATA)
                 && grant.epoch == holder.epoch
                 && !holder.recalls.iter().any(|pending| pending.place == Some(place))
         })

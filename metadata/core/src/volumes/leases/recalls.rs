@@ -12,7 +12,8 @@ use super::view::{Place, View};
 use crate::api::ticks;
 use crate::report::{Recalled, Report};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
-use holdfast_types::{InodeId, Instant, LogIndex, SessionId};
+use holdfast_types::{Instant, SessionId};
+use holdfast_wire::lease::{Recall, Scope};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ const SENT_MAX: usize = 1000;
 
 /// The recall of one lease.
 #[derive(Debug)]
-struct Recall {
+struct Outstanding {
     /// When it began, in ticks.
     since: u64,
     /// The same moment, for reports.
@@ -41,7 +42,7 @@ struct Recall {
 /// The recalls of write leases and delegations.
 #[derive(Debug, Default)]
 pub(super) struct WriteRecalls {
-    outstanding: BTreeMap<Place, Recall>,
+    outstanding: BTreeMap<Place, Outstanding>,
     /// The tick until which each recalled inode is contended.
     contended: BTreeMap<Place, u64>,
 }
@@ -62,7 +63,7 @@ impl WriteRecalls {
         }
         let recall = self.outstanding.entry(place).or_insert_with(|| {
             out.counters.delegations_recalled += 1;
-            Recall { since: now, begun: view.now, requested: now, required_by: None, sent: false }
+            Outstanding { since: now, begun: view.now, requested: now, required_by: None, sent: false }
         });
         recall.requested = now;
         recall.required_by = required_by.filter(|by| *by != holder).map(|by| (by, now)).or(recall.required_by);
@@ -88,7 +89,7 @@ impl WriteRecalls {
 
     /// The holders whose release another session requires, each with that session and the start of the recall.
     pub(super) fn blocking_holders(&self, view: &View<'_>) -> BTreeMap<SessionId, (SessionId, Instant)> {
-        let blocking = |(place, recall): (&Place, &Recall)| {
+        let blocking = |(place, recall): (&Place, &Outstanding)| {
             let (by, _) = recall.required_by.filter(|(_, requested)| view.ticks <= requested + UNREQUESTED_TICKS)?;
             Some((view.holder_of(*place)?, (by, recall.begun)))
         };
@@ -105,17 +106,17 @@ impl WriteRecalls {
         self.outstanding.iter().any(|(place, recall)| !recall.sent && view.holder_of(*place) == Some(session))
     }
 
-    /// Marks a session's recalls as sent, and returns each inode with the index of its grant. Unsent ones come first.
-    pub(super) fn send(&mut self, view: &View<'_>, session: SessionId) -> Vec<(InodeId, LogIndex)> {
+    /// Marks a session's recalls as sent, and returns them. Unsent ones come first.
+    pub(super) fn send(&mut self, view: &View<'_>, session: SessionId) -> Vec<Recall> {
         let held = |(place, recall): (&Place, _)| {
-            let lease = view.machine().exclusive(*place).filter(|lease| lease.session == session)?;
-            Some((recall, (place.1, lease.seq)))
+            let lease = view.lease(*place).filter(|lease| lease.session == session)?;
+            Some((recall, Recall { scope: Scope::Inode(place.1), rights: lease.rights, seq: lease.seq, entry: None }))
         };
-        let mut recalls: Vec<(&mut Recall, _)> = self.outstanding.iter_mut().filter_map(held).collect();
+        let mut recalls: Vec<(&mut Outstanding, _)> = self.outstanding.iter_mut().filter_map(held).collect();
         recalls.sort_by_key(|(recall, _)| recall.sent);
-        let sent = recalls.into_iter().take(SENT_MAX).map(|(recall, lease)| {
-            recall.sent = true;
-            lease
+        let sent = recalls.into_iter().take(SENT_MAX).map(|(outstanding, recall)| {
+            outstanding.sent = true;
+            recall
         });
         sent.collect()
     }
@@ -126,7 +127,7 @@ impl WriteRecalls {
             let is_held = view.holder_of(*place).is_some();
             if !is_held {
                 let took = view.now.since(recall.begun);
-                out.push(Decision::Report(Report::Recalled { what: Recalled::File, took }));
+                out.push(Decision::Report(Report::Recalled { what: Recalled::Write, took }));
             }
             is_held
         });

@@ -5,6 +5,7 @@ use crate::replica::Replica;
 use crate::tables::entry::{self, EntryRow};
 use crate::txn::Txn;
 use crate::volumes::Volumes;
+use crate::volumes::lease_table::Lease;
 use holdfast_store::Batch;
 use holdfast_types::{FileName, InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::lease::Rights;
@@ -44,14 +45,25 @@ impl View<'_> {
         self.machine().sessions().get(&session).map(|row| row.volume)
     }
 
-    /// The volume that a session is attached to, unless it holds that volume's lease.
+    /// The volume that a session is attached to, if other sessions may be attached to it too.
     pub(super) fn shared_volume_of(&self, session: SessionId) -> Option<VolumeId> {
-        self.machine().sessions().get(&session).filter(|row| !row.caching).map(|row| row.volume)
+        let row = self.machine().sessions().get(&session)?;
+        (!row.lease.rights().has(Rights::EXCLUDE_SESSIONS)).then_some(row.volume)
+    }
+
+    /// An inode's write lease or delegation.
+    pub(super) fn lease(&self, place: Place) -> Option<Lease> {
+        self.machine().leases().get(place.0, place.1)
+    }
+
+    /// Whether any inode has a write lease or a delegation.
+    pub(super) fn has_inode_leases(&self) -> bool {
+        self.machine().leases().on_inodes() > 0
     }
 
     /// The session that holds an inode's write lease or delegation.
     pub(super) fn holder_of(&self, place: Place) -> Option<SessionId> {
-        self.machine().exclusive(place).map(|lease| lease.session)
+        self.lease(place).map(|lease| lease.session)
     }
 
     /// Whether another session holds an inode's write lease or delegation.
@@ -61,6 +73,6 @@ impl View<'_> {
 
     /// The session that holds an inode's write lease.
     pub(super) fn writer_of(&self, place: Place) -> Option<SessionId> {
-        self.machine().exclusive(place).filter(|lease| lease.rights == Rights::WRITE).map(|lease| lease.session)
+        self.lease(place).filter(|lease| lease.rights == Rights::WRITE).map(|lease| lease.session)
     }
 }

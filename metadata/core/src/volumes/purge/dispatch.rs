@@ -13,7 +13,7 @@ use crate::volumes::context::VolumesContext;
 use holdfast_types::{GroupId, InjectedBug, Sequence, SessionId, SetId};
 use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::envelope::REQUESTS_MAX;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ impl Dispatcher {
     pub(super) fn send(&mut self, cx: &mut VolumesContext<'_>, jobs: &BTreeMap<Target, Job>, is_burst: bool) {
         self.deferred.retain(|_, until| cx.ticks < *until);
         let mut chosen = self.choose(cx, jobs, is_burst);
-        if is_burst && !chosen.is_empty() && cx.level() >= Level::V2 {
+        if is_burst && !chosen.is_empty() && cx.level().has(Feature::PurgeBatches) {
             self.add_purges(jobs, &mut chosen);
         }
         for (group, batch) in chosen {

@@ -15,20 +15,22 @@ use crate::error::Fail;
 use crate::replica::Outcome;
 use crate::replies::{Asker, Waiter};
 use crate::report::Report;
-use crate::tables::session::{Phase, SessionRow, Told, superseding};
+use crate::tables::session::{Phase, SessionRow, superseding};
 use crate::txn::Txn;
 use crate::volumes::absences;
 use crate::volumes::context::VolumesContext;
 use crate::volumes::following;
-use crate::volumes::generations::{self, superseded};
+use crate::volumes::generations;
 use crate::volumes::measuring::PATIENCE_TICKS;
 use crate::volumes::pending::{Purpose, Work};
-use crate::volumes::takeovers::{Takeovers, WANTED};
+use crate::volumes::takeovers::Takeovers;
 use holdfast_store::Batch;
 use holdfast_types::{Instant, SessionId, VolumeId};
-use holdfast_wire::level::Level;
+use holdfast_wire::end_reason::{EndReason, Wanted};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError};
-use holdfast_wire::resume::{Resume, SILENT};
+use holdfast_wire::resume::Resume;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -144,7 +146,7 @@ impl Newcomers {
         session: SessionId,
         resume: Box<Resume>,
     ) {
-        match cx.volumes.machine.level().require(Level::V2, "resuming a mount") {
+        match cx.volumes.machine.level().require(Feature::Resume) {
             Ok(()) => self.attach_request(cx, waiter, session, VolumesCommand::Resume { session, resume }),
             Err(error) => refuse_resume(cx, endings, waiter.asker, session, error.into()),
         }
@@ -193,7 +195,7 @@ impl Newcomers {
         if let Some(error) = others.iter().find_map(|(other, row)| excluded_by(cx, *other, row, attaching)) {
             let asker = attaching.waiter.asker;
             self.attaching.remove(&session);
-            endings.end(session, error.to_string());
+            endings.end(session, EndReason::from(&error));
             return cx.refuse(asker, error);
         }
         let may_stay =
@@ -240,7 +242,7 @@ fn refuse_resume(
     session: SessionId,
     error: MetadataError,
 ) {
-    endings.end(session, "its mount could not resume".into());
+    endings.end(session, EndReason::Other("its mount could not resume".into()));
     // At once, or administrators would see the zombie as a mount that is attaching.
     cx.forward_fence(session);
     cx.refuse(asker, error);
@@ -281,17 +283,16 @@ fn make_way(
         return true;
     }
     let greater = superseding(newcomer, &row.client);
-    if greater.is_none() && !row.caching && !newcomer.exclusive {
+    if greater.is_none() && !row.lease.rights().has(Rights::EXCLUDE_SESSIONS) && !newcomer.exclusive {
         return true;
     }
     takeovers.request_end(cx, session, Some(by), asked);
     if let Some(generation) = greater {
-        endings.end(session, superseded(generation));
+        endings.end(session, EndReason::Superseded(generation));
     } else if cx.is_session_silent(session, row) {
-        let reason = format!("{SILENT} {WANTED} the volume");
-        endings.end_if_silent(session, reason);
-    } else if row.told != Told::Stop {
-        cx.propose_own(Work::Recall(session), VolumesCommand::Recall { session });
+        endings.end_if_silent(session, EndReason::Displaced(Wanted::Volume));
+    } else if row.lease.current_recall().is_none() {
+        cx.propose_own(Work::Recall(session), VolumesCommand::RecallVolume { session });
     }
     false
 }

@@ -1,5 +1,5 @@
 //! Asynchronous directory operations, which the mount has already answered, and the inode numbers allocated for them.
-//! See [`holdfast_wire::early`].
+//! See [`holdfast_wire::async_ops`].
 //!
 //! * The session must hold the volume lease, or the write lease of each inode that a change touches. A new inode
 //!   inherits the write lease of its directory.
@@ -8,17 +8,19 @@
 use super::Op;
 use crate::error::{Applied, Fail};
 use holdfast_types::{FileName, InodeId, LogIndex};
-use holdfast_wire::early::{EARLY_CHANGES_MAX, EarlyChange, NUMBERS_MARGIN, NUMBERS_MAX};
-use holdfast_wire::level::Level;
+use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, NUMBERS_MARGIN, NUMBERS_MAX};
+use holdfast_wire::lease::Rights;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 
 impl Op<'_, '_> {
     /// Applies the changes in order. A refused change does not undo the others, but its dependents are refused too.
-    pub(super) fn early(&mut self, changes: &[EarlyChange], at: LogIndex) -> Applied<Outcome> {
+    pub(super) fn apply_async_ops(&mut self, changes: &[AsyncOp], at: LogIndex) -> Applied<Outcome> {
         let level = self.txn.level()?;
-        if (!self.caching && level < Level::V2)
-            || changes.len() > EARLY_CHANGES_MAX
+        let needs_inode_leases = !self.rights.has(Rights::CHANGE);
+        if (needs_inode_leases && !level.has(Feature::WriteLeases))
+            || changes.len() > ASYNC_BATCH_MAX
             || !changes.iter().all(|change| change.is_possible(level))
         {
             return Err(NamespaceError::Invalid.into());
@@ -26,15 +28,14 @@ impl Op<'_, '_> {
         let mut refused = Vec::new();
         for (place, change) in (0..).zip(changes) {
             self.txn.settle();
-            let inherits = !self.caching;
-            if inherits && !self.is_covered(&change.mutation)? {
+            if needs_inode_leases && !self.is_covered(&change.mutation)? {
                 refused.push((place, NamespaceError::Invalid));
                 continue;
             }
             let (volume, session, given) = (self.volume, self.session, Some(change.inode));
-            let mut op = Op { txn: &mut *self.txn, volume, session, caching: true, stamp: change.stamp, given };
+            let mut op = Op { txn: &mut *self.txn, volume, session, rights: Rights::WRITE, stamp: change.stamp, given };
             match op.mutate(&change.mutation, at) {
-                Ok(Outcome::Created { new: true, .. }) if inherits => op.put_lease(change.inode, at),
+                Ok(Outcome::Created { new: true, .. }) if needs_inode_leases => op.put_lease(change.inode, at),
                 Ok(_) => {}
                 Err(Fail::Refused(MetadataError::Namespace(error))) => {
                     self.txn.undo();
@@ -48,7 +49,7 @@ impl Op<'_, '_> {
                 Err(other) => return Err(other),
             }
         }
-        Ok(Outcome::Early { refused, limited: self.volume_row()?.record.bytes_max.is_some() })
+        Ok(Outcome::AsyncOps { refused, limited: self.volume_row()?.record.bytes_max.is_some() })
     }
 
     /// Whether the session holds the write lease of every inode that an asynchronous operation touches.
@@ -80,7 +81,8 @@ impl Op<'_, '_> {
             Err(other) => return Err(other),
         };
         // Several sessions cannot count down one limit.
-        let is_sure = self.caching || (row.record.inodes_max.is_none() && self.txn.level()? >= Level::V2);
+        let is_sure = self.rights.has(Rights::COUNT_QUOTA)
+            || (row.record.inodes_max.is_none() && self.txn.level()?.has(Feature::WriteLeases));
         let count = if is_sure && room { count.min(NUMBERS_MAX) } else { 0 };
         let first = row.inode_next;
         if count > 0 {

@@ -2,7 +2,7 @@
 
 use super::{World, create, name};
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp};
-use holdfast_wire::early::{BOUND_FIRST, EARLY_CHANGES_MAX, EarlyChange, NUMBERS_MARGIN, NUMBERS_MAX, created};
+use holdfast_wire::async_ops::{ASYNC_BATCH_MAX, AsyncOp, BOUND_FIRST, NUMBERS_MARGIN, NUMBERS_MAX, created};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{
     Limits, Mutation, NamespaceError, NewNode, Outcome, Query, RenameMode, SetAttributes, SetTime, SizeCommit,
@@ -18,13 +18,13 @@ fn numbers(world: &mut World, session: SessionId) -> (u64, u32) {
     }
 }
 
-fn change(inode: u64, second: i64, mutation: Mutation) -> EarlyChange {
-    EarlyChange { stamp: Timestamp { seconds: 2_000_000_000 + second, nanos: 5 }, inode: InodeId(inode), mutation }
+fn change(inode: u64, second: i64, mutation: Mutation) -> AsyncOp {
+    AsyncOp { stamp: Timestamp { seconds: 2_000_000_000 + second, nanos: 5 }, inode: InodeId(inode), mutation }
 }
 
-fn make(world: &mut World, session: SessionId, changes: Vec<EarlyChange>) -> Vec<(u32, NamespaceError)> {
-    match world.mutate(session, Mutation::Early { first: 1, changes }) {
-        Ok(Outcome::Early { refused, limited: false }) => refused,
+fn make(world: &mut World, session: SessionId, changes: Vec<AsyncOp>) -> Vec<(u32, NamespaceError)> {
+    match world.mutate(session, Mutation::AsyncOps { first: 1, changes }) {
+        Ok(Outcome::AsyncOps { refused, limited: false }) => refused,
         other => panic!("{other:?}"),
     }
 }
@@ -32,8 +32,8 @@ fn make(world: &mut World, session: SessionId, changes: Vec<EarlyChange>) -> Vec
 #[test]
 fn async_changes_commit_as_predicted() {
     let mut world = World::formed(1, 3);
-    let (session, caching) = world.attach();
-    assert!(caching);
+    let (session, holds_volume) = world.attach();
+    assert!(holds_volume);
     let (first, count) = numbers(&mut world, session);
     assert_eq!(count, NUMBERS_MAX);
     let set = SetAttributes { mode: Some(0o2775), gid: Some(77), ..SetAttributes::default() };
@@ -114,18 +114,18 @@ fn async_changes_need_a_write_lease_and_a_supported_kind() {
     let mut world = World::formed(1, 3);
     let (session, _) = world.attach();
     let invalid = Err(MetadataError::Namespace(NamespaceError::Invalid));
-    let early = |changes| Mutation::Early { first: 1, changes };
+    let early = |changes| Mutation::AsyncOps { first: 1, changes };
     let open = change(0, 1, Mutation::Open { inode: ROOT, access: Access::Read });
     assert_eq!(world.mutate(session, early(vec![open.clone()])), invalid);
     assert_eq!(world.mutate(session, early(vec![change(0, 1, early(vec![]))])), invalid);
     let removed = change(0, 1, Mutation::Unlink { parent: ROOT, name: name("a"), open: None });
-    assert_eq!(world.mutate(session, early(vec![removed; EARLY_CHANGES_MAX + 1])), invalid);
+    assert_eq!(world.mutate(session, early(vec![removed; ASYNC_BATCH_MAX + 1])), invalid);
     let mut world = World::formed(1, 3);
     let (session, _) = super::sessions::two_sessions(&mut world);
     let (first, _) = numbers(&mut world, session);
     let file = change(first, 1, create(ROOT, "a", NewNode::File, false));
     let refused = vec![(0, NamespaceError::Invalid)];
-    assert_eq!(world.mutate(session, early(vec![file])), Ok(Outcome::Early { refused, limited: false }));
+    assert_eq!(world.mutate(session, early(vec![file])), Ok(Outcome::AsyncOps { refused, limited: false }));
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn the_next_change_corrects_the_times_that_a_wrong_clock_has_left() {
     let now = world.attributes(session, ROOT).ctime;
     let wrong = change(first, 0, create(ROOT, "wrong", NewNode::Directory, false));
     assert!(wrong.stamp.is_far_ahead_of(now));
-    let right = EarlyChange { stamp: now, ..change(first + 1, 0, create(ROOT, "right", NewNode::Directory, false)) };
+    let right = AsyncOp { stamp: now, ..change(first + 1, 0, create(ROOT, "right", NewNode::Directory, false)) };
     assert_eq!(make(&mut world, session, vec![wrong, right]), []);
     let root = world.attributes(session, ROOT);
     assert_eq!((root.mtime, root.ctime), (now, now));
@@ -169,8 +169,8 @@ fn size_commit(inode: InodeId, size: u64) -> SizeCommit {
 fn reserved_files(world: &mut World, session: SessionId, count: u64) -> Vec<InodeId> {
     let (first, _) = numbers(world, session);
     let file = |n| change(first + n, 0, create(ROOT, &format!("f{n}"), NewNode::File, true));
-    let changes: Vec<EarlyChange> = (0..count).map(file).collect();
-    changes.chunks(EARLY_CHANGES_MAX).for_each(|batch| assert_eq!(make(world, session, batch.to_vec()), []));
+    let changes: Vec<AsyncOp> = (0..count).map(file).collect();
+    changes.chunks(ASYNC_BATCH_MAX).for_each(|batch| assert_eq!(make(world, session, batch.to_vec()), []));
     changes.iter().map(|change| change.inode).collect()
 }
 
@@ -180,7 +180,7 @@ fn a_refused_size_does_not_undo_its_batch() {
     let (session, _) = world.attach();
     let files = reserved_files(&mut world, session, 3);
     let sizes = files.iter().zip([10, BOUND_FIRST + 1, 30]).map(|(inode, size)| size_commit(*inode, size)).collect();
-    let Ok(Outcome::Published(results)) = world.mutate(session, Mutation::PublishAll { sizes }) else {
+    let Ok(Outcome::SizesCommitted(results)) = world.mutate(session, Mutation::CommitSizes { sizes }) else {
         panic!("refused")
     };
     let answered: Vec<_> = results.into_iter().map(|result| result.map(|file| file.size)).collect();
@@ -209,7 +209,7 @@ fn a_batch_of_sizes_needs_level_2() {
     let mut world = super::levels::mixed();
     let (session, _) = world.attach();
     let inode = reserved_files(&mut world, session, 1)[0];
-    assert!(world.mutate(session, Mutation::PublishAll { sizes: vec![size_commit(inode, 1)] }).is_err());
+    assert!(world.mutate(session, Mutation::CommitSizes { sizes: vec![size_commit(inode, 1)] }).is_err());
     assert_eq!(world.attributes(session, inode).size, 0);
 }
 
@@ -217,7 +217,7 @@ fn a_batch_of_sizes_needs_level_2() {
 fn a_backlog_of_purges_does_not_wait_for_ticks() {
     let mut world = World::formed(1, 3);
     let (session, _) = world.attach();
-    let count = EARLY_CHANGES_MAX as u64;
+    let count = ASYNC_BATCH_MAX as u64;
     reserved_files(&mut world, session, count);
     let unlink = |n| change(0, 1, Mutation::Unlink { parent: ROOT, name: name(&format!("f{n}")), open: None });
     assert_eq!(make(&mut world, session, (0..count).map(unlink).collect()), []);

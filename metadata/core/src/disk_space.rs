@@ -26,7 +26,7 @@ const AWAY_TICKS: u64 = 30 * SAY_TICKS;
 
 /// Which servers are low on space.
 #[derive(Debug, Default)]
-pub(crate) struct Room {
+pub(crate) struct DiskSpace {
     /// This server.
     low_here: bool,
     said: Option<u64>,
@@ -37,7 +37,7 @@ pub(crate) struct Room {
     leads_since: Option<u64>,
 }
 
-impl Room {
+impl DiskSpace {
     /// Updates the state of the other voters, each given with whether it is reachable.
     fn look(&mut self, now: u64, others: &[(ServerId, bool)]) {
         for (id, heard) in others {
@@ -118,7 +118,7 @@ mod tests {
     fn space_is_short_only_if_a_majority_is_low() {
         let few = |here: bool, low: &[u64], others: u64| {
             let low_there = low.iter().map(|id| (ServerId(*id), 0)).collect();
-            let room = Room { low_here: here, low_there, ..Room::default() };
+            let room = DiskSpace { low_here: here, low_there, ..DiskSpace::default() };
             room.is_short(1, &(2..2 + others).map(|id| (ServerId(id), true)).collect::<Vec<_>>())
         };
         assert!(!few(false, &[], 2) && !few(false, &[2], 2) && few(false, &[2, 3], 2) && few(true, &[2], 2));
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn silent_server_keeps_its_last_report_and_soon_stops_counting() {
-        let mut room = Room::default();
+        let mut room = DiskSpace::default();
         let (b, c) = (ServerId(2), ServerId(3));
         room.low_there.extend([(b, 0), (c, 0)]);
         room.look(1, &[(b, true), (c, false)]);
@@ -140,7 +140,7 @@ mod tests {
         room.look(2 * later, &[(b, true), (c, true)]);
         assert!(!room.is_short(2 * later, &[(b, true), (c, true)]), "both are heard, and say nothing");
         // One server is already unreachable when another's disk fills.
-        let mut room = Room::default();
+        let mut room = DiskSpace::default();
         room.look(0, &[(b, true), (c, false)]);
         room.low_there.insert(b, AWAY_TICKS);
         assert!(!room.is_short(AWAY_TICKS - 1, &[(b, true), (c, false)]), "it may be starting again");

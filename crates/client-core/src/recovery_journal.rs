@@ -1,8 +1,8 @@
 //! The recovery journal as the shell stores it, outside the worker process.
 //!
-//! The shell applies each [`crate::Effect::Remember`] and passes the result to [`crate::ClientCore::successor`].
+//! The shell applies each [`crate::Effect::Journal`] and passes the result to [`crate::ClientCore::successor`].
 //! Records are small and keyed, and refer to file data without copying it. The FUSE layer keeps its own records here
-//! too ([`Key::is_above`]).
+//! too ([`Key::belongs_to_shell`]).
 //!
 //! Invariants:
 //! * The changes of one effect are applied atomically, before any other effect of the same step.
@@ -29,7 +29,7 @@ pub enum Kind {
     /// A mutation without an answer, by its sequence.
     Mutation,
     /// An unanswered release of the volume lease, by its event.
-    Stopped,
+    VolumeRelease,
     /// A chunk change that was sent, by its sequence. With 1 as the second number: storage has applied it. With 2: the
     /// change waits for its turn, and workers of release 0.1.0, which would send it out of turn, do not read it.
     Change,
@@ -56,7 +56,7 @@ pub enum Kind {
     /// Of the FUSE layer: the requests that were in flight when a worker crashed, and how often.
     Suspects,
     /// An asynchronous directory operation that is not sent yet, by its number.
-    Early,
+    AsyncOp,
     /// The content that an unsent create or truncation will commit, by its inode. From feature level 3.
     Staged,
 }
@@ -76,8 +76,8 @@ impl Key {
     pub const CACHED_NAMES: Self = Self(Kind::Mount, 1 << 32, 0);
 
     /// Whether the record is not the core's.
-    pub fn is_above(self) -> bool {
-        (self.0 >= Kind::Mount && !matches!(self.0, Kind::Early | Kind::Staged))
+    pub fn belongs_to_shell(self) -> bool {
+        (self.0 >= Kind::Mount && !matches!(self.0, Kind::AsyncOp | Kind::Staged))
             || matches!(self, Self(Kind::Request, _, 0))
     }
 }
@@ -128,9 +128,9 @@ pub enum Change {
 
 /// All records.
 #[derive(Clone, Debug, Default)]
-pub struct Memory(BTreeMap<Key, Value>);
+pub struct JournalRecords(BTreeMap<Key, Value>);
 
-impl Memory {
+impl JournalRecords {
     /// Makes a change.
     pub fn apply(&mut self, change: Change) {
         match change {
@@ -140,7 +140,7 @@ impl Memory {
                 let keys: Vec<Key> = self.all_of(kind, first).map(|(key, _)| *key).collect();
                 keys.iter().for_each(|key| drop(self.0.remove(key)));
             }
-            Change::Clear => self.0.retain(|key, _| key.is_above()),
+            Change::Clear => self.0.retain(|key, _| key.belongs_to_shell()),
         }
     }
 

@@ -12,11 +12,11 @@ pub(super) const ROOT: InodeId = InodeId::ROOT;
 pub(super) const WRITE: OpenMode =
     OpenMode { write: true, append: false, durable: crate::Durability::Buffered, keep_atime: false };
 
-pub(super) fn early(seed: u64, remember: bool) -> World {
+pub(super) fn early(seed: u64, keeps_journal: bool) -> World {
     let mut service = Service::new();
     service.xattrs_unknown = false;
     service.inodes.get_mut(&ROOT).expect("the root").attributes.xattrs = false;
-    let mut world = World::with(seed, Config { early_changes: 100, remember, ..config() }, service);
+    let mut world = World::with(seed, Config { async_ops_max: 100, keeps_journal, ..config() }, service);
     world.mount();
     world.ask(Call::ReadDirectory { inode: ROOT, after: 0, limit: 10, plus: true }).expect("known to be empty");
     // The first one is asked for, and numbers with it.
@@ -153,13 +153,13 @@ fn the_volume_is_given_up_when_all_is_made() {
     for n in 0..5 {
         made(world.at_once(create(ROOT, &format!("f{n}"), NewNode::File, None)));
     }
-    world.service.events.push((1, Event::StopCaching));
-    world.run_until("the recall arrives", |w| w.notices.iter().any(|n| matches!(n, Notice::StopCaching { .. })));
+    world.service.events.push((1, Event::RecallVolume));
+    world.run_until("the recall arrives", |w| w.notices.iter().any(|n| matches!(n, Notice::VolumeRecalled { .. })));
     world.step(crate::Input::Invalidated { event: 1 });
     world.run_for(Duration::from_secs(3));
-    assert!(world.service.caching, "told before all was made");
+    assert!(world.service.holds_volume, "told before all was made");
     world.service.stall_early = false;
-    world.run_until("told", |w| !w.service.caching);
+    world.run_until("told", |w| !w.service.holds_volume);
     assert_eq!(names(&world).len(), 6);
     assert!(
         matches!(world.ask(create(ROOT, "f0", NewNode::File, None)), Err(error) if error == NamespaceError::Exists.into())

@@ -1,4 +1,4 @@
-//! Asynchronous directory operations ("early changes"): namespace changes that a mount answers locally, under
+//! Asynchronous directory operations: namespace changes that a mount answers locally, under
 //! write leases on all that they change, and that the service commits afterwards.
 //!
 //! * The mount sends them in the order in which it answered them, one batch at a time. The state after a crash is
@@ -13,22 +13,22 @@
 //!   [`NewNode::Written`] or [`Mutation::Rewrite`].
 
 use crate::allocation::Allocation;
-use crate::level::Level;
-pub use crate::namespace::EarlyChange;
+use crate::level::{Feature, Level};
+pub use crate::namespace::AsyncOp;
 use crate::namespace::{Attributes, FileKind, Mutation, NewNode, RenameMode, Staged};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{Generation, InodeId};
 
-/// Maximum changes in one `Mutation::Early`. Estimated to apply in a few milliseconds, during which other requests
+/// Maximum changes in one `Mutation::AsyncOps`. Estimated to apply in a few milliseconds, during which other requests
 /// wait.
-pub const EARLY_CHANGES_MAX: usize = 256;
+pub const ASYNC_BATCH_MAX: usize = 256;
 /// Maximum inode numbers in one grant.
 pub const NUMBERS_MAX: u32 = 1024;
 /// Maximum asynchronous directory operations that a session has answered but not yet sent.
-pub const EARLY_LEFT_MAX: usize = 4096;
+pub const ASYNC_OPS_MAX: usize = 4096;
 /// A volume this close to its inode limit grants no numbers, because the requester may still have unused numbers and
 /// unsent creates. The session creates files synchronously from then on.
-pub const NUMBERS_MARGIN: u64 = EARLY_LEFT_MAX as u64 + 2 * NUMBERS_MAX as u64;
+pub const NUMBERS_MARGIN: u64 = ASYNC_OPS_MAX as u64 + 2 * NUMBERS_MAX as u64;
 /// The size reservation of a newly created file, in bytes. It is one chunk because most files are small, and deleting a
 /// file that still has a reservation sends a delete to every group that the reservation may reach.
 pub const BOUND_FIRST: u64 = CHUNK_BYTES;
@@ -39,18 +39,20 @@ pub const STAGED_BYTES_MAX: u64 = CHUNK_BYTES;
 const PERMISSIONS: u16 = 0o777;
 const SET_GROUP_ID: u16 = 0o2000;
 
-impl EarlyChange {
+impl AsyncOp {
     /// Whether this change may be asynchronous. Changes of names may, and so may changes of attributes other than the
     /// size. From feature level 2, so may a size reservation, which covers writes that the mount acknowledged before
     /// the volume's limit was lowered. From level 3, so may a truncation to zero.
     pub fn is_possible(&self, level: Level) -> bool {
         match &self.mutation {
-            Mutation::Reserve { .. } => level >= Level::V2,
+            Mutation::Reserve { .. } => level.has(Feature::Overdrafts),
             Mutation::Create { .. } => self.inode != InodeId(0),
             Mutation::Rename { mode: RenameMode::Whiteout { .. } | RenameMode::ReplaceFound(_), .. } => false,
             Mutation::Unlink { .. } | Mutation::RemoveDirectory { .. } | Mutation::Rename { .. } => true,
-            Mutation::SetAttributes { set, .. } => set.size.is_none_or(|size| size == 0 && level >= Level::V3),
-            Mutation::Rewrite { .. } => level >= Level::V3,
+            Mutation::SetAttributes { set, .. } => {
+                set.size.is_none_or(|size| size == 0 && level.has(Feature::StagedContent))
+            }
+            Mutation::Rewrite { .. } => level.has(Feature::StagedContent),
             _ => false,
         }
     }
@@ -124,8 +126,8 @@ pub fn empty(file: &mut Attributes) {
     file.rdev = 0;
 }
 
-/// The attributes of the inode that an early `Create` makes, before any write. `None` for any other change.
-pub fn created(directory: &Attributes, change: &EarlyChange) -> Option<Attributes> {
+/// The attributes of the inode that an asynchronous `Create` makes, before any write. `None` for any other change.
+pub fn created(directory: &Attributes, change: &AsyncOp) -> Option<Attributes> {
     let Mutation::Create { node, mode, umask, uid, gid, .. } = &change.mutation else { return None };
     let (kind, rdev, size) = kind_of(node);
     let (mode, gid) = of_directory((directory.mode, directory.gid), kind, (*mode, *gid));

@@ -1,0 +1,217 @@
+//! Translates between grants, recalls and releases and the frozen messages that [`holdfast_wire::lease`] lists, and
+//! chooses the older form of a request for a cluster that lacks the newer one.
+
+use crate::lease::State;
+use crate::recovery_journal::{Key, Kind};
+use holdfast_types::{InodeId, Instant, LogIndex, Sequence, Timestamp};
+use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::guard::Intent;
+use holdfast_wire::lease::{Grant, ReadRecall, Recall, Recalled, Release, Rights, Scope};
+use holdfast_wire::level::{Feature, Level};
+use holdfast_wire::metadata::{Answer, Event, Request, Response};
+use holdfast_wire::namespace::{Attributes, Mutation, Query};
+use holdfast_wire::resume::Resumed;
+
+/// The answer to an attach or a resume.
+pub(crate) struct Attached {
+    pub root: Attributes,
+    pub grant: Option<Grant>,
+    pub time: Timestamp,
+    pub resumed: Option<Resumption>,
+}
+
+/// What the answer to a resume adds. See [`Resumed`].
+pub(crate) struct Resumption {
+    pub unapplied_from: Sequence,
+    pub gone: Vec<InodeId>,
+}
+
+/// The answer to a renewal.
+pub(crate) struct Renewal {
+    /// In the order in which they must be carried out.
+    pub directives: Vec<Directive>,
+    /// The numbers of a snapshot's newest requests.
+    pub flush: Option<u64>,
+    pub pause: Option<u64>,
+    pub time: Timestamp,
+}
+
+/// Something that the leader tells a session to do.
+pub(crate) enum Directive {
+    Grant(Grant),
+    Recall(Recall),
+    RecordLocks(u64),
+    End(EndReason),
+}
+
+impl Renewal {
+    /// Takes out the recalls of read leases, which count only from the current leader.
+    pub fn take_read_recalls(&mut self) -> Vec<Recall> {
+        let mut recalls = Vec::new();
+        for directive in std::mem::take(&mut self.directives) {
+            match directive {
+                Directive::Recall(recall) if recall.is_of_read_lease() => recalls.push(recall),
+                other => self.directives.push(other),
+            }
+        }
+        recalls
+    }
+}
+
+/// What it takes to follow the volume lease. The messages tell of it twice: in numbered events, and in a flag.
+#[derive(Default)]
+pub(crate) struct Adapter {
+    event_seen: u64,
+    /// The flag in the answer to a renewal that was sent by then may predate the release.
+    volume_released_at: Instant,
+}
+
+impl Adapter {
+    /// The number of the newest grant or recall of the volume lease.
+    pub fn event_seen(&self) -> u64 {
+        self.event_seen
+    }
+
+    pub fn on_volume_released(&mut self, now: Instant) {
+        self.volume_released_at = now;
+    }
+
+    /// `None` for any other response.
+    pub fn read_attached(&mut self, response: Response) -> Option<Attached> {
+        let (root, holds_volume, time, event, resumed) = match response {
+            Response::Attached { root, holds_volume, now, event } => (root, holds_volume, now, event, None),
+            Response::Resumed(resumed) => {
+                let Resumed { root, holds_volume, now, event, unapplied_from, gone } = *resumed;
+                (root, holds_volume, now, event, Some(Resumption { unapplied_from, gone }))
+            }
+            _ => return None,
+        };
+        self.event_seen = event;
+        Some(Attached { root, grant: holds_volume.then(|| self.volume_grant()), time, resumed })
+    }
+
+    /// Reads the answer to a renewal that was sent at `sent_at`. `volume` is the state of the mount's volume lease.
+    pub fn read_renewal(&mut self, response: Response, sent_at: Instant, mut volume: Option<State>) -> Option<Renewal> {
+        let Response::Renewed { events, recalls, wanted, holds_volume, now } = response else { return None };
+        let mut directives: Vec<Directive> = recalls.into_iter().map(read_recall).map(Directive::Recall).collect();
+        let (mut flush, mut pause) = (None, None);
+        for (number, event) in events {
+            match event {
+                Event::Flush => flush = flush.max(Some(number)),
+                Event::Pause => pause = pause.max(Some(number)),
+                Event::RecordLocks => directives.push(Directive::RecordLocks(number)),
+                _ if !self.see(number) => {}
+                Event::GrantVolume => {
+                    directives.push(Directive::Grant(self.volume_grant()));
+                    volume = volume.or(Some(State::Held));
+                }
+                Event::RecallVolume => {
+                    directives.push(Directive::Recall(self.volume_recall()));
+                    volume = Some(State::Draining);
+                }
+                Event::Ended { reason } => directives.push(Directive::End(reason)),
+            }
+        }
+        directives.extend(wanted.into_iter().map(write_recall).map(Directive::Recall));
+        // The flag counts, even if an event was lost.
+        if !holds_volume && volume == Some(State::Held) {
+            directives.push(Directive::Recall(self.volume_recall()));
+        } else if holds_volume && volume.is_none() && sent_at > self.volume_released_at {
+            directives.push(Directive::Grant(self.volume_grant()));
+        }
+        Some(Renewal { directives, flush, pause, time: now })
+    }
+
+    /// Returns whether an event is new.
+    fn see(&mut self, number: u64) -> bool {
+        let is_new = number > self.event_seen;
+        self.event_seen = self.event_seen.max(number);
+        is_new
+    }
+
+    fn volume_grant(&self) -> Grant {
+        Grant { scope: Scope::Volume, rights: Rights::VOLUME, seq: self.event_seen }
+    }
+
+    fn volume_recall(&self) -> Recall {
+        Recall { scope: Scope::Volume, rights: Rights::VOLUME, seq: self.event_seen, entry: None }
+    }
+}
+
+/// Only the recalls of read leases in the answer to a renewal.
+pub(crate) fn read_recalls(response: Response) -> Vec<Recall> {
+    let Response::Renewed { recalls, .. } = response else { return Vec::new() };
+    recalls.into_iter().map(read_recall).collect()
+}
+
+/// Only the recalls of write leases and delegations on inodes, unless the volume lease has superseded them.
+pub(crate) fn write_recalls(response: Response) -> Vec<Recall> {
+    let Response::Renewed { wanted, holds_volume: false, .. } = response else { return Vec::new() };
+    wanted.into_iter().map(write_recall).collect()
+}
+
+fn read_recall(recall: ReadRecall) -> Recall {
+    let (scope, entry) = match recall.what {
+        Recalled::Entry { directory, name } => (Scope::Inode(directory), Some(name)),
+        Recalled::Inode(inode) => (Scope::Inode(inode), None),
+        Recalled::Everything => (Scope::Volume, None),
+    };
+    Recall { scope, rights: Rights::READ, seq: recall.number, entry }
+}
+
+fn write_recall((inode, granted_at): (InodeId, LogIndex)) -> Recall {
+    Recall { scope: Scope::Inode(inode), rights: Rights::WRITE, seq: granted_at.0, entry: None }
+}
+
+/// The delegation that comes with the answer to a mutation that opens a file.
+pub(crate) fn delegation_in(answer: &Answer) -> Option<Grant> {
+    let Ok(Response::Outcome(outcome)) = &answer.result else { return None };
+    let seq = answer.delegated?.0;
+    let scope = Scope::Inode(outcome.attributes().next()?.inode);
+    Some(Grant { scope, rights: Rights::DELEGATION, seq })
+}
+
+// ---- releases ----
+
+/// The requests that carry releases, each with those that it carries.
+pub(crate) fn release_requests(releases: Vec<Release>, level: Level) -> Vec<(Request, Vec<Release>)> {
+    let (mut requests, mut batch, mut inodes) = (Vec::new(), Vec::new(), Vec::new());
+    for mut release in releases {
+        match release.scope {
+            Scope::Volume => {
+                let open = std::mem::take(&mut release.open);
+                requests.push((Request::ReleaseVolume { event: release.seq, open }, vec![release]));
+            }
+            Scope::Inode(inode) if level.has(Feature::WriteLeases) => {
+                inodes.push((inode, release.open.first().map(|(_, access)| *access)));
+                batch.push(release);
+            }
+            Scope::Inode(inode) => {
+                // This message records no open.
+                release.open.clear();
+                let mutation = Mutation::ReturnDelegation { inode, since: LogIndex(release.seq) };
+                requests.push((Request::Mutate(mutation), vec![release]));
+            }
+        }
+    }
+    if !batch.is_empty() {
+        requests.push((Request::Mutate(Mutation::Release { inodes }), batch));
+    }
+    requests
+}
+
+/// The recovery journal's key for a release that has no sequence number, because it is no mutation.
+pub(crate) fn release_key(request: &Request) -> Option<Key> {
+    let Request::ReleaseVolume { event, .. } = request else { return None };
+    Some(Key(Kind::VolumeRelease, *event, 0))
+}
+
+// ---- other requests ----
+
+/// The query that waits until no other host's open is in the way.
+pub(crate) fn await_access(inode: InodeId, intent: Intent, waited_ms: u32, level: Level) -> Query {
+    match intent {
+        Intent::Open(access) if !level.has(Feature::Guards) => Query::AwaitOpen { inode, access, waited_ms },
+        _ => Query::AwaitAccess { inode, intent, waited_ms },
+    }
+}
