@@ -96,7 +96,7 @@ def freeze(lockstep, calls, reads, host, delay, seconds):
     # ext4 does not repeat the reads, so they must not release a process's locks.
     reads = [replace(step, process=auditor(step.host)) for step in reads]
     readers = {process: lane for process, lane in resolve_lanes(lockstep, [reads]).items() if process[0] != host}
-    # A fence deletes the files that only the fenced host kept alive (docs/mounting.md).
+    # A fence deletes the files that only the fenced host kept alive (docs/reference-mount.md).
     if not readers or any(file.links == 0 for file, _ in lockstep.open_files(host)):
         return
     [(process, lane)] = readers.items()

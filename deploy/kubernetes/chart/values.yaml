@@ -57,7 +57,7 @@ failover:
   resources:
     requests: { cpu: 50m, memory: 64Mi }
 
-# Objects for the Prometheus operator, which must be installed first. See docs/monitoring.md.
+# Objects for the Prometheus operator, which must be installed first. See docs/health.md.
 monitoring:
   serviceMonitor: false
   prometheusRule: false

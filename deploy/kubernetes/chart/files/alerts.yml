@@ -1,4 +1,4 @@
-# Prometheus alert rules for Holdfast. See docs/monitoring.md.
+# Prometheus alert rules for Holdfast. See docs/health.md.
 #
 # Scrape all servers of a cluster as one job. The servers filter out short glitches, so most rules have no `for`.
 # `keep_firing_for` (Prometheus 2.42 or newer) bridges the election of another leader.
