@@ -7,8 +7,7 @@
 //! * Any text decodes, and encodes to the same text again.
 //! * A released text never changes, because `apply` acts on the reasons in old logs.
 
-use crate::metadata::MetadataError;
-use crate::permission::DENIED;
+use crate::roles::DENIED;
 use holdfast_types::InstanceGeneration;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -61,17 +60,6 @@ impl EndReason {
     /// Whether the session was ended for silence. Only then may its mount resume.
     pub fn is_silence(&self) -> bool {
         matches!(self, Self::Expired | Self::Displaced(_))
-    }
-}
-
-impl From<&MetadataError> for EndReason {
-    /// The end of a session that the service has refused to open or attach.
-    fn from(error: &MetadataError) -> Self {
-        match error {
-            MetadataError::Superseded { by } => Self::Superseded(*by),
-            MetadataError::Denied { .. } | MetadataError::Forbidden => Self::Denied(error.to_string()),
-            _ => Self::Other(error.to_string()),
-        }
     }
 }
 

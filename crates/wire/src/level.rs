@@ -134,6 +134,8 @@ pub enum Feature {
     Standbys,
     /// Storage nodes keep committed positions of the metadata logs, and vouch for a restarted server.
     Watermarks,
+    /// A late duplicate of its creation does not revive a revoked credential.
+    FinalRevocations,
 }
 
 impl Feature {
@@ -183,6 +185,7 @@ impl Feature {
             Self::TargetTasks => (Level::V3, "a schedule of verifications or metadata backups"),
             Self::Standbys => (Level::V3, "a standby"),
             Self::Watermarks => (Level::V3, "a watermark"),
+            Self::FinalRevocations => (Level::V3, "refusing a spent nonce"),
         }
     }
 }

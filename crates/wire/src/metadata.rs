@@ -762,3 +762,14 @@ impl From<crate::level::LevelTooLow> for MetadataError {
         Self::Invalid { reason: error.to_string() }
     }
 }
+
+impl From<&MetadataError> for EndReason {
+    /// The end of a session that the service has refused to open or attach.
+    fn from(error: &MetadataError) -> Self {
+        match error {
+            MetadataError::Superseded { by } => Self::Superseded(*by),
+            MetadataError::Denied { .. } | MetadataError::Forbidden => Self::Denied(error.to_string()),
+            _ => Self::Other(error.to_string()),
+        }
+    }
+}

@@ -7,12 +7,9 @@ use crate::admin::AdminRequest;
 use crate::authority::AuthorityRequest;
 use crate::credential::Role;
 use crate::metadata::Request;
-pub use crate::roles::Roles;
+pub use crate::roles::{DENIED, Roles};
 use crate::scheduler::ScheduleRequest;
 use crate::snapshot::SnapshotRequest;
-
-/// How every refusal begins.
-pub const DENIED: &str = "permission denied";
 
 /// Whether a refusal that has only a text, such as that of an admin request, is for lack of permission.
 pub fn is_denial(reason: &str) -> bool {

@@ -4,6 +4,9 @@ use crate::credential::Role;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+/// How every refusal begins.
+pub const DENIED: &str = "permission denied";
+
 /// A set of roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roles(u16);

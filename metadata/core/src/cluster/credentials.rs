@@ -16,7 +16,7 @@ use holdfast_wire::credential::{
     CREDENTIALS_MAX, Caller, CredentialId, NewCredential, Operators, Publication, Role, Scope, Standing,
 };
 use holdfast_wire::extensions::Extensions;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::scheduler;
 use std::collections::BTreeMap;
@@ -158,7 +158,7 @@ impl Credentials {
         let NewCredential { name, scope, lifetime_seconds, nonce } = new.clone();
         // A late duplicate must not undo a revocation. The node plugins' issuer draws no nonce.
         let is_spent = |row: &CredentialRow| row.name == name && row.nonce == nonce && row.standing != Standing::Valid;
-        if level >= Level::V3 && nonce != 0 && self.all().any(|(_, row)| is_spent(row)) {
+        if level.has(Feature::FinalRevocations) && nonce != 0 && self.all().any(|(_, row)| is_spent(row)) {
             return Err(invalid(format!("the credential {name:?} that this request created is no longer valid")));
         }
         if let Some((id, row)) = self.named(&name).filter(|(_, row)| row.standing == Standing::Valid) {

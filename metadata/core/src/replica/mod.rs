@@ -38,6 +38,7 @@ use raft::{RawNode, StateRole};
 use slog::{Discard, Logger, o};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use succession::Succession;
 
 /// In ticks: the heartbeat interval (100 ms), and the shortest and longest election timeout (500 ms and 1 s).
 const HEARTBEAT_TICKS: usize = 2;
@@ -88,7 +89,7 @@ pub(crate) struct Replica<M> {
     election_ticks: usize,
     /// The term and role for which the election timeout was drawn.
     drawn_for: (u64, StateRole),
-    succession: Option<succession::Succession>,
+    succession: Succession,
     /// Raft's hard state as of the last record that this process submitted to the log; unknown at first.
     state_written: HardState,
     ticket: u64,
@@ -139,7 +140,7 @@ impl<M: Machine> Replica<M> {
             prng: Prng::new(config.seed).fork(label),
             election_ticks: ELECTION_TICKS_MIN,
             drawn_for: (u64::MAX, StateRole::Follower),
-            succession: None,
+            succession: Succession::default(),
             state_written: HardState::default(),
             ticket: 0,
             in_flight: VecDeque::new(),
@@ -255,6 +256,31 @@ impl<M: Machine> Replica<M> {
         self.tick_snapshots(effects);
     }
 
+    fn tick_raft(&mut self) {
+        if self.succession.is_campaign_due(&self.node.raft, self.ticks) {
+            self.node.raft.election_elapsed = self.election_ticks;
+        }
+        self.gate.tick(&mut self.node.raft);
+        self.draw_election();
+    }
+
+    /// A server's port is closed.
+    pub(crate) fn server_exited(&mut self, server: ServerId) {
+        if self.other_leader() != Some(server) {
+            return;
+        }
+        self.succession = Succession::begin(&mut self.node.raft, self.ticks);
+        self.draw_election();
+        if self.succession.is_campaign_due(&self.node.raft, self.ticks) {
+            self.tick_raft();
+        }
+    }
+
+    /// Whether the leader has exited, and a successor is expected within moments.
+    pub(crate) fn awaits_successor(&self) -> bool {
+        self.halted.is_none() && self.succession.is_awaited(&self.node.raft, self.ticks)
+    }
+
     /// A raft message arrived.
     pub(crate) fn receive(&mut self, from: ServerId, bytes: &[u8]) {
         if self.halted.is_some() || bytes.len() > holdfast_wire::peer::RAFT_MESSAGE_BYTES_MAX {
@@ -274,7 +300,7 @@ impl<M: Machine> Replica<M> {
             return;
         }
         self.heard.insert(from.0, self.ticks);
-        if self.outranks(&message) {
+        if self.succession.outranks(&self.node.raft, self.ticks, &message) {
             return;
         }
         match self.gate.screen(&mut self.node.raft, &mut message) {

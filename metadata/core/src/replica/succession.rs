@@ -3,17 +3,15 @@
 //! The follower forgets that leader, so that it grants pre-votes, and campaigns without waiting for its election
 //! timeout. A false alarm deposes no leader, because followers that still hear it refuse the pre-vote.
 
-use super::Replica;
-use crate::machine::Machine;
-use holdfast_types::ServerId;
-use raft::INVALID_ID;
+use super::log::LogStore;
 use raft::eraftpb::{Message, MessageType};
+use raft::{INVALID_ID, Raft};
 
 /// The ticks between the first campaigns of two voters. Simultaneous campaigns would split the vote.
 const TURN_TICKS: u64 = 2;
 
-/// The time after a leader's exit.
-#[derive(Clone, Copy, Debug)]
+/// The time after a leader's exit. The default is over.
+#[derive(Debug, Default)]
 pub(super) struct Succession {
     /// That leader's term.
     term: u64,
@@ -23,50 +21,31 @@ pub(super) struct Succession {
     end: u64,
 }
 
-impl<M: Machine> Replica<M> {
-    /// A server's port is closed.
-    pub(crate) fn server_exited(&mut self, server: ServerId) {
-        if self.other_leader() != Some(server) {
-            return;
-        }
-        let voters = self.members().voters;
-        let ahead = voters.iter().filter(|voter| **voter != server.0 && **voter < self.config.id.0).count() as u64;
-        let term = self.node.raft.term;
-        let turn = self.ticks + ahead * TURN_TICKS;
-        self.succession = Some(Succession { term, turn, end: self.ticks + self.node.raft.election_timeout() as u64 });
-        self.node.raft.become_follower(term, INVALID_ID);
-        self.draw_election();
-        if self.is_campaign_due() {
-            self.tick_raft();
-        }
+impl Succession {
+    /// Makes a follower forget its leader.
+    pub(super) fn begin(raft: &mut Raft<LogStore>, tick: u64) -> Self {
+        let voters = raft.store().members().voters.iter();
+        let ahead = voters.filter(|voter| **voter != raft.leader_id && **voter < raft.id).count() as u64;
+        let term = raft.term;
+        raft.become_follower(term, INVALID_ID);
+        Self { term, turn: tick + ahead * TURN_TICKS, end: tick + raft.election_timeout() as u64 }
     }
 
     /// Whether a successor is expected within moments.
-    pub(crate) fn awaits_successor(&self) -> bool {
-        self.leader().is_none() && self.succession.is_some_and(|succession| self.ticks < succession.end)
-    }
-
-    /// Whether a message asks for a pre-vote that has crossed this server's own, and should give way to it.
-    pub(super) fn outranks(&self, message: &Message) -> bool {
-        let log = &self.node.raft.raft_log;
-        message.get_msg_type() == MessageType::MsgRequestPreVote
-            && self.is_campaign_due()
-            && message.from > self.config.id.0
-            && (message.log_term, message.index) <= (log.last_term(), log.last_index())
-    }
-
-    /// Advances Raft by one tick.
-    pub(super) fn tick_raft(&mut self) {
-        if self.is_campaign_due() {
-            self.node.raft.election_elapsed = self.election_ticks;
-        }
-        self.gate.tick(&mut self.node.raft);
-        self.draw_election();
+    pub(super) fn is_awaited(&self, raft: &Raft<LogStore>, tick: u64) -> bool {
+        raft.leader_id == INVALID_ID && tick < self.end
     }
 
     /// The pre-vote is repeated at every tick until an election begins, because other voters may learn of the exit later.
-    fn is_campaign_due(&self) -> bool {
-        let is_due = |succession: Succession| self.ticks >= succession.turn && self.node.raft.term == succession.term;
-        self.awaits_successor() && self.succession.is_some_and(is_due)
+    pub(super) fn is_campaign_due(&self, raft: &Raft<LogStore>, tick: u64) -> bool {
+        self.is_awaited(raft, tick) && tick >= self.turn && raft.term == self.term
+    }
+
+    /// Whether a message asks for a pre-vote that has crossed this server's own, and should give way to it.
+    pub(super) fn outranks(&self, raft: &Raft<LogStore>, tick: u64, message: &Message) -> bool {
+        message.get_msg_type() == MessageType::MsgRequestPreVote
+            && self.is_campaign_due(raft, tick)
+            && message.from > raft.id
+            && (message.log_term, message.index) <= (raft.raft_log.last_term(), raft.raft_log.last_index())
     }
 }
