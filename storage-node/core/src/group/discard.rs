@@ -35,7 +35,8 @@ impl Group {
             && !homes.is_empty()
             && !homes.contains(&place)
             && !view.members().any(|member| (member.node, member.disk) == place)
-            && view.in_sync.len() >= ctx.map.replicas_of(group)
+            // Only a group that no volume uses has fewer homes than replicas.
+            && view.in_sync.len() >= ctx.map.replicas_of(group).min(homes.len())
     }
 
     /// Handles a tick outside the view. Returns whether the group needs the next tick too.

@@ -109,6 +109,21 @@ fn nothing_is_discarded_on_a_home_or_in_a_degraded_group() {
 }
 
 #[test]
+fn a_replica_is_discarded_once_a_vacant_group_is_in_sync_on_its_fewer_homes() {
+    let (mut world, back) = replaced(3);
+    world.authority.readmit = false;
+    let view = &world.authority.map.views[0];
+    let away = view.in_sync.iter().find(|member| **member != view.primary).expect("a backup").node;
+    world.crash(away.0 as usize - 1);
+    world.until("it is taken out", 10_000, |w| w.authority.map.views[0].in_sync.len() == 2);
+    world.authority.map.homes[0].retain(|home| home.0 != away);
+    world.authority.map.version = world.authority.map.version.next();
+    world.spread();
+    world.start(back);
+    world.until("its copy is gone", 10_000, |w| held(w, back) == 0);
+}
+
+#[test]
 fn a_disk_readmitted_during_a_discard_is_fully_resynced() {
     for seed in 0..30 {
         let (mut world, back) = replaced(100 + seed);
