@@ -43,7 +43,7 @@ pub(crate) fn admit(
     unable: Option<MetadataError>,
 ) -> Result<(), MetadataError> {
     let request = &envelope.request;
-    match check_role(cluster, from, (<&'static str>::from(request), request.roles())) {
+    match check_role(cluster, from, <&'static str>::from(request), request.roles()) {
         // A follower that is cut off may never learn of the credential, so it sends the caller on.
         Err(unknown @ MetadataError::Unavailable { .. }) => return Err(unable.unwrap_or(unknown)),
         other => other?,
@@ -56,7 +56,8 @@ pub(crate) fn admit(
 pub(crate) fn check_role(
     cluster: &Replica<Cluster>,
     from: Caller,
-    (action, roles): (&str, Roles),
+    action: &str,
+    roles: Roles,
 ) -> Result<(), MetadataError> {
     let (role, name) = match from.credential() {
         Some(id) if !id.is_bearer() && id.created_at() > cluster.applied_index() => {
@@ -84,7 +85,7 @@ pub(crate) fn check_admin(
     from: Caller,
     request: &AdminRequest,
 ) -> Result<(), MetadataError> {
-    let check = |roles| check_role(cluster, from, (request.action(), roles));
+    let check = |roles| check_role(cluster, from, request.action(), roles);
     match request {
         AdminRequest::Authority(AuthorityRequest::Join(_))
             if from.credential().is_some_and(CredentialId::is_bearer) =>
@@ -119,7 +120,8 @@ pub(crate) fn as_understood(cluster: &Cluster, from: Caller, envelope: &Envelope
 
 /// The text for the audit, if a read-only credential tries to write. Shard 1 refuses that, in the session's order.
 pub(crate) fn read_only_refusal(cluster: &Cluster, from: Caller, envelope: &Envelope) -> Option<String> {
-    let (Caller::Issued(_), Request::Mutate(mutation)) = (from, &envelope.request) else { return None };
+    let Caller::Issued(_) = from else { return None };
+    let Request::Mutate(mutation) = &envelope.request else { return None };
     let is_refused = !mutation.is_harmless() && cluster.credentials.owner(envelope.session)?.read_only;
     is_refused.then(|| format!("{DENIED}: a change needs the role mount with write access"))
 }
@@ -131,7 +133,8 @@ fn not_yet(what: &str) -> MetadataError {
 /// Checks what a request names, on the leader of its shard and after [`check_role`]. Where the request repeats what
 /// shard 0 has decided, it gets shard 0's version.
 fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope) -> Result<(), MetadataError> {
-    let (machine, session) = (&cluster.machine, envelope.session);
+    let machine = &cluster.machine;
+    let session = envelope.session;
     let is_node = |node| match from {
         Caller::Storage(own) if own != node => Err(denied("a storage node may speak only for itself")),
         _ => Ok(()),
@@ -281,7 +284,9 @@ impl Door<'_> {
 
     fn keep_to_reading<T>(&self, session: SessionId, open: &mut [(T, Access)]) {
         if self.is_reader(session) {
-            open.iter_mut().for_each(|(_, access)| *access = Access::Read);
+            for (_, access) in open {
+                *access = Access::Read;
+            }
         }
     }
 
@@ -326,7 +331,8 @@ impl Door<'_> {
 
     /// Checks that the caller may change a volume.
     fn manages(&self, volume: impl FnOnce() -> Result<VolumeId, MetadataError>) -> Result<(), MetadataError> {
-        let (Some(node), machine) = (self.node(), &self.cluster.machine) else { return Ok(()) };
+        let Some(node) = self.node() else { return Ok(()) };
+        let machine = &self.cluster.machine;
         match volume()? {
             volume if machine.credentials.is_creator(volume, node) => Ok(()),
             volume if volume.serial() > machine.settings.volume_newest => Err(not_yet("the volume")),
@@ -374,7 +380,8 @@ impl Door<'_> {
     /// it for a volume of that name which it has asked for, and store another's data in it.
     fn keeps_inline(&self, labels: &Labels) -> Result<(), MetadataError> {
         if self.node().is_some_and(|node| labels.get(INLINE_LABEL).is_none_or(|given| given != node)) {
-            let (name, needed) = (self.name(), Roles::PROVISION);
+            let name = self.name();
+            let needed = Roles::PROVISION;
             return Err(denied(format_args!(
                 "credential {name:?} may have only inline volumes; this needs the role {needed}"
             )));
@@ -388,7 +395,7 @@ impl Door<'_> {
         if schedule.is_empty() {
             return Ok(());
         }
-        check_role(self.cluster, self.from, ("a schedule", Roles::PROVISION))?;
+        check_role(self.cluster, self.from, "a schedule", Roles::PROVISION)?;
         self.has_schedules()?;
         if schedule.has_times() {
             self.cluster.machine.level().require(Feature::TimesOfDay)?;
@@ -414,6 +421,6 @@ impl Door<'_> {
     /// Checks that the caller may create and revoke credentials of a role.
     fn manages_credential(&self, role: Role) -> Result<(), MetadataError> {
         let needed = if role == Role::Node { Roles::PROVISION } else { Roles::ADMINISTER };
-        check_role(self.cluster, self.from, (&format!("managing a credential of the role {}", role.name()), needed))
+        check_role(self.cluster, self.from, &format!("managing a credential of the role {}", role.name()), needed)
     }
 }

@@ -37,7 +37,8 @@ impl BlockMap {
 
     /// Adds or removes sorted ranges.
     pub(crate) fn edit(self, txn: &mut Txn<'_>, ranges: &[ByteRange], is_used: bool) -> Applied<Edited> {
-        let (mut edited, mut done) = (Edited::default(), 0);
+        let mut edited = Edited::default();
+        let mut done = 0;
         let mut ranges = ranges.iter().copied().filter(|range| !range.is_empty()).peekable();
         while let Some(from) = ranges.peek().map(|next| next.start.max(done)) {
             let (limit, mut page) = match txn.prefix_after(self.prefix().done(), self.key(from), 1)?.first() {
@@ -93,7 +94,9 @@ impl BlockMap {
 
     /// Removes all pages.
     pub(crate) fn clear(self, txn: &mut Txn<'_>) -> Applied<()> {
-        txn.prefix(self.prefix().done(), usize::MAX)?.into_iter().for_each(|(key, _)| txn.remove(key.to_vec()));
+        for (key, _) in txn.prefix(self.prefix().done(), usize::MAX)? {
+            txn.remove(key.to_vec());
+        }
         Ok(())
     }
 }

@@ -40,7 +40,8 @@ pub(crate) fn changed<S: Clone>(state: &S, change: impl FnOnce(&mut S)) -> S {
 pub(crate) fn assert_holds(protocol: impl Protocol, states_min: usize) {
     let checker = explore(protocol, vec![Violated::Safety, Violated::Progress]);
     if let Some((property, path)) = checker.discoveries().into_iter().next() {
-        let (last, states) = (path.last_state().clone(), path.clone().into_states());
+        let last = path.last_state().clone();
+        let states = path.clone().into_states();
         let labels: Vec<Label> = path.into_actions().into_iter().map(|(label, _)| label).collect();
         panic!("{property} is violated\nfrom {:?}\nby {labels:?}\nin {last:?}", states[0]);
     }

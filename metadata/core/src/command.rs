@@ -4,6 +4,7 @@
 //! leader's local state. `apply` revalidates each command, because the state may have changed since it was proposed.
 
 use crate::tables::blocks::RecountRow;
+use crate::tables::purge::Content;
 use crate::tables::schedule::ProgressRow;
 use holdfast_types::{
     DiskId, Epoch, Generation, GroupId, GroupRange, InodeId, InstanceGeneration, LogIndex, MemberId, NodeId, Sequence,
@@ -64,7 +65,7 @@ pub(crate) enum VolumesCommand {
     /// Parks sessions after a long silence (true), or unparks them (false).
     Park { sessions: Vec<(SessionId, bool)> },
     /// Records completed purges, trims and length recoveries.
-    Cleaned { purged: Vec<(VolumeId, InodeId, Generation)>, trimmed: Vec<Trimmed>, measured: Vec<Measured> },
+    Cleaned { purged: Vec<Content>, trimmed: Vec<Trimmed>, measured: Vec<Measured> },
     /// Applies version `version` of a volume's limits and open policy.
     Limit { volume: VolumeId, version: u64, limits: Limits, open: OpenPolicy },
     /// Sets or clears the flag that too few servers have disk space for the tables to grow.
@@ -111,9 +112,6 @@ pub(crate) enum FamilyCommand {
     /// Queues the purges of what a survey has found left over. Then applies `rest`. Feature level 3.
     Reclaim { leftovers: Vec<crate::leftovers::Leftover>, rest: VolumesCommand },
 }
-
-/// One generation of a file, with the volume in its chunks' keys.
-pub(crate) type Content = (VolumeId, InodeId, Generation);
 
 /// A version of a family, with the records of the volumes that are new to shard 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

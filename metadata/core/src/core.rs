@@ -17,8 +17,8 @@ use crate::handover::Handover;
 use crate::health::Overview;
 use crate::history::History;
 use crate::machine::Machine;
-use crate::monitor::{self, Condition, Monitor, Sources};
-use crate::peers::{self, Peers};
+use crate::monitor::{self, Condition, Monitor, ShellChange, Sources};
+use crate::peers::{self, Addressing, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
 use crate::screen::Screen;
@@ -155,7 +155,8 @@ impl MetadataCore {
             }
             Input::Certificates(certificates) => self.monitor.hear_certificates(*certificates),
             Input::Audited { from, code, subject, message } => {
-                self.monitor.audited(from, (code, subject, message), &self.cluster.machine, self.clock, &mut self.out);
+                let change = ShellChange { code, subject, message };
+                self.monitor.audited(from, change, &self.cluster.machine, self.clock, &mut self.out);
             }
             Input::Refused { from, reason } => {
                 self.monitor.refused(from, &reason, &self.cluster.machine, self.clock, &mut self.out);
@@ -209,7 +210,7 @@ impl MetadataCore {
     ) -> Result<(), MetadataError> {
         let checked = access::check_admin(&self.cluster, from, request);
         match &checked {
-            Ok(()) => self.monitor.admin_request((from, request), &self.cluster, self.clock, effects),
+            Ok(()) => self.monitor.admin_request(from, request, &self.cluster, self.clock, effects),
             Err(MetadataError::Denied { reason }) => {
                 self.monitor.refused(from, reason, &self.cluster.machine, self.clock, effects);
             }
@@ -359,14 +360,21 @@ impl MetadataCore {
 
     fn tick(&mut self, wall: Timestamp) {
         self.clock.tick(wall);
-        let (me, tick) = (self.config.id, self.clock.ticks());
+        let me = self.config.id;
+        let tick = self.clock.ticks();
         self.admission.tick(self.clock.now(), Shards(&mut self.cluster, &mut self.volumes), &mut self.out);
         self.cluster.tick(&mut self.out);
         self.volumes.tick(&mut self.out);
         self.on_cluster(ClusterLead::tick);
         self.on_volumes(VolumesLead::tick_volumes);
-        let shards = (&mut self.cluster, &mut self.volumes);
-        peers::drive_membership(&self.config, shards, &mut self.forwards, tick, &mut self.out);
+        peers::drive_membership(
+            &self.config,
+            &mut self.cluster,
+            &mut self.volumes,
+            &mut self.forwards,
+            tick,
+            &mut self.out,
+        );
         self.deliver_locally();
         self.on_cluster(ClusterLead::record_servers);
         self.room.report(me, &self.cluster.machine, tick, &mut self.out);
@@ -376,7 +384,7 @@ impl MetadataCore {
         if tick.is_multiple_of(DELETED_TICKS) {
             self.space.set_deleted(monitor::deleted_replicas(&self.cluster.machine, &self.volumes));
         }
-        self.space.tick((&self.cluster.machine, self.cluster_lead.heard()), me, tick, &mut self.out);
+        self.space.tick(&self.cluster.machine, self.cluster_lead.heard(), me, tick, &mut self.out);
         self.tick_monitor();
         self.handover.tick(&mut self.cluster, &mut self.volumes, tick);
         if self.replies.is_leaving() {
@@ -422,7 +430,8 @@ impl MetadataCore {
     }
 
     fn request(&mut self, waiter: Waiter, from: Caller, mut envelope: Envelope) {
-        let (shard, session) = (envelope.shard, envelope.session);
+        let shard = envelope.shard;
+        let session = envelope.session;
         if self.awaits_successor(shard) {
             return self.postponed.push(Postponed { waiter, from, envelope });
         }
@@ -432,7 +441,8 @@ impl MetadataCore {
                 error = access::as_understood(&self.cluster.machine, from, &envelope, reason.clone());
             }
             // A storage node that finds no leader sends its heartbeats to every server in turn.
-            if let (MetadataError::NotLeader { .. }, Caller::Storage(node)) = (&error, from)
+            if let MetadataError::NotLeader { .. } = error
+                && let Caller::Storage(node) = from
                 && let Request::HeartbeatV2 { extensions, .. } = &envelope.request
             {
                 self.admission.hear_node(node, extensions);
@@ -448,7 +458,8 @@ impl MetadataCore {
         if shard == ShardId::CLUSTER {
             return self.on_cluster(|lead, cx| lead.request(cx, waiter, from, envelope.request));
         }
-        if let (Request::Renew { .. }, Some(credential)) = (&envelope.request, from.credential())
+        if let Request::Renew { .. } = envelope.request
+            && let Some(credential) = from.credential()
             && self.cluster.machine.lacks_owner(session)
         {
             self.forwards.ask(
@@ -485,7 +496,7 @@ impl MetadataCore {
         }
         match message {
             PeerMessage::Raft { shard, from_incarnation, to_incarnation, bytes } => {
-                if !self.is_known(from, shard, (from_incarnation, to_incarnation)) {
+                if !self.is_known(Addressing { from, shard, from_incarnation, to_incarnation }) {
                     return;
                 }
                 if shard == ShardId::CLUSTER {
@@ -495,7 +506,13 @@ impl MetadataCore {
                 }
             }
             PeerMessage::History(report) => {
-                if self.is_known(from, ShardId::CLUSTER, (report.from_incarnation, report.to_incarnation)) {
+                let addressing = Addressing {
+                    from,
+                    shard: ShardId::CLUSTER,
+                    from_incarnation: report.from_incarnation,
+                    to_incarnation: report.to_incarnation,
+                };
+                if self.is_known(addressing) {
                     let shards = Shards(&mut self.cluster, &mut self.volumes);
                     self.admission.receive(self.clock.now(), from, &report, shards, &mut self.out);
                 }
@@ -505,7 +522,7 @@ impl MetadataCore {
             PeerMessage::Space(space) => self.space.hear(space),
             PeerMessage::Spaces(spaces) => self.space.hear_others(spaces),
             PeerMessage::Stranger { incarnation } => {
-                self.peers.refused(&self.config, &self.cluster, (from, incarnation), &mut self.out)
+                self.peers.refused(&self.config, &self.cluster, from, incarnation, &mut self.out)
             }
             PeerMessage::Forward { id, envelope } => {
                 self.forward_request(Asker::Peer { server: from, id }, from, envelope)
@@ -522,22 +539,20 @@ impl MetadataCore {
                 }
             }
             PeerMessage::SnapshotSeen { shard, transfer, next, done } => {
-                let seen = (transfer, next, done);
                 if shard == ShardId::CLUSTER {
-                    self.cluster.snapshot_seen(from, seen, &mut self.out, &mut self.counters);
+                    self.cluster.snapshot_seen(from, transfer, next, done, &mut self.out, &mut self.counters);
                 } else if shard == ShardId::VOLUMES {
-                    self.volumes.snapshot_seen(from, seen, &mut self.out, &mut self.counters);
+                    self.volumes.snapshot_seen(from, transfer, next, done, &mut self.out, &mut self.counters);
                 }
             }
         }
     }
 
     /// Whether to accept a server's message with these sender and receiver incarnations.
-    fn is_known(&mut self, from: ServerId, shard: ShardId, incarnations: (u64, u64)) -> bool {
-        let shards = (&self.cluster, &self.volumes);
-        let known = self.peers.is_known(&self.config, shards, (from, shard), incarnations, &mut self.out);
+    fn is_known(&mut self, addressing: Addressing) -> bool {
+        let known = self.peers.is_known(&self.config, &self.cluster, &self.volumes, addressing, &mut self.out);
         if known {
-            self.cluster_lead.hear_server(&self.cluster.machine, from, incarnations.0);
+            self.cluster_lead.hear_server(&self.cluster.machine, addressing.from, addressing.from_incarnation);
         }
         known
     }
@@ -553,12 +568,17 @@ impl MetadataCore {
     }
 
     fn volumes_events(&mut self, events: Vec<Event>) {
-        events.into_iter().for_each(|event| self.on_volumes(|lead, cx| lead.volumes_event(cx, event)));
+        for event in events {
+            self.on_volumes(|lead, cx| lead.volumes_event(cx, event));
+        }
     }
 
     /// Calls shard 0's leader.
     fn on_cluster(&mut self, call: impl FnOnce(&mut ClusterLead, &mut ClusterContext<'_>)) {
-        let (monitor, volumes, room, clock) = (&self.monitor, &self.volumes, &self.room, self.clock);
+        let monitor = &self.monitor;
+        let volumes = &self.volumes;
+        let room = &self.room;
+        let clock = self.clock;
         let mut cx = ClusterContext {
             assess: &|cluster, seen| monitor.health(seen, Sources { cluster, volumes, room, clock }),
             used: &|volume| monitor::used(volumes, volume).unwrap_or_default(),

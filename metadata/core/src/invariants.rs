@@ -265,7 +265,8 @@ impl Namespace {
             if is_orphan != (row.links == 0) || (is_orphan && !opened) {
                 self.wrong.push(format!("{volume}/{number}: links {}, orphan {is_orphan}, open {opened}", row.links));
             }
-            let (mut at, mut steps) = (*number, 0);
+            let mut at = *number;
+            let mut steps = 0;
             while row.kind == FileKind::Directory && row.links > 0 && at != InodeId::ROOT {
                 at = self.inodes.get(&(*volume, at)).map_or(InodeId::ROOT, |row| row.parent);
                 steps += 1;
@@ -362,7 +363,8 @@ impl Namespace {
         for pair in view.range(KeyRange::prefix(vec![mark::XATTR])) {
             let (key, value) = pair?;
             let name = mark::xattr_name(&key);
-            let (volume, inode) = (VolumeId(number_at(&key, 0)), InodeId(number_at(&key, 1)));
+            let volume = VolumeId(number_at(&key, 0));
+            let inode = InodeId(number_at(&key, 1));
             let Some(row) = self.inodes.get(&(volume, inode)).filter(|_| kept(&key)) else { continue };
             if !row.xattrs {
                 self.wrong.push(format!("{volume}/{inode}: has extended attributes, but is flagged as having none"));
@@ -390,7 +392,8 @@ impl Namespace {
         }
         let mut by_place: BTreeMap<_, Vec<HeldLock>> = BTreeMap::new();
         for (key, row) in all::<LockRow>(view, lock::LOCK)?.into_iter().filter(|(key, _)| kept(key)) {
-            let (volume, inode) = (VolumeId(number_at(&key, 0)), InodeId(number_at(&key, 1)));
+            let volume = VolumeId(number_at(&key, 0));
+            let inode = InodeId(number_at(&key, 1));
             let held = lock::held(&key, &row);
             let count = counted.entry((held.session, (volume, inode))).or_default();
             *count = count.wrapping_sub(1);

@@ -9,7 +9,7 @@
 
 use crate::error::Applied;
 use crate::tables::inode::{self, InodeRow};
-use crate::tables::purge::{self, PurgeRow};
+use crate::tables::purge::{self, Content, PurgeRow};
 use crate::tables::versions::{self, FamilyRow, MemberRow};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Key, mark};
@@ -26,7 +26,7 @@ use std::collections::BTreeSet;
 /// One generation of a family's file, to be purged in a layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Leftover {
-    pub(crate) content: (VolumeId, InodeId, Generation),
+    pub(crate) content: Content,
     pub(crate) layer: Layer,
     /// No chunk lies at or above it.
     pub(crate) end: u64,
@@ -42,7 +42,8 @@ pub(crate) struct InodeVersions {
 impl InodeVersions {
     /// Reads them as the earlier commands have left them.
     pub(crate) fn read(txn: &Txn<'_>, family: VolumeId, inode: InodeId) -> Applied<Self> {
-        let (mut layers, mut rows) = (Vec::new(), Vec::new());
+        let mut layers = Vec::new();
+        let mut rows = Vec::new();
         let range = KeyRange::prefix(Key::of(inode::INODE).number(family.0).number(inode.0).done());
         for (key, value) in txn.stored_range(range, usize::MAX)? {
             let layer = versions::split(&key).1;
@@ -74,12 +75,15 @@ pub(crate) fn resolve<'a>(path: &Ancestry, versions: &'a [StoredVersion]) -> Opt
 
 /// The leftovers in a listing of a family's chunks that no queued purge will remove.
 pub(crate) fn find(txn: &Txn<'_>, readers: &Readers, listed: &[StoredVersion]) -> Applied<Vec<Leftover>> {
-    let (family, mut found) = (readers.family().id, Vec::new());
+    let family = readers.family().id;
+    let mut found = Vec::new();
     let mut paths: Vec<&Ancestry> = readers.family().members().filter_map(|(member, _)| readers.path(member)).collect();
     paths.sort_by_key(|path| path.tip());
     for versions in listed.chunk_by(|a, b| (a.chunk.inode, a.chunk.generation) == (b.chunk.inode, b.chunk.generation)) {
-        let (first, last) = (versions[0].chunk, versions[versions.len() - 1].chunk);
-        let (content, end) = ((family, first.inode, first.generation), (last.index.0 + 1).saturating_mul(CHUNK_BYTES));
+        let first = versions[0].chunk;
+        let last = versions[versions.len() - 1].chunk;
+        let content = Content { family, inode: first.inode, generation: first.generation };
+        let end = (last.index.0 + 1).saturating_mul(CHUNK_BYTES);
         let inode = InodeVersions::read(txn, family, first.inode)?;
         let (holders, others): (Vec<&Ancestry>, Vec<_>) =
             paths.iter().partition(|path| inode.has(path, first.generation));
@@ -103,13 +107,9 @@ pub(crate) fn find(txn: &Txn<'_>, readers: &Readers, listed: &[StoredVersion]) -
 }
 
 /// The layers of the queued purges of a generation that reach up to its last chunk.
-fn queued(
-    txn: &Txn<'_>,
-    (family, inode, generation): (VolumeId, InodeId, Generation),
-    end: u64,
-) -> Applied<Vec<Layer>> {
+fn queued(txn: &Txn<'_>, content: Content, end: u64) -> Applied<Vec<Layer>> {
     let mut layers = Vec::new();
-    for (key, value) in txn.prefix(purge::purge(family, inode, generation), usize::MAX)? {
+    for (key, value) in txn.prefix(purge::purge(content.family, content.inode, content.generation), usize::MAX)? {
         if decode::<PurgeRow>(&key, &value)?.end.div_ceil(CHUNK_BYTES) >= end / CHUNK_BYTES {
             layers.push(purge::layer_of(&key));
         }
@@ -121,8 +121,8 @@ fn queued(
 pub(crate) fn reclaim(txn: &mut Txn<'_>, leftovers: &[Leftover]) -> Applied<()> {
     let staged = txn.prefix(vec![mark::STAGED], usize::MAX)?;
     let staged: BTreeSet<_> = staged.iter().map(|(key, _)| mark::staged_content(key)).collect();
-    for of_family in leftovers.chunk_by(|a, b| a.content.0 == b.content.0) {
-        let id = of_family[0].content.0;
+    for of_family in leftovers.chunk_by(|a, b| a.content.family == b.content.family) {
+        let id = of_family[0].content.family;
         let family = txn.get::<FamilyRow>(&versions::family(id))?.map_or_else(|| Family::of(id), |row| row.family);
         let readers = Readers::new(family);
         for leftover in of_family.iter().filter(|leftover| !staged.contains(&leftover.content)) {
@@ -133,7 +133,8 @@ pub(crate) fn reclaim(txn: &mut Txn<'_>, leftovers: &[Leftover]) -> Applied<()> 
 }
 
 fn queue_unless_used(txn: &mut Txn<'_>, readers: &Readers, leftover: &Leftover) -> Applied<()> {
-    let Leftover { content: content @ (_, inode, generation), layer, end } = *leftover;
+    let Leftover { content, layer, end } = *leftover;
+    let Content { inode, generation, .. } = content;
     for (member, _) in readers.family().members() {
         if readers.path(member).is_some_and(|path| path.contains(layer))
             && txn.get::<InodeRow>(&inode::key(member, inode))?.is_some_and(|row| row.generation == generation)
@@ -148,11 +149,7 @@ fn queue_unless_used(txn: &mut Txn<'_>, readers: &Readers, leftover: &Leftover) 
 }
 
 /// Purges an orphan that was just deleted from the snapshots that left it out, and from their clones. Feature level 3.
-pub(crate) fn on_orphan_deleted(
-    txn: &mut Txn<'_>,
-    (volume, inode): (VolumeId, InodeId),
-    row: &InodeRow,
-) -> Applied<()> {
+pub(crate) fn on_orphan_deleted(txn: &mut Txn<'_>, volume: VolumeId, inode: InodeId, row: &InodeRow) -> Applied<()> {
     let Some(member) = txn.get::<MemberRow>(&versions::member(volume))? else { return Ok(()) };
     if inode >= member.new_from || row.purge_end() == 0 || !txn.level()?.has(Feature::LeftoverPurges) {
         return Ok(());
@@ -178,6 +175,7 @@ pub(crate) fn on_orphan_deleted(
         first = Some(layer);
     }
     let Some(layer) = first else { return Ok(()) };
-    let leftover = Leftover { content: (family.id, inode, row.generation), layer, end: row.purge_end() };
+    let content = Content { family: family.id, inode, generation: row.generation };
+    let leftover = Leftover { content, layer, end: row.purge_end() };
     queue_unless_used(txn, &Readers::new(family), &leftover)
 }

@@ -22,7 +22,8 @@ pub(crate) struct Logical<'a> {
 impl<'a> Logical<'a> {
     /// `stored` must not change meanwhile.
     pub(crate) fn new(stored: &'a dyn View) -> Applied<Self> {
-        let (mut members, mut left_out) = (BTreeMap::new(), Vec::new());
+        let mut members = BTreeMap::new();
+        let mut left_out = Vec::new();
         for pair in stored.range(KeyRange::prefix(vec![FAMILY])) {
             let (key, value) = pair?;
             members.insert(VolumeId(number_at(&key, 0)), None);
@@ -80,7 +81,8 @@ impl View for Logical<'_> {
     }
 
     fn range(&self, range: KeyRange) -> Pairs {
-        let (mut parts, mut rest) = (Vec::<Box<dyn Iterator<Item = _> + Send>>::new(), range.clone());
+        let mut parts = Vec::<Box<dyn Iterator<Item = _> + Send>>::new();
+        let mut rest = range.clone();
         let mut tables = VERSIONED.to_vec();
         tables.sort_unstable();
         for table in tables.into_iter().filter(|table| overlaps(&range, &[*table])) {
@@ -92,7 +94,7 @@ impl View for Logical<'_> {
                 parts.push(self.stored.range(KeyRange { start: rest.start, end: Bound::Excluded(prefix.into()) }));
                 rest.start = Bound::Included(Key::of(table).number(volume.0 + 1).done().into());
                 if let Some(member) = member {
-                    let stored = self.stored.range(member.stored_range((table, *volume), &range));
+                    let stored = self.stored.range(member.stored_range(table, *volume, &range));
                     parts.push(Box::new(member.clone().resolve(*volume, range.clone(), stored)));
                 }
             }

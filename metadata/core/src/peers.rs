@@ -18,6 +18,16 @@ use std::time::Duration;
 const LOOK_TICKS: u64 = ticks(Duration::from_millis(200));
 const LOG_LOST: &str = "this server's log is not the one that the cluster registered: the original log is lost";
 
+/// Who has sent a message, and for which log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Addressing {
+    pub(crate) from: ServerId,
+    pub(crate) shard: ShardId,
+    pub(crate) from_incarnation: u64,
+    /// This server's incarnation, as the sender knows it.
+    pub(crate) to_incarnation: u64,
+}
+
 /// What the core has told the shell about the cluster's servers.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
@@ -34,11 +44,12 @@ impl Peers {
     pub(crate) fn is_known(
         &mut self,
         config: &Config,
-        (cluster, volumes): (&Replica<Cluster>, &Replica<Volumes>),
-        (from, shard): (ServerId, ShardId),
-        (from_incarnation, to_incarnation): (u64, u64),
+        cluster: &Replica<Cluster>,
+        volumes: &Replica<Volumes>,
+        addressing: Addressing,
         out: &mut Vec<Effect>,
     ) -> bool {
+        let Addressing { from, shard, from_incarnation, to_incarnation } = addressing;
         let takes_part = if shard == ShardId::CLUSTER { cluster.has_member(from) } else { volumes.has_member(from) };
         // Ignore a removed server's claim: it may remember this server's incarnation from before a restore.
         let is_out = cluster.machine.servers.get(&from).is_some_and(is_gone) && !takes_part;
@@ -71,7 +82,8 @@ impl Peers {
         &mut self,
         config: &Config,
         cluster: &Replica<Cluster>,
-        (from, incarnation): (ServerId, u64),
+        from: ServerId,
+        incarnation: u64,
         out: &mut Vec<Effect>,
     ) {
         if cluster.machine.servers.get(&from).is_some_and(is_gone) {
@@ -118,7 +130,8 @@ impl Peers {
 /// Advances membership changes in the shards that this server leads. Called on every tick.
 pub(crate) fn drive_membership(
     config: &Config,
-    (cluster, volumes): (&mut Replica<Cluster>, &mut Replica<Volumes>),
+    cluster: &mut Replica<Cluster>,
+    volumes: &mut Replica<Volumes>,
     forwards: &mut Forwards,
     tick: u64,
     out: &mut Vec<Effect>,
@@ -126,7 +139,7 @@ pub(crate) fn drive_membership(
     if !tick.is_multiple_of(LOOK_TICKS) {
         return;
     }
-    ask_whether_removed(config, (cluster, volumes), out);
+    ask_whether_removed(config, cluster, volumes, out);
     let wanted = cluster.machine.wanted();
     if wanted.is_empty() {
         return;
@@ -155,18 +168,15 @@ pub(crate) fn add_incarnations(cluster: &Cluster, out: &mut [Effect]) {
 
 /// Asks the voters whether this server was removed, by sending them an empty Raft message. It has to ask, because
 /// no leader sends a removed server the entry that removed it.
-fn ask_whether_removed(
-    config: &Config,
-    (cluster, volumes): (&Replica<Cluster>, &Replica<Volumes>),
-    out: &mut Vec<Effect>,
-) {
+fn ask_whether_removed(config: &Config, cluster: &Replica<Cluster>, volumes: &Replica<Volumes>, out: &mut Vec<Effect>) {
     let me = config.id;
     let members = cluster.members();
     if members.voters.is_empty() || cluster.has_member(me) || volumes.has_member(me) {
         return;
     }
     for to in members.voters.into_iter().map(ServerId) {
-        let (shard, from_incarnation) = (ShardId::CLUSTER, config.incarnation);
+        let shard = ShardId::CLUSTER;
+        let from_incarnation = config.incarnation;
         let message = PeerMessage::Raft { shard, from_incarnation, to_incarnation: 0, bytes: Bytes::new() };
         out.push(Effect::Send { to, message });
     }

@@ -68,10 +68,11 @@ impl<'a> Txn<'a> {
     /// Returns all of the transaction's changes, with stored keys.
     pub(crate) fn into_batch(mut self) -> Applied<Batch> {
         self.settle();
-        let (mut stored, mut logical) = (std::mem::take(&mut self.stored), BTreeSet::new());
+        let mut stored = std::mem::take(&mut self.stored);
+        let mut logical = BTreeSet::new();
         for (key, value) in self.settled.iter() {
             if let Some((_, member)) = self.member_in(key)? {
-                self.write_version(&member, (key, value), &mut stored)?;
+                self.write_version(&member, key, value, &mut stored)?;
                 logical.insert(key.clone());
             }
         }
@@ -88,14 +89,11 @@ impl<'a> Txn<'a> {
     }
 
     /// Writes a row in a member's layer, and removes the older versions that only this member has read.
-    fn write_version(
-        &self,
-        member: &MemberRow,
-        (key, value): (&Bytes, Option<&Bytes>),
-        stored: &mut Batch,
-    ) -> Applied<()> {
-        let (layer, mut shows) = (member.path.tip(), false);
-        let (own, older) = (member.stored_key(key, layer), member.older(key));
+    fn write_version(&self, member: &MemberRow, key: &Bytes, value: Option<&Bytes>, stored: &mut Batch) -> Applied<()> {
+        let layer = member.path.tip();
+        let mut shows = false;
+        let own = member.stored_key(key, layer);
+        let older = member.older(key);
         if !older.is_empty() && (value.is_none() || self.get_stored(&own)?.is_none()) {
             for (key, old) in self.stored_range(older, usize::MAX)? {
                 match versions::split(&key).1 {
@@ -204,7 +202,7 @@ impl<'a> Txn<'a> {
             let changed = overlay(self.view.range(range.clone()), &[self.earlier, &self.settled, &self.own], &range);
             return Ok(changed.take(limit).collect::<Result<_, _>>()?);
         };
-        let stored = member.stored_range((table, volume), &range);
+        let stored = member.stored_range(table, volume, &range);
         let rows =
             member.resolve(volume, range.clone(), overlay(self.view.range(stored.clone()), &[self.earlier], &stored));
         Ok(overlay(rows, &[&self.settled, &self.own], &range).take(limit).collect::<Result<_, _>>()?)
@@ -242,7 +240,8 @@ fn overlay<I: Iterator<Item = Result<Pair, StoreError>>>(
     range: &KeyRange,
 ) -> impl Iterator<Item = Result<Pair, StoreError>> + use<I> {
     let changes = batches.iter().flat_map(|batch| batch.range(range)).map(|(key, value)| (key.clone(), value.cloned()));
-    let (mut changes, mut rows) = (changes.collect::<BTreeMap<_, _>>().into_iter().peekable(), rows.peekable());
+    let mut changes = changes.collect::<BTreeMap<_, _>>().into_iter().peekable();
+    let mut rows = rows.peekable();
     std::iter::from_fn(move || {
         loop {
             let is_next = |changed: &Bytes, row: Option<&I::Item>| {

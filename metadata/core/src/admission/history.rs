@@ -60,7 +60,8 @@ impl Recorder {
 
     /// What to write now, if anything.
     pub(super) fn write_due(&mut self, tick: u64) -> Option<History> {
-        let (new, old) = (&self.current, &self.durable);
+        let new = &self.current;
+        let old = &self.durable;
         let run_of = |(id, mark): (&ServerId, &Mark)| (*id, mark.run);
         let urgent = (new.trust, new.own.run) != (old.trust, old.own.run)
             || !new.peers.iter().map(run_of).eq(old.peers.iter().map(run_of));

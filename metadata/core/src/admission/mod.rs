@@ -144,7 +144,8 @@ impl ServerAdmission {
         let trusting = config.bugs.has(InjectedBug::HistoryNotCompared);
         let behind = (0..2).find(|shard| last[*shard] < history.own.applied[*shard] && !trusting);
         if let Some(at) = behind.filter(|_| roster.voters() == [config.id].into()) {
-            let (shard, held) = (ShardId(at as u32), history.own.applied[at]);
+            let shard = ShardId(at as u32);
+            let held = history.own.applied[at];
             return Err(StartError::RolledBack { shard, last: last[at], held });
         }
         if trusting {
@@ -217,7 +218,9 @@ impl ServerAdmission {
         let outlook = self.resume.outlook(&shards.0.machine, self.roster.sets(), &survivors, waited);
         self.outlook = Some(outlook);
         if outlook == Outlook::Now {
-            silent.iter().for_each(|id| self.peers.entry(*id).or_default().waived = true);
+            for id in silent.iter() {
+                self.peers.entry(*id).or_default().waived = true;
+            }
             out.push(Effect::Report(Report::Admission(notice::resuming(self.me.0, &silent))));
         }
     }
@@ -299,13 +302,16 @@ impl ServerAdmission {
         if peer.nonce != report.nonce {
             peer.met = self.ticks;
         }
-        (peer.nonce, peer.heard, peer.released) = (report.nonce, self.ticks, false);
+        peer.nonce = report.nonce;
+        peer.heard = self.ticks;
+        peer.released = false;
         if report.run.is_none() && std::mem::replace(&mut peer.restarted, report.nonce) != report.nonce {
             shards.0.probe_again(from);
             shards.1.probe_again(from);
         }
         let known = peer.trust.is_some();
-        let (own, seen) = (self.recorder.history().own.run, report.seen.run);
+        let own = self.recorder.history().own.run;
+        let seen = report.seen.run;
         if known && self.phase == Phase::Admitted && seen.number >= own.number && seen.nonce != own.nonce {
             let reason = format!("metadata server {} has admitted another process under this server's id", from.0);
             return out.push(Effect::Superseded { reason });
@@ -354,7 +360,8 @@ impl ServerAdmission {
         if !self.is_sole_voter() || report.to_incarnation != self.me.1 || !(0..2).any(|at| has_grown(&at)) {
             return false;
         }
-        let (servers, logs) = (&shards.0.machine.servers, shards.histories());
+        let servers = &shards.0.machine.servers;
+        let logs = shards.histories();
         let is_unrecorded = !servers.is_empty() && !servers.contains_key(&from);
         let predates = is_unrecorded || !self.peers.contains_key(&from) && self.is_exposed_by(&report.seen);
         // Becoming leader begins a new run, and clears the directory's mark as a copy.
@@ -444,7 +451,9 @@ impl ServerAdmission {
             self.phase = Phase::Admitted;
             // Announce the run before acknowledging any entry, so that the peers can detect a copy of the directory
             // that predates the run.
-            self.peers.keys().for_each(|to| self.send(*to, shards, out));
+            for to in self.peers.keys() {
+                self.send(*to, shards, out);
+            }
         }
         for peer in self.peers.values_mut() {
             peer.floors = [0, 1].map(|at| peer.floors[at].filter(|floor| *floor > logs[at].last));
@@ -453,7 +462,8 @@ impl ServerAdmission {
         shards.0.set_floor(floor(0));
         shards.1.set_floor(floor(1));
         if self.is_caught_up() {
-            (self.trust, self.waiting_since) = (Trust::Unclean, None);
+            self.trust = Trust::Unclean;
+            self.waiting_since = None;
             self.recorder.set_applied([0, 1].map(|at| logs[at].applied));
         } else {
             self.waiting_since.get_or_insert(self.ticks);
@@ -474,7 +484,7 @@ impl ServerAdmission {
         if self.is_sole_voter() && listens {
             return false;
         }
-        self.roster.sets().all(|set| rule::is_met(set, (self.me.0, self.trust), |id| self.witness(id)))
+        self.roster.sets().all(|set| rule::is_met(set, self.me.0, self.trust, |id| self.witness(id)))
     }
 
     fn is_sole_voter(&self) -> bool {
@@ -507,7 +517,8 @@ impl ServerAdmission {
     }
 
     fn send(&self, to: ServerId, shards: &Shards<'_>, out: &mut Vec<Effect>) {
-        let (peer, history) = (self.peers.get(&to), self.recorder.history());
+        let peer = self.peers.get(&to);
+        let history = self.recorder.history();
         if peer.is_some_and(|peer| peer.released) {
             return;
         }
@@ -529,7 +540,8 @@ impl ServerAdmission {
 
     /// What the server waits for and what the operator can do. `None` once it is admitted and has caught up.
     pub(crate) fn waiting(&self) -> Option<String> {
-        let (me, awaited) = (self.me.0, self.awaited());
+        let me = self.me.0;
+        let awaited = self.awaited();
         match self.phase {
             Phase::Comparing if !awaited.is_empty() => Some(notice::predates(me, self.trust, &awaited)),
             Phase::Comparing | Phase::Recording if self.is_sole_voter() => Some(notice::starting(me)),

@@ -111,7 +111,7 @@ impl Restart {
     }
 
     fn admit_if_due(&self, state: &mut State, me: usize) {
-        let is_met = rule::is_met(&VOTERS, (VOTERS[me], state.trust(me)), |peer| state.witness(me, peer.0 as usize));
+        let is_met = rule::is_met(&VOTERS, VOTERS[me], state.trust(me), |peer| state.witness(me, peer.0 as usize));
         state.servers[me].is_admitted |= is_met || !self.has(Rule::Comparison);
     }
 

@@ -27,11 +27,11 @@ pub(super) fn is_suspect(trust: Trust) -> bool {
 }
 
 /// Whether server `me` may take part, as far as one set of voters is concerned.
-pub(super) fn is_met(voters: &[ServerId], me: (ServerId, Trust), witness: impl Fn(ServerId) -> Witness) -> bool {
-    let (me, own) = me;
+pub(super) fn is_met(voters: &[ServerId], me: ServerId, own: Trust, witness: impl Fn(ServerId) -> Witness) -> bool {
     let others: Vec<Witness> = voters.iter().filter(|id| **id != me).map(|id| witness(*id)).collect();
     let count = |is: fn(Witness) -> bool| others.iter().filter(|witness| is(**witness)).count();
-    let (quorum, myself) = (voters.len() / 2 + 1, voters.len() - others.len());
+    let quorum = voters.len() / 2 + 1;
+    let myself = voters.len() - others.len();
     let reported = count(|witness| matches!(witness, Witness::Reported(_)));
     if reported >= (voters.len() - quorum + 1).min(others.len()) {
         return true;
@@ -79,7 +79,7 @@ mod tests {
         ];
         for (own, others, met) in cases {
             let voters: Vec<ServerId> = (0..=others.len() as u64).map(ServerId).collect();
-            let found = is_met(&voters, (ServerId(0), *own), |id| others[id.0 as usize - 1]);
+            let found = is_met(&voters, ServerId(0), *own, |id| others[id.0 as usize - 1]);
             assert_eq!(found, *met, "{own:?} with {others:?}");
         }
     }

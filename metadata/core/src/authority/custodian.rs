@@ -32,7 +32,8 @@ impl Custodian {
     pub fn first(roots: &str, key: Secret) -> Signing {
         let (generation, current) = Trust::parse_roots(roots);
         // A rotation appends the next authority, which must begin on a line of its own.
-        let (current, lifetime) = (format!("{}\n", current.trim_end()), LIFETIME_DEFAULT);
+        let current = format!("{}\n", current.trim_end());
+        let lifetime = LIFETIME_DEFAULT;
         let trust = Trust { generation, phase: Phase::Settled, version: 0, lifetime, current, next: None };
         Signing { trust, key, next_key: None }
     }
@@ -98,17 +99,22 @@ impl Custodian {
             (Change::Lifetime(seconds), _) if LIFETIMES.contains(&seconds) => trust.lifetime = seconds,
             (Change::Lifetime(_), _) => return Err("the lifetime must be between 10 s and 3650 d".into()),
             (Change::Announce { certificate, key }, Phase::Settled) => {
-                (trust.next, *next_key) = (Some(certificate), Some(key));
-                (trust.generation, trust.phase) = (trust.generation + 1, Phase::Announced);
+                trust.next = Some(certificate);
+                *next_key = Some(key);
+                trust.generation += 1;
+                trust.phase = Phase::Announced;
             }
             (Change::Announce { .. }, _) => return Err("a rotation is in progress; finish it first".into()),
             (Change::Advance, Phase::Settled) => return Err("no rotation is in progress".into()),
             (Change::Advance, Phase::Announced) => trust.phase = Phase::Issuing,
             (Change::Advance, Phase::Issuing) => trust.phase = Phase::Switching,
             (Change::Advance, Phase::Switching) => {
-                (trust.current, *key) =
+                let (certificate, new_key) =
                     trust.next.take().zip(next_key.take()).ok_or("the next authority is missing")?;
-                (trust.generation, trust.phase) = (trust.generation + 1, Phase::Settled);
+                trust.current = certificate;
+                *key = new_key;
+                trust.generation += 1;
+                trust.phase = Phase::Settled;
             }
         }
         Ok(signing)

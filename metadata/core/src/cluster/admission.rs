@@ -85,7 +85,8 @@ impl NodeAdmission {
         incumbent: Option<Incumbent<'_>>,
         tick: u64,
     ) -> Result<(), MetadataError> {
-        let (node, incarnations) = (heartbeat.node, incarnations(&heartbeat.disks));
+        let node = heartbeat.node;
+        let incarnations = incarnations(&heartbeat.disks);
         if let Some((_, refusal)) = self.ahead.get_mut(&node).filter(|(refused, _)| *refused == incarnations) {
             refusal.tick = tick;
             return Err(MetadataError::Unavailable { reason: refusal.reason.clone() });

@@ -5,6 +5,7 @@ use super::deleted::DeletedVolumes;
 use super::deltas::Change;
 use super::events::EventList;
 use super::families::Families;
+use super::parameters::{NewSession, NewVolume};
 use super::schedules::Schedules;
 use super::{Cluster, sets, snapshots};
 use crate::command::{ClusterCommand, Command};
@@ -67,14 +68,15 @@ impl Machine for Cluster {
         };
         let response = match command {
             ClusterCommand::OpenSession { volume, client, read_only, nonce } => {
-                self.open_session(txn, context, volume, client, (*read_only, *nonce))?
+                let new = NewSession { volume, client, read_only: *read_only, nonce: *nonce };
+                self.open_session(txn, context, new)?
             }
             ClusterCommand::Fence { sessions } => self.fence(txn, context, sessions),
             ClusterCommand::Update { nodes, views } => self.update(txn, context, nodes, views)?,
             ClusterCommand::Rehome { moves } => self.rehome(txn, context, moves),
             ClusterCommand::PlaceStorage { node, place } => self.place_storage(txn, *node, *place)?,
             ClusterCommand::Form { replicas, feature_level, views, volume } => {
-                self.form(txn, context, (*replicas, *feature_level), views, volume)?
+                self.form(txn, context, *replicas, *feature_level, views, volume)?
             }
             ClusterCommand::RaiseLevel { to, checked } => self.raise_level(txn, context, *to, *checked as usize)?,
             ClusterCommand::Record { events } => {
@@ -93,7 +95,7 @@ impl Machine for Cluster {
                 Response::Done
             }
             ClusterCommand::AddServer { server, address, replaces } => {
-                self.add_server(txn, context, (*server, address), *replaces)?
+                self.add_server(txn, context, *server, address, *replaces)?
             }
             ClusterCommand::RemoveServer { server } => self.remove_server(txn, context, *server)?,
             ClusterCommand::ServerSettled { server } => {
@@ -108,7 +110,7 @@ impl Machine for Cluster {
                 Response::Done
             }
             ClusterCommand::CreateVolume { name, limits, open, labels } => {
-                self.create_volume(txn, name, (*limits, *open, self.formed()), labels)?
+                self.create_volume(txn, NewVolume { name, limits: *limits, open: *open, labels }, self.formed())?
             }
             ClusterCommand::Sets(command) => sets::apply(self, txn, context, command)?,
             ClusterCommand::SetOpenPolicy { name, open } => self.set_open_policy(txn, name, *open)?,
@@ -116,9 +118,9 @@ impl Machine for Cluster {
                 self.label_volume(txn, *volume, *version, labels)?
             }
             ClusterCommand::LimitVolume { name, limits } => self.limit_volume(txn, name, *limits)?,
-            ClusterCommand::DeleteVolume { name, seen } => self.delete_volume(txn, context, (name, *seen), None)?,
+            ClusterCommand::DeleteVolume { name, seen } => self.delete_volume(txn, context, name, *seen, None)?,
             ClusterCommand::RetainVolume { name, seen, clock_ms } => {
-                self.delete_volume(txn, context, (name, *seen), Some(*clock_ms))?
+                self.delete_volume(txn, context, name, *seen, Some(*clock_ms))?
             }
             ClusterCommand::UndeleteVolume { volume, name } => self.undelete_volume(txn, *volume, name)?,
             ClusterCommand::PurgeVolume { volume } => self.purge_volume(txn, *volume)?,

@@ -173,7 +173,9 @@ impl Credentials {
         self.set_uptime(txn, uptime_ms);
         let id = CredentialId::issued(context.index, &scope);
         let expires_ms = lifetime_seconds.map(|seconds| self.uptime_ms.saturating_add(seconds.saturating_mul(1000)));
-        let (standing, created, extensions) = (Standing::Valid, Some(context.stamp), Extensions::default());
+        let standing = Standing::Valid;
+        let created = Some(context.stamp);
+        let extensions = Extensions::default();
         let row = CredentialRow { name, scope, standing, created, expires_ms, nonce, extensions };
         txn.put(rows::key(id), &row);
         self.all.insert(id, row);
@@ -236,7 +238,9 @@ impl Credentials {
         self.set_uptime(txn, uptime_ms);
         let over = self.valid().filter(|(_, row)| row.expires_ms.is_some_and(|at| at <= self.uptime_ms));
         let over: Vec<CredentialId> = over.map(|(id, _)| id).collect();
-        over.iter().for_each(|id| self.retire(txn, *id, Standing::Expired));
+        for id in &over {
+            self.retire(txn, *id, Standing::Expired);
+        }
         over
     }
 
@@ -264,7 +268,8 @@ impl Credentials {
     pub(super) fn bind<T>(
         &mut self,
         txn: &mut Txn<'_>,
-        (session, owner): (SessionId, OwnerRow),
+        session: SessionId,
+        owner: OwnerRow,
         live: &BTreeMap<SessionId, T>,
     ) {
         txn.put(rows::owner(session), &*self.owners.entry(session).or_insert(owner));

@@ -90,7 +90,8 @@ impl Deltas {
                 opened.remove(session);
                 ended.push(*session);
             }
-            (merged.to, merged.session_newest) = (delta.to, delta.session_newest);
+            merged.to = delta.to;
+            merged.session_newest = delta.session_newest;
             merged.service_term = merged.service_term.max(delta.service_term);
         }
         merged.nodes = nodes.into_values().collect();

@@ -40,7 +40,8 @@ impl Fences {
         &mut self,
         replica: &Replica<Cluster>,
         waiter: Waiter,
-        (session, volume): (SessionId, Option<VolumeId>),
+        session: SessionId,
+        volume: Option<VolumeId>,
     ) -> Result<(), MetadataError> {
         if session > replica.machine.settings.session_newest {
             if !replica.is_ready_to_lead() {

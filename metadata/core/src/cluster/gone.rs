@@ -72,9 +72,11 @@ impl Gone {
     pub(super) fn report(
         &mut self,
         machine: &Cluster,
-        (node, incarnations): (NodeId, &[DiskIncarnation]),
+        node: NodeId,
+        incarnations: &[DiskIncarnation],
         reporter: NodeId,
-        (now, silent_for): (u64, u64),
+        now: u64,
+        silent_for: u64,
     ) -> bool {
         let known = machine.nodes.get(&node);
         let same = known.is_some_and(|row| row.record.incarnations().eq(incarnations.iter().copied()));

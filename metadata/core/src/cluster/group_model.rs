@@ -124,7 +124,7 @@ impl Group {
             lead_by_syncing(&state.view, &mut steps);
         }
         let Some(view) = next_view(&state.view, &steps, &HOMES) else { return state.clone() };
-        let last_writable = next_last_writable(state.last_writable.as_ref(), (&state.view, &view), &steps, MIN_IN_SYNC);
+        let last_writable = next_last_writable(state.last_writable.as_ref(), &state.view, &view, &steps, MIN_IN_SYNC);
         let last_writable = last_writable.filter(|_| self.has(Rule::LastWritable));
         let mut next = State { view, last_writable, promoting: None, ..*state };
         next.renumber();

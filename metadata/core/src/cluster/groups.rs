@@ -142,9 +142,15 @@ impl Index {
         for node in nodes(row) {
             self.of.entry(node).or_default().insert(group);
         }
-        row.homes.iter().for_each(|place| self.kept.entry(*place).or_default().homes += 1);
-        row.homes.iter().for_each(|place| *self.homes.entry(homes_key(*place, group)).or_default() += 1);
-        row.leaving.iter().for_each(|place| self.kept.entry(*place).or_default().leaving += 1);
+        for place in &row.homes {
+            self.kept.entry(*place).or_default().homes += 1;
+        }
+        for place in &row.homes {
+            *self.homes.entry(homes_key(*place, group)).or_default() += 1;
+        }
+        for place in &row.leaving {
+            self.kept.entry(*place).or_default().leaving += 1;
+        }
         if !row.placed().is_settled() || !row.view.syncing.is_empty() {
             self.unsettled.insert(group);
         }
@@ -163,8 +169,12 @@ impl Index {
                 }
             }
         }
-        row.homes.iter().for_each(|place| self.release(*place, |kept| kept.homes -= 1));
-        row.leaving.iter().for_each(|place| self.release(*place, |kept| kept.leaving -= 1));
+        for place in &row.homes {
+            self.release(*place, |kept| kept.homes -= 1);
+        }
+        for place in &row.leaving {
+            self.release(*place, |kept| kept.leaving -= 1);
+        }
         for key in row.homes.iter().map(|place| homes_key(*place, group)) {
             if let Some(homes) = self.homes.remove(&key).filter(|homes| *homes > 1) {
                 self.homes.insert(key, homes - 1);

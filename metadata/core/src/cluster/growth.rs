@@ -2,6 +2,7 @@
 
 use super::formation::{first_views, serving_disks};
 use super::liveness::Liveness;
+use super::parameters::NewVolume;
 use super::sets;
 use super::steps::blocked_groups;
 use crate::command::{ClusterCommand, SetCommand};
@@ -10,8 +11,6 @@ use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::level::Feature;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::namespace::{Labels, Limits};
-use holdfast_wire::open::OpenPolicy;
 
 /// Up to this many disks, a volume has the fewest groups of its set.
 const SMALL_POOL_DISKS: usize = 8;
@@ -23,8 +22,7 @@ const ADDED_GROUPS_MAX: usize = 4096;
 /// The command that creates a volume in as many groups as suit the pool.
 pub(super) fn create_volume(
     live: Liveness<'_>,
-    name: String,
-    (limits, open, labels): (Limits, OpenPolicy, Labels),
+    new: NewVolume<'_>,
     replicas: Option<u32>,
 ) -> Result<ClusterCommand, MetadataError> {
     let machine = live.machine;
@@ -38,6 +36,9 @@ pub(super) fn create_volume(
         Err(_) if set == SetId::DEFAULT => (machine.formed(), Vec::new()),
         Err(error) => return Err(error.into()),
     };
+    let NewVolume { limits, open, .. } = new;
+    let name = new.name.to_owned();
+    let labels = new.labels.clone();
     Ok(if range == machine.formed() {
         ClusterCommand::CreateVolume { name, limits, open, labels }
     } else {
@@ -48,7 +49,8 @@ pub(super) fn create_volume(
 /// The groups of a new volume in a set, and the views of those that do not exist yet.
 fn groups(live: Liveness<'_>, set: SetId) -> Result<(GroupRange, Vec<View>), MetadataError> {
     let machine = live.machine;
-    let (replicas, have) = (machine.replicas(set), machine.groups.count(set));
+    let replicas = machine.replicas(set);
+    let have = machine.groups.count(set);
     let nodes = sets::nodes_in_use(machine).count();
     if set != SetId::DEFAULT {
         sets::require_nodes(nodes, replicas)?;

@@ -75,9 +75,11 @@ impl Heard {
     /// A heartbeat that arrives at `tick`, after `before`.
     pub(super) fn new(
         heartbeat: Heartbeat,
-        (evidence, extras): (Option<NodeEvidence>, Extras),
+        evidence: Option<NodeEvidence>,
+        extras: Extras,
         before: Option<&Self>,
-        (tick, at): (u64, Instant),
+        tick: u64,
+        at: Instant,
     ) -> Self {
         let Heartbeat { address, labels, pid, disks, acknowledged, leaving, round_trip_us, .. } = heartbeat;
         let same = before.filter(|old| states(&old.disks).eq(states(&disks)));

@@ -9,6 +9,7 @@ use super::growth;
 use super::heard::{Extras, Heard};
 use super::membership::{Membership, are_servers_on_record, may_leave, may_replace};
 use super::nodes::Nodes;
+use super::parameters::NewVolume;
 use super::retention::Retention;
 use super::scheduling;
 use super::status::with_sessions;
@@ -32,8 +33,7 @@ use holdfast_wire::history::Watermark;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Labels, Limits, check_new_volume_name};
-use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::namespace::check_new_volume_name;
 use holdfast_wire::reach::PathReport;
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -185,10 +185,12 @@ impl ClusterLead {
                 self.propose_for(cx, asker, ClusterCommand::OpenSession { volume, client, read_only, nonce });
             }
             Request::CreateVolume { name, limits, open, labels } => {
-                self.create_volume(cx, asker, name, (limits, open, labels), None);
+                let new = NewVolume { name: &name, limits, open, labels: &labels };
+                self.create_volume(cx, asker, new, None);
             }
             Request::CreateReplicated { name, limits, open, labels, replicas } => {
-                self.create_volume(cx, asker, name, (limits, open, labels), Some(replicas));
+                let new = NewVolume { name: &name, limits, open, labels: &labels };
+                self.create_volume(cx, asker, new, Some(replicas));
             }
             Request::SetOpenPolicy { name, open } => {
                 self.propose_for(cx, asker, ClusterCommand::SetOpenPolicy { name, open });
@@ -230,7 +232,7 @@ impl ClusterLead {
             }
             Request::FenceSession { session } => {
                 let volume = cx.sessions.get(&session).map(|row| row.volume);
-                if let Err(error) = self.fences.add(cx.replica, waiter, (session, volume)) {
+                if let Err(error) = self.fences.add(cx.replica, waiter, session, volume) {
                     cx.refuse(asker, error);
                 }
             }
@@ -254,7 +256,7 @@ impl ClusterLead {
             Request::Evict { group, epoch, member, reporter, silent } => {
                 let is_current = view_at(&cx.replica.machine, group, epoch).is_some();
                 if let Some(member) =
-                    is_current.then(|| self.nodes.evict(cx, (group, member), reporter, &silent)).flatten()
+                    is_current.then(|| self.nodes.evict(cx, group, member, reporter, &silent)).flatten()
                 {
                     self.change_view(cx, asker, ViewChange { group, epoch, steps: vec![ViewStep::Remove { member }] });
                 } else {
@@ -262,7 +264,7 @@ impl ClusterLead {
                 }
             }
             Request::ReportGone { node, incarnations, reporter } => {
-                self.nodes.report_gone(cx, (node, &incarnations), reporter);
+                self.nodes.report_gone(cx, node, &incarnations, reporter);
                 cx.answer(asker, None, Ok(Response::Done));
             }
             Request::ReportUnresponsive { member, reporter } => {
@@ -319,19 +321,12 @@ impl ClusterLead {
         }
     }
 
-    fn create_volume(
-        &mut self,
-        cx: &mut ClusterContext<'_>,
-        asker: Asker,
-        name: String,
-        settings: (Limits, OpenPolicy, Labels),
-        replicas: Option<u32>,
-    ) {
+    fn create_volume(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, new: NewVolume<'_>, replicas: Option<u32>) {
         // Its state may lack the pool or the feature level.
         if replicas.is_some() && !self.is_ready(cx) {
             return cx.refuse(asker, MetadataError::Unavailable { reason: "the leader is new; try again".into() });
         }
-        match growth::create_volume(self.nodes.liveness(cx), name, settings, replicas) {
+        match growth::create_volume(self.nodes.liveness(cx), new, replicas) {
             Ok(command) => self.propose_for(cx, asker, command),
             Err(error) => cx.refuse(asker, error),
         }

@@ -68,7 +68,9 @@ impl Heartbeats {
         evidence: Option<NodeEvidence>,
         extras: Extras,
     ) -> Result<Beat, MetadataError> {
-        let (node, machine, tick) = (heartbeat.node, &cx.replica.machine, cx.clock.ticks());
+        let node = heartbeat.node;
+        let machine = &cx.replica.machine;
+        let tick = cx.clock.ticks();
         if self.gone.is_late_word(node, heartbeat.disks.iter().map(|disk| (disk.id, disk.incarnation)), tick) {
             return Ok(Beat::Late);
         }
@@ -76,7 +78,7 @@ impl Heartbeats {
         let is_active = self.at(machine, cx.config, cx.clock).silent_for(node) <= INCUMBENT_TICKS;
         let before = self.heard.get(&node);
         self.admission.admit(&heartbeat, evidence.as_ref(), Incumbent::of(before, record, is_active), tick)?;
-        let heard = Heard::new(heartbeat, (evidence, extras), before, (tick, cx.clock.now()));
+        let heard = Heard::new(heartbeat, evidence, extras, before, tick, cx.clock.now());
         let changed = before.is_none_or(|old| heard.differs_from(old)) || record.is_none();
         self.heard.insert(node, heard);
         let has_thawed = self.frozen.hear(node, tick);
@@ -87,11 +89,12 @@ impl Heartbeats {
     pub(super) fn report_gone(
         &mut self,
         cx: &ClusterContext<'_>,
-        (node, incarnations): (NodeId, &[DiskIncarnation]),
+        node: NodeId,
+        incarnations: &[DiskIncarnation],
         reporter: NodeId,
     ) -> bool {
         let silent_for = self.at(&cx.replica.machine, cx.config, cx.clock).silent_for(node);
-        self.gone.report(&cx.replica.machine, (node, incarnations), reporter, (cx.clock.ticks(), silent_for))
+        self.gone.report(&cx.replica.machine, node, incarnations, reporter, cx.clock.ticks(), silent_for)
     }
 
     /// Handles a report that a member answers no probe. Returns whether its node is now believed frozen.

@@ -31,6 +31,7 @@ mod liveness;
 pub(crate) mod map;
 mod membership;
 mod nodes;
+mod parameters;
 mod path_times;
 mod paths;
 pub(crate) mod placement;
@@ -81,10 +82,11 @@ use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
-use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
+use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::snapshot::Snapshot;
+use parameters::{NewSession, NewVolume};
 use schedules::Schedules;
 use std::collections::BTreeMap;
 
@@ -121,7 +123,7 @@ impl Cluster {
     /// A snapshot as a volume.
     fn record_of(&self, snapshot: &Snapshot) -> VolumeRecord {
         let layer = self.families.get(snapshot.family).and_then(|family| family.layer(snapshot.id)).unwrap_or_default();
-        let record = self.new_record(snapshot.id, &snapshot.full_name(), (snapshot.limits, OpenPolicy::default()));
+        let record = self.new_record(snapshot.id, &snapshot.full_name(), snapshot.limits, OpenPolicy::default());
         VolumeRecord { origin: Some((snapshot.family, layer)), groups: self.range_of(snapshot.family).groups, ..record }
     }
 
@@ -158,14 +160,8 @@ impl Cluster {
         self.deltas.push(from, self.settings.version, change, self.settings.session_newest);
     }
 
-    fn open_session(
-        &mut self,
-        txn: &mut Txn<'_>,
-        context: &Context<'_>,
-        volume: &str,
-        client: &ClientRecord,
-        (read_only, nonce): (bool, u128),
-    ) -> Applied<Response> {
+    fn open_session(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, new: NewSession<'_>) -> Applied<Response> {
+        let NewSession { volume, client, read_only, nonce } = new;
         let Some(record) = self.mountable(volume) else {
             // Components start in any order. Before the pool is formed no volume exists, so the caller must retry.
             return Err(Fail::Refused(if self.groups.is_empty() {
@@ -191,7 +187,8 @@ impl Cluster {
         }
         let session = self.settings.session_newest.next();
         let grant = SessionGrant { volume: record.id, read_only };
-        let (map, since) = (MapVersion(context.index.0), context.stamp);
+        let map = MapVersion(context.index.0);
+        let since = context.stamp;
         let row = LiveRow { grant, client: client.clone(), nonce, opened: map, since };
         txn.put(rows::live(session), &row);
         let response = opened(session, &row);
@@ -205,7 +202,9 @@ impl Cluster {
         let ended: Vec<SessionId> = sessions.iter().copied().filter(|s| self.live.remove(s).is_some()).collect();
         if !ended.is_empty() {
             context.counters.fences += ended.len() as u64;
-            ended.iter().for_each(|session| txn.remove(rows::live(*session)));
+            for session in &ended {
+                txn.remove(rows::live(*session));
+            }
             self.publish(txn, context, Change { ended, ..Change::default() });
         }
         Response::Done
@@ -260,7 +259,7 @@ impl Cluster {
     fn note_last_writable(&mut self, txn: &mut Txn<'_>, group: GroupId, next: &View, steps: &[ViewStep]) {
         let before = &self.groups.get(group).expect("the group's view is being changed").view;
         let row =
-            views::next_last_writable(self.last_writable.get(&group), (before, next), steps, self.min_in_sync(group));
+            views::next_last_writable(self.last_writable.get(&group), before, next, steps, self.min_in_sync(group));
         if let Some(row) = row.filter(|_| self.level().has(Feature::GroupRecovery)) {
             txn.put(rows::last_writable(group), &row);
             self.last_writable.insert(group, row);
@@ -280,7 +279,9 @@ impl Cluster {
     fn change_node(&mut self, change: &NodeChange) -> Option<NodeRow> {
         let (id, record) = match change {
             NodeChange::Register { node, address, labels, disks } => {
-                let (address, labels, disks) = (address.clone(), labels.clone(), disks.clone());
+                let address = address.clone();
+                let labels = labels.clone();
+                let disks = disks.clone();
                 (*node, NodeRecord { id: *node, address, labels, disks, alive: true })
             }
             NodeChange::Heard { node } => (*node, NodeRecord { alive: true, ..self.nodes.get(node)?.record.clone() }),
@@ -323,7 +324,8 @@ impl Cluster {
         &mut self,
         txn: &mut Txn<'_>,
         context: &mut Context<'_>,
-        (replicas, feature_level): (u32, u32),
+        replicas: u32,
+        feature_level: u32,
         views: &[View],
         volume: &str,
     ) -> Applied<Response> {
@@ -346,12 +348,9 @@ impl Cluster {
         // Fields that no delta carries have changed.
         self.deltas.forget();
         if self.volume_named(volume).is_none() {
-            self.create_volume(
-                txn,
-                volume,
-                (Default::default(), OpenPolicy::default(), self.formed()),
-                &Labels::new(),
-            )?;
+            let labels = &Labels::new();
+            let new = NewVolume { name: volume, limits: Default::default(), open: OpenPolicy::default(), labels };
+            self.create_volume(txn, new, self.formed())?;
         }
         Ok(Response::Done)
     }

@@ -113,10 +113,11 @@ impl Nodes {
     pub(super) fn report_gone(
         &mut self,
         cx: &ClusterContext<'_>,
-        node: (NodeId, &[DiskIncarnation]),
+        node: NodeId,
+        incarnations: &[DiskIncarnation],
         reporter: NodeId,
     ) {
-        self.dirty |= self.heartbeats.report_gone(cx, node, reporter);
+        self.dirty |= self.heartbeats.report_gone(cx, node, incarnations, reporter);
     }
 
     /// Handles a report that a member answers no probe.
@@ -128,12 +129,13 @@ impl Nodes {
     pub(super) fn evict(
         &mut self,
         cx: &ClusterContext<'_>,
-        member: (GroupId, MemberId),
+        group: GroupId,
+        member: MemberId,
         reporter: MemberId,
         silent: &[MemberId],
     ) -> Option<MemberId> {
         let live = self.heartbeats.at(&cx.replica.machine, cx.config, cx.clock);
-        self.planner.evict(live, &self.slow, member, reporter, silent)
+        self.planner.evict(live, &self.slow, group, member, reporter, silent)
     }
 
     /// Records that a node is about to stop, and returns the changes that remove it from its views.
@@ -176,8 +178,10 @@ impl Nodes {
             self.watch.news().clone()
         };
         let mut nodes = Vec::new();
-        some.iter().for_each(|node| node_changes(live, *node, &mut nodes));
-        let views = self.watch.view_changes(live, &self.slow, &mut self.planner, (&some, all), cx.counters);
+        for node in some.iter() {
+            node_changes(live, *node, &mut nodes);
+        }
+        let views = self.watch.view_changes(live, &self.slow, &mut self.planner, &some, all, cx.counters);
         if !nodes.is_empty() || !views.is_empty() {
             return Some(ClusterCommand::Update { nodes, views });
         }
@@ -256,7 +260,8 @@ fn node_changes(live: Liveness<'_>, node: NodeId, changes: &mut Vec<NodeChange>)
     if row.is_some_and(|row| row.place == StoragePlace::Gone) {
         return;
     }
-    let (alive, silent) = (row.is_some_and(|row| row.record.alive), live.is_silent(node));
+    let alive = row.is_some_and(|row| row.record.alive);
+    let silent = live.is_silent(node);
     let heard = live.heard().get(&node);
     if let Some(change) = heard.and_then(|heard| heard.registration(node, row.map(|row| &row.record))) {
         changes.push(change);

@@ -79,7 +79,10 @@ impl Paths {
                 if report.reached.len() >= report.failed.len().max(1) =>
             {
                 let known = report.failed.into_iter().filter(|node| self.present.contains_key(node));
-                known.for_each(|node| self.complaints.entry(node).or_insert((now, now)).1 = now);
+                for node in known {
+                    let (_, last) = self.complaints.entry(node).or_insert((now, now));
+                    *last = now;
+                }
             }
             Caller::Client | Caller::Admin | Caller::Issued(_) | Caller::Server(_) => {}
         }

@@ -99,7 +99,8 @@ fn copy_bytes(stocks: &[Stock]) -> u64 {
 
 /// The time left at the speed of the last minute.
 fn seconds_left(left: &VecDeque<Left>) -> Option<u64> {
-    let (first, last) = (left.front()?, left.back()?);
+    let first = left.front()?;
+    let last = left.back()?;
     let done = first.work.checked_sub(last.work).filter(|done| *done > 0)?;
     let ticks_left = u128::from(last.work) * u128::from(last.at - first.at) / u128::from(done);
     Some((ticks_left as u64).div_ceil(ticks(Duration::from_secs(1))))

@@ -122,7 +122,8 @@ impl Rebuild {
 
     /// Each disk's placement state, and whether no disk is temporarily absent.
     fn disks(&self, live: Liveness<'_>, slow: &Slow) -> (Vec<Disk>, bool) {
-        let (mut disks, mut calm) = (Vec::new(), true);
+        let mut disks = Vec::new();
+        let mut calm = true;
         for (place, capacity) in places(live) {
             let (node, disk) = place;
             let Some(row) = live.machine.nodes.get(&node) else { continue };
@@ -207,7 +208,8 @@ impl Rebuild {
 
     /// The bytes and replicas stored on each serving disk.
     fn stocks(&self, live: Liveness<'_>) -> Vec<Stock> {
-        let (kept, filling) = (live.machine.groups.kept(), &self.plan.filling);
+        let kept = live.machine.groups.kept();
+        let filling = &self.plan.filling;
         let mut stocks = Vec::new();
         for (node, heard) in live.heard().iter().filter(|(node, _)| !live.is_silent(**node)) {
             for disk in heard.disks.iter().filter(|disk| !disk.failed) {

@@ -95,10 +95,12 @@ impl Retention {
 
     /// The deleted volumes with ids above `after`.
     pub(super) fn page(&self, cx: &ClusterContext<'_>, after: VolumeId) -> DeletedPage {
-        let (machine, clock_ms) = (&cx.replica.machine, self.clock_ms(cx));
+        let machine = &cx.replica.machine;
+        let clock_ms = self.clock_ms(cx);
         let describe = |(id, row): (&VolumeId, &DeletedRow)| {
             let (bytes, inodes) = (cx.used)(*id);
-            let (record, seconds_left) = (row.entry.record.clone(), row.left_ms(clock_ms).div_ceil(1000));
+            let record = row.entry.record.clone();
+            let seconds_left = row.left_ms(clock_ms).div_ceil(1000);
             DeletedVolume { record, order: row.order.0, at: row.at, seconds_left, bytes, inodes }
         };
         let later = machine.deleted.rows().range(after..).filter(|(id, _)| **id > after);
@@ -128,7 +130,8 @@ impl Retention {
     }
 
     fn decide(&mut self, cx: &ClusterContext<'_>, heard: &BTreeMap<NodeId, Heard>) -> Option<ClusterCommand> {
-        let (machine, clock_ms) = (&cx.replica.machine, self.clock_ms(cx));
+        let machine = &cx.replica.machine;
+        let clock_ms = self.clock_ms(cx);
         let rows = machine.deleted.rows();
         self.follow_purges(machine, heard, cx.clock.ticks());
         self.holds_data = rows.keys().any(|id| (cx.used)(*id).0 > 0);
@@ -229,7 +232,8 @@ fn surplus<'a>(cx: &'a ClusterContext<'_>) -> Vec<&'a DeletedRow> {
 }
 
 fn purge(cx: &ClusterContext<'_>, row: &DeletedRow, cause: Cause) -> Purge {
-    let (volume, subject) = (row.entry.record.id, volume_subject(&row.entry.record.name));
+    let volume = row.entry.record.id;
+    let subject = volume_subject(&row.entry.record.name);
     let early = |cause: String| ("volume_purged_early", Severity::Warning, " before its retention ended", cause);
     let (code, severity, when, cause) = match cause {
         Cause::Expired => ("volume_purged", Severity::Notice, "", "its retention has ended".into()),

@@ -4,6 +4,7 @@
 //! a right away fences the sessions.
 
 use super::deltas::Change;
+use super::parameters::{NewSession, NewVolume};
 use super::{Cluster, standby_rules};
 use crate::command::AccessCommand;
 use crate::error::{Applied, Fail};
@@ -100,7 +101,8 @@ impl Cluster {
     ) -> Applied<Response> {
         match command {
             AccessCommand::OpenSession { by, volume, client, read_only, nonce } => {
-                return self.open_owned(txn, context, *by, (volume, client), (*read_only, *nonce));
+                let new = NewSession { volume, client, read_only: *read_only, nonce: *nonce };
+                return self.open_owned(txn, context, *by, new);
             }
             AccessCommand::CreateNodeVolume { by, name, limits, open, labels } => {
                 let Scope::Node { node } = self.valid_credential(*by).map_err(Fail::Refused)?.scope.clone() else {
@@ -109,7 +111,8 @@ impl Cluster {
                 if self.credentials.created_by(&node).count() >= NODE_VOLUMES_MAX {
                     return Err(invalid(format!("a node has at most {NODE_VOLUMES_MAX} volumes of its own")));
                 }
-                let created = self.create_volume(txn, name, (*limits, *open, self.formed()), labels)?;
+                let new = NewVolume { name, limits: *limits, open: *open, labels };
+                let created = self.create_volume(txn, new, self.formed())?;
                 self.credentials.set_creator(txn, self.settings.volume_newest, &node);
                 return Ok(created);
             }
@@ -195,12 +198,12 @@ impl Cluster {
         txn: &mut Txn<'_>,
         context: &Context<'_>,
         by: CredentialId,
-        (volume, client): (&str, &ClientRecord),
-        (read_only, nonce): (bool, u128),
+        new: NewSession<'_>,
     ) -> Applied<Response> {
+        let NewSession { volume, client, read_only, nonce } = new;
         let asked = self.mountable(volume).map(|record| record.id);
         self.may_mount(by, asked, client, read_only).map_err(Fail::Refused)?;
-        let volume = &standby_rules::admit(self, by, (volume, client), read_only)?;
+        let volume = &standby_rules::admit(self, by, volume, client, read_only)?;
         let id = self.mountable(volume).map(|record| record.id);
         let earlier = self.live.iter().find(|(_, row)| row.nonce == nonce && Some(row.grant.volume) == id);
         let own = || self.owned().filter(|(_, owner)| owner.credential == by).count();
@@ -215,7 +218,7 @@ impl Cluster {
             }
             Some(_) | None => {}
         }
-        let opened = self.open_session(txn, context, volume, client, (read_only, nonce))?;
+        let opened = self.open_session(txn, context, NewSession { volume, ..new })?;
         if let Response::SessionOpened { session, .. } = opened {
             self.bind(txn, session, by);
         }
@@ -224,7 +227,7 @@ impl Cluster {
 
     fn bind(&mut self, txn: &mut Txn<'_>, session: SessionId, credential: CredentialId) {
         if let Some(SessionGrant { volume, read_only }) = self.live.get(&session).map(|row| row.grant) {
-            self.credentials.bind(txn, (session, OwnerRow { credential, volume, read_only }), &self.live);
+            self.credentials.bind(txn, session, OwnerRow { credential, volume, read_only }, &self.live);
         }
     }
 

@@ -73,7 +73,10 @@ pub(super) fn step(row: &ProgressRow, wanted: Option<(&Rules, &str)>, (now_ms, b
     let mut next = ProgressRow { revision: row.revision + 1, ..row.clone() };
     if is_changed {
         next.setting = wanted.map(|(_, setting)| setting.to_owned());
-        (next.open, next.due_ms, next.failures, next.error) = (None, now_ms, 0, None);
+        next.open = None;
+        next.due_ms = now_ms;
+        next.failures = 0;
+        next.error = None;
     } else if let Some(missed_ms) = missed_ms {
         next.due_ms = row.due_ms.min(now_ms.saturating_sub(missed_ms));
     }
@@ -91,7 +94,8 @@ pub(super) fn step(row: &ProgressRow, wanted: Option<(&Rules, &str)>, (now_ms, b
 pub(super) fn finish(
     row: &ProgressRow,
     rules: &Rules,
-    (number, outcome): (u64, &Outcome),
+    number: u64,
+    outcome: &Outcome,
     now_ms: u64,
 ) -> Option<ProgressRow> {
     let (run, then_ms) = row.open.filter(|(run, _)| run.number == number)?;
@@ -101,9 +105,12 @@ pub(super) fn finish(
     }
     if let Outcome::Failed(_) = outcome {
         let pause_ms = (RETRY_MS.0 << row.failures.min(16)).min(RETRY_MS.1).min(rules.shortest_ms());
-        (next.begin_ms, next.failures) = (now_ms + pause_ms, row.failures.saturating_add(1));
+        next.begin_ms = now_ms + pause_ms;
+        next.failures = row.failures.saturating_add(1);
     } else {
-        (next.due_ms, next.begin_ms, next.failures) = (then_ms, then_ms, 0);
+        next.due_ms = then_ms;
+        next.begin_ms = then_ms;
+        next.failures = 0;
         next.success = Some((row.origin_ms + run.offset_ms, run.began));
     }
     Some(next)
@@ -145,7 +152,7 @@ mod tests {
     }
 
     fn ended(row: &ProgressRow, outcome: &Outcome, now_ms: u64) -> ProgressRow {
-        finish(row, &hourly(), (row.runs, outcome), now_ms).unwrap()
+        finish(row, &hourly(), row.runs, outcome, now_ms).unwrap()
     }
 
     #[test]
@@ -192,7 +199,7 @@ mod tests {
             let now = (now_ms, Timestamp { seconds: minutes * 60, nanos: 0 });
             let open = step(&row, Some((&rules, "a")), now);
             assert_eq!((open.is_some(), next_ms(&row, &rules, now) == Some(0)), (is_due, is_due), "{minutes}");
-            row = open.and_then(|open| finish(&open, &rules, (open.runs, &Outcome::Done), now_ms)).unwrap_or(row);
+            row = open.and_then(|open| finish(&open, &rules, open.runs, &Outcome::Done, now_ms)).unwrap_or(row);
             assert_eq!(overdue_ms(&row, Task::Backup, &rules, now), None);
         }
     }
@@ -225,7 +232,7 @@ mod tests {
         let first = stepped(&ProgressRow::default(), 10).unwrap();
         let second = step(&first, Some((&hourly(), "b")), (20, WALL)).unwrap();
         assert_eq!(second.open, Some((Run { number: 2, offset_ms: 10, began: WALL }, HOUR + 10)));
-        assert_eq!(finish(&second, &hourly(), (1, &Outcome::Done), 30), None);
+        assert_eq!(finish(&second, &hourly(), 1, &Outcome::Done, 30), None);
         let cleared = step(&second, None, (30, WALL)).unwrap();
         assert_eq!((cleared.open, step(&cleared, None, (9 * HOUR, WALL))), (None, None));
         assert_eq!(overdue_ms(&cleared, Task::Backup, &hourly(), (9 * HOUR, WALL)), None);

@@ -92,7 +92,8 @@ impl Schedules {
         &mut self,
         txn: &mut Txn<'_>,
         index: LogIndex,
-        (name, task): (&str, Task),
+        name: &str,
+        task: Task,
         rules: Option<&str>,
     ) -> Applied<()> {
         if !self.targets.contains_key(name) {
@@ -112,7 +113,7 @@ impl Schedules {
     }
 
     /// Replaces a progress, unless it has changed since the leader read it.
-    pub(super) fn advance(&mut self, txn: &mut Txn<'_>, (volume, task): (VolumeId, Task), row: &ProgressRow) {
+    pub(super) fn advance(&mut self, txn: &mut Txn<'_>, volume: VolumeId, task: Task, row: &ProgressRow) {
         if self.progress.get(&(volume, task)).map_or(0, |old| old.revision) + 1 == row.revision {
             txn.put(rows::progress(volume, task), row);
             self.progress.insert((volume, task), row.clone());

@@ -65,7 +65,8 @@ impl Wanted<'_> {
 fn tasks<'a>(machine: &Cluster, entry: &'a VolumeEntryRow) -> impl Iterator<Item = Wanted<'a>> + use<'a> {
     let is_active = !entry.deleting && !machine.schedules.standbys().contains_key(&entry.record.id);
     let Schedule { snapshots, backups } = Schedule::of(&entry.labels).ok().filter(|_| is_active).unwrap_or_default();
-    let (id, name) = (entry.record.id, entry.record.name.as_str());
+    let id = entry.record.id;
+    let name = entry.record.name.as_str();
     let snapshots = snapshots.map(|rules| Wanted { id, name, task: Task::Snapshot, rules, target: None, source: "" });
     snapshots.into_iter().chain(backups.map(|(rules, target)| Wanted {
         id,
@@ -156,13 +157,15 @@ pub(super) fn is_due(cx: &ClusterContext<'_>) -> bool {
 pub(super) fn look(cx: &ClusterContext<'_>, uptime: &mut Uptime) -> Option<ScheduleCommand> {
     let machine = &cx.replica.machine;
     let uptime_ms = uptime.read(&machine.credentials, cx.clock.now());
-    let (now, none) = ((uptime_ms, cx.clock.stamp()), ProgressRow::default());
+    let now = (uptime_ms, cx.clock.stamp());
+    let none = ProgressRow::default();
     let progress = machine.schedules.progress();
     if !progress.is_empty() && scheduler(cx.replica).is_none() {
         return Some(ScheduleCommand::Appoint);
     }
     let begun = all_tasks(machine).filter_map(|wanted| {
-        let (row, setting) = (progress.get(&wanted.key()).unwrap_or(&none), wanted.setting(machine));
+        let row = progress.get(&wanted.key()).unwrap_or(&none);
+        let setting = wanted.setting(machine);
         Some((wanted.key(), runs::step(row, Some((&wanted.rules, &setting)), now)?))
     });
     let unwanted = progress.iter().filter(|(key, row)| row.setting.is_some() && task_of(machine, **key).is_none());
@@ -181,7 +184,7 @@ pub(super) fn command(machine: &Cluster, request: &ScheduleRequest, uptime_ms: u
         ScheduleRequest::Finish { volume, task, number, outcome } => {
             let key = (*volume, *task);
             let known = machine.schedules.progress().get(&key).zip(task_of(machine, key));
-            let next = known.and_then(|(row, wanted)| runs::finish(row, &wanted.rules, (*number, outcome), uptime_ms));
+            let next = known.and_then(|(row, wanted)| runs::finish(row, &wanted.rules, *number, outcome, uptime_ms));
             Some(ScheduleCommand::Advance { uptime_ms, rows: next.map(|row| (key, row)).into_iter().collect() })
         }
         ScheduleRequest::Forget { volume } => Some(ScheduleCommand::Forget { volume: *volume }),
@@ -325,7 +328,9 @@ impl Cluster {
             }
             ScheduleCommand::Advance { uptime_ms, rows } => {
                 self.credentials.set_uptime(txn, *uptime_ms);
-                rows.iter().for_each(|(key, row)| self.schedules.advance(txn, *key, row));
+                for ((volume, task), row) in rows {
+                    self.schedules.advance(txn, *volume, *task, row);
+                }
             }
             ScheduleCommand::Forget { volume } if is_purged(self, *volume) => self.schedules.forget(txn, *volume),
             ScheduleCommand::Forget { .. } => {}
@@ -333,10 +338,10 @@ impl Cluster {
                 self.schedules.set_repository(txn, name, target, repository.as_deref());
             }
             ScheduleCommand::SetTargetTask { name, task, rules } => {
-                self.schedules.set_target_task(txn, context.index, (name, *task), rules.as_deref())?;
+                self.schedules.set_target_task(txn, context.index, name, *task, rules.as_deref())?;
             }
             ScheduleCommand::ChangeStandby { volume, change } => {
-                return standbys::apply(self, txn, context, (*volume, change));
+                return standbys::apply(self, txn, context, *volume, change);
             }
             ScheduleCommand::SetTarget { name, target } => {
                 let reads_it =

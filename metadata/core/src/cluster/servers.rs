@@ -53,7 +53,8 @@ impl Cluster {
         &mut self,
         txn: &mut Txn<'_>,
         context: &Context<'_>,
-        (server, address): (ServerId, &str),
+        server: ServerId,
+        address: &str,
         replaces: Option<ServerId>,
     ) -> Applied<Response> {
         let place = ServerPlace::Joining { replaces };

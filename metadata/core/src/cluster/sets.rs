@@ -7,6 +7,7 @@
 //!   have fewer homes than replicas.
 
 use super::deltas::Change;
+use super::parameters::NewVolume;
 use super::placement::Place;
 use super::{Cluster, views};
 use crate::command::SetCommand;
@@ -34,7 +35,8 @@ pub(super) fn apply(
     match command {
         SetCommand::CreateVolume { name, limits, open, labels, range, views } => {
             check_groups(cluster, *range, views)?;
-            let created = cluster.create_volume(txn, name, (*limits, *open, *range), labels)?;
+            let created =
+                cluster.create_volume(txn, NewVolume { name, limits: *limits, open: *open, labels }, *range)?;
             complete(cluster, txn, context, *range, views);
             Ok(created)
         }
@@ -140,7 +142,8 @@ fn complete(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, ran
     let short = cluster.groups.in_set(range.set).filter(|(_, row)| row.homes.len() < replicas);
     let mut changed: Vec<_> = short.map(|(group, row)| (group, refilled(cluster, group, row, replicas))).collect();
     // A restore may forget groups whose replicas still exist. It advances the index beyond their epochs.
-    let (epoch, version) = (Epoch(context.index.0), MapVersion(context.index.0));
+    let epoch = Epoch(context.index.0);
+    let version = MapVersion(context.index.0);
     let numbered = range.ids().skip((range.groups as usize).saturating_sub(new.len())).zip(new);
     let missing = numbered.filter(|(group, _)| cluster.groups.get(*group).is_none());
     changed.extend(missing.map(|(group, view)| (group, GroupRow::new(View { epoch, ..view.clone() }, version))));

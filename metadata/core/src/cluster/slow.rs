@@ -157,7 +157,8 @@ impl<'a> Peers<'a> {
 
     /// Compares a reading with those of disks on other nodes. `None` if there is nothing to compare.
     fn level(&self, kind: usize, place: Place) -> Option<Level> {
-        let (takes, usual) = (self.all[&place][kind]?, self.usual[&place.0][kind]?);
+        let takes = self.all[&place][kind]?;
+        let usual = self.usual[&place.0][kind]?;
         Some(if is_far_slower(takes, usual) {
             Level::Slow
         } else if takes < usual.saturating_mul(FAST_TIMES).max(FAST_US_MIN) {
@@ -201,7 +202,8 @@ impl Slow {
         let peers = Peers::of(all);
         let mut changed = false;
         for place in all.keys().copied() {
-            let (leads, writes) = (peers.worst_level(&[0, 1, 2], place), peers.worst_level(&[1, 2], place));
+            let leads = peers.worst_level(&[0, 1, 2], place);
+            let writes = peers.worst_level(&[1, 2], place);
             if leads < Level::Slow && !self.cases.contains_key(&place) {
                 continue;
             }
@@ -216,7 +218,8 @@ impl Slow {
             });
             case.writes = writes;
             if leads == Level::Slow {
-                (case.last, case.worst) = (now, peers.slowest(place));
+                case.last = now;
+                case.worst = peers.slowest(place);
             }
             let lead_changed = case.lead.hear(now, leads, LEAD_AFTER, case.probation);
             let excused = !case.out.slow && syncing.contains(&place);
@@ -327,7 +330,8 @@ impl Slow {
     pub(super) fn slow_to_leave(
         &self,
         live: Liveness<'_>,
-        (group, row): (GroupId, &GroupRow),
+        group: GroupId,
+        row: &GroupRow,
         steps: &[ViewStep],
     ) -> Vec<ViewStep> {
         let needed = live.machine.min_in_sync(group);
@@ -352,7 +356,8 @@ impl Slow {
     pub(super) fn is_better_without(
         &self,
         live: Liveness<'_>,
-        (group, row): (GroupId, &GroupRow),
+        group: GroupId,
+        row: &GroupRow,
         steps: &[ViewStep],
         place: Place,
     ) -> bool {

@@ -7,6 +7,7 @@
 //! Invariant: a family's members are its pending and listed snapshots, and its volumes that are not being purged.
 
 use super::deltas::Change;
+use super::parameters::NewVolume;
 use super::{Cluster, standby_rules};
 use crate::command::SnapshotCommand;
 use crate::error::{Applied, Fail};
@@ -17,8 +18,7 @@ use crate::txn::Txn;
 use holdfast_types::{MapVersion, SessionId, SnapshotNumber, VolumeId};
 use holdfast_wire::family::{Family, FamilyFull};
 use holdfast_wire::metadata::{MetadataError, Response};
-use holdfast_wire::namespace::{Labels, Limits, VolumeRecord};
-use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::namespace::VolumeRecord;
 use holdfast_wire::snapshot::{SNAPSHOTS_MAX, Seal, Snapshot};
 
 /// Applies a command.
@@ -39,11 +39,11 @@ pub(super) fn apply(
             }
         }
         SnapshotCommand::Clone { snapshot, name, limits, open, labels, nonce } => {
-            return clone(cluster, txn, context, (*snapshot, *nonce), name, (*limits, *open, labels))
-                .map(Response::Volume);
+            let new = NewVolume { name, limits: *limits, open: *open, labels };
+            return clone(cluster, txn, context, *snapshot, *nonce, new).map(Response::Volume);
         }
         SnapshotCommand::Rollback { snapshot, labels_version, nonce } => {
-            roll_back(cluster, txn, context, (*snapshot, *nonce), *labels_version)?;
+            roll_back(cluster, txn, context, *snapshot, *nonce, *labels_version)?;
         }
     }
     Ok(Response::Done)
@@ -126,17 +126,18 @@ fn clone(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    (snapshot, nonce): (VolumeId, u128),
-    name: &str,
-    (limits, open, labels): (Limits, OpenPolicy, &Labels),
+    snapshot: VolumeId,
+    nonce: u128,
+    new: NewVolume<'_>,
 ) -> Applied<VolumeRecord> {
-    if let Some(made) = cluster.volume_named(name).filter(|made| cluster.families.has_nonce(made.family(), nonce)) {
+    if let Some(made) = cluster.volume_named(new.name).filter(|made| cluster.families.has_nonce(made.family(), nonce)) {
         return Ok(made.clone());
     }
     let (_, mut family) = listed(cluster, snapshot)?;
-    let (id, layer) = (cluster.settings.volume_newest.next(), family.layer(snapshot).unwrap_or(SnapshotNumber(0)));
+    let id = cluster.settings.volume_newest.next();
+    let layer = family.layer(snapshot).unwrap_or(SnapshotNumber(0));
     family.branch_from(snapshot, id).map_err(full)?;
-    cluster.create_volume(txn, name, (limits, open, cluster.formed()), labels)?;
+    cluster.create_volume(txn, new, cluster.formed())?;
     let mut entry = cluster.volumes[&id].clone();
     entry.record.origin = Some((family.id, layer));
     entry.record.groups = cluster.range_of(family.id).groups;
@@ -150,7 +151,8 @@ fn roll_back(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    (id, nonce): (VolumeId, u128),
+    id: VolumeId,
+    nonce: u128,
     labels_version: u64,
 ) -> Applied<()> {
     let (snapshot, family) = listed(cluster, id)?;
@@ -169,7 +171,8 @@ pub(super) fn start_again(
     id: VolumeId,
     request: Option<(u128, u64)>,
 ) -> Applied<()> {
-    let ((snapshot, mut family), (nonce, labels_version)) = (listed(cluster, id)?, request.unzip());
+    let (snapshot, mut family) = listed(cluster, id)?;
+    let (nonce, labels_version) = request.unzip();
     let name = snapshot.full_name();
     let mut entry = in_use(cluster, snapshot.source).cloned().map_err(|_| {
         invalid(format!("the volume of snapshot {name:?} was deleted; make a new one with `volume create NEW --from`"))

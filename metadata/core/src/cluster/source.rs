@@ -81,7 +81,8 @@ impl<'a, F: Fn(Place) -> Presence<'a>> Candidates<'a, F> {
         };
         let former = self.last_writable.iter().flat_map(|row| &row.members).copied().filter(is_former);
         let members: Vec<MemberId> = in_sync.iter().copied().chain(former).collect();
-        let (mut back, mut absent) = (Vec::new(), Vec::new());
+        let mut back = Vec::new();
+        let mut absent = Vec::new();
         for listed in &members {
             match (self.presence)(home(*listed)) {
                 Presence::Absent => absent.push(home(*listed)),

@@ -65,7 +65,8 @@ impl Space {
     /// As leader of shard 0, sends the current value to the other servers when it is due.
     pub(crate) fn tick(
         &mut self,
-        (machine, heard): (&Cluster, Option<&BTreeMap<NodeId, Heard>>),
+        machine: &Cluster,
+        heard: Option<&BTreeMap<NodeId, Heard>>,
         me: ServerId,
         now: u64,
         out: &mut Vec<Effect>,
@@ -135,7 +136,8 @@ pub(super) fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, range: G
     if machine.groups.is_empty() {
         return None;
     }
-    let (mut free, mut available) = (0_u64, u64::MAX);
+    let mut free = 0_u64;
+    let mut available = u64::MAX;
     for (node, row) in machine.present() {
         if !row.record.alive {
             continue;
@@ -173,7 +175,8 @@ fn replicas(machine: &Cluster, range: GroupRange) -> u64 {
 
 /// The bytes of file data to remove so that no disk in use is about to refuse writes. 0 if none is.
 pub(super) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>) -> u64 {
-    let (kept, groups) = (machine.groups.kept(), machine.groups.len() as u128);
+    let kept = machine.groups.kept();
+    let groups = machine.groups.len() as u128;
     let alive = machine.present().filter(|(_, row)| row.record.alive);
     let disks = alive.filter_map(|(node, _)| Some(heard.get(node)?.disks.iter().map(move |disk| (*node, disk))));
     let missing = disks.flatten().filter(|(_, disk)| !disk.failed).filter_map(|(node, disk)| {

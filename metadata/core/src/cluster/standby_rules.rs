@@ -33,7 +33,8 @@ fn no_point(name: &str) -> Fail {
 pub(super) fn admit(
     cluster: &Cluster,
     by: CredentialId,
-    (name, client): (&str, &ClientRecord),
+    name: &str,
+    client: &ClientRecord,
     read_only: bool,
 ) -> Applied<String> {
     let standby = cluster.volume_named(name).and_then(|record| cluster.schedules.standbys().get(&record.id));

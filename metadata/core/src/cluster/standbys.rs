@@ -24,7 +24,8 @@ pub(super) fn apply(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &mut Context<'_>,
-    (volume, change): (VolumeId, &StandbyChange),
+    volume: VolumeId,
+    change: &StandbyChange,
 ) -> Applied<Response> {
     let name = snapshots::in_use(cluster, volume)?.record.name.clone();
     let standby = cluster.schedules.standbys().get(&volume).cloned();
@@ -32,7 +33,7 @@ pub(super) fn apply(
     let halted = || invalid(format!("{name:?} no longer follows its source"));
     match change {
         StandbyChange::Follow { labels_version, following } => {
-            follow(cluster, txn, context, (volume, *labels_version), following)?;
+            follow(cluster, txn, context, volume, *labels_version, following)?;
         }
         StandbyChange::Stop { number } => {
             if let Some(standby) = meant(number) {
@@ -42,7 +43,7 @@ pub(super) fn apply(
             }
         }
         StandbyChange::Promote { number } => {
-            let point = meant(number).map(|standby| promote(cluster, txn, context, (volume, &name), &standby));
+            let point = meant(number).map(|standby| promote(cluster, txn, context, volume, &name, &standby));
             return Ok(Response::Schedules(ScheduleAnswer::Promoted(point.transpose()?)));
         }
         StandbyChange::Cancel { number } => match meant(number) {
@@ -62,7 +63,7 @@ pub(super) fn apply(
         StandbyChange::Fence => fence_follower(cluster, txn, context, volume),
         StandbyChange::Begin { number } => {
             let standby = meant(number).filter(|standby| !standby.is_stopped).ok_or_else(halted)?;
-            let turn = begin(cluster, txn, context, (volume, &name), standby)?;
+            let turn = begin(cluster, txn, context, volume, &name, standby)?;
             return Ok(Response::Schedules(ScheduleAnswer::Turn(turn)));
         }
         StandbyChange::Reach(point) => {
@@ -85,7 +86,8 @@ fn follow(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    (volume, labels_version): (VolumeId, u64),
+    volume: VolumeId,
+    labels_version: u64,
     following: &Following,
 ) -> Applied<()> {
     let entry = snapshots::in_use(cluster, volume)?;
@@ -115,7 +117,8 @@ fn follow(
         Some(old) => Standby { following, is_stopped: false, ..old },
         None => {
             snapshots::require_unmounted(cluster, volume, name)?;
-            let (number, since) = (context.index.0, context.stamp);
+            let number = context.index.0;
+            let since = context.stamp;
             Standby { following, number, since, turn: 0, is_applying: false, is_stopped: false, point: None }
         }
     };
@@ -127,14 +130,15 @@ fn begin(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &mut Context<'_>,
-    (volume, name): (VolumeId, &str),
+    volume: VolumeId,
+    name: &str,
     standby: Standby,
 ) -> Applied<Turn> {
     snapshots::require_unmounted(cluster, volume, name.into())?;
     if standby.turn == 0 && standby.point.is_none() {
         // The source may hold more than the volume's own limits allow.
         let open = cluster.volumes[&volume].record.open;
-        set_settings(cluster, txn, volume, (Limits::default(), open));
+        set_settings(cluster, txn, volume, Limits::default(), open);
     }
     let mut base = None;
     if let Some((point, snapshot)) = point_of(cluster, &standby)
@@ -159,7 +163,8 @@ fn promote(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    (volume, name): (VolumeId, &str),
+    volume: VolumeId,
+    name: &str,
     standby: &Standby,
 ) -> Applied<Point> {
     if !standby.is_stopped {
@@ -167,17 +172,20 @@ fn promote(
     }
     let point = require_point(cluster, standby, name)?;
     snapshots::start_again(cluster, txn, context, point.snapshot, None)?;
-    let ((limits, open), own) = (point.settings, cluster.volumes[&volume].record.limits());
-    set_settings(cluster, txn, volume, (if own == Limits::default() { limits } else { own }, open));
+    let (limits, open) = point.settings;
+    let own = cluster.volumes[&volume].record.limits();
+    set_settings(cluster, txn, volume, if own == Limits::default() { limits } else { own }, open);
     cluster.schedules.remove_standby(txn, volume);
     Ok(point)
 }
 
-fn set_settings(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId, (limits, open): (Limits, OpenPolicy)) {
+fn set_settings(cluster: &mut Cluster, txn: &mut Txn<'_>, volume: VolumeId, limits: Limits, open: OpenPolicy) {
     let mut entry = cluster.volumes[&volume].clone();
     let record = &mut entry.record;
     if (record.limits(), record.open) != (limits, open) {
-        (record.bytes_max, record.inodes_max, record.open) = (limits.bytes, limits.inodes, open);
+        record.bytes_max = limits.bytes;
+        record.inodes_max = limits.inodes;
+        record.open = open;
         record.limits_version += 1;
         cluster.put_volume(txn, entry);
     }

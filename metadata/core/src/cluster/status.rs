@@ -67,7 +67,8 @@ pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
 }
 
 fn group_state(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> GroupState {
-    let (view, replicas) = (&row.view, live.machine.replicas(group.set()) as usize);
+    let view = &row.view;
+    let replicas = live.machine.replicas(group.set()) as usize;
     let health = || view.in_sync.iter().map(|member| live.health(*member));
     let is_down = health().all(|health| health == DiskHealth::Gone)
         || health().any(|health| health == DiskHealth::OtherIncarnation);

@@ -68,7 +68,8 @@ impl ViewPlanner {
         &mut self,
         live: Liveness<'_>,
         slow: &Slow,
-        (group, member): (GroupId, MemberId),
+        group: GroupId,
+        member: MemberId,
         reporter: MemberId,
         silent: &[MemberId],
     ) -> Option<MemberId> {
@@ -96,7 +97,7 @@ impl ViewPlanner {
             self.reforming.remove(&group);
             let gone = health.iter().filter(|(_, health)| !stays(health) && *health != DiskHealth::Hangs);
             steps.extend(gone.map(|(member, _)| ViewStep::Remove { member: *member }));
-            steps.extend(slow.slow_to_leave(live, (group, row), &steps));
+            steps.extend(slow.slow_to_leave(live, group, row, &steps));
             let departing = departing(live, row);
             steps.extend(if departing.is_empty() { self.returning(live, slow, group, row, &steps) } else { departing });
             steps.extend(slow.lead_elsewhere(live, row, &steps));
@@ -138,7 +139,7 @@ impl ViewPlanner {
                 continue;
             }
             let Some(incarnation) = heard.usable(*disk) else { continue };
-            if slow.is_better_without(live, (group, row), before, (*node, *disk)) {
+            if slow.is_better_without(live, group, row, before, (*node, *disk)) {
                 continue;
             }
             let member = MemberId { node: *node, disk: *disk, incarnation };
@@ -173,7 +174,7 @@ impl ViewPlanner {
         }
         if reporter == view.primary && member != reporter && view.in_sync.contains(&member) {
             if view.in_sync.len() <= needed {
-                return on_smaller_side(live, (view, needed), member, silent);
+                return on_smaller_side(live, view, needed, member, silent);
             }
             let unheard = |other: &&MemberId| **other == member || silent.contains(other);
             let unheard: Vec<&MemberId> = view.in_sync.iter().filter(unheard).collect();
@@ -220,7 +221,8 @@ impl ViewPlanner {
 /// member holds all acknowledged data, so either side can resync its own.
 fn on_smaller_side(
     live: Liveness<'_>,
-    (view, needed): (&View, usize),
+    view: &View,
+    needed: usize,
     member: MemberId,
     silent: &[MemberId],
 ) -> Option<MemberId> {

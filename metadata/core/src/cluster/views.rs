@@ -81,7 +81,8 @@ fn reform(view: &mut View, members: &[MemberId]) {
 /// The record of a group's last writable view, after `steps` have led from `before` to `next`.
 pub(super) fn next_last_writable(
     recorded: Option<&LastWritableRow>,
-    (before, next): (&View, &View),
+    before: &View,
+    next: &View,
     steps: &[ViewStep],
     min_in_sync: usize,
 ) -> Option<LastWritableRow> {

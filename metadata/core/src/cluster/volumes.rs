@@ -1,5 +1,6 @@
 //! Shard 0's volume records: names, limits, and the labels set by management tools.
 
+use super::parameters::NewVolume;
 use super::{Cluster, standbys};
 use crate::command::Purge;
 use crate::error::{Applied, Fail};
@@ -74,10 +75,10 @@ impl Cluster {
     pub(super) fn create_volume(
         &mut self,
         txn: &mut Txn<'_>,
-        name: &str,
-        (limits, open, range): (Limits, OpenPolicy, GroupRange),
-        labels: &Labels,
+        new: NewVolume<'_>,
+        range: GroupRange,
     ) -> Applied<Response> {
+        let NewVolume { name, limits, open, labels } = new;
         sound(check_volume_name(name))?;
         sound(check_labels(labels))?;
         wait_is_sound(open)?;
@@ -93,14 +94,14 @@ impl Cluster {
         }
         self.settings.volume_newest = self.settings.volume_newest.next();
         let id = range.volume(self.settings.volume_newest, self.settings.groups);
-        let record = self.new_record(id, name, (limits, open));
+        let record = self.new_record(id, name, limits, open);
         txn.put(rows::settings(), &self.settings);
         let row = VolumeEntryRow { record: record.clone(), deleting: false, labels_version: 0, labels: labels.clone() };
         self.put_volume(txn, row);
         Ok(Response::Volume(record))
     }
 
-    pub(super) fn new_record(&self, id: VolumeId, name: &str, (limits, open): (Limits, OpenPolicy)) -> VolumeRecord {
+    pub(super) fn new_record(&self, id: VolumeId, name: &str, limits: Limits, open: OpenPolicy) -> VolumeRecord {
         VolumeRecord {
             id,
             name: name.into(),
@@ -161,7 +162,8 @@ impl Cluster {
         &mut self,
         txn: &mut Txn<'_>,
         context: &mut Context<'_>,
-        (name, seen): (&str, Option<(VolumeId, u64)>),
+        name: &str,
+        seen: Option<(VolumeId, u64)>,
         clock_ms: Option<u64>,
     ) -> Applied<Response> {
         // A volume that was recreated under the same name is not the one that the caller saw.

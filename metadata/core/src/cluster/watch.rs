@@ -107,7 +107,8 @@ impl Watch {
         live: Liveness<'_>,
         slow: &Slow,
         planner: &mut ViewPlanner,
-        (nodes, all): (&BTreeSet<NodeId>, bool),
+        nodes: &BTreeSet<NodeId>,
+        all: bool,
         counters: &mut Counters,
     ) -> Vec<ViewChange> {
         let mut due = self.groups_due(live, slow, nodes);

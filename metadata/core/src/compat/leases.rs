@@ -4,7 +4,7 @@ use crate::tables::session::VolumeLease;
 use holdfast_types::{InodeId, LogIndex, Sequence, Timestamp};
 use holdfast_wire::lease::{Grant, Leased, ReadRecall, Recall, Recalled, Release, Rights, Scope};
 use holdfast_wire::metadata::{Answer, Event, Response};
-use holdfast_wire::namespace::Attributes;
+use holdfast_wire::namespace::{Attributes, Mutation};
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::Resumed;
 
@@ -44,7 +44,9 @@ pub(crate) struct Renewal {
 impl Renewal {
     /// The answer for a session that has `seen` the changes of its volume lease up to this number.
     pub(crate) fn into_response(self, seen: u64) -> Response {
-        let (mut events, mut recalls, mut wanted) = (Vec::new(), Vec::new(), Vec::new());
+        let mut events = Vec::new();
+        let mut recalls = Vec::new();
+        let mut wanted = Vec::new();
         if let Some(grant) = self.grant.filter(|grant| grant.seq > seen) {
             events.push((grant.seq, Event::GrantVolume));
         }
@@ -71,6 +73,11 @@ fn read_recall(recall: Recall) -> ReadRecall {
 }
 
 // ---- releases ----
+
+/// Whether a mutation releases leases, in either form.
+pub(crate) fn is_release(mutation: &Mutation) -> bool {
+    matches!(mutation, Mutation::Release { .. } | Mutation::ReturnDelegation { .. })
+}
 
 /// The release in a `ReleaseVolume`.
 pub(crate) fn volume_release(event: u64, open: &[(InodeId, Access)]) -> Release {

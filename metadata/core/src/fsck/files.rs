@@ -33,7 +33,8 @@ pub fn inodes(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result<Vec<Ino
 /// A message if the table cannot be read.
 pub fn inode_versions(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result<InodeVersions, String> {
     let run = || -> Applied<_> {
-        let (mut found, mut in_sweep) = (InodeVersions::default(), BTreeSet::new());
+        let mut found = InodeVersions::default();
+        let mut in_sweep = BTreeSet::new();
         for volume in wanted.iter().map(|(volume, _)| *volume).collect::<BTreeSet<_>>() {
             if let Some(row) = get::<FamilyRow>(view, &versions::family(volume))? {
                 in_sweep.extend((row.chunks_swept < row.family.releases()).then_some(volume));
@@ -49,10 +50,11 @@ pub fn inode_versions(view: &dyn View, wanted: &[(VolumeId, InodeId)]) -> Result
             let dropped: Option<DroppedRow> = get(view, &volume::dropped(volume))?;
             let volume_gone = dropped.is_some_and(|row| row != DroppedRow::Done) || in_sweep.contains(&volume);
             // Staged content is purged unless its session commits it.
-            let of_file = staged.range((volume, number, Generation(0))..=(volume, number, Generation(u64::MAX)));
-            let mut purging: Vec<Generation> = of_file.map(|(.., generation)| *generation).collect();
+            let content = |generation| purge::Content { family: volume, inode: number, generation };
+            let of_file = staged.range(content(Generation(0))..=content(Generation(u64::MAX)));
+            let mut purging: Vec<Generation> = of_file.map(|content| content.generation).collect();
             for pair in view.range(of_inode(purge::PURGE)) {
-                purging.push(purge::purge_of(&pair?.0).2);
+                purging.push(purge::purge_of(&pair?.0).generation);
             }
             let mut rows = BTreeMap::from([(Layer(0), None)]);
             for pair in view.range(of_inode(inode::INODE)) {
@@ -85,7 +87,8 @@ pub fn files(
     let run = || -> Applied<_> {
         // Every layer begins with a 0.
         let start = Bound::Included(Key::of(inode::INODE).number(volume.0).number(after.0).name(&[1]).done().into());
-        let (mut rows, mut next) = (Vec::<((VolumeId, InodeId), Layer, _)>::new(), None);
+        let mut rows = Vec::<((VolumeId, InodeId), Layer, _)>::new();
+        let mut next = None;
         for pair in view.range(KeyRange { start, end: KeyRange::prefix(vec![inode::INODE]).end }) {
             let (key, value) = pair?;
             let file = (VolumeId(number_at(&key, 0)), InodeId(number_at(&key, 1)));
@@ -100,7 +103,8 @@ pub fn files(
         for of_volume in rows.chunk_by(|a, b| a.0.0 == b.0.0) {
             let Some(readers) = readers(view, of_volume[0].0.0)? else { continue };
             for stored in of_volume.chunk_by(|a, b| a.0 == b.0) {
-                let ((volume, inode), layers) = (stored[0].0, stored.iter().map(|row| row.1).collect::<Vec<_>>());
+                let (volume, inode) = stored[0].0;
+                let layers = stored.iter().map(|row| row.1).collect::<Vec<_>>();
                 let read = readers.of(&layers).filter_map(|(_, _, layer)| stored[layers.binary_search(&layer).ok()?].2);
                 let read: BTreeSet<_> = read.collect();
                 files.extend(read.into_iter().map(|(generation, size)| WholeFile { volume, inode, generation, size }));
@@ -121,7 +125,9 @@ fn readers(view: &dyn View, volume: VolumeId) -> Applied<Option<Readers>> {
     let Some(mut family) = family(view, volume)?.or_else(|| (!is_dropped).then(|| Family::of(volume))) else {
         return Ok(None);
     };
-    uncommitted(view, &family)?.into_iter().for_each(|snapshot| family.remove(snapshot));
+    for snapshot in uncommitted(view, &family)? {
+        family.remove(snapshot);
+    }
     Ok(Some(Readers::new(family)))
 }
 

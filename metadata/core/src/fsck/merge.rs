@@ -139,7 +139,10 @@ fn look_at(check: &mut Check<'_>, cursors: &mut Cursors, pass: &mut Pass, at: At
 
 /// Checks that a directory's entries by name and by position match. Returns the counts of entries and subdirectories.
 fn listing(check: &mut Check<'_>, cursors: &mut Cursors, pass: &mut Pass, at: At) -> Applied<(u64, u64)> {
-    let (mut entries, mut directories, mut by_name, mut by_position) = (0, 0, 0u64, 0u64);
+    let mut entries = 0;
+    let mut directories = 0;
+    let mut by_name = 0u64;
+    let mut by_position = 0u64;
     while let Some((key, value)) = cursors.entries.take(at)? {
         entries += 1;
         if let Some(row) = check.row::<EntryRow>(&key, &value) {
@@ -260,7 +263,9 @@ fn belongings(check: &mut Check<'_>, cursors: &mut Cursors, at: At, row: &InodeR
     while cursors.xattrs.take(at)?.is_some() {}
     let mut pages = PageSum::default();
     while let Some((key, value)) = cursors.blocks.take(at)? {
-        check.row::<PageRow>(&key, &value).into_iter().for_each(|page| pages.add(&key, &page));
+        if let Some(page) = check.row::<PageRow>(&key, &value) {
+            pages.add(&key, &page);
+        }
     }
     if let Some(fault) = pages.fault(row.mapped()) {
         check.found(format!("{volume}/{number}: {fault}"));
@@ -288,7 +293,7 @@ fn belongings(check: &mut Check<'_>, cursors: &mut Cursors, at: At, row: &InodeR
         // The queue belongs to the family, so it also has the purges of clones and of rolled-back layers.
         let member: Option<MemberRow> = get(check.view, &versions::member(volume))?;
         let is_own = member.is_none_or(|member| member.path.contains(purge::layer_of(&key)));
-        if is_own && purge::purge_of(&key).2 == row.generation {
+        if is_own && purge::purge_of(&key).generation == row.generation {
             check.found(format!("{volume}/{number}: its current content is queued for removal"));
         }
     }
@@ -317,7 +322,8 @@ pub(super) fn by_session(check: &mut Check<'_>) -> Applied<()> {
     let view = check.view;
     for pair in view.range(KeyRange::prefix(vec![mark::BOUND])) {
         let (key, _) = pair?;
-        let (session, (volume, number)) = (SessionId(number_at(&key, 0)), mark::volume_and_inode(&key));
+        let session = SessionId(number_at(&key, 0));
+        let (volume, number) = mark::volume_and_inode(&key);
         if check.dropped.contains(&volume) {
             continue;
         }
@@ -328,7 +334,8 @@ pub(super) fn by_session(check: &mut Check<'_>) -> Applied<()> {
     }
     for pair in view.range(KeyRange::prefix(vec![mark::OPENER_BY_SESSION])) {
         let (key, _) = pair?;
-        let (session, (volume, number)) = (SessionId(number_at(&key, 0)), mark::volume_and_inode(&key));
+        let session = SessionId(number_at(&key, 0));
+        let (volume, number) = mark::volume_and_inode(&key);
         if !check.dropped.contains(&volume) && view.get(&mark::opener(volume, number, session))?.is_none() {
             check.found(format!("{volume}/{number}: {session} has it open, but is not among its openers"));
         }
@@ -345,7 +352,8 @@ pub(super) fn by_session(check: &mut Check<'_>) -> Applied<()> {
     }
     for pair in view.range(KeyRange::prefix(vec![mark::STAGED])) {
         let (key, _) = pair?;
-        let (session, (volume, number)) = (SessionId(number_at(&key, 0)), mark::volume_and_inode(&key));
+        let session = SessionId(number_at(&key, 0));
+        let (volume, number) = mark::volume_and_inode(&key);
         if view.get(&session::key(session))?.is_none() {
             check.found(format!("{volume}/{number}: no session will purge the content that {session} has staged"));
         }

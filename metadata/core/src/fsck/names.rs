@@ -71,7 +71,9 @@ pub(super) fn find(check: &mut Check<'_>, names: &Names) -> Applied<()> {
     let in_a_bucket = names.inodes / BUCKETS as u64 + 1;
     for some in wrong.chunks((INODES_AT_A_TIME / in_a_bucket).max(1) as usize) {
         let mut wanted = vec![false; BUCKETS];
-        some.iter().for_each(|bucket| wanted[*bucket] = true);
+        for bucket in some.iter() {
+            wanted[*bucket] = true;
+        }
         count(check, &wanted)?;
         if check.stopped {
             break;
@@ -100,7 +102,8 @@ fn count(check: &mut Check<'_>, wanted: &[bool]) -> Applied<()> {
     }
     for pair in view.range(KeyRange::prefix(vec![entry::ENTRY])) {
         let (key, value) = pair?;
-        let (volume, parent) = (VolumeId(number_at(&key, 0)), InodeId(number_at(&key, 1)));
+        let volume = VolumeId(number_at(&key, 0));
+        let parent = InodeId(number_at(&key, 1));
         let Ok(row) = crate::txn::decode::<EntryRow>(&key, &value) else { continue };
         let at = (volume, row.inode);
         if wanted[bucket(at)] && !check.dropped.contains(&volume) {

@@ -57,7 +57,8 @@ pub fn of_probes(probes: &[Probe], no_leader: Option<&str>) -> Vec<Finding> {
     let unreachable = |id| probes.iter().any(|probe| probe.record.id == id && probe.status.is_none());
     let mut findings = availability(&servers, &unreachable);
     for Probe { record, status, waiting: awaited } in probes {
-        let (Some(status), subject) = (status, server_subject(record.id)) else { continue };
+        let Some(status) = status else { continue };
+        let subject = server_subject(record.id);
         if let Some(reason) = &status.halted {
             findings.push(halted(record.id, &named(record), reason));
         } else if let Some(reason) = awaited {
@@ -94,7 +95,8 @@ pub(crate) fn waiting(id: ServerId, reason: &str) -> Finding {
 
 fn without_leader(probes: &[Probe], error: &str) -> Finding {
     let down: Vec<String> = probes.iter().filter(|p| p.status.is_none()).map(|p| named(&p.record)).collect();
-    let (all, needed) = (probes.len(), probes.len() / 2 + 1);
+    let all = probes.len();
+    let needed = probes.len() / 2 + 1;
     let up = all - down.len();
     let summary = format!("no quorum: {up} of {all} metadata servers answer, and {needed} must agree; {error}");
     let action = match up {
@@ -118,7 +120,8 @@ fn availability(servers: &[&ServerRecord], is_down: &dyn Fn(ServerId) -> bool) -
         findings.push(Code::MetadataServerDown.finding(server_subject(server.id), summary, action));
     }
     let voters = || servers.iter().filter(|server| server.place == ServerPlace::Voter);
-    let (all, up) = (voters().count(), voters().filter(|server| !is_down(server.id)).count());
+    let all = voters().count();
+    let up = voters().filter(|server| !is_down(server.id)).count();
     let add = "holdfast admin metadata add ID HOST:PORT";
     if all == 1 {
         let action = format!("To survive its failure, add two more: {add}");

@@ -20,11 +20,13 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
 
 /// Every file is spread over all groups, so the fullest disk decides.
 fn pool(seen: &Observation) -> Option<Finding> {
-    let (mut full, mut nearly) = (Vec::new(), Vec::new());
+    let mut full = Vec::new();
+    let mut nearly = Vec::new();
     for node in seen.status.storage.iter().filter(|node| node.alive && node.home_of + node.leaving_of > 0) {
         for disk in node.disks.iter().filter(|disk| !disk.failed && disk.capacity > 0) {
             let Some(facts) = seen.disks.get(&(node.id, disk.id)) else { continue };
-            let (room, size) = (disk.free.saturating_sub(facts.reserve), disk.capacity.saturating_sub(facts.reserve));
+            let room = disk.free.saturating_sub(facts.reserve);
+            let size = disk.capacity.saturating_sub(facts.reserve);
             // Writes wait while deleted volumes are purged.
             if room < CHUNK_BYTES && seen.deleted.bytes == 0 {
                 full.push(disk_subject(node.id, disk.id));

@@ -11,7 +11,8 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
 }
 
 fn of_standby(status: &StandbyStatus, can_sign: bool) -> Option<Finding> {
-    let (subject, lag) = (volume_subject(&status.name), readable::seconds(status.lag_ms / 1000));
+    let subject = volume_subject(&status.name);
+    let lag = readable::seconds(status.lag_ms / 1000);
     let state = match status.point() {
         Some(_) => format!("is {lag} behind its source"),
         None => format!("holds no complete backup after {lag}"),

@@ -41,7 +41,8 @@ fn down(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
     if node.alive {
         return None;
     }
-    let (subject, id) = (node_subject(node.id), node.id.0);
+    let subject = node_subject(node.id);
+    let id = node.id.0;
     let cause = seen.absences.get(&node.id).copied().unwrap_or(Absence::Silent).cause();
     let has_empty_disk = seen.reports.get(&node.id).is_some_and(|reports| !reports.empty.is_empty());
     let first = if has_empty_disk || node.disks.iter().any(|disk| disk.failed) {
@@ -66,7 +67,8 @@ fn down(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
 }
 
 fn draining(node: &StorageStatus) -> Option<Finding> {
-    let (subject, id) = (node_subject(node.id), node.id.0);
+    let subject = node_subject(node.id);
+    let id = node.id.0;
     let what = match node.place {
         StoragePlace::In | StoragePlace::Gone => return None,
         StoragePlace::Draining if node.leaving_of == 0 => "is drained: it holds no data".into(),
@@ -103,7 +105,8 @@ fn disk_fault(seen: &Observation, node: &StorageStatus, disk: &DiskStatus) -> Op
 }
 
 fn slowness(slow: &Slowness) -> String {
-    let (takes_ms, peers_ms) = (slow.takes_us / 1000, slow.peers_us.div_ceil(1000));
+    let takes_ms = slow.takes_us / 1000;
+    let peers_ms = slow.peers_us.div_ceil(1000);
     let what = match slow.what {
         SlowIn::Reads => "reads take",
         SlowIn::Writes => "writes take",
@@ -135,7 +138,8 @@ fn damage(seen: &Observation, node: &StorageStatus, disk: DiskId) -> Option<Find
 /// The findings about groups. They name the nodes and disks among `faults` that can be the cause.
 fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
     let status = &seen.status;
-    let (all, degraded) = (status.groups_total, status.groups_degraded);
+    let all = status.groups_total;
+    let degraded = status.groups_degraded;
     let blocked = status.groups_waiting.saturating_sub(seen.blocked_elsewhere.len() as u32);
     if all == 0 {
         let summary = "the pool is not formed yet: some storage nodes have not joined";
@@ -170,8 +174,10 @@ fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
 fn blocked_volumes(seen: &Observation, action: &str) -> Vec<Finding> {
     let below = |group| seen.blocked_elsewhere.partition_point(|other| *other < group);
     let of_volume = seen.volumes.iter().filter_map(|volume| {
-        let (replicas, subject) = (volume.record.replicas()?, volume_subject(&volume.record.name));
-        let (set, groups) = (SetId(replicas), volume.record.groups);
+        let replicas = volume.record.replicas()?;
+        let subject = volume_subject(&volume.record.name);
+        let set = SetId(replicas);
+        let groups = volume.record.groups;
         let blocked = below(set.group(groups)) - below(set.group(0));
         let summary =
             format!("{subject} (replicas={replicas}): {blocked} of its {groups} groups have too few members in sync");

@@ -22,7 +22,7 @@ pub(super) fn is_administrator(caller: Caller, cluster: &Cluster) -> bool {
 }
 
 /// The event of a refusal by the server `at`, or of `omitted` refusals if that is not 0.
-pub(super) fn refusal(at: &str, (caller, reason, omitted): (Caller, &str, u64), cluster: &Cluster) -> Draft {
+pub(super) fn refusal(at: &str, caller: Caller, reason: &str, omitted: u64, cluster: &Cluster) -> Draft {
     let message = match omitted {
         0 => reason.to_owned(),
         _ => format!("{omitted} more requests were refused, the last with: {reason}"),
@@ -55,7 +55,8 @@ pub(super) fn of_request(from: Caller, request: &Request, cluster: &Cluster) -> 
 
 /// The event of a request to the server `me`. Storage nodes report to every server, so only the leader listens.
 pub(super) fn of_admin_request(
-    (me, leads): (ServerId, bool),
+    me: ServerId,
+    leads: bool,
     from: Caller,
     request: &AdminRequest,
     cluster: &Cluster,
@@ -78,7 +79,7 @@ pub(super) fn of_admin_request(
         }
         (AdminRequest::ReportAudit(report), Caller::Storage(node)) if leads => match report {
             AuditReport::Refused { caller, reason, omitted } => {
-                refusal(&node_subject(node), (*caller, reason, *omitted), cluster)
+                refusal(&node_subject(node), *caller, reason, *omitted, cluster)
             }
             AuditReport::ScrubStarted { caller } => {
                 requested("scrub_requested", node_subject(node), "scrubs its groups", *caller)

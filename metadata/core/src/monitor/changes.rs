@@ -300,8 +300,8 @@ fn created(new: &NewCredential, cluster: &Cluster) -> Option<String> {
     let reach = match &new.scope {
         Scope::Node { node } => format!(" for node {node}"),
         Scope::Mount { volume, read_only, root_squash } => {
-            let (access, squash) =
-                (if *read_only { "read" } else { "write" }, if *root_squash { " with root squash" } else { "" });
+            let access = if *read_only { "read" } else { "write" };
+            let squash = if *root_squash { " with root squash" } else { "" };
             format!(" to {access} {}{squash}", volume_subject(&cluster.volumes.get(volume)?.record.name))
         }
         Scope::Administrator | Scope::Observer | Scope::Provisioner | Scope::Client => String::new(),

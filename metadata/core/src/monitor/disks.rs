@@ -43,7 +43,8 @@ impl Disks {
         let event = (repaired > counted && tick >= quiet_until).then(|| {
             let disks = reports.damage.iter().filter(|damage| damage.repaired > 0);
             let disks: Vec<String> = disks.map(|damage| format!("disk {}", damage.disk.0)).collect();
-            let (subject, new) = (node_subject(node), repaired - counted);
+            let subject = node_subject(node);
+            let new = repaired - counted;
             let message = format!("{subject} has repaired {new} damaged blocks on {}", disks.join(", "));
             let draft =
                 Draft::new("blocks_repaired", subject, message, "they failed their checksum or were unreadable");
@@ -57,7 +58,9 @@ impl Disks {
 
     /// Leaves the repairs until the next report to another leader.
     pub(super) fn stop_counting(&mut self) {
-        self.known.values_mut().for_each(|known| known.counted = None);
+        for known in self.known.values_mut() {
+            known.counted = None;
+        }
     }
 
     /// The reports that still hold.

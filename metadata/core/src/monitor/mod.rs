@@ -58,6 +58,13 @@ const UNHEARD_TICKS: u64 = ticks(Duration::from_secs(2));
 const FROM_HEARTBEATS: [Code; 5] =
     [Code::DiskFailed, Code::DiskEmpty, Code::BlocksDamaged, Code::PoolFull, Code::PoolNearlyFull];
 
+/// A change that the shell has made, as its event describes it.
+pub(crate) struct ShellChange {
+    pub(crate) code: &'static str,
+    pub(crate) subject: String,
+    pub(crate) message: String,
+}
+
 /// The parts of a server that the monitor reads.
 #[derive(Clone, Copy)]
 pub(crate) struct Sources<'a> {
@@ -191,23 +198,25 @@ impl Monitor {
     /// Sees a request about this server that the caller may make.
     pub(crate) fn admin_request(
         &mut self,
-        (from, request): (Caller, &AdminRequest),
+        from: Caller,
+        request: &AdminRequest,
         cluster: &Replica<Cluster>,
         clock: Clock,
         out: &mut Vec<Effect>,
     ) {
-        self.note(audit::of_admin_request((self.me, cluster.is_leader()), from, request, &cluster.machine), clock, out);
+        self.note(audit::of_admin_request(self.me, cluster.is_leader(), from, request, &cluster.machine), clock, out);
     }
 
-    /// Notes a change that the shell has made, given as code, subject and message.
+    /// Notes a change that the shell has made.
     pub(crate) fn audited(
         &mut self,
         from: Caller,
-        (code, subject, message): (&str, String, String),
+        change: ShellChange,
         cluster: &Cluster,
         clock: Clock,
         out: &mut Vec<Effect>,
     ) {
+        let ShellChange { code, subject, message } = change;
         self.note([Draft::new(code, subject, message, "requested").by(from, cluster)], clock, out);
     }
 
@@ -222,7 +231,7 @@ impl Monitor {
     ) {
         let reason = outbox::cut(reason.into());
         if self.refusals.admit(clock.now(), from, &reason) {
-            self.note([audit::refusal(&server_subject(self.me), (from, &reason, 0), cluster)], clock, out);
+            self.note([audit::refusal(&server_subject(self.me), from, &reason, 0, cluster)], clock, out);
         }
     }
 
@@ -244,7 +253,8 @@ impl Monitor {
             }
             if let Effect::Report(Report::Resumed { previous, session, client }) = effect {
                 let subject = format!("session {}", session.0);
-                let (host, at) = (&client.host, &client.mount_point);
+                let host = &client.host;
+                let at = &client.mount_point;
                 let message = format!("the mount of session {} on {host} ({at}) resumed as {subject}", previous.0);
                 let draft = Draft::new("mount_resumed", subject, message, "other hosts only read what it held");
                 self.outbox.note(draft, clock.stamp());
@@ -268,11 +278,7 @@ impl Monitor {
         self.note(events, clock, out);
         self.follow_leadership(cluster, clock, out);
         for (from, reason, omitted) in self.refusals.take_summaries(clock.now()) {
-            self.note(
-                [audit::refusal(&server_subject(self.me), (from, &reason, omitted), &cluster.machine)],
-                clock,
-                out,
-            );
+            self.note([audit::refusal(&server_subject(self.me), from, &reason, omitted, &cluster.machine)], clock, out);
         }
         if clock.ticks().is_multiple_of(RESEND_TICKS)
             && let Some(events) = self.unrecorded(&cluster.machine)
@@ -312,7 +318,8 @@ impl Monitor {
 
     /// Makes the leader's regular assessment, and notes what has changed since the last one.
     pub(crate) fn look(&mut self, mut seen: Observation, sources: Sources<'_>, out: &mut Vec<Effect>) {
-        let (machine, clock) = (&sources.cluster.machine, sources.clock);
+        let machine = &sources.cluster.machine;
+        let clock = sources.clock;
         let mut findings = self.findings(&mut seen, sources);
         let Some(Leading { tracker, unheard, overview, .. }) = &mut self.leading else { return };
         let silent = machine.servers.keys().filter(|id| !sources.cluster.hears(id.0));
@@ -340,7 +347,8 @@ impl Monitor {
 
     /// Completes an observation of shard 0's leader, and returns its findings with their start times.
     fn findings(&self, seen: &mut Observation, Sources { cluster, volumes, room, clock }: Sources<'_>) -> Vec<Finding> {
-        let (machine, leading) = (&cluster.machine, self.leading.as_ref());
+        let machine = &cluster.machine;
+        let leading = self.leading.as_ref();
         let open = |code: &str, subject: &str| machine.events.open().get(&(code.to_owned(), subject.to_owned()));
         let is_down = |id: &ServerId| {
             let since = leading.and_then(|leading| leading.unheard.get(id));

@@ -53,7 +53,9 @@ impl Outbox {
     pub(super) fn adopt(&mut self, events: Vec<ClusterEvent>, list: &EventList) {
         let queued: BTreeSet<u64> = self.events.iter().map(|event| event.id).collect();
         let new = events.into_iter().filter(|event| !queued.contains(&event.id) && !list.has(event.id));
-        new.for_each(|event| self.push(event));
+        for event in new {
+            self.push(event);
+        }
     }
 
     fn push(&mut self, event: ClusterEvent) {

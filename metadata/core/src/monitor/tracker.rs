@@ -66,7 +66,9 @@ impl Tracker {
 
     /// Takes an assessment, and returns the events of the findings that have started or ended.
     pub(super) fn update(&mut self, findings: &[Finding], seen: &Observation, clock: Clock) -> Vec<Draft> {
-        let (tick, now, mut drafts) = (clock.ticks(), clock.stamp(), Vec::new());
+        let tick = clock.ticks();
+        let now = clock.stamp();
+        let mut drafts = Vec::new();
         for tracked in self.tracked.values_mut() {
             tracked.absent.get_or_insert((tick, now));
         }

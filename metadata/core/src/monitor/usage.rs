@@ -14,7 +14,9 @@ use std::collections::BTreeMap;
 /// The usage of all volumes, or of the one with this name. Leaves out a volume whose row is unreadable.
 pub(crate) fn usage(cluster: &Cluster, volumes: &Replica<Volumes>, name: Option<&str>) -> Vec<VolumeUse> {
     let mut sessions: BTreeMap<VolumeId, u32> = BTreeMap::new();
-    cluster.live.values().for_each(|row| *sessions.entry(row.grant.volume).or_default() += 1);
+    for row in cluster.live.values() {
+        *sessions.entry(row.grant.volume).or_default() += 1;
+    }
     let wanted =
         cluster.volumes.values().filter(|row| !row.deleting && name.is_none_or(|name| name == row.record.name));
     let described = wanted.filter_map(|entry| {

@@ -32,8 +32,14 @@ impl Op<'_, '_> {
                 refused.push((place, NamespaceError::Invalid));
                 continue;
             }
-            let (volume, session, given) = (self.volume, self.session, Some(change.inode));
-            let mut op = Op { txn: &mut *self.txn, volume, session, rights: Rights::WRITE, stamp: change.stamp, given };
+            let mut op = Op {
+                txn: &mut *self.txn,
+                volume: self.volume,
+                session: self.session,
+                rights: Rights::WRITE,
+                stamp: change.stamp,
+                given: Some(change.inode),
+            };
             match op.mutate(&change.mutation, at) {
                 Ok(Outcome::Created { new: true, .. }) if needs_inode_leases => op.put_lease(change.inode, at),
                 Ok(_) => {}

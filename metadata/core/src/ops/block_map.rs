@@ -54,7 +54,8 @@ pub(super) fn before_resize(
     op: &mut Op<'_, '_>,
     inode: InodeId,
     row: &mut InodeRow,
-    (size, written): (u64, Option<u64>),
+    size: u64,
+    written: Option<u64>,
     is_cut: bool,
 ) -> Applied<()> {
     let end = blocks(size);
@@ -74,7 +75,7 @@ pub(super) fn before_resize(
 
 /// Raises the size over written bytes.
 pub(crate) fn grow(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow, size: u64) -> Applied<()> {
-    before_resize(op, inode, row, (size, None), false)?;
+    before_resize(op, inode, row, size, None, false)?;
     row.size = size;
     unmap_if_full(op, inode, row)
 }
@@ -118,7 +119,8 @@ pub(crate) fn request_recount(op: &mut Op<'_, '_>, inode: InodeId) -> Applied<()
 /// Applies what storage has reported of a file. Only a file from feature level 1 loses blocks by this, because storage
 /// does not report those that were set aside or are about to be written.
 pub(crate) fn recounted(op: &mut Op<'_, '_>, found: &Recounted) -> Applied<()> {
-    let (inode, key) = (found.inode, table::recount(found.volume, found.inode));
+    let inode = found.inode;
+    let key = table::recount(found.volume, found.inode);
     let Some(queued) = op.txn.get::<RecountRow>(&key)? else { return Ok(()) };
     let row: Option<InodeRow> = op.txn.get(&inode::key(found.volume, inode))?;
     let Some(mut row) = row.filter(InodeRow::may_be_recounted) else {
@@ -128,7 +130,8 @@ pub(crate) fn recounted(op: &mut Op<'_, '_>, found: &Recounted) -> Applied<()> {
     if (row.generation, row.cuts, queued.frees) != (found.generation, found.cuts, found.queued.frees) {
         return Ok(());
     }
-    let (before, end) = (row.charges(), blocks(found.size.min(row.size)));
+    let before = row.charges();
+    let end = blocks(found.size.min(row.size));
     let mut used: Vec<ByteRange> = found.used.iter().map(|range| range.within(ByteRange::new(0, end))).collect();
     if row.awaits_recount() {
         row.set_allocation(Allocation::Mapped(0));
@@ -147,7 +150,7 @@ pub(crate) fn recounted(op: &mut Op<'_, '_>, found: &Recounted) -> Applied<()> {
 
 pub(super) fn charge(op: &mut Op<'_, '_>, before: inode::Charges, row: &InodeRow, overdraws: bool) -> Applied<()> {
     let given = if overdraws { Some(InodeId(0)) } else { op.given };
-    let (volume, session, rights, stamp) = (op.volume, op.session, op.rights, op.stamp);
+    let Op { volume, session, rights, stamp, .. } = *op;
     Op { txn: &mut *op.txn, volume, session, rights, stamp, given }.charge(before, row.charges(), 0)
 }
 
@@ -170,7 +173,8 @@ fn edit(
     ranges: &[ByteRange],
     is_used: bool,
 ) -> Applied<Edited> {
-    let (edited, bytes) = (BlockMap(op.volume, inode).edit(op.txn, ranges, is_used)?, row.charges().bytes);
+    let edited = BlockMap(op.volume, inode).edit(op.txn, ranges, is_used)?;
+    let bytes = row.charges().bytes;
     let bytes = if is_used { bytes + edited.bytes } else { bytes.saturating_sub(edited.bytes) };
     row.set_allocation(Allocation::Mapped(bytes));
     Ok(edited)

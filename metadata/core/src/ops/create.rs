@@ -71,7 +71,7 @@ impl Op<'_, '_> {
         if row.kind == FileKind::Directory {
             directory.links += 1;
         }
-        self.add_entry(parent, &mut directory, name, (inode, row.kind))?;
+        self.add_entry(parent, &mut directory, name, inode, row.kind)?;
         self.put_inode(parent, &directory);
         self.put_inode(inode, &row);
         Ok(Outcome::Created { attributes: self.attributes(inode, &row), new: true, inherited })

@@ -40,7 +40,7 @@ impl Op<'_, '_> {
             Guard::SharedMemory => Some(Intent::Lock),
         };
         if let Some(intent) = intent
-            && let Some((holder, _)) = obstacles(self.txn, (self.volume, inode), self.session, intent)?.first()
+            && let Some((holder, _)) = obstacles(self.txn, self.volume, inode, self.session, intent)?.first()
         {
             return Ok(Some(*holder));
         }
@@ -50,7 +50,7 @@ impl Op<'_, '_> {
     /// Refuses a lock on a file that another session uses as shared memory.
     pub(super) fn may_lock(&self, inode: InodeId) -> Applied<()> {
         if !self.txn.level()?.has(Feature::Guards)
-            || obstacles(self.txn, (self.volume, inode), self.session, Intent::Lock)?.is_empty()
+            || obstacles(self.txn, self.volume, inode, self.session, Intent::Lock)?.is_empty()
         {
             return Ok(());
         }

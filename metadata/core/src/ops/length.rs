@@ -34,7 +34,8 @@ impl Op<'_, '_> {
         &mut self,
         inode: InodeId,
         generation: Generation,
-        (bound, least): (u64, u64),
+        bound: u64,
+        least: u64,
     ) -> Applied<Outcome> {
         let mut row = self.file(inode)?;
         if row.generation != generation {

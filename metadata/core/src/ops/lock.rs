@@ -171,8 +171,14 @@ fn each_conflict(
 }
 
 /// Answers which lock, if any, conflicts with `lock`.
-pub(super) fn test(txn: &Txn<'_>, place: (VolumeId, InodeId), session: SessionId, lock: &Lock) -> Applied<Outcome> {
-    find_inode(txn, place.0, place.1)?;
-    let conflict = first_conflict(txn, (place.0, place.1, lock.space), (session, lock.owner), lock)?;
+pub(super) fn test(
+    txn: &Txn<'_>,
+    volume: VolumeId,
+    inode: InodeId,
+    session: SessionId,
+    lock: &Lock,
+) -> Applied<Outcome> {
+    find_inode(txn, volume, inode)?;
+    let conflict = first_conflict(txn, (volume, inode, lock.space), (session, lock.owner), lock)?;
     Ok(Outcome::Conflict(conflict))
 }

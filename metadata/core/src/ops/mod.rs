@@ -108,12 +108,13 @@ impl Op<'_, '_> {
         parent: InodeId,
         directory: &mut InodeRow,
         name: &FileName,
-        target: (InodeId, FileKind),
+        inode: InodeId,
+        kind: FileKind,
     ) -> Applied<()> {
         let cookie = directory.cookie_next;
         directory.cookie_next += 1;
         directory.size += 1;
-        self.put_entry(parent, name, EntryRow { inode: target.0, kind: target.1, cookie });
+        self.put_entry(parent, name, EntryRow { inode, kind, cookie });
         self.touch_directory(directory)
     }
 
@@ -189,7 +190,9 @@ impl Op<'_, '_> {
         if inodes > 0 && limits.inodes.is_some_and(|max| used > max) {
             return Err(NamespaceError::Quota.into());
         }
-        (row.bytes_used, row.bytes_granted, row.inodes_used) = (bytes, granted, used);
+        row.bytes_used = bytes;
+        row.bytes_granted = granted;
+        row.inodes_used = used;
         self.txn.put(volume::key(self.volume), &row);
         Ok(())
     }
@@ -199,7 +202,8 @@ impl Op<'_, '_> {
     fn affordable(&self, file: &InodeRow, bound: u64, least: u64) -> Applied<u64> {
         let volume = self.volume_row()?;
         // Offsets exceed charges by the file's holes.
-        let (charges, holes) = (file.charges().total(), file.tail().saturating_sub(file.charges().bytes));
+        let charges = file.charges().total();
+        let holes = file.tail().saturating_sub(file.charges().bytes);
         let own = charges + holes;
         let applies = self.given.is_none() && blocks(bound) > own;
         let Some(max) = volume.record.bytes_max.filter(|_| applies) else { return Ok(bound) };
@@ -265,7 +269,8 @@ impl Op<'_, '_> {
         let end = row.purge_end();
         if end > 0 {
             let (family, layer) = self.txn.place_of(self.volume)?;
-            self.txn.put(purge::purge_in((family, inode, row.generation), layer), &purge::PurgeRow { end });
+            let content = purge::Content { family, inode, generation: row.generation };
+            self.txn.put(purge::purge_in(content, layer), &purge::PurgeRow { end });
         }
         if row.allocation().is_mapped() {
             BlockMap(self.volume, inode).clear(self.txn)?;

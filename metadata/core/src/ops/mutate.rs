@@ -1,5 +1,6 @@
 //! Routes each mutation to its operation.
 
+use super::rename::Location;
 use super::set_attributes::Resize;
 use super::{Op, block_map, create, squash};
 use crate::compat;
@@ -31,16 +32,16 @@ impl Op<'_, '_> {
                 self.remove_directory(*parent, name)
             }
             Mutation::Rename { from_parent, from_name, to_parent, to_name, mode, open } => {
-                self.rename((*from_parent, from_name), (*to_parent, to_name), *mode, *open)
+                let from = Location { parent: *from_parent, name: from_name };
+                let to = Location { parent: *to_parent, name: to_name };
+                self.rename(from, to, *mode, *open)
             }
             Mutation::SetAttributes { inode, set } => self.set_attributes(*inode, set, Resize::default()),
             Mutation::Resize { inode, set, written, is_cut } => {
                 self.set_attributes(*inode, set, Resize { written: Some(*written), is_cut: *is_cut })
             }
             Mutation::Count { inode, count } => block_map::count(self, *inode, count),
-            Mutation::Reserve { inode, generation, bound, least } => {
-                self.reserve(*inode, *generation, (*bound, *least))
-            }
+            Mutation::Reserve { inode, generation, bound, least } => self.reserve(*inode, *generation, *bound, *least),
             &Mutation::CommitSize { inode, generation, size, mtime, release, clear_set_ids, sparse } => {
                 let done = SizeCommit { inode, generation, size, mtime, release, clear_set_ids, sparse };
                 Ok(Outcome::Attributes { attributes: self.commit_size(&done)? })

@@ -33,7 +33,8 @@ pub(crate) enum Obstacle {
 /// The other sessions whose opens conflict with what a session is about to do.
 pub(crate) fn obstacles(
     txn: &Txn<'_>,
-    (volume, inode): (VolumeId, InodeId),
+    volume: VolumeId,
+    inode: InodeId,
     session: SessionId,
     intent: Intent,
 ) -> Applied<Vec<(SessionId, Obstacle)>> {
@@ -50,7 +51,7 @@ pub(crate) fn obstacles(
 
     let mut found = Vec::new();
     for (other, held) in openers.into_iter().filter(|(other, _)| *other != session) {
-        let guard = guard_of(txn, (volume, inode), other)?.filter(|guard| guard.excludes(intent) && !is_reopen);
+        let guard = guard_of(txn, volume, inode, other)?.filter(|guard| guard.excludes(intent) && !is_reopen);
         let obstacle = match (intent, guard) {
             (Intent::Open(access), _) if rule.excludes(held, access) => Obstacle::Policy,
             (Intent::Execute, _) if held == Access::Write => Obstacle::Program,
@@ -63,6 +64,6 @@ pub(crate) fn obstacles(
     Ok(found)
 }
 
-fn guard_of(txn: &Txn<'_>, (volume, inode): (VolumeId, InodeId), session: SessionId) -> Applied<Option<Guard>> {
+fn guard_of(txn: &Txn<'_>, volume: VolumeId, inode: InodeId, session: SessionId) -> Applied<Option<Guard>> {
     Ok(txn.get_raw(&mark::opened(session, volume, inode))?.and_then(|value| mark::guard_in(&value)))
 }

@@ -29,7 +29,7 @@ impl Op<'_, '_> {
         if self.rights.has(Rights::OPEN) {
             return Ok(None);
         }
-        let holder = match obstacles(self.txn, (self.volume, inode), self.session, Intent::Open(access))?.first() {
+        let holder = match obstacles(self.txn, self.volume, inode, self.session, Intent::Open(access))?.first() {
             Some((holder, _)) => Some(*holder),
             // The leader recalls a delegation before it proposes the open, but the policy may have changed since.
             None => self.leased_elsewhere(inode)?,
@@ -139,7 +139,7 @@ impl Op<'_, '_> {
             let row = self.inode(inode)?;
             self.txn.remove(mark::orphan(self.volume, inode));
             self.delete_inode(inode, &row)?;
-            leftovers::on_orphan_deleted(self.txn, (self.volume, inode), &row)?;
+            leftovers::on_orphan_deleted(self.txn, self.volume, inode, &row)?;
         }
         Ok(Outcome::Done)
     }

@@ -26,7 +26,8 @@ pub(crate) fn answer(
     volume: VolumeId,
     session: SessionId,
     query: &Query,
-    (pool, pool_share): (PoolSpace, u64),
+    pool: PoolSpace,
+    pool_share: u64,
 ) -> Applied<Outcome> {
     match query {
         Query::Lookup { parent, name } => {
@@ -48,15 +49,15 @@ pub(crate) fn answer(
             }
             Ok(Outcome::Attributes { attributes: row.attributes(*inode, session) })
         }
-        Query::AwaitOpen { inode, access, .. } => await_access(txn, (volume, *inode), session, Intent::Open(*access)),
-        Query::AwaitAccess { inode, intent, .. } => await_access(txn, (volume, *inode), session, *intent),
-        Query::TestLock { inode, lock } => super::lock::test(txn, (volume, *inode), session, lock),
-        Query::AwaitLock { inode, lock } => match super::lock::test(txn, (volume, *inode), session, lock)? {
+        Query::AwaitOpen { inode, access, .. } => await_access(txn, volume, *inode, session, Intent::Open(*access)),
+        Query::AwaitAccess { inode, intent, .. } => await_access(txn, volume, *inode, session, *intent),
+        Query::TestLock { inode, lock } => super::lock::test(txn, volume, *inode, session, lock),
+        Query::AwaitLock { inode, lock } => match super::lock::test(txn, volume, *inode, session, lock)? {
             Outcome::Conflict(Some(_)) => Err(Fail::Wait),
             _ => Ok(Outcome::Done),
         },
         Query::ReadDirectory { inode, after, limit, plus } => {
-            directory(txn, (volume, session), *inode, (*after, *limit), *plus)
+            directory(txn, volume, session, *inode, *after, *limit, *plus)
         }
         Query::ReadLink { inode } => {
             if find_inode(txn, volume, *inode)?.kind != FileKind::Symlink {
@@ -118,15 +119,23 @@ fn named(txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<super::Inod
     row.ok_or_else(|| Fail::Broken(format!("{volume}: an entry names {inode}, which is missing")))
 }
 
-fn await_access(txn: &Txn<'_>, file: (VolumeId, InodeId), session: SessionId, intent: Intent) -> Applied<Outcome> {
-    if obstacles(txn, file, session, intent)?.is_empty() { Ok(Outcome::Done) } else { Err(Fail::Wait) }
+fn await_access(
+    txn: &Txn<'_>,
+    volume: VolumeId,
+    inode: InodeId,
+    session: SessionId,
+    intent: Intent,
+) -> Applied<Outcome> {
+    if obstacles(txn, volume, inode, session, intent)?.is_empty() { Ok(Outcome::Done) } else { Err(Fail::Wait) }
 }
 
 fn directory(
     txn: &Txn<'_>,
-    (volume, session): (VolumeId, SessionId),
+    volume: VolumeId,
+    session: SessionId,
     inode: InodeId,
-    (after, limit): (u64, u32),
+    after: u64,
+    limit: u32,
     plus: bool,
 ) -> Applied<Outcome> {
     let row = find_inode(txn, volume, inode)?;

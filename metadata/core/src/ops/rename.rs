@@ -14,10 +14,17 @@ use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, Outcome, Renam
 /// Maximum depth of the walk to the root. Deeper directories exceed `PATH_MAX`, but can be created.
 pub(crate) const DEPTH_MAX: u32 = if cfg!(test) { 1 << 7 } else { 1 << 20 };
 
+/// A name in a directory.
+#[derive(Clone, Copy)]
+pub(super) struct Location<'m> {
+    pub(super) parent: InodeId,
+    pub(super) name: &'m FileName,
+}
+
 /// The source and target of a rename. `to_directory` is `None` within one directory: see `Op::put_directories`.
 struct Ends<'m> {
-    from: (InodeId, &'m FileName),
-    to: (InodeId, &'m FileName),
+    from: Location<'m>,
+    to: Location<'m>,
     from_directory: InodeRow,
     to_directory: Option<InodeRow>,
 }
@@ -32,21 +39,21 @@ impl Ends<'_> {
 impl Op<'_, '_> {
     pub(super) fn rename(
         &mut self,
-        from: (InodeId, &FileName),
-        to: (InodeId, &FileName),
+        from: Location<'_>,
+        to: Location<'_>,
         mode: RenameMode,
         open: Option<InodeId>,
     ) -> Applied<Outcome> {
         if let RenameMode::ReplaceFound(found) = mode {
-            self.refuse_if_moved(found, to.0, to.1)?;
+            self.refuse_if_moved(found, to.parent, to.name)?;
         }
-        let from_directory = self.directory(from.0)?;
-        let to_directory = if from.0 == to.0 { None } else { Some(self.directory(to.0)?) };
-        let moving = self.entry(from.0, from.1)?.ok_or(NamespaceError::NotFound)?;
-        let target = self.entry(to.0, to.1)?;
-        let moved = self.inode_of(from.0, &moving)?;
+        let from_directory = self.directory(from.parent)?;
+        let to_directory = if from.parent == to.parent { None } else { Some(self.directory(to.parent)?) };
+        let moving = self.entry(from.parent, from.name)?.ok_or(NamespaceError::NotFound)?;
+        let target = self.entry(to.parent, to.name)?;
+        let moved = self.inode_of(from.parent, &moving)?;
         if moving.kind == FileKind::Directory {
-            self.refuse_cycle(moving.inode, to.0)?;
+            self.refuse_cycle(moving.inode, to.parent)?;
         }
         let ends = Ends { from, to, from_directory, to_directory };
         let outcome = match (mode, target) {
@@ -57,32 +64,33 @@ impl Op<'_, '_> {
                 let moved = self.attributes(moving.inode, &moved);
                 return Ok(Outcome::Renamed { moved, replaced: None, orphan: false });
             }
-            (RenameMode::Exchange, Some(target)) => self.exchange(ends, (moving, moved), target),
-            (_, Some(target)) => self.replace(ends, (moving, moved), target, open),
-            (_, None) => self.shift(ends, (moving, moved)),
+            (RenameMode::Exchange, Some(target)) => self.exchange(ends, moving, moved, target),
+            (_, Some(target)) => self.replace(ends, moving, moved, target, open),
+            (_, None) => self.shift(ends, moving, moved),
         }?;
         if let RenameMode::Whiteout { uid, gid, .. } = mode {
             let whiteout = New { node: &NewNode::CharDevice(0), mode: 0, umask: 0, uid, gid, open: None };
-            self.create(from.0, from.1, &whiteout, true)?;
+            self.create(from.parent, from.name, &whiteout, true)?;
         }
         Ok(outcome)
     }
 
     /// Renames to an unused name.
-    fn shift(&mut self, mut ends: Ends<'_>, (moving, mut moved): (EntryRow, InodeRow)) -> Applied<Outcome> {
+    fn shift(&mut self, mut ends: Ends<'_>, moving: EntryRow, mut moved: InodeRow) -> Applied<Outcome> {
         let across = ends.to_directory.is_some();
         if moving.kind == FileKind::Directory && across {
             link_possible(ends.target())?;
             ends.from_directory.links -= 1;
             ends.target().links += 1;
-            moved.parent = ends.to.0;
+            moved.parent = ends.to.parent;
         }
-        self.drop_entry(ends.from.0, &mut ends.from_directory, ends.from.1, &moving)?;
+        self.drop_entry(ends.from.parent, &mut ends.from_directory, ends.from.name, &moving)?;
         self.add_entry(
-            ends.to.0,
+            ends.to.parent,
             ends.to_directory.as_mut().unwrap_or(&mut ends.from_directory),
-            ends.to.1,
-            (moving.inode, moving.kind),
+            ends.to.name,
+            moving.inode,
+            moving.kind,
         )?;
         moved.ctime = self.ctime_after(moved.ctime, self.stamp)?;
         self.put_inode(moving.inode, &moved);
@@ -94,11 +102,12 @@ impl Op<'_, '_> {
     fn replace(
         &mut self,
         mut ends: Ends<'_>,
-        (moving, mut moved): (EntryRow, InodeRow),
+        moving: EntryRow,
+        mut moved: InodeRow,
         target: EntryRow,
         open: Option<InodeId>,
     ) -> Applied<Outcome> {
-        let mut replaced = self.inode_of(ends.to.0, &target)?;
+        let mut replaced = self.inode_of(ends.to.parent, &target)?;
         match (moving.kind == FileKind::Directory, target.kind == FileKind::Directory) {
             (true, false) => return Err(NamespaceError::NotDirectory.into()),
             (false, true) => return Err(NamespaceError::IsDirectory.into()),
@@ -111,15 +120,15 @@ impl Op<'_, '_> {
                 ends.from_directory.links > 2,
                 "{}: {} has a subdirectory that its link count omits",
                 self.volume,
-                ends.from.0
+                ends.from.parent
             );
             ends.from_directory.links -= 1;
-            moved.parent = ends.to.0;
+            moved.parent = ends.to.parent;
         }
-        self.drop_entry(ends.from.0, &mut ends.from_directory, ends.from.1, &moving)?;
+        self.drop_entry(ends.from.parent, &mut ends.from_directory, ends.from.name, &moving)?;
         self.put_entry(
-            ends.to.0,
-            ends.to.1,
+            ends.to.parent,
+            ends.to.name,
             EntryRow { inode: moving.inode, kind: moving.kind, cookie: target.cookie },
         );
         let stamp = self.stamp;
@@ -143,14 +152,16 @@ impl Op<'_, '_> {
     fn exchange(
         &mut self,
         mut ends: Ends<'_>,
-        (moving, mut moved): (EntryRow, InodeRow),
+        moving: EntryRow,
+        mut moved: InodeRow,
         target: EntryRow,
     ) -> Applied<Outcome> {
-        let mut other = self.inode_of(ends.to.0, &target)?;
+        let mut other = self.inode_of(ends.to.parent, &target)?;
         if target.kind == FileKind::Directory {
-            self.refuse_cycle(target.inode, ends.from.0)?;
+            self.refuse_cycle(target.inode, ends.from.parent)?;
         }
-        let (in_directory, out_directory) = (moving.kind == FileKind::Directory, target.kind == FileKind::Directory);
+        let in_directory = moving.kind == FileKind::Directory;
+        let out_directory = target.kind == FileKind::Directory;
         if let Some(to_directory) = &mut ends.to_directory {
             if in_directory && !out_directory {
                 link_possible(to_directory)?;
@@ -164,19 +175,19 @@ impl Op<'_, '_> {
             }
         }
         if in_directory {
-            moved.parent = ends.to.0;
+            moved.parent = ends.to.parent;
         }
         if out_directory {
-            other.parent = ends.from.0;
+            other.parent = ends.from.parent;
         }
         self.put_entry(
-            ends.to.0,
-            ends.to.1,
+            ends.to.parent,
+            ends.to.name,
             EntryRow { inode: moving.inode, kind: moving.kind, cookie: target.cookie },
         );
         self.put_entry(
-            ends.from.0,
-            ends.from.1,
+            ends.from.parent,
+            ends.from.name,
             EntryRow { inode: target.inode, kind: target.kind, cookie: moving.cookie },
         );
         self.touch_directory(&mut ends.from_directory)?;
@@ -193,9 +204,9 @@ impl Op<'_, '_> {
     }
 
     fn put_directories(&mut self, ends: &Ends<'_>) {
-        self.put_inode(ends.from.0, &ends.from_directory);
+        self.put_inode(ends.from.parent, &ends.from_directory);
         if let Some(directory) = &ends.to_directory {
-            self.put_inode(ends.to.0, directory);
+            self.put_inode(ends.to.parent, directory);
         }
     }
 

@@ -20,11 +20,13 @@ impl Op<'_, '_> {
         let mut row = self.file(inode)?;
         let before = row.charges();
         if (has_gaps || row.allocation().is_mapped()) && self.txn.level()?.has(Feature::BlockCounts) {
-            block_map::before_resize(self, inode, &mut row, (size, Some(0)), false)?;
+            block_map::before_resize(self, inode, &mut row, size, Some(0), false)?;
             block_map::request_recount(self, inode)?;
         }
         row.sparse |= has_gaps;
-        (row.size, row.mtime, row.ctime) = (size, row.mtime.max(self.stamp), row.ctime.max(self.stamp));
+        row.size = size;
+        row.mtime = row.mtime.max(self.stamp);
+        row.ctime = row.ctime.max(self.stamp);
         block_map::unmap_if_full(self, inode, &mut row)?;
         settle_bounds(self, inode, &mut row);
         block_map::charge(self, before, &row, true)?;

@@ -91,10 +91,12 @@ impl Op<'_, '_> {
         {
             return Err(Fail::Wait);
         }
-        let (end, extent, is_cut) = (row.end(), row.extent(), resize.is_cut || size <= row.size);
+        let end = row.end();
+        let extent = row.extent();
+        let is_cut = resize.is_cut || size <= row.size;
         let frees_set_aside = is_cut && row.tail() > blocks(size.max(row.size));
         if size > 0 {
-            block_map::before_resize(self, inode, row, (size, resize.written), is_cut)?;
+            block_map::before_resize(self, inode, row, size, resize.written, is_cut)?;
         }
         if size == 0 && extent > 0 {
             self.purge(inode, row)?;

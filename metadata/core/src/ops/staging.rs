@@ -33,7 +33,10 @@ impl Op<'_, '_> {
         self.txn.put(volume::key(self.volume), &volume_row);
         let (family, _) = self.txn.place_of(self.volume)?;
         for inode in inodes {
-            self.txn.put_raw(mark::staged(self.session, (family, *inode, generation)), Bytes::new());
+            self.txn.put_raw(
+                mark::staged(self.session, purge::Content { family, inode: *inode, generation }),
+                Bytes::new(),
+            );
         }
         Ok(Outcome::Staged { generation })
     }
@@ -56,12 +59,13 @@ impl Op<'_, '_> {
     /// Gives an empty file the content that this session has staged for it. The caller charges the volume.
     pub(super) fn adopt_staged(&mut self, inode: InodeId, row: &mut InodeRow, content: &Staged) -> Applied<()> {
         let (family, _) = self.txn.place_of(self.volume)?;
-        let key = mark::staged(self.session, (family, inode, content.generation));
+        let key = mark::staged(self.session, purge::Content { family, inode, generation: content.generation });
         if content.size > STAGED_BYTES_MAX || self.txn.get_raw(&key)?.is_none() {
             return Err(NamespaceError::Invalid.into());
         }
         self.txn.remove(key);
-        (row.generation, row.size) = (content.generation, content.size);
+        row.generation = content.generation;
+        row.size = content.size;
         if let Some(mtime) = content.mtime {
             row.mtime = mtime;
             row.ctime = row.ctime.max(mtime);

@@ -39,7 +39,8 @@ impl<M: Machine> Replica<M> {
                 }
             }
             let at = position(entry);
-            (self.applied.index, self.applied.term) = (at.index, at.term);
+            self.applied.index = at.index;
+            self.applied.term = at.term;
             self.applied_bytes += entry.data.len() as u64;
             counters.applied += 1;
             run_commands += 1;

@@ -120,7 +120,10 @@ fn screen_heartbeat(raft: &mut Raft<LogStore>, heartbeat: &mut Message) {
     let last = raft.raft_log.last_index();
     if heartbeat.commit > last {
         // Send a rejection now, because an idle leader sends no append that this server could reject.
-        let (from, to, term, index) = (raft.id, heartbeat.from, heartbeat.term, heartbeat.commit);
+        let from = raft.id;
+        let to = heartbeat.from;
+        let term = heartbeat.term;
+        let index = heartbeat.commit;
         let mut rejection = Message { from, to, term, index, reject: true, reject_hint: last, ..Message::default() };
         rejection.set_msg_type(MessageType::MsgAppendResponse);
         raft.msgs.push(rejection);
@@ -131,7 +134,8 @@ fn screen_heartbeat(raft: &mut Raft<LogStore>, heartbeat: &mut Message) {
 
 /// The first index at which an append contradicts an entry that is committed here.
 fn contradiction(raft: &Raft<LogStore>, append: &Message) -> Option<LogIndex> {
-    let (log, base) = (&raft.raft_log, raft.store().base());
+    let log = &raft.raft_log;
+    let base = raft.store().base();
     let entries = append.entries.iter().map(|entry| (entry.index, entry.term));
     let mut committed = std::iter::once((append.index, append.log_term))
         .chain(entries)

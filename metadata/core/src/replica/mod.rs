@@ -419,7 +419,8 @@ impl<M: Machine> Replica<M> {
                 break;
             }
         }
-        let (term, mut index) = (self.node.raft.term, self.node.raft.raft_log.last_index());
+        let term = self.node.raft.term;
+        let mut index = self.node.raft.raft_log.last_index();
         match self.node.raft.step(message) {
             Ok(()) => {
                 counters.proposals += tokens.len() as u64;

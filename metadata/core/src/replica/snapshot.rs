@@ -42,7 +42,7 @@ impl<M: Machine> Replica<M> {
         let term = self.term();
         let Some(sending) = self.sending.get_mut(&to) else { return };
         loop {
-            match sending.next_part((self.shard, term), &self.config.limits, self.ticks) {
+            match sending.next_part(self.shard, term, &self.config.limits, self.ticks) {
                 Ok(Some(part)) => effects.push(Effect::Send { to, message: PeerMessage::Snapshot(part) }),
                 Ok(None) => return,
                 Err(error) => return self.halt(self.applied.index, describe(&Fail::from(error))),
@@ -54,7 +54,9 @@ impl<M: Machine> Replica<M> {
     pub(crate) fn snapshot_seen(
         &mut self,
         from: ServerId,
-        (transfer, next, done): (u64, u32, bool),
+        transfer: u64,
+        next: u32,
+        done: bool,
         effects: &mut Vec<Effect>,
         counters: &mut Counters,
     ) {
@@ -103,7 +105,9 @@ impl<M: Machine> Replica<M> {
         if self.halted.is_some() || !self.gate.is_open() || part.term < self.term() {
             return;
         }
-        let (shard, transfer, number) = (self.shard, part.transfer, part.part);
+        let shard = self.shard;
+        let transfer = part.transfer;
+        let number = part.part;
         let mut answer = |next, done| {
             let message = PeerMessage::SnapshotSeen { shard, transfer, next, done };
             effects.push(Effect::Send { to: from, message });

@@ -64,7 +64,8 @@ impl Sending {
     /// The next part to send, if there is one and it may be in flight.
     pub(super) fn next_part(
         &mut self,
-        (shard, term): (ShardId, Term),
+        shard: ShardId,
+        term: Term,
         limits: &Limits,
         now: u64,
     ) -> Result<Option<SnapshotPart>, StoreError> {
@@ -119,7 +120,8 @@ impl Sending {
         self.finished = last;
         let part = self.next;
         self.next += 1;
-        let (index, index_term): (LogIndex, Term) = (self.at.index, self.at.term);
+        let index = self.at.index;
+        let index_term = self.at.term;
         Ok(SnapshotPart { shard, transfer: self.transfer, term, index, index_term, part, rows, last })
     }
 }

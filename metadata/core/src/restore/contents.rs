@@ -26,7 +26,8 @@ pub(super) struct Contents<'a> {
 impl<'a> Contents<'a> {
     pub(super) fn new(
         versions: &[StoredVersion],
-        (path, generation): (&Ancestry, Generation),
+        path: &Ancestry,
+        generation: Generation,
         is_listed: &'a dyn Fn(u64) -> bool,
     ) -> Self {
         let read = by_chunk(versions).filter_map(|chunk| resolve(path, chunk));
@@ -107,7 +108,7 @@ mod tests {
         };
         let (versions, path): (Vec<_>, _) =
             (chunks.iter().map(version).collect(), Family::of(volume).ancestry(Layer(0)));
-        Contents::new(&versions, (&path, generation), &|index| index != 9).lost_from(&row, used_end)
+        Contents::new(&versions, &path, generation, &|index| index != 9).lost_from(&row, used_end)
     }
 
     #[test]

@@ -32,10 +32,12 @@ pub(super) struct Rebuilt {
 /// Writes shard 0's families and snapshots. `families` are shard 1's, and `volumes` has the family of each volume that
 /// kept its data at the time of the backup.
 pub(super) fn rebuild(
-    (machine, on_nodes): (&Cluster, &KnownFamilies),
+    machine: &Cluster,
+    on_nodes: &KnownFamilies,
     mut families: BTreeMap<VolumeId, Family>,
     volumes: &BTreeMap<VolumeId, VolumeId>,
-    (version, leap): (MapVersion, u64),
+    version: MapVersion,
+    leap: u64,
     batch: &mut Batch,
 ) -> Rebuilt {
     for (id, _) in volumes.iter().filter(|(id, family)| id == family) {
@@ -43,7 +45,8 @@ pub(super) fn rebuild(
     }
     let mut rebuilt = Rebuilt::default();
     for before in families.into_values() {
-        let (newest, mut family) = (newest(&before, machine, on_nodes), before.clone());
+        let newest = newest(&before, machine, on_nodes);
+        let mut family = before.clone();
         family.follow_volumes(&newest);
         for (member, layer) in before.members() {
             let now = newest.layer(member);

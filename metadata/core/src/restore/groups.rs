@@ -81,7 +81,8 @@ impl Known<'_> {
         let epoch = Epoch(self.leap.epoch(view.epoch.max(written).0)?);
         let (homes, mut leaving) = self.homes(group, before, &view, kept);
         let compared = written > view.epoch;
-        let (mut next, mut unknown) = (View { epoch, ..view.clone() }, false);
+        let mut next = View { epoch, ..view.clone() };
+        let mut unknown = false;
         if compared {
             let was_in_sync = |member: MemberId| view.in_sync.iter().any(|other| home(*other) == home(member));
             let proven = |member: MemberId| written == view.epoch.next() && view.in_sync.contains(&member);
@@ -125,7 +126,8 @@ impl Known<'_> {
         let mut ordered = kept;
         ordered.sort_by_key(|place| (*place != home(view.primary), !in_sync(place)));
         let replicas = group.set().replicas().map_or(self.replicas, |replicas| replicas as usize);
-        let (mut homes, mut leaving) = (Vec::<Place>::new(), Vec::new());
+        let mut homes = Vec::<Place>::new();
+        let mut leaving = Vec::new();
         for place in ordered {
             if homes.len() < replicas && homes.iter().all(|other| other.0 != place.0) {
                 homes.push(place);

@@ -171,7 +171,9 @@ impl Survey {
             (ShardId::VOLUMES, versions::FAMILY) => {
                 let FamilyRow { family, .. } = decode(key, value)?;
                 // Families follow the volumes' rows, which include those of snapshots.
-                family.snapshots().keys().for_each(|snapshot| drop(self.volumes.remove(snapshot)));
+                for snapshot in family.snapshots().keys() {
+                    self.volumes.remove(snapshot);
+                }
                 self.families.insert(family.id, family);
             }
             (ShardId::VOLUMES, volume::VOLUME) => {
@@ -343,7 +345,8 @@ impl Restoration {
 
     /// A shard's applied position and membership rows.
     fn own_rows(&self, shard: ShardId) -> Batch {
-        let (at, before) = (self.at[shard.0 as usize], self.applied[shard.0 as usize]);
+        let at = self.at[shard.0 as usize];
+        let before = self.applied[shard.0 as usize];
         let mut batch = Batch::new();
         batch.put(applied::key(), AppliedRow { index: at.index, term: at.term, stamp: before.stamp }.encode());
         batch.put(members::key(), MembersRow { voters: vec![self.server.0], ..MembersRow::default() }.encode());
@@ -391,16 +394,19 @@ impl Restoration {
         let newest_volume =
             settings.volume_newest.max(survey.volumes.keys().map(|id| id.serial()).max().unwrap_or_default());
         settings.volume_newest = VolumeId(self.leap.volume(newest_volume.0).ok_or(RestoreError::Exhausted("volume"))?);
-        (self.settings, self.decided.groups) = (settings, settings.groups);
+        self.settings = settings;
+        self.decided.groups = settings.groups;
         let nodes = nodes(&machine, newest);
-        nodes.iter().for_each(|(id, row)| batch.put(rows::node(*id), row.encode()));
+        for (id, row) in &nodes {
+            batch.put(rows::node(*id), row.encode());
+        }
         let known = Known {
             newest,
             holders: groups::holders(&plan.held),
             leap: self.leap,
             replicas: settings.replicas as usize,
         };
-        self.groups(survey, (&machine, &nodes), &known, &mut batch)?;
+        self.groups(survey, &machine, &nodes, &known, &mut batch)?;
         if !self.outcome.unknown.is_empty() && !plan.accept_unknown {
             return Err(RestoreError::Unknown(self.outcome.unknown.clone()));
         }
@@ -422,7 +428,8 @@ impl Restoration {
     fn groups(
         &mut self,
         survey: &Survey,
-        (machine, nodes): (&Cluster, &BTreeMap<NodeId, NodeRow>),
+        machine: &Cluster,
+        nodes: &BTreeMap<NodeId, NodeRow>,
         known: &Known<'_>,
         batch: &mut Batch,
     ) -> Result<(), RestoreError> {
@@ -461,8 +468,10 @@ impl Restoration {
             let deleted = kept.values().map(|row| &row.entry).filter(|row| !survey.purged.contains(&row.record.id));
             let with_data = entries.values().filter(|row| !row.deleting).chain(deleted);
             let with_data = with_data.map(|row| (row.record.id, row.record.family())).collect();
-            let leap = (MapVersion(self.at[0].index.0), self.leap.layers());
-            rebuilt = families::rebuild((machine, &plan.families), survey.families.clone(), &with_data, leap, batch);
+            let version = MapVersion(self.at[0].index.0);
+            let leap = self.leap.layers();
+            rebuilt =
+                families::rebuild(machine, &plan.families, survey.families.clone(), &with_data, version, leap, batch);
         }
         let name = |id: &VolumeId| Some(entries.get(id).or_else(|| Some(&kept.get(id)?.entry))?.record.name.clone());
         self.outcome.gone = rebuilt.lost.iter().filter_map(name).chain(rebuilt.snapshots_gone).collect();
@@ -478,11 +487,15 @@ impl Restoration {
         self.decided.volumes = with_data.map(|row| row.record.clone()).collect();
         self.decided.purged = entries.values().filter(|row| row.deleting).map(|row| row.record.id).collect();
         self.decided.families = rebuilt.families;
-        entries.into_iter().for_each(|(id, row)| batch.put(rows::volume(id), row.encode()));
+        for (id, row) in entries {
+            batch.put(rows::volume(id), row.encode());
+        }
         // The retention starts again, because the volume may have been undeleted and used after the backup.
         let since_ms = machine.deleted.retention().clock_ms;
         self.outcome.deleted = kept.len() as u64;
-        kept.into_iter().for_each(|(id, row)| batch.put(deleted::key(id), DeletedRow { since_ms, ..row }.encode()));
+        for (id, row) in kept {
+            batch.put(deleted::key(id), DeletedRow { since_ms, ..row }.encode());
+        }
     }
 }
 
@@ -526,7 +539,9 @@ fn servers(machine: &Cluster, plan: &Plan) -> BTreeMap<ServerId, ServerRow> {
         let unknown = || ServerRow { address: address.clone(), incarnation: 0, place: ServerPlace::Gone };
         servers.entry(*id).or_insert_with(unknown);
     }
-    servers.values_mut().for_each(|row| row.place = ServerPlace::Gone);
+    for row in servers.values_mut() {
+        row.place = ServerPlace::Gone;
+    }
     let me = ServerRow { address: plan.address.clone(), incarnation: plan.incarnation, place: ServerPlace::Voter };
     servers.insert(plan.server, me);
     servers

@@ -69,7 +69,8 @@ impl<'a> Namespace<'a> {
     fn change<T>(&mut self, work: impl FnOnce(&mut Txn<'_>) -> Applied<T>) -> Applied<T> {
         let nothing = Batch::new();
         let mut txn = Txn::new(self.table, &self.hot, &nothing);
-        let (result, batch) = (work(&mut txn)?, txn.into_batch()?);
+        let result = work(&mut txn)?;
+        let batch = txn.into_batch()?;
         if !batch.is_empty() {
             self.hot.follow(&batch);
             self.table.commit(batch)?;
@@ -78,7 +79,8 @@ impl<'a> Namespace<'a> {
     }
 
     fn apply(&mut self, command: VolumesCommand) -> Applied<()> {
-        let (LogPosition { index, term }, counters) = (self.at, &mut Counters::default());
+        let LogPosition { index, term } = self.at;
+        let counters = &mut Counters::default();
         let mut context = Context { index, term, stamp: self.stamp, bugs: InjectedBugs::default(), counters };
         self.change(|txn| Volumes::default().apply(txn, &mut context, &Command::Volumes(command)).map(drop))
     }
@@ -115,7 +117,8 @@ impl<'a> Namespace<'a> {
     /// Follows the families. It first releases the sessions of the members that leave or lose their rows.
     pub(super) fn follow(&mut self, families: &BTreeMap<VolumeId, Family>) -> Applied<()> {
         for (key, value) in self.change(|txn| txn.prefix(vec![session::SESSION], usize::MAX))? {
-            let (session, volume) = (SessionId(number_at(&key, 0)), decode::<SessionRow>(&key, &value)?.volume);
+            let session = SessionId(number_at(&key, 0));
+            let volume = decode::<SessionRow>(&key, &value)?.volume;
             let (id, tip) = self.change(|txn| txn.place_of(volume))?;
             let stays = |family: &Family| family.layer(volume).is_some_and(|now| family.ancestry(now).contains(tip));
             while !families.get(&id).is_none_or(stays) && self.change(|txn| txn.get_raw(&key))?.is_some() {
@@ -145,7 +148,8 @@ impl<'a> Namespace<'a> {
             if inodes.remove(&file) && inodes.is_empty() {
                 inodes = self.inodes_after(Some(file))?;
             }
-            let (stored, stamp) = (inventory.take(file)?, self.stamp);
+            let stored = inventory.take(file)?;
+            let stamp = self.stamp;
             match families.get(&file.0) {
                 Some(readers) => {
                     let file = File { readers, inode: file.1, stored: &stored, decided, stamp };
@@ -194,7 +198,8 @@ struct File<'a> {
 impl File<'_> {
     /// Fits the file of each volume. That of a snapshot cannot have changed.
     fn fit(&self, txn: &mut Txn<'_>, outcome: &mut Outcome) -> Applied<()> {
-        let (family, inode) = (self.readers.family(), self.inode);
+        let family = self.readers.family();
+        let inode = self.inode;
         let rows = InodeVersions::read(txn, family.id, inode)?;
         let is_listed = |index| {
             self.decided.sources.contains_key(&GroupId::of(family.id, inode, ChunkIndex(index), self.decided.groups))
@@ -202,7 +207,7 @@ impl File<'_> {
         let of = |member: &VolumeId| {
             let path = self.readers.path(*member)?;
             let row = rows.on(path).filter(|row| row.kind == FileKind::File)?;
-            Some((*member, row, Contents::new(self.stored, (path, row.generation), &is_listed)))
+            Some((*member, row, Contents::new(self.stored, path, row.generation, &is_listed)))
         };
         for (volume, row, contents) in family.volumes().keys().filter_map(of).filter(|(_, row, _)| row.links > 0) {
             let mut op =
@@ -236,7 +241,8 @@ impl File<'_> {
 
     /// Adopts or trims what is stored above a file's size. Returns whether the size has risen.
     fn fit_end(&self, op: &mut Op<'_, '_>, row: &InodeRow, contents: &Contents<'_>, is_lost: bool) -> Applied<bool> {
-        let (written, extent) = (contents.written_end(), contents.extent(u64::MAX));
+        let written = contents.written_end();
+        let extent = contents.extent(u64::MAX);
         // Such bytes may be from before a truncation.
         let may_be_stale = row.trim.is_some() || row.stale_bound > 0;
         let is_extended = written > row.size && !is_lost && !may_be_stale;

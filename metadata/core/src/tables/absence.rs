@@ -108,7 +108,7 @@ impl Row for UsesRow {}
 
 impl UsesRow {
     /// Records a use. Returns false if an equal one after `newest` makes that unnecessary.
-    pub(crate) fn add(&mut self, (inode, used): (InodeId, Use), at: LogIndex, newest: LogIndex) -> bool {
+    pub(crate) fn add(&mut self, inode: InodeId, used: Use, at: LogIndex, newest: LogIndex) -> bool {
         if self.uses.iter().any(|known| (known.0, known.1) == (inode, used) && known.2 > newest) {
             return false;
         }
@@ -190,12 +190,12 @@ mod tests {
     fn a_full_slot_keeps_the_index_of_what_it_evicts() {
         let lock = |at| Use::Lock { space: LockSpace::Range, exclusive: true, start: at, end: at };
         let (mut row, newest) = (UsesRow::default(), LogIndex(10));
-        assert!(row.add((InodeId(1), Use::Write), LogIndex(11), newest));
-        assert!(!row.add((InodeId(1), Use::Write), LogIndex(12), newest), "recorded once for each absence");
-        (20..30).for_each(|at| assert!(row.add((InodeId(2), lock(at)), LogIndex(at), newest)));
+        assert!(row.add(InodeId(1), Use::Write, LogIndex(11), newest));
+        assert!(!row.add(InodeId(1), Use::Write, LogIndex(12), newest), "recorded once for each absence");
+        (20..30).for_each(|at| assert!(row.add(InodeId(2), lock(at), LogIndex(at), newest)));
         assert_eq!((row.uses.len(), row.evicted_write, row.evicted_lock), (8, LogIndex(0), LogIndex(22)));
         assert_eq!(row.after(InodeId(1), newest).collect::<Vec<_>>(), [Use::Write]);
-        (30..38).for_each(|at| assert!(row.add((InodeId(at), Use::Write), LogIndex(at), newest)));
+        (30..38).for_each(|at| assert!(row.add(InodeId(at), Use::Write, LogIndex(at), newest)));
         assert_eq!((row.evicted_write, row.evicted_lock), (LogIndex(11), LogIndex(29)));
         super::super::assert_round_trip(row);
     }

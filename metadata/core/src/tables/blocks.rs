@@ -68,7 +68,8 @@ impl PageSum {
     pub(crate) fn add(&mut self, key: &[u8], PageRow(ranges): &PageRow) {
         for range in ranges {
             self.is_malformed |= range.is_empty() || range.outer() != *range || range.start < self.end.max(self.limit);
-            (self.bytes, self.end) = (self.bytes.saturating_add(range.bytes()), range.end);
+            self.bytes = self.bytes.saturating_add(range.bytes());
+            self.end = range.end;
         }
         self.limit = number_at(key, 2);
         self.is_malformed |= ranges.is_empty() || self.end > self.limit;

@@ -109,10 +109,9 @@ impl InodeRow {
 
     /// Lowers a session's reservation to at most `most`.
     pub(crate) fn lower_bound(&mut self, session: SessionId, most: u64) {
-        self.bounds
-            .iter_mut()
-            .filter(|(holder, _)| *holder == session)
-            .for_each(|(_, bound)| *bound = most.min(*bound));
+        for (_, bound) in self.bounds.iter_mut().filter(|(holder, _)| *holder == session) {
+            *bound = most.min(*bound);
+        }
     }
 
     /// Revokes all reservations and records them in `late`.

@@ -1,5 +1,6 @@
 //! Marker rows and rows of raw bytes: extended attributes, symlinks, openers, orphans and size reservations.
 
+use super::purge::Content;
 use super::{Key, number_at};
 use bytes::Bytes;
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
@@ -159,7 +160,8 @@ pub(crate) fn bounds_in(session: SessionId, volume: VolumeId) -> Vec<u8> {
 }
 
 /// Key of a session's staged content. Like a chunk's key, it names the volume's family.
-pub(crate) fn staged(session: SessionId, (family, inode, generation): (VolumeId, InodeId, Generation)) -> Vec<u8> {
+pub(crate) fn staged(session: SessionId, content: Content) -> Vec<u8> {
+    let Content { family, inode, generation } = content;
     Key::of(STAGED).number(session.0).number(family.0).number(inode.0).number(generation.0).done()
 }
 
@@ -169,8 +171,12 @@ pub(crate) fn staged_by(session: SessionId) -> Vec<u8> {
 }
 
 /// Family, inode and generation in a key of `staged`.
-pub(crate) fn staged_content(key: &[u8]) -> (VolumeId, InodeId, Generation) {
-    (VolumeId(number_at(key, 1)), InodeId(number_at(key, 2)), Generation(number_at(key, 3)))
+pub(crate) fn staged_content(key: &[u8]) -> Content {
+    Content {
+        family: VolumeId(number_at(key, 1)),
+        inode: InodeId(number_at(key, 2)),
+        generation: Generation(number_at(key, 3)),
+    }
 }
 
 /// Volume and inode in a key of `opened` or `bound`.

@@ -9,6 +9,15 @@ pub(crate) const PURGE: u8 = 0x0a;
 /// Files to be trimmed.
 pub(crate) const TRIM: u8 = 0x0b;
 
+/// One generation of a file. The log holds it, so its fields keep their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Content {
+    /// The volume in its chunks' keys.
+    pub(crate) family: VolumeId,
+    pub(crate) inode: InodeId,
+    pub(crate) generation: Generation,
+}
+
 /// An inode generation that is no longer in use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PurgeRow {
@@ -34,8 +43,8 @@ pub(crate) fn purge(volume: VolumeId, inode: InodeId, generation: Generation) ->
 }
 
 /// Key of a generation of a family's file, which was deleted in a layer.
-pub(crate) fn purge_in((family, inode, generation): (VolumeId, InodeId, Generation), layer: SnapshotNumber) -> Vec<u8> {
-    let mut key = purge(family, inode, generation);
+pub(crate) fn purge_in(content: Content, layer: SnapshotNumber) -> Vec<u8> {
+    let mut key = purge(content.family, content.inode, content.generation);
     key.extend(layer.0.to_be_bytes().into_iter().filter(|_| layer.0 > 0));
     key
 }
@@ -46,8 +55,12 @@ pub(crate) fn layer_of(key: &[u8]) -> SnapshotNumber {
 }
 
 /// Decodes a purge key.
-pub(crate) fn purge_of(key: &[u8]) -> (VolumeId, InodeId, Generation) {
-    (VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)), Generation(number_at(key, 2)))
+pub(crate) fn purge_of(key: &[u8]) -> Content {
+    Content {
+        family: VolumeId(number_at(key, 0)),
+        inode: InodeId(number_at(key, 1)),
+        generation: Generation(number_at(key, 2)),
+    }
 }
 
 /// Key of a file to be trimmed.
@@ -69,7 +82,10 @@ mod tests {
         super::super::assert_round_trip(PurgeRow { end: 77 });
         super::super::assert_round_trip(TrimRow { generation: Generation(2), from: 1, to: 9 });
         let named = (VolumeId(1), InodeId(2), Generation(3));
-        assert_eq!(purge_of(&purge(named.0, named.1, named.2)), named);
+        assert_eq!(
+            purge_of(&purge(named.0, named.1, named.2)),
+            Content { family: named.0, inode: named.1, generation: named.2 }
+        );
         assert_eq!(trim_of(&trim(named.0, named.1)), (named.0, named.1));
     }
 }

@@ -106,7 +106,7 @@ impl MemberRow {
     }
 
     /// The stored keys that cover a member's part of a range of logical keys in one table.
-    pub(crate) fn stored_range(&self, (table, volume): (u8, VolumeId), range: &KeyRange) -> KeyRange {
+    pub(crate) fn stored_range(&self, table: u8, volume: VolumeId, range: &KeyRange) -> KeyRange {
         let all = KeyRange::prefix(Key::of(table).number(self.family.0).done());
         let own = |key: &Bytes| {
             (key.first() == Some(&table) && volume_in(key) == Some(volume))

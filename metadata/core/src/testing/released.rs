@@ -132,7 +132,7 @@ fn volumes_commands() -> Vec<VolumesCommand> {
         C::End { sessions: vec![(session, EndReason::Other("fenced".into()))] },
         C::EndStep { session, rows: 64 },
         C::Park { sessions: vec![(session, true)] },
-        C::Cleaned { purged: vec![(volume, inode, generation)], trimmed, measured },
+        C::Cleaned { purged: vec![purge::Content { family: volume, inode, generation }], trimmed, measured },
         C::Limit { volume, version: 11, limits: LIMITS, open: OPEN },
         C::Room { short: true },
         C::RaiseGeneration { volume, instance: "db-0".into(), generation: InstanceGeneration(3) },
@@ -419,7 +419,11 @@ fn snapshots(lines: &mut Lines) {
         F::Follow(change.clone()),
         F::Take(TakeSnapshot { term: Term(5), change, volume: record(), snapshot: cloned, writers: vec![SESSION] }),
         F::Sweep { family: VOLUME, rows: 8 },
-        F::Cleaned { purged: vec![((VOLUME, INODE, GENERATION), tip)], swept: vec![(VOLUME, 9)], rest },
+        F::Cleaned {
+            purged: vec![(purge::Content { family: VOLUME, inode: INODE, generation: GENERATION }, tip)],
+            swept: vec![(VOLUME, 9)],
+            rest,
+        },
     ];
     commands.into_iter().for_each(|command| lines.command(Command::Volumes(VolumesCommand::Family(command.into()))));
     lines.row("tree", rows::tree(VOLUME), rows::TreeRow { family: family.clone(), nonces: vec![nonce] });
@@ -434,7 +438,11 @@ fn snapshots(lines: &mut Lines) {
     lines.row("member", versions::member(clone), member);
     let row = versions::FamilyRow { family, rows_swept: 1, sweep: Some((2, "key".into())), chunks_swept: 3 };
     lines.row("family", versions::family(VOLUME), row);
-    lines.row("purge-in-layer", purge::purge_in((VOLUME, INODE, GENERATION), tip), purge::PurgeRow { end: 77 });
+    lines.row(
+        "purge-in-layer",
+        purge::purge_in(purge::Content { family: VOLUME, inode: INODE, generation: GENERATION }, tip),
+        purge::PurgeRow { end: 77 },
+    );
 }
 
 fn schedules(lines: &mut Lines) {

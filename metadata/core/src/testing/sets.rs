@@ -268,7 +268,7 @@ fn a_blocked_sets_purges_do_not_hide_those_of_another() {
     let (volumes, nothing) = (&world.core(1).volumes, holdfast_store::Batch::new());
     let txn = crate::txn::Txn::new(&**volumes.table(), volumes.hot(), &nothing);
     let rows = crate::volumes::queues::first_rows(&txn, crate::tables::purge::PURGE, 2).unwrap();
-    let sets: Vec<u32> = rows.iter().map(|(key, _)| SetId::of(crate::tables::purge::purge_of(key).0).0).collect();
+    let sets: Vec<u32> = rows.iter().map(|(key, _)| SetId::of(crate::tables::purge::purge_of(key).family).0).collect();
     assert_eq!(sets, [1, 1, 2]);
 }
 

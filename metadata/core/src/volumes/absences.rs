@@ -47,7 +47,8 @@ const SPARE_SECONDS: i64 = 5 * 60;
 pub(super) fn ended(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    (session, row): (SessionId, &SessionRow),
+    session: SessionId,
+    row: &SessionRow,
     reason: &EndReason,
 ) -> Applied<()> {
     // A mount whose replay is awaited may have used the lease, but that concerns only other absent mounts.
@@ -75,7 +76,8 @@ fn begin_absence(txn: &mut Txn<'_>, context: &Context<'_>, session: SessionId, r
     }
     txn.put(absence::count(), &NumberRow(number + 1));
     txn.put(absence::ring(number), &NumberRow(session.0));
-    let (volume, since) = (row.volume, context.index);
+    let volume = row.volume;
+    let since = context.index;
     let absent = AbsenceRow {
         volume,
         client: row.client.clone(),
@@ -249,7 +251,7 @@ pub(super) fn replay_granted(op: &mut Op<'_, '_>, at: LogIndex, leased: &[InodeI
     stop_awaiting_replay(op.txn, op.session)?;
     op.txn.put(absence::replay(op.session), &ReplayRow::Granted { at });
     let uses: Vec<(InodeId, Use)> = leased.iter().map(|inode| (*inode, Use::Write)).collect();
-    record(op.txn, (at, op.stamp), op.volume, &uses)
+    record(op.txn, at, op.stamp, op.volume, &uses)
 }
 
 // ---- uses ----
@@ -261,7 +263,7 @@ pub(super) fn is_watched(txn: &Txn<'_>, volume: VolumeId) -> Applied<bool> {
 
 /// Whether a file's write lease should be withheld for now. Mounts also ask for it when they only take shared locks,
 /// or remove the file's siblings, and a grant counts as a write.
-pub(super) fn is_spared(txn: &Txn<'_>, (volume, inode): (VolumeId, InodeId), now: Timestamp) -> Applied<bool> {
+pub(super) fn is_spared(txn: &Txn<'_>, volume: VolumeId, inode: InodeId, now: Timestamp) -> Applied<bool> {
     let watch: Option<WatchRow> = txn.get(&absence::watch(volume))?;
     let is_recent = |watch: &WatchRow| now.seconds < watch.until.seconds - WATCH_SECONDS + SPARE_SECONDS;
     let Some(watch) = watch.filter(|watch| is_recent(watch) && inode < watch.inode_next) else { return Ok(false) };
@@ -275,8 +277,10 @@ pub(super) fn is_spared(txn: &Txn<'_>, (volume, inode): (VolumeId, InodeId), now
 pub(super) fn mutated(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    (session, volume): (SessionId, VolumeId),
-    (mutation, outcome): (&Mutation, &Outcome),
+    session: SessionId,
+    volume: VolumeId,
+    mutation: &Mutation,
+    outcome: &Outcome,
 ) -> Applied<()> {
     if !is_watched(txn, volume)? {
         return Ok(());
@@ -305,15 +309,10 @@ pub(super) fn mutated(
         }
         _ => {}
     }
-    record(txn, (context.index, context.stamp), volume, &uses)
+    record(txn, context.index, context.stamp, volume, &uses)
 }
 
-fn record(
-    txn: &mut Txn<'_>,
-    (at, stamp): (LogIndex, Timestamp),
-    volume: VolumeId,
-    uses: &[(InodeId, Use)],
-) -> Applied<()> {
+fn record(txn: &mut Txn<'_>, at: LogIndex, stamp: Timestamp, volume: VolumeId, uses: &[(InodeId, Use)]) -> Applied<()> {
     let Some(watch) = txn.get::<WatchRow>(&absence::watch(volume))? else { return Ok(()) };
     if stamp > watch.until {
         txn.remove(absence::watch(volume));
@@ -325,7 +324,7 @@ fn record(
     for (inode, used) in uses.iter().filter(|(inode, _)| *inode < watch.inode_next) {
         let key = absence::uses(volume, *inode);
         let mut row: UsesRow = txn.get(&key)?.unwrap_or_default();
-        if row.add((*inode, *used), at, watch.newest) {
+        if row.add(*inode, *used, at, watch.newest) {
             txn.put(key, &row);
         }
     }
@@ -336,7 +335,8 @@ fn record(
 pub(super) fn reported(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    (session, row): (SessionId, &SessionRow),
+    session: SessionId,
+    row: &SessionRow,
     report: &UseReport,
 ) -> Applied<Response> {
     // A late copy of the report on an earlier lease says nothing about this one.
@@ -344,7 +344,7 @@ pub(super) fn reported(
         return Ok(Response::Done);
     }
     let uses = report.uses.as_deref().filter(|uses| uses.len() <= USES_MAX);
-    record(txn, (context.index, context.stamp), row.volume, uses.unwrap_or_default())?;
+    record(txn, context.index, context.stamp, row.volume, uses.unwrap_or_default())?;
     if let Some(watch) = txn.get::<WatchRow>(&absence::watch(row.volume))? {
         let unknown = if uses.is_some() { watch.unknown } else { context.index };
         txn.put(absence::watch(row.volume), &WatchRow { unknown, reported: Some(session), ..watch });

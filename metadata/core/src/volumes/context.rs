@@ -1,7 +1,7 @@
 //! Everything that shard 1's leader may use during one input, borrowed from the core.
 
 use super::Volumes;
-use super::leases::{Change, MutationRequest};
+use super::leases::{Change, MutationId, MutationRequest};
 use super::liveness::Liveness;
 use super::pending::{Pending, Purpose, ReadFor, Work};
 use super::reply_cache::live;
@@ -17,7 +17,7 @@ use crate::tables::session::SessionRow;
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::DRIFT_MARGIN;
-use holdfast_types::{InjectedBug, Instant, LogIndex, Sequence, SessionId, Term, Timestamp};
+use holdfast_types::{InjectedBug, Instant, LogIndex, SessionId, Term, Timestamp};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, SetAttributes};
@@ -138,7 +138,7 @@ impl VolumesContext<'_> {
         let again = request.needs_end_of().map(|_| Box::new(request.clone()));
         let MutationRequest { session, sequence, command, .. } = request;
         if self.config.bugs.has(InjectedBug::ReplyBeforeCommit) {
-            self.answer_too_early((session, sequence), &command);
+            self.answer_too_early(MutationId { session, sequence }, &command);
         }
         let change = change.map(Box::new);
         let may_resize = matches!(&command, VolumesCommand::Mutate { mutation, .. } if may_resize(mutation));
@@ -146,7 +146,7 @@ impl VolumesContext<'_> {
     }
 
     /// Injected bug: answers with the predicted result.
-    fn answer_too_early(&mut self, key: (SessionId, Sequence), command: &VolumesCommand) {
+    fn answer_too_early(&mut self, key: MutationId, command: &VolumesCommand) {
         if let Some(output) = self.volumes.foresee(&Command::Volumes(command.clone()), self.counters) {
             for waiter in self.pending.waiters(key).to_vec() {
                 self.answer(waiter.asker, Some(output.at), output.result.clone());
@@ -165,7 +165,7 @@ impl VolumesContext<'_> {
     }
 
     /// Whether a mutation has no waiter left, or one whose deadline is due.
-    pub(super) fn is_due(&self, key: (SessionId, Sequence)) -> bool {
+    pub(super) fn is_due(&self, key: MutationId) -> bool {
         let waiters = self.pending.waiters(key);
         waiters.is_empty() || waiters.iter().any(|waiter| waiter.is_due(self.now))
     }

@@ -83,8 +83,8 @@ fn start(txn: &mut Txn<'_>, volume: VolumeId, origin: Option<VolumeId>, records:
     row.record = record.clone();
     if let Some(own) = own {
         // Inode numbers are never reused.
-        (row.inode_next, row.generation_floor) =
-            (row.inode_next.max(own.inode_next), row.generation_floor.max(own.generation_floor));
+        row.inode_next = row.inode_next.max(own.inode_next);
+        row.generation_floor = row.generation_floor.max(own.generation_floor);
     }
     txn.put(volume::key(volume), &row);
     origin.map_or(Ok(()), |origin| recount_queue::inherit(txn, origin, volume))
@@ -105,7 +105,9 @@ fn stop(txn: &mut Txn<'_>, member: VolumeId) -> Applied<()> {
 }
 
 fn remove_all(txn: &mut Txn<'_>, prefix: Vec<u8>) -> Applied<()> {
-    txn.prefix(prefix, usize::MAX)?.into_iter().for_each(|(key, _)| txn.remove(key.to_vec()));
+    for (key, _) in txn.prefix(prefix, usize::MAX)? {
+        txn.remove(key.to_vec());
+    }
     Ok(())
 }
 
@@ -134,7 +136,9 @@ fn reserved(txn: &Txn<'_>, volume: VolumeId, sessions: &[SessionId]) -> Applied<
 /// Commits a snapshot, unless something may have changed since its layer was sealed.
 pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &TakeSnapshot) -> Applied<Response> {
     let TakeSnapshot { term, change, volume: source, snapshot, writers } = take;
-    let (family, volume, id) = (&change.family, source.id, snapshot.id);
+    let family = &change.family;
+    let volume = source.id;
+    let id = snapshot.id;
     let known: Option<FamilyRow> = txn.get(&versions::family(family.id))?;
     let sessions: Vec<(SessionId, SessionRow)> = others(txn, volume, SessionId::NONE)?;
     let mut writing = sessions.iter().filter(|(_, row)| !row.read_only);
@@ -153,7 +157,9 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         // The volume was never mounted. It reads this root too.
         make_root(txn, snapshot, context.stamp);
         let made: Option<VolumeRow> = txn.get(&volume::key(id))?;
-        made.into_iter().for_each(|made| txn.put(volume::key(volume), &VolumeRow { record: source.clone(), ..made }));
+        if let Some(made) = made {
+            txn.put(volume::key(volume), &VolumeRow { record: source.clone(), ..made });
+        }
         return Ok(Response::Done);
     };
     let mut totals = VolumeRow { record: snapshot.clone(), bytes_granted: 0, ..totals };
@@ -163,7 +169,7 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         txn.put(inode::key(id, inode), &InodeRow { bounds: Vec::new(), late: Vec::new(), stale_bound: 0, ..row });
     }
     for (key, _) in txn.prefix(Key::of(mark::ORPHAN).number(volume.0).done(), usize::MAX)? {
-        leave_out(txn, (volume, id), InodeId(number_at(&key, 1)), &mut totals)?;
+        leave_out(txn, volume, id, InodeId(number_at(&key, 1)), &mut totals)?;
     }
     txn.put(volume::key(id), &totals);
     recount_queue::inherit(txn, volume, id)?;
@@ -173,14 +179,16 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
 /// Removes an orphan from a new snapshot.
 fn leave_out(
     txn: &mut Txn<'_>,
-    (volume, snapshot): (VolumeId, VolumeId),
+    volume: VolumeId,
+    snapshot: VolumeId,
     inode: InodeId,
     totals: &mut VolumeRow,
 ) -> Applied<()> {
     let row = crate::ops::find_inode(txn, volume, inode)?;
     let bytes = u128::from(row.charges().bytes);
     ensure!(totals.bytes_used >= bytes && totals.inodes_used > 0, "{volume}: totals fall below zero");
-    (totals.bytes_used, totals.inodes_used) = (totals.bytes_used - bytes, totals.inodes_used - 1);
+    totals.bytes_used -= bytes;
+    totals.inodes_used -= 1;
     for table in VERSIONED {
         let prefix = |volume: VolumeId| Key::of(*table).number(volume.0).number(inode.0);
         let skipped = prefix(volume).done().len();
@@ -236,7 +244,9 @@ fn collect(txn: &mut Txn<'_>, readers: &Readers, stored: &[Pair]) {
         if garbage.is_empty() {
             return;
         }
-        garbage.iter().filter_map(|at| find(*at)).for_each(|(key, _)| txn.remove_stored(key.clone()));
+        for (key, _) in garbage.iter().filter_map(|at| find(*at)) {
+            txn.remove_stored(key.clone());
+        }
         left.retain(|at| !garbage.contains(at));
     }
 }

@@ -33,7 +33,8 @@ impl Following {
 
     /// Proposes the families that have changed, except those whose snapshot is about to be committed.
     pub(super) fn drive(&mut self, cx: &mut VolumesContext<'_>, is_sealing: impl Fn(VolumeId) -> bool) {
-        let (cluster, known) = (&cx.cluster.machine, cx.volumes.machine.families());
+        let cluster = &cx.cluster.machine;
+        let known = cx.volumes.machine.families();
         if self.seen.replace(cluster.version()) == Some(cluster.version()) || cx.volumes.machine.level() < cx.level() {
             return;
         }

@@ -89,7 +89,7 @@ pub(super) fn raise_and_end(
     for (id, mut row) in others(txn, volume, SessionId::NONE)? {
         if is_lesser(&row.client, instance, generation) && row.phase == Phase::Attached {
             let reason = EndReason::Superseded(generation);
-            absences::ended(txn, context, (id, &row), &reason)?;
+            absences::ended(txn, context, id, &row, &reason)?;
             row.phase = Phase::Ending { reason };
             txn.put(session::key(id), &row);
         }

@@ -154,7 +154,9 @@ impl Announcements {
             watcher.announce_by(cx.ticks + ticks(BACKGROUND_DELAY));
             watcher.announce_if_due(cx);
         }
-        self.held.extract_if(.., |held| held.awaited.is_empty()).for_each(|held| held.send(cx));
+        for held in self.held.extract_if(.., |held| held.awaited.is_empty()) {
+            held.send(cx);
+        }
     }
 
     /// Announces the size after a mutation, and sends the mutation's answer once the sessions that need it have it.
@@ -172,7 +174,8 @@ impl Announcements {
 
     /// Returns the sessions whose confirmations the answer waits for.
     fn announce(&mut self, cx: &mut VolumesContext<'_>, resized: &Resized<'_>) -> BTreeMap<SessionId, LogIndex> {
-        let (file, mut awaited) = (resized.file, BTreeMap::new());
+        let file = resized.file;
+        let mut awaited = BTreeMap::new();
         let Some(volume) = cx.volumes.machine.sessions().get(&resized.by).map(|row| row.volume) else { return awaited };
         let openers = self.watching_openers(cx, resized, volume);
         let version = (file.generation, file.cuts, file.size);
@@ -208,7 +211,8 @@ impl Announcements {
         resized: &Resized<'_>,
         volume: VolumeId,
     ) -> Vec<(SessionId, Access)> {
-        let (machine, inode) = (&cx.volumes.machine, resized.file.inode);
+        let machine = &cx.volumes.machine;
+        let inode = resized.file.inode;
         let is_leased = machine.leases().covering(volume, inode).is_some();
         if self.watchers.is_empty() || is_leased {
             return Vec::new();
@@ -221,7 +225,8 @@ impl Announcements {
 
     /// Sends the announcements that are due, and the answers that have waited long enough.
     pub(super) fn tick(&mut self, cx: &mut VolumesContext<'_>) {
-        let (tick, now) = (cx.ticks, cx.now);
+        let tick = cx.ticks;
+        let now = cx.now;
         for held in
             self.held.extract_if(.., |held| tick >= held.until || held.waiters.iter().any(|waiter| waiter.is_due(now)))
         {
@@ -230,7 +235,9 @@ impl Announcements {
             }
             held.send(cx);
         }
-        self.watchers.values_mut().for_each(|watcher| watcher.announce_if_due(cx));
+        for watcher in self.watchers.values_mut() {
+            watcher.announce_if_due(cx);
+        }
         if tick.is_multiple_of(ticks(FORGET_EVERY)) {
             self.announced.clear();
         }
@@ -241,13 +248,17 @@ impl Announcements {
         let rows = cx.volumes.machine.sessions();
         let ended: Vec<_> = self.watchers.keys().copied().filter(|session| !rows.contains_key(session)).collect();
         for session in ended {
-            self.watchers.remove(&session).into_iter().for_each(|mut watcher| watcher.announce(cx));
+            if let Some(mut watcher) = self.watchers.remove(&session) {
+                watcher.announce(cx);
+            }
         }
     }
 
     /// Sends the held answers, whose mutations are applied whoever leads. Returns the requests for announcements.
     pub(super) fn end_term(self, cx: &mut VolumesContext<'_>) -> Vec<Waiter> {
-        self.held.into_iter().for_each(|held| held.send(cx));
+        for held in self.held {
+            held.send(cx);
+        }
         self.watchers.into_values().filter_map(|watcher| watcher.request).collect()
     }
 }

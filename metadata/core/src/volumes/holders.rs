@@ -2,7 +2,7 @@
 //! replicated tables with the leader's in-memory state.
 
 use super::context::VolumesContext;
-use super::leases::LeaseManager;
+use super::leases::{LeaseManager, Place};
 use super::locks::LockWaits;
 use super::opens::OpenWaits;
 use crate::api::TICK;
@@ -61,8 +61,8 @@ impl Inspector<'_> {
                     (None, None) => return Err(NamespaceError::NotFound.into()),
                     // The holder of a write lease may have created it without committing it yet.
                     (None, Some(holder)) => {
-                        let (inode, open, wanted) = (InodeId(0), OpenPolicy::default(), Vec::new());
-                        return Ok(vec![Holders { inode, open, held: vec![holder], wanted }]);
+                        let open = OpenPolicy::default();
+                        return Ok(vec![Holders { inode: InodeId(0), open, held: vec![holder], wanted: Vec::new() }]);
                     }
                 }
             }
@@ -71,7 +71,7 @@ impl Inspector<'_> {
             holders.held.extend(self.readers(volume, inode).chain(locks).chain(volume_lease));
             let opens = self.open_waits.of(volume, inode);
             let opens = opens.map(|(session, access)| (session, Holding::Open(access)));
-            holders.wanted.extend(opens.chain(self.leases.waiting_on((volume, inode))).take(HOLDERS_MAX));
+            holders.wanted.extend(opens.chain(self.leases.waiting_on(Place { volume, inode })).take(HOLDERS_MAX));
             Ok(vec![holders])
         })
     }
@@ -80,7 +80,8 @@ impl Inspector<'_> {
     pub(super) fn locks(
         &self,
         volume: VolumeId,
-        (after, limit): (InodeId, u32),
+        after: InodeId,
+        limit: u32,
         unreported: &BTreeSet<SessionId>,
     ) -> Result<Vec<Holders>, MetadataError> {
         self.cx.look(|txn| {
@@ -88,7 +89,8 @@ impl Inspector<'_> {
             let mut after = after;
             if !unreported.is_empty() {
                 let held = unreported.iter().map(|session| self.held(*session, Holding::Delegated, None));
-                let (held, wanted) = (held.take(HOLDERS_MAX).collect(), Vec::new());
+                let held = held.take(HOLDERS_MAX).collect();
+                let wanted = Vec::new();
                 found.push(Holders { inode: InodeId(0), open: OpenPolicy::default(), held, wanted });
             }
             // The next request continues after the last entry, which therefore must not be inode 0.
@@ -138,7 +140,7 @@ impl Inspector<'_> {
 
     /// The sessions with a read lease on an inode.
     fn readers(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = Held> + '_ {
-        let readers = self.leases.readers((volume, inode), self.cx.ticks).take(HOLDERS_MAX);
+        let readers = self.leases.readers(Place { volume, inode }, self.cx.ticks).take(HOLDERS_MAX);
         let ago = |ticks: u64| {
             let nanos = u128::from(ticks) * TICK.as_nanos();
             Timestamp::from_nanos(self.cx.stamp().as_nanos() - nanos as i128)

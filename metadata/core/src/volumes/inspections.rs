@@ -43,7 +43,7 @@ pub(super) struct Inspections {
 
 impl Inspections {
     /// Queues an inspection until the `awaited` sessions have recorded their locks.
-    pub(super) fn push(&mut self, inspection: Inspection, awaited: &[SessionId], (term, now): (Term, u64)) {
+    pub(super) fn push(&mut self, inspection: Inspection, awaited: &[SessionId], term: Term, now: u64) {
         self.count = self.count.saturating_add(1);
         // Above every number of every earlier leader.
         let number = term.0 << 32 | u64::from(self.count);
@@ -61,7 +61,8 @@ impl Inspections {
         let mut newest = None;
         for wait in &mut self.waits {
             if let Some(is_sent) = wait.awaited.get_mut(&session) {
-                (*is_sent, newest) = (true, Some((wait.number, Event::RecordLocks)));
+                *is_sent = true;
+                newest = Some((wait.number, Event::RecordLocks));
             }
         }
         newest

@@ -9,7 +9,7 @@ use super::generations::Superseded;
 use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
-use super::leases::{LeaseManager, MutationRequest, Visibility};
+use super::leases::{LeaseManager, MutationId, MutationRequest, Visibility};
 use super::leasing::{Leasing, delegation_in, view};
 use super::liveness::Liveness;
 use super::locks::LockWaits;
@@ -179,7 +179,7 @@ impl VolumesLead {
             let reason = "a mutation needs a sequence number".into();
             return cx.refuse(waiter.asker, MetadataError::Invalid { reason });
         }
-        if cx.pending.join((request.session, request.sequence), waiter) {
+        if cx.pending.join(request.key(), waiter) {
             cx.counters.requests_joined += 1;
             return;
         }
@@ -249,7 +249,7 @@ impl VolumesLead {
                 {
                     self.lock_waits.refused(session, *holder, cx.ticks);
                 }
-                let waiters = cx.pending.end_mutation((session, sequence));
+                let waiters = cx.pending.end_mutation(MutationId { session, sequence });
                 let answer = replies::answer(cx.volumes, Some(output.at), output.result.clone());
                 let answer = compat::leases::with_grants(answer, leased, delegation);
                 match &output.result {
@@ -270,7 +270,7 @@ impl VolumesLead {
             }
             (Purpose::Mutation { session, sequence, change, .. }, Outcome::Lost | Outcome::Wait) => {
                 self.leasing.end_change(cx, &self.lock_waits, change.as_deref(), None);
-                for waiter in cx.pending.end_mutation((session, sequence)) {
+                for waiter in cx.pending.end_mutation(MutationId { session, sequence }) {
                     cx.refuse(waiter.asker, lost());
                 }
             }
@@ -370,7 +370,8 @@ impl VolumesLead {
     /// Answers the inspections that need not wait any longer.
     fn answer_inspections(&mut self, cx: &mut VolumesContext<'_>) {
         for Inspection { waiter, request, unreported } in self.leasing.take_inspections(cx) {
-            let (lock_waits, open_waits) = (&self.lock_waits, &self.open_waits);
+            let lock_waits = &self.lock_waits;
+            let open_waits = &self.open_waits;
             let inspector = Inspector { cx, leases: self.leasing.manager(), lock_waits, open_waits };
             let result = match request {
                 Request::InspectVersions { inodes } => crate::fsck::inode_versions(&**cx.volumes.table(), &inodes)
@@ -385,7 +386,7 @@ impl VolumesLead {
                     .map_err(|reason| MetadataError::Unavailable { reason }),
                 Request::ListHolders { volume, path } => inspector.holders(volume, &path).map(Response::Holders),
                 Request::ListLocks { volume, after, limit } => {
-                    inspector.locks(volume, (after, limit), &unreported).map(Response::Holders)
+                    inspector.locks(volume, after, limit, &unreported).map(Response::Holders)
                 }
                 Request::ListResumable => cx.look(absences::resumable).map(Response::Resumable),
                 Request::AwaitRevocation { name } => {
@@ -416,13 +417,13 @@ impl VolumesLead {
         let nothing = Batch::new();
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         let row = live(&txn, session)?;
-        let pool = if *query == Query::StatVolume {
+        let (pool, pool_share) = if *query == Query::StatVolume {
             let pool = cx.pool.of(txn.place_of(row.volume)?.0);
             (pool.space(), pool.share(cx.volumes.machine.sessions().len()))
         } else {
             (PoolSpace::default(), 0)
         };
-        let mut outcome = crate::ops::query(&txn, row.volume, session, query, pool)?;
+        let mut outcome = crate::ops::query(&txn, row.volume, session, query, pool, pool_share)?;
         self.measuring.hide_unmeasured(cx, row.volume, &mut outcome)?;
         Ok(Response::Outcome(outcome))
     }
@@ -496,7 +497,8 @@ impl VolumesLead {
                     self.leasing.with_leases(cx, |leases, view, out| leases.recall_read_leases(view, record.id, out));
                 }
             } else {
-                let (volume, version) = (record.id, record.limits_version);
+                let volume = record.id;
+                let version = record.limits_version;
                 let command = VolumesCommand::Limit { volume, version, limits: record.limits(), open: record.open };
                 cx.propose_own(Work::Limit(volume), command);
             }

@@ -65,7 +65,7 @@ impl Leasing {
             row.is_some_and(|row| row.phase == Phase::Attached && !cx.is_session_silent(*session, row))
         };
         let awaited: Vec<SessionId> = unreported.iter().copied().filter(is_heard).collect();
-        self.inspections.push(Inspection { waiter, request, unreported }, &awaited, (cx.volumes.term(), cx.ticks));
+        self.inspections.push(Inspection { waiter, request, unreported }, &awaited, cx.volumes.term(), cx.ticks);
         self.ask_for_a_sign(cx, &awaited);
     }
 
@@ -102,11 +102,16 @@ impl Leasing {
         cx: &mut VolumesContext<'_>,
         call: impl FnOnce(&mut LeaseManager, &View<'_>, &mut Decisions<'_>) -> T,
     ) -> T {
-        let (config, replica, now, ticks) = (cx.config, &*cx.volumes, cx.now, cx.ticks);
+        let config = cx.config;
+        let replica = &*cx.volumes;
+        let now = cx.now;
+        let ticks = cx.ticks;
         let view = View { config, replica, now, ticks, is_leading: cx.liveness.is_leading() };
         let mut decisions = Decisions { list: Vec::new(), counters: cx.counters };
         let result = call(&mut self.leases, &view, &mut decisions);
-        decisions.list.into_iter().for_each(|decision| self.carry_out(cx, decision));
+        for decision in decisions.list {
+            self.carry_out(cx, decision);
+        }
         result
     }
 
@@ -196,7 +201,8 @@ impl Leasing {
 
     /// Expires read leases, and answers the mutations' requests that have reached their deadline.
     pub(super) fn tick_waiting_mutations(&mut self, cx: &mut VolumesContext<'_>, locks: &LockWaits) {
-        let (now, ticks) = (cx.now, cx.ticks + cx.hasty_ticks());
+        let now = cx.now;
+        let ticks = cx.ticks + cx.hasty_ticks();
         cx.counters.leases_lapsed += self.leases.tick_read_leases(ticks);
         self.advance_mutations(cx, locks);
         let due = self.leases.waiting_mutations().filter(|key| cx.is_due(*key)).collect();
@@ -269,7 +275,9 @@ impl Leasing {
         is_due: impl Fn(&VolumesContext<'_>, &Renewing) -> bool,
     ) {
         let due: Vec<Renewing> = self.renewing.extract_if(.., |renewing| is_due(cx, renewing)).collect();
-        due.iter().for_each(|renewing| self.answer_renewal(cx, renewing));
+        for renewing in &due {
+            self.answer_renewal(cx, renewing);
+        }
     }
 
     /// Probes sessions for liveness by answering their pending renewals, so that they renew.
@@ -307,7 +315,7 @@ pub(super) fn delegation_in(cx: &VolumesContext<'_>, session: SessionId, output:
 
 /// Whether the holder of an inode's write lease or delegation is silent or gone.
 fn is_holder_silent(cx: &VolumesContext<'_>, place: Place) -> bool {
-    cx.volumes.machine.leases().get(place.0, place.1).is_some_and(|lease| {
+    cx.volumes.machine.leases().get(place.volume, place.inode).is_some_and(|lease| {
         let row = cx.volumes.machine.sessions().get(&lease.session);
         row.is_none_or(|row| cx.is_session_silent(lease.session, row))
     })
@@ -322,7 +330,7 @@ pub(super) fn view<'a>(cx: &'a VolumesContext<'_>) -> View<'a> {
 /// could keep an absent mount out.
 fn withheld<'a>(locks: &'a LockWaits, view: &'a View<'_>, now: Timestamp) -> impl Fn(SessionId, Place) -> bool + 'a {
     move |session, place| {
-        locks.of(place.0, place.1).any(|(waiting, _)| waiting != session)
-            || view.read(|txn| absences::is_spared(txn, place, now)).unwrap_or(false)
+        locks.of(place.volume, place.inode).any(|(waiting, _)| waiting != session)
+            || view.read(|txn| absences::is_spared(txn, place.volume, place.inode, now)).unwrap_or(false)
     }
 }

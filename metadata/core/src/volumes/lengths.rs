@@ -23,12 +23,14 @@ use std::collections::BTreeSet;
 
 /// The request for a file's end, and the groups to send it to: those of the reserved chunks above the size.
 pub(super) fn question(
-    (volume, inode): (VolumeId, InodeId),
+    volume: VolumeId,
+    inode: InodeId,
     row: &InodeRow,
     session: SessionId,
     groups: u32,
 ) -> (BTreeSet<GroupId>, ChunkOp) {
-    let (generation, bound) = (row.generation, row.bound_of(SessionId::SERVICE));
+    let generation = row.generation;
+    let bound = row.bound_of(SessionId::SERVICE);
     let from = row.size / CHUNK_BYTES;
     let asked = groups_of(volume, inode, from, bound.div_ceil(CHUNK_BYTES), groups);
     (asked, ChunkOp::End { volume, inode, generation, from: ChunkIndex(from), session })
@@ -52,7 +54,9 @@ pub(super) fn hand_over(op: &mut Op<'_, '_>, inode: InodeId, row: &mut InodeRow,
 /// Applies recovered lengths.
 pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) -> Applied<()> {
     for file in files {
-        let (volume, inode, session) = (file.volume, file.inode, SessionId::SERVICE);
+        let volume = file.volume;
+        let inode = file.inode;
+        let session = SessionId::SERVICE;
         let row: Option<InodeRow> = txn.get(&inode::key(volume, inode))?;
         let Some(mut row) = row.filter(|row| row.generation == file.generation && row.bound_of(session) > 0) else {
             continue;

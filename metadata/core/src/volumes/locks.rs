@@ -186,7 +186,8 @@ impl LockWaits {
     /// Tells waiters at their deadline to retry, and refuses those whose session has ended.
     pub(super) fn tick_lock_waits(&mut self, cx: &mut VolumesContext<'_>) {
         self.forget_lock_waits(cx);
-        let (waits, look_again) = (std::mem::take(&mut self.waits), std::mem::take(&mut self.look_again));
+        let waits = std::mem::take(&mut self.waits);
+        let look_again = std::mem::take(&mut self.look_again);
         for wait in waits.into_values().flatten() {
             if let Err(error) = cx.session_state(wait.session) {
                 cx.refuse(wait.waiter.asker, error);

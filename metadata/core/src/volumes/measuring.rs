@@ -39,7 +39,7 @@ impl Measuring {
         }
         if let Outcome::Directory { entries, .. } = outcome {
             for entry in
-                entries.iter_mut().filter(|entry| cx.volumes.machine.require_length((volume, entry.inode)).is_err())
+                entries.iter_mut().filter(|entry| cx.volumes.machine.require_length(volume, entry.inode).is_err())
             {
                 entry.attributes = None;
             }
@@ -49,9 +49,8 @@ impl Measuring {
             // Usage is about to grow by an unknown amount, so promise no space.
             usage.pool_share = 0;
         }
-        let known = outcome
-            .attributes()
-            .try_for_each(|attributes| cx.volumes.machine.require_length((volume, attributes.inode)));
+        let known =
+            outcome.attributes().try_for_each(|attributes| cx.volumes.machine.require_length(volume, attributes.inode));
         let since = |inode| self.since.get(&(volume, inode));
         let is_overdue = |inode| since(inode).is_some_and(|since| cx.ticks + 1 >= since + PATIENCE_TICKS);
         match outcome {

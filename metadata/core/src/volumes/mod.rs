@@ -59,7 +59,7 @@ use crate::tables::versions::{self, FamilyRow};
 use crate::tables::volume::{self, DroppedRow, VolumeRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View};
-use holdfast_types::{Generation, InjectedBug, InodeId, SessionId, VolumeId};
+use holdfast_types::{InjectedBug, InodeId, SessionId, VolumeId};
 use holdfast_wire::lease::{Grant, Rights, Scope};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
@@ -129,14 +129,13 @@ impl Volumes {
     }
 
     /// Fails while a file is in length recovery.
-    pub(crate) fn require_length(&self, file: (VolumeId, InodeId)) -> Result<(), MetadataError> {
-        if !self.unmeasured.contains_key(&file) {
+    pub(crate) fn require_length(&self, volume: VolumeId, inode: InodeId) -> Result<(), MetadataError> {
+        if !self.unmeasured.contains_key(&(volume, inode)) {
             return Ok(());
         }
         let reason = format!(
-            "the size of file {} is not known yet: its writer's session has ended, and the storage nodes have \
-             not reported the size; try again",
-            file.1
+            "the size of file {inode} is not known yet: its writer's session has ended, and the storage nodes have \
+             not reported the size; try again"
         );
         Err(MetadataError::Unavailable { reason })
     }
@@ -153,7 +152,7 @@ impl Volumes {
     }
 
     /// Whether a session other than this one has recorded a file as open for writing.
-    pub(crate) fn has_other_writer(&self, session: SessionId, (volume, inode): (VolumeId, InodeId)) -> bool {
+    pub(crate) fn has_other_writer(&self, session: SessionId, volume: VolumeId, inode: InodeId) -> bool {
         let all = (volume, inode, SessionId(0))..=(volume, inode, SessionId(u64::MAX));
         self.writers.range(all).any(|(_, _, writer)| *writer != session)
     }
@@ -195,7 +194,8 @@ impl Volumes {
         } else {
             self.writers.remove(&(volume, inode, session));
         }
-        let (scope, rights) = (Scope::Inode(inode), Rights::DELEGATION);
+        let scope = Scope::Inode(inode);
+        let rights = Rights::DELEGATION;
         match value.and_then(|value| mark::delegated_since(value)) {
             Some(since) => self.leases.insert(volume, session, Grant { scope, rights, seq: since.0 }),
             None => self.leases.remove_of(session, volume, scope, rights),
@@ -285,10 +285,10 @@ impl Machine for Volumes {
                         format!("leases were checked in term {term}, but the current term is {}", context.term);
                     return Err(Fail::Unkept(MetadataError::Unavailable { reason }));
                 }
-                return reply_cache::mutate(txn, context, (*session, *sequence, *answered_below), Some(mutation));
+                return reply_cache::mutate(txn, context, *session, *sequence, *answered_below, Some(mutation));
             }
             VolumesCommand::Abort { session, sequence, answered_below } => {
-                return reply_cache::mutate(txn, context, (*session, *sequence, *answered_below), None);
+                return reply_cache::mutate(txn, context, *session, *sequence, *answered_below, None);
             }
             VolumesCommand::Attach { session, volume, client, read_only } => {
                 sessions::attach(txn, context, *session, volume, client, *read_only)?
@@ -303,14 +303,16 @@ impl Machine for Volumes {
             }
             VolumesCommand::ReportUses { session, report } => {
                 let row = reply_cache::live(txn, *session)?;
-                absences::reported(txn, context, (*session, &row), report)?
+                absences::reported(txn, context, *session, &row, report)?
             }
             VolumesCommand::Family(command) => match &**command {
                 FamilyCommand::Follow(change) => families::follow(txn, change)?,
                 FamilyCommand::Take(take) => families::take_snapshot(txn, context, take)?,
                 FamilyCommand::Sweep { family, rows } => families::sweep(txn, *family, *rows as usize)?,
                 FamilyCommand::Cleaned { purged, swept, rest } => {
-                    purged.iter().for_each(|(content, layer)| txn.remove(queue::purge_in(*content, *layer)));
+                    for (content, layer) in purged {
+                        txn.remove(queue::purge_in(*content, *layer));
+                    }
                     swept.iter().try_for_each(|(family, releases)| families::chunks_swept(txn, *family, *releases))?;
                     return self.apply(txn, context, &Command::Volumes(rest.clone()));
                 }
@@ -336,7 +338,7 @@ impl Machine for Volumes {
                 generations::raise_and_end(txn, context, *volume, instance, *generation)?
             }
             VolumesCommand::Park { sessions } => sessions::park(txn, context, sessions)?,
-            VolumesCommand::Limit { volume, version, limits, open } => limit(txn, *volume, *version, (*limits, *open))?,
+            VolumesCommand::Limit { volume, version, limits, open } => limit(txn, *volume, *version, *limits, *open)?,
             VolumesCommand::RaiseLevel { to } => raise_level(txn, *to)?,
             VolumesCommand::SearchHoles { volume, rows } => {
                 recount_queue::search(txn, context.stamp, *volume, *rows as usize)?
@@ -380,7 +382,7 @@ fn raise_level(txn: &mut Txn<'_>, to: Level) -> Applied<Response> {
 }
 
 /// Sets a volume's limits and open policy, unless a newer version is already applied.
-fn limit(txn: &mut Txn<'_>, id: VolumeId, version: u64, (limits, open): (Limits, OpenPolicy)) -> Applied<Response> {
+fn limit(txn: &mut Txn<'_>, id: VolumeId, version: u64, limits: Limits, open: OpenPolicy) -> Applied<Response> {
     let row: Option<VolumeRow> = txn.get(&volume::key(id))?;
     if let Some(mut row) = row.filter(|row| row.record.limits_version < version) {
         row.record.bytes_max = limits.bytes;
@@ -393,9 +395,9 @@ fn limit(txn: &mut Txn<'_>, id: VolumeId, version: u64, (limits, open): (Limits,
 }
 
 /// Dequeues completed purges, and completed trims that have not changed since they started.
-fn cleaned(txn: &mut Txn<'_>, purged: &[(VolumeId, InodeId, Generation)], trimmed: &[Trimmed]) -> Applied<Response> {
-    for (volume, inode, generation) in purged {
-        txn.remove(queue::purge(*volume, *inode, *generation));
+fn cleaned(txn: &mut Txn<'_>, purged: &[queue::Content], trimmed: &[Trimmed]) -> Applied<Response> {
+    for content in purged {
+        txn.remove(queue::purge(content.family, content.inode, content.generation));
     }
     for done in trimmed {
         let key = queue::trim(done.volume, done.inode);

@@ -205,5 +205,5 @@ fn holders_of(cx: &VolumesContext<'_>, wait: &OpenWait) -> Applied<Vec<SessionId
 fn obstacles_of(cx: &VolumesContext<'_>, wait: &OpenWait) -> Applied<Vec<(SessionId, Obstacle)>> {
     let nothing = Batch::new();
     let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
-    obstacles(&txn, (wait.volume, wait.inode), wait.session, wait.intent)
+    obstacles(&txn, wait.volume, wait.inode, wait.session, wait.intent)
 }

@@ -3,7 +3,7 @@
 //! Each command and read gets one completion event, even after the leader is deposed.
 
 use super::generations::Superseded;
-use super::leases::{Change, MutationRequest};
+use super::leases::{Change, MutationId, MutationRequest};
 use crate::replica::Token;
 use crate::replies::{Asker, Waiter};
 use holdfast_types::{Instant, Sequence, SessionId};
@@ -88,7 +88,7 @@ pub(crate) struct Pending {
     purposes: BTreeMap<Token, Purpose>,
     reads: BTreeMap<Token, ReadFor>,
     /// The requests waiting for each mutation's answer. A retry joins them.
-    mutations: BTreeMap<(SessionId, Sequence), Vec<Waiter>>,
+    mutations: BTreeMap<MutationId, Vec<Waiter>>,
     own: BTreeSet<Work>,
 }
 
@@ -135,25 +135,25 @@ impl Pending {
     }
 
     /// Adds a request to those that wait for a mutation. Returns whether the mutation was already in progress.
-    pub(super) fn join(&mut self, key: (SessionId, Sequence), waiter: Waiter) -> bool {
+    pub(super) fn join(&mut self, key: MutationId, waiter: Waiter) -> bool {
         let is_known = self.mutations.contains_key(&key);
         self.mutations.entry(key).or_default().push(waiter);
         is_known
     }
 
     /// The requests that wait for a mutation.
-    pub(super) fn waiters(&self, key: (SessionId, Sequence)) -> &[Waiter] {
+    pub(super) fn waiters(&self, key: MutationId) -> &[Waiter] {
         self.mutations.get(&key).map_or(&[], Vec::as_slice)
     }
 
     /// Takes the requests that have reached their deadline. The mutation stays in progress.
-    pub(super) fn take_due(&mut self, key: (SessionId, Sequence), now: Instant) -> Vec<Waiter> {
+    pub(super) fn take_due(&mut self, key: MutationId, now: Instant) -> Vec<Waiter> {
         let waiters = self.mutations.get_mut(&key).into_iter();
         waiters.flat_map(|waiters| waiters.extract_if(.., |waiter| waiter.is_due(now))).collect()
     }
 
     /// Forgets a mutation, and returns the requests that wait for it.
-    pub(super) fn end_mutation(&mut self, key: (SessionId, Sequence)) -> Vec<Waiter> {
+    pub(super) fn end_mutation(&mut self, key: MutationId) -> Vec<Waiter> {
         self.mutations.remove(&key).unwrap_or_default()
     }
 }

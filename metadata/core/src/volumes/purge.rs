@@ -22,7 +22,7 @@ mod jobs;
 use self::dispatch::{Answered, Dispatcher};
 use self::jobs::{Finding, Job, Target, ask_each, purge_job, trim_job, volume_job};
 use super::context::VolumesContext;
-use super::leases::MutationRequest;
+use super::leases::{MutationId, MutationRequest};
 use super::lengths;
 use super::pending::{ReadFor, Work};
 use super::queues::first_rows;
@@ -37,7 +37,7 @@ use crate::tables::purge::{self, PurgeRow, TrimRow};
 use crate::tables::volume::DroppedRow;
 use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
-use holdfast_types::{GroupRange, InjectedBug, InodeId, Instant, Sequence, SessionId, SnapshotNumber, VolumeId};
+use holdfast_types::{GroupRange, InjectedBug, InodeId, Instant, SessionId, SnapshotNumber, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
@@ -90,7 +90,8 @@ struct Unscanned {
 impl Cleaner {
     /// Makes the next drive scan the queues.
     pub(super) fn rescan(&mut self) {
-        (self.look, self.unscanned) = (true, Unscanned { waited_for: true, purges: true });
+        self.look = true;
+        self.unscanned = Unscanned { waited_for: true, purges: true };
     }
 
     /// What each member of a family alone holds, if a survey has begun within `age_max`. Otherwise starts one.
@@ -109,7 +110,8 @@ impl Cleaner {
 
     /// Lets the next burst of purges go.
     pub(super) fn tick(&mut self) {
-        (self.look, self.ticked) = (true, true);
+        self.look = true;
+        self.ticked = true;
     }
 
     /// Handles the completion of one of the leader's own commands.
@@ -141,7 +143,7 @@ impl Cleaner {
     }
 
     /// The waiting mutations.
-    pub(super) fn waiting_mutations(&self) -> impl Iterator<Item = (SessionId, Sequence)> + '_ {
+    pub(super) fn waiting_mutations(&self) -> impl Iterator<Item = MutationId> + '_ {
         self.held.iter().map(|held| held.request.key())
     }
 
@@ -229,7 +231,7 @@ impl Cleaner {
         let lengths = cx.volumes.machine.unmeasured().iter().filter_map(|((volume, inode), session)| {
             let row: InodeRow = txn.get(&inode::key(*volume, *inode)).ok()??;
             let (family, layer) = txn.place_of(*volume).ok()?;
-            let (asked, op) = lengths::question((family, *inode), &row, *session, groups);
+            let (asked, op) = lengths::question(family, *inode, &row, *session, groups);
             let file = Measured { volume: *volume, inode: *inode, generation: row.generation, length: row.size };
             Some((Target::Length(*volume, *inode), Job { layer, ..ask_each(asked, &[op], Finding::Measured(file)) }))
         });
@@ -240,7 +242,7 @@ impl Cleaner {
             let (family, layer) = txn.place_of(volume).ok()?;
             Some((
                 Target::Trim(volume, inode),
-                Job { layer, ..trim_job((family, inode), decode(key, value).ok()?, groups) },
+                Job { layer, ..trim_job(family, inode, decode(key, value).ok()?, groups) },
             ))
         });
         self.start_jobs(lengths.chain(trims), room)
@@ -253,7 +255,8 @@ impl Cleaner {
         let groups = cx.cluster.machine.settings.groups;
         let purges = first_rows(&txn, purge::PURGE, self.rows_for(room)).unwrap_or_default();
         let purges = purges.iter().filter_map(|(key, value)| {
-            let (content, layer) = (purge::purge_of(key), purge::layer_of(key));
+            let content = purge::purge_of(key);
+            let layer = purge::layer_of(key);
             let row: PurgeRow = decode(key, value).ok()?;
             Some((Target::Purge(content, layer), Job { layer, ..purge_job(content, row, groups) }))
         });
@@ -307,11 +310,17 @@ impl Cleaner {
         if is_back {
             self.rescan();
         }
-        let (Some(end), Some(work)) = (end, self.jobs.get_mut(&target)) else { return };
+        let Some(end) = end else { return };
+        let Some(work) = self.jobs.get_mut(&target) else { return };
         if let Some(ops) = work.left.get_mut(&group) {
-            if let (Some(op), Finding::Surveyed(survey), Ok(answer)) = (ops.pop_front(), &mut work.result, result) {
+            if let Some(op) = ops.pop_front()
+                && let Finding::Surveyed(survey) = &mut work.result
+                && let Ok(answer) = result
+            {
                 let next = cx.look(|txn| Ok(survey.on_answer(txn, group, &op, answer))).unwrap_or_default();
-                next.into_iter().rev().for_each(|op| ops.push_front(op));
+                for op in next.into_iter().rev() {
+                    ops.push_front(op);
+                }
             }
             if ops.is_empty() {
                 work.left.remove(&group);
@@ -340,8 +349,13 @@ impl Cleaner {
         }
         let done = std::mem::take(&mut self.done);
         self.reported = done.keys().copied().collect();
-        let (mut purged, mut trimmed, mut measured, mut dropped) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let (mut layered, mut swept, families) = (Vec::new(), Vec::new(), cx.volumes.machine.families());
+        let mut purged = Vec::new();
+        let mut trimmed = Vec::new();
+        let mut measured = Vec::new();
+        let mut dropped = Vec::new();
+        let mut layered = Vec::new();
+        let mut swept = Vec::new();
+        let families = cx.volumes.machine.families();
         let mut leftovers = Vec::new();
         for (target, Job { result, layer, .. }) in done {
             // After a rollback, the same file may need the same work again.
@@ -356,7 +370,7 @@ impl Cleaner {
                 (Target::Family(id), Finding::Surveyed(survey)) => {
                     leftovers.extend(survey.leftovers());
                     let releases =
-                        self.surveys.finish(id, (survey, cx.volumes.machine.level()), |id| families.contains_key(id));
+                        self.surveys.finish(id, survey, cx.volumes.machine.level(), |id| families.contains_key(id));
                     swept.extend(releases.map(|releases| (id, releases)));
                 }
                 (Target::Trim(..) | Target::Length(..) | Target::Family(_), _) => {}
@@ -423,7 +437,9 @@ impl Cleaner {
         let (late, kept): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.held).into_iter().partition(|held| cx.is_due(held.request.key()));
         self.held = kept;
-        late.into_iter().for_each(|held| cx.abort(held.request.command));
+        for held in late {
+            cx.abort(held.request.command);
+        }
     }
 
     /// The sessions whose reservations block another session's.
@@ -432,7 +448,8 @@ impl Cleaner {
         let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
         let sessions = cx.volumes.machine.sessions();
         let waited_for = |Held { request, since }: &Held| {
-            let (inode, volume) = (request.needs_end_of()?, sessions.get(&request.session)?.volume);
+            let inode = request.needs_end_of()?;
+            let volume = sessions.get(&request.session)?.volume;
             let file: Option<InodeRow> = txn.get(&inode::key(volume, inode)).unwrap_or_default();
             let claim = (request.session, *since);
             Some(in_the_way(&file?, request.session).map(|holder| (holder, claim)).collect::<Vec<_>>())

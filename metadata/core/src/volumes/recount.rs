@@ -94,8 +94,8 @@ impl Recounter {
                 return self.ask(cx);
             }
             let is_large = self.done.iter().map(|file| file.used.len()).sum::<usize>() >= RANGES_MAX / 4;
-            let Some(file) = self.waiting.pop_if(|_| !is_large) else { break };
-            self.job = cx.look(|txn| job(cx, txn, file)).ok().flatten();
+            let Some((volume, inode)) = self.waiting.pop_if(|_| !is_large) else { break };
+            self.job = cx.look(|txn| job(cx, txn, volume, inode)).ok().flatten();
         }
         if !self.done.is_empty() {
             cx.propose_own(Work::Recounted, VolumesCommand::Recounted { files: std::mem::take(&mut self.done) });
@@ -132,7 +132,8 @@ impl Recounter {
             let Some((view, node)) = view.and_then(|view| Some((view, cluster.nodes.get(&view.primary.node)?))) else {
                 return self.give_up();
             };
-            let ((volume, snapshot), Recounted { inode, generation, size, .. }) = (job.source, &job.file);
+            let (volume, snapshot) = job.source;
+            let Recounted { inode, generation, size, .. } = &job.file;
             let upto = ChunkIndex((size - 1) / CHUNK_BYTES);
             let family = cx.volumes.machine.families().get(&volume).map(|row| row.family.version);
             let request = ChunkRequest {
@@ -165,7 +166,8 @@ impl Recounter {
 
     /// Handles a storage node's answer, if the request was for a recount.
     pub(super) fn chunk_done(&mut self, job: u64, result: &Result<ChunkAnswer, ChunkFailure>) {
-        let (Some(Question { group, .. }), Some(job)) = (self.in_flight.remove(&job), &mut self.job) else { return };
+        let Some(Question { group, .. }) = self.in_flight.remove(&job) else { return };
+        let Some(job) = &mut self.job else { return };
         let Ok(ChunkAnswer::Allocated { ranges, through }) = result else { return self.give_up() };
         job.found.extend(ranges.iter().map(|range| range.outer()));
         if job.found.len() > RANGES_MAX {
@@ -189,7 +191,7 @@ fn is_changeable(cx: &VolumesContext<'_>, volume: VolumeId) -> bool {
 }
 
 /// The job for a queued file. It asks nothing if the file needs no recount any more.
-fn job(cx: &VolumesContext<'_>, txn: &Txn<'_>, (volume, inode): (VolumeId, InodeId)) -> Applied<Option<Job>> {
+fn job(cx: &VolumesContext<'_>, txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<Option<Job>> {
     let queued: Option<RecountRow> = txn.get(&table::recount(volume, inode))?;
     let Some(queued) = queued.filter(|_| is_changeable(cx, volume)) else { return Ok(None) };
     let row = txn.get::<InodeRow>(&inode::key(volume, inode))?.filter(InodeRow::may_be_recounted);

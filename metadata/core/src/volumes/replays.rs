@@ -41,7 +41,8 @@ pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Appl
         if !absences::are_unchanged(op.txn, previous, &inodes)? {
             return Err(stale.into());
         }
-        let (mut leased, written) = (Vec::new(), regain.written.iter().collect::<BTreeSet<_>>());
+        let mut leased = Vec::new();
+        let written = regain.written.iter().collect::<BTreeSet<_>>();
         for inode in inodes {
             let Some(row) = op.txn.get::<InodeRow>(&inode::key(op.volume, inode))? else { continue };
             if is_written_elsewhere(op, inode, &row)? || (written.contains(&inode) && is_guarded_elsewhere(op, inode)?)
@@ -50,7 +51,9 @@ pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Appl
             }
             leased.push(inode);
         }
-        leased.iter().for_each(|inode| op.put_lease(*inode, at));
+        for inode in &leased {
+            op.put_lease(*inode, at);
+        }
         absences::replay_granted(op, at, &leased)?;
     }
     let is_batch_applied = regain.batch.is_some_and(|sequence| batches.contains(&sequence));

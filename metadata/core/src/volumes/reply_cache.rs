@@ -6,6 +6,7 @@
 //! * An aborted sequence has a cached reply too, so a late copy of its mutation changes nothing.
 
 use super::{absences, replays};
+use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Output};
 use crate::ops::Op;
@@ -44,7 +45,9 @@ fn ended_reason(txn: &Txn<'_>, session: SessionId) -> Applied<EndReason> {
 pub(crate) fn mutate(
     txn: &mut Txn<'_>,
     context: &mut Context<'_>,
-    (session, sequence, answered_below): (SessionId, Sequence, Sequence),
+    session: SessionId,
+    sequence: Sequence,
+    answered_below: Sequence,
     mutation: Option<&Mutation>,
 ) -> Applied<Output> {
     let row = live(txn, session)?;
@@ -69,7 +72,7 @@ pub(crate) fn mutate(
     }
     txn.settle();
     let result = match mutation {
-        Some(mutation) => apply(txn, context, (session, &row), mutation)?,
+        Some(mutation) => apply(txn, context, session, &row, mutation)?,
         None => Ok(Outcome::Aborted),
     };
     let first = AnswerRow { applied: context.index, result };
@@ -95,11 +98,10 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
             | Mutation::Count { .. }
             | Mutation::Close { .. }
             | Mutation::Guard { .. }
-            | Mutation::ReturnDelegation { .. }
-            | Mutation::Release { .. }
             | Mutation::Stage { .. }
             | Mutation::AsyncOps { .. },
         ) => 2 * ANSWERS_PER_SESSION_MAX,
+        Some(mutation) if compat::leases::is_release(mutation) => 2 * ANSWERS_PER_SESSION_MAX,
         Some(_) => ANSWERS_PER_SESSION_MAX,
         // The session may need only this abort before it can raise its floor.
         None => 3 * ANSWERS_PER_SESSION_MAX,
@@ -110,7 +112,8 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
 fn apply(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    (session, row): (SessionId, &SessionRow),
+    session: SessionId,
+    row: &SessionRow,
     mutation: &Mutation,
 ) -> Applied<Result<Outcome, NamespaceError>> {
     if row.read_only && !mutation.is_harmless() {
@@ -127,7 +130,7 @@ fn apply(
             if !op.rights.has(Rights::BUFFER_DATA) {
                 op.delegate(mutation, &outcome, context.index)?;
             }
-            absences::mutated(txn, context, (session, volume), (mutation, &outcome))?;
+            absences::mutated(txn, context, session, volume, mutation, &outcome)?;
             Ok(Ok(outcome))
         }
         Err(Fail::Refused(MetadataError::Namespace(error))) => {

@@ -92,7 +92,8 @@ pub(super) fn resume(
     resume: &Resume,
 ) -> Applied<Response> {
     let Resume { volume: record, client, read_only, claim } = resume;
-    let (volume, is_retry) = (record.id, txn.get_raw(&session::key(session))?.is_some());
+    let volume = record.id;
+    let is_retry = txn.get_raw(&session::key(session))?.is_some();
     if !is_retry && txn.get_raw(&session::ended(session))?.is_none() {
         absences::check(txn, volume, client, claim)?;
     }
@@ -159,7 +160,7 @@ pub(super) fn end(txn: &mut Txn<'_>, context: &Context<'_>, sessions: &[(Session
         match txn.get::<SessionRow>(&session::key(*session))? {
             Some(mut row) => {
                 if row.phase == Phase::Attached {
-                    absences::ended(txn, context, (*session, &row), reason)?;
+                    absences::ended(txn, context, *session, &row, reason)?;
                     row.phase = Phase::Ending { reason: reason.clone() };
                     txn.put(session::key(*session), &row);
                 }
@@ -222,7 +223,7 @@ pub(super) fn end_step(
         let (volume, inode) = mark::volume_and_inode(&key);
         let has_write_lease = ops::lease_rows::holder(txn, volume, inode)? == Some(session);
         let rights = if has_write_lease { Rights::WRITE } else { row.lease.rights() };
-        make_stale(txn, context, (volume, inode), session, rights)?;
+        make_stale(txn, context, volume, inode, session, rights)?;
         left -= 1;
     }
     // After the reservations, so that no other session sees a file before its length recovery has begun.
@@ -256,7 +257,8 @@ pub(super) fn end_step(
 fn make_stale(
     txn: &mut Txn<'_>,
     context: &Context<'_>,
-    (volume, inode): (VolumeId, InodeId),
+    volume: VolumeId,
+    inode: InodeId,
     session: SessionId,
     rights: Rights,
 ) -> Applied<()> {

@@ -136,7 +136,9 @@ impl Snapshotting {
             return cx
                 .refuse(waiter.asker, MetadataError::Unavailable { reason: "too many snapshots are queued".into() });
         }
-        let (stage, until, waiters) = (Stage::Queued, cx.ticks + ticks(FLUSH_PATIENCE), vec![waiter]);
+        let stage = Stage::Queued;
+        let until = cx.ticks + ticks(FLUSH_PATIENCE);
+        let waiters = vec![waiter];
         let acknowledged = BTreeSet::new();
         self.attempts.push(Attempt {
             new,
@@ -199,7 +201,9 @@ impl Snapshotting {
             Proposed::Lost => {
                 // A later leader may still commit it, so the sessions must ask again.
                 let lost = || MetadataError::Unavailable { reason: "leadership was lost".into() };
-                self.paused.extract_if(.., |one| one.2 == number).for_each(|one| cx.refuse(one.0.asker, lost()));
+                for (waiter, ..) in self.paused.extract_if(.., |one| one.2 == number) {
+                    cx.refuse(waiter.asker, lost());
+                }
                 attempt.refusal = Some(failed("the leader changed".into()));
             }
         }
@@ -231,7 +235,9 @@ impl Snapshotting {
                 Next::Wait => at += 1,
                 Next::Enter(stage) => self.enter(cx, at, stage),
                 Next::Fence(sessions) => {
-                    sessions.into_iter().for_each(|session| waiting.end_for_snapshot(cx, session));
+                    for session in sessions {
+                        waiting.end_for_snapshot(cx, session);
+                    }
                     at += 1;
                 }
                 Next::Finish(result) => {
@@ -316,7 +322,8 @@ impl Attempt {
     }
 
     fn writers<'a>(&self, cx: &'a VolumesContext<'_>) -> impl Iterator<Item = (SessionId, &'a SessionRow)> + use<'a> {
-        let (volume, sessions) = (self.new.volume, cx.volumes.machine.sessions());
+        let volume = self.new.volume;
+        let sessions = cx.volumes.machine.sessions();
         sessions.iter().filter(move |(_, row)| row.volume == volume && !row.read_only).map(|(id, row)| (*id, row))
     }
 
@@ -451,7 +458,8 @@ impl Attempt {
     }
 
     fn command(&self, cx: &VolumesContext<'_>, id: VolumeId) -> Option<TakeSnapshot> {
-        let (cluster, Stage::Sealing(writers)) = (&cx.cluster.machine, &self.stage) else { return None };
+        let Stage::Sealing(writers) = &self.stage else { return None };
+        let cluster = &cx.cluster.machine;
         Some(TakeSnapshot {
             term: cx.volumes.term(),
             change: following::change(cx, cluster.families.get(self.family)?.clone()),

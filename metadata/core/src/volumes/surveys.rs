@@ -6,9 +6,9 @@
 //! ```
 //! A survey lists the chunks only after the family has lost a member, and from feature level 3.
 
-use crate::command::Content;
 use crate::error::Applied;
 use crate::leftovers::{self, Leftover};
+use crate::tables::purge::Content;
 use crate::tables::versions::{self, FamilyRow};
 use crate::txn::Txn;
 use holdfast_types::{GroupId, Instant, SnapshotNumber as Layer, VolumeId};
@@ -41,7 +41,8 @@ pub(super) struct Survey {
 impl Survey {
     /// A new survey, and its first requests to each group.
     pub(super) fn begin(row: &FamilyRow, level: Level, began: Instant) -> (Self, Vec<ChunkOp>) {
-        let (volume, releases) = (row.family.id, row.family.releases());
+        let volume = row.family.id;
+        let releases = row.family.releases();
         let range = KeyRange::volume(volume);
         let ops = if row.family.is_empty() {
             vec![ChunkOp::DeleteVolume { volume }]
@@ -128,7 +129,8 @@ impl Surveys {
     pub(super) fn finish(
         &mut self,
         family: VolumeId,
-        (survey, level): (Survey, Level),
+        survey: Survey,
+        level: Level,
         exists: impl Fn(&VolumeId) -> bool,
     ) -> Option<u64> {
         self.wanted.retain(|other, since| exists(other) && (*other != family || *since > survey.began));

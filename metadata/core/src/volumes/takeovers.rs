@@ -71,7 +71,8 @@ impl Takeovers {
     ) {
         let seen = cx.ticks;
         if let Some(end_request) = self.end_requests.get_mut(&session) {
-            (end_request.since, end_request.seen) = (end_request.since.min(since), seen);
+            end_request.since = end_request.since.min(since);
+            end_request.seen = seen;
             return;
         }
         let client = |by: SessionId| cx.cluster.machine.live.get(&by).map(|row| row.client.clone()).unwrap_or_default();
@@ -89,7 +90,8 @@ impl Takeovers {
         if !cx.liveness.is_leading() {
             return;
         }
-        let (rows, now) = (cx.volumes.machine.sessions(), cx.now);
+        let rows = cx.volumes.machine.sessions();
+        let now = cx.now;
         let Self { end_requests, ending } = self;
         for (session, row) in rows {
             if let Phase::Ending { reason } = &row.phase
@@ -97,7 +99,9 @@ impl Takeovers {
             {
                 let (by, since) =
                     end_requests.remove(session).map_or((None, now), |end_request| (end_request.by, end_request.since));
-                let (volume, client, reason) = (row.volume, row.client.clone(), reason.clone());
+                let volume = row.volume;
+                let client = row.client.clone();
+                let reason = reason.clone();
                 ending.insert(*session, Ending { volume, client, reason, by, since });
             }
         }

@@ -213,7 +213,9 @@ impl Waiting {
         let ended: Vec<_> =
             live().filter(|(_, row)| over(row)).map(|(session, _)| (*session, EndReason::Expired)).collect();
         self.to_park = parked;
-        ended.into_iter().for_each(|(session, reason)| self.endings.end_if_silent(session, reason));
+        for (session, reason) in ended {
+            self.endings.end_if_silent(session, reason);
+        }
         let rows = cx.volumes.machine.sessions();
         cx.liveness.retain(|session| rows.contains_key(&session));
     }
@@ -265,8 +267,12 @@ impl Waiting {
             }
         }
         self.look |= !fenced.is_empty();
-        fenced.iter().for_each(|(session, _)| self.takeovers.request_end(cx, *session, None, cx.now));
-        fenced.into_iter().for_each(|(session, reason)| self.endings.end(session, reason));
+        for (session, _) in &fenced {
+            self.takeovers.request_end(cx, *session, None, cx.now);
+        }
+        for (session, reason) in fenced {
+            self.endings.end(session, reason);
+        }
     }
 
     /// Advances attaching, recalling and ending as far as currently possible.
@@ -301,7 +307,7 @@ impl Waiting {
         }
         let waiting: Vec<SessionId> = self.newcomers.all().map(|(session, _)| session).collect();
         for session in waiting {
-            self.newcomers.drive_attaching(cx, (&mut self.endings, &mut self.takeovers), session, &volumes);
+            self.newcomers.drive_attaching(cx, &mut self.endings, &mut self.takeovers, session, &volumes);
         }
         self.drive_lists(cx);
     }
@@ -319,7 +325,8 @@ impl Waiting {
         if cx.ticks < since + ALONE_TICKS {
             return;
         }
-        let (by, begun) = (heard.first().map(|(session, _)| *session), cx.now - TICK * (cx.ticks - since) as u32);
+        let by = heard.first().map(|(session, _)| *session);
+        let begun = cx.now - TICK * (cx.ticks - since) as u32;
         for (session, _) in parked {
             if cx.liveness.is_heard_lately(*session, cx.ticks) {
                 continue;

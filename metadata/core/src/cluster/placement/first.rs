@@ -60,7 +60,8 @@ impl Queue {
 /// Homes of `groups` groups; the first of each is the preferred primary.
 pub(crate) fn first_homes(disks: Vec<Disk>, groups: usize, replicas: u32) -> Vec<Vec<Place>> {
     let topology = Topology::new(disks, groups, replicas);
-    let (mut members, mut primaries) = (Queue::new(&topology, 1), Queue::new(&topology, 2));
+    let mut members = Queue::new(&topology, 1);
+    let mut primaries = Queue::new(&topology, 2);
     let mut all = Vec::with_capacity(groups);
     for _ in 0..groups {
         let mut taken: Vec<usize> = Vec::with_capacity(replicas as usize);

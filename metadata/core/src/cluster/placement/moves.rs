@@ -106,7 +106,9 @@ impl Plan {
         self.crowded += other.crowded;
         self.uneven += other.uneven;
         self.under_way += other.under_way;
-        other.filling.into_iter().for_each(|(place, homes)| *self.filling.entry(place).or_default() += homes);
+        for (place, homes) in other.filling {
+            *self.filling.entry(place).or_default() += homes;
+        }
     }
 }
 
@@ -153,7 +155,8 @@ impl Search<'_> {
     fn look(&mut self) -> Vec<(u32, u32, Place)> {
         let mut wanted = Vec::new();
         for (number, group) in self.groups.iter().enumerate() {
-            let (mut lost, mut filling) = (0u32, 0u32);
+            let mut lost = 0u32;
+            let mut filling = 0u32;
             let first = wanted.len();
             // Nothing is copied from a lost disk, so such a group must not hold up the moves of others.
             let has_source = self.has_source(group);
@@ -189,7 +192,9 @@ impl Search<'_> {
                 }
             }
             self.plan.under_way += filling.max(u32::from(lost == 0 && !group.leaving.is_empty()));
-            wanted[first..].iter_mut().for_each(|home| home.0 = lost);
+            for home in &mut wanted[first..] {
+                home.0 = lost;
+            }
         }
         // Groups that have lost the most homes come first.
         wanted.sort_by_key(|(lost, group, _)| (std::cmp::Reverse(*lost), *group));
@@ -237,7 +242,8 @@ impl Search<'_> {
         let heir = self.topology.find(from).and_then(|disk| self.topology.disks[disk].heir);
         let heir = heir.filter(|_| group.view.in_sync.len() > 1);
         let mut best: Option<(u32, bool, f64, usize)> = None;
-        let (mut least, mut awaited) = (u32::MAX, u32::MAX);
+        let mut least = u32::MAX;
+        let mut awaited = u32::MAX;
         for (disk, candidate) in self.topology.disks.iter().enumerate() {
             if self.topology.shares[disk] <= 0.0 || !group.may_move(from, candidate.place) {
                 continue;

@@ -1,13 +1,13 @@
 //! What the lease manager asks the leader to do.
 
-use super::queue::MutationRequest;
+use super::queue::{MutationId, MutationRequest};
 use super::read_leases::Change;
 use super::view::Place;
 use crate::api::Counters;
 use crate::command::VolumesCommand;
 use crate::replies::Waiter;
 use crate::report::Report;
-use holdfast_types::{LogIndex, Sequence, SessionId};
+use holdfast_types::{LogIndex, SessionId};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
 
@@ -17,7 +17,7 @@ pub(crate) enum Decision {
     /// Propose a mutation. The leader hands the change back when the mutation is applied or lost.
     Propose(MutationRequest, Option<Change>),
     /// Refuse all requests that wait for a mutation, which this leader has not proposed.
-    Refuse((SessionId, Sequence), MetadataError),
+    Refuse(MutationId, MetadataError),
     /// Log that a mutation is aborted.
     Abort(VolumesCommand),
     /// Run a query again, and answer it.

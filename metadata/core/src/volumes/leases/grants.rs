@@ -23,9 +23,14 @@ pub(crate) struct Grants<'a> {
 impl Grants<'_> {
     /// The leases for the answer to an applied mutation.
     pub(crate) fn for_change(&mut self, change: &Change, output: &Output) -> Option<Leased> {
-        let (Ok(Response::Outcome(outcome)), false) = (&output.result, output.repeated) else { return None };
+        let Ok(Response::Outcome(outcome)) = &output.result else { return None };
+        if output.repeated {
+            return None;
+        }
         let gone: Vec<InodeId> = outcome.attributes().filter(|a| a.links == 0).map(|a| a.inode).collect();
-        gone.iter().for_each(|inode| self.table.remove_inode((change.volume, *inode)));
+        for inode in &gone {
+            self.table.remove_inode(Place { volume: change.volume, inode: *inode });
+        }
         let shown = outcome.attributes().map(|attributes| attributes.inode);
         let all = change.inodes.iter().copied().chain(shown).filter(|inode| !gone.contains(inode)).collect();
         let opened = match outcome {
@@ -70,10 +75,12 @@ impl Grants<'_> {
         let volume = self.view.volume_of(session)?;
         let files = files.filter(|inode| !leased.but.contains(inode));
         let (cacheable, written): (Vec<_>, Vec<_>) =
-            files.partition(|inode| self.may_cache_data(session, (volume, *inode)));
+            files.partition(|inode| self.may_cache_data(session, Place { volume, inode: *inode }));
         // An answer grants the data of all its leased files or of none.
         if cacheable.len() > written.len() {
-            cacheable.iter().for_each(|inode| self.table.grant_data(session, (volume, *inode)));
+            for inode in &cacheable {
+                self.table.grant_data(session, Place { volume, inode: *inode });
+            }
             self.counters.leased_bytes += cacheable.len() as u64;
             leased.but.extend(written);
             leased.data = Some(queried);
@@ -89,7 +96,8 @@ impl Grants<'_> {
         awaited: &BTreeSet<Place>,
     ) -> Option<Leased> {
         let volume = self.view.volume_of(session)?;
-        let (changing, free): (Vec<_>, Vec<_>) = inodes.iter().partition(|inode| awaited.contains(&(volume, **inode)));
+        let (changing, free): (Vec<_>, Vec<_>) =
+            inodes.iter().partition(|inode| awaited.contains(&Place { volume, inode: **inode }));
         let mut leased = self.grant(session, free, None)?;
         leased.but.extend(changing);
         Some(leased)
@@ -101,15 +109,21 @@ impl Grants<'_> {
         if row.lease.rights().has(Rights::CACHE_ALL) || row.phase != Phase::Attached {
             return None;
         }
-        let (volume, all, now, config) = (row.volume, inodes.len(), self.view.ticks, self.view.config);
+        let volume = row.volume;
+        let all = inodes.len();
+        let now = self.view.ticks;
+        let config = self.view.config;
         let ignore_changes = config.bugs.has(InjectedBug::GrantedWhileChanging);
         let but: Vec<InodeId> = inodes
             .into_iter()
-            .filter(|inode| !self.table.grant(session, (volume, *inode), now, &config.limits, ignore_changes))
+            .filter(|inode| {
+                !self.table.grant(session, Place { volume, inode: *inode }, now, &config.limits, ignore_changes)
+            })
             .collect();
-        let data = file.filter(|inode| !but.contains(inode) && self.may_cache_data(session, (volume, *inode)));
+        let data =
+            file.filter(|inode| !but.contains(inode) && self.may_cache_data(session, Place { volume, inode: *inode }));
         if let Some(inode) = data {
-            self.table.grant_data(session, (volume, inode));
+            self.table.grant_data(session, Place { volume, inode });
             self.counters.leased_bytes += 1;
         }
         let any = but.len() < all;
@@ -119,13 +133,14 @@ impl Grants<'_> {
 
     /// Whether no other session has a file open for writing, and its open policy excludes no reader. An open for
     /// writing that is in flight prevents the read lease itself.
-    fn may_cache_data(&self, session: SessionId, (volume, inode): Place) -> bool {
-        if self.table.holds_data(session, (volume, inode)) {
+    fn may_cache_data(&self, session: SessionId, place: Place) -> bool {
+        let Place { volume, inode } = place;
+        if self.table.holds_data(session, place) {
             // A writer or a new policy would have recalled the lease.
             return true;
         }
         let policy = self.view.read(|txn| find_inode(txn, volume, inode).and_then(|row| policy(txn, volume, &row)));
         policy.is_ok_and(|policy| policy.rule != OpenRule::Exclusive)
-            && !self.view.machine().has_other_writer(session, (volume, inode))
+            && !self.view.machine().has_other_writer(session, volume, inode)
     }
 }

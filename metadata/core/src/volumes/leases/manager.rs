@@ -14,7 +14,7 @@
 use super::conflicts::{FromReaders, FromWriter, Target, Use, conflict, uses};
 use super::decision::{Decision, Decisions, Visibility};
 use super::grants::Grants;
-use super::queue::{MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
+use super::queue::{MutationId, MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
 use super::read_leases::{Change, ReadLeases};
 use super::recalls::WriteRecalls;
 use super::view::{Place, View};
@@ -25,7 +25,7 @@ use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
 use crate::tables::session::{Phase, SessionRow};
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
-use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, Sequence, SessionId, Timestamp, VolumeId};
+use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::admin::Holding;
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{Leased, Recall, Rights};
@@ -95,9 +95,11 @@ impl LeaseManager {
                 return self.queue.push_mutation(waiting);
             }
             waiting.awaited = self.recall_readers(view, &change, out);
-            (waiting.recalled_at, waiting.change) = (view.now, Some(change));
+            waiting.recalled_at = view.now;
+            waiting.change = Some(change);
         }
-        let (rows, volume) = (view.machine().sessions(), waiting.change.as_ref().map(|change| change.volume));
+        let rows = view.machine().sessions();
+        let volume = waiting.change.as_ref().map(|change| change.volume);
         waiting.awaited.retain(|session, number| {
             let lives = rows.get(session).is_some_and(|row| row.phase == Phase::Attached && Some(row.volume) == volume);
             lives && self.read_leases.is_unacknowledged(*session, *number)
@@ -128,7 +130,8 @@ impl LeaseManager {
 
     /// Whether a mutation must wait, judged without the conflict table. Repeats the recall that it waits for.
     fn is_still_blocked(&mut self, view: &View<'_>, waiting: &WaitingMutation, out: &mut Decisions<'_>) -> bool {
-        let (session, bugs) = (waiting.request.session, &view.config.bugs);
+        let session = waiting.request.session;
+        let bugs = &view.config.bugs;
         if !view.is_leading && !bugs.has(InjectedBug::ChangedBeforeLeading) {
             // This server knows neither all that earlier leaders have done, nor which sessions hold leases.
             return true;
@@ -157,7 +160,7 @@ impl LeaseManager {
             return inodes.clear();
         }
         inodes.retain(|inode| {
-            let place = (volume, *inode);
+            let place = Place { volume, inode: *inode };
             !self.recalls.is_contended(place)
                 && !view.is_held_by_other(session, place)
                 && self.read_leases.is_uncontended(session, place, view.ticks, ticks(view.config.limits.cooldown))
@@ -170,18 +173,19 @@ impl LeaseManager {
         if !view.has_inode_leases() && !self.read_leases.is_granting_any() {
             return None;
         }
-        let (session, mutation) = (request.session, request.mutation()?);
+        let session = request.session;
+        let mutation = request.mutation()?;
         let volume = view.shared_volume_of(session)?;
         let skips_children =
             matches!(mutation, Mutation::Rename { .. }) && view.config.bugs.has(InjectedBug::RenamedChildKeepsLease);
         let (place, used) = uses(mutation)
             .into_iter()
             .filter(|(_, used)| !(skips_children && *used == Use::Unlink))
-            .filter_map(|(target, used)| Some(((volume, resolve(view, volume, target)?), used)))
+            .filter_map(|(target, used)| Some((Place { volume, inode: resolve(view, volume, target)? }, used)))
             .find(|(place, used)| match conflict(*used).writer {
                 FromWriter::Nothing => false,
                 FromWriter::AnyAndOwn if view.writer_of(*place) == Some(session) => {
-                    !request.bypassed.contains(&place.1)
+                    !request.bypassed.contains(&place.inode)
                 }
                 _ => {
                     is_recalled_by(view, session, *place, *used) || self.read_leases.is_granting_other(session, *place)
@@ -196,7 +200,8 @@ impl LeaseManager {
 
     /// What a mutation changes that read leases may cover. `None` if there is nothing, or no other session.
     fn describe(&self, view: &View<'_>, request: &MutationRequest) -> Option<Change> {
-        let (mutation, volume) = (request.mutation()?, view.shared_volume_of(request.session)?);
+        let mutation = request.mutation()?;
+        let volume = view.shared_volume_of(request.session)?;
         let mut change = self.read_leases.new_change(request.session, volume, request.bypassed.clone());
         // These two may change nothing, but their answers grant leases.
         let mut matters = matches!(mutation, Mutation::Open { .. } | Mutation::Acquire { .. });
@@ -237,7 +242,7 @@ impl LeaseManager {
         out: &mut Decisions<'_>,
     ) -> BTreeMap<SessionId, u64> {
         self.read_leases.begin_change(change);
-        let mut awaited = self.read_leases.recall_for(change, (view.ticks, ticks(view.config.limits.cooldown)));
+        let mut awaited = self.read_leases.recall_for(change, view.ticks, ticks(view.config.limits.cooldown));
         if !awaited.is_empty() {
             out.counters.recalls += 1;
             out.push(Decision::WakeRenewals(awaited.keys().copied().collect()));
@@ -253,12 +258,7 @@ impl LeaseManager {
 
     /// Aborts or refuses the mutations that are `due` and have not recalled read leases yet. The others stay, since
     /// a read lease soon ends whatever its holder does.
-    pub(crate) fn expire_mutations(
-        &mut self,
-        view: &View<'_>,
-        due: &BTreeSet<(SessionId, Sequence)>,
-        out: &mut Decisions<'_>,
-    ) {
+    pub(crate) fn expire_mutations(&mut self, view: &View<'_>, due: &BTreeSet<MutationId>, out: &mut Decisions<'_>) {
         let late = self.queue.take_mutations(|one| one.change.is_none() && due.contains(&one.request.key()));
         let (blocked, next): (Vec<_>, Vec<_>) =
             late.into_iter().partition(|one| one.blocked_on.is_some_and(|place| view.holder_of(place).is_some()));
@@ -295,7 +295,7 @@ impl LeaseManager {
 
     /// The inode that a query reads, if another session must release its lease before the query runs.
     pub(crate) fn query_blocker(view: &View<'_>, session: SessionId, query: &Query) -> Option<Place> {
-        let place = (view.volume_of(session)?, query.inode()?);
+        let place = Place { volume: view.volume_of(session)?, inode: query.inode()? };
         is_recalled_by(view, session, place, Use::Query).then_some(place)
     }
 
@@ -308,21 +308,22 @@ impl LeaseManager {
         response: &mut Response,
         is_holder_silent: impl Fn(Place) -> bool,
     ) -> Visibility {
-        let (Response::Outcome(outcome), Some(volume)) = (response, view.volume_of(session)) else {
-            return Visibility::Current;
-        };
+        let Response::Outcome(outcome) = response else { return Visibility::Current };
+        let Some(volume) = view.volume_of(session) else { return Visibility::Current };
         if !view.has_inode_leases() || view.config.bugs.has(InjectedBug::DelegationIgnored) {
             return Visibility::Current;
         }
-        let is_held = |inode: &InodeId| view.is_held_by_other(session, (volume, *inode));
+        let is_held = |inode: &InodeId| view.is_held_by_other(session, Place { volume, inode: *inode });
         if let Outcome::Directory { entries, .. } = outcome {
-            entries.iter_mut().filter(|entry| is_held(&entry.inode)).for_each(|entry| entry.attributes = None);
+            for entry in entries.iter_mut().filter(|entry| is_held(&entry.inode)) {
+                entry.attributes = None;
+            }
             return Visibility::Current;
         }
         let Some(inode) = outcome.attributes().map(|attributes| attributes.inode).find(is_held) else {
             return Visibility::Current;
         };
-        let place = (volume, inode);
+        let place = Place { volume, inode };
         let stalled = self.stalled_lease(view, place, is_holder_silent(place));
         stalled.map_or(Visibility::Blocked(place), Visibility::Committed)
     }
@@ -418,7 +419,9 @@ impl LeaseManager {
     pub(crate) fn recall_read_leases(&mut self, view: &View<'_>, volume: VolumeId, out: &mut Decisions<'_>) {
         let rows = view.machine().sessions().iter().filter(|(_, row)| row.volume == volume && uses_read_leases(row));
         let sessions: Vec<SessionId> = rows.map(|(session, _)| *session).collect();
-        sessions.iter().for_each(|session| self.read_leases.recall_all(*session, view.ticks));
+        for session in &sessions {
+            self.read_leases.recall_all(*session, view.ticks);
+        }
         out.push(Decision::WakeRenewals(sessions));
     }
 
@@ -451,7 +454,7 @@ impl LeaseManager {
     }
 
     /// The waiting mutations, in order.
-    pub(crate) fn waiting_mutations(&self) -> impl Iterator<Item = (SessionId, Sequence)> + '_ {
+    pub(crate) fn waiting_mutations(&self) -> impl Iterator<Item = MutationId> + '_ {
         self.queue.mutations().map(|waiting| waiting.request.key())
     }
 
@@ -497,14 +500,16 @@ fn is_refused_anyway(view: &View<'_>, session: SessionId, place: Place, mutation
         Mutation::Open { access, .. } | Mutation::Create { open: Some(access), .. } => *access,
         _ => return false,
     };
-    view.read(|txn| obstacles(txn, place, session, Intent::Open(access))).is_ok_and(|held| !held.is_empty())
+    view.read(|txn| obstacles(txn, place.volume, place.inode, session, Intent::Open(access)))
+        .is_ok_and(|held| !held.is_empty())
 }
 
 /// Refuses a mutation that involves a file in length recovery.
 fn require_lengths(view: &View<'_>, request: &MutationRequest) -> Result<(), MetadataError> {
     let volume = view.volume_of(request.session).filter(|volume| view.machine().is_measuring(*volume));
-    let (Some(volume), Some(mutation)) = (volume, request.mutation()) else { return Ok(()) };
+    let Some(volume) = volume else { return Ok(()) };
+    let Some(mutation) = request.mutation() else { return Ok(()) };
     let files = uses(mutation).into_iter().filter(|(_, used)| conflict(*used).needs_length);
     let mut inodes = files.filter_map(|(target, _)| resolve(view, volume, target));
-    inodes.try_for_each(|inode| view.machine().require_length((volume, inode)))
+    inodes.try_for_each(|inode| view.machine().require_length(volume, inode))
 }

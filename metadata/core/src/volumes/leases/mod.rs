@@ -24,6 +24,6 @@ mod view;
 
 pub(super) use decision::{Decision, Decisions, Visibility};
 pub(super) use manager::LeaseManager;
-pub(super) use queue::{MutationRequest, WaitingQuery};
+pub(super) use queue::{MutationId, MutationRequest, WaitingQuery};
 pub(super) use read_leases::Change;
 pub(super) use view::{Place, View};

@@ -9,6 +9,13 @@ use holdfast_wire::admin::Holding;
 use holdfast_wire::namespace::{Mutation, Query};
 use std::collections::BTreeMap;
 
+/// Identifies a mutation and its retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MutationId {
+    pub(crate) session: SessionId,
+    pub(crate) sequence: Sequence,
+}
+
 /// A mutation that has not been proposed yet.
 #[derive(Clone, Debug)]
 pub(crate) struct MutationRequest {
@@ -20,8 +27,8 @@ pub(crate) struct MutationRequest {
 }
 
 impl MutationRequest {
-    pub(crate) fn key(&self) -> (SessionId, Sequence) {
-        (self.session, self.sequence)
+    pub(crate) fn key(&self) -> MutationId {
+        MutationId { session: self.session, sequence: self.sequence }
     }
 
     pub(super) fn mutation(&self) -> Option<&Mutation> {

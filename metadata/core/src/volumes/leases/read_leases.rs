@@ -44,8 +44,11 @@ pub(crate) struct Change {
 impl Change {
     /// The inodes on which grants stop, each with the session that is exempt.
     fn places(&self) -> impl Iterator<Item = (Place, SessionId)> + '_ {
-        let written = self.written.iter().map(|inode| ((self.volume, *inode), self.by));
-        self.inodes.iter().map(|inode| ((self.volume, *inode), self.exempt(*inode))).chain(written)
+        let written = self.written.iter().map(|inode| (Place { volume: self.volume, inode: *inode }, self.by));
+        self.inodes
+            .iter()
+            .map(|inode| (Place { volume: self.volume, inode: *inode }, self.exempt(*inode)))
+            .chain(written)
     }
 
     /// Whether it involves an inode.
@@ -157,13 +160,21 @@ impl ReadLeases {
 
     /// An empty change for the caller to fill in.
     pub(super) fn new_change(&self, by: SessionId, volume: VolumeId, bypassed: Vec<InodeId>) -> Change {
-        let (inodes, names, written) = (BTreeSet::new(), Vec::new(), Vec::new());
-        Change { by, volume, inodes, bypassed, names, written, term: self.term }
+        Change {
+            by,
+            volume,
+            inodes: BTreeSet::new(),
+            bypassed,
+            names: Vec::new(),
+            written: Vec::new(),
+            term: self.term,
+        }
     }
 
     /// The recorded leases on an inode, including void ones.
     fn held_at(&self, place: Place) -> impl Iterator<Item = (SessionId, ReadLease)> + '_ {
-        let (first, last) = ((place.0, place.1, SessionId(0)), (place.0, place.1, SessionId(u64::MAX)));
+        let first = (place.volume, place.inode, SessionId(0));
+        let last = (place.volume, place.inode, SessionId(u64::MAX));
         self.held.range(first..=last).map(|((_, _, session), grant)| (*session, *grant))
     }
 
@@ -185,7 +196,7 @@ impl ReadLeases {
     /// Records that a change is proposed.
     pub(super) fn propose_change(&mut self, change: &Change) {
         for inode in &change.written {
-            self.granting.entry((change.volume, *inode)).or_default().push(change.by);
+            self.granting.entry(Place { volume: change.volume, inode: *inode }).or_default().push(change.by);
         }
     }
 
@@ -219,7 +230,7 @@ impl ReadLeases {
         if change.term != self.term {
             return;
         }
-        for place in change.written.iter().map(|inode| (change.volume, *inode)) {
+        for place in change.written.iter().map(|inode| Place { volume: change.volume, inode: *inode }) {
             let Some(by) = self.granting.get_mut(&place) else { continue };
             by.iter().position(|session| *session == change.by).map(|at| by.swap_remove(at));
             if by.is_empty() {
@@ -246,20 +257,16 @@ impl ReadLeases {
     }
 
     /// Recalls the leases that conflict with a change. Returns the holders, each with the number of its last recall.
-    pub(super) fn recall_for(
-        &mut self,
-        change: &Change,
-        (now, cooldown_ticks): (u64, u64),
-    ) -> BTreeMap<SessionId, u64> {
+    pub(super) fn recall_for(&mut self, change: &Change, now: u64, cooldown_ticks: u64) -> BTreeMap<SessionId, u64> {
         let mut awaited = BTreeMap::new();
         for (place, exempt) in change.places() {
-            let inode = &place.1;
+            let inode = &place.inode;
             let is_recalled = |(session, grant): &(SessionId, ReadLease)| {
                 *session != exempt && self.sessions.get(session).is_some_and(|h| !h.expired && h.epoch == grant.epoch)
             };
             let holders: Vec<SessionId> = self.held_at(place).filter(is_recalled).map(|(session, _)| session).collect();
             if holders.is_empty() {
-                self.extend_cooldown(place, change.by, (now, cooldown_ticks));
+                self.extend_cooldown(place, change.by, now, cooldown_ticks);
                 continue;
             }
             let entry = change.names.iter().find(|(parent, _)| parent == inode);
@@ -279,7 +286,7 @@ impl ReadLeases {
 
     /// Sessions that change an inode in turns would recall it from each other every time, so its cooldown lasts for as
     /// long as they do.
-    fn extend_cooldown(&mut self, place: Place, by: SessionId, (now, cooldown_ticks): (u64, u64)) {
+    fn extend_cooldown(&mut self, place: Place, by: SessionId, now: u64, cooldown_ticks: u64) {
         if let Some(cooldown) = self.cooldowns.get_mut(&place).filter(|cooldown| cooldown.until > now) {
             cooldown.by = cooldown.by.filter(|before| *before == by);
             if cooldown.by.is_none() {
@@ -314,7 +321,7 @@ impl ReadLeases {
     /// Recalls one entry of an inode, a whole inode, or without a `place` everything. Returns the recall's number.
     fn push_recall(&mut self, session: SessionId, place: Option<Place>, entry: Option<FileName>, now: u64) -> u64 {
         self.recall_last += 1;
-        let scope = place.map_or(Scope::Volume, |(_, inode)| Scope::Inode(inode));
+        let scope = place.map_or(Scope::Volume, |place| Scope::Inode(place.inode));
         let place = place.filter(|_| entry.is_none());
         let recall = Recall { scope, rights: Rights::READ, seq: self.recall_last, entry };
         let holder = self.sessions.entry(session).or_default();
@@ -343,7 +350,8 @@ impl ReadLeases {
     pub(super) fn renew(&mut self, session: SessionId, recalled: u64, now: u64) {
         self.unrenewed.remove(&session);
         let holder = self.sessions.entry(session).or_default();
-        (holder.renewed, holder.expired) = (now, false);
+        holder.renewed = now;
+        holder.expired = false;
         self.acknowledge(session, recalled.min(self.recall_last));
     }
 
@@ -353,7 +361,7 @@ impl ReadLeases {
         let Some(epoch) = self.sessions.get(&session).filter(has_room).map(|holder| holder.epoch) else { return };
         for inode in unused.iter().take(UNUSED_MAX) {
             if self.held.get(&(volume, *inode, session)).is_some_and(|grant| grant.epoch == epoch) {
-                self.push_recall(session, Some((volume, *inode)), None, now);
+                self.push_recall(session, Some(Place { volume, inode: *inode }), None, now);
             }
         }
     }
@@ -367,7 +375,7 @@ impl ReadLeases {
             if pending.recall.scope == Scope::Volume {
                 holder.next_epoch();
             }
-            let Some((volume, inode)) = pending.place else { continue };
+            let Some(Place { volume, inode }) = pending.place else { continue };
             if self.held.remove(&(volume, inode, session)).is_some_and(|grant| grant.epoch == holder.epoch) {
                 holder.count -= 1;
             }
@@ -378,7 +386,7 @@ impl ReadLeases {
     pub(super) fn remove_inode(&mut self, place: Place) {
         let holders: Vec<(SessionId, ReadLease)> = self.held_at(place).collect();
         for (session, grant) in holders {
-            self.held.remove(&(place.0, place.1, session));
+            self.held.remove(&(place.volume, place.inode, session));
             if let Some(holder) = self.sessions.get_mut(&session).filter(|holder| holder.epoch == grant.epoch) {
                 holder.count -= 1;
             }
@@ -413,7 +421,8 @@ impl ReadLeases {
             // By its own clock the client has dropped all leases, and it does so before it accepts another renewal.
             holder.next_epoch();
             holder.recalls.clear();
-            (holder.expired, holder.acknowledged) = (true, self.recall_last);
+            holder.expired = true;
+            holder.acknowledged = self.recall_last;
             expired += 1;
         }
         let is_over = |holder: &Holder| {
@@ -421,7 +430,9 @@ impl ReadLeases {
         };
         let over: Vec<_> =
             self.sessions.iter().filter_map(|(session, holder)| Some((*session, is_over(holder)?))).collect();
-        over.into_iter().for_each(|(session, number)| self.acknowledge(session, number));
+        for (session, number) in over {
+            self.acknowledge(session, number);
+        }
         self.cooldowns.retain(|_, cooldown| cooldown.until > now);
         self.sweep();
         expired
@@ -456,7 +467,7 @@ impl ReadLeases {
         if cooldown || (self.changing.get(&place).is_some_and(changed_by_others) && !ignore_changes) {
             return false;
         }
-        let key = (place.0, place.1, session);
+        let key = (place.volume, place.inode, session);
         let known = self.held.get(&key).copied();
         if known.is_none() && self.held.len() >= limits.leases {
             self.make_room(now, limits.leases);
@@ -485,7 +496,7 @@ impl ReadLeases {
 
     /// Adds the right to cache data to a lease that was just granted.
     pub(super) fn grant_data(&mut self, session: SessionId, place: Place) {
-        if let Some(grant) = self.held.get_mut(&(place.0, place.1, session)) {
+        if let Some(grant) = self.held.get_mut(&(place.volume, place.inode, session)) {
             grant.rights = Rights::READ;
         }
     }
@@ -501,7 +512,7 @@ impl ReadLeases {
 
     /// Whether a session may cache a file's data, and that lease is not recalled.
     pub(super) fn holds_data(&self, session: SessionId, place: Place) -> bool {
-        let grant = self.held.get(&(place.0, place.1, session));
+        let grant = self.held.get(&(place.volume, place.inode, session));
         let holder = self.sessions.get(&session);
         grant.zip(holder).is_some_and(|(grant, holder)| {
             grant.rights.has(Rights::CACHE_DATA)
@@ -530,15 +541,16 @@ mod tests {
 
     #[test]
     fn a_cooldown_ends_with_the_session_that_caused_it() {
-        let ([writer, reader, next], place) = ([1, 2, 3].map(SessionId), (VolumeId(1), InodeId(5)));
+        let [writer, reader, next] = [1, 2, 3].map(SessionId);
+        let place = Place { volume: VolumeId(1), inode: InodeId(5) };
         let (mut leases, limits) = (ReadLeases::default(), Limits::default());
         for session in [writer, reader, next] {
             leases.renew(session, 0, 0);
         }
         assert!(leases.grant(reader, place, 0, &limits, false));
-        let mut change = leases.new_change(writer, place.0, Vec::new());
-        change.inodes.insert(place.1);
-        assert_eq!(leases.recall_for(&change, (0, 20)).len(), 1);
+        let mut change = leases.new_change(writer, place.volume, Vec::new());
+        change.inodes.insert(place.inode);
+        assert_eq!(leases.recall_for(&change, 0, 20).len(), 1);
         leases.retain(|session| session != reader);
         assert!(!leases.grant(next, place, 1, &limits, false));
         leases.retain(|session| session == next);

@@ -110,7 +110,10 @@ impl WriteRecalls {
     pub(super) fn send(&mut self, view: &View<'_>, session: SessionId) -> Vec<Recall> {
         let held = |(place, recall): (&Place, _)| {
             let lease = view.lease(*place).filter(|lease| lease.session == session)?;
-            Some((recall, Recall { scope: Scope::Inode(place.1), rights: lease.rights, seq: lease.seq, entry: None }))
+            Some((
+                recall,
+                Recall { scope: Scope::Inode(place.inode), rights: lease.rights, seq: lease.seq, entry: None },
+            ))
         };
         let mut recalls: Vec<(&mut Outstanding, _)> = self.outstanding.iter_mut().filter_map(held).collect();
         recalls.sort_by_key(|(recall, _)| recall.sent);

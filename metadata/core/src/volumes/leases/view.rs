@@ -11,7 +11,11 @@ use holdfast_types::{FileName, InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::lease::Rights;
 
 /// An inode of a volume.
-pub(crate) type Place = (VolumeId, InodeId);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Place {
+    pub(crate) volume: VolumeId,
+    pub(crate) inode: InodeId,
+}
 
 /// The replicated state as applied on this server, and the time.
 pub(crate) struct View<'a> {
@@ -53,7 +57,7 @@ impl View<'_> {
 
     /// An inode's write lease or delegation.
     pub(super) fn lease(&self, place: Place) -> Option<Lease> {
-        self.machine().leases().get(place.0, place.1)
+        self.machine().leases().get(place.volume, place.inode)
     }
 
     /// Whether any inode has a write lease or a delegation.

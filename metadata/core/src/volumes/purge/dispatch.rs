@@ -134,7 +134,9 @@ impl Dispatcher {
     fn send_batch(&mut self, cx: &mut VolumesContext<'_>, group: GroupId, batch: &[(Target, &Job)]) {
         let cluster = &cx.cluster.machine;
         let Some(row) = cluster.groups.get(group) else { return };
-        let (member, epoch, term) = (row.view.primary, row.view.epoch, cx.volumes.term());
+        let member = row.view.primary;
+        let epoch = row.view.epoch;
+        let term = cx.volumes.term();
         let Some(node) = cluster.nodes.get(&member.node) else { return };
         let mut first = None;
         for (target, job) in batch.iter().take(self.sequences_left(cx) as usize) {
@@ -180,7 +182,8 @@ impl Dispatcher {
         let batch = self.batches.get_mut(&group)?;
         batch.unanswered -= 1;
         batch.has_failed |= has_failed;
-        let (ends_batch, mut is_back) = (batch.unanswered == 0, false);
+        let ends_batch = batch.unanswered == 0;
+        let mut is_back = false;
         if ends_batch {
             if batch.has_failed {
                 self.rest_until.insert(group, now + RETRY_TICKS);

@@ -1,7 +1,7 @@
 //! The jobs of chunk removal, and the requests that each consists of.
 
-use crate::command::{Content, Measured};
-use crate::tables::purge::{PurgeRow, TrimRow};
+use crate::command::Measured;
+use crate::tables::purge::{Content, PurgeRow, TrimRow};
 use crate::volumes::lengths::groups_of;
 use crate::volumes::surveys::Survey;
 use holdfast_types::limits::CHUNK_BYTES;
@@ -56,11 +56,8 @@ pub(super) enum Finding {
     Surveyed(Survey),
 }
 
-pub(super) fn purge_job(
-    (volume, inode, generation): (VolumeId, InodeId, Generation),
-    row: PurgeRow,
-    groups: u32,
-) -> Job {
+pub(super) fn purge_job(content: Content, row: PurgeRow, groups: u32) -> Job {
+    let Content { family: volume, inode, generation } = content;
     let op = ChunkOp::Delete { volume, inode, generation, from: ChunkIndex(0) };
     let touched = groups_of(volume, inode, 0, row.end.div_ceil(CHUNK_BYTES), groups);
     ask_each(touched, &[op], Finding::Nothing)
@@ -75,7 +72,7 @@ pub(super) fn ask_each(groups: impl IntoIterator<Item = GroupId>, ops: &[ChunkOp
     }
 }
 
-pub(super) fn trim_job((volume, inode): (VolumeId, InodeId), row: TrimRow, groups: u32) -> Job {
+pub(super) fn trim_job(volume: VolumeId, inode: InodeId, row: TrimRow, groups: u32) -> Job {
     let generation = row.generation;
     let mut left: BTreeMap<GroupId, VecDeque<ChunkOp>> = BTreeMap::new();
     let within = row.from % CHUNK_BYTES;
@@ -91,7 +88,9 @@ pub(super) fn trim_job((volume, inode): (VolumeId, InodeId), row: TrimRow, group
         let op = ChunkOp::Delete { volume, inode, generation, from: ChunkIndex(first) };
         left.entry(group).or_default().push_back(op);
     }
-    left.values_mut().for_each(|ops| ops.push_back(nothing_of(volume, inode)));
+    for ops in left.values_mut() {
+        ops.push_back(nothing_of(volume, inode));
+    }
     Job { left, result: Finding::Trimmed(row), layer: SnapshotNumber(0) }
 }
 

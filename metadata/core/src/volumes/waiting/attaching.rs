@@ -55,6 +55,13 @@ struct Attaching {
     proposed: bool,
 }
 
+/// The session for which others must make way.
+struct Newcomer<'a> {
+    session: SessionId,
+    client: &'a ClientRecord,
+    asked: Instant,
+}
+
 /// The sessions waiting to attach.
 #[derive(Debug, Default)]
 pub(super) struct Newcomers {
@@ -91,7 +98,9 @@ impl Newcomers {
         // A mount that cannot resume must not disturb other sessions. `apply` makes the decision.
         let is_refused = matches!(&command, VolumesCommand::Resume { resume, .. }
             if cx.look(|txn| absences::check(txn, volume, &client, &resume.claim)).is_err());
-        let (since, asked, refused_from) = (cx.ticks, cx.now, cx.ticks + LEAVING_TICKS);
+        let since = cx.ticks;
+        let asked = cx.now;
+        let refused_from = cx.ticks + LEAVING_TICKS;
         let attaching =
             Attaching { waiter, volume, client, since, asked, refused_from, is_refused, proposed: false, command };
         if let Some(before) = self.attaching.insert(session, attaching) {
@@ -116,10 +125,12 @@ impl Newcomers {
                     self.attaching.remove(&session);
                     return refuse_resume(cx, endings, asker, session, error);
                 }
-                if let (VolumesCommand::Resume { resume, .. }, Ok(_), false) =
-                    (&attaching.command, &output.result, output.repeated)
+                if let VolumesCommand::Resume { resume, .. } = &attaching.command
+                    && output.result.is_ok()
+                    && !output.repeated
                 {
-                    let (previous, client) = (resume.claim.previous, attaching.client.clone());
+                    let previous = resume.claim.previous;
+                    let client = attaching.client.clone();
                     cx.out.push(Effect::Report(Report::Resumed { previous, session, client }));
                 }
                 self.attaching.remove(&session);
@@ -128,7 +139,8 @@ impl Newcomers {
                 cx.answer(asker, Some(output.at), output.result);
             }
             Outcome::Wait => {
-                (attaching.proposed, attaching.is_refused) = (false, false);
+                attaching.proposed = false;
+                attaching.is_refused = false;
             }
             Outcome::Lost => {
                 self.attaching.remove(&session);
@@ -175,7 +187,8 @@ impl Newcomers {
     pub(super) fn drive_attaching(
         &mut self,
         cx: &mut VolumesContext<'_>,
-        (endings, takeovers): (&mut Endings, &mut Takeovers),
+        endings: &mut Endings,
+        takeovers: &mut Takeovers,
         session: SessionId,
         volumes: &BTreeMap<VolumeId, Vec<(SessionId, SessionRow)>>,
     ) {
@@ -187,7 +200,7 @@ impl Newcomers {
         let others = volumes.get(&attaching.volume).unwrap_or(&none);
         let is_attached = others.iter().any(|(other, _)| *other == session);
         let client = attaching.client.clone();
-        let (volume, since, asked) = (attaching.volume, attaching.since, attaching.asked);
+        let Attaching { volume, since, asked, .. } = *attaching;
         let mut clear = true;
         // A superseded newcomer must not disturb other sessions: `apply` refuses it.
         let is_superseded = is_superseded(cx, attaching.volume, &client);
@@ -205,10 +218,11 @@ impl Newcomers {
             self.attaching.entry(session).and_modify(|attaching| attaching.since = cx.ticks);
             return;
         }
+        let newcomer = Newcomer { session, client: &client, asked };
         for (other, row) in others {
             match &row.phase {
                 Phase::Ending { .. } => clear = false,
-                Phase::Attached => clear &= make_way(cx, (endings, takeovers), *other, row, (session, &client, asked)),
+                Phase::Attached => clear &= make_way(cx, endings, takeovers, *other, row, &newcomer),
             }
         }
         let now = cx.ticks;
@@ -273,20 +287,21 @@ fn is_superseded(cx: &VolumesContext<'_>, volume: VolumeId, client: &ClientRecor
 /// Ends `session` or recalls its volume lease if it blocks the newcomer. Returns true if it does not block it.
 fn make_way(
     cx: &mut VolumesContext<'_>,
-    (endings, takeovers): (&mut Endings, &mut Takeovers),
+    endings: &mut Endings,
+    takeovers: &mut Takeovers,
     session: SessionId,
     row: &SessionRow,
-    (by, newcomer, asked): (SessionId, &ClientRecord, Instant),
+    newcomer: &Newcomer<'_>,
 ) -> bool {
-    if superseding(&row.client, newcomer).is_some() {
+    if superseding(&row.client, newcomer.client).is_some() {
         // The newcomer is superseded, and `apply` refuses it.
         return true;
     }
-    let greater = superseding(newcomer, &row.client);
-    if greater.is_none() && !row.lease.rights().has(Rights::EXCLUDE_SESSIONS) && !newcomer.exclusive {
+    let greater = superseding(newcomer.client, &row.client);
+    if greater.is_none() && !row.lease.rights().has(Rights::EXCLUDE_SESSIONS) && !newcomer.client.exclusive {
         return true;
     }
-    takeovers.request_end(cx, session, Some(by), asked);
+    takeovers.request_end(cx, session, Some(newcomer.session), newcomer.asked);
     if let Some(generation) = greater {
         endings.end(session, EndReason::Superseded(generation));
     } else if cx.is_session_silent(session, row) {
