@@ -94,7 +94,8 @@ impl Adapter {
     pub fn read_renewal(&mut self, response: Response, sent_at: Instant, mut volume: Option<State>) -> Option<Renewal> {
         let Response::Renewed { events, recalls, wanted, holds_volume, now } = response else { return None };
         let mut directives: Vec<Directive> = recalls.into_iter().map(read_recall).map(Directive::Recall).collect();
-        let (mut flush, mut pause) = (None, None);
+        let mut flush = None;
+        let mut pause = None;
         for (number, event) in events {
             match event {
                 Event::Flush => flush = flush.max(Some(number)),
@@ -112,7 +113,7 @@ impl Adapter {
                 Event::Ended { reason } => directives.push(Directive::End(reason)),
             }
         }
-        directives.extend(wanted.into_iter().map(write_recall).map(Directive::Recall));
+        directives.extend(inode_recalls(wanted).map(Directive::Recall));
         // The flag counts, even if an event was lost.
         if !holds_volume && volume == Some(State::Held) {
             directives.push(Directive::Recall(self.volume_recall()));
@@ -147,7 +148,7 @@ pub(crate) fn read_recalls(response: Response) -> Vec<Recall> {
 /// Only the recalls of write leases and delegations on inodes, unless the volume lease has superseded them.
 pub(crate) fn write_recalls(response: Response) -> Vec<Recall> {
     let Response::Renewed { wanted, holds_volume: false, .. } = response else { return Vec::new() };
-    wanted.into_iter().map(write_recall).collect()
+    inode_recalls(wanted).collect()
 }
 
 fn read_recall(recall: ReadRecall) -> Recall {
@@ -159,8 +160,14 @@ fn read_recall(recall: ReadRecall) -> Recall {
     Recall { scope, rights: Rights::READ, seq: recall.number, entry }
 }
 
-fn write_recall((inode, granted_at): (InodeId, LogIndex)) -> Recall {
-    Recall { scope: Scope::Inode(inode), rights: Rights::WRITE, seq: granted_at.0, entry: None }
+/// `wanted` has each inode with the index of its grant.
+fn inode_recalls(wanted: Vec<(InodeId, LogIndex)>) -> impl Iterator<Item = Recall> {
+    wanted.into_iter().map(|(inode, granted_at)| Recall {
+        scope: Scope::Inode(inode),
+        rights: Rights::WRITE,
+        seq: granted_at.0,
+        entry: None,
+    })
 }
 
 /// The delegation that comes with the answer to a mutation that opens a file.
@@ -173,9 +180,19 @@ pub(crate) fn delegation_in(answer: &Answer) -> Option<Grant> {
 
 // ---- releases ----
 
+/// A pattern for every mutation that releases leases. Unlike a function, it keeps a `match` exhaustive.
+macro_rules! any_release {
+    () => {
+        Mutation::Release { .. } | Mutation::ReturnDelegation { .. }
+    };
+}
+pub(crate) use any_release;
+
 /// The requests that carry releases, each with those that it carries.
 pub(crate) fn release_requests(releases: Vec<Release>, level: Level) -> Vec<(Request, Vec<Release>)> {
-    let (mut requests, mut batch, mut inodes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut batch = Vec::new();
+    let mut inodes = Vec::new();
     for mut release in releases {
         match release.scope {
             Scope::Volume => {

@@ -55,120 +55,131 @@ impl ClientCore {
         seed: u64,
     ) -> Result<Self, CodecError> {
         let mut core = Self::new(Config { keeps_journal: true, ..config }, now, seed);
-        recover::load(&mut core.mount, journaled, handles)?;
+        let Mount { cx, writes, sharing, .. } = &mut core.mount;
+        recover::load(cx, writes, sharing, journaled, handles)?;
         Ok(core)
     }
 
     /// Takes one input and appends the effects it calls for, in the order they must start. `now` never goes back.
     pub fn step(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
-        self.mount.sink.begin_step(now);
-        if *self.mount.session.phase() == Phase::Fresh {
-            session::open(&mut self.mount);
+        self.mount.cx.sink.begin_step(now);
+        if *self.mount.cx.session.phase() == Phase::Fresh {
+            session::open(&mut self.mount.cx);
         }
         if let Err(end) = self.on_input(input) {
             end::session(&mut self.mount, end);
         }
         dispatch::drain(&mut self.mount);
-        while let Some(timer) = self.mount.sink.pop_due_timer() {
+        while let Some(timer) = self.mount.cx.sink.pop_due_timer() {
             self.on_timer(timer);
         }
         settle::run(&mut self.mount);
-        self.mount.sink.end_step(effects);
+        self.mount.cx.sink.end_step(effects);
     }
 
     fn on_input(&mut self, input: Input) -> Result<(), End> {
-        let cx = &mut self.mount;
+        let mount = &mut self.mount;
         match input {
-            Input::Call { id, call } => dispatch::accept(cx, id, 0, call),
-            Input::Request { request, id, call } => dispatch::accept(cx, id, request, call),
+            Input::Call { id, call } => dispatch::accept(mount, id, 0, call),
+            Input::Request { request, id, call } => dispatch::accept(mount, id, request, call),
             Input::AllCalled => {
-                cx.sink.calls.all_replayed(&mut cx.sink.journal);
-                cx.recovery.on_all_called();
+                mount.cx.sink.calls.all_replayed(&mut mount.cx.sink.journal);
+                mount.cx.recovery.on_all_called();
             }
-            Input::Cancel { id } => dispatch::give_up(cx, id, ClientError::Interrupted),
-            Input::MetadataAnswer { ticket, result } => answer::metadata(cx, ticket, result)?,
-            Input::ChunkAnswer { ticket, result } => answer::storage(cx, ticket, result)?,
-            Input::Invalidated { event } => cx.leases.on_invalidated(event),
-            Input::WrittenBack { event } => pause::flush(cx, event),
-            Input::Raised { event } => cx.growth.on_raised(event),
+            Input::Cancel { id } => {
+                dispatch::give_up(&mut mount.cx, &mut mount.sharing.locks, id, ClientError::Interrupted)
+            }
+            Input::MetadataAnswer { ticket, result } => answer::metadata(mount, ticket, result)?,
+            Input::ChunkAnswer { ticket, result } => {
+                answer::storage(&mut mount.cx, &mut mount.data, &mut mount.writes, ticket, result)?
+            }
+            Input::Invalidated { event } => mount.cx.leases.on_invalidated(event),
+            Input::WrittenBack { event } => {
+                pause::flush(&mut mount.data.files, &mut mount.writes.snapshot_flush, event)
+            }
+            Input::Raised { event } => mount.growth.on_raised(event),
             Input::Tick => {}
         }
         Ok(())
     }
 
     fn on_timer(&mut self, timer: Timer) {
-        let cx = &mut self.mount;
+        let Mount { cx, data, writes, sharing, growth, .. } = &mut self.mount;
         match timer {
             Timer::RetryMetadata(number) => cx.metadata.send(&mut cx.sink, number),
-            Timer::RetryStorage(number) => cx.storage.on_retry_timer(cx.sink.now(), number),
+            Timer::RetryStorage(number) => data.storage.on_retry_timer(cx.sink.now(), number),
             Timer::Probe(service @ Service::Shard(_)) => cx.metadata.probe(&mut cx.sink, service),
-            Timer::Probe(service @ Service::Group(..)) => cx.storage.probe(&mut cx.sink, service),
-            Timer::Call(id) => dispatch::on_timeout(cx, id),
-            Timer::File(inode) => cx.files.touch(inode).into_iter().for_each(|file| file.on_timer()),
-            Timer::Renew => session::renew(cx),
+            Timer::Probe(service @ Service::Group(..)) => data.storage.probe(&mut cx.sink, service),
+            Timer::Call(id) => dispatch::on_timeout(cx, &mut sharing.locks, id),
+            Timer::File(inode) => {
+                if let Some(file) = data.files.touch(inode) {
+                    file.on_timer();
+                }
+            }
+            Timer::Renew => session::renew(cx, &mut writes.space),
             Timer::PollRecalls => session::poll_recalls(cx),
             Timer::AccessTimes => {
-                cx.atimes.on_timer();
-                atime::send(cx);
+                data.atimes.on_timer();
+                atime::send(cx, &mut data.atimes);
             }
-            Timer::RecoveryRenew => recover::renew(cx),
-            Timer::ReportPause => cx.pause.repeat_report(),
-            Timer::AwaitGrowth => cx.growth.on_timer(),
-            Timer::Space => cx.space.request_query(),
-            Timer::Leases => lease::release_idle(cx),
+            Timer::RecoveryRenew => recover::renew(cx, &writes.staging),
+            Timer::ReportPause => writes.pause.repeat_report(),
+            Timer::AwaitGrowth => growth.on_timer(),
+            Timer::Space => writes.space.request_query(),
+            Timer::Leases => lease::release_idle(cx, data, sharing),
             // The end of the step sends it.
             Timer::Batch => {}
         }
-        request::send_chunks(cx);
+        request::send_chunks(cx, data);
     }
 
     // ---- the session ----
 
     /// The session, once it is opened.
     pub fn session(&self) -> Option<SessionId> {
-        Some(self.mount.session.id()).filter(|id| *id != SessionId::NONE)
+        Some(self.mount.cx.session.id()).filter(|id| *id != SessionId::NONE)
     }
 
     /// Whether the session is attached to its volume, as far as the mount knows.
     pub fn is_attached(&self) -> bool {
-        self.mount.session.is_live()
+        self.mount.cx.session.is_live()
     }
 
     /// Whether the session is over for good.
     pub fn is_over(&self) -> bool {
-        matches!(self.mount.session.phase(), Phase::Over { .. })
+        matches!(self.mount.cx.session.phase(), Phase::Over { .. })
     }
 
     /// Whether the session keeps all other sessions off its volume.
     pub fn is_exclusive(&self) -> bool {
-        self.mount.config.client.exclusive
+        self.mount.cx.config.client.exclusive
     }
 
     /// The writes that would be lost if the session ended now.
     pub fn unflushed(&mut self) -> Vec<LostFile> {
-        match &self.mount.resume {
+        match &self.mount.cx.resume {
             Some(attempt) => attempt.lost().to_vec(),
-            None => sync::lost_files(&mut self.mount, false),
+            None => sync::lost_files(&self.mount.cx.names, &mut self.mount.data.files, false),
         }
     }
 
     /// Evicts the cached file data that has not been used since the last call.
     pub fn trim_read_cache(&mut self) {
-        self.mount.pages.trim();
+        self.mount.data.pages.trim();
     }
 
     // ---- the kernel cache ----
 
     /// Under the volume lease: how long the kernel may cache the answers given now. Otherwise zero.
     pub fn cache_ttl(&self, now: Instant) -> Duration {
-        let leases = &self.mount.leases;
+        let leases = &self.mount.cx.leases;
         if leases.has(Scope::Volume, Rights::CACHE_ALL) { leases.session_left(now) } else { Duration::ZERO }
     }
 
     /// On a shared volume: how long the kernel may cache these attributes. The shell must pass them on before it
     /// carries out any later [`Effect::Expire`].
     pub fn leased_for(&self, now: Instant, attributes: &Attributes) -> Duration {
-        kernel::attribute_timeout(&self.mount, now, attributes)
+        kernel::attribute_timeout(&self.mount.cx, &self.mount.data, now, attributes)
     }
 
     /// On a shared volume: the inode that a name refers to, or its absence, and how long the kernel may cache that.
@@ -179,64 +190,64 @@ impl ClientCore {
         parent: InodeId,
         name: &FileName,
     ) -> Option<(Option<InodeId>, Duration)> {
-        kernel::name(&mut self.mount, now, parent, name)
+        kernel::name(&mut self.mount.cx, now, parent, name)
     }
 
     /// Why the kernel may keep the pages of a file that it fills now.
     pub fn page_lease(&self, now: Instant, inode: InodeId) -> PageLease {
-        kernel::page_lease(&self.mount, now, inode)
+        kernel::page_lease(&self.mount.cx, &self.mount.data.files, &self.mount.sharing.mappings, now, inode)
     }
 
     /// The privileges of a file in use, without a message.
     pub fn privileges(&mut self, inode: InodeId) -> Option<Privileges> {
-        kernel::privileges(&mut self.mount, inode)
+        kernel::privileges(&mut self.mount.cx, &self.mount.data.files, inode)
     }
 
     /// The length of a file in use whose writes the mount may buffer, unless its lease is being recalled.
     pub fn buffered_length(&self, inode: InodeId) -> Option<u64> {
-        kernel::buffered_length(&self.mount, inode)
+        kernel::buffered_length(&self.mount.cx.leases, &self.mount.data.files, &self.mount.sharing.mappings, inode)
     }
 
     /// Whether the next read of a file with these attributes moves its access time past its last change.
     pub fn awaits_read(&self, now: Instant, attributes: &Attributes) -> bool {
-        atime::awaits_read(&self.mount, now, attributes)
+        atime::awaits_read(&self.mount.cx, &self.mount.data.atimes, now, attributes)
     }
 
     // ---- for metrics and the simulator's checkers ----
 
     /// The calls answered from the caches on a shared volume: those about names and attributes, and reads.
     pub fn served_under_leases(&self) -> (u64, u64) {
-        (self.mount.leases.hits.names, self.mount.leases.hits.reads)
+        (self.mount.cx.leases.hits.names, self.mount.cx.leases.hits.reads)
     }
 
     /// The memory taken by writes that are not known to be durable, in bytes.
     pub fn buffered_bytes(&self) -> u64 {
-        self.mount.buffer.bytes()
+        self.mount.data.buffer.bytes()
     }
 
     /// The number of the newest asynchronous directory operation (0: none), and how many are uncommitted.
     pub fn async_ops(&self) -> (u64, usize) {
-        (self.mount.log.newest(), self.mount.log.len())
+        (self.mount.cx.log.newest(), self.mount.cx.log.len())
     }
 
     /// Whether an uncommitted asynchronous directory operation changes an inode.
     pub fn has_async_op(&self, inode: InodeId) -> bool {
-        self.mount.log.changes(inode)
+        self.mount.cx.log.changes(inode)
     }
 
     /// The number of files that are longer than the service knows.
     pub fn longer_files(&self) -> usize {
-        self.mount.files.iter().filter(|file| file.has_grown()).count()
+        self.mount.data.files.iter().filter(|file| file.has_grown()).count()
     }
 
     /// Whether the mount would serve an inode's attributes from its cache at this time.
     pub fn keeps(&self, now: Instant, inode: InodeId) -> bool {
-        kernel::serves(&self.mount, now, inode)
+        kernel::serves(&self.mount.cx, now, inode)
     }
 
     /// The inodes of a shared volume whose writes the mount would buffer at this time.
     pub fn buffering_inodes(&self, now: Instant) -> impl Iterator<Item = InodeId> + '_ {
-        let leases = &self.mount.leases;
+        let leases = &self.mount.cx.leases;
         let is_live = !leases.session_left(now).is_zero();
         let inodes = leases.table.inodes().map(|(inode, _)| inode);
         inodes.filter(move |inode| is_live && leases.table.own(*inode, Rights::BUFFER_DATA).is_some())

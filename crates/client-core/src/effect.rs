@@ -105,10 +105,12 @@ pub enum Effect {
     SendMetadata {
         /// Name of the message.
         ticket: Ticket,
-        /// To whom.
+        /// The server to ask.
         server: ServerId,
         /// The message.
         envelope: Envelope,
+        /// Why it is sent.
+        reason: Reason,
         /// When to give up, on the clock of `step`.
         deadline: Instant,
     },
@@ -116,7 +118,7 @@ pub enum Effect {
     SendChunk {
         /// Name of the message.
         ticket: Ticket,
-        /// To whom and what; sums are computed by [`ChunkCall::seal`], outside of the core.
+        /// The node and the request; sums are computed by [`ChunkCall::seal`], outside of the core.
         call: ChunkCall,
         /// When to give up, on the clock of `step`.
         deadline: Instant,
@@ -143,6 +145,23 @@ pub enum Effect {
         /// When.
         at: Instant,
     },
+}
+
+/// Why the core sends a request to the metadata service. That tells the shell how to read a late answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// It opens, renews or ends the session, or gives up the volume lease. No call causes it.
+    Session,
+    /// It keeps the cluster map current.
+    Map,
+    /// It joins the volume, which may wait for other mounts.
+    Attach,
+    /// It waits for a lock or a file that a program has, for as long as that keeps it. [`Effect::Forget`] ends the wait.
+    AwaitProgram,
+    /// It waits for the end of a trim or a pause, or for a size that another host commits.
+    AwaitEvent,
+    /// It reads or changes the namespace.
+    Namespace,
 }
 
 /// Something that concerns the mount as a whole.

@@ -85,7 +85,7 @@ impl ClientError {
         matches!(self, Self::NoSpace | Self::Namespace(NamespaceError::Quota | NamespaceError::NoSpace))
     }
 
-    /// Whether the same call may succeed later without anybody's help.
+    /// Whether the same call may succeed later without an operator's help.
     pub fn may_retry(&self) -> bool {
         match self {
             Self::Interrupted | Self::TimedOut | Self::NoSpace => true,

@@ -7,4 +7,4 @@ mod manager;
 mod table;
 
 pub(crate) use manager::{Decider, LockCall, Locks, Next};
-pub(crate) use table::unlock_all;
+pub(crate) use table::{Owner, unlock_all};

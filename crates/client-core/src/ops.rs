@@ -1,5 +1,9 @@
 //! The steps that span several owners of state: one module for each kind of call, and for each background task.
 //!
+//! A step names the state that it uses in its parameters: single owners, or the groups in [`context`] if it needs
+//! several of one. Only the routing ([`dispatch`], [`answer`], [`settle`]) and the steps that replace a session's state
+//! take the whole [`mount::Mount`].
+//!
 //! A step never calls back into a module above it. It returns a value, touches a file, or puts a call on the ready
 //! queue, and [`settle`] follows up before the input's effects leave the core.
 
@@ -12,6 +16,7 @@ mod batch;
 mod blocks;
 mod cache;
 mod close;
+mod context;
 pub(crate) mod dispatch;
 pub(crate) mod end;
 mod growth;

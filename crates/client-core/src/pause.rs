@@ -116,7 +116,8 @@ impl SnapshotFlush {
     pub fn begin(&mut self, number: u64) -> bool {
         let is_new = number > self.number;
         if is_new {
-            (self.number, self.is_syncing) = (number, false);
+            self.number = number;
+            self.is_syncing = false;
         }
         is_new
     }
@@ -126,7 +127,8 @@ impl SnapshotFlush {
     }
 
     pub fn await_syncs(&mut self, syncs: usize) {
-        (self.is_syncing, self.syncs) = (true, self.syncs + syncs);
+        self.is_syncing = true;
+        self.syncs += syncs;
     }
 
     /// A file's writes are durable or lost.

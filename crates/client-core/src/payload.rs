@@ -45,7 +45,7 @@ pub struct Route {
 /// A request to a storage node, its sums not yet computed.
 #[derive(Clone, Debug)]
 pub struct ChunkCall {
-    /// To whom.
+    /// The node to ask.
     pub node: NodeId,
     /// `HOST:PORT` of its data transport, as the map has it.
     pub address: String,
@@ -97,7 +97,8 @@ fn sums_of_pieces(offset: u32, pieces: &[Bytes]) -> Vec<u32> {
                 within += take;
                 if within == block {
                     sums.push(std::mem::replace(&mut hasher, crc32fast::Hasher::new()).finalize());
-                    (within, open) = (0, false);
+                    within = 0;
+                    open = false;
                 }
             }
             rest = &rest[take..];

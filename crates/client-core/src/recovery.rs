@@ -4,6 +4,6 @@ mod attempt;
 mod previous;
 mod replay;
 
-pub(crate) use attempt::{Attempt, Finished, HELD, Held, KeptFile};
-pub(crate) use previous::{Recovery, Stage};
-pub(crate) use replay::{REPLAY, Replay};
+pub(crate) use attempt::{Attempt, Finished, HELD, Held, KeptFile, Regrant};
+pub(crate) use previous::{ChunkChange, Recovery, Stage, Unanswered};
+pub(crate) use replay::{REPLAY, Replay, SentBatch};

@@ -138,7 +138,9 @@ impl JournalRecords {
             Change::Remove(key) => drop(self.0.remove(&key)),
             Change::Forget(kind, first) => {
                 let keys: Vec<Key> = self.all_of(kind, first).map(|(key, _)| *key).collect();
-                keys.iter().for_each(|key| drop(self.0.remove(key)));
+                for key in keys.iter() {
+                    self.0.remove(key);
+                }
             }
             Change::Clear => self.0.retain(|key, _| key.belongs_to_shell()),
         }

@@ -11,4 +11,4 @@ mod storage;
 
 pub(crate) use metadata::{MetadataRequest, MetadataRpc, Tag};
 pub(crate) use retry::backoff;
-pub(crate) use storage::{StorageRequest, StorageRpc};
+pub(crate) use storage::{Done, Due, StorageRequest, StorageRpc};

@@ -152,7 +152,9 @@ impl Sink {
     }
 
     pub fn fail_all(&mut self, error: &ClientError) {
-        self.calls.all().into_iter().for_each(|(id, _)| self.fail(id, error.clone()));
+        for (id, _) in self.calls.all() {
+            self.fail(id, error.clone());
+        }
     }
 
     /// Fails a call with an error that is reported only once.
@@ -168,7 +170,7 @@ impl Sink {
 
     /// Journals the outcome of a call. `slot` tells the records of one kernel request apart.
     pub fn cache_reply(&mut self, id: CallId, slot: u64, reply: impl FnOnce(String) -> CachedReply) {
-        if let Some((request, call)) = self.origin(id) {
+        if let Some(Origin { request, call }) = self.origin(id) {
             self.journal.put(Key(Kind::Request, request, slot), &reply(call));
         }
     }

@@ -115,7 +115,9 @@ impl Cluster {
         let mut at = self.favourite.load(Ordering::Relaxed) % servers.len();
         let mut pause = Duration::from_millis(20);
         // Servers whose build cannot serve the request, the latest such error, and the attempts since the first one.
-        let (mut unfit, mut verdict, mut since) = (BTreeSet::new(), None, 0);
+        let mut unfit = BTreeSet::new();
+        let mut verdict = None;
+        let mut since = 0;
         loop {
             let left = timeout.saturating_sub(started.elapsed());
             let envelope = Envelope::outside(shard, request.clone());
@@ -178,7 +180,8 @@ impl Cluster {
         request: AuthorityRequest,
         timeout: Duration,
     ) -> Result<(ServerId, AuthorityAnswer), RequestError> {
-        let (started, servers) = (tokio::time::Instant::now(), self.servers());
+        let started = tokio::time::Instant::now();
+        let servers = self.servers();
         let mut at = self.favourite.load(Ordering::Relaxed);
         loop {
             let server = servers[at % servers.len()];

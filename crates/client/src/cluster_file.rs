@@ -136,7 +136,7 @@ impl ClusterFile {
         })
     }
 
-    /// Whom the certificate names. `None` if it is unusable, which connecting reports.
+    /// The caller that the certificate names. `None` if it is unusable, which connecting reports.
     pub fn caller(&self) -> Option<Caller> {
         let TlsFiles { authority, certificate, key } = &self.tls;
         Some(holdfast_rpc::Identity::load(certificate, key, authority).ok()?.me().caller())

@@ -1,9 +1,9 @@
 //! Links the messages that the core sends to the calls that wait for them, for traces and the slow-operation log.
 //!
-//! The core does not say why it sends a message, so this module infers it. A message belongs to the call whose step
-//! sends it. One that is sent later belongs to the call that waits for the same inode, or to a waiting sync. The rest,
-//! such as write-back, begin traces of their own. A batch of asynchronous directory operations belongs to the first
-//! traced call in it. A wrong guess misplaces a span and changes nothing else.
+//! The core says why it sends a message, but not for which call: many calls may wait for one flush or batch. A message
+//! belongs to the call whose step sends it. One that is sent later belongs to the call that waits for the same inode, or
+//! to a waiting sync. The rest, such as write-back, begin traces of their own. A batch of asynchronous directory
+//! operations belongs to the first traced call in it. A wrong guess misplaces a span and changes nothing else.
 
 use crate::message::{Cause, Message, Purpose, Trouble};
 use holdfast_client_core::{Call, CallId, HandleId, Reopened, Reply};
@@ -90,6 +90,13 @@ struct Waiter {
     charged_in: u64,
 }
 
+/// The call that a step starts.
+struct Calling {
+    id: CallId,
+    waiter: Waiter,
+    is_completed: bool,
+}
+
 /// The calls that wait, and the step that is running.
 #[derive(Default)]
 pub(crate) struct Flights {
@@ -97,8 +104,8 @@ pub(crate) struct Flights {
     calls: BTreeMap<CallId, Waiter>,
     by_inode: BTreeSet<(InodeId, CallId)>,
     syncs: BTreeSet<CallId>,
-    /// The call of this step, and whether it still waits. Most calls end in their first step and are never indexed.
-    calling: Option<(CallId, Waiter, bool)>,
+    /// The call of this step. Most calls end in their first step and are never indexed.
+    calling: Option<Calling>,
     /// The message that ended in this step.
     ended: Option<Ended>,
     /// The trace of the first traced call in the next batch.
@@ -155,12 +162,12 @@ impl Flights {
                 | Call::SetAttributes { .. }
         );
         let waiter = Waiter { interest, may_be_batched, trace, begun, blame: Blame::default(), charged_in: 0 };
-        self.calling = Some((id, waiter, true));
+        self.calling = Some(Calling { id, waiter, is_completed: false });
     }
 
     /// The next step takes a message's outcome.
     pub fn answered(&mut self, ended: Ended) {
-        if matches!(ended.message.purpose, Purpose::Upkeep(_)) {
+        if matches!(ended.message.purpose, Purpose::Upkeep(_) | Purpose::Map) {
             return;
         }
         self.step += 1;
@@ -188,13 +195,13 @@ impl Flights {
 
     /// The step sends a message.
     pub fn sending(&mut self, message: Message) -> Flight {
-        if matches!(message.purpose, Purpose::Upkeep(_) | Purpose::Attach) {
+        if matches!(message.purpose, Purpose::Upkeep(_) | Purpose::Map | Purpose::Attach) {
             return Flight { message, owner: None, span: Span::default() };
         }
         let batch_trace = self.batch_trace.take_if(|_| message.is_async_batch);
         let owner = match &self.calling {
             _ if batch_trace.is_some() => None,
-            Some((id, waiter, _)) => Some((*id, waiter.trace)),
+            Some(Calling { id, waiter, .. }) => Some((*id, waiter.trace)),
             None => self.waiter_for(&message).map(|id| (id, self.calls[&id].trace)),
         };
         let name = format_args!("rpc.{}", message.name);
@@ -233,8 +240,8 @@ impl Flights {
         {
             self.handles.insert(*handle, attributes.inode);
         }
-        if let Some((_, waiter, waits)) = self.calling.as_mut().filter(|(calling, ..)| *calling == id) {
-            *waits = false;
+        if let Some(Calling { waiter, is_completed, .. }) = self.calling.as_mut().filter(|calling| calling.id == id) {
+            *is_completed = true;
             if waiter.may_be_batched && reply.is_some() && waiter.trace != TraceContext::default() {
                 self.batch_trace.get_or_insert(waiter.trace);
             }
@@ -252,7 +259,7 @@ impl Flights {
     /// The step is over.
     pub fn stepped(&mut self) {
         self.ended = None;
-        let Some((id, waiter, true)) = self.calling.take() else { return };
+        let Some(Calling { id, waiter, is_completed: false }) = self.calling.take() else { return };
         if let Interest::Inode(inode) | Interest::Sync(inode) = waiter.interest {
             self.by_inode.insert((inode, id));
         }
@@ -277,7 +284,9 @@ mod tests {
     }
 
     fn write(inode: Option<u64>) -> Message {
-        let (purpose, inode, sent) = (Purpose::Change(GroupId(0)), inode.map(InodeId), Instant::now() - 9 * SECOND);
+        let purpose = Purpose::Change(GroupId(0));
+        let inode = inode.map(InodeId);
+        let sent = Instant::now() - 9 * SECOND;
         Message { to: node(1), name: "write", purpose, inode, is_held: false, is_async_batch: false, sent }
     }
 

@@ -1,7 +1,7 @@
 //! What the shell remembers of a request to a server, and what it concludes from the outcome: who caused the delay, and
 //! in which stage.
 
-use holdfast_client_core::{ChunkCall, Failure};
+use holdfast_client_core::{ChunkCall, Failure, Reason};
 use holdfast_rpc::{Delay, PeerIdentity, Role, Stage};
 use holdfast_types::{GroupId, InodeId, ServerId, ShardId};
 use holdfast_wire::chunk::ChunkOp;
@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 /// What a request is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
-    /// Keeps the session or the map current. No call causes it.
+    /// Keeps the session current. No call causes it.
     Upkeep(ShardId),
+    /// Keeps the map current. No call causes it.
+    Map,
     /// Joins the volume, which may wait for other mounts.
     Attach,
     /// Waits for a lock or a file that a program on another host has.
@@ -42,22 +44,19 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    pub fn to_metadata(server: ServerId, envelope: &Envelope) -> Self {
+    pub fn to_metadata(server: ServerId, envelope: &Envelope, reason: Reason) -> Self {
         let request = &envelope.request;
-        let (name, purpose, inode) = match request {
-            Request::Query(
-                query @ (Query::AwaitTrim { inode }
-                | Query::AwaitLock { inode, .. }
-                | Query::AwaitOpen { inode, .. }
-                | Query::AwaitAccess { inode, .. }),
-            ) => (query.into(), Purpose::Await, Some(*inode)),
-            Request::Query(query @ (Query::Paused { .. } | Query::AwaitGrowth { .. })) => {
-                (query.into(), Purpose::Await, None)
-            }
-            Request::Query(query) => (query.into(), Purpose::Namespace, inode_of_query(query)),
-            Request::Mutate(mutation) => (mutation.into(), Purpose::Namespace, inode_of_mutation(mutation)),
-            Request::Attach { .. } | Request::Resume(_) => (request.into(), Purpose::Attach, None),
-            _ => (request.into(), Purpose::Upkeep(envelope.shard), None),
+        let (name, inode) = match request {
+            Request::Query(query) => (query.into(), inode_of_query(query)),
+            Request::Mutate(mutation) => (mutation.into(), inode_of_mutation(mutation)),
+            _ => (request.into(), None),
+        };
+        let purpose = match reason {
+            Reason::Session => Purpose::Upkeep(envelope.shard),
+            Reason::Map => Purpose::Map,
+            Reason::Attach => Purpose::Attach,
+            Reason::AwaitProgram | Reason::AwaitEvent => Purpose::Await,
+            Reason::Namespace => Purpose::Namespace,
         };
         let is_held = matches!(purpose, Purpose::Attach | Purpose::Await)
             || matches!(request, Request::Renew { wait: true, .. } | Request::GetMap { wait: true, .. });
@@ -73,7 +72,8 @@ impl Message {
     }
 
     pub fn to_storage(call: &ChunkCall) -> Self {
-        let (op, group) = (&call.request().op, call.request().group);
+        let op = &call.request().op;
+        let group = call.request().group;
         let inode = match op {
             ChunkOp::Delete { inode, .. }
             | ChunkOp::Highest { inode, .. }
@@ -88,7 +88,8 @@ impl Message {
 
     /// The server and stage that account for most of the time until `now`.
     pub fn cause(&self, now: Instant, delay: Option<Delay>, trouble: Option<&Trouble>) -> Cause {
-        let (server, took) = (self.to, now.saturating_duration_since(self.sent));
+        let server = self.to;
+        let took = now.saturating_duration_since(self.sent);
         let on_the_way = delay.map_or(took, |delay| took.saturating_sub(delay.total));
         match (delay, trouble) {
             (Some(delay), _) if delay.took >= on_the_way => {
@@ -111,7 +112,11 @@ fn inode_of_query(query: &Query) -> Option<InodeId> {
         | Query::ReadLink { inode }
         | Query::GetXattr { inode, .. }
         | Query::ListXattrs { inode }
-        | Query::TestLock { inode, .. } => Some(*inode),
+        | Query::TestLock { inode, .. }
+        | Query::AwaitTrim { inode }
+        | Query::AwaitLock { inode, .. }
+        | Query::AwaitOpen { inode, .. }
+        | Query::AwaitAccess { inode, .. } => Some(*inode),
         _ => None,
     }
 }

@@ -5,7 +5,7 @@ use holdfast_rpc::{Address, Expect, Identity, Peer, PeerIdentity, PeerOptions, R
 use holdfast_types::ServerId;
 use holdfast_wire::codec;
 use holdfast_wire::referral::Referral;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -26,13 +26,9 @@ impl MetadataPeers {
         Self { identity, runtime, peers: Mutex::default() }
     }
 
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<ServerId, Peer>> {
-        self.peers.lock()
-    }
-
     /// Adds a server, unless it is already known.
     pub fn add(&self, server: ServerId, address: &str) -> Result<(), String> {
-        let mut peers = self.peers();
+        let mut peers = self.peers.lock();
         if peers.contains_key(&server) {
             return Ok(());
         }
@@ -52,15 +48,15 @@ impl MetadataPeers {
     }
 
     pub fn get(&self, server: ServerId) -> Option<Peer> {
-        self.peers().get(&server).cloned()
+        self.peers.lock().get(&server).cloned()
     }
 
     pub fn ids(&self) -> Vec<ServerId> {
-        self.peers().keys().copied().collect()
+        self.peers.lock().keys().copied().collect()
     }
 
     pub fn all(&self) -> Vec<Peer> {
-        self.peers().values().cloned().collect()
+        self.peers.lock().values().cloned().collect()
     }
 
     /// Decodes a server's answer, and adds the server that it refers to.

@@ -157,7 +157,8 @@ mod tests {
         assert_eq!(offences(&registry, "holdfast_client_"), Vec::<String>::new());
         let begun = metrics.begun(&Call::GetAttributes { inode: InodeId::ROOT }, TraceContext::default());
         metrics.ended(begun, &Blame::default(), Some(&ClientError::TimedOut));
-        let (to, purpose) = (PeerIdentity { role: Role::Storage, id: 2 }, Purpose::Read(GroupId(0)));
+        let to = PeerIdentity { role: Role::Storage, id: 2 };
+        let purpose = Purpose::Read(GroupId(0));
         let message = Message {
             to,
             name: "read",

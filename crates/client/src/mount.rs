@@ -21,7 +21,7 @@ use crate::transport::{Boxed, ChunkSend, Outcome, Transport};
 use crate::waits::{self, Waits};
 use expiries::Expiries;
 use holdfast_client_core::{
-    Call, CallId, ClientCore, ClientError, Effect, Failure, Input, JournalRecords, LostFile, Notice, PageLease,
+    Call, CallId, ClientCore, ClientError, Effect, Failure, Input, JournalRecords, LostFile, Notice, PageLease, Reason,
     Reopened, Reply, Ticket,
 };
 use holdfast_rpc::{Cork, Role};
@@ -29,8 +29,8 @@ use holdfast_types::{FileName, InodeId, SessionId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::map::MapUpdate;
-use holdfast_wire::metadata::{Answer, Envelope, Request, Response};
-use holdfast_wire::namespace::{Attributes, Query};
+use holdfast_wire::metadata::{Answer, Response};
+use holdfast_wire::namespace::Attributes;
 use servers::RecordedServers;
 use setup::{prepare, random_u128};
 use std::collections::HashMap;
@@ -396,14 +396,14 @@ impl Shared {
                     // The receiver is gone only while the mount shuts down.
                     let _ = state_ref.notices.send(notice);
                 }
-                Effect::SendMetadata { ticket, server, envelope, deadline } if may_be_held(&envelope) => {
+                Effect::SendMetadata { ticket, server, envelope, reason: reason @ Reason::AwaitProgram, deadline } => {
                     // Under the lock, so that the abort handle is stored before a cancellation or an answer.
-                    let flight = state_ref.flights.sending(Message::to_metadata(server, &envelope));
+                    let flight = state_ref.flights.sending(Message::to_metadata(server, &envelope, reason));
                     let answer = self.transport.metadata(server, envelope, deadline.since(now()));
                     state_ref.held.insert(ticket, self.hold(ticket, flight, answer));
                 }
-                Effect::SendMetadata { ticket, server, ref envelope, .. } => {
-                    let flight = state_ref.flights.sending(Message::to_metadata(server, envelope));
+                Effect::SendMetadata { ticket, server, ref envelope, reason, .. } => {
+                    let flight = state_ref.flights.sending(Message::to_metadata(server, envelope, reason));
                     sends.push(Sending { ticket, message: flight.message, unsent: Some((flight, effect)) });
                 }
                 Effect::SendChunk { ticket, ref call, .. } => {
@@ -424,9 +424,13 @@ impl Shared {
         let expiry = (!expired.is_empty()).then(|| self.expiries.begin());
         drop(state);
         if let Some(expiry) = expiry {
-            let expire =
-                |invalidator: &Arc<dyn CacheInvalidator>| expired.iter().for_each(|what| invalidator.expire(what));
-            contained("invalidating the kernel's cache", || self.invalidator.iter().for_each(expire));
+            if let Some(invalidator) = &self.invalidator {
+                contained("invalidating the kernel's cache", || {
+                    for what in &expired {
+                        invalidator.expire(what);
+                    }
+                });
+            }
             self.expiries.end(expiry);
         }
         if !sends.is_empty() {
@@ -449,7 +453,9 @@ impl Shared {
         self.waits.learn(update);
         if let MapUpdate::Full(map) = update {
             self.transport.learn(&map.servers);
-            self.journal.iter().for_each(|journal| self.servers.record(map, &**journal));
+            if let Some(journal) = &self.journal {
+                self.servers.record(map, &**journal);
+            }
         }
     }
 
@@ -484,9 +490,10 @@ impl Shared {
     fn send(self: &Arc<Self>, sends: impl Iterator<Item = (Flight, Effect)>) {
         let mut chunks = Vec::new();
         for (flight, effect) in sends {
-            let (shared, trace) = (Arc::clone(self), flight.trace());
+            let shared = Arc::clone(self);
+            let trace = flight.trace();
             match effect {
-                Effect::SendMetadata { ticket, server, envelope, deadline } => {
+                Effect::SendMetadata { ticket, server, envelope, deadline, .. } => {
                     self.waits.sent(ticket, flight.message);
                     let then = move |outcome: Outcome<Answer>| {
                         if let Ok(Answer { result: Ok(Response::Map(update)), .. }) = &outcome.result {
@@ -520,7 +527,9 @@ impl Shared {
         Outcome { result, delay, trouble }: Outcome<T>,
         input: impl FnOnce(Result<T, Failure>) -> Input,
     ) {
-        let (message, trouble, at) = (flight.message, trouble.as_ref(), std::time::Instant::now());
+        let message = flight.message;
+        let trouble = trouble.as_ref();
+        let at = std::time::Instant::now();
         let mut cause = message.cause(at, delay, trouble);
         if let Some(server) = self.waits.ended(ticket, &message, trouble, at) {
             cause = Cause { server, stage: Cause::DOWN, took: at - message.sent };
@@ -564,14 +573,6 @@ fn contained(what: &str, work: impl FnOnce()) -> bool {
         tracing::error!(what, "a panic was contained and failed one call; please report it");
     }
     ended
-}
-
-/// Whether the server may hold the request for as long as another owner keeps a lock or an open file.
-fn may_be_held(envelope: &Envelope) -> bool {
-    matches!(
-        envelope.request,
-        Request::Query(Query::AwaitLock { .. } | Query::AwaitOpen { .. } | Query::AwaitAccess { .. })
-    )
 }
 
 /// Ticks the core until the client is dropped.

@@ -99,7 +99,8 @@ impl Client {
         to: (InodeId, FileName),
         mode: RenameMode,
     ) -> Result<(), ClientError> {
-        let ((from_parent, from_name), (to_parent, to_name)) = (from, to);
+        let (from_parent, from_name) = from;
+        let (to_parent, to_name) = to;
         expect!(self, Call::Rename { from_parent, from_name, to_parent, to_name, mode }, Reply::Removed(_) => ())
     }
 

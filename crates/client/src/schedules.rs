@@ -113,7 +113,8 @@ impl<'a> Schedules<'a> {
 
     /// Stops and fences a standby's follower, and then promotes it. Returns its point, unless it is promoted already.
     pub async fn promote(self, status: &StandbyStatus) -> Result<Option<Point>, RequestError> {
-        let (volume, number) = (status.volume, status.standby.number);
+        let volume = status.volume;
+        let number = status.standby.number;
         self.change(volume, StandbyChange::Stop { number }).await?;
         match self.change(volume, StandbyChange::Promote { number }).await? {
             Response::Schedules(ScheduleAnswer::Promoted(point)) => Ok(point),

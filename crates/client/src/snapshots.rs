@@ -61,7 +61,8 @@ impl<'a> Snapshots<'a> {
         name: Option<&str>,
         after: VolumeId,
     ) -> Result<Vec<Snapshot>, RequestError> {
-        let (volume, name) = (volume.map(str::to_owned), name.map(str::to_owned));
+        let volume = volume.map(str::to_owned);
+        let name = name.map(str::to_owned);
         match self.ask(SnapshotRequest::List { volume, name, after }).await? {
             Response::Snapshots(page) => Ok(page),
             other => Err(unexpected(&other)),
@@ -114,7 +115,8 @@ impl<'a> Snapshots<'a> {
 
     /// Surveys the space that each member of a family alone holds. `None` if that takes longer than `patience`.
     pub async fn measure(self, family: VolumeId, patience: Duration) -> Result<Option<Held>, RequestError> {
-        let (started, mut pause) = (tokio::time::Instant::now(), Duration::from_millis(20));
+        let started = tokio::time::Instant::now();
+        let mut pause = Duration::from_millis(20);
         loop {
             let age_ms_max = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             match self.ask(SnapshotRequest::Measure { family, age_ms_max }).await? {

@@ -346,8 +346,10 @@ impl Transport for Sockets {
         then: Then<Answer>,
     ) {
         let Some(peer) = self.metadata.get(server) else { return fail_later(runtime, then) };
-        let (runtime, servers) = (runtime.clone(), Arc::clone(&self.metadata));
-        let (kind, message) = (Kind::Metadata as u16, codec::encode(&envelope));
+        let runtime = runtime.clone();
+        let servers = Arc::clone(&self.metadata);
+        let kind = Kind::Metadata as u16;
+        let message = codec::encode(&envelope);
         let request = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
         peer.request_then(request, move |answer| match answer {
             Ok(answer) => then(Outcome { delay: answer.delay, ..servers.receive::<Answer>(server, &answer).into() }),
@@ -404,11 +406,15 @@ impl Caller for ChunkCaller {
 
     fn failed(callers: Vec<Self>, error: RpcError) {
         let Some(first) = callers.first() else { return };
-        let (node, paths, runtime) = (first.node, Arc::clone(&first.paths), first.runtime.clone());
+        let node = first.node;
+        let paths = Arc::clone(&first.paths);
+        let runtime = first.runtime.clone();
         runtime.spawn(async move {
             paths.suspect(node);
             let failed = Outcome::<ChunkReply>::failed(&error).await;
-            callers.into_iter().for_each(|caller| (caller.then)(failed.clone()));
+            for caller in callers {
+                (caller.then)(failed.clone());
+            }
         });
     }
 }

@@ -8,7 +8,7 @@ use holdfast_client_core::Ticket;
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{InodeId, NodeId, ShardId};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Weak;
@@ -54,7 +54,12 @@ struct Stall {
 }
 
 /// Identifies a request and its retries well enough.
-type Subject = (Purpose, &'static str, Option<InodeId>);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Subject {
+    purpose: Purpose,
+    name: &'static str,
+    inode: Option<InodeId>,
+}
 
 #[derive(Default)]
 struct State {
@@ -68,15 +73,13 @@ struct State {
 
 /// The state from which a mount's waits are worked out.
 #[derive(Default)]
-pub(crate) struct Waits(Mutex<State>);
+pub(crate) struct Waits {
+    state: Mutex<State>,
+}
 
 impl Waits {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
-    }
-
     pub fn learn(&self, update: &MapUpdate) {
-        let map = &mut self.state().map;
+        let map = &mut self.state.lock().map;
         match update {
             MapUpdate::Full(full) if full.version > map.version => map.clone_from(full),
             MapUpdate::Delta(delta) if !map.views.is_empty() => {
@@ -87,8 +90,8 @@ impl Waits {
     }
 
     pub fn sent(&self, ticket: Ticket, message: Message) {
-        if !matches!(message.purpose, Purpose::Upkeep(_) | Purpose::Await) {
-            self.state().in_flight.insert(ticket, message);
+        if !matches!(message.purpose, Purpose::Upkeep(_) | Purpose::Map | Purpose::Await) {
+            self.state.lock().in_flight.insert(ticket, message);
         }
     }
 
@@ -100,12 +103,12 @@ impl Waits {
         trouble: Option<&Trouble>,
         now: Instant,
     ) -> Option<PeerIdentity> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.in_flight.remove(&ticket);
-        let subject = (message.purpose, message.name, message.inode);
+        let subject = Subject { purpose: message.purpose, name: message.name, inode: message.inode };
         match (message.purpose, trouble) {
             (_, None) => drop(state.stalls.remove(&subject)),
-            (Purpose::Upkeep(_) | Purpose::Await, Some(_)) => {}
+            (Purpose::Upkeep(_) | Purpose::Map | Purpose::Await, Some(_)) => {}
             (_, Some(trouble)) => {
                 let sent = state.stalls.get(&subject).map_or(message.sent, |stall| stall.message.sent);
                 state.stalls.insert(
@@ -119,7 +122,7 @@ impl Waits {
                 return trouble.and_then(|_| state.down(message.purpose).first().copied().map(storage));
             }
             // A leader holds a request for the map for seconds, so silence says nothing. No call needs the answer.
-            (Purpose::Upkeep(_), _) if message.name == "get_map" => {}
+            (Purpose::Map, _) => {}
             (Purpose::Upkeep(shard), _) => state.heard(shard, message.to, trouble, now),
             // A live leader may hold these too.
             (_, Some(Trouble::Timeout)) => {}
@@ -131,7 +134,7 @@ impl Waits {
     }
 
     fn list(&self, now: Instant) -> Vec<Wait> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.stalls.retain(|_, stall| now.saturating_duration_since(stall.last) < STALE);
         state.list(now)
     }
@@ -145,7 +148,10 @@ impl State {
     fn heard(&mut self, shard: ShardId, from: PeerIdentity, trouble: Option<&Trouble>, now: Instant) {
         self.has_attached |= shard == ShardId::VOLUMES && trouble.is_none();
         let shard = self.shards.entry(shard).or_default();
-        let Some(trouble) = trouble else { return *shard = Shard { leader: Some((from, now)), ..Shard::default() } };
+        let Some(trouble) = trouble else {
+            *shard = Shard { leader: Some((from, now)), ..Shard::default() };
+            return;
+        };
         shard.troubles.insert(from, trouble.clone());
         shard.leader.take_if(|(leader, _)| *leader == from);
         if shard.leader.is_none() {
@@ -183,7 +189,8 @@ impl State {
         {
             add(None, shard.describe(), failing.start);
         }
-        let (mut down, mut down_since) = (BTreeSet::new(), now);
+        let mut down = BTreeSet::new();
+        let mut down_since = now;
         for (message, trouble) in in_flight.chain(stalls).filter(|(message, _)| age(message.sent) >= PATIENCE) {
             let nodes = self.down(message.purpose);
             if !nodes.is_empty() {
@@ -242,7 +249,8 @@ pub(crate) async fn report(waits: Weak<Waits>, published: watch::Sender<Vec<Wait
     let mut logged: Option<(String, Instant)> = None;
     loop {
         tokio::time::sleep_until(holdfast_rpc::next_beat(LOOK)).await;
-        let (Some(waits), now) = (waits.upgrade(), Instant::now()) else { return };
+        let Some(waits) = waits.upgrade() else { return };
+        let now = Instant::now();
         let list = waits.list(now);
         let what = list.iter().map(|wait| wait.what.as_str()).collect::<Vec<_>>().join("; and ");
         let is_due =
@@ -251,7 +259,7 @@ pub(crate) async fn report(waits: Weak<Waits>, published: watch::Sender<Vec<Wait
             None if logged.take().is_some() => tracing::info!("the wait is over"),
             Some(seconds) if logged.as_ref().is_none_or(is_due) => {
                 // It is normal that a mount starts before its cluster.
-                if waits.state().has_attached {
+                if waits.state.lock().has_attached {
                     tracing::warn!(notice = Empty, waits_for = what, seconds, "waiting for the cluster");
                 } else {
                     tracing::info!(notice = Empty, waits_for = what, seconds, "waiting for the cluster");
@@ -278,8 +286,9 @@ mod tests {
             Self(Waits::default(), Instant::now())
         }
 
-        fn end(&self, second: u64, (role, id): (Role, u64), purpose: Purpose, trouble: Option<Trouble>) -> Option<u64> {
-            let (to, sent) = (PeerIdentity { role, id }, self.1 + Duration::from_secs(second));
+        fn end(&self, second: u64, role: Role, id: u64, purpose: Purpose, trouble: Option<Trouble>) -> Option<u64> {
+            let to = PeerIdentity { role, id };
+            let sent = self.1 + Duration::from_secs(second);
             let message =
                 Message { to, name: "request", purpose, inode: None, is_held: false, is_async_batch: false, sent };
             self.0.sent(Ticket(1), message);
@@ -296,26 +305,26 @@ mod tests {
     #[test]
     fn a_lost_quorum_is_reported_with_each_server_but_an_election_is_not() {
         let world = World::new();
-        world.end(0, (Role::Metadata, 1), RENEWAL, None);
-        world.end(1, (Role::Metadata, 1), RENEWAL, Some(Trouble::Unreachable("refused".into())));
-        world.end(1, (Role::Metadata, 2), RENEWAL, Some(Trouble::NotLeader(None)));
+        world.end(0, Role::Metadata, 1, RENEWAL, None);
+        world.end(1, Role::Metadata, 1, RENEWAL, Some(Trouble::Unreachable("refused".into())));
+        world.end(1, Role::Metadata, 2, RENEWAL, Some(Trouble::NotLeader(None)));
         assert_eq!(world.said(4), "", "the new leader holds the renewal");
-        world.end(4, (Role::Metadata, 3), RENEWAL, Some(Trouble::Timeout));
+        world.end(4, Role::Metadata, 3, RENEWAL, Some(Trouble::Timeout));
         assert_eq!(
             world.said(4),
             "a metadata leader: metadata-1 cannot be reached (refused), metadata-2 knows of no leader, metadata-3 does not answer"
         );
-        world.end(5, (Role::Metadata, 2), RENEWAL, None);
+        world.end(5, Role::Metadata, 2, RENEWAL, None);
         assert_eq!(world.said(5), "");
     }
 
     #[test]
     fn a_leader_that_holds_a_request_is_not_taken_for_lost() {
         let world = World::new();
-        world.end(0, (Role::Metadata, 1), RENEWAL, None);
-        world.end(1, (Role::Metadata, 1), Purpose::Namespace, Some(Trouble::Timeout));
-        world.end(2, (Role::Metadata, 1), RENEWAL, None);
-        world.end(2, (Role::Metadata, 2), Purpose::Namespace, Some(Trouble::Unreachable("refused".into())));
+        world.end(0, Role::Metadata, 1, RENEWAL, None);
+        world.end(1, Role::Metadata, 1, Purpose::Namespace, Some(Trouble::Timeout));
+        world.end(2, Role::Metadata, 1, RENEWAL, None);
+        world.end(2, Role::Metadata, 2, Purpose::Namespace, Some(Trouble::Unreachable("refused".into())));
         assert!(world.said(4).starts_with("metadata-1, which holds a request"), "{}", world.said(4));
         assert_eq!(world.said(9), "", "the core has stopped asking");
     }
@@ -340,14 +349,15 @@ mod tests {
                 ..ClusterMap::default()
             }))
         };
-        let (world, change) = (World::new(), Purpose::Change(GroupId(0)));
+        let world = World::new();
+        let change = Purpose::Change(GroupId(0));
         world.0.learn(&map(1, 1));
-        assert_eq!(world.end(0, (Role::Storage, 1), change, Some(Trouble::Refused("too few".into()))), Some(2));
-        world.end(1, (Role::Storage, 1), Purpose::Read(GroupId(0)), None);
+        assert_eq!(world.end(0, Role::Storage, 1, change, Some(Trouble::Refused("too few".into()))), Some(2));
+        world.end(1, Role::Storage, 1, Purpose::Read(GroupId(0)), None);
         assert!(world.said(3).starts_with("storage-2, storage-3, which are down"), "{}", world.said(3));
         world.0.learn(&map(2, 4));
         assert_eq!(world.said(3), "storage-1, which cannot serve now (too few)");
-        world.end(4, (Role::Storage, 1), change, None);
+        world.end(4, Role::Storage, 1, change, None);
         assert_eq!(world.said(4), "");
     }
 }

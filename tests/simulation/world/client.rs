@@ -296,7 +296,7 @@ impl Sim {
         let Some(mount) = &mut self.clients[at].mount else { return };
         match effect {
             Effect::Journal(changes) => changes.into_iter().for_each(|change| mount.memory.apply(change)),
-            Effect::SendMetadata { ticket, server, envelope, deadline } => {
+            Effect::SendMetadata { ticket, server, envelope, deadline, .. } => {
                 let to = self.servers[slot_of(server)].actor;
                 let what = match self.metadata_asked(&envelope.request, envelope.session, envelope.sequence) {
                     Ok(what) => what,

@@ -43,7 +43,8 @@ impl Assembly {
 
     /// Overwrites a part of the range.
     pub fn replace(&mut self, start: u64, end: u64, content: &Content) {
-        let (start, end) = (start.max(self.start), end.min(self.end));
+        let start = start.max(self.start);
+        let end = end.min(self.end);
         if start >= end {
             return;
         }
@@ -86,7 +87,8 @@ pub(crate) fn slices(parts: &BTreeMap<u64, Bytes>, start: u64, end: u64) -> Vec<
     }
     let first = parts.range(..=start).next_back().map_or(start, |(at, _)| *at);
     let cut = |(at, bytes): (&u64, &Bytes)| {
-        let (from, to) = (start.max(*at), end.min(at + bytes.len() as u64));
+        let from = start.max(*at);
+        let to = end.min(at + bytes.len() as u64);
         (from < to).then(|| (from, bytes.slice((from - at) as usize..(to - at) as usize)))
     };
     parts.range(first..end).filter_map(cut).collect()

@@ -100,17 +100,21 @@ impl Blocks {
 
     /// Other hosts may have changed the map.
     pub(super) fn forget(&mut self, base: &Attributes, dirty: &Extents) {
-        (self.known, self.wanted, self.tail) = Default::default();
+        self.known = RangeSet::default();
+        self.wanted = RangeSet::default();
+        self.tail = None;
         self.want(base, dirty, EVERYTHING);
     }
 
     /// Follows newer attributes. The answer to this mount's own request comes here first.
     pub(super) fn on_update(&mut self, old: &Attributes, new: &Attributes, dirty: &Extents) {
-        let (was_mapped, is_mapped) = (old.allocation().is_mapped(), new.allocation().is_mapped());
+        let was_mapped = old.allocation().is_mapped();
+        let is_mapped = new.allocation().is_mapped();
         if old.awaits_recount() && is_mapped {
             self.forget(new, dirty);
             // The mount has acknowledged its writes as overwrites.
-            (self.promise, self.has_uncounted) = (Promise::Made, true);
+            self.promise = Promise::Made;
+            self.has_uncounted = true;
         } else if self.requested.is_some() {
             if is_mapped && !was_mapped {
                 self.known.insert(ByteRange::new(0, whole_blocks(old.size.min(new.size))));
@@ -208,7 +212,8 @@ impl Blocks {
             self.known.remove(range);
             self.want(base, dirty, range);
         }
-        (self.tail, self.is_claim_due) = (base.allocation().is_mapped().then_some(tail), false);
+        self.tail = base.allocation().is_mapped().then_some(tail);
+        self.is_claim_due = false;
     }
 
     /// A truncate begins, which may free all blocks above `size`.
@@ -265,7 +270,8 @@ impl BlockView<'_> {
     /// The blocks within a range that need a claim.
     pub fn unclaimed(self, range: ByteRange) -> impl Iterator<Item = ByteRange> {
         let range = if self.has_free_holes() { range.outer() } else { ByteRange::new(0, 0) };
-        let (tail, wanted) = (self.written_tail(), &self.blocks.wanted);
+        let tail = self.written_tail();
+        let wanted = &self.blocks.wanted;
         let below = wanted.within(ByteRange::new(range.start, range.end.min(tail.start)));
         below.chain(wanted.within(ByteRange::new(range.start.max(tail.end), range.end)))
     }
@@ -286,7 +292,8 @@ impl BlockView<'_> {
 
     /// The blocks for the next claim. One that moves the tail takes all dirty blocks that it passes.
     pub fn claim(self) -> Vec<ByteRange> {
-        let (tail, wanted) = (self.written_tail(), &self.blocks.wanted);
+        let tail = self.written_tail();
+        let wanted = &self.blocks.wanted;
         let moves_tail = wanted.iter().next_back().is_some_and(|last| last.end > tail.end);
         wanted
             .within(ByteRange::new(0, if moves_tail { u64::MAX } else { tail.start }))
@@ -316,7 +323,8 @@ impl BlockView<'_> {
             let counted = self.base.allocation().bytes(self.base.size);
             // Dirty blocks that the mount knows nothing of may count already.
             let most = counted.max(whole_blocks(shown.size));
-            (shown.parent, shown.sparse) = (Allocation::Mapped(most.min(counted + self.uncounted())).encode(), true);
+            shown.parent = Allocation::Mapped(most.min(counted + self.uncounted())).encode();
+            shown.sparse = true;
         } else if self.has_free_holes() && shown.awaits_recount() {
             shown.parent = Allocation::Full.encode();
         }

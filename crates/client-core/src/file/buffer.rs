@@ -18,15 +18,21 @@ const RETAINED_BYTES_HIGH: u64 = 32 * MIB;
 const RETAINED_BYTES_MAX: u64 = 4 * RETAINED_BYTES_HIGH;
 
 #[derive(Default)]
+struct Load {
+    bytes: u64,
+    requests: usize,
+}
+
+#[derive(Default)]
 pub(crate) struct Buffer {
     /// The memory that dirty bytes and flushes in flight take, and its limit.
     bytes: u64,
     bytes_max: u64,
     /// The memory that stored bytes take until a committed size covers them.
     retained: u64,
-    /// The bytes and the number of the flushes in flight, and their limits.
-    in_flight: (u64, usize),
-    in_flight_max: (u64, usize),
+    /// The flushes in flight, and their limits.
+    in_flight: Load,
+    in_flight_max: Load,
     /// Files that wait for those limits, and the one that had the last turn.
     throttled: BTreeSet<InodeId>,
     cursor: Option<InodeId>,
@@ -41,7 +47,7 @@ pub(crate) struct Buffer {
 
 impl Buffer {
     pub fn new(config: &Config) -> Self {
-        let in_flight_max = (config.flush_bytes_in_flight, config.flush_requests_in_flight);
+        let in_flight_max = Load { bytes: config.flush_bytes_in_flight, requests: config.flush_requests_in_flight };
         Self { bytes_max: config.write_buffer_bytes, in_flight_max, ..Self::default() }
     }
 
@@ -94,7 +100,9 @@ impl Buffer {
     pub fn signal_pressure(&mut self, files: &mut Files) {
         let is_under_pressure = self.is_under_pressure();
         if !std::mem::replace(&mut self.is_pressure_known, is_under_pressure) && is_under_pressure {
-            self.dirty.iter().for_each(|inode| _ = files.touch(*inode));
+            for inode in &self.dirty {
+                files.touch(*inode);
+            }
         }
     }
 
@@ -115,7 +123,9 @@ impl Buffer {
     }
 
     pub fn put_back(&mut self, mut rest: VecDeque<(CallId, Call)>) {
-        self.queue.drain(..).rev().for_each(|waiting| rest.push_front(waiting));
+        for waiting in self.queue.drain(..).rev() {
+            rest.push_front(waiting);
+        }
         self.queue = rest;
     }
 
@@ -126,7 +136,7 @@ impl Buffer {
     // ---- flushes in flight ----
 
     fn may_flush(&self) -> bool {
-        self.in_flight.0 < self.in_flight_max.0 && self.in_flight.1 < self.in_flight_max.1
+        self.in_flight.bytes < self.in_flight_max.bytes && self.in_flight.requests < self.in_flight_max.requests
     }
 
     /// Returns false if the file must wait for its turn.
@@ -135,12 +145,14 @@ impl Buffer {
             self.throttled.insert(inode);
             return false;
         }
-        self.in_flight = (self.in_flight.0 + bytes, self.in_flight.1 + 1);
+        self.in_flight.bytes += bytes;
+        self.in_flight.requests += 1;
         true
     }
 
     pub fn end_flush(&mut self, bytes: u64) {
-        self.in_flight = (self.in_flight.0 - bytes, self.in_flight.1 - 1);
+        self.in_flight.bytes -= bytes;
+        self.in_flight.requests -= 1;
     }
 
     /// The next throttled file that may flush, round robin.
@@ -160,7 +172,9 @@ impl Buffer {
     }
 
     pub fn on_file_synced(&mut self, sink: &mut Sink, id: CallId, error: Option<ClientError>) {
-        error.iter().for_each(|error| sink.cache_loss(id, error));
+        if let Some(error) = &error {
+            sink.cache_loss(id, error);
+        }
         match self.syncs.remove(&id).map(|(left, first)| (left - 1, first.or(error))) {
             Some((0, error)) => sink.complete(id, error.map_or(Ok(Reply::Done), Err)),
             rest => self.syncs.extend(rest.map(|rest| (id, rest))),

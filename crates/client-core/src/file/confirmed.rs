@@ -14,8 +14,15 @@ use std::collections::BTreeMap;
 /// With more groups than this, a file starts over. By eye: a file of 16 GiB.
 const GROUPS_MAX: usize = 4096;
 
-/// What a confirmation rests on: the version of the file's attributes, the cache epoch, and the lease on its data.
-pub(crate) type Basis = (u64, u64, Option<u64>);
+/// What a confirmation rests on. A later basis compares greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Basis {
+    /// Of the file's attributes.
+    pub version: u64,
+    pub cache_epoch: u64,
+    /// Names the lease on the file's data.
+    pub lease: Option<u64>,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Confirmed {

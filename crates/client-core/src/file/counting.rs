@@ -9,8 +9,10 @@ use holdfast_wire::namespace::{Mutation, Outcome, SetAttributes};
 
 /// Claims the blocks of buffered writes. `is_short`: the file gives up the reservation that it does not need.
 pub(crate) fn begin_claim(file: &mut File, is_short: bool) -> Mutation {
-    let (used, keep) = (file.block_view().claim(), is_short.then(|| file.length()));
-    let (written, overdraw) = (begin(file, used.clone(), Vec::new()), file.blocks.take_overdraft(&used));
+    let used = file.block_view().claim();
+    let keep = is_short.then(|| file.length());
+    let written = begin(file, used.clone(), Vec::new());
+    let overdraw = file.blocks.take_overdraft(&used);
     file.queue.begin(Op::Claim { keep });
     file.fresh.on_request();
     let count = Count { generation: file.base().generation, written, keep, used, freed: Vec::new(), overdraw };
@@ -19,14 +21,16 @@ pub(crate) fn begin_claim(file: &mut File, is_short: bool) -> Mutation {
 
 /// Counts or frees blocks for a call that holds the file's queue.
 pub(crate) fn begin_count(file: &mut File, used: Vec<ByteRange>, freed: Vec<ByteRange>, is_short: bool) -> Mutation {
-    let (written, keep) = (begin(file, used.clone(), freed.clone()), is_short.then(|| file.length()));
+    let written = begin(file, used.clone(), freed.clone());
+    let keep = is_short.then(|| file.length());
     let count = Count { generation: file.base().generation, written, keep, used, freed, overdraw: false };
     Mutation::Count { inode: file.inode(), count: Box::new(count) }
 }
 
 /// Begins a change of attributes. A size that the file's writes do not reach leaves a hole.
 pub(crate) fn begin_set(file: &mut File, set: SetAttributes) -> Mutation {
-    let (inode, length) = (file.inode(), file.length());
+    let inode = file.inode();
+    let length = file.length();
     file.begin_set(&set);
     let is_mapped = file.base().allocation().is_mapped();
     let has_holes = |size: &u64| *size > 0 && (is_mapped || whole_blocks(*size) > written_tail(file).end);
@@ -72,6 +76,8 @@ pub(crate) fn on_counted(file: &mut File, result: Result<Outcome, ClientError>) 
 pub(crate) fn drop_unclaimed(file: &mut File) -> u64 {
     let number = file.data.durable_below();
     let unclaimed: Vec<ByteRange> = file.block_view().unclaimed(ByteRange::new(0, u64::MAX)).collect();
-    unclaimed.into_iter().for_each(|range| file.drop_dirty(range));
+    for range in unclaimed {
+        file.drop_dirty(range);
+    }
     number
 }

@@ -1,7 +1,7 @@
 //! The open files and the names that must yet report changes dropped with an ended session.
 //!
 //! The mount's next sync, and the next `fsync` of each file or directory, fail through `losses.rs`. In addition:
-//! * Every descriptor that was open for writing fails its own next `fsync`, whoever was told before.
+//! * Every descriptor that was open for writing fails its own next `fsync`, even if another was told before.
 //! * Until then it fails `read` and `close`, so that a database cannot read back an old page and build on it. Buffered
 //!   writes go on, for programs that never sync.
 //! * A descriptor of a file that no longer exists fails for good.

@@ -54,8 +54,13 @@ struct Segment {
     newest: u64,
 }
 
-/// Bytes taken out, with their places, and number and age of the oldest write among them.
-type Removed = (Vec<(u64, Bytes)>, Option<(u64, Instant)>);
+/// Bytes that were taken out.
+struct Removed {
+    /// Each with its offset.
+    parts: Vec<(u64, Bytes)>,
+    /// The number and the time of the oldest write among them.
+    oldest: Option<(u64, Instant)>,
+}
 
 /// The dirty bytes of one file.
 pub(crate) struct Extents {
@@ -145,7 +150,7 @@ impl Extents {
         if let Some(kept) = &mut self.kept {
             kept.insert(offset, data.clone());
         }
-        let replaced = self.remove(offset, offset + data.len() as u64).1;
+        let replaced = self.remove(offset, offset + data.len() as u64).oldest;
         let (number, since) = replaced.map_or((newest, since), |older| older.min((newest, since)));
         while !data.is_empty() {
             let room = self.block_bytes - offset % self.block_bytes;
@@ -212,7 +217,7 @@ impl Extents {
         if let Some(kept) = &mut self.kept {
             kept.cut(start, end);
         }
-        self.remove(start, end).1
+        self.remove(start, end).oldest
     }
 
     /// Starts to track the journaled bytes.
@@ -247,7 +252,7 @@ impl Extents {
         let mut removed = Vec::new();
         let mut oldest: Option<(u64, Instant)> = None;
         if start >= end {
-            return (removed, oldest);
+            return Removed { parts: removed, oldest };
         }
         let first = self.segments.range(..=start).next_back().map_or(start, |(at, _)| *at);
         let keys: Vec<u64> = self.segments.range(first..end).map(|(at, _)| *at).collect();
@@ -259,7 +264,8 @@ impl Extents {
             let mut segment = self.segments.remove(&at).expect("listed above");
             self.order.remove(&(segment.number, at));
             let bytes = segment.content.share().clone();
-            let (from, to) = (start.max(at), end.min(at + length));
+            let from = start.max(at);
+            let to = end.min(at + length);
             self.account(from, to - from, false);
             if at < from {
                 self.put_back(at, bytes.slice(..(from - at) as usize), &segment);
@@ -271,7 +277,7 @@ impl Extents {
             oldest = Some(oldest.map_or(age, |older| older.min(age)));
             removed.push((from, bytes.slice((from - at) as usize..(to - at) as usize)));
         }
-        (removed, oldest)
+        Removed { parts: removed, oldest }
     }
 
     fn put_back(&mut self, at: u64, bytes: Bytes, of: &Segment) {
@@ -285,7 +291,8 @@ impl Extents {
     /// When no segment starts at `at`.
     pub fn run_around(&self, at: u64, may_go: impl Fn(u64, u64) -> bool) -> Option<(u64, u64)> {
         let floor = at - at % self.block_bytes;
-        let (mut start, mut end) = (at, at + self.segments[&at].content.len() as u64);
+        let mut start = at;
+        let mut end = at + self.segments[&at].content.len() as u64;
         let may_go = |segment: &Segment| may_go(segment.number, segment.newest);
         if !may_go(&self.segments[&at]) {
             return None;
@@ -307,7 +314,7 @@ impl Extents {
 
     /// Takes out a run that has no gap, to be sent.
     pub fn take(&mut self, start: u64, end: u64) -> Taken {
-        let (parts, oldest) = self.remove(start, end);
+        let Removed { parts, oldest } = self.remove(start, end);
         let (number, since) = oldest.expect("a run is not empty");
         debug_assert_eq!(parts.iter().map(|(_, b)| b.len() as u64).sum::<u64>(), end - start, "the run has no gap");
         Taken { end, pieces: parts.into_iter().map(|(_, bytes)| bytes).collect(), number, since }
@@ -321,7 +328,8 @@ impl Extents {
         let first = self.segments.range(..=start).next_back().map_or(start, |(at, _)| *at);
         for (at, segment) in self.segments.range_mut(first..end) {
             let length = segment.content.len() as u64;
-            let (from, to) = (start.max(*at), end.min(at + length));
+            let from = start.max(*at);
+            let to = end.min(at + length);
             if from < to {
                 let bytes = segment.content.share();
                 found(from, bytes.slice((from - at) as usize..(to - at) as usize));

@@ -44,7 +44,8 @@ impl Freshness {
     }
 
     pub fn distrust(&mut self) {
-        (self.needs_refresh, self.is_unverified) = (true, true);
+        self.needs_refresh = true;
+        self.is_unverified = true;
     }
 
     /// A request that returns the attributes is sent.

@@ -155,12 +155,16 @@ impl Guards {
     /// A request of the previous worker may have been applied after this worker's.
     pub fn distrust(&mut self) {
         let settled = self.files.values_mut().filter(|entry| !entry.is_changing());
-        settled.for_each(|entry| entry.recorded = Recorded::Unknown);
+        for entry in settled {
+            entry.recorded = Recorded::Unknown;
+        }
     }
 
     /// The service has dropped the session's guards, and the journal its records. The programs go on.
     pub fn on_session_ended(&mut self) {
-        self.files.values_mut().for_each(|entry| entry.recorded = Recorded::Known(None));
+        for entry in self.files.values_mut() {
+            entry.recorded = Recorded::Known(None);
+        }
         self.touched.extend(self.files.keys());
     }
 

@@ -72,7 +72,8 @@ mod tests {
     fn changes_lead_to_the_newest_bytes_of_each_place() {
         for seed in 0..100 {
             let mut prng = Prng::new(seed);
-            let (mut kept, mut model) = (Kept::default(), vec![None; 400]);
+            let mut kept = Kept::default();
+            let mut model = vec![None; 400];
             let mut records: BTreeMap<u64, Bytes> = BTreeMap::new();
             for number in 0..60 {
                 let start = prng.below(300);

@@ -55,7 +55,8 @@ impl FileLosses {
         self.last = Some(error);
         self.untold.extend(writers);
         if !heard {
-            (self.is_unheard, self.writes_refused) = (true, 0);
+            self.is_unheard = true;
+            self.writes_refused = 0;
         }
     }
 
@@ -118,13 +119,7 @@ impl MountLosses {
     }
 
     /// Acknowledged writes to a file were lost. `synced`: a waiting sync of the mount reports it now.
-    pub fn add(
-        &mut self,
-        (inode, file): (InodeId, &FileLosses),
-        error: &ClientError,
-        synced: bool,
-        journal: &mut Journal,
-    ) {
+    pub fn add(&mut self, inode: InodeId, file: &FileLosses, error: &ClientError, synced: bool, journal: &mut Journal) {
         if !synced {
             self.unsynced = Some(error.clone());
             journal.put(UNSYNCED, &Loss::of(error));
@@ -151,14 +146,16 @@ impl MountLosses {
     /// Writes all records anew.
     pub fn record(&self, journal: &mut Journal) {
         self.dropped.record(journal);
-        self.unsynced.iter().for_each(|error| journal.put(UNSYNCED, &Loss::of(error)));
+        if let Some(error) = &self.unsynced {
+            journal.put(UNSYNCED, &Loss::of(error));
+        }
         for (inode, error) in &self.untold {
             journal.put(Key(Kind::Session, UNTOLD, inode.0), &Loss::of(error));
         }
     }
 
     /// A write, an `fsync` or a writer's `close` reports a loss of a file.
-    pub fn told(&mut self, (inode, file): (InodeId, &mut FileLosses), journal: &mut Journal) {
+    pub fn told(&mut self, inode: InodeId, file: &mut FileLosses, journal: &mut Journal) {
         file.reported = file.acknowledged;
         if self.untold.remove(&inode).is_some() {
             journal.remove(Key(Kind::Session, UNTOLD, inode.0));

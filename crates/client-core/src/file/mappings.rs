@@ -57,11 +57,12 @@ impl Mappings {
     }
 
     /// The kernel writes back the bytes from `first` to `last`. Returns whether they are the first since a sync.
-    pub fn on_stored(&mut self, inode: InodeId, (first, last): (u64, u64), now: Instant) -> bool {
+    pub fn on_stored(&mut self, inode: InodeId, first: u64, last: u64, now: Instant) -> bool {
         let known = &mut self.files.entry(inode).or_default().stores;
         let is_first = known.is_none();
         let stores = known.get_or_insert(Stores { first, last, since: now });
-        (stores.first, stores.last) = (stores.first.min(first), stores.last.max(last));
+        stores.first = stores.first.min(first);
+        stores.last = stores.last.max(last);
         is_first
     }
 
@@ -128,7 +129,7 @@ mod tests {
         for (program, size, held, expected) in cases {
             let mut mappings = Mappings::default();
             assert!(!mappings.is_shared_memory(FILE, size, held), "{program}: no store");
-            mappings.on_stored(FILE, (0, size.min(4096) - 1), Instant(0));
+            mappings.on_stored(FILE, 0, size.min(4096) - 1, Instant(0));
             assert_eq!(mappings.is_shared_memory(FILE, size, held), expected, "{program}");
             mappings.clear_stores(FILE);
             assert!(!mappings.is_shared_memory(FILE, size, held), "{program}: synced");

@@ -114,11 +114,14 @@ impl OpenState {
         if !self.is_open() {
             self.opened_at = now;
         }
-        (self.handles, self.writers) = (self.handles + 1, self.writers + u32::from(write));
+        self.handles += 1;
+        self.writers += u32::from(write);
     }
 
     pub(super) fn remove(&mut self, write: bool, now: Instant) {
-        (self.handles, self.writers, self.closed_at) = (self.handles - 1, self.writers - u32::from(write), now);
+        self.handles -= 1;
+        self.writers -= u32::from(write);
+        self.closed_at = now;
         self.is_exposed &= self.has_writers();
         self.was_closed_empty &= self.has_writers();
     }
@@ -154,7 +157,8 @@ impl OpenState {
 
     /// A `close` follows the write `number`, and makes sure that a crash does not tear what is written so far.
     pub fn on_close(&mut self, number: u64) {
-        (self.has_unclosed_change, self.closed_to) = (false, number);
+        self.has_unclosed_change = false;
+        self.closed_to = number;
     }
 
     pub(super) fn has_unclosed_change(&self) -> bool {
@@ -195,7 +199,8 @@ impl OpenState {
     }
 
     pub(super) fn begin_close(&mut self, keep_reading: bool) {
-        (self.in_flight, self.is_recorded_writer) = (Some(Message::Close), false);
+        self.in_flight = Some(Message::Close);
+        self.is_recorded_writer = false;
         if !keep_reading {
             self.record = Record::No;
         }
@@ -220,7 +225,8 @@ impl Poll {
     pub fn take_turn(&mut self, now: Instant) -> bool {
         let is_due = now >= self.last + self.pause;
         if is_due {
-            (self.last, self.pause) = (now, (self.pause * 2).min(POLL_PAUSE_MAX));
+            self.last = now;
+            self.pause = (self.pause * 2).min(POLL_PAUSE_MAX);
         }
         is_due
     }

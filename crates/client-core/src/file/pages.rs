@@ -130,7 +130,8 @@ impl Pages {
         let Some(file) = self.files.get_mut(&inode) else { return };
         let first = file.range(..=start).next_back().map_or(start, |(at, _)| *at);
         for (at, segment) in file.range_mut(first..end) {
-            let (from, to) = (start.max(*at), end.min(at + segment.bytes.len() as u64));
+            let from = start.max(*at);
+            let to = end.min(at + segment.bytes.len() as u64);
             if from < to {
                 self.clock += 1;
                 self.by_use.remove(&segment.used);
@@ -162,8 +163,11 @@ mod tests {
 
     #[test]
     fn trimming_evicts_what_was_not_used_since_the_last_time() {
-        let (ino, mut pages) = (InodeId(5), Pages::new(1 << 20));
-        (0..2).for_each(|i| pages.insert(ino, i * 1000, Bytes::from(vec![1; 1000]), 1000));
+        let ino = InodeId(5);
+        let mut pages = Pages::new(1 << 20);
+        for i in 0..2 {
+            pages.insert(ino, i * 1000, Bytes::from(vec![1; 1000]), 1000);
+        }
         pages.trim();
         assert!(pages.covers(ino, 0, 2000));
         pages.overlay(ino, 0, 1, |_, _| {});

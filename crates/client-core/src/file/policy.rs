@@ -78,40 +78,59 @@ impl Policy {
         Instant(at - at % (self.writeback_delay.as_nanos() as u64 / DEADLINES_PER_DELAY).max(1))
     }
 
-    /// Picks the next operation of a file that has none in flight.
+    /// Picks the next operation of a file that has none in flight. The first rule that applies wins: those that make
+    /// the attributes right come first, then those that calls wait for, and then those that let writes go on.
     pub fn next_step(&self, file: &mut File) -> Option<Step> {
+        // Every rule below decides by the attributes. A change is also ordered with the writes before it, which were
+        // made without a lease and may have met another host's truncate.
         let is_stale = !file.is_gone() && !file.fresh.covers_all();
         if file.fresh.needs_refresh() || (is_stale && file.queue.next_change().is_some()) {
             return Some(Step::Refresh);
         }
-        // The service must know of writes beyond the size before a truncate, or it would not remove them.
+        // A call waits for each change, and reads and writes wait for a change of the data. But the service must know
+        // of writes beyond the size before a truncate, or it would not remove them.
         let awaits_race = |change: &Change| change.touches_data() && !file.is_gone() && file.data.has_race();
         if file.queue.next_change().is_some_and(|change| !awaits_race(change)) {
             return self.next_change(file);
         }
+        // Nothing can be committed or reserved any more, and only appends may still wait.
         if file.is_gone() {
             return Some(Step::FailAppends);
         }
+        // An `fallocate`, or a write that has survived a truncate, extends the file. A commit needs a reservation.
         if file.data.surviving_end() > file.limit() {
             return Some(self.reserve(file, file.data.surviving_end()));
         }
         file.size.extend(file.data.take_surviving_end());
-        let end = file.block_view().reservable(file.data.dirty().end());
+        // The size to commit is unknown until storage has said which writes have survived.
         if !file.data.raced().is_empty() {
-            Some(Step::CheckRaced)
-        } else if file.queue.next_change().is_some() {
-            self.next_change(file)
-        } else if self.is_commit_due(file) {
-            Some(Step::Commit)
-        } else if (end > file.limit() && !self.is_refused) || self.nears_limit(file, end) {
-            Some(self.reserve(file, end))
-        } else if self.is_claim_due(file, is_stale) {
-            Some(Step::Claim)
-        } else if is_stale {
-            Some(Step::Refresh)
-        } else {
-            (file.queue.has_appends() && (self.buffers() || !file.size.is_reserved())).then_some(Step::Append)
+            return Some(Step::CheckRaced);
         }
+        // This change has waited for the race, which is settled now.
+        if file.queue.next_change().is_some() {
+            return self.next_change(file);
+        }
+        // Syncs and other hosts wait for a commit. A stream keeps asking for reservations, which must not postpone it.
+        if self.is_commit_due(file) {
+            return Some(Step::Commit);
+        }
+        // Dirty bytes cannot be flushed beyond the reservation. After a refusal, the file waits for the reclaim.
+        let end = file.block_view().reservable(file.data.dirty().end());
+        if (end > file.limit() && !self.is_refused) || self.nears_limit(file, end) {
+            return Some(self.reserve(file, end));
+        }
+        // A reservation pays only for the gapless tail. The other dirty blocks need a claim.
+        if self.is_claim_due(file, is_stale) {
+            return Some(Step::Claim);
+        }
+        // The answers to the three requests above have the attributes too, so this one is needed only without them.
+        if is_stale {
+            return Some(Step::Refresh);
+        }
+        // On a contended file, the last appends are committed and their reservation is released first. Other hosts
+        // get their turn in between.
+        let may_append = self.buffers() || !file.size.is_reserved();
+        (file.queue.has_appends() && may_append).then_some(Step::Append)
     }
 
     fn next_change(&self, file: &mut File) -> Option<Step> {
@@ -127,8 +146,10 @@ impl Policy {
     // ---- size commits ----
 
     fn is_commit_due(&self, file: &File) -> bool {
-        let (durable, defers_size) = (file.data.durable_below(), self.rights.has(Rights::DEFER_SIZE));
-        let (size, is_due) = (file.base().size, |since| self.due(since) <= self.now);
+        let durable = file.data.durable_below();
+        let defers_size = self.rights.has(Rights::DEFER_SIZE);
+        let size = file.base().size;
+        let is_due = |since| self.due(since) <= self.now;
         if file.syncs().iter().any(|sync| sync.target < durable && file.awaits_commit(sync, defers_size))
             || (file.size_due(Duration::ZERO).is_some_and(is_due) && self.committable(file) > size)
         {
@@ -193,7 +214,7 @@ impl Policy {
     }
 
     fn nears_limit(&self, file: &File, end: u64) -> bool {
-        let known = file.limit().max(file.size.requested().0);
+        let known = file.limit().max(file.size.requested().bound);
         self.buffers()
             && !self.is_reclaiming
             && file.size.is_reserved()
@@ -224,7 +245,8 @@ impl Policy {
         if file.holds_back_flushes() {
             return (None, Awaited::default());
         }
-        let (dirty, limit) = (file.data.dirty(), file.limit());
+        let dirty = file.data.dirty();
+        let limit = file.limit();
         let is_urgent = is_urgent || !self.buffers() || file.is_recalled() || self.is_reclaiming;
         let target = file.syncs().iter().map(|sync| sync.target).fold(file.data.hurried_to(), u64::max);
         // A full block waits for its reservation. Only a range that is due is cut at the limit.

@@ -173,7 +173,8 @@ impl OpQueue {
     }
 
     pub fn begin_survey(&mut self, survey: Survey) {
-        (self.current, self.survey) = (Some(Op::Change { left: 1 }), Some(Box::new(survey)));
+        self.current = Some(Op::Change { left: 1 });
+        self.survey = Some(Box::new(survey));
     }
 
     pub fn survey(&mut self) -> Option<&mut Survey> {
@@ -185,7 +186,8 @@ impl OpQueue {
     }
 
     pub fn begin_allocating(&mut self, allocating: Allocating) {
-        (self.current, self.allocating) = (Some(Op::Change { left: 1 }), Some(Box::new(allocating)));
+        self.current = Some(Op::Change { left: 1 });
+        self.allocating = Some(Box::new(allocating));
     }
 
     pub fn allocating(&mut self) -> Option<&mut Allocating> {

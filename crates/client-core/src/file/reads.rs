@@ -61,6 +61,14 @@ impl View {
     }
 }
 
+/// The arguments of a `Call::Read`.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadCall {
+    pub handle: HandleId,
+    pub offset: u64,
+    pub length: u32,
+}
+
 /// A read call.
 pub(crate) struct Read {
     pub id: CallId,
@@ -70,14 +78,14 @@ pub(crate) struct Read {
     /// It shows local writes up to this number, and is answered after them. Another host might else read older bytes
     /// later.
     pub shows_write: Option<u64>,
-    request: (HandleId, u64, u32),
+    request: ReadCall,
     parts: Assembly,
     seen: Option<Seen>,
 }
 
 impl Read {
     pub fn call(&self) -> Call {
-        let (handle, offset, length) = self.request;
+        let ReadCall { handle, offset, length } = self.request;
         Call::Read { handle, offset, length }
     }
 
@@ -196,12 +204,15 @@ impl Reads {
     /// Begins a read that ends at `end`. Returns it if all its bytes are in memory.
     pub fn begin(
         &mut self,
-        (id, request): (CallId, (HandleId, u64, u32)),
+        id: CallId,
+        request: ReadCall,
         end: u64,
-        (file, view): (&mut File, View),
+        file: &mut File,
+        view: View,
         pages: &mut Pages,
     ) -> Option<Read> {
-        let (inode, (_, offset, length)) = (file.inode(), request);
+        let inode = file.inode();
+        let ReadCall { offset, length, .. } = request;
         let mut parts = Assembly { start: offset, end, parts: BTreeMap::new() };
         if !view.is_contended {
             file.data.overlay_dirty(offset, end, |at, bytes| parts.put(at, bytes));
@@ -214,7 +225,9 @@ impl Reads {
         }
         let mut missing = parts.gaps();
         let stored_end = view.stored_end(file);
-        missing.iter().for_each(|(start, end)| parts.put_zeros(stored_end.max(*start), *end));
+        for (start, end) in missing.iter() {
+            parts.put_zeros(stored_end.max(*start), *end);
+        }
         missing.retain(|(start, _)| *start < stored_end);
         let shows_write = !view.is_cached && !view.is_contended && file.data.is_pending(offset, end);
         let shows_write = shows_write.then_some(file.data.last_number());
@@ -227,7 +240,9 @@ impl Reads {
         self.last_number += 1;
         let number = self.last_number;
         self.reads.insert(number, read);
-        missing.into_iter().for_each(|(start, end)| self.fetch_gap(file, view, start, end.min(stored_end), number));
+        for (start, end) in missing {
+            self.fetch_gap(file, view, start, end.min(stored_end), number);
+        }
         None
     }
 
@@ -275,7 +290,8 @@ impl Reads {
 
     /// Rounds a range to blocks or runs of them, or to the whole of a small file, within one request.
     fn widen(&mut self, file: &File, view: View, start: u64, end: u64) -> (u64, u64) {
-        let (request, stored) = (start - start % self.request_bytes, view.stored_end(file));
+        let request = start - start % self.request_bytes;
+        let stored = view.stored_end(file);
         let (from, to) = match stored <= WHOLE_BYTES && !self.by_inode.contains_key(&file.inode()) {
             true => (0, stored),
             false => {
@@ -283,7 +299,8 @@ impl Reads {
                 (start - start % width, end.next_multiple_of(width).min(stored))
             }
         };
-        let (from, to) = (from.max(request), to.min(request + self.request_bytes).max(end));
+        let from = from.max(request);
+        let to = to.min(request + self.request_bytes).max(end);
         if self.may_be_damaged(file.inode(), from, to) { (start, end) } else { (from, to) }
     }
 
@@ -306,7 +323,9 @@ impl Reads {
         let mut stale = Vec::new();
         file.data.overlay_dirty(start, end, |at, bytes| stale.push((at, at + bytes.len() as u64)));
         stale.extend(file.data.in_flight_within(start, end).map(|(at, bytes)| (at, at + bytes.len() as u64)));
-        let (inode, generation, waiting) = (file.inode(), file.base().generation, Vec::new());
+        let inode = file.inode();
+        let generation = file.base().generation;
+        let waiting = Vec::new();
         let range = Assembly { start, end, parts: BTreeMap::new() };
         let fetch =
             Fetch { inode, view, generation, confirms: None, range, stored_end: 0, stale, waiting, is_read_ahead };
@@ -345,19 +364,25 @@ impl Reads {
     /// Fetches what a stream that has just read this range will want next.
     pub fn read_ahead(
         &mut self,
-        (file, view): (&mut File, View),
+        file: &mut File,
+        view: View,
         stream: &mut Stream,
         pages: &Pages,
-        read: (u64, u64),
+        offset: u64,
+        end: u64,
     ) {
-        let ((offset, end), stored, request) = (read, view.stored_end(file), self.request_bytes);
+        let stored = view.stored_end(file);
+        let request = self.request_bytes;
         if offset.abs_diff(stream.next) > DISORDER_BYTES || (stream.next == 0 && offset > 0) {
-            return *stream = Stream { next: end, window: 0, fetched_to: end };
+            *stream = Stream { next: end, window: 0, fetched_to: end };
+            return;
         }
         if end > stream.next {
-            (stream.next, stream.window) = (end, (stream.window * 2).clamp(WINDOW_BYTES_MIN, self.window_max));
+            stream.next = end;
+            stream.window = (stream.window * 2).clamp(WINDOW_BYTES_MIN, self.window_max);
         }
-        let (mut at, upto) = (stream.fetched_to.max(end), (stream.next + stream.window).min(stored));
+        let mut at = stream.fetched_to.max(end);
+        let upto = (stream.next + stream.window).min(stored);
         // Waiting for a good part of a request keeps requests large.
         if upto < at + (request / 2).min(stream.window) && upto < stored {
             return;

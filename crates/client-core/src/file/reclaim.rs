@@ -27,10 +27,10 @@ pub(crate) struct Reclaim {
 
 fn has_spare(file: &File) -> bool {
     let exceeds = |more: u64, less: u64| more.div_ceil(BLOCK_BYTES) > less.div_ceil(BLOCK_BYTES);
-    let (bound, least) = file.size.requested();
+    let requested = file.size.requested();
     // A closing file has forgotten its reservation before the service has.
     file.open.is_closing()
-        || (file.queue.current() == Some(Op::Reserve) && exceeds(bound, least))
+        || (file.queue.current() == Some(Op::Reserve) && exceeds(requested.bound, requested.least))
         || (file.size.is_reserved() && exceeds(file.base().size_bound, file.length()))
 }
 
@@ -81,7 +81,9 @@ impl Reclaim {
         if is_late {
             self.impatient_until = now + PATIENCE;
         }
-        self.refused.iter().for_each(|inode| _ = files.touch(*inode));
+        for inode in &self.refused {
+            files.touch(*inode);
+        }
         self.retrying.append(&mut self.refused);
     }
 }

@@ -48,7 +48,8 @@ impl Retained {
         self.cost = 0;
         for (at, piece) in std::mem::take(&mut self.pieces) {
             let length = piece.len() as u64;
-            let (head, tail) = (start.saturating_sub(at).min(length), end.saturating_sub(at).min(length));
+            let head = start.saturating_sub(at).min(length);
+            let tail = end.saturating_sub(at).min(length);
             if head > 0 {
                 self.push(at, piece.slice(..head as usize));
             }
@@ -70,7 +71,8 @@ impl Retained {
     /// Frees the memory. The file cannot be replayed until its size is committed.
     pub(super) fn give_up(&mut self) {
         let ends = self.pieces.drain(..).map(|(at, piece)| at + piece.len() as u64);
-        (self.missing_to, self.cost) = (ends.fold(self.missing_to, u64::max), 0);
+        self.missing_to = ends.fold(self.missing_to, u64::max);
+        self.cost = 0;
     }
 
     /// The memory cost when this was last called, and now.
@@ -82,7 +84,9 @@ impl Retained {
 /// The newest value of each byte, by offset, of pieces that are in the order of writing.
 pub(crate) fn flatten(pieces: &[(u64, Bytes)]) -> BTreeMap<u64, Bytes> {
     let mut kept = Kept::default();
-    pieces.iter().for_each(|(at, piece)| kept.insert(*at, piece.clone()));
+    for (at, piece) in pieces.iter() {
+        kept.insert(*at, piece.clone());
+    }
     kept.into_pieces()
 }
 

@@ -21,12 +21,20 @@ use std::collections::BTreeMap;
 const REACH_GROUPS: u64 = 4;
 const REACH_GROWTH: u64 = 16;
 
+/// The arguments of a `Call::Seek`.
+#[derive(Clone, Copy)]
+pub(crate) struct SeekCall {
+    pub handle: HandleId,
+    pub offset: u64,
+    pub seek: Seek,
+}
+
 /// One call.
 pub(crate) struct Search {
     pub id: CallId,
     pub inode: InodeId,
     pub generation: Generation,
-    request: (HandleId, u64, Seek),
+    request: SeekCall,
     size: u64,
     /// Beyond this, storage has no data.
     stored: u64,
@@ -49,7 +57,7 @@ enum Found {
 
 impl Search {
     pub fn call(&self) -> Call {
-        let (handle, offset, seek) = self.request;
+        let SeekCall { handle, offset, seek } = self.request;
         Call::Seek { handle, offset, seek }
     }
 
@@ -73,7 +81,10 @@ impl Search {
     /// The questions of the next round. There are none if the search is over.
     pub fn next_round(&mut self, calls: &Calls, groups: u32) -> Vec<Question> {
         let is_wanted = self.failed.is_none() && calls.is_pending(self.id);
-        let (Found::Needs(needed), true) = (self.found(), is_wanted) else { return Vec::new() };
+        let Found::Needs(needed) = self.found() else { return Vec::new() };
+        if !is_wanted {
+            return Vec::new();
+        }
         let first = self.first_unknown();
         if self.rounds == 1 {
             let names = (first..=(self.stored - 1) / CHUNK_BYTES).take(groups as usize);
@@ -85,14 +96,15 @@ impl Search {
         let question =
             |(name, from): (&_, &u64)| Question { name: *name, from: ChunkIndex(*from), upto: ChunkIndex(upto) };
         let questions: Vec<Question> = open.map(question).collect();
-        (self.rounds, self.in_flight) = (self.rounds + 1, questions.len());
+        self.rounds += 1;
+        self.in_flight = questions.len();
         questions
     }
 
     /// Returns whether the round is complete.
-    pub fn on_answer(&mut self, question: Question, answer: Allocated) -> bool {
+    pub fn on_answer(&mut self, question: Question, answer: Result<Allocated, ClientError>) -> bool {
         match answer {
-            Ok((ranges, through)) => {
+            Ok(Allocated { ranges, through }) => {
                 self.groups.insert(question.name, through.min(question.upto).0.saturating_add(1));
                 let stored = self.stored;
                 self.add(ranges.into_iter().filter(|range| range.start < stored).map(|range| (range.start, range.end)));
@@ -104,8 +116,9 @@ impl Search {
     }
 
     fn add(&mut self, ranges: impl Iterator<Item = (u64, u64)>) {
-        self.data
-            .extend(ranges.map(|(start, end)| whole_blocks(start, end)).filter(|range| range.end > self.request.1));
+        self.data.extend(
+            ranges.map(|(start, end)| whole_blocks(start, end)).filter(|range| range.end > self.request.offset),
+        );
         merge(&mut self.data);
     }
 
@@ -119,7 +132,7 @@ impl Search {
     }
 
     fn found(&self) -> Found {
-        let (_, offset, seek) = self.request;
+        let SeekCall { offset, seek, .. } = self.request;
         let known = self.known();
         let needs = |upto: u64| Found::Needs(upto.min(self.stored - 1) / CHUNK_BYTES);
         let mut later = self.data.iter().filter(|range| range.end > offset);
@@ -176,8 +189,9 @@ pub(crate) struct Seeks {
 
 impl Seeks {
     /// Begins a search within the file's length, and returns its number.
-    pub fn begin(&mut self, id: CallId, request: (HandleId, u64, Seek), file: &mut File, is_leased: bool) -> u64 {
-        let (offset, chunk) = (request.1, request.1 / CHUNK_BYTES);
+    pub fn begin(&mut self, id: CallId, request: SeekCall, file: &mut File, is_leased: bool) -> u64 {
+        let offset = request.offset;
+        let chunk = request.offset / CHUNK_BYTES;
         let mut search = Search {
             id,
             inode: file.inode(),
@@ -215,6 +229,8 @@ impl Seeks {
     }
 
     pub fn restart_all(&mut self, calls: &mut Calls) {
-        std::mem::take(&mut self.searches).into_values().for_each(|search| calls.restart(search.id, search.call()));
+        for search in std::mem::take(&mut self.searches).into_values() {
+            calls.restart(search.id, search.call());
+        }
     }
 }

@@ -26,6 +26,14 @@ pub(crate) struct Commit {
     pub sparse: bool,
 }
 
+/// A request for a size reservation.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Requested {
+    pub bound: u64,
+    /// How much of it is needed.
+    pub least: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct SizeState {
     /// The end of the durable bytes that no commit covers.
@@ -42,8 +50,8 @@ pub(crate) struct SizeState {
     written_at: Instant,
     /// The session holds a reservation, which it must release.
     is_reserved: bool,
-    /// The last reservation that was requested, and how much of it was needed.
-    requested: (u64, u64),
+    /// The last reservation that was requested.
+    requested: Requested,
 }
 
 impl SizeState {
@@ -76,7 +84,7 @@ impl SizeState {
         self.is_reserved
     }
 
-    pub fn requested(&self) -> (u64, u64) {
+    pub fn requested(&self) -> Requested {
         self.requested
     }
 
@@ -93,7 +101,8 @@ impl SizeState {
 
     pub(super) fn show(&self, shown: &mut Attributes) {
         if let Some(mtime) = self.attributes.mtime {
-            (shown.mtime, shown.ctime) = (mtime, shown.ctime.max(mtime));
+            shown.mtime = mtime;
+            shown.ctime = shown.ctime.max(mtime);
         }
         shown.sparse |= self.attributes.sparse;
         if self.attributes.clear_set_ids {
@@ -102,7 +111,8 @@ impl SizeState {
     }
 
     pub(super) fn on_write(&mut self, mtime: Timestamp, clear_set_ids: bool, sparse: bool, now: Instant) {
-        (self.attributes.mtime, self.written_at) = (Some(mtime), now);
+        self.attributes.mtime = Some(mtime);
+        self.written_at = now;
         self.attributes.clear_set_ids |= clear_set_ids;
         self.attributes.sparse |= sparse;
     }
@@ -115,7 +125,8 @@ impl SizeState {
     /// A range that was written at `since` is durable.
     pub(super) fn on_stored(&mut self, base: &Attributes, start: u64, end: u64, since: Instant) {
         if self.end <= base.size {
-            (self.since, self.stored_to) = (since, base.size);
+            self.since = since;
+            self.stored_to = base.size;
         }
         if start <= self.stored_to.max(base.size) {
             self.stored_to = self.stored_to.max(end);
@@ -137,7 +148,8 @@ impl SizeState {
     }
 
     pub(super) fn on_committed(&mut self, commit: &Commit, covers: u64, now: Instant) {
-        (self.committed_to, self.since) = (self.committed_to.max(covers), now);
+        self.committed_to = self.committed_to.max(covers);
+        self.since = now;
         self.attributes.clear_set_ids &= !commit.clear_set_ids;
         self.attributes.sparse &= !commit.sparse;
         self.attributes.mtime.take_if(|mtime| *mtime == commit.mtime);
@@ -170,7 +182,8 @@ impl SizeState {
     }
 
     pub(super) fn drop_all(&mut self) {
-        (self.end, self.attributes) = Default::default();
+        self.end = 0;
+        self.attributes = WriteAttributes::default();
     }
 
     pub fn restore(&mut self, attributes: WriteAttributes) {
@@ -182,6 +195,6 @@ impl SizeState {
     }
 
     pub(super) fn on_request(&mut self, bound: u64, least: u64) {
-        self.requested = (bound, least);
+        self.requested = Requested { bound, least };
     }
 }

@@ -43,16 +43,21 @@ impl Snapshots {
         if let Some(stored) = self.stored.remove(&inode) {
             let undecided = file.iter().flat_map(|file| file.data.undecided()).filter_map(|flush| flush.sequence);
             let kept: BTreeSet<Sequence> = undecided.filter(|sequence| stored.contains(sequence)).collect();
-            stored.difference(&kept).for_each(|sequence| journal.forget(Kind::Change, sequence.0));
+            for sequence in stored.difference(&kept) {
+                journal.forget(Kind::Change, sequence.0);
+            }
             self.stored.extend((!kept.is_empty()).then_some((inode, kept)));
         }
         let Some(file) = file else {
             if self.written.remove(&inode).is_some() {
-                [Kind::File, Kind::Written, Kind::Bytes].into_iter().for_each(|kind| journal.forget(kind, inode.0));
+                for kind in [Kind::File, Kind::Written, Kind::Bytes] {
+                    journal.forget(kind, inode.0);
+                }
             }
             return;
         };
-        let (state, mtime) = (state_of(file, leases), file.size.attributes().mtime);
+        let state = state_of(file, leases);
+        let mtime = file.size.attributes().mtime;
         let (old_state, old_mtime) = self.written.insert(inode, (state, mtime)).unzip();
         if old_state != Some(state) {
             journal.put(Key(Kind::File, inode.0, 0), &FileRecord { base: file.base().clone(), state });
@@ -72,7 +77,9 @@ impl Snapshots {
 }
 
 fn state_of(file: &File, leases: &Leases) -> FileState {
-    let (inode, base, attributes) = (file.inode(), file.base(), file.size.attributes());
+    let inode = file.inode();
+    let base = file.base();
+    let attributes = file.size.attributes();
     FileState {
         generation: base.generation,
         size: base.size,
@@ -114,7 +121,9 @@ pub(crate) fn restore(file: &mut File, state: &FileState, mtime: Option<Timestam
 pub(crate) fn restore_bytes(file: &mut File, at: u64, data: &[Bytes], since: Instant, is_through: bool) {
     let number = file.data.next_number();
     file.data.enable_journal();
-    data.iter().for_each(|bytes| file.insert(at, bytes.clone(), number, since));
+    for bytes in data.iter() {
+        file.insert(at, bytes.clone(), number, since);
+    }
     file.losses.acknowledge(number);
     if is_through {
         file.fresh.require(number);

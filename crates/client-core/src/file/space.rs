@@ -58,7 +58,8 @@ impl Need {
     pub fn of(call: &Call, files: &Files) -> Option<Self> {
         match call {
             Call::Write { handle, offset, data, .. } => {
-                let ((inode, mode), length) = (files.handle(*handle)?, data.len() as u64);
+                let (inode, mode) = files.handle(*handle)?;
+                let length = data.len() as u64;
                 let start = if mode.append { files.get(inode)?.length() } else { *offset };
                 Some(Self {
                     inode,
@@ -72,7 +73,8 @@ impl Need {
                 Some(Self { inode: files.handle(*handle)?.0, start: Some(end), end, pool_bytes: 0 })
             }
             Call::Allocate { handle, offset, length } => {
-                let (inode, end) = (files.handle(*handle)?.0, offset.saturating_add(*length));
+                let inode = files.handle(*handle)?.0;
+                let end = offset.saturating_add(*length);
                 Some(Self { inode, start: Some(*offset), end, pool_bytes: *length })
             }
             Call::SetAttributes { inode, set } => {
@@ -86,7 +88,8 @@ impl Need {
     fn is_beyond(self, file: &File) -> bool {
         let view = file.block_view();
         let Some(start) = self.start.filter(|_| view.has_free_holes()) else { return self.end > file.limit() };
-        let (range, below_tail) = (ByteRange::new(start, self.end), ByteRange::new(0, view.tail()));
+        let range = ByteRange::new(start, self.end);
+        let below_tail = ByteRange::new(0, view.tail());
         view.missing(range.within(below_tail)) > 0 || (!range.is_empty() && self.end > file.limit().max(view.tail()))
     }
 }
@@ -106,7 +109,8 @@ impl Grant {
     }
 
     fn set(&mut self, granted: u128) {
-        (self.granted, self.low) = (granted, self.charged.midpoint(granted));
+        self.granted = granted;
+        self.low = self.charged.midpoint(granted);
     }
 }
 
@@ -222,7 +226,8 @@ impl Space {
     /// Lets `close` rely on the grant for a buffered write, instead of waiting for its reservation. Under a limit that
     /// needs `may_overdraw`: a service that can exceed a lowered limit.
     pub fn promise(&mut self, file: &mut File, end: u64, leases: &Leases, is_limited: bool, may_overdraw: bool) {
-        let (inode, is_unlimited) = (file.inode(), !self.is_limited && !is_limited);
+        let inode = file.inode();
+        let is_unlimited = !self.is_limited && !is_limited;
         let may = match self.counts_volume(leases) {
             true => is_unlimited || may_overdraw,
             false => is_unlimited && leases.table.is(inode, State::Held) && leases.covers(inode, Rights::CHANGE),
@@ -247,7 +252,9 @@ impl Space {
     pub fn on_limit_lowered(&mut self) {
         self.volume.set(self.volume.charged.saturating_sub(1));
         // Its answer may predate the change.
-        self.query.iter_mut().for_each(|query| query.cache_epoch = 0);
+        if let Some(query) = &mut self.query {
+            query.cache_epoch = 0;
+        }
         self.is_query_due = true;
     }
 
@@ -256,7 +263,9 @@ impl Space {
         self.charged.entry(file.inode()).and_modify(|end| *end = size.min(*end));
         self.promised.entry(file.inode()).and_modify(|end| *end = size.min(*end));
         // The answer may show as free what the file keeps under its reservation.
-        self.query.iter_mut().for_each(|query| query.unseen += u128::from(counted(file)));
+        if let Some(query) = &mut self.query {
+            query.unseen += u128::from(counted(file));
+        }
     }
 
     pub fn on_refused(&mut self, inode: InodeId) {
@@ -325,9 +334,11 @@ impl Space {
         if !self.is_query_due || self.query.is_some() {
             return false;
         }
-        (self.is_query_due, self.queried_at) = (false, now);
+        self.is_query_due = false;
+        self.queried_at = now;
         self.promised.retain(|inode, _| files.get(*inode).is_some_and(|file| !file.data.dirty().is_empty()));
-        let (before, mut unseen) = (std::mem::take(&mut self.charged), 0);
+        let before = std::mem::take(&mut self.charged);
+        let mut unseen = 0;
         for file in files.iter().filter(|file| !file.is_gone()) {
             let requested = before.get(&file.inode()).copied().filter(|_| !file.queue.is_idle());
             let end = file.length().max(file.limit()).max(requested.unwrap_or(0));
@@ -345,12 +356,15 @@ impl Space {
 
     /// Without `usage` the query has failed, and the next renewal repeats it.
     pub fn on_answer(&mut self, sink: &mut Sink, files: &mut Files, usage: Option<VolumeUsage>, cache_epoch: u64) {
-        let (Some(query), Some(usage), now) = (self.query.take(), usage, sink.now()) else { return };
+        let Some(query) = self.query.take() else { return };
+        let Some(usage) = usage else { return };
+        let now = sink.now();
         if query.cache_epoch == cache_epoch {
             // Without a limit, reservations and holes take nothing.
             let free = if usage.is_limited() { usage.bytes_free } else { u64::MAX };
             self.volume.set((query.charged + u128::from(free)).saturating_sub(query.unseen));
-            (self.volume_epoch, self.is_limited) = (cache_epoch, usage.is_limited());
+            self.volume_epoch = cache_epoch;
+            self.is_limited = usage.is_limited();
         } else {
             self.is_query_due = true;
         }
@@ -364,7 +378,9 @@ impl Space {
                 usage.bytes_available < POOL_LOW_BYTES && (usage.shows_pool() || usage.pool_share < SHARE_LOW_BYTES);
             self.is_pool_low = self.filling.is_fast(usage, now) || is_nearly_full;
         }
-        self.closers.keys().for_each(|inode| _ = files.touch(*inode));
+        for inode in self.closers.keys() {
+            files.touch(*inode);
+        }
         if self.is_pool_low {
             files.touch_where(|file| !file.data.dirty().is_empty());
         }

@@ -281,7 +281,8 @@ impl File {
         }
         let generation = self.base.generation;
         self.blocks.on_update(&self.base, attributes, self.data.dirty());
-        (self.base, self.base_at) = (attributes.clone(), at);
+        self.base = attributes.clone();
+        self.base_at = at;
         if !self.counts(generation, self.size.uncommitted_end()) {
             // A truncate has taken the reservation, and the bytes with it.
             self.size.drop_end();
@@ -419,7 +420,8 @@ impl File {
 
     /// Takes a dirty range out to send it. With `marks_end`, storage learns the size if no byte below is missing.
     pub fn take_flush(&mut self, start: u64, end: u64, cache_epoch: u64, marks_end: bool) -> Flush {
-        let (flush, size) = (self.data.take(start, end, self.base.generation), self.base.size);
+        let flush = self.data.take(start, end, self.base.generation);
+        let size = self.base.size;
         self.blocks.on_sent(&self.base, ByteRange::new(start, end));
         self.open.on_sent(self.data.last_number());
         let is_last = marks_end
@@ -437,7 +439,9 @@ impl File {
         let counts = self.counts(flush.generation, flush.end);
         if counts {
             self.size.on_stored(&self.base, flush.start, flush.end, flush.since);
-            flush.slices(self.base.size, u64::MAX).for_each(|(at, piece)| self.retained.push(at, piece));
+            for (at, piece) in flush.slices(self.base.size, u64::MAX) {
+                self.retained.push(at, piece);
+            }
         }
         if counts && flush.is_last && flush.sequence.is_none() {
             self.size.on_marked(flush.end);
@@ -502,11 +506,14 @@ impl File {
         if self.syncs.is_empty() || self.queue.is_changing_data() || self.queue.is_about_to_free() {
             return Vec::new();
         }
-        let (durable, mut syncs) = (self.data.durable_below(), std::mem::take(&mut self.syncs));
+        let durable = self.data.durable_below();
+        let mut syncs = std::mem::take(&mut self.syncs);
         let is_done = |sync: &mut Sync| sync.target < durable && !self.awaits_commit(sync, defers_size);
         let done: Vec<Sync> = syncs.extract_if(.., is_done).collect();
         self.syncs = syncs;
-        done.iter().filter(|sync| !sync.data_only).for_each(|sync| self.data.on_synced(sync.target));
+        for sync in done.iter().filter(|sync| !sync.data_only) {
+            self.data.on_synced(sync.target);
+        }
         done
     }
 
@@ -533,9 +540,11 @@ impl File {
 
     /// Commits the durable bytes below `within`, and a size of at least `least`.
     pub(super) fn begin_commit(&mut self, release: bool, within: u64, least: u64) -> (SizeCommit, Commit) {
-        let (end, WriteAttributes { clear_set_ids, sparse, .. }) =
-            (self.size.uncommitted_end(), self.size.attributes());
-        let (size, mtime, generation) = (end.min(within).max(least), self.mtime(), self.base.generation);
+        let end = self.size.uncommitted_end();
+        let WriteAttributes { clear_set_ids, sparse, .. } = self.size.attributes();
+        let size = end.min(within).max(least);
+        let mtime = self.mtime();
+        let generation = self.base.generation;
         self.queue.begin(Op::Commit { release });
         self.fresh.on_request();
         self.data.begin_confirm(if within < end { within } else { u64::MAX });
@@ -565,7 +574,9 @@ impl File {
                     raced.map_or(commit.covers, |number| commit.covers.min(number - 1)),
                     now,
                 );
-                raced.into_iter().for_each(|_| self.size.drop_end());
+                if raced.is_some() {
+                    self.size.drop_end();
+                }
                 None
             }
             // Another host has truncated the file. The refresh tells which writes went with that.
@@ -636,7 +647,8 @@ impl File {
 
     /// That truncation was committed at `at`. With content, it has released the size reservation.
     pub fn on_truncation_committed(&mut self, at: LogIndex, has_content: bool) {
-        (self.is_truncating, self.base_at) = (false, self.base_at.max(at));
+        self.is_truncating = false;
+        self.base_at = self.base_at.max(at);
         if has_content {
             self.size.set_reserved(false);
         } else {
@@ -649,7 +661,9 @@ impl File {
     pub fn on_adopted(&mut self, staged: &Staged, content: &ClosedContent, mut pages: Option<&mut Pages>) {
         let size = staged.size;
         staged.show(&mut self.base);
-        staged.mtime.into_iter().for_each(|mtime| self.size.on_mtime_committed(mtime));
+        if let Some(mtime) = staged.mtime {
+            self.size.on_mtime_committed(mtime);
+        }
         self.open.expose();
         // Later writes may lie anywhere among its bytes, so all of them are then flushed again.
         if content.number == self.data.last_number() {
@@ -658,7 +672,9 @@ impl File {
             let mut at = 0;
             for piece in &content.pieces {
                 let length = piece.len() as u64;
-                pages.iter_mut().for_each(|pages| pages.insert(self.base.inode, at, piece.clone(), length));
+                if let Some(pages) = &mut pages {
+                    pages.insert(self.base.inode, at, piece.clone(), length);
+                }
                 at += length;
             }
         }
@@ -679,7 +695,9 @@ impl File {
         });
         self.size.on_set(set.size, set.mtime.is_some());
         if let Some(size) = set.size {
-            self.syncs.iter_mut().for_each(|sync| sync.end = sync.end.min(size));
+            for sync in &mut self.syncs {
+                sync.end = sync.end.min(size);
+            }
             self.open.expose();
             self.data.truncate(size);
             self.retained.cut(size, u64::MAX);

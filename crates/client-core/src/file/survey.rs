@@ -31,8 +31,13 @@ pub(crate) struct Question {
     pub upto: ChunkIndex,
 }
 
-/// A group's answer: where it has data, and the last chunk that this covers.
-pub(crate) type Allocated = Result<(Vec<ByteRange>, ChunkIndex), ClientError>;
+/// A group's answer.
+pub(crate) struct Allocated {
+    /// Where it has data.
+    pub ranges: Vec<ByteRange>,
+    /// The last chunk that the answer covers.
+    pub through: ChunkIndex,
+}
 
 /// The survey of one range.
 pub(crate) struct Survey {
@@ -45,12 +50,7 @@ pub(crate) struct Survey {
 
 impl Survey {
     /// Begins a survey of the chunks `first..=last`. Consecutive chunks lie in different groups.
-    pub fn new(
-        zeroing: Zeroing,
-        generation: Generation,
-        (first, last): (u64, u64),
-        groups: u32,
-    ) -> (Self, Vec<Question>) {
+    pub fn new(zeroing: Zeroing, generation: Generation, first: u64, last: u64, groups: u32) -> (Self, Vec<Question>) {
         let question = |name| Question { name: ChunkIndex(name), from: ChunkIndex(name), upto: ChunkIndex(last) };
         let questions: Vec<Question> = (first..=last).take(groups as usize).map(question).collect();
         (Self { zeroing, generation, open: questions.len(), found: Ok(BTreeSet::new()) }, questions)
@@ -62,11 +62,11 @@ impl Survey {
     }
 
     /// Takes an answer. Returns the next question to the same group, if there is one.
-    pub fn on_answer(&mut self, question: Question, answer: Allocated) -> Option<Question> {
+    pub fn on_answer(&mut self, question: Question, answer: Result<Allocated, ClientError>) -> Option<Question> {
         match (answer, &mut self.found) {
             (_, Err(_)) => {}
             (Err(error), found) => *found = Err(error),
-            (Ok((ranges, through)), Ok(found)) => {
+            (Ok(Allocated { ranges, through }), Ok(found)) => {
                 found
                     .extend(ranges.iter().flat_map(|range| range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)));
                 if through < question.upto {

@@ -125,7 +125,9 @@ impl Files {
     /// From now on, holes cost nothing.
     pub fn count_blocks(&mut self) {
         if !std::mem::replace(&mut self.counts_blocks, true) {
-            self.iter_mut().for_each(|file| file.blocks.enable());
+            for file in self.iter_mut() {
+                file.blocks.enable();
+            }
         }
     }
 
@@ -207,7 +209,8 @@ impl Files {
     /// The writes from `number` on cannot be stored. Notes who must be told, and returns the syncs that fail now.
     pub fn lose(
         &mut self,
-        (inode, number): (InodeId, u64),
+        inode: InodeId,
+        number: u64,
         error: &ClientError,
         losses: &mut MountLosses,
         sink: &mut Sink,
@@ -221,13 +224,15 @@ impl Files {
         let is_acknowledged = file.losses.is_acknowledged(number.max(file.data.synced_below()));
         let writers = self.handles.iter().filter(|(_, open)| is_acknowledged && open.inode == inode && open.mode.write);
         file.losses.add(error.clone(), !heard.is_empty(), writers.map(|(handle, _)| *handle));
-        heard.iter().filter_map(|sync| sync.handle).for_each(|handle| file.losses.forget(handle));
+        for handle in heard.iter().filter_map(|sync| sync.handle) {
+            file.losses.forget(handle);
+        }
         if !heard.is_empty() {
-            losses.told((inode, &mut file.losses), &mut sink.journal);
+            losses.told(inode, &mut file.losses, &mut sink.journal);
         }
         // A stale file was removed or truncated on purpose.
         if is_acknowledged && *error != ClientError::Stale {
-            losses.add((inode, &file.losses), error, is_synced, &mut sink.journal);
+            losses.add(inode, &file.losses, error, is_synced, &mut sink.journal);
         }
         Some(failed)
     }

@@ -38,7 +38,8 @@ impl Flush {
         self.pieces.iter().filter_map(move |piece| {
             let at = next;
             next += piece.len() as u64;
-            let (from, to) = (start.max(at), end.min(next));
+            let from = start.max(at);
+            let to = end.min(next);
             (from < to).then(|| (from, piece.slice((from - at) as usize..(to - at) as usize)))
         })
     }
@@ -61,7 +62,8 @@ pub(crate) struct WriteBack {
     hurried_to: u64,
     unconfirmed: Vec<Flush>,
     /// The request in flight confirms this many of them, as far as they end within this size.
-    confirming: (usize, u64),
+    confirming: usize,
+    confirming_within: u64,
     raced: Vec<Flush>,
     /// The file must be extended to this: the end of the writes that survived a truncate, or of an `fallocate`.
     surviving_end: u64,
@@ -78,7 +80,8 @@ impl WriteBack {
             synced_below: 0,
             hurried_to: 0,
             unconfirmed: Vec::new(),
-            confirming: (0, u64::MAX),
+            confirming: 0,
+            confirming_within: u64::MAX,
             raced: Vec::new(),
             surviving_end: 0,
         }
@@ -182,7 +185,7 @@ impl WriteBack {
 
     /// A newer change replaces a range. Returns the number and time of the oldest dirty write in it.
     pub(super) fn cut(&mut self, start: u64, end: u64) -> Option<(u64, Instant)> {
-        self.confirming.0 = 0;
+        self.confirming = 0;
         for flush in std::mem::take(&mut self.unconfirmed) {
             for (at, piece) in flush.slices(0, start).chain(flush.slices(end, u64::MAX)) {
                 self.unconfirmed.push(Flush { start: at, end: at + piece.len() as u64, pieces: vec![piece], ..flush });
@@ -199,19 +202,20 @@ impl WriteBack {
     /// Drops all but the flushes in flight.
     pub(super) fn discard(&mut self) {
         self.drop_dirty(0, u64::MAX);
-        (self.unconfirmed, self.raced, self.surviving_end) = Default::default();
+        self.unconfirmed = Vec::new();
+        self.raced = Vec::new();
+        self.surviving_end = 0;
     }
 
     /// Takes a gapless dirty range out, for [`Self::begin_flush`] or [`Self::push_unconfirmed`].
     pub(super) fn take(&mut self, start: u64, end: u64, generation: Generation) -> Flush {
         let taken = self.dirty.take(start, end);
-        let (pieces, number, since) = (taken.pieces, taken.number, taken.since);
         Flush {
             start,
             end: taken.end,
-            pieces,
-            number,
-            since,
+            pieces: taken.pieces,
+            number: taken.number,
+            since: taken.since,
             cache_epoch: 0,
             generation,
             sequence: None,
@@ -294,14 +298,16 @@ impl WriteBack {
     }
 
     pub(super) fn begin_confirm(&mut self, within: u64) {
-        self.confirming = (self.unconfirmed.len(), within);
+        self.confirming = self.unconfirmed.len();
+        self.confirming_within = within;
     }
 
     /// Sorts the writes of `begin_confirm` by the attributes that came back. Those of an older generation count as made
     /// before the truncate. Returns the number of the oldest raced write.
     pub(super) fn confirm(&mut self, now: &Attributes) -> Option<u64> {
         let end = now.size.min(now.trim_from.unwrap_or(u64::MAX));
-        let (count, within) = (std::mem::take(&mut self.confirming.0).min(self.unconfirmed.len()), self.confirming.1);
+        let count = std::mem::take(&mut self.confirming).min(self.unconfirmed.len());
+        let within = self.confirming_within;
         let mut done = Vec::new();
         for flush in self.unconfirmed.extract_if(..count, |flush| flush.end <= within) {
             if flush.generation == now.generation && flush.end > end {
@@ -310,7 +316,9 @@ impl WriteBack {
                 done.push((flush.start, flush.end));
             }
         }
-        done.into_iter().for_each(|(start, end)| self.unjournal(start, end));
+        for (start, end) in done {
+            self.unjournal(start, end);
+        }
         self.raced.iter().map(|flush| flush.number).min()
     }
 

@@ -15,8 +15,14 @@ pub(crate) const NUMBERS: Key = Key(Kind::Numbers, 0, 0);
 /// The second number in the key of a chunk change that waits for its turn.
 pub(crate) const WAITING: u64 = 2;
 
-/// Identifies a call across workers: the number of its kernel request, and the kind of call.
-pub(crate) type Origin = (u64, String);
+/// Identifies a call across workers.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    /// The number of its kernel request.
+    pub request: u64,
+    /// The kind of call.
+    pub call: String,
+}
 
 /// An open session.
 #[derive(Serialize, Deserialize)]

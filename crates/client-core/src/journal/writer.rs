@@ -62,10 +62,10 @@ impl Journal {
     }
 
     /// Caches the answer to a call's mutation, if it is final.
-    pub fn put_answer(&mut self, (request, call): Origin, sequence: Sequence, answer: &Answer) {
+    pub fn put_answer(&mut self, origin: Origin, sequence: Sequence, answer: &Answer) {
         if let Some(result) = final_result(answer) {
-            let reply = CachedReply::Answered { call, at: answer.applied, result };
-            self.put(Key(Kind::Request, request, sequence.0), &reply);
+            let reply = CachedReply::Answered { call: origin.call, at: answer.applied, result };
+            self.put(Key(Kind::Request, origin.request, sequence.0), &reply);
         }
     }
 
@@ -109,6 +109,7 @@ impl Journal {
 
     /// Skips the numbers that the previous worker had reserved.
     pub fn restore_numbers(&mut self, reserved: [u64; 4]) {
-        (self.next, self.reserved) = (reserved.map(|number| number.max(1)), reserved);
+        self.next = reserved.map(|number| number.max(1));
+        self.reserved = reserved;
     }
 }

@@ -48,7 +48,8 @@ impl Demand {
     pub fn waited(&mut self, inode: InodeId, wait: Wait, now: Instant) -> u32 {
         let streak = self.streaks.entry((inode, wait)).or_default();
         let before = if now.since(streak.last) <= STREAK_GAP && now >= streak.paused_until { streak.count } else { 0 };
-        (streak.count, streak.last) = (before.saturating_add(1), now);
+        streak.count = before.saturating_add(1);
+        streak.last = now;
         if now < streak.paused_until { 0 } else { streak.count }
     }
 
@@ -120,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_streak_ends_after_a_gap_and_pauses_after_a_refusal() {
-        let (inode, mut demand) = (InodeId(5), Demand::default());
+        let inode = InodeId(5);
+        let mut demand = Demand::default();
         let at = |ms| Instant(0) + Duration::from_millis(ms);
         let counts = [0, 900, 2000, 2100].map(|ms| demand.waited(inode, Wait::Unleased, at(ms)));
         assert_eq!(counts, [1, 2, 1, 2]);
@@ -138,7 +140,8 @@ mod tests {
 
     #[test]
     fn a_lease_that_does_not_fit_the_next_request_stays_wanted() {
-        let (late, mut demand) = (InodeId(2), Demand::default());
+        let late = InodeId(2);
+        let mut demand = Demand::default();
         demand.want((10..).map(InodeId).take(BATCH_MAX));
         demand.want([late]);
         assert_eq!(demand.next_request(|_| true).map(|inodes| inodes.len()), Some(BATCH_MAX));

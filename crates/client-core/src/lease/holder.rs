@@ -131,7 +131,9 @@ impl Leases {
     /// What may be cached of the answer to a request that began in `cache_epoch` and was last sent at `sent_at`.
     pub fn cacheable(
         &self,
-        (request, cache_epoch, sent_at): (&Request, u64, Instant),
+        request: &Request,
+        cache_epoch: u64,
+        sent_at: Instant,
         answer: &Answer,
         now: Instant,
     ) -> Option<Leased> {

@@ -35,7 +35,8 @@ pub(crate) struct ReadLeases {
     returning: BTreeSet<InodeId>,
     /// The last of those to be recalled, and when. No change follows such a recall, so a log index cannot tell the
     /// answers before it from those after it.
-    returned: (BTreeSet<InodeId>, Instant),
+    returned: BTreeSet<InodeId>,
+    returned_at: Instant,
 }
 
 impl ReadLeases {
@@ -59,7 +60,8 @@ impl ReadLeases {
     pub fn follow(&mut self, term: Term) -> bool {
         let is_new = std::mem::replace(&mut self.term, term) != term;
         if is_new {
-            (self.until, self.recalled) = (Instant(0), 0);
+            self.until = Instant(0);
+            self.recalled = 0;
         }
         is_new
     }
@@ -91,8 +93,9 @@ impl ReadLeases {
     pub fn on_recalls_done(&mut self, now: Instant) {
         let inodes = std::mem::take(&mut self.returning);
         if !inodes.is_empty() {
-            let (_, before) = std::mem::replace(&mut self.returned, (inodes, now));
-            self.dropped_at = self.dropped_at.max(before);
+            self.dropped_at = self.dropped_at.max(self.returned_at);
+            self.returned = inodes;
+            self.returned_at = now;
         }
     }
 
@@ -104,8 +107,8 @@ impl ReadLeases {
 
     /// Whether the leases in an answer may have been dropped or returned while the request was in flight.
     pub(super) fn is_outdated(&self, request: &Request, sent_at: Instant, answer: &Answer) -> bool {
-        let (inodes, returned_at) = &self.returned;
-        if sent_at <= self.dropped_at || sent_at > *returned_at || inodes.is_empty() {
+        let inodes = &self.returned;
+        if sent_at <= self.dropped_at || sent_at > self.returned_at || inodes.is_empty() {
             return sent_at <= self.dropped_at;
         }
         let Request::Query(

@@ -100,12 +100,16 @@ impl Session {
     }
 
     pub fn on_opened(&mut self, record: SessionRecord) {
-        (self.phase, self.id, self.record) = (Phase::Attaching, Some(record.id), Some(record));
+        self.phase = Phase::Attaching;
+        self.id = Some(record.id);
+        self.record = Some(record);
     }
 
     /// Makes storage nodes with an older map refuse the session's requests.
     pub fn require_map(&mut self, version: MapVersion) {
-        self.record.iter_mut().for_each(|record| record.map_min = record.map_min.max(version));
+        if let Some(record) = &mut self.record {
+            record.map_min = record.map_min.max(version);
+        }
     }
 
     pub fn on_attached(&mut self, root: Attributes) {
@@ -124,6 +128,7 @@ impl Session {
     }
 
     pub fn end(&mut self, id: SessionId, reason: String, is_unmounted: bool) {
-        (self.phase, self.id) = (Phase::Over { reason, is_unmounted }, Some(id));
+        self.phase = Phase::Over { reason, is_unmounted };
+        self.id = Some(id);
     }
 }

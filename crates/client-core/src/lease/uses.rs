@@ -37,7 +37,8 @@ impl Uses {
 
     pub fn add(&mut self, inode: InodeId, used: Use) {
         if !self.incomplete && self.uses.insert((inode, used)) && self.uses.len() > USES_MAX {
-            (self.uses, self.incomplete) = (BTreeSet::new(), true);
+            self.uses = BTreeSet::new();
+            self.incomplete = true;
         }
     }
 

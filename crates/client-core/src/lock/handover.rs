@@ -23,7 +23,8 @@ impl HandOver {
         if !is_unlock && self.is_unlocking && self.in_flight > 0 {
             return None;
         }
-        (self.is_unlocking, self.in_flight) = (is_unlock, self.in_flight + 1);
+        self.is_unlocking = is_unlock;
+        self.in_flight += 1;
         self.unsent.pop_front()
     }
 }

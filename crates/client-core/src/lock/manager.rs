@@ -39,7 +39,7 @@ pub(crate) struct LockCall {
 
 impl LockCall {
     fn owner(&self) -> Owner {
-        (self.inode, self.lock.space, self.lock.owner)
+        Owner::of(self.inode, &self.lock)
     }
 
     pub fn call(&self) -> Call {
@@ -211,7 +211,9 @@ impl Locks {
         leases.table.used(inode, sink.now());
         match verdict {
             Asking::Granted => {
-                Use::of_lock(&lock).into_iter().for_each(|used| leases.note_use(inode, used));
+                if let Some(used) = Use::of_lock(&lock) {
+                    leases.note_use(inode, used);
+                }
                 sink.complete(id, Ok(Reply::Locked { granted: true }));
             }
             Asking::TooMany => sink.fail(id, NamespaceError::TooManyLocks),
@@ -262,7 +264,9 @@ impl Locks {
     pub fn take_waits_from_service(&mut self, leases: &Leases, now: Instant) -> Vec<(u64, LockCall)> {
         let is_local = |(_, call): &(u64, LockCall)| self.decider(call.inode, leases, now) == Some(Decider::Local);
         let waits: Vec<(u64, LockCall)> = self.remote_waits.values().copied().filter(is_local).collect();
-        waits.iter().for_each(|(_, call)| _ = self.cancel(call.id));
+        for (_, call) in waits.iter() {
+            self.cancel(call.id);
+        }
         waits
     }
 
@@ -281,7 +285,9 @@ impl Locks {
     pub fn take_remote_waits(&mut self, leases: &Leases, now: Instant) -> Vec<LockCall> {
         let is_remote = |call: &LockCall| self.decider(call.inode, leases, now) == Some(Decider::Service);
         let calls: Vec<LockCall> = self.local_waits.iter().copied().filter(is_remote).collect();
-        calls.iter().for_each(|call| _ = self.cancel(call.id));
+        for call in calls.iter() {
+            self.cancel(call.id);
+        }
         calls
     }
 
@@ -311,7 +317,7 @@ impl Locks {
     /// `is_draining_all`: the volume lease is recalled, or the mount is unmounting.
     pub fn begin_hand_overs(&mut self, leases: &Leases, is_draining_all: bool) {
         let inodes: BTreeSet<InodeId> = match is_draining_all {
-            true => self.changed.iter().map(|owner| owner.0).collect(),
+            true => self.changed.iter().map(|owner| owner.inode).collect(),
             false => leases.table.draining().collect(),
         };
         let owed = inodes.into_iter().filter(|inode| self.owes_hand_over(*inode, leases));
@@ -329,7 +335,7 @@ impl Locks {
             return Vec::new();
         }
         let awaited = waits.map(|call| call.inode).collect();
-        let changed = self.changed.iter().map(|owner| owner.0);
+        let changed = self.changed.iter().map(|owner| owner.inode);
         self.hand_over(changed.filter(|inode| is_leased(inode) && self.has_unrecorded(*inode)).collect());
         awaited
     }
@@ -349,7 +355,7 @@ impl Locks {
             let held =
                 held.map(|&HeldLock { pid, start, end, kind, .. }| Lock { pid, start, end, kind: Some(kind), ..all });
             for lock in self.recorded.contains(&owner).then_some(all).into_iter().chain(held) {
-                self.hand_overs.add(owner.0, lock);
+                self.hand_overs.add(owner.inode, lock);
             }
         }
     }
@@ -360,7 +366,7 @@ impl Locks {
         lock: Lock,
         result: Result<Outcome, ClientError>,
     ) -> Result<(), End> {
-        let owner = (inode, lock.space, lock.owner);
+        let owner = Owner::of(inode, &lock);
         self.hand_overs.on_answer(inode);
         self.table.touch(owner);
         self.recorded.remove(&owner);
@@ -379,8 +385,9 @@ impl Locks {
 
     /// Journals the owners that have changed. An empty record means that the service may still have locks.
     pub fn journal(&mut self, journal: &mut Journal) {
-        for owner @ (inode, space, number) in self.table.take_touched() {
-            let key = Key(if space == LockSpace::Range { Kind::RangeLocks } else { Kind::WholeLocks }, inode.0, number);
+        for owner in self.table.take_touched() {
+            let kind = if owner.space == LockSpace::Range { Kind::RangeLocks } else { Kind::WholeLocks };
+            let key = Key(kind, owner.inode.0, owner.number);
             match self.table.of(owner) {
                 [] if !self.recorded.contains(&owner) => journal.remove(key),
                 held => journal.put(key, held),
@@ -413,7 +420,7 @@ impl Locks {
     pub fn regain(&mut self, inode: InodeId, lock: &Lock, is_recorded: bool) {
         self.table.set(self.session, inode, lock);
         let owners = if is_recorded { &mut self.recorded } else { &mut self.changed };
-        owners.insert((inode, lock.space, lock.owner));
+        owners.insert(Owner::of(inode, lock));
     }
 }
 

@@ -6,16 +6,30 @@ use holdfast_wire::lock::{HeldLock, Lock, LockSpace, replaced};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A lock owner on one file.
-pub(crate) type Owner = (InodeId, LockSpace, u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Owner {
+    pub inode: InodeId,
+    pub space: LockSpace,
+    /// As in [`Lock::owner`].
+    pub number: u64,
+}
+
+impl Owner {
+    pub fn of(inode: InodeId, lock: &Lock) -> Self {
+        Self { inode, space: lock.space, number: lock.owner }
+    }
+}
 
 /// All possible owners of locks on a file.
 pub(crate) fn owners_of(inode: InodeId) -> std::ops::RangeInclusive<Owner> {
-    (inode, LockSpace::Range, 0)..=(inode, LockSpace::Whole, u64::MAX)
+    let first = Owner { inode, space: LockSpace::Range, number: 0 };
+    let last = Owner { inode, space: LockSpace::Whole, number: u64::MAX };
+    first..=last
 }
 
 /// The request that releases all locks of an owner.
-pub(crate) fn unlock_all((_, space, owner): Owner) -> Lock {
-    Lock { space, owner, pid: 0, start: 0, end: i64::MAX as u64, kind: None }
+pub(crate) fn unlock_all(owner: Owner) -> Lock {
+    Lock { space: owner.space, owner: owner.number, pid: 0, start: 0, end: i64::MAX as u64, kind: None }
 }
 
 /// The verdict on a request.
@@ -36,8 +50,9 @@ pub(crate) struct Table {
 
 impl Table {
     /// What an owner holds, in order.
-    pub fn of(&self, (inode, space, owner): Owner) -> &[HeldLock] {
-        self.held.get(&(inode, space)).and_then(|owners| owners.get(&owner)).map_or(&[], Vec::as_slice)
+    pub fn of(&self, owner: Owner) -> &[HeldLock] {
+        let owners = self.held.get(&(owner.inode, owner.space));
+        owners.and_then(|owners| owners.get(&owner.number)).map_or(&[], Vec::as_slice)
     }
 
     /// Every lock, as the request that sets it.
@@ -79,7 +94,7 @@ impl Table {
             }
             return Asking::InTheWay;
         }
-        let own = self.of((inode, lock.space, lock.owner));
+        let own = self.of(Owner::of(inode, lock));
         let before = &own[near(own, lock)];
         let more = replaced(before, session, lock).len().saturating_sub(before.len());
         if more > 0 && self.count(inode) + more > LOCKS_PER_FILE_MAX as usize {
@@ -97,7 +112,7 @@ impl Table {
 
     /// Applies a granted lock or an unlock.
     pub fn set(&mut self, session: SessionId, inode: InodeId, lock: &Lock) {
-        self.touched.insert((inode, lock.space, lock.owner));
+        self.touched.insert(Owner::of(inode, lock));
         let owners = self.held.entry((inode, lock.space)).or_default();
         let own = owners.entry(lock.owner).or_default();
         let range = near(own, lock);
@@ -112,11 +127,11 @@ impl Table {
     }
 
     /// Restores an owner's locks from the journal. If there are none, an unlock is due, which is journaled too.
-    pub fn restore(&mut self, (inode, space, owner): Owner, held: Vec<HeldLock>) {
+    pub fn restore(&mut self, owner: Owner, held: Vec<HeldLock>) {
         if held.is_empty() {
-            self.touch((inode, space, owner));
+            self.touch(owner);
         } else {
-            self.held.entry((inode, space)).or_default().insert(owner, held);
+            self.held.entry((owner.inode, owner.space)).or_default().insert(owner.number, held);
         }
     }
 
@@ -131,7 +146,7 @@ impl Table {
     /// A file is gone, and all locks on it.
     pub fn forget(&mut self, inode: InodeId) {
         for ((_, space), owners) in self.held.range((inode, LockSpace::Range)..=(inode, LockSpace::Whole)) {
-            self.touched.extend(owners.keys().map(|owner| (inode, *space, *owner)));
+            self.touched.extend(owners.keys().map(|number| Owner { inode, space: *space, number: *number }));
         }
         self.held.retain(|(there, _), _| *there != inode);
     }
@@ -162,11 +177,11 @@ mod tests {
         assert_eq!(table.ask(S, F, &lock(1, 0, 9, Some(Shared))), Asking::Granted);
         assert_eq!(table.ask(S, F, &lock(2, 5, 14, Some(Shared))), Asking::Granted);
         assert_eq!(table.ask(S, F, &lock(2, 9, 14, Some(Exclusive))), Asking::InTheWay);
-        assert_eq!(table.of((F, LockSpace::Range, 2)).len(), 1);
+        assert_eq!(table.of(Owner { inode: F, space: LockSpace::Range, number: 2 }).len(), 1);
         assert_eq!(table.ask(S, F, &lock(2, 10, 14, Some(Exclusive))), Asking::Granted);
-        assert_eq!(table.of((F, LockSpace::Range, 2)).len(), 2);
+        assert_eq!(table.of(Owner { inode: F, space: LockSpace::Range, number: 2 }).len(), 2);
         assert_eq!(table.ask(S, F, &lock(1, 0, 99, None)), Asking::Granted);
-        assert!(table.of((F, LockSpace::Range, 1)).is_empty());
+        assert!(table.of(Owner { inode: F, space: LockSpace::Range, number: 1 }).is_empty());
         assert_eq!(table.in_the_way(F, &lock(1, 0, 99, Some(Shared))).map(|held| held.start).collect::<Vec<_>>(), [10]);
         assert_eq!(table.in_the_way(InodeId(4), &lock(1, 0, 99, Some(Exclusive))).count(), 0);
         table.forget(F);
@@ -180,7 +195,7 @@ mod tests {
         assert_eq!(table.ask(S, F, &whole(1, Some(Shared))), Asking::Granted);
         assert_eq!(table.ask(S, F, &whole(2, Some(Shared))), Asking::Granted);
         assert_eq!(table.ask(S, F, &whole(1, Some(Exclusive))), Asking::InTheWay);
-        assert!(table.of((F, LockSpace::Whole, 1)).is_empty());
+        assert!(table.of(Owner { inode: F, space: LockSpace::Whole, number: 1 }).is_empty());
         assert_eq!(table.ask(S, F, &whole(2, Some(Exclusive))), Asking::Granted);
         assert_eq!(table.ask(S, F, &lock(1, 0, 9, Some(Exclusive))), Asking::Granted, "another space");
     }

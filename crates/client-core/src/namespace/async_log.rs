@@ -11,6 +11,7 @@ use super::attributes::{Commit, provisional};
 use super::cache::NameCache;
 use super::changes::{Counts, names_of};
 use crate::call::{Call, CallId};
+use crate::compat::any_release;
 use crate::journal::Journal;
 use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, Instant, LogIndex};
@@ -124,7 +125,9 @@ impl AsyncLog {
 
     pub fn push(&mut self, number: u64, change: AsyncOp, inodes: Vec<InodeId>) {
         self.newest = number;
-        inodes.iter().for_each(|inode| self.inodes.add(*inode));
+        for inode in inodes.iter() {
+            self.inodes.add(*inode);
+        }
         self.queue.push_back(Entry { number, change, inodes });
     }
 
@@ -140,8 +143,7 @@ impl AsyncLog {
                 | Mutation::TakeNumbers { .. }
                 | Mutation::Stage { .. }
                 | Mutation::Acquire { .. }
-                | Mutation::Release { .. }
-                | Mutation::ReturnDelegation { .. },
+                | any_release!(),
             ) => false,
             Request::Mutate(_) | Request::Query(_) if is_draining => true,
             Request::Query(Query::Lookup { parent, name }) if names.is_committed_name(*parent, name) => false,
@@ -271,8 +273,10 @@ impl AsyncLog {
         found_limit: Option<bool>,
         names: &mut NameCache,
     ) -> (Vec<AsyncOp>, Vec<InodeId>, LogIndex) {
-        (self.committed_at, self.found_limit) = (at, found_limit.unwrap_or(self.found_limit));
-        let (batch, mut settled) = (std::mem::take(&mut self.batch), Vec::new());
+        self.committed_at = at;
+        self.found_limit = found_limit.unwrap_or(self.found_limit);
+        let batch = std::mem::take(&mut self.batch);
+        let mut settled = Vec::new();
         let last = provisional(batch.last().map_or(0, |entry| entry.number));
         // The cache may have rejected newer answers meanwhile.
         let commit = Commit { last, at: at.max(self.seen_at) };

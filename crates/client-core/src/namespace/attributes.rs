@@ -85,7 +85,8 @@ impl CachedAttributes {
 
     /// Drops the value, and rejects those below `at`.
     pub fn clear(&mut self, at: LogIndex) {
-        (self.known, self.floor) = (None, self.floor.max(at));
+        self.known = None;
+        self.floor = self.floor.max(at);
     }
 
     pub fn change_parent(&mut self, by: ParentChange, at: LogIndex) {
@@ -94,7 +95,8 @@ impl CachedAttributes {
             value.links = value.links.saturating_add_signed(by.directories as i32);
             // An mtime that was set explicitly is replaced even if it lies in the future.
             let ctime = value.ctime.advanced_to(by.stamp);
-            (value.mtime, value.ctime) = (if value.mtime == value.ctime { ctime } else { by.stamp }, ctime);
+            value.mtime = if value.mtime == value.ctime { ctime } else { by.stamp };
+            value.ctime = ctime;
             true
         });
     }
@@ -117,11 +119,15 @@ impl CachedAttributes {
     }
 
     pub fn set_reservation(&mut self, bound: u64) {
-        self.known.iter_mut().for_each(|known| known.value.size_bound = bound);
+        if let Some(known) = &mut self.known {
+            known.value.size_bound = bound;
+        }
     }
 
     pub fn adopt_staged(&mut self, content: &Staged) {
-        self.known.iter_mut().for_each(|known| content.show(&mut known.value));
+        if let Some(known) = &mut self.known {
+            content.show(&mut known.value);
+        }
     }
 
     pub fn on_commit(&mut self, commit: Commit) {

@@ -86,7 +86,9 @@ impl NameCache {
         let floor = self.floor.max(at);
         self.clear();
         self.floor = floor;
-        uncommitted.into_iter().for_each(|(inode, at)| self.raise_floor(inode, at));
+        for (inode, at) in uncommitted {
+            self.raise_floor(inode, at);
+        }
     }
 
     // ---- reading ----
@@ -291,7 +293,7 @@ impl NameCache {
         self.nodes.entry(time.inode).and_modify(|node| node.attributes.accessed(time, at));
     }
 
-    pub(super) fn put_entry(&mut self, parent: InodeId, name: &FileName, target: Target, at: LogIndex) {
+    pub(super) fn put_entry(&mut self, parent: InodeId, name: &FileName, target: Option<Target>, at: LogIndex) {
         if at >= self.floor_of(parent) {
             return self.learn(parent, at, |node| node.directory.put(name, target, None, at));
         }
@@ -313,7 +315,9 @@ impl NameCache {
         at: LogIndex,
     ) {
         if at >= self.floor_of(inode) && entries.len() <= self.listing_entries_max() {
-            entries.iter().flat_map(|entry| &entry.attributes).for_each(|child| self.put_attributes(child, at));
+            for child in entries.iter().flat_map(|entry| &entry.attributes) {
+                self.put_attributes(child, at);
+            }
             self.change(inode, |node| node.directory.put_page(after, entries, end, at));
         }
     }
@@ -322,7 +326,8 @@ impl NameCache {
     pub(super) fn put_new(&mut self, attributes: &Attributes, target: Option<&Bytes>, is_plain: bool, at: LogIndex) {
         self.put_attributes(attributes, at);
         self.learn(attributes.inode, at, |node| {
-            (node.has_all_xattrs, node.target) = (is_plain, target.cloned());
+            node.has_all_xattrs = is_plain;
+            node.target = target.cloned();
             if attributes.kind == FileKind::Directory {
                 node.directory.set_complete();
             }
@@ -358,7 +363,8 @@ impl NameCache {
             && *known_at < at
             && let Some(acl) = Acl::parse(value)
         {
-            (*known_at, *value) = (at, acl.with_mode(mode).bytes());
+            *known_at = at;
+            *value = acl.with_mode(mode).bytes();
         }
     }
 

@@ -4,6 +4,7 @@
 
 use super::cache::NameCache;
 use crate::call::{Call, CallId};
+use crate::compat::any_release;
 use crate::sink::{Calls, WaitFor};
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::namespace::{Mutation, Outcome};
@@ -21,7 +22,8 @@ pub(crate) struct Changed {
 
 impl Changed {
     pub fn by(mutation: &Mutation, cache: &mut NameCache) -> Self {
-        let (mut directories, mut inodes) = (Vec::new(), Vec::new());
+        let mut directories = Vec::new();
+        let mut inodes = Vec::new();
         match mutation {
             Mutation::Create { parent, .. } => directories.push(*parent),
             Mutation::RemoveDirectory { .. }
@@ -36,7 +38,10 @@ impl Changed {
                     inodes.extend(open);
                 }
             }
-            Mutation::Link { inode, parent, .. } => (directories, inodes) = (vec![*parent], vec![*inode]),
+            Mutation::Link { inode, parent, .. } => {
+                directories.push(*parent);
+                inodes.push(*inode);
+            }
             // A change of the open policy recalls this session's lease too, so that its opens are recorded.
             Mutation::SetXattr { name, .. } | Mutation::RemoveXattr { name, .. } if name.starts_with(XATTR_PREFIX) => {}
             Mutation::SetAttributes { inode, .. }
@@ -53,14 +58,13 @@ impl Changed {
             | Mutation::Open { .. }
             | Mutation::Guard { .. }
             | Mutation::Close { .. }
-            | Mutation::ReturnDelegation { .. }
             | Mutation::SetLock { .. }
             | Mutation::AsyncOps { .. }
             | Mutation::TakeNumbers { .. }
             | Mutation::Stage { .. }
             | Mutation::Acquire { .. }
             | Mutation::Regain(_)
-            | Mutation::Release { .. }
+            | any_release!()
             | Mutation::CreateUnnamed { .. } => {}
         }
         inodes.sort_unstable();
@@ -127,13 +131,21 @@ pub(crate) struct Changes {
 
 impl Changes {
     pub fn begin(&mut self, changed: &Changed) {
-        changed.directories.iter().for_each(|inode| self.directories.add(*inode));
-        changed.inodes.iter().for_each(|inode| self.inodes.add(*inode));
+        for inode in &changed.directories {
+            self.directories.add(*inode);
+        }
+        for inode in &changed.inodes {
+            self.inodes.add(*inode);
+        }
     }
 
     pub fn end(&mut self, changed: &Changed) {
-        changed.directories.iter().for_each(|inode| _ = self.directories.remove(*inode));
-        changed.inodes.iter().for_each(|inode| _ = self.inodes.remove(*inode));
+        for inode in &changed.directories {
+            self.directories.remove(*inode);
+        }
+        for inode in &changed.inodes {
+            self.inodes.remove(*inode);
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -178,9 +190,10 @@ impl Changes {
     }
 
     pub fn unlock_names(&mut self, calls: &mut Calls, id: CallId) {
-        for name in self.locked_by.remove(&id).unwrap_or_default() {
-            self.locked.remove(&name);
-            calls.wake(&WaitFor::Name(name.0, name.1));
+        for locked in self.locked_by.remove(&id).unwrap_or_default() {
+            self.locked.remove(&locked);
+            let (parent, name) = locked;
+            calls.wake(&WaitFor::Name(parent, name));
         }
     }
 

@@ -20,11 +20,16 @@ impl Found {
     }
 }
 
-/// What a name refers to. `None`: it does not exist.
-pub(super) type Target = Option<(InodeId, FileKind)>;
+/// What a name refers to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Target {
+    pub inode: InodeId,
+    pub kind: FileKind,
+}
 
 struct Entry {
-    target: Target,
+    /// `None`: the name does not exist.
+    target: Option<Target>,
     /// Its position, if it was listed.
     cookie: Option<u64>,
     at: LogIndex,
@@ -65,7 +70,7 @@ impl Directory {
 
     pub fn find(&self, name: &FileName) -> Found {
         match self.entries.get(name) {
-            Some(Entry { target: Some((inode, _)), .. }) => Found::Present(*inode),
+            Some(Entry { target: Some(target), .. }) => Found::Present(target.inode),
             None if !self.is_complete => Found::Unknown,
             Some(_) | None => Found::Absent,
         }
@@ -76,7 +81,7 @@ impl Directory {
         let later =
             self.entries.range::<FileName, _>((from.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded));
         let earlier = from.into_iter().flat_map(|from| self.entries.range::<FileName, _>(..from));
-        later.chain(earlier).filter_map(|(name, entry)| entry.target.map(|(inode, kind)| (name, inode, kind)))
+        later.chain(earlier).filter_map(|(name, entry)| entry.target.map(|target| (name, target.inode, target.kind)))
     }
 
     pub fn is_complete(&self) -> bool {
@@ -98,7 +103,7 @@ impl Directory {
         let known_to = if self.is_listed() { u64::MAX } else { self.listed_to()? };
         let known = self.by_cookie.range(after.saturating_add(1)..).take_while(|(cookie, _)| **cookie <= known_to);
         let page = known.take(limit + 1).filter_map(|(cookie, name)| {
-            let (inode, kind) = self.entries.get(name)?.target?;
+            let Target { inode, kind } = self.entries.get(name)?.target?;
             Some(DirectoryEntry { name: name.clone(), inode, kind, cookie: *cookie, attributes: None })
         });
         let mut entries: Vec<DirectoryEntry> = page.collect();
@@ -107,7 +112,7 @@ impl Directory {
         (!end || self.is_listed()).then_some((entries, end))
     }
 
-    pub fn put(&mut self, name: &FileName, target: Target, mut cookie: Option<u64>, at: LogIndex) {
+    pub fn put(&mut self, name: &FileName, target: Option<Target>, mut cookie: Option<u64>, at: LogIndex) {
         if let Some(old) = self.entries.get(name) {
             if old.at > at {
                 self.is_unordered |= cookie.is_some() && old.cookie.is_none() && old.target.is_some();
@@ -128,7 +133,7 @@ impl Directory {
     pub fn put_page(&mut self, after: u64, entries: &[DirectoryEntry], end: bool, at: LogIndex) {
         self.is_unordered &= after > 0;
         for entry in entries {
-            self.put(&entry.name, Some((entry.inode, entry.kind)), Some(entry.cookie), at);
+            self.put(&entry.name, Some(Target { inode: entry.inode, kind: entry.kind }), Some(entry.cookie), at);
         }
         if after == 0 || self.listed_to.is_some_and(|to| after <= to) {
             self.listed_to = (!end).then(|| entries.last().map_or(after, |entry| entry.cookie));
@@ -142,7 +147,8 @@ impl Directory {
     }
 
     pub fn forget(&mut self, name: &FileName) {
-        (self.is_complete, self.listed_to) = (false, None);
+        self.is_complete = false;
+        self.listed_to = None;
         self.remove(name);
     }
 
@@ -166,6 +172,8 @@ impl Directory {
     }
 
     pub fn on_commit(&mut self, name: &FileName, commit: Commit) {
-        self.entries.get_mut(name).into_iter().for_each(|entry| commit.apply(&mut entry.at));
+        if let Some(entry) = self.entries.get_mut(name) {
+            commit.apply(&mut entry.at);
+        }
     }
 }

@@ -18,11 +18,15 @@ pub(crate) fn query(names: &mut NameCache, query: &Query, outcome: &Outcome, at:
         }
         (Query::ReadDirectory { inode, after, .. }, Outcome::Directory { entries, end, .. }) => {
             let mut entries = entries.clone();
-            entries.iter_mut().filter(|entry| !keeps(&entry.inode)).for_each(|entry| entry.attributes = None);
+            for entry in entries.iter_mut().filter(|entry| !keeps(&entry.inode)) {
+                entry.attributes = None;
+            }
             if keeps(inode) {
                 names.put_listing(*inode, *after, &entries, *end, at);
             } else {
-                entries.iter().flat_map(|entry| &entry.attributes).for_each(|child| names.put_attributes(child, at));
+                for child in entries.iter().flat_map(|entry| &entry.attributes) {
+                    names.put_attributes(child, at);
+                }
             }
         }
         (Query::ReadLink { inode }, Outcome::Bytes(target)) => names.put_target(*inode, target),
@@ -77,7 +81,9 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
             Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. },
             Outcome::Attributes { attributes },
         ) => {
-            set.mode.into_iter().for_each(|_| names.follow_mode(*inode, attributes.mode, at));
+            if set.mode.is_some() {
+                names.follow_mode(*inode, attributes.mode, at);
+            }
             names.put_attributes(attributes, at);
         }
         (Mutation::Link { parent, name, .. }, Outcome::Attributes { attributes }) => {
@@ -102,7 +108,11 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
                 names.remove(*from_parent);
             }
         }
-        (Mutation::SetAccessTimes { times }, Outcome::Done) => times.iter().for_each(|time| names.accessed(time, at)),
+        (Mutation::SetAccessTimes { times }, Outcome::Done) => {
+            for time in times.iter() {
+                names.accessed(time, at);
+            }
+        }
         (Mutation::SetXattr { inode, name, .. } | Mutation::RemoveXattr { inode, name }, Outcome::Done) => {
             if !name.starts_with(XATTR_PREFIX) {
                 let value = if let Mutation::SetXattr { value, .. } = mutation { Some(value.clone()) } else { None };
@@ -111,7 +121,9 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
             names.forget_attributes(*inode, at);
         }
         (_, Outcome::Attributes { .. } | Outcome::Counted { .. } | Outcome::SizesCommitted(_)) => {
-            outcome.attributes().for_each(|attributes| names.put_attributes(attributes, at));
+            for attributes in outcome.attributes() {
+                names.put_attributes(attributes, at);
+            }
         }
         _ => {}
     }
@@ -146,7 +158,8 @@ fn renamed(names: &mut NameCache, mutation: &Mutation, outcome: &Outcome, at: Lo
     let exchanged = replaced.as_ref().filter(|_| *mode == RenameMode::Exchange);
     names.put_entry(*to_parent, to_name, target(moved), at);
     names.put_entry(*from_parent, from_name, exchanged.and_then(target), at);
-    let (mut to, mut from) = (entry_change(1, moved), entry_change(-1, moved));
+    let mut to = entry_change(1, moved);
+    let mut from = entry_change(-1, moved);
     if let Some(replaced) = replaced {
         to = sum(to, entry_change(-1, replaced));
         if exchanged.is_some() {
@@ -164,8 +177,8 @@ fn renamed(names: &mut NameCache, mutation: &Mutation, outcome: &Outcome, at: Lo
     names.change_parent(*to_parent, to, at);
 }
 
-fn target(attributes: &Attributes) -> Target {
-    Some((attributes.inode, attributes.kind))
+fn target(attributes: &Attributes) -> Option<Target> {
+    Some(Target { inode: attributes.inode, kind: attributes.kind })
 }
 
 /// The effect of adding (1) or removing (-1) a child. Its `ctime` is the time of the change.

@@ -57,7 +57,8 @@ impl Walk {
 
     fn visit(&mut self, directory: InodeId, now: Instant) -> bool {
         if now.since(self.visited_at) > GAP {
-            let (runs, in_flight) = (std::mem::take(&mut self.runs), std::mem::take(&mut self.in_flight));
+            let runs = std::mem::take(&mut self.runs);
+            let in_flight = std::mem::take(&mut self.in_flight);
             *self = Self { runs, in_flight, ..Self::default() };
         }
         if !remember(&mut self.visited, directory) {
@@ -76,7 +77,9 @@ impl Walk {
         subdirectories.sort_unstable();
         subdirectories.truncate(REMEMBERED_MAX);
         if self.visited.front() == Some(&directory) {
-            subdirectories.into_iter().rev().for_each(|inode| self.ahead.push_front(inode));
+            for inode in subdirectories.into_iter().rev() {
+                self.ahead.push_front(inode);
+            }
         } else {
             self.ahead.extend(subdirectories);
         }

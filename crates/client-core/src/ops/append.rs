@@ -3,10 +3,12 @@
 //! reserve ──the answer has the size, which no other host moves now──▶ write there ──▶ commit, and release
 //! ```
 
-use super::mount::Mount;
+use super::context::{Context, FileData};
 use super::purpose::{FilePurpose, Purpose};
 use super::{cache, request, write};
 use crate::error::ClientError;
+use crate::file::{Files, Space};
+use crate::sink::Sink;
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::size::KIB;
 use holdfast_types::{InjectedBug, InodeId};
@@ -18,49 +20,57 @@ const SLACK_BYTES: u64 = 256 * KIB;
 pub(super) const SHORT_RESERVATION: ClientError =
     ClientError::Protocol { detail: "the size reservation is smaller than requested" };
 
-pub(super) fn begin(cx: &mut Mount, inode: InodeId) {
-    if !write::is_through(cx, inode) || cx.config.bugs.has(InjectedBug::AppendUnreserved) {
-        return write_within(cx, inode, u64::MAX);
+pub(super) fn begin(cx: &mut Context, data: &mut FileData, space: &mut Space, inode: InodeId) {
+    if !write::is_through(&cx.leases, inode) || cx.config.bugs.has(InjectedBug::AppendUnreserved) {
+        return write_within(cx, data, space, inode, u64::MAX);
     }
-    let Some(file) = cx.files.get_mut(inode) else { return };
+    let Some(file) = data.files.get_mut(inode) else { return };
     let end = file.queue.append_ends(file.length()).fold(file.length(), u64::max);
     let mutation = file.begin_reserve(end.saturating_add(SLACK_BYTES).min(FILE_BYTES_MAX).max(end), end);
     request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::ReserveEnd));
 }
 
-pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
-    let Some(file) = cx.files.touch(inode) else { return };
+pub(super) fn on_reserved(
+    cx: &mut Context,
+    data: &mut FileData,
+    space: &mut Space,
+    inode: InodeId,
+    result: Result<(), ClientError>,
+) {
+    let Some(file) = data.files.touch(inode) else { return };
     file.queue.finish();
     match result {
         Ok(()) => file.hold_reservation(),
-        Err(ClientError::Namespace(NamespaceError::NotFound)) => return cache::on_gone(cx, inode),
+        Err(ClientError::Namespace(NamespaceError::NotFound)) => return cache::on_gone(&mut cx.names, data, inode),
         Err(ClientError::Namespace(NamespaceError::Stale)) => return file.fresh.invalidate(),
-        Err(error) => return fail_all(cx, inode, &error),
+        Err(error) => return fail_all(&mut cx.sink, &mut data.files, inode, &error),
     }
-    let (limit, ends) = (file.base().size_bound, || file.queue.append_ends(file.length()));
+    let limit = file.base().size_bound;
+    let ends = || file.queue.append_ends(file.length());
     // A recall does not hold these appends back, because it waits for them.
     if file.is_length_unsettled() {
         // A waiting truncate comes first. The reservation is released, and another one follows.
     } else if ends().next().is_none_or(|end| end <= limit) {
-        write_within(cx, inode, limit);
-    } else if ends().any(|end| end > file.size.requested().1) {
+        write_within(cx, data, space, inode, limit);
+    } else if ends().any(|end| end > file.size.requested().least) {
         // Another host has appended first. The end stays where it is while this one asks for more.
-        begin(cx, inode);
+        begin(cx, data, space, inode);
     } else {
-        fail_all(cx, inode, &SHORT_RESERVATION);
+        fail_all(&mut cx.sink, &mut data.files, inode, &SHORT_RESERVATION);
     }
 }
 
-fn write_within(cx: &mut Mount, inode: InodeId, limit: u64) {
-    while let Some((id, call)) = cx.files.get_mut(inode).and_then(|file| file.queue.pop_append(file.length(), limit)) {
+fn write_within(cx: &mut Context, data: &mut FileData, space: &mut Space, inode: InodeId, limit: u64) {
+    while let Some((id, call)) = data.files.get_mut(inode).and_then(|file| file.queue.pop_append(file.length(), limit))
+    {
         if cx.sink.calls.is_pending(id) {
-            write::buffer(cx, id, call);
+            write::buffer(cx, data, space, id, call);
         }
     }
 }
 
-pub(super) fn fail_all(cx: &mut Mount, inode: InodeId, error: &ClientError) {
-    while let Some((id, _)) = cx.files.get_mut(inode).and_then(|file| file.queue.pop_append(0, u64::MAX)) {
-        cx.sink.fail(id, error.clone());
+pub(super) fn fail_all(sink: &mut Sink, files: &mut Files, inode: InodeId, error: &ClientError) {
+    while let Some((id, _)) = files.get_mut(inode).and_then(|file| file.queue.pop_append(0, u64::MAX)) {
+        sink.fail(id, error.clone());
     }
 }

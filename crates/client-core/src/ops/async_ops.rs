@@ -2,16 +2,16 @@
 //!
 //! A new inode inherits the write lease of its directory.
 
-use super::mount::Mount;
+use super::context::{Context, FileData, Writes};
 use super::purpose::Purpose;
 use super::{cache, request, stage, sync};
 use crate::call::CallId;
 use crate::effect::Notice;
 use crate::error::ClientError;
-use crate::file::File;
+use crate::file::{File, Files};
 use crate::journal::Journal;
 use crate::journal::{CachedReply, Counter};
-use crate::namespace::{Changed, Create, Predictor, learn, provisional};
+use crate::namespace::{Changed, Create, NameCache, Predictor, Staging, learn, provisional};
 use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST, created};
@@ -20,23 +20,31 @@ use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
 use holdfast_wire::open::Access;
 
 /// Returns the outcome if the mutation is now an asynchronous operation. Otherwise the caller sends it.
-pub(super) fn try_answer(cx: &mut Mount, id: CallId, mutation: &Mutation) -> Option<Outcome> {
+pub(super) fn try_answer(
+    cx: &mut Context,
+    data: &mut FileData,
+    staging: &mut Staging,
+    id: CallId,
+    mutation: &Mutation,
+) -> Option<Outcome> {
     if cx.config.read_only || cx.log.len() >= cx.config.async_ops_max || cx.is_recovering() {
         return None;
     }
-    let (now, changed) = (cx.now(), Changed::by(mutation, &mut cx.names));
+    let now = cx.now();
+    let changed = Changed::by(mutation, &mut cx.names);
     let is_leased = cx.leases.can_inherit() && changed.all().all(|inode| cx.leases.may(inode, Rights::CHANGE, now));
     let mut change = is_leased.then(|| AsyncOp { stamp: cx.stamp(), inode: InodeId(0), mutation: mutation.clone() })?;
-    let outcome = predict(cx, &mut change)?;
-    enter(cx, id, change, &changed, &outcome);
+    let outcome = predict(cx, &data.files, &mut change)?;
+    enter(cx, data, staging, id, change, &changed, &outcome);
     Some(outcome)
 }
 
-fn predict(cx: &mut Mount, change: &mut AsyncOp) -> Option<Outcome> {
-    let (now, delay) = (cx.now(), cx.config.writeback_delay);
-    let is_at_rest = |inode, is_set| cx.files.get(inode).is_none_or(|file| file.is_at_rest(is_set, delay, now));
+fn predict(cx: &mut Context, files: &Files, change: &mut AsyncOp) -> Option<Outcome> {
+    let now = cx.now();
+    let delay = cx.config.writeback_delay;
+    let is_at_rest = |inode, is_set| files.get(inode).is_none_or(|file| file.is_at_rest(is_set, delay, now));
     let may_truncate = matches!(&change.mutation, Mutation::SetAttributes { inode, set }
-        if set.size == Some(0) && stage::may_defer_truncation(cx, *inode));
+        if set.size == Some(0) && stage::may_defer_truncation(cx, files, *inode));
     let mut predictor = Predictor { names: &mut cx.names, changes: &cx.changes, stamp: change.stamp };
     match &change.mutation {
         Mutation::Create { parent, name, node, .. } => match predictor.create(*parent, name, node)? {
@@ -55,35 +63,50 @@ fn predict(cx: &mut Mount, change: &mut AsyncOp) -> Option<Outcome> {
         Mutation::SetAttributes { inode, set } if may_truncate || (set.size.is_none() && is_at_rest(*inode, true)) => {
             predictor.set_attributes(*inode, set)
         }
-        mutation => predictor.removal(mutation, |inode| !cx.files.is_opening(inode) && is_at_rest(inode, false)),
+        mutation => predictor.removal(mutation, |inode| !files.is_opening(inode) && is_at_rest(inode, false)),
     }
 }
 
-fn enter(cx: &mut Mount, id: CallId, change: AsyncOp, changed: &Changed, outcome: &Outcome) {
-    let (now, number) = (cx.now(), cx.sink.journal.issue(Counter::AsyncOperation));
+fn enter(
+    cx: &mut Context,
+    data: &mut FileData,
+    staging: &mut Staging,
+    id: CallId,
+    change: AsyncOp,
+    changed: &Changed,
+    outcome: &Outcome,
+) {
+    let now = cx.now();
+    let number = cx.sink.journal.issue(Counter::AsyncOperation);
     let mut inodes: Vec<InodeId> = changed.all().chain(outcome.attributes().map(|shown| shown.inode)).collect();
     inodes.sort_unstable();
     inodes.dedup();
-    inodes.iter().for_each(|inode| cx.leases.table.used(*inode, now));
+    for inode in inodes.iter() {
+        cx.leases.table.used(*inode, now);
+    }
     if change.inode != InodeId(0) {
         cx.leases.grant(Grant { scope: Scope::Inode(change.inode), rights: Rights::WRITE, seq: 0 }, now);
     }
     learn::mutation(&mut cx.names, &change.mutation, outcome, provisional(number));
-    outcome.attributes().for_each(|attributes| cx.atimes.follow(attributes));
+    for attributes in outcome.attributes() {
+        data.atimes.follow(attributes);
+    }
     if let Outcome::Attributes { attributes } = outcome
-        && let Some(file) = cx.files.get_mut(attributes.inode)
+        && let Some(file) = data.files.get_mut(attributes.inode)
     {
         file.on_async_set(attributes);
     }
     match &change.mutation {
-        Mutation::Create { node: NewNode::File, open: Some(Access::Write), .. } if stage::is_enabled(cx) => {
-            cx.staging.on_emptied(change.inode, number, now, cx.config.writeback_delay);
+        Mutation::Create { node: NewNode::File, open: Some(Access::Write), .. } if stage::is_enabled(&cx.metadata) => {
+            staging.on_emptied(change.inode, number, now, cx.config.writeback_delay);
         }
         Mutation::SetAttributes { inode, set } if set.size.is_some() => {
-            cx.staging.on_emptied(*inode, number, now, cx.config.writeback_delay);
-            cx.files.get_mut(*inode).into_iter().for_each(File::on_async_truncation);
+            staging.on_emptied(*inode, number, now, cx.config.writeback_delay);
+            if let Some(file) = data.files.get_mut(*inode) {
+                file.on_async_truncation();
+            }
         }
-        Mutation::SetAttributes { inode, set } if set.mtime.is_some() => cx.staging.on_mtime_set(*inode),
+        Mutation::SetAttributes { inode, set } if set.mtime.is_some() => staging.on_mtime_set(*inode),
         _ => {}
     }
     cx.sink.journal.put(Key(Kind::AsyncOp, number, 0), &change);
@@ -94,38 +117,39 @@ fn enter(cx: &mut Mount, id: CallId, change: AsyncOp, changed: &Changed, outcome
 }
 
 /// Sends the next batch if it is due, or begins the round that stores its files' content.
-pub(super) fn send_batch(cx: &mut Mount) {
+pub(super) fn send_batch(cx: &mut Context, data: &FileData, writes: &mut Writes) {
     if !cx.recovery.may_send_async() || !cx.log.can_send() {
         return;
     }
-    cx.staging.expire(cx.sink.now(), &mut cx.sink.journal);
-    let (is_awaited, is_in_round) = (cx.awaits_batches() || cx.log.has_requests(), cx.staging.is_in_round());
+    writes.staging.expire(cx.sink.now(), &mut cx.sink.journal);
+    let is_awaited = cx.awaits_batches(&writes.pause) || cx.log.has_requests();
+    let is_in_round = writes.staging.is_in_round();
     // What a round has stored has lingered before the round.
-    let has_lingered = !is_in_round && cx.staging.has_stored() && stage::sendable(cx) > 0;
-    let is_full = !is_in_round && cx.log.is_full(cx.config.async_ops_max) && !stage::awaits_close(cx);
+    let has_lingered = !is_in_round && writes.staging.has_stored() && stage::sendable(cx, data, writes) > 0;
+    let is_full = !is_in_round && cx.log.is_full(cx.config.async_ops_max) && !stage::awaits_close(cx, data, writes);
     let is_urgent = is_awaited || has_lingered || is_full;
-    if !cx.log_linger.ends(&mut cx.sink, is_urgent) {
+    if !writes.log_linger.ends(&mut cx.sink, is_urgent) {
         return;
     }
-    let count = stage::sendable(cx);
+    let count = stage::sendable(cx, data, writes);
     // The operations before the round's first file go with the round's batch, unless that would delay something.
-    let has_begun_round = (is_awaited || !has_lingered) && stage::begin_round(cx);
+    let has_begun_round = (is_awaited || !has_lingered) && stage::begin_round(cx, data, writes);
     if has_begun_round && !is_awaited {
         return;
     }
     let is_limited = cx.is_limited();
     let complete = |change: &mut AsyncOp, journal: &mut Journal| {
         let Some(inode) = change.empties() else { return };
-        if let Some(content) = cx.staging.on_sent(inode, journal) {
+        if let Some(content) = writes.staging.on_sent(inode, journal) {
             change.add_content(content);
         }
         // A file that is not being written would only have to release its reservation again.
         let is_written = |file: &File| {
-            let is_flushed = file.data.dirty().is_empty() || cx.staging.covers(inode, file.data.last_number());
+            let is_flushed = file.data.dirty().is_empty() || writes.staging.covers(inode, file.data.last_number());
             !file.is_gone() && (file.open.has_writers() || !is_flushed)
         };
         if let Mutation::Create { open, .. } = &mut change.mutation {
-            *open = open.filter(|_| !is_limited && cx.files.get(inode).is_some_and(is_written));
+            *open = open.filter(|_| !is_limited && data.files.get(inode).is_some_and(is_written));
         }
     };
     if let Some(batch) = cx.log.next_batch(count, &mut cx.sink.journal, complete) {
@@ -133,17 +157,29 @@ pub(super) fn send_batch(cx: &mut Mount) {
     }
 }
 
-pub(super) fn on_committed(cx: &mut Mount, at: LogIndex, result: Result<Outcome, ClientError>) {
+pub(super) fn on_committed(
+    cx: &mut Context,
+    data: &mut FileData,
+    writes: &mut Writes,
+    at: LogIndex,
+    result: Result<Outcome, ClientError>,
+) {
     let found_limit = if let Ok(Outcome::AsyncOps { limited, .. }) = result { Some(limited) } else { None };
     let (batch, settled, at) = cx.log.on_commit(at, found_limit, &mut cx.names);
     for change in batch.iter().filter(|change| matches!(change.mutation, Mutation::Create { open: Some(_), .. })) {
         if !cx.log.found_limit() {
             cx.names.set_reservation(change.inode, BOUND_FIRST);
-            cx.files.get_mut(change.inode).into_iter().for_each(|file| file.on_created_with(BOUND_FIRST));
+            if let Some(file) = data.files.get_mut(change.inode) {
+                file.on_created_with(BOUND_FIRST);
+            }
         }
     }
-    batch.iter().for_each(|change| stage::on_committed(cx, change, at));
-    settled.into_iter().for_each(|inode| refresh_file(cx, inode, at));
+    for change in batch.iter() {
+        stage::on_committed(cx, data, &mut writes.staging, change, at);
+    }
+    for inode in settled {
+        refresh_file(&mut cx.names, data, inode, at);
+    }
     let refused: Vec<(usize, ClientError)> = match result {
         Ok(Outcome::AsyncOps { refused, .. }) => {
             refused.into_iter().map(|(i, error)| (i as usize, error.into())).collect()
@@ -155,12 +191,12 @@ pub(super) fn on_committed(cx: &mut Mount, at: LogIndex, result: Result<Outcome,
     for (change, error) in refused.into_iter().filter_map(|(i, error)| Some((batch.get(i)?, error))) {
         // The next `fsync` of what it changed fails, and so does the next sync of the mount.
         let changed = Changed::by(&change.mutation, &mut cx.names);
-        cx.losses.add_dropped(changed.all(), true);
-        cx.losses.record(&mut cx.sink.journal);
+        writes.losses.add_dropped(changed.all(), true);
+        writes.losses.record(&mut cx.sink.journal);
         cx.names.clear_to(at);
         if change.inode != InodeId(0) {
-            cache::on_gone(cx, change.inode);
-        } else if let Some(file) = change.empties().and_then(|inode| cx.files.touch(inode)) {
+            cache::on_gone(&mut cx.names, data, change.inode);
+        } else if let Some(file) = change.empties().and_then(|inode| data.files.touch(inode)) {
             // It still has its old content.
             file.fresh.distrust();
         }
@@ -172,16 +208,16 @@ pub(super) fn on_committed(cx: &mut Mount, at: LogIndex, result: Result<Outcome,
     while let Some((id, call)) = cx.log.release_sync() {
         // An interrupted call must not consume the report of a lost write.
         if cx.sink.calls.is_pending(id) {
-            sync::sync_data(cx, id, &call);
+            sync::sync_data(&mut cx.sink, data, &mut writes.losses, id, &call);
         }
     }
 }
 
 /// All operations on an inode are committed.
-fn refresh_file(cx: &mut Mount, inode: InodeId, at: LogIndex) {
-    let Some(file) = cx.files.touch(inode) else { return };
-    match cx.names.attributes(inode).cloned() {
-        Some(known) => cache::update_leased_file(cx, known, at),
+fn refresh_file(names: &mut NameCache, data: &mut FileData, inode: InodeId, at: LogIndex) {
+    let Some(file) = data.files.touch(inode) else { return };
+    match names.attributes(inode).cloned() {
+        Some(known) => cache::update_leased_file(data, known, at),
         None if !file.is_gone() => file.fresh.invalidate(),
         None => {}
     }

@@ -4,12 +4,14 @@
 //! fallocate ──▶ counted against the limit ──▶ set aside chunk by chunk ──storage refuses──▶ the rest is freed again
 //! ```
 
-use super::mount::Mount;
-use super::purpose::{FilePurpose, Purpose, StoragePurpose};
+use super::context::{Context, FileData, Writes};
+use super::purpose::{FilePurpose, Purpose, StoragePurpose, Tagged};
 use super::{cache, request, sync, write};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
-use crate::file::{Allocating, Change, File, Need, Op, counting};
+use crate::file::{Allocating, Change, File, Files, Need, Op, Space, counting};
+use crate::journal::Origin;
+use crate::rpc::MetadataRpc;
 use crate::sink::Sink;
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{ChunkIndex, InodeId};
@@ -19,38 +21,45 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 
 /// Whether a call may make or reserve a hole, so that it must wait until the feature level is known.
-pub(super) fn needs_map(cx: &Mount, call: &Call) -> bool {
-    let length = |inode| cx.files.get(inode).map_or(0, |file| file.length());
-    !cx.metadata.cluster.has_map()
+pub(super) fn needs_map(metadata: &MetadataRpc<Tagged>, files: &Files, call: &Call) -> bool {
+    let length = |inode| files.get(inode).map_or(0, |file| file.length());
+    !metadata.cluster.has_map()
         && (matches!(call, Call::Zero { .. } | Call::Allocate { .. })
-            || Need::of(call, &cx.files).is_some_and(|need| need.start > Some(length(need.inode))))
+            || Need::of(call, files).is_some_and(|need| need.start > Some(length(need.inode))))
 }
 
 // ---- claims ----
 
 /// `is_short`: the limit is near, so the file gives up the reservation that it does not need.
-pub(super) fn claim(cx: &mut Mount, inode: InodeId, is_short: bool) {
-    if let Some(mutation) = cx.files.get_mut(inode).map(|file| counting::begin_claim(file, is_short)) {
+pub(super) fn claim(cx: &mut Context, files: &mut Files, inode: InodeId, is_short: bool) {
+    if let Some(mutation) = files.get_mut(inode).map(|file| counting::begin_claim(file, is_short)) {
         request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Claim));
     }
 }
 
-pub(super) fn on_claimed(cx: &mut Mount, inode: InodeId, result: Result<Outcome, ClientError>) {
-    let (is_contended, is_final) = (cx.leases.is_contended(inode), cx.space.reclaim.on_answer(inode));
-    let Some(file) = cx.files.touch(inode) else { return };
+pub(super) fn on_claimed(
+    cx: &mut Context,
+    data: &mut FileData,
+    writes: &mut Writes,
+    inode: InodeId,
+    result: Result<Outcome, ClientError>,
+) {
+    let is_contended = cx.leases.is_contended(inode);
+    let is_final = writes.space.reclaim.on_answer(inode);
+    let Some(file) = data.files.touch(inode) else { return };
     file.queue.finish();
     let Err(error) = counting::on_counted(file, result) else { return file.fresh.on_answer() };
     let is_over_limit = error == NamespaceError::Quota.into() && !is_contended;
     match error {
-        ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(cx, inode),
+        ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(&mut cx.names, data, inode),
         ClientError::Namespace(NamespaceError::Stale) => file.fresh.invalidate(),
-        _ if is_over_limit && !is_final => cx.space.reclaim.on_refused(&mut cx.sink, &mut cx.files, inode),
-        _ if is_over_limit && file.blocks.break_promise() => cx.space.on_limit_lowered(),
+        _ if is_over_limit && !is_final => writes.space.reclaim.on_refused(&mut cx.sink, &mut data.files, inode),
+        _ if is_over_limit && file.blocks.break_promise() => writes.space.on_limit_lowered(),
         error => {
             let number = counting::drop_unclaimed(file);
-            cx.buffer.recount(file);
-            cx.space.request_query();
-            sync::lose(cx, inode, number, error);
+            data.buffer.recount(file);
+            writes.space.request_query();
+            sync::lose(&mut cx.sink, data, writes, inode, number, error);
         }
     }
 }
@@ -58,26 +67,26 @@ pub(super) fn on_claimed(cx: &mut Mount, inode: InodeId, result: Result<Outcome,
 // ---- freeing ----
 
 /// Frees blocks that storage does not hold. Calls that wait for the file's writes also wait for this.
-pub(super) fn free(cx: &mut Mount, inode: InodeId, ranges: Vec<ByteRange>) {
-    let Some(file) = cx.files.get_mut(inode) else { return };
+pub(super) fn free(cx: &mut Context, files: &mut Files, inode: InodeId, ranges: Vec<ByteRange>) {
+    let Some(file) = files.get_mut(inode) else { return };
     file.queue.begin(Op::Change { left: 1 });
     let mutation = counting::begin_count(file, Vec::new(), ranges, false);
     request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Free));
 }
 
 /// A failure leaves too much counted, and loses nothing.
-pub(super) fn on_freed(cx: &mut Mount, inode: InodeId, result: Result<Outcome, ClientError>) {
-    let Some(file) = cx.files.touch(inode) else { return };
+pub(super) fn on_freed(files: &mut Files, space: &mut Space, inode: InodeId, result: Result<Outcome, ClientError>) {
+    let Some(file) = files.touch(inode) else { return };
     file.queue.finish();
     _ = counting::on_counted(file, result);
-    cx.space.request_query();
+    space.request_query();
 }
 
 // ---- allocating ----
 
-pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
+pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id: CallId, call: Call) {
     let Call::Allocate { handle, offset, length } = call else { return };
-    let Some((inode, _)) = cx.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let Some((inode, _)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     if cx.config.read_only {
         return cx.sink.fail(id, NamespaceError::ReadOnly);
     }
@@ -88,11 +97,11 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     if length == 0 || !cx.metadata.cluster.has(Feature::BlockCounts) || cx.recovery.has_zeroing(&cx.sink, id) {
         return cx.sink.complete(id, Ok(Reply::Done));
     }
-    if !write::take_space(cx, id, call) {
+    if !write::take_space(&cx.leases, data, space, id, call) {
         return;
     }
-    let is_through = write::is_through(cx, inode);
-    let file = cx.files.touch(inode).expect("a handle keeps its file");
+    let is_through = write::is_through(&cx.leases, inode);
+    let file = data.files.touch(inode).expect("a handle keeps its file");
     if is_through {
         file.fresh.require(file.data.next_number());
     }
@@ -101,19 +110,19 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
 
 /// Whether a call is the rest of an `fallocate` that another host's truncate has overtaken.
 pub(super) fn is_overtaken(sink: &Sink, file: &File, id: CallId) -> bool {
-    sink.calls.origin(id).is_some_and(|(request, _)| file.blocks.is_allocation_cut(request, file.base()))
+    sink.calls.origin(id).is_some_and(|origin| file.blocks.is_allocation_cut(origin.request, file.base()))
 }
 
 /// The call has its turn.
-pub(super) fn begin(cx: &mut Mount, inode: InodeId, allocating: Allocating) {
+pub(super) fn begin(cx: &mut Context, files: &mut Files, inode: InodeId, allocating: Allocating) {
     let is_limited = cx.is_limited();
-    let Some(file) = cx.files.get_mut(inode) else { return };
+    let Some(file) = files.get_mut(inode) else { return };
     if !cx.sink.calls.is_pending(allocating.id()) {
-        cx.files.touch(inode);
+        files.touch(inode);
     } else if file.base().trim_from.is_some() && !file.is_gone() {
         // The trim would remove what is set aside.
         file.queue.push_front(Change::Allocate(allocating));
-        write::await_trim(cx, inode);
+        write::await_trim(cx, files, inode);
     } else if file.block_view().has_free_holes() {
         let mutation = counting::begin_count(file, vec![allocating.range().outer()], Vec::new(), is_limited);
         file.queue.begin_allocating(allocating);
@@ -121,12 +130,18 @@ pub(super) fn begin(cx: &mut Mount, inode: InodeId, allocating: Allocating) {
     } else {
         // The file awaits its recount. Until then it counts with its size, which the caller raises next.
         cx.sink.complete(allocating.id(), Ok(Reply::Done));
-        cx.files.touch(inode);
+        files.touch(inode);
     }
 }
 
-pub(super) fn on_counted(cx: &mut Mount, inode: InodeId, result: Result<Outcome, ClientError>) {
-    let Some(file) = cx.files.touch(inode) else { return };
+pub(super) fn on_counted(
+    cx: &mut Context,
+    data: &mut FileData,
+    space: &mut Space,
+    inode: InodeId,
+    result: Result<Outcome, ClientError>,
+) {
+    let Some(file) = data.files.touch(inode) else { return };
     let added = counting::on_counted(file, result);
     if added == Err(NamespaceError::Stale.into())
         && !file.is_gone()
@@ -136,11 +151,12 @@ pub(super) fn on_counted(cx: &mut Mount, inode: InodeId, result: Result<Outcome,
         file.fresh.invalidate();
         return file.queue.push_front(Change::Allocate(*allocating));
     }
-    let (generation, cuts) = (file.base().generation, file.base().cuts);
+    let generation = file.base().generation;
+    let cuts = file.base().cuts;
     let end = whole_blocks(file.length());
     if let Some(allocating) = file.queue.allocating() {
         allocating.on_counted(added);
-        if let Some((request, _)) = cx.sink.calls.origin(allocating.id()) {
+        if let Some(Origin { request, .. }) = cx.sink.calls.origin(allocating.id()) {
             if file.blocks.was_extended_by(request) {
                 // If the file is shorter now, another host's truncate has followed, and would have freed the rest.
                 allocating.stop_at(end);
@@ -148,35 +164,43 @@ pub(super) fn on_counted(cx: &mut Mount, inode: InodeId, result: Result<Outcome,
             file.blocks.on_allocated(request, generation, cuts);
         }
     }
-    set_aside(cx, inode);
+    set_aside(cx, data, space, inode);
 }
 
-pub(super) fn on_set_aside(cx: &mut Mount, inode: InodeId, index: ChunkIndex, result: Result<(), ClientError>) {
-    if let Some(allocating) = cx.files.touch(inode).and_then(|file| file.queue.allocating()) {
+pub(super) fn on_set_aside(
+    cx: &mut Context,
+    data: &mut FileData,
+    space: &mut Space,
+    inode: InodeId,
+    index: ChunkIndex,
+    result: Result<(), ClientError>,
+) {
+    if let Some(allocating) = data.files.touch(inode).and_then(|file| file.queue.allocating()) {
         allocating.on_answer(index, result);
-        set_aside(cx, inode);
+        set_aside(cx, data, space, inode);
     }
 }
 
 /// Sends the next requests to storage, or answers the call.
-fn set_aside(cx: &mut Mount, inode: InodeId) {
-    while let Some(file) = cx.files.get_mut(inode)
+fn set_aside(cx: &mut Context, data: &mut FileData, space: &mut Space, inode: InodeId) {
+    while let Some(file) = data.files.get_mut(inode)
         && let Some(part) = file.queue.allocating().and_then(|allocating| allocating.next_part(&cx.sink.calls))
     {
         let chunk = cx.session.chunk(file.base(), part.index);
         let op = ChunkOp::Allocate { chunk, offset: part.offset, length: part.length };
-        request::chunk(cx, (inode, part.index), op, Vec::new(), StoragePurpose::SetAside(inode, part.index));
+        request::chunk(cx, data, inode, part.index, op, Vec::new(), StoragePurpose::SetAside(inode, part.index));
     }
-    let Some(file) = cx.files.get_mut(inode) else { return };
+    let Some(file) = data.files.get_mut(inode) else { return };
     let Some(allocating) = file.queue.finish_allocating() else { return };
-    let (id, unused) = (allocating.id(), allocating.unused());
+    let id = allocating.id();
+    let unused = allocating.unused();
     if !unused.is_empty() {
         file.queue.push_front(Change::Free(unused));
     }
     let result = allocating.result();
     if result.is_err() {
-        cx.space.on_refused(inode);
-        cx.space.request_query();
+        space.on_refused(inode);
+        space.request_query();
     }
     cx.sink.complete(id, result.map(|()| Reply::Done));
 }

@@ -1,12 +1,13 @@
 //! Keeps the name cache, the page cache and the files in step with the service's answers and the leases.
 
-use super::mount::Mount;
+use super::context::{Context, FileData};
 use super::purpose::Tagged;
 use crate::error::ClientError;
-use crate::file::{Content, File};
-use crate::lease::State;
-use crate::namespace::{committed, learn};
+use crate::file::{Content, File, Files, Reads};
+use crate::lease::{Leases, State};
+use crate::namespace::{Changes, NameCache, committed, learn};
 use holdfast_types::{InjectedBug, InodeId, LogIndex};
+use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::{Leased, Rights, Scope};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
@@ -16,12 +17,12 @@ use holdfast_wire::open::XATTR_PREFIX;
 const OF_WRITE_LEASE: u64 = 1 << 63;
 
 /// Adds this mount's uncommitted writes and reads to the service's attributes.
-pub(super) fn show(cx: &Mount, attributes: &mut Attributes) {
-    cx.atimes.show(attributes);
-    if let Some(file) = cx.files.get(attributes.inode).filter(|file| !file.is_gone()) {
+pub(super) fn show(leases: &Leases, data: &FileData, attributes: &mut Attributes) {
+    data.atimes.show(attributes);
+    if let Some(file) = data.files.get(attributes.inode).filter(|file| !file.is_gone()) {
         let committed = attributes.size.max(file.base().size);
         file.show(attributes);
-        if cx.leases.is_contended(attributes.inode) {
+        if leases.is_contended(attributes.inode) {
             // Reads end there while a write is in flight. A kernel that was told more would fill its page with zeros.
             attributes.size = committed;
         }
@@ -29,13 +30,13 @@ pub(super) fn show(cx: &Mount, attributes: &mut Attributes) {
 }
 
 /// Whether a request in flight may have outdated what is cached of an inode on a shared volume.
-pub(super) fn is_unsettled(cx: &Mount, inode: InodeId) -> bool {
-    cx.changes.touches(inode) || cx.leases.table.is(inode, State::Releasing)
+pub(super) fn is_unsettled(leases: &Leases, changes: &Changes, inode: InodeId) -> bool {
+    changes.touches(inode) || leases.table.is(inode, State::Releasing)
 }
 
 /// What the service would say of an inode now, if a read lease tells. No recall announces the end of a trim.
-pub(super) fn leased_attributes(cx: &mut Mount, inode: InodeId) -> Option<(Attributes, LogIndex)> {
-    if cx.leases.read_ttl(cx.now()).is_none() || is_unsettled(cx, inode) {
+pub(super) fn leased_attributes(cx: &mut Context, inode: InodeId) -> Option<(Attributes, LogIndex)> {
+    if cx.leases.read_ttl(cx.now()).is_none() || is_unsettled(&cx.leases, &cx.changes, inode) {
         return None;
     }
     let (attributes, at) = cx.names.attributes_at(inode)?;
@@ -43,69 +44,78 @@ pub(super) fn leased_attributes(cx: &mut Mount, inode: InodeId) -> Option<(Attri
 }
 
 /// Refreshes a file's attributes from its read lease, if it has one.
-pub(super) fn refresh_from_lease(cx: &mut Mount, inode: InodeId) -> bool {
+pub(super) fn refresh_from_lease(cx: &mut Context, data: &mut FileData, inode: InodeId) -> bool {
     let Some((attributes, at)) = leased_attributes(cx, inode) else { return false };
     if cx.leases.has(inode, Rights::BUFFER_DATA) {
-        update_leased_file(cx, attributes, at);
+        update_leased_file(data, attributes, at);
     } else {
-        update_file(cx, &attributes, at);
+        update_file(data, &attributes, at);
     }
     true
 }
 
 /// Updates a file under a write lease from the name cache, which does not follow its reservations and trims on a shared
 /// volume. An outdated reservation would look like another host's truncate, and drop the uncommitted size.
-pub(super) fn update_leased_file(cx: &mut Mount, cached: Attributes, at: LogIndex) {
-    if let Some(&Attributes { size_bound, trim_from, .. }) = cx.files.get(cached.inode).map(File::base) {
-        update_file(cx, &Attributes { size_bound, trim_from, ..cached }, at);
+pub(super) fn update_leased_file(data: &mut FileData, cached: Attributes, at: LogIndex) {
+    if let Some(&Attributes { size_bound, trim_from, .. }) = data.files.get(cached.inode).map(File::base) {
+        update_file(data, &Attributes { size_bound, trim_from, ..cached }, at);
     }
 }
 
 /// A number that names the inode's lease under which its data may be cached. The file's attributes are then current.
-pub(super) fn data_lease(cx: &mut Mount, inode: InodeId) -> Option<u64> {
+pub(super) fn data_lease(cx: &mut Context, data: &mut FileData, inode: InodeId) -> Option<u64> {
     if let Some(lease) = cx.leases.table.own(inode, Rights::BUFFER_DATA) {
         return (!cx.leases.session_left(cx.now()).is_zero()).then_some(lease.seq | OF_WRITE_LEASE);
     }
     let lease = cx.names.data_lease(inode)?;
-    cx.files.get(inode).filter(|file| !file.open.has_writers() && file.is_settled())?;
-    refresh_from_lease(cx, inode).then_some(lease)
+    data.files.get(inode).filter(|file| !file.open.has_writers() && file.is_settled())?;
+    refresh_from_lease(cx, data, inode).then_some(lease)
 }
 
 /// The file of an inode, which is added if it is not in use.
-pub(super) fn file<'a>(cx: &'a mut Mount, attributes: &Attributes, at: LogIndex) -> &'a mut File {
+pub(super) fn file<'a>(cx: &Context, files: &'a mut Files, attributes: &Attributes, at: LogIndex) -> &'a mut File {
     let is_recalled = cx.leases.table.is_ending(attributes.inode);
-    cx.files.ensure(attributes, committed(at), is_recalled, cx.sink.now())
+    files.ensure(attributes, committed(at), is_recalled, cx.sink.now())
 }
 
-pub(super) fn update_file(cx: &mut Mount, attributes: &Attributes, at: LogIndex) {
-    if cx.files.update(attributes, at) {
-        cx.pages.remove_file(attributes.inode);
-        cx.reads.overwritten(attributes.inode, 0, u64::MAX);
+pub(super) fn update_file(data: &mut FileData, attributes: &Attributes, at: LogIndex) {
+    if data.files.update(attributes, at) {
+        data.pages.remove_file(attributes.inode);
+        data.reads.overwritten(attributes.inode, 0, u64::MAX);
     }
 }
 
 /// Tells the reads in flight of a local change. `number`: the change is acknowledged only once it is durable.
-pub(super) fn on_changed(cx: &mut Mount, inode: InodeId, range: (u64, u64), content: &Content, number: Option<u64>) {
-    cx.reads.overwritten(inode, range.0, range.1);
-    if !cx.leases.is_contended(inode) {
-        cx.reads.replace(inode, range.0, range.1, content, number);
+pub(super) fn on_changed(
+    leases: &Leases,
+    reads: &mut Reads,
+    inode: InodeId,
+    range: ByteRange,
+    content: &Content,
+    number: Option<u64>,
+) {
+    reads.overwritten(inode, range.start, range.end);
+    if !leases.is_contended(inode) {
+        reads.replace(inode, range.start, range.end, content, number);
     }
 }
 
 /// The inode no longer exists.
-pub(super) fn on_gone(cx: &mut Mount, inode: InodeId) {
-    cx.names.remove(inode);
-    cx.pages.remove_file(inode);
-    if let Some(file) = cx.files.touch(inode) {
+pub(super) fn on_gone(names: &mut NameCache, data: &mut FileData, inode: InodeId) {
+    names.remove(inode);
+    data.pages.remove_file(inode);
+    if let Some(file) = data.files.touch(inode) {
         file.on_gone();
-        cx.buffer.recount(file);
+        data.buffer.recount(file);
     }
 }
 
 /// Takes what an answer says, whether or not a call still waits for it. `leased`: what may be cached.
 pub(super) fn learn(
-    cx: &mut Mount,
-    (request, tag): (&Request, &Tagged),
+    cx: &mut Context,
+    data: &mut FileData,
+    request: &Request,
+    tag: &Tagged,
     at: LogIndex,
     result: &Result<Outcome, ClientError>,
     leased: Option<&Leased>,
@@ -119,7 +129,9 @@ pub(super) fn learn(
             && !matches!(result, Err(ClientError::Namespace(_)))
         {
             let shown = result.iter().flat_map(Outcome::attributes).map(|attributes| attributes.inode);
-            tag.changed.all().chain(shown).for_each(|inode| cx.names.forget(inode, at));
+            for inode in tag.changed.all().chain(shown) {
+                cx.names.forget(inode, at);
+            }
         }
     }
     let outcome = match (result, request) {
@@ -130,8 +142,8 @@ pub(super) fn learn(
         (Err(_), _) => return,
     };
     for attributes in outcome.attributes() {
-        update_file(cx, attributes, at);
-        cx.atimes.follow(attributes);
+        update_file(data, attributes, at);
+        data.atimes.follow(attributes);
         // A later local write must not be stamped earlier.
         cx.session.clock.not_before(attributes.ctime, cx.sink.now());
     }
@@ -152,25 +164,32 @@ pub(super) fn learn(
     // This answer carries no attributes.
     if let Request::Mutate(Mutation::SetXattr { inode, name, .. }) = request
         && !name.starts_with(XATTR_PREFIX)
+        && let Some(file) = data.files.get_mut(*inode)
     {
-        cx.files.get_mut(*inode).into_iter().for_each(File::on_xattr_set);
+        file.on_xattr_set();
     }
-    leased.into_iter().for_each(|leased| learn_data_leases(cx, leased, outcome, at));
+    if let Some(leased) = leased {
+        learn_data_leases(cx, data, leased, outcome, at);
+    }
     if !cx.leases.has(Scope::Volume, Rights::CACHE_ALL) {
         // No recall announces the last close of an orphan.
-        outcome.attributes().filter(|shown| shown.links == 0).for_each(|orphan| cx.names.forget(orphan.inode, at));
+        for orphan in outcome.attributes().filter(|shown| shown.links == 0) {
+            cx.names.forget(orphan.inode, at);
+        }
     }
 }
 
-fn learn_data_leases(cx: &mut Mount, leased: &Leased, outcome: &Outcome, at: LogIndex) {
+fn learn_data_leases(cx: &mut Context, data: &mut FileData, leased: &Leased, outcome: &Outcome, at: LogIndex) {
     let covers_all = leased.data.is_some() && matches!(outcome, Outcome::Directory { .. });
     let files = outcome.attributes().filter(|shown| shown.kind == FileKind::File).map(|shown| shown.inode);
     for inode in files.filter(|inode| leased.data == Some(*inode) || (covers_all && !leased.but.contains(inode))) {
         let is_new =
             cx.leases.needs_read_leases() && cx.names.grant_data_lease(inode, at) && cx.leases.is_contended(inode);
         if is_new && !cx.config.bugs.has(InjectedBug::BytesOutliveRecall) {
-            cx.pages.remove_file(inode);
+            data.pages.remove_file(inode);
         }
-        cx.files.get_mut(inode).into_iter().for_each(|file| file.poll.reset());
+        if let Some(file) = data.files.get_mut(inode) {
+            file.poll.reset();
+        }
     }
 }

@@ -3,59 +3,72 @@
 //! Invariant, from feature level 3: once `close` has returned, a crash leaves the file as it was at some `close`. It
 //! leaves a new file whole or absent. So `close` waits for the writes, unless one commit or one write brings them all.
 
-use super::mount::Mount;
+use super::context::{Context, FileData, Writes};
 use super::purpose::{FilePurpose, Purpose};
 use super::{lease, lookup, request, stage, sync};
 use crate::call::{Call, CallId, HandleId, Reply};
+use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::{Record, Then};
-use crate::lease::State;
-use crate::sink::WaitFor;
+use crate::file::{Files, MountLosses, Record, Space, Then};
+use crate::lease::{Leases, Session, State};
+use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::lease::Scope;
 use holdfast_wire::level::Feature;
 
-pub(super) fn flush(cx: &mut Mount, id: CallId, handle: HandleId) {
-    let Some((file, mode, _)) = cx.files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+pub(super) fn flush(cx: &mut Context, files: &mut Files, writes: &mut Writes, id: CallId, handle: HandleId) {
+    let Some((file, mode, _)) = files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let inode = file.inode();
     if mode.write && cx.config.flush_on_close {
         cx.sink.calls.restart(id, Call::Fsync { inode, handle: Some(handle), data_only: false });
     } else if mode.write {
-        close_writer(cx, id, inode, handle);
+        close_writer(cx, files, writes, id, inode, handle);
     } else if file.open.has_writers() {
         // A reader must not consume the error that a writer is to get.
         cx.sink.complete(id, Ok(Reply::Done));
     } else {
-        answer(cx, id, inode, handle);
+        answer(&mut cx.sink, files, &mut writes.losses, id, inode, handle);
     }
 }
 
-fn close_writer(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
-    cx.files.get_mut(inode).into_iter().for_each(|file| file.open.on_close(file.data.last_number()));
-    if is_torn_by_crash(cx, inode) && !stage::on_close(cx, inode) && !fills_at_once(cx, inode) {
-        if let Some(error) = sync::take_loss(cx, inode, Some(handle), true) {
+fn close_writer(
+    cx: &mut Context,
+    files: &mut Files,
+    writes: &mut Writes,
+    id: CallId,
+    inode: InodeId,
+    handle: HandleId,
+) {
+    if let Some(file) = files.get_mut(inode) {
+        file.open.on_close(file.data.last_number());
+    }
+    if is_torn_by_crash(cx, files, inode)
+        && !stage::on_close(cx, files, writes, inode)
+        && !fills_at_once(&cx.config, files, inode)
+    {
+        if let Some(error) = sync::take_loss(&mut cx.sink, files, &mut writes.losses, inode, Some(handle), true) {
             return cx.sink.report_loss(id, error);
         }
-        let file = cx.files.touch(inode).expect("a handle keeps its file");
+        let file = files.touch(inode).expect("a handle keeps its file");
         return file.await_sync(id, file.data.last_number(), true, Some(handle), Then::Reply(Reply::Done));
     }
-    cx.space.add_closer(id, handle, cx.files.get(inode).expect("a handle keeps its file"));
-    finish_closers(cx, inode);
-    if cx.space.has_closers(inode) {
-        cx.files.touch(inode);
+    writes.space.add_closer(id, handle, files.get(inode).expect("a handle keeps its file"));
+    finish_closers(cx, files, writes, inode);
+    if writes.space.has_closers(inode) {
+        files.touch(inode);
     }
 }
 
 /// Whether a crash could leave a file with neither its old nor its new content, if its writes were flushed as usual.
-fn is_torn_by_crash(cx: &Mount, inode: InodeId) -> bool {
+fn is_torn_by_crash(cx: &Context, files: &Files, inode: InodeId) -> bool {
     // Below level 3, every new file would wait. The level is unknown for a moment after mounting.
     let is_promised = !cx.metadata.cluster.lacks(Feature::StagedContent);
-    is_promised && cx.files.get(inode).is_some_and(|file| file.is_torn_by_crash(cx.config.request_bytes))
+    is_promised && files.get(inode).is_some_and(|file| file.is_torn_by_crash(cx.config.request_bytes))
 }
 
 /// Whether one write fills a file that was closed empty. If so, it is noted.
-fn fills_at_once(cx: &mut Mount, inode: InodeId) -> bool {
-    let Some(file) = cx.files.get_mut(inode).filter(|file| file.fills_at_once(cx.config.request_bytes)) else {
+fn fills_at_once(config: &Config, files: &mut Files, inode: InodeId) -> bool {
+    let Some(file) = files.get_mut(inode).filter(|file| file.fills_at_once(config.request_bytes)) else {
         return false;
     };
     file.open.on_filled();
@@ -63,40 +76,41 @@ fn fills_at_once(cx: &mut Mount, inode: InodeId) -> bool {
 }
 
 /// Answers the closes whose writes the cluster can no longer refuse.
-pub(super) fn finish_closers(cx: &mut Mount, inode: InodeId) {
+pub(super) fn finish_closers(cx: &mut Context, files: &mut Files, writes: &mut Writes, inode: InodeId) {
     // Writes to a contended file are acknowledged only when they are stored.
     while let Some((id, handle)) =
-        cx.space.pop_closer(&cx.sink, inode, cx.files.get(inode).filter(|_| !cx.leases.is_contended(inode)))
+        writes.space.pop_closer(&cx.sink, inode, files.get(inode).filter(|_| !cx.leases.is_contended(inode)))
     {
-        answer(cx, id, inode, handle);
+        answer(&mut cx.sink, files, &mut writes.losses, id, inode, handle);
     }
 }
 
-fn answer(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
+fn answer(sink: &mut Sink, files: &mut Files, losses: &mut MountLosses, id: CallId, inode: InodeId, handle: HandleId) {
     // Programs ignore the result of closing a file that they have only read.
-    let is_heeded = cx.files.handle(handle).is_some_and(|(_, mode)| mode.write);
-    match sync::take_loss(cx, inode, Some(handle), is_heeded) {
-        Some(error) => cx.sink.report_loss(id, error),
-        None => cx.sink.complete(id, Ok(Reply::Done)),
+    let is_heeded = files.handle(handle).is_some_and(|(_, mode)| mode.write);
+    match sync::take_loss(sink, files, losses, inode, Some(handle), is_heeded) {
+        Some(error) => sink.report_loss(id, error),
+        None => sink.complete(id, Ok(Reply::Done)),
     }
 }
 
 /// A close must not overtake the release of the volume lease, which may list the file as open.
-pub(super) fn may_send(cx: &Mount) -> bool {
-    cx.session.is_live() && !cx.leases.table.is(Scope::Volume, State::Releasing)
+pub(super) fn may_send(session: &Session, leases: &Leases) -> bool {
+    session.is_live() && !leases.table.is(Scope::Volume, State::Releasing)
 }
 
 /// Tells the service when a file's last writer or last handle is gone, and then forgets the file.
-pub(super) fn retire(cx: &mut Mount, inode: InodeId) {
-    let Some(file) = cx.files.get(inode).filter(|file| file.is_committed() && !cx.files.is_opening(inode)) else {
+pub(super) fn retire(cx: &mut Context, data: &mut FileData, inode: InodeId) {
+    let Some(file) = data.files.get(inode).filter(|file| file.is_committed() && !data.files.is_opening(inode)) else {
         return;
     };
-    let (record, may_send) = (file.open.record(), may_send(cx) && !file.is_recalled());
+    let record = file.open.record();
+    let may_send = may_send(&cx.session, &cx.leases) && !file.is_recalled();
     if file.open.is_open() {
         let was_written = record == Record::Yes && file.open.is_recorded_writer() && !file.open.has_writers();
         if was_written && !file.size.is_reserved() && may_send {
             // Another host may be waiting to write.
-            send(cx, inode, true);
+            send(cx, data, inode, true);
         }
         return;
     }
@@ -104,39 +118,44 @@ pub(super) fn retire(cx: &mut Mount, inode: InodeId) {
     // A read or a search keeps its file even if its handle is closed.
     if is_awaited
         || cx.log.changes(inode)
-        || cx.seeks.any_of(inode)
-        || !cx.reads.numbers_of(|of| of == inode).is_empty()
+        || data.seeks.any_of(inode)
+        || !data.reads.numbers_of(|of| of == inode).is_empty()
     {
         return;
     }
     if record == Record::No && !file.size.is_reserved() {
-        cx.files.get_mut(inode).into_iter().for_each(|file| cx.buffer.recount_retained(file));
-        cx.files.remove(inode);
-        cx.buffer.forget(inode);
+        if let Some(file) = data.files.get_mut(inode) {
+            data.buffer.recount_retained(file);
+        }
+        data.files.remove(inode);
+        data.buffer.forget(inode);
     } else if record != Record::No && may_send {
         cx.names.set_reservation(inode, 0);
-        send(cx, inode, false);
+        send(cx, data, inode, false);
     }
 }
 
-fn send(cx: &mut Mount, inode: InodeId, keep_reading: bool) {
-    let Some(file) = cx.files.get_mut(inode) else { return };
-    let (releases, mutation) = (file.size.is_reserved(), file.begin_close(keep_reading));
+fn send(cx: &mut Context, data: &mut FileData, inode: InodeId, keep_reading: bool) {
+    let Some(file) = data.files.get_mut(inode) else { return };
+    let releases = file.size.is_reserved();
+    let mutation = file.begin_close(keep_reading);
     if cx.leases.table.closed(inode) {
-        lease::drop_data(cx, vec![inode]);
+        lease::drop_data(&mut cx.sink, &mut data.pages, vec![inode]);
     }
     if cx.metadata.requests().any(|pending| pending.tag.purpose.is_create()) {
-        cx.files.on_close_during_create(inode);
+        data.files.on_close_during_create(inode);
     }
     request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Close { releases }));
 }
 
-pub(super) fn on_closed(cx: &mut Mount, inode: InodeId) {
+pub(super) fn on_closed(cx: &mut Context, data: &mut FileData, space: &mut Space, inode: InodeId) {
     if let Some((id, outcome)) = cx.changes.take_deferred_reply(inode) {
-        lookup::reply(cx, id, Ok(outcome));
+        lookup::reply(cx, data, space, id, Ok(outcome));
     }
-    cx.files.touch(inode).into_iter().for_each(|file| file.open.end_close());
-    if !cx.files.is_open(inode) && cx.names.attributes(inode).is_some_and(|attributes| attributes.links == 0) {
+    if let Some(file) = data.files.touch(inode) {
+        file.open.end_close();
+    }
+    if !data.files.is_open(inode) && cx.names.attributes(inode).is_some_and(|attributes| attributes.links == 0) {
         cx.names.remove(inode);
     }
 }

@@ -8,10 +8,12 @@
 //! Invariant: the mount confirms a size only after the shell has given it to the kernel. The other host's call waits
 //! for that.
 
-use super::mount::Mount;
+use super::context::{Context, FileData};
 use super::purpose::SessionPurpose;
 use super::request;
 use crate::effect::{GrownFile, Notice};
+use crate::file::{Files, GrowthWatch};
+use crate::lease::Leases;
 use crate::sink::Timer;
 use holdfast_types::InodeId;
 use holdfast_types::limits::LEASE_RENEWAL;
@@ -21,34 +23,40 @@ use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 
 /// Sends the next request, if one is due. A request stays after the last close, so that opens cost no message.
-pub(super) fn watch(cx: &mut Mount) {
+pub(super) fn watch(cx: &mut Context, files: &Files, growth: &mut GrowthWatch) {
     let is_possible = cx.config.expires_kernel_cache
         && cx.session.is_attached()
         && !cx.is_recovering()
         && cx.metadata.cluster.has(Feature::GrowthAnnouncements);
-    let has_files = cx.files.is_opening_any() || cx.files.iter().next().is_some();
+    let has_files = files.is_opening_any() || files.iter().next().is_some();
     let is_needed = has_files && !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS);
-    if is_possible && let Some(seen) = cx.growth.begin_request(is_needed) {
+    if is_possible && let Some(seen) = growth.begin_request(is_needed) {
         request::session(cx, Request::Query(Query::AwaitGrowth { seen }), SessionPurpose::AwaitGrowth);
     }
 }
 
-pub(super) fn on_answer(cx: &mut Mount, result: Result<Response, MetadataError>) {
-    let Ok(Response::Outcome(Outcome::Grown(growth))) = result else {
+pub(super) fn on_answer(
+    cx: &mut Context,
+    data: &FileData,
+    growth: &mut GrowthWatch,
+    result: Result<Response, MetadataError>,
+) {
+    let Ok(Response::Outcome(Outcome::Grown(announced))) = result else {
         return cx.sink.timer_in(LEASE_RENEWAL, Timer::AwaitGrowth);
     };
-    let files: Vec<GrownFile> = growth.sizes.iter().filter_map(|(inode, size)| grown(cx, *inode, *size)).collect();
-    cx.growth.on_announced(growth.through);
-    let event = growth.through.0;
+    let files: Vec<GrownFile> =
+        announced.sizes.iter().filter_map(|(inode, size)| grown(&cx.leases, &data.files, *inode, *size)).collect();
+    growth.on_announced(announced.through);
+    let event = announced.through.0;
     if files.is_empty() {
-        cx.growth.on_raised(event);
+        growth.on_raised(event);
     } else {
         cx.sink.notify(Notice::Grown { event, files });
     }
 }
 
 /// What the kernel is to learn of an announced size. Under a write lease, it learns every change from its own calls.
-fn grown(cx: &Mount, inode: InodeId, size: u64) -> Option<GrownFile> {
-    let file = cx.files.get(inode).filter(|file| file.open.is_open())?;
-    (size > 0 && cx.leases.is_contended(inode)).then(|| GrownFile { inode, size, has_writers: file.open.has_writers() })
+fn grown(leases: &Leases, files: &Files, inode: InodeId, size: u64) -> Option<GrownFile> {
+    let file = files.get(inode).filter(|file| file.open.is_open())?;
+    (size > 0 && leases.is_contended(inode)).then(|| GrownFile { inode, size, has_writers: file.open.has_writers() })
 }

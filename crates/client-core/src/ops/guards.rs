@@ -5,13 +5,15 @@
 //! * The service has a guard on record before the mount gives up the lease that stood in for it. Under a read lease,
 //!   the guard is recorded in place of the open, so a program that ends within a second costs no commit.
 
-use super::mount::Mount;
-use super::purpose::Purpose;
+use super::context::{Context, Sharing};
+use super::purpose::{Purpose, Tagged};
 use super::{cache, open_wait, request};
 use crate::call::{Call, CallId, HandleId, Reply};
+use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::{File, Record};
-use crate::sink::WaitFor;
+use crate::file::{File, Files, Guards, Record};
+use crate::rpc::MetadataRpc;
+use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::lease::Rights;
@@ -19,50 +21,64 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 
 /// Whether another host could use the volume, and the service knows guards.
-pub(super) fn are_available(cx: &Mount) -> bool {
-    !cx.config.client.exclusive && cx.metadata.cluster.has(Feature::Guards)
+pub(super) fn are_available(config: &Config, metadata: &MetadataRpc<Tagged>) -> bool {
+    !config.client.exclusive && metadata.cluster.has(Feature::Guards)
 }
 
 /// Starts `Call::Execute`.
-pub(super) fn execute(cx: &mut Mount, id: CallId, handle: HandleId) {
-    let Some((inode, _)) = cx.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+pub(super) fn execute(cx: &mut Context, files: &mut Files, guards: &mut Guards, id: CallId, handle: HandleId) {
+    let Some((inode, _)) = files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     if !cx.metadata.cluster.has_map() {
         return cx.sink.calls.park(WaitFor::Map, id, Call::Execute { handle });
     }
-    if !are_available(cx) {
+    if !are_available(&cx.config, &cx.metadata) {
         return cx.sink.complete(id, Ok(Reply::Done));
     }
-    if cx.guards.is_changing(inode) {
+    if guards.is_changing(inode) {
         return cx.sink.calls.park(WaitFor::Guard(inode), id, Call::Execute { handle });
     }
-    if cx.guards.needed(inode) == Some(Guard::SharedMemory) {
+    if guards.needed(inode) == Some(Guard::SharedMemory) {
         // A process of this host has it open for writing, so the kernel would refuse too.
         return cx.sink.fail(id, NamespaceError::TextBusy);
     }
     if cx.leases.may(inode, Rights::OPEN, cx.now()) || has_no_writers(cx, inode) {
-        start_program(cx, id, inode, handle);
+        start_program(&mut cx.sink, files, guards, id, inode, handle);
     } else {
-        send(cx, inode, Some(Guard::Program), Some((id, handle)));
+        send(cx, files, guards, inode, Some(Guard::Program), Some((id, handle)));
     }
 }
 
 /// Whether a read lease shows that no other host has the file open for writing.
-fn has_no_writers(cx: &mut Mount, inode: InodeId) -> bool {
+fn has_no_writers(cx: &mut Context, inode: InodeId) -> bool {
     cx.names.data_lease(inode).is_some() && cache::leased_attributes(cx, inode).is_some()
 }
 
-fn start_program(cx: &mut Mount, id: CallId, inode: InodeId, handle: HandleId) {
-    cx.guards.add_program(inode, handle);
-    cx.files.touch(inode);
-    cx.sink.complete(id, Ok(Reply::Done));
+fn start_program(
+    sink: &mut Sink,
+    files: &mut Files,
+    guards: &mut Guards,
+    id: CallId,
+    inode: InodeId,
+    handle: HandleId,
+) {
+    guards.add_program(inode, handle);
+    files.touch(inode);
+    sink.complete(id, Ok(Reply::Done));
 }
 
 /// `caller`: the call that waits to run the file.
-fn send(cx: &mut Mount, inode: InodeId, guard: Option<Guard>, caller: Option<(CallId, HandleId)>) {
-    cx.guards.begin_change(inode);
+fn send(
+    cx: &mut Context,
+    files: &mut Files,
+    guards: &mut Guards,
+    inode: InodeId,
+    guard: Option<Guard>,
+    caller: Option<(CallId, HandleId)>,
+) {
+    guards.begin_change(inode);
     // A guard opens the file at the service. The last close must be sent, and must not overtake it.
-    cx.files.begin_open(inode);
-    if let Some(file) = cx.files.touch(inode).filter(|_| guard.is_some()) {
+    files.begin_open(inode);
+    if let Some(file) = files.touch(inode).filter(|_| guard.is_some()) {
         file.open.note(Record::Maybe, false);
     }
     let is_running = guard == Some(Guard::Program) && caller.is_none();
@@ -70,81 +86,84 @@ fn send(cx: &mut Mount, inode: InodeId, guard: Option<Guard>, caller: Option<(Ca
 }
 
 /// Records the guard that a file needs, now. Returns whether a request about its guard is in flight.
-pub(super) fn record(cx: &mut Mount, inode: InodeId) -> bool {
-    if !cx.guards.is_changing(inode)
-        && !cx.guards.is_recorded(inode)
-        && let Some(guard) = cx.guards.needed(inode)
+pub(super) fn record(cx: &mut Context, files: &mut Files, guards: &mut Guards, inode: InodeId) -> bool {
+    if !guards.is_changing(inode)
+        && !guards.is_recorded(inode)
+        && let Some(guard) = guards.needed(inode)
     {
-        send(cx, inode, Some(guard), None);
+        send(cx, files, guards, inode, Some(guard), None);
     }
-    cx.guards.is_changing(inode)
+    guards.is_changing(inode)
 }
 
 /// Records the guard of a file whose open under a read lease is to be recorded. Returns whether a request is in flight
 /// that records both.
-pub(super) fn record_with_open(cx: &mut Mount, inode: InodeId) -> bool {
-    !cx.leases.has(inode, Rights::OPEN) && record(cx, inode)
+pub(super) fn record_with_open(cx: &mut Context, files: &mut Files, guards: &mut Guards, inode: InodeId) -> bool {
+    !cx.leases.has(inode, Rights::OPEN) && record(cx, files, guards, inode)
 }
 
 pub(super) fn on_answer(
-    cx: &mut Mount,
-    (inode, guard): (InodeId, Option<Guard>),
+    cx: &mut Context,
+    files: &mut Files,
+    sharing: &mut Sharing,
+    inode: InodeId,
+    guard: Option<Guard>,
     caller: Option<(CallId, HandleId)>,
     result: Result<Outcome, ClientError>,
 ) {
-    cx.files.end_open(inode);
+    files.end_open(inode);
     cx.sink.calls.wake(&WaitFor::Guard(inode));
     match (result, caller) {
         (Ok(Outcome::OpenElsewhere { .. }), _) => {
             if guard == Some(Guard::SharedMemory) {
                 // The other host was first. The service refuses this host's locks.
-                cx.guards.set_shared_memory(inode, false);
-                cx.mappings.clear_stores(inode);
+                sharing.guards.set_shared_memory(inode, false);
+                sharing.mappings.clear_stores(inode);
             }
-            cx.guards.on_refused(inode);
+            sharing.guards.on_refused(inode);
             if let Some((id, handle)) = caller {
                 open_wait::begin(cx, id, Call::Execute { handle }, inode, Intent::Execute);
             }
         }
         (Ok(_), _) => {
             let is_recorded = guard.is_some() && !cx.leases.covers(inode, Rights::TRACK_OPENS);
-            if let Some(file) = cx.files.get_mut(inode).filter(|_| is_recorded) {
+            if let Some(file) = files.get_mut(inode).filter(|_| is_recorded) {
                 file.open.note(Record::Yes, false);
             }
             if let Some((id, handle)) = caller.filter(|(id, _)| cx.sink.calls.is_pending(*id)) {
-                start_program(cx, id, inode, handle);
+                start_program(&mut cx.sink, files, &mut sharing.guards, id, inode, handle);
             }
-            cx.guards.set_recorded(inode, guard);
+            sharing.guards.set_recorded(inode, guard);
         }
         (Err(error), Some((id, _))) => {
-            cx.guards.on_refused(inode);
+            sharing.guards.on_refused(inode);
             cx.sink.fail(id, error);
         }
         // The file is gone, so no other host can write to it either.
-        (Err(_), None) => cx.guards.set_recorded(inode, guard),
+        (Err(_), None) => sharing.guards.set_recorded(inode, guard),
     }
 }
 
 /// Follows a file's handles and leases. Call this after a close that is due has been sent.
-pub(super) fn advance(cx: &mut Mount, inode: InodeId) {
-    if !cx.guards.has(inode) || cx.guards.is_changing(inode) || cx.is_recovering() {
+pub(super) fn advance(cx: &mut Context, files: &mut Files, guards: &mut Guards, inode: InodeId) {
+    if !guards.has(inode) || guards.is_changing(inode) || cx.is_recovering() {
         return;
     }
-    let file = cx.files.get(inode);
+    let file = files.get(inode);
     let has_writers = file.is_some_and(|file| file.open.has_writers());
-    cx.guards.drop_closed(inode, |handle| cx.files.handle(handle).is_some(), has_writers);
+    guards.drop_closed(inode, |handle| files.handle(handle).is_some(), has_writers);
     if file.is_none_or(|file| file.open.record() == Record::No) {
         // The guard has ended with the open record, or there never was one.
-        cx.guards.set_recorded(inode, None);
+        guards.set_recorded(inode, None);
     }
-    cx.guards.forget_unused(inode);
-    if cx.guards.is_recorded(inode) || !cx.session.is_attached() {
+    guards.forget_unused(inode);
+    if guards.is_recorded(inode) || !cx.session.is_attached() {
         return;
     }
-    let guard = cx.guards.needed(inode);
+    let guard = guards.needed(inode);
     let awaits_open_record = file.is_some_and(File::is_unrecorded) && !cx.leases.covers(inode, Rights::OPEN);
     let is_covered = cx.leases.has(inode, Rights::OPEN) || (awaits_open_record && has_no_writers(cx, inode));
     if guard.is_none() || !is_covered {
-        send(cx, inode, guard, None);
+        send(cx, files, guards, inode, guard, None);
     }
 }

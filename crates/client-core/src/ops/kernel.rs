@@ -3,8 +3,9 @@
 //! The mount invalidates the kernel cache ([`crate::Effect::Expire`]) before it releases a lease or sends a mutation.
 
 use super::cache;
-use super::mount::Mount;
-use crate::lease::State;
+use super::context::{Context, FileData};
+use crate::file::{Files, Mappings};
+use crate::lease::{Leases, State};
 use crate::namespace::Found;
 use bytes::Bytes;
 use holdfast_types::{FileName, InodeId, Instant};
@@ -39,9 +40,10 @@ pub struct Privileges {
     pub current: bool,
 }
 
-pub(crate) fn privileges(cx: &mut Mount, inode: InodeId) -> Option<Privileges> {
+pub(crate) fn privileges(cx: &mut Context, files: &Files, inode: InodeId) -> Option<Privileges> {
     let is_cached = cx.leases.are_caches_current(cx.now());
-    let (file, name) = (cx.files.get(inode)?, Bytes::from_static(CAPABILITY_XATTR));
+    let file = files.get(inode)?;
+    let name = Bytes::from_static(CAPABILITY_XATTR);
     let base = file.base();
     Some(Privileges {
         mode: if file.size.attributes().clear_set_ids { without_set_ids(base.mode) } else { base.mode },
@@ -51,21 +53,22 @@ pub(crate) fn privileges(cx: &mut Mount, inode: InodeId) -> Option<Privileges> {
     })
 }
 
-pub(crate) fn buffered_length(cx: &Mount, inode: InodeId) -> Option<u64> {
-    let file = cx.files.get(inode)?;
-    let is_recalled = file.is_blocked() || cx.mappings.delayed_recall(inode).is_some();
-    (cx.leases.has(inode, Rights::BUFFER_DATA) && !is_recalled).then(|| file.length())
+pub(crate) fn buffered_length(leases: &Leases, files: &Files, mappings: &Mappings, inode: InodeId) -> Option<u64> {
+    let file = files.get(inode)?;
+    let is_recalled = file.is_blocked() || mappings.delayed_recall(inode).is_some();
+    (leases.has(inode, Rights::BUFFER_DATA) && !is_recalled).then(|| file.length())
 }
 
-pub(crate) fn serves(cx: &Mount, now: Instant, inode: InodeId) -> bool {
-    let is_settled = cx.leases.has(inode, Rights::EXCLUDE_SESSIONS) || !cache::is_unsettled(cx, inode);
+pub(crate) fn serves(cx: &Context, now: Instant, inode: InodeId) -> bool {
+    let is_settled =
+        cx.leases.has(inode, Rights::EXCLUDE_SESSIONS) || !cache::is_unsettled(&cx.leases, &cx.changes, inode);
     cx.leases.may(inode, Rights::CACHE_NAMES, now) && is_settled && cx.names.peek(inode).is_some()
 }
 
-pub(crate) fn page_lease(cx: &Mount, now: Instant, inode: InodeId) -> PageLease {
+pub(crate) fn page_lease(cx: &Context, files: &Files, mappings: &Mappings, now: Instant, inode: InodeId) -> PageLease {
     // The answer to a release decides on the pages of a closed file, which nothing can read until then.
-    let is_pending = cx.leases.table.is(inode, State::Releasing) && !cx.files.is_open(inode);
-    if cx.mappings.delayed_recall(inode).is_some() {
+    let is_pending = cx.leases.table.is(inode, State::Releasing) && !files.is_open(inode);
+    if mappings.delayed_recall(inode).is_some() {
         // Pages that a mapping fills now must be written back when a lock is released.
         return PageLease::None;
     }
@@ -78,25 +81,25 @@ pub(crate) fn page_lease(cx: &Mount, now: Instant, inode: InodeId) -> PageLease 
     }
 }
 
-pub(crate) fn attribute_timeout(cx: &Mount, now: Instant, attributes: &Attributes) -> Duration {
+pub(crate) fn attribute_timeout(cx: &Context, data: &FileData, now: Instant, attributes: &Attributes) -> Duration {
     let inode = attributes.inode;
     // No recall announces the end of a trim.
-    let is_settled = attributes.trim_from.is_none() && !cache::is_unsettled(cx, inode);
+    let is_settled = attributes.trim_from.is_none() && !cache::is_unsettled(&cx.leases, &cx.changes, inode);
     let Some(ttl) = cx.leases.read_ttl(now).filter(|_| cx.config.expires_kernel_cache && is_settled) else {
         return Duration::ZERO;
     };
     let Some(mut shown) = cx.names.peek(inode).cloned() else { return Duration::ZERO };
     // Only local changes that other hosts cannot see without a recall may be cached.
     if cx.leases.has(inode, Rights::BUFFER_DATA) {
-        cache::show(cx, &mut shown)
+        cache::show(&cx.leases, data, &mut shown)
     } else {
-        cx.atimes.show(&mut shown)
+        data.atimes.show(&mut shown)
     }
     if shown == *attributes { ttl } else { Duration::ZERO }
 }
 
 pub(crate) fn name(
-    cx: &mut Mount,
+    cx: &mut Context,
     now: Instant,
     parent: InodeId,
     name: &FileName,

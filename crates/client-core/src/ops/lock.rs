@@ -1,13 +1,13 @@
 //! Lock calls. At the service, a call that waits alternates between `SetLock` and `AwaitLock`. The wait is a query, so
 //! however long it takes, the reply cache need not keep the answers of later mutations.
 
-use super::mount::Mount;
+use super::context::{Context, FileData, Sharing};
 use super::purpose::{Purpose, SessionPurpose};
 use super::{acquire, cache, lease, mappings, open_wait, request};
 use crate::call::{Call, CallId, Reply};
 use crate::error::{ClientError, End};
-use crate::file::Files;
-use crate::lock::{Decider, LockCall, Next};
+use crate::file::{Files, Mappings};
+use crate::lock::{Decider, LockCall, Locks, Next};
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_wire::guard::Intent;
@@ -17,28 +17,37 @@ use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome, Query};
 
 /// Starts `Call::SetLock` or `Call::TestLock`. `kind`: of the inode, if the service was asked for it.
-pub(super) fn start(cx: &mut Mount, id: CallId, call: Call, kind: Option<FileKind>) {
+pub(super) fn start(
+    cx: &mut Context,
+    files: &Files,
+    locks: &mut Locks,
+    id: CallId,
+    call: Call,
+    kind: Option<FileKind>,
+) {
     let (Call::SetLock { inode, lock, .. } | Call::TestLock { inode, lock }) = call else { return };
     let set = if let Call::SetLock { wait, .. } = call { Some(LockCall { id, inode, lock, wait }) } else { None };
-    let is_known = kind.is_some() || exists(&cx.files, inode);
-    match (cx.locks.decider(inode, &cx.leases, cx.now()), set) {
+    let is_known = kind.is_some() || exists(files, inode);
+    match (locks.decider(inode, &cx.leases, cx.now()), set) {
         (_, Some(_)) if kind.is_some_and(|kind| kind != FileKind::File) => cx.sink.fail(id, NamespaceError::Invalid),
         (None, _) => cx.sink.calls.park(WaitFor::LockDecider, id, call),
         (Some(Decider::Service), Some(set)) => {
             if lock.kind.is_some() {
                 acquire::missed(cx, inode);
             }
-            cx.locks.enqueue(set).into_iter().for_each(|set| send(cx, set));
+            if let Some(set) = locks.enqueue(set) {
+                send(cx, set);
+            }
         }
         (Some(Decider::Service), None) => _ = request::query(cx, Query::TestLock { inode, lock }, Purpose::Reply(id)),
         (Some(Decider::Local), Some(_)) if lock.start > lock.end || lock.end > i64::MAX as u64 => {
             cx.sink.fail(id, NamespaceError::Invalid);
         }
         (Some(Decider::Local), Some(set)) if is_known || lock.kind.is_none() => {
-            cx.locks.grant(&mut cx.sink, &mut cx.leases, set)
+            locks.grant(&mut cx.sink, &mut cx.leases, set)
         }
         (Some(Decider::Local), None) if is_known => {
-            cx.sink.complete(id, Ok(Reply::Conflict(cx.locks.conflict(inode, &lock))))
+            cx.sink.complete(id, Ok(Reply::Conflict(locks.conflict(inode, &lock))))
         }
         (Some(Decider::Local), _) => request::attributes(cx, inode, Purpose::LockTarget(id, Box::new(call))),
     }
@@ -49,18 +58,24 @@ fn exists(files: &Files, inode: InodeId) -> bool {
     files.get(inode).is_some_and(|file| file.open.is_open() && !file.is_gone())
 }
 
-fn send(cx: &mut Mount, call: LockCall) {
+fn send(cx: &mut Context, call: LockCall) {
     request::mutate(cx, Mutation::SetLock { inode: call.inode, lock: call.lock }, Purpose::Lock(call));
 }
 
-pub(super) fn on_answer(cx: &mut Mount, call: LockCall, result: Result<Outcome, ClientError>) {
-    follow_removal(cx, call.inode, &result);
-    match cx.locks.on_answer(&cx.sink.calls, call, result) {
+pub(super) fn on_answer(
+    cx: &mut Context,
+    data: &mut FileData,
+    locks: &mut Locks,
+    call: LockCall,
+    result: Result<Outcome, ClientError>,
+) {
+    follow_removal(cx, data, locks, call.inode, &result);
+    match locks.on_answer(&cx.sink.calls, call, result) {
         Next::Undo(unlock) => return send(cx, unlock),
         Next::Wait => {
             let query =
                 request::query(cx, Query::AwaitLock { inode: call.inode, lock: call.lock }, Purpose::AwaitLock(call));
-            cx.locks.wait_remotely(call, query);
+            locks.wait_remotely(call, query);
         }
         // Another host uses the file as shared memory.
         Next::Reply(Err(ClientError::Namespace(NamespaceError::Busy))) if cx.metadata.cluster.has(Feature::Guards) => {
@@ -68,62 +83,80 @@ pub(super) fn on_answer(cx: &mut Mount, call: LockCall, result: Result<Outcome, 
         }
         Next::Reply(reply) => cx.sink.complete(call.id, reply),
     }
-    cx.locks.next_request(&cx.sink.calls, call).into_iter().for_each(|next| send(cx, next));
+    if let Some(next) = locks.next_request(&cx.sink.calls, call) {
+        send(cx, next);
+    }
 }
 
 pub(super) fn on_handed_over(
-    cx: &mut Mount,
+    cx: &mut Context,
+    data: &mut FileData,
+    locks: &mut Locks,
     inode: InodeId,
     lock: Lock,
     result: Result<Outcome, ClientError>,
 ) -> Result<(), End> {
-    follow_removal(cx, inode, &result);
-    cx.locks.on_handed_over(inode, lock, result)
+    follow_removal(cx, data, locks, inode, &result);
+    locks.on_handed_over(inode, lock, result)
 }
 
 /// The locks of a removed file are forgotten without their owners' knowledge, so no other owner may get one.
-fn follow_removal(cx: &mut Mount, inode: InodeId, result: &Result<Outcome, ClientError>) {
+fn follow_removal(
+    cx: &mut Context,
+    data: &mut FileData,
+    locks: &mut Locks,
+    inode: InodeId,
+    result: &Result<Outcome, ClientError>,
+) {
     if matches!(result, Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale))) {
-        cx.locks.take_local_waits(inode).into_iter().for_each(|id| cx.sink.fail(id, NamespaceError::Stale));
-        if exists(&cx.files, inode) {
-            cache::on_gone(cx, inode);
+        for id in locks.take_local_waits(inode) {
+            cx.sink.fail(id, NamespaceError::Stale);
+        }
+        if exists(&data.files, inode) {
+            cache::on_gone(&mut cx.names, data, inode);
         }
     }
 }
 
 /// An administrator is listing locks.
-pub(super) fn on_inspection(cx: &mut Mount, number: u64) {
+pub(super) fn on_inspection(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing, number: u64) {
     // Each renewal repeats the request.
     if !cx.is_recovering() {
-        cx.locks.begin_inspection(number, &cx.leases).into_iter().for_each(|inode| release_lease(cx, inode));
+        for inode in sharing.locks.begin_inspection(number, &cx.leases) {
+            release_lease(cx, data, &mut sharing.mappings, inode);
+        }
     }
 }
 
-fn release_lease(cx: &mut Mount, inode: InodeId) {
-    if !mappings::delay_recall(cx, inode) {
-        lease::give_up(cx, inode);
+fn release_lease(cx: &mut Context, data: &mut FileData, mappings: &mut Mappings, inode: InodeId) {
+    if !mappings::delay_recall(cx, &data.files, mappings, inode) {
+        lease::give_up(cx, data, inode);
     }
 }
 
 /// Follows the leases: hands locks over, and moves waiting calls to the side that decides.
-pub(super) fn settle(cx: &mut Mount) {
-    for (query, call) in cx.locks.take_waits_from_service(&cx.leases, cx.sink.now()) {
+pub(super) fn settle(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
+    for (query, call) in sharing.locks.take_waits_from_service(&cx.leases, cx.sink.now()) {
         cx.metadata.cancel(&mut cx.sink, query);
-        if exists(&cx.files, call.inode) { cx.locks.wait_locally(call) } else { start(cx, call.id, call.call(), None) }
-    }
-    for inode in cx.locks.hidden_waits() {
-        if cx.leases.table.get(inode).is_some() {
-            release_lease(cx, inode);
+        if exists(&data.files, call.inode) {
+            sharing.locks.wait_locally(call)
+        } else {
+            start(cx, &data.files, &mut sharing.locks, call.id, call.call(), None)
         }
     }
-    cx.locks.begin_hand_overs(&cx.leases, cx.is_draining());
-    while let Some((inode, lock)) = cx.locks.hand_overs.next_request() {
+    for inode in sharing.locks.hidden_waits() {
+        if cx.leases.table.get(inode).is_some() {
+            release_lease(cx, data, &mut sharing.mappings, inode);
+        }
+    }
+    sharing.locks.begin_hand_overs(&cx.leases, cx.is_draining());
+    while let Some((inode, lock)) = sharing.locks.hand_overs.next_request() {
         request::mutate(cx, Mutation::SetLock { inode, lock }, Purpose::HandOver(inode, lock));
     }
-    for call in cx.locks.take_remote_waits(&cx.leases, cx.sink.now()) {
-        start(cx, call.id, call.call(), None);
+    for call in sharing.locks.take_remote_waits(&cx.leases, cx.sink.now()) {
+        start(cx, &data.files, &mut sharing.locks, call.id, call.call(), None);
     }
-    if let Some(number) = cx.locks.finish_inspection(&cx.sink.calls) {
+    if let Some(number) = sharing.locks.finish_inspection(&cx.sink.calls) {
         request::session(cx, Request::Query(Query::LocksRecorded { number }), SessionPurpose::LocksRecorded);
     }
 }

@@ -1,12 +1,13 @@
 //! Calls that read names and attributes, from the cache if a lease allows, and the replies to namespace calls.
 
-use super::mount::Mount;
+use super::context::{Context, FileData};
 use super::purpose::Purpose;
 use super::{cache, prefetch, request};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
-use crate::lease::State;
-use crate::namespace::Found;
+use crate::file::{Files, Space};
+use crate::lease::{Leases, State};
+use crate::namespace::{Changes, Found, NameCache, Walk};
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_types::limits::BLOCK_BYTES;
@@ -20,7 +21,7 @@ const LIST_ENTRIES: u32 = 512;
 /// The most entries that the service returns at once.
 const LIST_ENTRIES_MAX: u32 = 10_000;
 
-pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
+pub(super) fn start(cx: &mut Context, data: &FileData, space: &mut Space, walk: &mut Walk, id: CallId, call: Call) {
     let mut query = match call.clone() {
         Call::Lookup { parent, name } => Query::Lookup { parent, name },
         Call::GetAttributes { inode } => Query::GetAttributes { inode },
@@ -33,14 +34,14 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
         }
         other => unreachable!("{other:?} is no query"),
     };
-    prefetch::on_query(cx, &query);
+    prefetch::on_query(cx, walk, &query);
     if cx.leases.may(Scope::Volume, Rights::CACHE_NAMES, cx.now())
         && let Some(result) = from_cache(cx, &query)
     {
         cx.leases.note_name_hit();
-        return reply(cx, id, result);
+        return reply(cx, data, space, id, result);
     }
-    if let Some(directory) = prefetch::listing_for(cx, &query) {
+    if let Some(directory) = prefetch::listing_for(cx, walk, &query) {
         return cx.sink.calls.park(WaitFor::Listing(directory), id, call);
     }
     if let Query::ReadDirectory { inode, after, limit, plus } = &mut query {
@@ -49,7 +50,8 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
             let is_kept = cx.names.extends_listing(*inode, *after, *limit as usize);
             let fits = cx.names.listing_entries_max() as u64 >= prefetch::LISTED_MAX;
             let least = if is_kept && fits { prefetch::LISTED_MAX as u32 } else { LIST_ENTRIES };
-            (*limit, *plus) = (least.max(*limit), true);
+            *limit = least.max(*limit);
+            *plus = true;
         }
         *limit = LIST_ENTRIES_MAX.min(*limit);
     }
@@ -57,15 +59,15 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
 }
 
 /// Whether a request in flight may have changed an inode. No other host sees that first while the mount has its lease.
-fn is_changing(cx: &Mount, inode: InodeId) -> bool {
-    !cx.leases.covers(inode, Rights::EXCLUDE_SESSIONS)
-        && cache::is_unsettled(cx, inode)
-        && !cx.leases.has(inode, Rights::CHANGE)
+fn is_changing(leases: &Leases, changes: &Changes, inode: InodeId) -> bool {
+    !leases.covers(inode, Rights::EXCLUDE_SESSIONS)
+        && cache::is_unsettled(leases, changes, inode)
+        && !leases.has(inode, Rights::CHANGE)
 }
 
-fn from_cache(cx: &mut Mount, query: &Query) -> Option<Result<Outcome, ClientError>> {
-    let attributes = |cx: &mut Mount, inode| {
-        cx.names.attributes(inode).cloned().map(|attributes| Outcome::Attributes { attributes })
+fn from_cache(cx: &mut Context, query: &Query) -> Option<Result<Outcome, ClientError>> {
+    let attributes = |names: &mut NameCache, inode| {
+        names.attributes(inode).cloned().map(|attributes| Outcome::Attributes { attributes })
     };
     let outcome = match query {
         Query::Lookup { parent, name } => {
@@ -76,12 +78,12 @@ fn from_cache(cx: &mut Mount, query: &Query) -> Option<Result<Outcome, ClientErr
             }
             match cx.names.entry(*parent, name) {
                 Found::Absent => return Some(Err(NamespaceError::NotFound.into())),
-                found => attributes(cx, found.inode()?)?,
+                found => attributes(&mut cx.names, found.inode()?)?,
             }
         }
         Query::ReadLink { inode } => Outcome::Bytes(cx.names.target(*inode)?),
-        _ if is_changing(cx, query.inode()?) => return None,
-        Query::GetAttributes { inode } => attributes(cx, *inode)?,
+        _ if is_changing(&cx.leases, &cx.changes, query.inode()?) => return None,
+        Query::GetAttributes { inode } => attributes(&mut cx.names, *inode)?,
         // The product's own attributes change without a recall.
         Query::GetXattr { inode, name } if !name.starts_with(XATTR_PREFIX) => {
             return Some(cx.names.xattr(*inode, name)?.map(Outcome::Bytes).ok_or(NamespaceError::NoAttribute.into()));
@@ -96,15 +98,24 @@ fn from_cache(cx: &mut Mount, query: &Query) -> Option<Result<Outcome, ClientErr
     };
     // No recall announces a file's first recount.
     let is_recounted = |shown: &Attributes| shown.awaits_recount() && cx.metadata.cluster.has(Feature::BlockCounts);
-    let is_current = !outcome.attributes().any(|shown| is_changing(cx, shown.inode) || is_recounted(shown));
+    let is_current =
+        !outcome.attributes().any(|shown| is_changing(&cx.leases, &cx.changes, shown.inode) || is_recounted(shown));
     is_current.then_some(Ok(outcome))
 }
 
 /// Answers a call with an outcome, and frees the names that it has locked.
-pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientError>) {
+pub(super) fn reply(
+    cx: &mut Context,
+    data: &FileData,
+    space: &mut Space,
+    id: CallId,
+    result: Result<Outcome, ClientError>,
+) {
     let reply = result.and_then(|mut outcome| {
         if !matches!(outcome, Outcome::Removed { .. } | Outcome::Renamed { .. }) {
-            outcome.attributes_mut().for_each(|attributes| cache::show(cx, attributes));
+            for attributes in outcome.attributes_mut() {
+                cache::show(&cx.leases, data, attributes);
+            }
         }
         Ok(match outcome {
             Outcome::Done => Reply::Done,
@@ -116,8 +127,8 @@ pub(super) fn reply(cx: &mut Mount, id: CallId, result: Result<Outcome, ClientEr
             Outcome::Bytes(bytes) => Reply::Bytes(bytes),
             Outcome::Names(names) => Reply::Names(names),
             Outcome::Usage(usage) => {
-                cx.space.on_shown(&usage);
-                Reply::Usage(with_uncommitted(cx, usage))
+                space.on_shown(&usage);
+                Reply::Usage(with_uncommitted(&data.files, usage))
             }
             Outcome::Locked { in_the_way, .. } => Reply::Locked { granted: in_the_way.is_none() },
             Outcome::Conflict(conflict) => Reply::Conflict(conflict),
@@ -145,10 +156,9 @@ fn removed(unlinked: Option<Attributes>, orphan: bool) -> Reply {
 }
 
 /// Counts the durable bytes whose size is not committed yet.
-fn with_uncommitted(cx: &Mount, usage: VolumeUsage) -> VolumeUsage {
+fn with_uncommitted(files: &Files, usage: VolumeUsage) -> VolumeUsage {
     let blocks = |bytes: u64| bytes.next_multiple_of(BLOCK_BYTES);
-    let more: u64 =
-        cx.files.iter().map(|file| blocks(file.stored_end()).saturating_sub(file.block_view().tail())).sum();
+    let more: u64 = files.iter().map(|file| blocks(file.stored_end()).saturating_sub(file.block_view().tail())).sum();
     VolumeUsage {
         bytes_used: usage.bytes_used.saturating_add(more),
         bytes_free: usage.bytes_free.saturating_sub(more),

@@ -1,13 +1,13 @@
 //! Creates and opens, and the service's record of them.
 
-use super::mount::Mount;
-use super::purpose::Purpose;
+use super::context::{Context, FileData, Writes};
+use super::purpose::{OpenCall, Purpose};
 use super::{async_ops, cache, lookup, open_wait, request};
 use crate::call::{Call, CallId, HandleId, OpenMode, Reopened, Reply};
 use crate::error::ClientError;
-use crate::file::{File, RECORD_AFTER, Record};
+use crate::file::{File, Files, RECORD_AFTER, Record};
 use crate::journal::Counter;
-use crate::lease::State;
+use crate::lease::{Leases, State};
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
@@ -16,10 +16,16 @@ use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, O
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::Use;
 
-/// The index at which an answer holds, and the cache epoch in which it was requested.
-type Basis = (LogIndex, u64);
+/// When a create was answered.
+#[derive(Clone, Copy)]
+pub(super) struct Answered {
+    /// The index at which the answer holds.
+    pub at: LogIndex,
+    /// The cache epoch in which the request began.
+    pub cache_epoch: u64,
+}
 
-pub(super) fn create(cx: &mut Mount, id: CallId, call: Call) {
+pub(super) fn create(cx: &mut Context, data: &mut FileData, writes: &mut Writes, id: CallId, call: Call) {
     if let Call::CreateUnnamed { parent, mode, umask, uid, gid, .. } = call {
         let mutation = Mutation::CreateUnnamed { parent, mode, umask, uid, gid };
         return request::mutate(cx, mutation, Purpose::Create(id, Box::new(call)));
@@ -32,15 +38,25 @@ pub(super) fn create(cx: &mut Mount, id: CallId, call: Call) {
     let Call::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } = call.clone() else { return };
     let open = open.map(|mode| mode.access());
     let mutation = Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open };
-    match (async_ops::try_answer(cx, id, &mutation), open) {
-        (Some(outcome), Some(_)) => on_created(cx, id, call, (LogIndex(0), cx.leases.cache_epoch()), Ok(outcome)),
-        (Some(outcome), None) => lookup::reply(cx, id, Ok(outcome)),
+    match (async_ops::try_answer(cx, data, &mut writes.staging, id, &mutation), open) {
+        (Some(outcome), Some(_)) => {
+            let answered = Answered { at: LogIndex(0), cache_epoch: cx.leases.cache_epoch() };
+            on_created(cx, &mut data.files, id, call, answered, Ok(outcome));
+        }
+        (Some(outcome), None) => lookup::reply(cx, data, &mut writes.space, id, Ok(outcome)),
         (None, Some(_)) => request::mutate(cx, mutation, Purpose::Create(id, Box::new(call))),
         (None, None) => request::mutate(cx, mutation, Purpose::Reply(id)),
     }
 }
 
-pub(super) fn on_created(cx: &mut Mount, id: CallId, call: Call, basis: Basis, result: Result<Outcome, ClientError>) {
+pub(super) fn on_created(
+    cx: &mut Context,
+    files: &mut Files,
+    id: CallId,
+    call: Call,
+    answered: Answered,
+    result: Result<Outcome, ClientError>,
+) {
     cx.changes.unlock_names(&mut cx.sink.calls, id);
     let (mode, is_unnamed) = match call {
         Call::Create { open: Some(mode), .. } => (mode, false),
@@ -58,9 +74,10 @@ pub(super) fn on_created(cx: &mut Mount, id: CallId, call: Call, basis: Basis, r
     if attributes.kind != FileKind::File {
         return cx.sink.complete(id, Ok(Reply::Created { attributes, new, handle: None }));
     }
-    let (inode, is_old) = (attributes.inode, basis.1 != cx.leases.cache_epoch());
+    let inode = attributes.inode;
+    let is_old = answered.cache_epoch != cx.leases.cache_epoch();
     let is_leased = cx.leases.has(inode, Rights::TRACK_OPENS) || cx.log.is_creating(inode);
-    let file = cache::file(cx, &attributes, basis.0);
+    let file = cache::file(cx, files, &attributes, answered.at);
     if file.open.is_closing() {
         // The file existed. The close may undo this open's record, so the call starts again after it.
         return cx.sink.calls.park(WaitFor::File(inode), id, call);
@@ -72,10 +89,10 @@ pub(super) fn on_created(cx: &mut Mount, id: CallId, call: Call, basis: Basis, r
     if !is_leased || is_unnamed || is_old {
         file.open.note(if !is_leased || is_unnamed { Record::Yes } else { Record::Maybe }, mode.write || is_unnamed);
     }
-    if cx.files.take_close_during_create(inode) && !is_leased {
+    if files.take_close_during_create(inode) && !is_leased {
         // Another handle was opened and closed since, and the record of this open went with that.
         let created = Outcome::Created { attributes, new, inherited: false };
-        return send_open(cx, inode, mode.access(), Purpose::OpenCreated(id, Box::new((call, created))));
+        return send_open(cx, files, inode, mode.access(), Purpose::OpenCreated(id, Box::new((call, created))));
     }
     if cx.sink.calls.is_pending(id) {
         if is_leased && new {
@@ -84,32 +101,37 @@ pub(super) fn on_created(cx: &mut Mount, id: CallId, call: Call, basis: Basis, r
         if mode.write && !new {
             cx.leases.note_use(inode, Use::Write);
         }
-        let handle = Some(add_handle(cx, &mut attributes, basis.0, mode));
+        let handle = Some(add_handle(cx, files, &mut attributes, answered.at, mode));
         cx.sink.complete(id, Ok(Reply::Created { attributes, new, handle }));
     }
 }
 
 pub(super) fn on_created_opened(
-    cx: &mut Mount,
+    cx: &mut Context,
+    files: &mut Files,
     id: CallId,
-    (call, created): (Call, Outcome),
-    basis: Basis,
+    call: Call,
+    created: Outcome,
+    answered: Answered,
     result: Result<Outcome, ClientError>,
 ) {
-    created.attributes().for_each(|attributes| cx.files.end_open(attributes.inode));
+    for attributes in created.attributes() {
+        files.end_open(attributes.inode);
+    }
     let is_open = result.map(|outcome| matches!(outcome, Outcome::Attributes { .. }));
     let result = is_open.and_then(|is_open| is_open.then_some(created).ok_or(NamespaceError::Busy.into()));
-    on_created(cx, id, call, basis, result);
+    on_created(cx, files, id, call, answered, result);
 }
 
-pub(super) fn open(cx: &mut Mount, id: CallId, inode: InodeId, mode: OpenMode) {
-    open_or_ask(cx, id, inode, mode, !mode.write && cx.leases.may(inode, Rights::CACHE_NAMES, cx.now()));
+pub(super) fn open(cx: &mut Context, files: &mut Files, id: CallId, inode: InodeId, mode: OpenMode) {
+    open_or_ask(cx, files, id, inode, mode, !mode.write && cx.leases.may(inode, Rights::CACHE_NAMES, cx.now()));
 }
 
 /// `may_get_lease`: a query may bring a read lease, which spares the open and the close a commit each.
-fn open_or_ask(cx: &mut Mount, id: CallId, inode: InodeId, mode: OpenMode, may_get_lease: bool) {
-    let (now, file) = (cx.now(), cx.files.get(inode));
-    if cx.changes.is_removing(inode) && !cx.files.is_open(inode) {
+fn open_or_ask(cx: &mut Context, files: &mut Files, id: CallId, inode: InodeId, mode: OpenMode, may_get_lease: bool) {
+    let now = cx.now();
+    let file = files.get(inode);
+    if cx.changes.is_removing(inode) && !files.is_open(inode) {
         return cx.sink.calls.park(WaitFor::Removal(inode), id, Call::Open { inode, mode });
     }
     if file.is_some_and(|file| file.open.is_closing()) {
@@ -124,44 +146,46 @@ fn open_or_ask(cx: &mut Mount, id: CallId, inode: InodeId, mode: OpenMode, may_g
         if mode.write {
             cx.leases.table.used(inode, now);
         }
-        return finish(cx, id, attributes, at, mode);
+        return finish(cx, files, id, attributes, at, mode);
     }
     if !mode.write
         && cx.names.data_lease(inode).is_some()
         && let Some((attributes, at)) = cache::leased_attributes(cx, inode)
     {
         cx.sink.timer_in(RECORD_AFTER, Timer::File(inode));
-        return finish(cx, id, attributes, at, mode);
+        return finish(cx, files, id, attributes, at, mode);
     }
-    if may_get_lease || needs_no_record(cx, inode, mode) {
-        cx.files.begin_open(inode);
-        request::attributes(cx, inode, Purpose::Open(id, inode, mode));
+    if may_get_lease || needs_no_record(&cx.leases, files, inode, mode) {
+        files.begin_open(inode);
+        request::attributes(cx, inode, Purpose::Open(OpenCall { id, inode, mode }));
     } else {
-        send_open(cx, inode, mode.access(), Purpose::Open(id, inode, mode));
+        send_open(cx, files, inode, mode.access(), Purpose::Open(OpenCall { id, inode, mode }));
     }
 }
 
-fn needs_no_record(cx: &Mount, inode: InodeId, mode: OpenMode) -> bool {
-    if cx.leases.covers(inode, Rights::TRACK_OPENS) {
+fn needs_no_record(leases: &Leases, files: &Files, inode: InodeId, mode: OpenMode) -> bool {
+    if leases.covers(inode, Rights::TRACK_OPENS) {
         // While that lease drains, its release may no longer list the file.
-        return cx.leases.has(inode, Rights::TRACK_OPENS);
+        return leases.has(inode, Rights::TRACK_OPENS);
     }
-    cx.files.get(inode).is_some_and(|file| file.open.covers(mode.write))
+    files.get(inode).is_some_and(|file| file.open.covers(mode.write))
 }
 
-pub(super) fn send_open(cx: &mut Mount, inode: InodeId, access: Access, purpose: Purpose) {
-    cx.files.begin_open(inode);
+pub(super) fn send_open(cx: &mut Context, files: &mut Files, inode: InodeId, access: Access, purpose: Purpose) {
+    files.begin_open(inode);
     request::mutate(cx, Mutation::Open { inode, access }, purpose);
 }
 
 pub(super) fn on_opened(
-    cx: &mut Mount,
-    (id, inode, mode): (CallId, InodeId, OpenMode),
+    cx: &mut Context,
+    files: &mut Files,
+    call: OpenCall,
     is_mutation: bool,
     at: LogIndex,
     result: Result<Outcome, ClientError>,
 ) {
-    cx.files.end_open(inode);
+    let OpenCall { id, inode, mode } = call;
+    files.end_open(inode);
     let attributes = match result {
         Ok(Outcome::Attributes { attributes }) => attributes,
         Ok(Outcome::OpenElsewhere { .. }) => {
@@ -172,69 +196,80 @@ pub(super) fn on_opened(
     };
     let is_recorded = is_mutation && attributes.kind == FileKind::File;
     if is_recorded {
-        cache::file(cx, &attributes, at).open.note(Record::Yes, mode.write);
+        cache::file(cx, files, &attributes, at).open.note(Record::Yes, mode.write);
     }
     match cx.sink.calls.is_pending(id) {
-        true if is_recorded || needs_no_record(cx, inode, mode) => finish(cx, id, attributes, at, mode),
+        true if is_recorded || needs_no_record(&cx.leases, files, inode, mode) => {
+            finish(cx, files, id, attributes, at, mode)
+        }
         // The open must be recorded, unless the answer has brought a lease.
-        true => open_or_ask(cx, id, inode, mode, false),
+        true => open_or_ask(cx, files, id, inode, mode, false),
         false => {}
     }
 }
 
-fn finish(cx: &mut Mount, id: CallId, mut attributes: Attributes, at: LogIndex, mode: OpenMode) {
+fn finish(cx: &mut Context, files: &mut Files, id: CallId, mut attributes: Attributes, at: LogIndex, mode: OpenMode) {
     match attributes.kind {
         FileKind::File => {}
         FileKind::Directory => return cx.sink.fail(id, NamespaceError::IsDirectory),
         _ => return cx.sink.fail(id, NamespaceError::Invalid),
     }
-    let (inode, handle) = (attributes.inode, add_handle(cx, &mut attributes, at, mode));
+    let inode = attributes.inode;
+    let handle = add_handle(cx, files, &mut attributes, at, mode);
     if mode.write {
         cx.leases.note_use(inode, Use::Write);
-        if attributes.size == 0 && attributes.mtime == attributes.btime {
-            cx.files.get_mut(inode).into_iter().for_each(|file| file.open.on_found_unwritten());
+        if attributes.size == 0
+            && attributes.mtime == attributes.btime
+            && let Some(file) = files.get_mut(inode)
+        {
+            file.open.on_found_unwritten();
         }
     }
     let keep_cache = match cx.leases.has(inode, Rights::OPEN) {
         // Pages from before the grant may be older than other hosts' writes.
         true => cx.names.open(inode),
-        false => {
-            cx.names.data_lease(inode).is_some() && cx.files.get(inode).is_some_and(|file| !file.open.has_writers())
-        }
+        false => cx.names.data_lease(inode).is_some() && files.get(inode).is_some_and(|file| !file.open.has_writers()),
     };
     cx.sink.complete(id, Ok(Reply::Opened { handle, attributes, keep_cache }));
 }
 
 /// Also adds the local writes to `attributes`.
-fn add_handle(cx: &mut Mount, attributes: &mut Attributes, at: LogIndex, mode: OpenMode) -> HandleId {
-    let (handle, inode) = (HandleId(cx.sink.journal.issue(Counter::Handle)), attributes.inode);
+fn add_handle(
+    cx: &mut Context,
+    files: &mut Files,
+    attributes: &mut Attributes,
+    at: LogIndex,
+    mode: OpenMode,
+) -> HandleId {
+    let handle = HandleId(cx.sink.journal.issue(Counter::Handle));
+    let inode = attributes.inode;
     if mode.write {
         cx.names.end_data_lease(inode);
     }
-    cache::file(cx, attributes, at).show(attributes);
-    cx.files.add_handle(Reopened { handle, inode, mode }, cx.sink.now());
+    cache::file(cx, files, attributes, at).show(attributes);
+    files.add_handle(Reopened { handle, inode, mode }, cx.sink.now());
     handle
 }
 
 // ---- opens under a read lease ----
 
 /// Reports an open that the service does not know of, and that no release will report. Returns whether there is one.
-pub(super) fn record(cx: &mut Mount, inode: InodeId) -> bool {
+pub(super) fn record(cx: &mut Context, files: &mut Files, inode: InodeId) -> bool {
     let is_due = |file: &&mut File| file.is_unrecorded() && !cx.leases.covers(inode, Rights::OPEN);
-    let Some(file) = cx.files.get_mut(inode).filter(is_due) else { return false };
+    let Some(file) = files.get_mut(inode).filter(is_due) else { return false };
     if file.open.begin_record() {
-        send_open(cx, inode, Access::Read, Purpose::RecordOpen(inode));
+        send_open(cx, files, inode, Access::Read, Purpose::RecordOpen(inode));
     }
     true
 }
 
-pub(super) fn on_recorded(cx: &mut Mount, inode: InodeId, result: Result<Outcome, ClientError>) {
-    cx.files.end_open(inode);
-    let Some(file) = cx.files.get_mut(inode) else { return };
+pub(super) fn on_recorded(cx: &mut Context, data: &mut FileData, inode: InodeId, result: Result<Outcome, ClientError>) {
+    data.files.end_open(inode);
+    let Some(file) = data.files.get_mut(inode) else { return };
     file.open.end_record();
     match result {
         Ok(Outcome::Attributes { .. }) => file.open.note(Record::Yes, false),
-        Err(ClientError::Namespace(_)) => cache::on_gone(cx, inode),
+        Err(ClientError::Namespace(_)) => cache::on_gone(&mut cx.names, data, inode),
         // The open policy has changed, and another host has the file open.
         Ok(_) | Err(_) => {
             file.open.postpone_record(cx.sink.now());

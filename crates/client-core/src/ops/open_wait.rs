@@ -1,6 +1,6 @@
 //! Calls that wait until another host's open of a file is no longer in their way.
 
-use super::mount::Mount;
+use super::context::Context;
 use super::purpose::Purpose;
 use super::request;
 use crate::call::{Call, CallId};
@@ -11,7 +11,7 @@ use holdfast_wire::guard::Intent;
 
 /// An open policy or a guard has refused a call. It starts again once the other host has closed the file or is fenced,
 /// and fails if that host keeps the file open.
-pub(super) fn begin(cx: &mut Mount, id: CallId, call: Call, inode: InodeId, intent: Intent) {
+pub(super) fn begin(cx: &mut Context, id: CallId, call: Call, inode: InodeId, intent: Intent) {
     if !cx.sink.calls.is_pending(id) {
         return;
     }

@@ -2,10 +2,11 @@
 //!
 //! Only a directory whose attributes are cached is listed. The mount has a lease on it, so the listing recalls nothing.
 
-use super::mount::Mount;
+use super::context::Context;
 use super::purpose::Purpose;
 use super::request;
 use crate::lease::Wait;
+use crate::namespace::{NameCache, Walk};
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_wire::lease::{Rights, Scope};
@@ -21,40 +22,41 @@ const ENTRIES_PER_LOOKUP: u64 = 128;
 const AHEAD_ENTRIES_MAX: u64 = 512;
 
 /// Follows a call's query, whether or not the cache has answered it.
-pub(super) fn on_query(cx: &mut Mount, query: &Query) {
+pub(super) fn on_query(cx: &Context, walk: &mut Walk, query: &Query) {
     let (directory, is_visit) = match *query {
-        Query::Lookup { parent, .. } => (parent, cx.walk.on_lookup(parent, cx.sink.now())),
-        Query::ReadDirectory { inode, after: 0, .. } => (inode, cx.walk.on_listing(inode, cx.sink.now())),
+        Query::Lookup { parent, .. } => (parent, walk.on_lookup(parent, cx.sink.now())),
+        Query::ReadDirectory { inode, after: 0, .. } => (inode, walk.on_listing(inode, cx.sink.now())),
         _ => return,
     };
     if is_visit {
-        find_subdirectories(cx, directory);
+        find_subdirectories(&cx.names, walk, directory);
     }
 }
 
-pub(super) fn find_subdirectories(cx: &mut Mount, directory: InodeId) {
-    let Some(count) = cx.names.peek(directory).map(|known| known.links.saturating_sub(2)) else { return };
-    let children = cx.names.children(directory, None).take(LISTED_MAX as usize);
+pub(super) fn find_subdirectories(names: &NameCache, walk: &mut Walk, directory: InodeId) {
+    let Some(count) = names.peek(directory).map(|known| known.links.saturating_sub(2)) else { return };
+    let children = names.children(directory, None).take(LISTED_MAX as usize);
     let found = children.filter(|(_, kind)| *kind == FileKind::Directory).take(count as usize);
-    cx.walk.add_ahead(directory, found.map(|(inode, _)| inode).collect());
+    walk.add_ahead(directory, found.map(|(inode, _)| inode).collect());
 }
 
 /// Returns the directory whose listing a query that has missed the cache should wait for. A lookup does not go on
 /// beside the listing, because a change that followed its reply would outdate that.
-pub(super) fn listing_for(cx: &mut Mount, query: &Query) -> Option<InodeId> {
+pub(super) fn listing_for(cx: &mut Context, walk: &mut Walk, query: &Query) -> Option<InodeId> {
     let (Query::Lookup { parent: inode, .. } | Query::ReadDirectory { inode, .. }) = *query else { return None };
-    if !cx.walk.is_in_flight(inode) && matches!(query, Query::Lookup { .. }) && saves_lookups(cx, inode) {
+    if !walk.is_in_flight(inode) && matches!(query, Query::Lookup { .. }) && saves_lookups(cx, walk, inode) {
         cx.leases.demand.pause(inode, Wait::Unlisted, cx.sink.now());
-        list(cx, inode, 0);
+        list(cx, walk, inode, 0);
     }
-    cx.walk.is_in_flight(inode).then_some(inode)
+    walk.is_in_flight(inode).then_some(inode)
 }
 
 /// Whether enough lookups in a row have missed, or are about to, to outweigh a listing.
-fn saves_lookups(cx: &Mount, inode: InodeId) -> bool {
-    let (now, demand) = (cx.now(), &cx.leases.demand);
+fn saves_lookups(cx: &Context, walk: &Walk, inode: InodeId) -> bool {
+    let now = cx.now();
+    let demand = &cx.leases.demand;
     let Some(size) = cx.names.peek(inode).map(|known| known.size) else { return false };
-    if size <= ENTRIES_PER_LOOKUP && cx.walk.is_active(now) && !cx.names.is_complete(inode) {
+    if size <= ENTRIES_PER_LOOKUP && walk.is_active(now) && !cx.names.is_complete(inode) {
         return !demand.is_paused(inode, Wait::Unlisted, now);
     }
     // Creates need to know the free names of a leased directory, however small it is.
@@ -65,31 +67,31 @@ fn saves_lookups(cx: &Mount, inode: InodeId) -> bool {
 }
 
 /// Sends the listings that a walk has paid for.
-pub(super) fn advance(cx: &mut Mount) {
+pub(super) fn advance(cx: &mut Context, walk: &mut Walk) {
     while cx.leases.may(Scope::Volume, Rights::CACHE_NAMES, cx.now()) {
         let is_small = |known: &Attributes| known.size <= AHEAD_ENTRIES_MAX;
         let is_wanted = |inode| {
             cx.names.peek(inode).is_some_and(is_small) && !cx.names.is_complete(inode) && !cx.log.changes(inode)
         };
-        let Some(inode) = cx.walk.next_ahead(cx.sink.now(), is_wanted) else { return };
-        list(cx, inode, 0);
+        let Some(inode) = walk.next_ahead(cx.sink.now(), is_wanted) else { return };
+        list(cx, walk, inode, 0);
     }
 }
 
-fn list(cx: &mut Mount, inode: InodeId, after: u64) {
+fn list(cx: &mut Context, walk: &mut Walk, inode: InodeId, after: u64) {
     let size = cx.names.peek(inode).map_or(0, |known| known.size);
     let limit = if size <= LISTED_MAX { 2 * size + LISTED_MIN } else { LISTED_MAX } as u32;
-    cx.walk.on_sent(inode);
+    walk.on_sent(inode);
     request::query(cx, Query::ReadDirectory { inode, after, limit, plus: true }, Purpose::Listing(inode, after));
 }
 
 /// Asks for the next page if the cache has kept the one that follows `after`, and wakes the calls that waited.
-pub(super) fn on_listed(cx: &mut Mount, inode: InodeId, after: u64) {
-    cx.walk.on_answer(inode);
+pub(super) fn on_listed(cx: &mut Context, walk: &mut Walk, inode: InodeId, after: u64) {
+    walk.on_answer(inode);
     let has_pages = cx.names.peek(inode).is_some_and(|known| known.size > LISTED_MAX);
     let goes_on = has_pages && cx.leases.may(inode, Rights::CACHE_NAMES, cx.now());
     if let Some(next) = cx.names.listed_to(inode).filter(|next| goes_on && *next > after) {
-        list(cx, inode, next);
+        list(cx, walk, inode, next);
     }
     cx.sink.calls.wake(&WaitFor::Listing(inode));
 }

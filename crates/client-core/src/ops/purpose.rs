@@ -1,6 +1,7 @@
 //! The tags of requests: which step continues when the answer arrives.
 
 use crate::call::{Call, CallId, HandleId, OpenMode};
+use crate::effect::Reason;
 use crate::file::{Commit, Question};
 use crate::journal::Origin;
 use crate::lock::LockCall;
@@ -12,11 +13,20 @@ use holdfast_types::{ChunkIndex, Generation, InodeId, Sequence, Term};
 use holdfast_wire::guard::Guard;
 use holdfast_wire::lease::Release;
 use holdfast_wire::lock::Lock;
+use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Outcome, SetAttributes};
 use std::time::Duration;
 
 /// How long the service may hold a request that waits for something by design.
 const LONG_POLL: Duration = Duration::from_secs(10);
+
+/// A `Call::Open`.
+#[derive(Clone, Copy)]
+pub(crate) struct OpenCall {
+    pub id: CallId,
+    pub inode: InodeId,
+    pub mode: OpenMode,
+}
 
 /// Of a request to the metadata service.
 pub(crate) enum Purpose {
@@ -34,7 +44,7 @@ pub(crate) enum Purpose {
     Create(CallId, Box<Call>),
     /// The open is recorded once more, after that create.
     OpenCreated(CallId, Box<(Call, Outcome)>),
-    Open(CallId, InodeId, OpenMode),
+    Open(OpenCall),
     /// The call waits for another host's close.
     AwaitOpen(CallId, Box<Call>),
     /// An open under a read lease is reported.
@@ -102,6 +112,26 @@ pub(crate) enum SessionPurpose {
     AwaitGrowth,
     Flushed,
     Paused,
+}
+
+impl SessionPurpose {
+    fn reason(&self, request: &Request) -> Reason {
+        match self {
+            Self::Open
+            | Self::Renew { .. }
+            | Self::RecoveryRenew
+            | Self::PollRecalls
+            | Self::ReportUses
+            | Self::Detach => Reason::Session,
+            Self::Map { .. } => Reason::Map,
+            Self::Attach => Reason::Attach,
+            Self::AwaitGrowth | Self::Paused => Reason::AwaitEvent,
+            Self::Acquire | Self::Regain | Self::ListLeases | Self::LocksRecorded | Self::Flushed => Reason::Namespace,
+            Self::Release(_) | Self::Replay(_) if matches!(request, Request::Mutate(_)) => Reason::Namespace,
+            // The release of the volume lease is no mutation.
+            Self::Release(_) | Self::Replay(_) => Reason::Session,
+        }
+    }
 }
 
 /// Of a request for which the release of a file's lease waits.
@@ -199,6 +229,15 @@ impl Tag for Tagged {
         match self.purpose {
             Purpose::Reply(id) | Purpose::Create(id, _) | Purpose::Remove(id, _) => !calls.is_pending(id),
             _ => false,
+        }
+    }
+
+    fn reason(&self, request: &Request) -> Reason {
+        match &self.purpose {
+            Purpose::Session(purpose) => purpose.reason(request),
+            Purpose::AwaitOpen(..) | Purpose::AwaitLock(_) => Reason::AwaitProgram,
+            Purpose::File(_, FilePurpose::AwaitTrim) => Reason::AwaitEvent,
+            _ => Reason::Namespace,
         }
     }
 

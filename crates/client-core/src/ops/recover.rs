@@ -8,21 +8,21 @@
 //!   them.
 //! * Files, buffered bytes, locks and handles are then restored. Each file is refreshed before it is used.
 
-use super::mount::Mount;
-use super::purpose::{Purpose, SessionPurpose, StoragePurpose, Tagged};
+use super::context::{Context, FileData, Sharing, Writes};
+use super::purpose::{Purpose, SessionPurpose, StoragePurpose};
 use super::{cache, lease, lock, mappings, open, request, session, write};
 use crate::call::{Call, CallId, Reopened};
 use crate::compat;
 use crate::effect::{Expired, Notice};
 use crate::file::{Guards, MountLosses, Record, snapshot};
 use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
-use crate::lock::unlock_all;
-use crate::namespace::Staging;
+use crate::lock::{Owner, unlock_all};
+use crate::namespace::{AsyncLog, Staging};
 use crate::pause::Pause;
-use crate::recovery::{Attempt, Recovery, Stage};
+use crate::recovery::{Attempt, ChunkChange, Recovery, Stage, Unanswered};
 use crate::recovery_journal::{JournalRecords, Key, Kind};
 use crate::rpc::StorageRequest;
-use crate::sink::{Calls, Timer, WaitFor};
+use crate::sink::{Calls, Sink, Timer, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::lease::{Grant, Rights, Scope};
@@ -37,61 +37,74 @@ use std::time::Duration;
 const RENEW_PAUSE: Duration = Duration::from_millis(20);
 
 /// Reads the journal into a new mount.
-pub(crate) fn load(cx: &mut Mount, journaled: JournalRecords, handles: Vec<Reopened>) -> Result<(), CodecError> {
+pub(crate) fn load(
+    cx: &mut Context,
+    writes: &mut Writes,
+    sharing: &mut Sharing,
+    journaled: JournalRecords,
+    handles: Vec<Reopened>,
+) -> Result<(), CodecError> {
     if let Some(numbers) = journaled.get(NUMBERS) {
         cx.sink.journal.restore_numbers(numbers.read()?);
     }
-    (cx.sink.calls, cx.losses) = (Calls::recover(&journaled)?, MountLosses::restore(&journaled)?);
-    cx.pause = Pause::restore(&journaled)?;
-    cx.guards = Guards::restore(&journaled)?;
+    cx.sink.calls = Calls::recover(&journaled)?;
+    writes.losses = MountLosses::restore(&journaled)?;
+    writes.pause = Pause::restore(&journaled)?;
+    sharing.guards = Guards::restore(&journaled)?;
     let lost = journaled.unquarantined();
     if let Some((held, replay)) = Attempt::recorded(&journaled)? {
         // The previous worker was resuming, which this one repeats from the start.
-        journaled.of(Kind::Mutation).for_each(|(key, _)| cx.sink.journal.remove(*key));
-        (cx.config.nonce, cx.resume) = (held.nonce, Some(Attempt::new(held, replay, handles, lost)));
+        for (key, _) in journaled.of(Kind::Mutation) {
+            cx.sink.journal.remove(*key);
+        }
+        cx.config.nonce = held.nonce;
+        cx.resume = Some(Attempt::new(held, replay, handles, lost));
         return Ok(());
     }
     cx.leases.uses.set_unknown();
     if let Some(over) = journaled.get(OVER) {
-        let (OverRecord { session, reason, unmounted }, lost) = (over.read()?, journaled.lost());
+        let OverRecord { session, reason, unmounted } = over.read()?;
+        let lost = journaled.lost();
         let lost_bytes = lost.iter().map(LostFile::bytes).sum();
         cx.session.end(session, reason.clone(), unmounted);
         cx.sink.notify(Notice::SessionOver { reason, unmounted, lost_bytes, lost, lost_changes: 0 });
     } else if let Some(record) = journaled.get(SESSION) {
-        session::adopt(cx, record.read()?);
+        session::adopt(cx, &mut sharing.locks, record.read()?);
         if !lost.is_empty() {
             let reason = "the mount has since resumed under this session".into();
             cx.sink.notify(Notice::Dropped { session: cx.session.id(), reason, lost, changes: 0 });
         }
-        queue_changes(cx, &journaled)?;
-        cx.staging = Staging::restore(&journaled, cx.now())?;
+        queue_changes(&mut cx.log, &journaled)?;
+        writes.staging = Staging::restore(&journaled, cx.now())?;
         cx.recovery = Recovery::new(journaled, handles)?;
     }
     Ok(())
 }
 
 /// Queues the asynchronous operations that were not sent.
-pub(super) fn queue_changes(cx: &mut Mount, journaled: &JournalRecords) -> Result<(), CodecError> {
+pub(super) fn queue_changes(log: &mut AsyncLog, journaled: &JournalRecords) -> Result<(), CodecError> {
     for (Key(_, number, _), value) in journaled.of(Kind::AsyncOp) {
-        cx.log.push(*number, value.read()?, Vec::new());
+        log.push(*number, value.read()?, Vec::new());
     }
     Ok(())
 }
 
 /// Goes from stage to stage.
-pub(super) fn advance(cx: &mut Mount) {
+pub(super) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, sharing: &mut Sharing) {
     if cx.recovery.stage() == Stage::Begin {
         cx.sink.expire(Expired::All);
         request::subscribe_map(cx);
-        replay(cx);
+        replay(cx, data);
         for inode in cx.recovery.unrecorded() {
             cx.leases.read.await_record(inode);
-            open::send_open(cx, inode, Access::Read, Purpose::RecordOpen(inode));
+            open::send_open(cx, &mut data.files, inode, Access::Read, Purpose::RecordOpen(inode));
         }
-        renew(cx);
+        renew(cx, staging);
     }
     if cx.recovery.is_settled() && cx.log.is_empty() {
-        cx.recovery.begin_attaching().into_iter().for_each(|renewal| cx.metadata.cancel(&mut cx.sink, renewal));
+        if let Some(renewal) = cx.recovery.begin_attaching() {
+            cx.metadata.cancel(&mut cx.sink, renewal);
+        }
         if !cx.session.is_attached() {
             session::attach(cx);
         }
@@ -107,35 +120,37 @@ pub(super) fn advance(cx: &mut Mount) {
     }
     if cx.recovery.may_finish() && cx.session.is_attached() {
         // These were granted to callers that had given up, or that will ask again.
-        for (inode, lock) in restore(cx) {
-            let owner = (inode, lock.space, lock.owner);
-            if cx.locks.is_idle(owner) {
-                cx.locks.restore(owner, Vec::new());
+        for (inode, lock) in restore(cx, data, sharing) {
+            let owner = Owner::of(inode, &lock);
+            if sharing.locks.is_idle(owner) {
+                sharing.locks.restore(owner, Vec::new());
                 let lock = Lock { pid: lock.pid, ..unlock_all(owner) };
-                lock::start(cx, CallId(0), Call::SetLock { inode, lock, wait: false }, None);
+                let unlock = Call::SetLock { inode, lock, wait: false };
+                lock::start(cx, &data.files, &mut sharing.locks, CallId(0), unlock, None);
             }
         }
         cx.sink.calls.wake(&WaitFor::Session);
     }
 }
 
-fn replay(cx: &mut Mount) {
+fn replay(cx: &mut Context, data: &mut FileData) {
     let (requests, changes) = cx.recovery.begin_settling();
-    let tag = |(sequence, request, origin)| {
-        let tag: Tagged = request::tag(cx, &request, Purpose::Session(SessionPurpose::Replay(origin)));
+    let tag = |Unanswered { sequence, request, origin }| {
+        let tag = request::tag(cx, &request, Purpose::Session(SessionPurpose::Replay(origin)));
         (sequence, request, tag)
     };
     let requests = requests.into_iter().map(tag).collect();
     cx.metadata.replay(&mut cx.sink, requests);
-    for (sequence, op, is_contended, payload) in changes {
+    for ChunkChange { sequence, op, is_contended, payload } in changes {
         let Some(group) = op.chunk().map(|chunk| cx.session.group(chunk.inode, chunk.index)) else { continue };
-        cx.storage.replay(sequence, StorageRequest::new(group, op, payload, is_contended, StoragePurpose::Replay));
+        data.storage.replay(sequence, StorageRequest::new(group, op, payload, is_contended, StoragePurpose::Replay));
     }
-    request::send_chunks(cx);
+    request::send_chunks(cx, data);
 }
 
 pub(super) fn on_replayed(
-    cx: &mut Mount,
+    sink: &mut Sink,
+    recovery: &mut Recovery,
     request: &Request,
     sequence: Option<Sequence>,
     origin: Option<Origin>,
@@ -147,19 +162,19 @@ pub(super) fn on_replayed(
     ) = (request, &answer.result)
     {
         for (change, error) in refused.iter().filter_map(|(i, error)| Some((changes.get(*i as usize)?, *error))) {
-            cx.sink.notify(Notice::ChangeLost { change: (&change.mutation).into(), error: error.into() });
+            sink.notify(Notice::ChangeLost { change: (&change.mutation).into(), error: error.into() });
         }
     }
     if let Some((origin, sequence)) = origin.clone().zip(sequence) {
-        cx.sink.journal.put_answer(origin, sequence, answer);
+        sink.journal.put_answer(origin, sequence, answer);
     }
-    cx.recovery.on_answer(request, sequence, origin, answer);
+    recovery.on_answer(request, sequence, origin, answer);
 }
 
 /// Acknowledges recalls while old requests are unanswered. Events are left for later.
-pub(crate) fn renew(cx: &mut Mount) {
+pub(crate) fn renew(cx: &mut Context, staging: &Staging) {
     // Staged content keeps the session from attaching until storage answers.
-    let is_staging = cx.staging.has_content() && !cx.session.is_attached();
+    let is_staging = staging.has_content() && !cx.session.is_attached();
     if cx.recovery.needs_renewal(is_staging) && !cx.leases.read.awaits_records() {
         let request =
             Request::Renew { seen: u64::MAX, wait: true, recalled: cx.leases.read.recalled(), unused: Vec::new() };
@@ -168,32 +183,39 @@ pub(crate) fn renew(cx: &mut Mount) {
     }
 }
 
-pub(super) fn on_renewed(cx: &mut Mount, answer: Answer) {
+pub(super) fn on_renewed(cx: &mut Context, staging: &Staging, answer: Answer) {
     cx.recovery.set_renewal(None);
     let is_new_leader = cx.leases.read.follow(answer.term);
     let mut recalls = answer.result.map(compat::read_recalls).unwrap_or_default();
     cx.sink.expire_recalled(&recalls);
     cx.leases.read.accept(&mut recalls);
-    if is_new_leader || !recalls.is_empty() { renew(cx) } else { cx.sink.timer_in(RENEW_PAUSE, Timer::RecoveryRenew) }
+    if is_new_leader || !recalls.is_empty() {
+        renew(cx, staging)
+    } else {
+        cx.sink.timer_in(RENEW_PAUSE, Timer::RecoveryRenew)
+    }
 }
 
 /// Restores files, handles, leases, bytes and locks. Returns the locks that the service may have and no caller holds.
-pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
-    let (mut left, now) = (cx.recovery.finish(), cx.now());
+pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) -> Vec<(InodeId, Lock)> {
+    let mut left = cx.recovery.finish();
+    let now = cx.now();
     // From this step on, the records of files and locks have what these answers said.
     cx.metadata.settle(&mut cx.sink, left.answered);
-    cx.guards.distrust();
-    cx.guards.inodes().for_each(|inode| _ = cx.files.touch(inode));
+    sharing.guards.distrust();
+    for inode in sharing.guards.inodes() {
+        data.files.touch(inode);
+    }
     for (Key(_, inode, _), value) in left.journaled.of(Kind::File) {
         let Ok(FileRecord { base, state }) = value.read() else { continue };
         let mtime = left.journaled.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());
-        snapshot::restore(cache::file(cx, &base, LogIndex(0)), &state, mtime);
+        snapshot::restore(cache::file(cx, &mut data.files, &base, LogIndex(0)), &state, mtime);
         if let Some(seq) = state.lease_seq {
             cx.leases.grant(Grant { scope: Scope::Inode(base.inode), rights: Rights::DELEGATION, seq: seq.0 }, now);
         }
     }
     for (attributes, at) in left.named.into_values() {
-        let file = cache::file(cx, &attributes, at);
+        let file = cache::file(cx, &mut data.files, &attributes, at);
         file.open.note(Record::Maybe, true);
         file.fresh.distrust();
         if attributes.size_bound > 0 {
@@ -201,7 +223,7 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
         }
     }
     for handle in left.handles {
-        let Some(file) = cx.files.add_handle(handle, now) else { continue };
+        let Some(file) = data.files.add_handle(handle, now) else { continue };
         let is_recorded = !cx.leases.covers(handle.inode, Rights::TRACK_OPENS);
         file.open.note(if is_recorded { Record::Yes } else { Record::No }, is_recorded && handle.mode.write);
         if handle.mode.write {
@@ -213,37 +235,43 @@ pub(super) fn restore(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
     // The cache that made the leases useful is gone. Their releases commit what the previous worker left under them.
     for inode in left.leases.unwrap_or_default() {
         cx.leases.grant(Grant { scope: Scope::Inode(inode), rights: Rights::WRITE, seq: 0 }, now);
-        cx.locks.on_lease_inherited(inode);
-        if !mappings::delay_recall(cx, inode) {
-            lease::give_up(cx, inode);
+        sharing.locks.on_lease_inherited(inode);
+        if !mappings::delay_recall(cx, &data.files, &mut sharing.mappings, inode) {
+            lease::give_up(cx, data, inode);
         }
     }
     // The bytes have waited long enough.
     let since = Instant(now.0.saturating_sub(cx.config.writeback_delay.as_nanos() as u64));
     for (Key(_, inode, at), value) in left.journaled.of(Kind::Bytes) {
-        let is_through = write::is_through(cx, InodeId(*inode));
-        let Some(file) = cx.files.get_mut(InodeId(*inode)).filter(|file| !file.is_gone()) else { continue };
+        let is_through = write::is_through(&cx.leases, InodeId(*inode));
+        let Some(file) = data.files.get_mut(InodeId(*inode)).filter(|file| !file.is_gone()) else { continue };
         snapshot::restore_bytes(file, *at, &value.data, since, is_through);
     }
     for (sequence, chunk, end) in left.stored {
         cx.sink.journal.forget(Kind::Change, sequence.0);
-        cx.files.get_mut(chunk.inode).into_iter().for_each(|file| file.restore_stored(chunk.generation, end));
+        if let Some(file) = data.files.get_mut(chunk.inode) {
+            file.restore_stored(chunk.generation, end);
+        }
     }
     for write in left.contended.values().rev() {
-        cx.files.snapshots.on_stored(&mut cx.sink.journal, write.chunk.inode, write.sequence);
-        let Some(file) = cx.files.touch(write.chunk.inode) else { continue };
+        data.files.snapshots.on_stored(&mut cx.sink.journal, write.chunk.inode, write.sequence);
+        let Some(file) = data.files.touch(write.chunk.inode) else { continue };
         snapshot::restore_stored(file, &left.journaled, write);
     }
-    cx.files.touch_all().for_each(|file| cx.buffer.recount(file));
+    for file in data.files.touch_all() {
+        data.buffer.recount(file);
+    }
     for (Key(kind, inode, number), value) in
         left.journaled.of(Kind::RangeLocks).chain(left.journaled.of(Kind::WholeLocks))
     {
-        let owner =
-            (InodeId(*inode), if *kind == Kind::RangeLocks { LockSpace::Range } else { LockSpace::Whole }, *number);
+        let space = if *kind == Kind::RangeLocks { LockSpace::Range } else { LockSpace::Whole };
+        let owner = Owner { inode: InodeId(*inode), space, number: *number };
         let held: Vec<HeldLock> = value.read().unwrap_or_default();
-        // The owner has unlocked, and the service may not have heard of it.
-        left.locks.extend(held.is_empty().then(|| (owner.0, unlock_all(owner))));
-        cx.locks.restore(owner, held);
+        if held.is_empty() {
+            // The owner has unlocked, and the service may not have heard of it.
+            left.locks.push((owner.inode, unlock_all(owner)));
+        }
+        sharing.locks.restore(owner, held);
     }
     left.locks
 }

@@ -7,27 +7,31 @@
 //! * The mount replays every acknowledged change or none.
 //! * It never replays a write to a contended file: that was not acknowledged, and could undo another host's write.
 
-use super::mount::Mount;
+use super::context::{Context, FileData};
 use super::recover;
 use crate::call::Reopened;
-use crate::file::{File, retained};
+use crate::file::{File, Files, retained};
 use crate::journal::{Counter, FileRecord, FileState, LostFile};
 use crate::namespace::Staging;
-use crate::recovery::{KeptFile, Recovery, Replay};
+use crate::recovery::{KeptFile, Recovery, Regrant, Replay, SentBatch};
 use crate::recovery_journal::{Change, JournalRecords, Key, Kind, Value};
 use bytes::Bytes;
-use holdfast_types::{InodeId, LogIndex, Timestamp};
+use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::async_ops::{AsyncOp, STAGED_BYTES_MAX};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Mutation;
-use holdfast_wire::replay::Regained;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Collects the changes of the ended session. `changed`: what its asynchronous operations change. `written`: the files
 /// with unsafe bytes that may be acknowledged. Returns `None` if there are none, or not all of them can be replayed.
-pub(super) fn collect(cx: &Mount, changed: &BTreeSet<InodeId>, written: &BTreeSet<InodeId>) -> Option<Replay> {
-    let files = || written.iter().filter_map(|inode| cx.files.get(*inode)).filter(|file| !file.is_gone());
+pub(super) fn collect(
+    cx: &Context,
+    data: &FileData,
+    changed: &BTreeSet<InodeId>,
+    written: &BTreeSet<InodeId>,
+) -> Option<Replay> {
+    let files = || written.iter().filter_map(|inode| data.files.get(*inode)).filter(|file| !file.is_gone());
     let lacks_bytes = files().any(|file| !file.is_replayable());
     // The kernel's write-back cache has changes that the mount has never seen.
     if cx.metadata.cluster.lacks(Feature::Replay) || lacks_bytes || cx.config.kernel_write_back {
@@ -35,7 +39,7 @@ pub(super) fn collect(cx: &Mount, changed: &BTreeSet<InodeId>, written: &BTreeSe
     }
     let written: BTreeSet<InodeId> = files().map(File::inode).collect();
     let is_leased = |inode: &InodeId| !cx.leases.is_contended(*inode);
-    let uncommitted = cx.files.iter().filter(|file| file.needs_commit(false)).map(File::inode);
+    let uncommitted = data.files.iter().filter(|file| file.needs_commit(false)).map(File::inode);
     let leased = uncommitted.chain(written.iter().copied()).filter(is_leased);
     let inodes: BTreeSet<InodeId> = changed.iter().copied().chain(leased).collect();
     let if_volume_held: BTreeSet<InodeId> = written.difference(&inodes).copied().collect();
@@ -46,25 +50,27 @@ pub(super) fn collect(cx: &Mount, changed: &BTreeSet<InodeId>, written: &BTreeSe
         // A batch without a number holds a size reservation, which ends with its session.
         Request::Mutate(Mutation::AsyncOps { first: 1.., changes }) => {
             // Only the old session could commit what it has staged. The files still have those bytes.
-            Some((pending.sequence, changes.iter().cloned().map(AsyncOp::without_data).collect()))
+            let changes = changes.iter().cloned().map(AsyncOp::without_data).collect();
+            Some(SentBatch { sequence: pending.sequence, changes })
         }
         _ => None,
     });
     let queued = cx.log.uncommitted().0.cloned().collect();
-    let (origin, sent) = (cx.session.id(), sent.unwrap_or_default());
+    let origin = cx.session.id();
+    let sent = sent.unwrap_or_default();
     Some(Replay { origin, sent, queued, inodes, if_volume_held, written })
 }
 
 /// Adds the bytes that the leader trims with the session. They are older than those that are not stored.
-pub(super) fn add_retained(cx: &Mount, lost: &mut [LostFile]) {
+pub(super) fn add_retained(files: &Files, lost: &mut [LostFile]) {
     for lost in lost {
-        let retained = cx.files.get(lost.inode).map_or(&[][..], |file| file.retained.pieces());
+        let retained = files.get(lost.inode).map_or(&[][..], |file| file.retained.pieces());
         lost.pieces.splice(..0, retained.iter().cloned());
     }
 }
 
 /// What the mount has of its files when the replay begins.
-pub(super) struct Files {
+pub(super) struct Remains {
     pub kept: Vec<KeptFile>,
     pub handles: Vec<Reopened>,
     /// The unsafe bytes. Those of the replay's written files are written again.
@@ -73,26 +79,28 @@ pub(super) struct Files {
     pub gone: BTreeSet<InodeId>,
 }
 
-/// Starts the replay under the leases that were granted at `at`. No call begins until its operations are committed.
-pub(super) fn begin(cx: &mut Mount, replay: &Replay, (regained, at): (Regained, LogIndex), files: Files) {
+/// Starts the replay under the leases that the leader has granted again. No call begins until its operations are committed.
+pub(super) fn begin(cx: &mut Context, staging: &mut Staging, replay: &Replay, grant: Regrant, remains: Remains) {
+    let Regrant { regained, at } = grant;
     let mut records: Vec<(Key, Value)> = Vec::new();
     for change in replay.changes(regained) {
         let number = cx.sink.journal.issue(Counter::AsyncOperation);
         records.push((Key(Kind::AsyncOp, number, 0), Value::of(change, Vec::new())));
     }
     let writers: BTreeSet<InodeId> =
-        files.handles.iter().filter(|open| open.mode.write).map(|open| open.inode).collect();
-    let is_replayed = |file: &LostFile| replay.written.contains(&file.inode) && !files.gone.contains(&file.inode);
+        remains.handles.iter().filter(|open| open.mode.write).map(|open| open.inode).collect();
+    let is_replayed = |file: &LostFile| replay.written.contains(&file.inode) && !remains.gone.contains(&file.inode);
     let lost: BTreeMap<InodeId, LostFile> =
-        files.lost.into_iter().filter(is_replayed).map(|file| (file.inode, file)).collect();
+        remains.lost.into_iter().filter(is_replayed).map(|file| (file.inode, file)).collect();
     for inode in replay.changes(regained).filter_map(AsyncOp::empties) {
         if let Some(pieces) = lost.get(&inode).and_then(whole_content) {
             // The file's time is committed with its bytes, which are written again all the same.
             records.push((Key(Kind::Staged, inode.0, 0), Value::of(&None::<Timestamp>, pieces)));
         }
     }
-    for KeptFile { base, uncommitted } in files.kept {
-        let (inode, is_gone) = (base.inode, files.gone.contains(&base.inode));
+    for KeptFile { base, uncommitted } in remains.kept {
+        let inode = base.inode;
+        let is_gone = remains.gone.contains(&base.inode);
         let state = FileState {
             generation: base.generation,
             size: base.size,
@@ -121,9 +129,9 @@ pub(super) fn begin(cx: &mut Mount, replay: &Replay, (regained, at): (Regained, 
         cx.sink.journal.put_value(key, &value);
         journaled.apply(Change::Put(key, value));
     }
-    recover::queue_changes(cx, &journaled).expect("this worker has encoded the records");
-    cx.staging = Staging::restore(&journaled, cx.now()).expect("this worker has encoded the records");
-    cx.recovery = Recovery::of_replay(journaled, files.handles);
+    recover::queue_changes(&mut cx.log, &journaled).expect("this worker has encoded the records");
+    *staging = Staging::restore(&journaled, cx.now()).expect("this worker has encoded the records");
+    cx.recovery = Recovery::of_replay(journaled, remains.handles);
 }
 
 /// The bytes of a new or emptied file, if its operation can commit them.

@@ -1,37 +1,37 @@
 //! Starts requests, in the order and with the leases that the caches demand.
 
 use super::cache;
-use super::mount::Mount;
+use super::context::{Context, FileData};
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose, Tagged};
 use crate::effect::Expired;
-use crate::file::Question;
+use crate::file::{Basis, Question};
 use crate::lease::{Leases, State};
 use crate::namespace::Changed;
-use crate::rpc::StorageRequest;
+use crate::rpc::{Due, StorageRequest};
 use bytes::Bytes;
-use holdfast_types::{ChunkIndex, Epoch, Generation, GroupId, InjectedBug, InodeId, Sequence, Term};
+use holdfast_types::{ChunkIndex, Generation, InjectedBug, InodeId, Sequence, Term};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, Query, SetAttributes};
 
-pub(super) fn query(cx: &mut Mount, query: Query, purpose: Purpose) -> u64 {
+pub(super) fn query(cx: &mut Context, query: Query, purpose: Purpose) -> u64 {
     submit(cx, Request::Query(query), purpose)
 }
 
-pub(super) fn attributes(cx: &mut Mount, inode: InodeId, purpose: Purpose) {
+pub(super) fn attributes(cx: &mut Context, inode: InodeId, purpose: Purpose) {
     query(cx, Query::GetAttributes { inode }, purpose);
 }
 
-pub(super) fn mutate(cx: &mut Mount, mutation: Mutation, purpose: Purpose) {
+pub(super) fn mutate(cx: &mut Context, mutation: Mutation, purpose: Purpose) {
     submit(cx, Request::Mutate(mutation), purpose);
 }
 
-pub(super) fn session(cx: &mut Mount, request: Request, purpose: SessionPurpose) -> u64 {
+pub(super) fn session(cx: &mut Context, request: Request, purpose: SessionPurpose) -> u64 {
     submit(cx, request, Purpose::Session(purpose))
 }
 
-fn submit(cx: &mut Mount, request: Request, purpose: Purpose) -> u64 {
+fn submit(cx: &mut Context, request: Request, purpose: Purpose) -> u64 {
     let has_waited = !cx.config.bugs.has(InjectedBug::AsyncChangesNotAwaited)
         && cx.log.blocks(&request, &cx.names, cx.is_draining() || cx.is_recovering(), cx.is_limited());
     let tag = Tagged { has_waited, ..tag(cx, &request, purpose) };
@@ -39,8 +39,9 @@ fn submit(cx: &mut Mount, request: Request, purpose: Purpose) -> u64 {
 }
 
 /// Starts a tagged request, at once or after the uncommitted asynchronous operations.
-pub(super) fn enter(cx: &mut Mount, request: Request, tag: Tagged) -> u64 {
-    let (hold, waits) = (tag.purpose.hold(), tag.has_waited && !cx.log.is_empty());
+pub(super) fn enter(cx: &mut Context, request: Request, tag: Tagged) -> u64 {
+    let hold = tag.purpose.hold();
+    let waits = tag.has_waited && !cx.log.is_empty();
     // No call waits for the periodic query, so it does not cut short the wait for a new file's content.
     if waits && !matches!(tag.purpose, Purpose::Space) {
         cx.log.hurry();
@@ -54,7 +55,7 @@ pub(super) fn enter(cx: &mut Mount, request: Request, tag: Tagged) -> u64 {
     number
 }
 
-pub(super) fn start(cx: &mut Mount, number: u64) {
+pub(super) fn start(cx: &mut Context, number: u64) {
     cx.metadata.start(&mut cx.sink, number, |tag| is_urgent(&cx.leases, &tag.purpose));
 }
 
@@ -69,7 +70,7 @@ pub(super) fn is_recalled(leases: &Leases, file: Option<InodeId>) -> bool {
 
 /// Tags a request. On a shared volume, what a mutation changes is not served until its answer, because other hosts may
 /// see the change before that.
-pub(super) fn tag(cx: &mut Mount, request: &Request, purpose: Purpose) -> Tagged {
+pub(super) fn tag(cx: &mut Context, request: &Request, purpose: Purpose) -> Tagged {
     let bypasses_cache = !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS);
     let mut changed = Changed::default();
     if let Request::Mutate(mutation) = request {
@@ -83,7 +84,9 @@ pub(super) fn tag(cx: &mut Mount, request: &Request, purpose: Purpose) -> Tagged
             {
                 cx.names.end_data_lease(*inode);
             } else if let Mutation::CommitSizes { sizes } = mutation {
-                sizes.iter().for_each(|size| cx.names.end_data_lease(size.inode));
+                for size in sizes.iter() {
+                    cx.names.end_data_lease(size.inode);
+                }
             }
         }
     }
@@ -94,47 +97,56 @@ pub(super) fn tag(cx: &mut Mount, request: &Request, purpose: Purpose) -> Tagged
     Tagged { purpose, cache_epoch, term, changed, bypasses_cache, is_unannounced: false, has_waited: false }
 }
 
-pub(super) fn subscribe_map(cx: &mut Mount) {
+pub(super) fn subscribe_map(cx: &mut Context) {
     session(cx, cx.metadata.cluster.subscribe(), SessionPurpose::Map { is_subscription: true });
 }
 
 /// Sends a file's queued requests, because another host waits for the file.
-pub(super) fn hurry(cx: &mut Mount, inode: InodeId) {
+pub(super) fn hurry(cx: &mut Context, data: &mut FileData, inode: InodeId) {
     cx.metadata.hurry(&mut cx.sink, |tag| tag.purpose.file() == Some(inode));
-    cx.storage.hurry(|purpose| purpose.file() == Some(inode));
-    send_chunks(cx);
+    data.storage.hurry(|purpose| purpose.file() == Some(inode));
+    send_chunks(cx, data);
 }
 
 /// Starts a request to the group of a file's chunk. Returns the sequence of a contended change.
 pub(super) fn chunk(
-    cx: &mut Mount,
-    (inode, index): (InodeId, ChunkIndex),
+    cx: &mut Context,
+    data: &mut FileData,
+    inode: InodeId,
+    index: ChunkIndex,
     op: ChunkOp,
     payload: Vec<Bytes>,
     purpose: StoragePurpose,
 ) -> Option<Sequence> {
     let is_contended = op.is_change() && !cx.leases.has(inode, Rights::BUFFER_DATA);
     let request = StorageRequest::new(cx.session.group(inode, index), op, payload, is_contended, purpose);
-    let sequence = cx.storage.start(&mut cx.sink.journal, request);
-    send_chunks(cx);
+    let sequence = data.storage.start(&mut cx.sink.journal, request);
+    send_chunks(cx, data);
     sequence
 }
 
 /// Asks a group where it has data of a file.
-pub(super) fn allocated(cx: &mut Mount, file: (InodeId, Generation), question: Question, purpose: StoragePurpose) {
-    let ((inode, generation), Question { name, from, upto }) = (file, question);
+pub(super) fn allocated(
+    cx: &mut Context,
+    data: &mut FileData,
+    inode: InodeId,
+    generation: Generation,
+    question: Question,
+    purpose: StoragePurpose,
+) {
+    let Question { name, from, upto } = question;
     let op = ChunkOp::Allocated { volume: cx.session.volume().family(), inode, generation, from, upto };
-    chunk(cx, (inode, name), op, Vec::new(), purpose);
+    chunk(cx, data, inode, name, op, Vec::new(), purpose);
 }
 
 /// Sends the storage requests that are due.
-pub(crate) fn send_chunks(cx: &mut Mount) {
-    while let Some(due) = cx.storage.next_due(cx.sink.now(), cx.metadata.cluster.map()) {
-        let term = if let StoragePurpose::Fetch(fetch) = due.tag { read_term(cx, fetch, due.view) } else { None };
+pub(crate) fn send_chunks(cx: &mut Context, data: &mut FileData) {
+    while let Some(due) = data.storage.next_due(cx.sink.now(), cx.metadata.cluster.map()) {
+        let term = read_term(cx, data, &due);
         let ends = matches!(due.tag, StoragePurpose::Flush { is_last: true, .. });
-        cx.storage.send(&mut cx.sink, cx.session.record(), due, term.unwrap_or(Term(0)), ends);
+        data.storage.send(&mut cx.sink, cx.session.record(), due, term.unwrap_or(Term(0)), ends);
     }
-    if cx.storage.take_suspicion()
+    if data.storage.take_suspicion()
         && let Some(request) = cx.metadata.cluster.fetch()
     {
         session(cx, request, SessionPurpose::Map { is_subscription: false });
@@ -142,20 +154,23 @@ pub(crate) fn send_chunks(cx: &mut Mount) {
 }
 
 /// The term of the lease under which a member may answer a fetch alone. Otherwise the answer may confirm its view.
-fn read_term(cx: &mut Mount, number: u64, view: Option<(GroupId, Epoch)>) -> Option<Term> {
-    let fetch = cx.reads.fetch_mut(number)?;
+fn read_term(cx: &mut Context, data: &mut FileData, due: &Due<StoragePurpose>) -> Option<Term> {
+    let StoragePurpose::Fetch(number) = due.tag else { return None };
+    let fetch = data.reads.fetch_mut(number)?;
     fetch.confirms = None;
-    let ((group, epoch), inode, lease) = (view?, fetch.inode, fetch.view.lease);
+    let (group, epoch) = due.view?;
+    let inode = fetch.inode;
+    let lease = fetch.view.lease;
     let holds = if lease.is_some() {
-        cache::data_lease(cx, inode) == lease
+        cache::data_lease(cx, data, inode) == lease
     } else {
         cx.leases.may(inode, Rights::CACHE_ALL, cx.now())
     };
-    let file = cx.files.get(inode).filter(|_| holds)?;
-    let basis = (file.version(), cx.leases.cache_epoch(), lease);
+    let file = data.files.get(inode).filter(|_| holds)?;
+    let basis = Basis { version: file.version(), cache_epoch: cx.leases.cache_epoch(), lease };
     if file.confirmed.covers(basis, group, epoch) {
         return Some(cx.leases.read.term());
     }
-    cx.reads.fetch_mut(number)?.confirms = Some(basis);
+    data.reads.fetch_mut(number)?.confirms = Some(basis);
     None
 }

@@ -12,19 +12,21 @@
 //!   succeed.
 //! * No call begins before the last stage, and a new worker repeats all stages from the recovery journal.
 
+use super::context::{Context, FileData, Sharing, Writes};
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose};
 use super::{cache, dispatch, open, recover, replay, request, session, sync};
 use crate::call::{Call, CallId, Reopened, Reply};
 use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
-use crate::file::{File, Record, Then, WriteAttributes};
+use crate::file::{File, Files, MountLosses, Record, Then, WriteAttributes};
 use crate::journal::{OVER, OverRecord};
+use crate::lock::Locks;
 use crate::namespace::Changed;
 use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, REPLAY};
 use crate::recovery_journal::{Key, Kind};
 use crate::rpc::Tag;
-use crate::sink::WaitFor;
+use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lease::Rights;
@@ -37,16 +39,17 @@ use holdfast_wire::resume::Claim;
 use std::collections::BTreeSet;
 
 /// Whether the mount might resume after its session has ended for this reason.
-pub(super) fn is_possible(cx: &Mount, reason: &EndReason) -> bool {
+pub(super) fn is_possible(cx: &Context, reason: &EndReason) -> bool {
     let is_mounted = cx.session.is_live() || cx.is_recovering();
     let is_final = matches!(reason, EndReason::Fenced | EndReason::Superseded(_) | EndReason::Denied(_))
         || cx.recovery.was_leaving();
     cx.resume.is_some() || (is_mounted && !is_final && !cx.metadata.cluster.lacks(Feature::Resume))
 }
 
-pub(super) fn begin(cx: &mut Mount, reason: &EndReason) {
+pub(super) fn begin(mount: &mut Mount, reason: &EndReason) {
+    let Mount { cx, data, writes, sharing, .. } = mount;
     let Some(mut attempt) = cx.resume.take() else {
-        let attempt = suspend(cx, reason.to_string());
+        let attempt = suspend(cx, data, &mut writes.losses, sharing, reason.to_string());
         let obstacle = if attempt.held().claim.is_too_large() {
             Some("cannot resume: the mount held too many files and locks")
         } else {
@@ -54,77 +57,91 @@ pub(super) fn begin(cx: &mut Mount, reason: &EndReason) {
             let is_stale = cx.config.kernel_write_back && !attempt.held().dropped.is_empty();
             is_stale.then_some("cannot resume: changes were dropped under the kernel's write-back cache")
         };
-        return start_over(cx, attempt, obstacle);
+        return start_over(mount, attempt, obstacle);
     };
     // The new session may have been admitted and have fallen silent too, perhaps before the answer arrived.
     let was_admitted = reason.is_silence();
     if was_admitted {
         cx.sink.calls.resolve(Sequence(u64::MAX));
     } else if *reason != EndReason::NeverAttached {
-        return start_over(cx, attempt, Some(&reason.to_string()));
+        return start_over(mount, attempt, Some(&reason.to_string()));
     }
-    attempt.retry(nonce(cx), was_admitted.then(|| cx.session.id()));
-    start_over(cx, attempt, None);
+    attempt.retry(nonce(&mut cx.sink), was_admitted.then(|| cx.session.id()));
+    start_over(mount, attempt, None);
 }
 
-fn nonce(cx: &mut Mount) -> u128 {
-    u128::from(cx.sink.prng().next_u64()) << 64 | u128::from(cx.sink.prng().next_u64())
+fn nonce(sink: &mut Sink) -> u128 {
+    u128::from(sink.prng().next_u64()) << 64 | u128::from(sink.prng().next_u64())
 }
 
 /// Collects what the ended session held, and its changes. Marks them as dropped if they cannot be replayed.
-fn suspend(cx: &mut Mount, reason: String) -> Box<Attempt> {
+fn suspend(
+    cx: &mut Context,
+    data: &mut FileData,
+    losses: &mut MountLosses,
+    sharing: &mut Sharing,
+    reason: String,
+) -> Box<Attempt> {
     // A new worker does not know yet which of its files were written through.
     let was_recovering = cx.recovery.is_active();
     let lost_changes = cx.recovery.uncommitted().unwrap_or(cx.log.len());
-    recover::restore(cx);
-    mark_doubts(cx);
+    recover::restore(cx, data, sharing);
+    mark_doubts(cx, &data.files);
     let changed = uncommitted(cx);
     // A write-through has not been acknowledged, and its call begins again.
     let is_dropped = |file: &File| file.unsafe_bytes() > 0 && (was_recovering || !cx.leases.is_contended(file.inode()));
-    let written: BTreeSet<InodeId> = cx.files.iter().filter(|file| is_dropped(file)).map(File::inode).collect();
+    let written: BTreeSet<InodeId> = data.files.iter().filter(|file| is_dropped(file)).map(File::inode).collect();
     let dropped: BTreeSet<InodeId> = changed.union(&written).copied().collect();
-    let refused = cx.files.iter().filter(|file| file.losses.pending().is_some()).map(File::inode).collect();
-    let handles: Vec<Reopened> = cx.files.handles().collect();
-    mark_lost_writes(cx, &refused, &handles);
-    cx.losses.add_dropped(std::iter::empty(), cx.buffer.has_failed_sync());
+    let refused = data.files.iter().filter(|file| file.losses.pending().is_some()).map(File::inode).collect();
+    let handles: Vec<Reopened> = data.files.handles().collect();
+    mark_lost_writes(losses, &refused, &handles);
+    losses.add_dropped(std::iter::empty(), data.buffer.has_failed_sync());
 
-    let mut lost = sync::lost_files(cx, cx.config.kernel_write_back);
-    let replay = replay::collect(cx, &changed, &written);
+    let mut lost = sync::lost_files(&cx.names, &mut data.files, cx.config.kernel_write_back);
+    let replay = replay::collect(cx, data, &changed, &written);
     if replay.is_some() {
-        replay::add_retained(cx, &mut lost);
+        replay::add_retained(&data.files, &mut lost);
     } else {
-        mark_lost_writes(cx, &written, &handles);
-        cx.losses.add_dropped(changed.iter().copied(), false);
+        mark_lost_writes(losses, &written, &handles);
+        losses.add_dropped(changed.iter().copied(), false);
     }
 
     let is_buffered = |file: &&File| file.unsafe_bytes() > 0 || file.needs_commit(false);
-    let buffered: BTreeSet<_> = cx.files.iter().filter(is_buffered).map(File::inode).chain(dropped.clone()).collect();
-    let open = cx.files.iter().filter_map(|file| Some((file.inode(), file.open.access()?))).collect();
+    let buffered: BTreeSet<_> = data.files.iter().filter(is_buffered).map(File::inode).chain(dropped.clone()).collect();
+    let open = data.files.iter().filter_map(|file| Some((file.inode(), file.open.access()?))).collect();
     let kept = |file: &File| {
-        let (base, uncommitted) = (Attributes { size_bound: 0, ..file.base().clone() }, file.size.attributes());
+        let base = Attributes { size_bound: 0, ..file.base().clone() };
+        let uncommitted = file.size.attributes();
         // The leader moves the mtime when it recovers a length, even one that a program has set after its writes.
         let may_have_moved = replay.is_some() && file.has_grown() && !file.fresh.is_unverified();
         let mtime = uncommitted.mtime.or(may_have_moved.then_some(base.mtime));
         KeptFile { base, uncommitted: WriteAttributes { mtime, ..uncommitted } }
     };
-    let files = cx.files.iter().filter(|file| file.open.is_open() || is_buffered(file)).map(kept).collect();
-    let claim = Claim { previous: cx.session.id(), open, locks: claimed_locks(cx), buffered: Vec::from_iter(buffered) };
-    let lost_bytes = cx.files.iter().map(File::unsafe_bytes).sum();
-    let held = Held { claim, reason, nonce: nonce(cx), files, dropped, lost_bytes, lost_changes };
+    let files = data.files.iter().filter(|file| file.open.is_open() || is_buffered(file)).map(kept).collect();
+    let claim = Claim {
+        previous: cx.session.id(),
+        open,
+        locks: claimed_locks(cx, &mut sharing.locks),
+        buffered: Vec::from_iter(buffered),
+    };
+    let lost_bytes = data.files.iter().map(File::unsafe_bytes).sum();
+    let held = Held { claim, reason, nonce: nonce(&mut cx.sink), files, dropped, lost_bytes, lost_changes };
     Attempt::new(held, replay, handles, lost)
 }
 
 /// Makes the next syncs of these files fail, and their writers' descriptors.
-fn mark_lost_writes(cx: &mut Mount, files: &BTreeSet<InodeId>, handles: &[Reopened]) {
-    files.iter().for_each(|inode| cx.losses.dropped.add_file(*inode));
-    for open in handles.iter().filter(|open| open.mode.write && files.contains(&open.inode)) {
-        cx.losses.dropped.add_handle(open.handle, false);
+fn mark_lost_writes(losses: &mut MountLosses, files: &BTreeSet<InodeId>, handles: &[Reopened]) {
+    for inode in files.iter() {
+        losses.dropped.add_file(*inode);
     }
-    cx.losses.add_dropped(files.iter().copied(), false);
+    for open in handles.iter().filter(|open| open.mode.write && files.contains(&open.inode)) {
+        losses.dropped.add_handle(open.handle, false);
+    }
+    losses.add_dropped(files.iter().copied(), false);
 }
 
 /// Marks the calls that may have taken effect.
-fn mark_doubts(cx: &mut Mount) {
+fn mark_doubts(cx: &mut Context, files: &Files) {
     let calls = &mut cx.sink.calls;
     for pending in cx.metadata.requests() {
         match (&pending.tag.purpose, pending.tag.caller(), pending.sequence) {
@@ -133,20 +150,22 @@ fn mark_doubts(cx: &mut Mount) {
             _ => {}
         }
     }
-    cx.changes.deferred_replies().for_each(|id| calls.doubt(id, Sequence(0)));
+    for id in cx.changes.deferred_replies() {
+        calls.doubt(id, Sequence(0));
+    }
     // An append that has its place may be in the file already.
     let placed =
-        cx.files.iter().flat_map(File::syncs).filter(|sync| matches!(sync.then, Then::Reply(Reply::Written { .. })));
+        files.iter().flat_map(File::syncs).filter(|sync| matches!(sync.then, Then::Reply(Reply::Written { .. })));
     let placed: BTreeSet<CallId> = placed.map(|sync| sync.id).collect();
     for (id, call) in calls.all().into_iter().filter(|(id, _)| placed.contains(id)) {
-        if matches!(call, Call::Write { handle, .. } if cx.files.handle(handle).is_some_and(|(_, mode)| mode.append)) {
+        if matches!(call, Call::Write { handle, .. } if files.handle(handle).is_some_and(|(_, mode)| mode.append)) {
             calls.doubt(id, Sequence(0));
         }
     }
 }
 
 /// The inodes that asynchronous directory operations have changed without a confirmed commit.
-fn uncommitted(cx: &mut Mount) -> BTreeSet<InodeId> {
+fn uncommitted(cx: &mut Context) -> BTreeSet<InodeId> {
     let sent = cx.metadata.requests().flat_map(|pending| match &pending.request {
         Request::Mutate(Mutation::AsyncOps { changes, .. }) => changes.as_slice(),
         _ => &[],
@@ -161,7 +180,7 @@ fn uncommitted(cx: &mut Mount) -> BTreeSet<InodeId> {
 }
 
 /// The locks that their owners still count on: an unlock in flight may have been applied.
-fn claimed_locks(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
+fn claimed_locks(cx: &Context, locks: &mut Locks) -> Vec<(InodeId, Lock)> {
     let sent = cx.metadata.requests().filter_map(|pending| match &pending.tag.purpose {
         Purpose::Lock(call) => Some((call.inode, call.lock)),
         _ => None,
@@ -171,15 +190,17 @@ fn claimed_locks(cx: &mut Mount) -> Vec<(InodeId, Lock)> {
         Call::SetLock { inode, lock, .. } => Some((*inode, *lock)),
         _ => None,
     });
-    cx.locks.claim(sent.chain(parked))
+    locks.claim(sent.chain(parked))
 }
 
 /// Resets the mount. It asks to resume, or its session is over if there is an `obstacle`.
-fn start_over(cx: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) {
-    let (parked, held) = (cx.sink.calls.unpark(&WaitFor::Session), attempt.held());
-    let old = cx.reset();
+fn start_over(mount: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) {
+    let parked = mount.cx.sink.calls.unpark(&WaitFor::Session);
+    let held = attempt.held();
+    let old = mount.reset();
+    let Mount { cx, data, writes, .. } = mount;
     if cx.config.bugs.has(InjectedBug::PagesOutliveSession) {
-        cx.pages = old.pages;
+        data.pages = old.data.pages;
     }
     let session = held.claim.previous;
     let reason = obstacle.map_or_else(|| held.reason.clone(), |obstacle| format!("{}; {obstacle}", held.reason));
@@ -190,16 +211,18 @@ fn start_over(cx: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) {
             cx.sink.fail(id, ClientError::SessionOver { reason: reason.clone() });
         }
         cx.sink.expire(Expired::All);
-        let (lost, &Held { lost_bytes, lost_changes, .. }) = (attempt.lost().to_vec(), held);
+        let lost = attempt.lost().to_vec();
+        let &Held { lost_bytes, lost_changes, .. } = held;
         cx.sink.notify(Notice::SessionOver { reason, unmounted: false, lost_bytes, lost, lost_changes });
     } else {
         attempt.record(&mut cx.sink.journal);
         cx.sink.journal.reserve_numbers();
-        cx.losses.record(&mut cx.sink.journal);
-        cx.pause = old.pause.after_session();
-        cx.pause.record(&mut cx.sink.journal);
+        writes.losses.record(&mut cx.sink.journal);
+        writes.pause = old.writes.pause.after_session();
+        writes.pause.record(&mut cx.sink.journal);
         cx.sink.calls.session_ended(&mut cx.sink.journal);
-        (cx.config.nonce, cx.resume) = (held.nonce, Some(attempt));
+        cx.config.nonce = held.nonce;
+        cx.resume = Some(attempt);
         session::open(cx);
         // An unlock counts even if its caller has given up.
         for (id, call) in parked {
@@ -208,85 +231,93 @@ fn start_over(cx: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) {
             }
         }
     }
-    cx.sink.calls.all().into_iter().for_each(|(id, call)| dispatch::start(cx, id, call));
+    for (id, call) in cx.sink.calls.all() {
+        dispatch::start(mount, id, call);
+    }
 }
 
 /// Goes through the stages after the admission.
-pub(super) fn advance(cx: &mut Mount) {
-    regain(cx);
+pub(super) fn advance(cx: &mut Context, data: &mut FileData, writes: &mut Writes, locks: &mut Locks) {
+    regain(cx, &mut writes.losses);
     let Some(attempt) = &mut cx.resume else { return };
     for inode in attempt.begin_reopening() {
         // Readers may have leased these files' data meanwhile. Only an open recalls that.
         if !cx.leases.covers(inode, Rights::EXCLUDE_SESSIONS) {
-            open::send_open(cx, inode, Access::Write, Purpose::Reopen(inode));
+            open::send_open(cx, &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
         }
     }
-    if let Some(attempt) = cx.resume.take_if(|attempt| attempt.is_reopening() && !cx.files.is_opening_any()) {
-        finish(cx, *attempt);
+    if let Some(attempt) = cx.resume.take_if(|attempt| attempt.is_reopening() && !data.files.is_opening_any()) {
+        finish(cx, data, writes, locks, *attempt);
     }
 }
 
 /// Asks for the write leases of the replay, once the map has told whether the leader knows that request.
-fn regain(cx: &mut Mount) {
+fn regain(cx: &mut Context, losses: &mut MountLosses) {
     let Some(attempt) = cx.resume.as_mut().filter(|_| cx.metadata.cluster.has_map()) else { return };
     let Some(regain) = attempt.begin_regaining() else { return };
     if cx.metadata.cluster.has(Feature::Replay) && attempt.has_all_bytes() {
         request::session(cx, Request::Mutate(regain), SessionPurpose::Regain);
     } else {
-        give_up_replay(cx);
+        give_up_replay(cx, losses);
     }
 }
 
-pub(super) fn on_regained(cx: &mut Mount, answer: &Answer) {
+pub(super) fn on_regained(cx: &mut Context, losses: &mut MountLosses, answer: &Answer) {
     match (&answer.result, &mut cx.resume) {
         (Ok(Response::Outcome(Outcome::Regained(regained))), Some(attempt)) => {
             attempt.on_regained(*regained, answer.applied)
         }
-        _ => give_up_replay(cx),
+        _ => give_up_replay(cx, losses),
     }
 }
 
 /// Marks all changes of the ended session as dropped.
-fn give_up_replay(cx: &mut Mount) {
+fn give_up_replay(cx: &mut Context, losses: &mut MountLosses) {
     let Some(mut attempt) = cx.resume.take() else { return };
     if let Some(replay) = attempt.give_up_replay() {
-        mark_lost_writes(cx, &replay.written, attempt.handles());
-        cx.losses.add_dropped(attempt.held().dropped.iter().copied(), false);
-        cx.losses.record(&mut cx.sink.journal);
+        mark_lost_writes(losses, &replay.written, attempt.handles());
+        losses.add_dropped(attempt.held().dropped.iter().copied(), false);
+        losses.record(&mut cx.sink.journal);
         attempt.record(&mut cx.sink.journal);
     }
     cx.resume = Some(attempt);
 }
 
 /// Puts the locks back, and then the open files, at once or through the replay.
-fn finish(cx: &mut Mount, attempt: Attempt) {
+fn finish(cx: &mut Context, data: &mut FileData, writes: &mut Writes, locks: &mut Locks, attempt: Attempt) {
     let Finished { held, handles, lost, gone, replay } = attempt.finish();
-    let changes = replay.iter().flat_map(|(replay, (regained, _))| replay.changes(*regained));
+    let changes = replay.iter().flat_map(|(replay, grant)| replay.changes(grant.regained));
     let created: BTreeSet<InodeId> = changes.map(|change| change.inode).collect();
     let gone: BTreeSet<InodeId> = gone.into_iter().filter(|inode| !created.contains(inode)).collect();
     for (inode, lock) in held.claim.locks.iter().filter(|(inode, _)| !gone.contains(inode)) {
-        cx.locks.regain(*inode, lock, !created.contains(inode));
+        locks.regain(*inode, lock, !created.contains(inode));
     }
     for open in handles.iter().filter(|open| gone.contains(&open.inode)) {
-        cx.losses.dropped.add_handle(open.handle, true);
+        writes.losses.dropped.add_handle(open.handle, true);
     }
     let (dropped, changes) = match &replay {
-        Some((replay, (regained, _))) => (replay.exceptions(*regained, &gone, &handles), 0),
+        Some((replay, grant)) => (replay.exceptions(grant.regained, &gone, &handles), 0),
         None => (held.dropped, held.lost_changes),
     };
     let (lost, rest): (Vec<_>, Vec<_>) = lost.into_iter().partition(|file| dropped.contains(&file.inode));
-    rest.iter().for_each(|file| cx.sink.journal.remove(Key(Kind::Lost, file.inode.0, 0)));
+    for file in rest.iter() {
+        cx.sink.journal.remove(Key(Kind::Lost, file.inode.0, 0));
+    }
     match replay {
         Some((replay, grant)) => {
-            mark_lost_writes(cx, &dropped, &handles);
-            replay::begin(cx, &replay, grant, replay::Files { kept: held.files, handles, lost: rest, gone });
+            mark_lost_writes(&mut writes.losses, &dropped, &handles);
+            let remains = replay::Remains { kept: held.files, handles, lost: rest, gone };
+            replay::begin(cx, &mut writes.staging, &replay, grant, remains);
         }
-        None => restore_files(cx, held.files, handles, &gone),
+        None => restore_files(cx, data, held.files, handles, &gone),
     }
-    cx.losses.record(&mut cx.sink.journal);
-    [HELD, REPLAY, OVER].into_iter().for_each(|key| cx.sink.journal.remove(key));
+    writes.losses.record(&mut cx.sink.journal);
+    for key in [HELD, REPLAY, OVER] {
+        cx.sink.journal.remove(key);
+    }
     cx.sink.expire(Expired::All);
-    let (previous, reason) = (held.claim.previous, held.reason);
+    let previous = held.claim.previous;
+    let reason = held.reason;
     if !lost.is_empty() || changes > 0 {
         cx.sink.notify(Notice::Dropped { session: previous, reason: reason.clone(), lost, changes });
     }
@@ -295,17 +326,25 @@ fn finish(cx: &mut Mount, attempt: Attempt) {
 }
 
 /// Restores the open files as the service has them.
-fn restore_files(cx: &mut Mount, files: Vec<KeptFile>, handles: Vec<Reopened>, gone: &BTreeSet<InodeId>) {
+fn restore_files(
+    cx: &mut Context,
+    data: &mut FileData,
+    files: Vec<KeptFile>,
+    handles: Vec<Reopened>,
+    gone: &BTreeSet<InodeId>,
+) {
     for KeptFile { base, uncommitted } in files {
-        let file = cache::file(cx, &base, LogIndex(0));
+        let file = cache::file(cx, &mut data.files, &base, LogIndex(0));
         file.open.note(Record::Maybe, false);
         file.fresh.distrust();
         file.size.restore(uncommitted);
     }
     for handle in handles {
-        let Some(file) = cx.files.add_handle(handle, cx.sink.now()) else { continue };
+        let Some(file) = data.files.add_handle(handle, cx.sink.now()) else { continue };
         let tracks_opens = cx.leases.covers(handle.inode, Rights::TRACK_OPENS);
         file.open.note(if tracks_opens { Record::Maybe } else { Record::Yes }, handle.mode.write);
     }
-    gone.iter().for_each(|inode| cache::on_gone(cx, *inode));
+    for inode in gone.iter() {
+        cache::on_gone(&mut cx.names, data, *inode);
+    }
 }

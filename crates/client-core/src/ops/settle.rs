@@ -1,5 +1,6 @@
 //! The end of a step: follows up on the ready calls, the touched files and the leases until nothing more is due.
 
+use super::context::{Context, FileData, Writes};
 use super::dispatch::{self, drain};
 use super::mount::Mount;
 use super::purpose::Purpose;
@@ -8,91 +9,146 @@ use super::{
     session, size, stage, write,
 };
 use crate::call::Reply;
-use crate::file::{RECORD_AFTER, Sync, Then};
+use crate::file::{RECORD_AFTER, Space, Sync, Then};
+use crate::namespace::Walk;
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::Query;
 
-pub(crate) fn run(cx: &mut Mount) {
+/// Each step below may cause work for the later ones. Rounds follow until one leaves no file touched.
+pub(crate) fn run(mount: &mut Mount) {
     loop {
-        // A resume may end by starting a recovery.
-        resume::advance(cx);
-        recover::advance(cx);
-        drain(cx);
-        admit_writers(cx);
-        while let Some(inode) = cx.files.next_touched() {
-            if mappings::advance(cx, inode) {
-                lease::give_up(cx, inode);
-            }
-            advance_file(cx, inode);
-            guards::advance(cx, inode);
+        // No call begins during a recovery, and its end wakes them all.
+        advance_recovery(mount);
+        // Calls come before files, so that the flushes and commits of this round cover their writes.
+        drain(mount);
+        admit_writers(mount);
+        while let Some(inode) = mount.data.files.next_touched() {
+            follow_file(mount, inode);
         }
-        if let Some(inode) = cx.buffer.next_turn() {
-            cx.files.touch(inode);
+        // Files that wait for the limit on flushes get their turns one at a time, before anything counts on them.
+        if let Some(inode) = mount.data.buffer.next_turn() {
+            mount.data.files.touch(inode);
             continue;
         }
-        admit_writers(cx);
-        cx.space.reclaim.advance(&mut cx.files, cx.sink.now());
-        settle_locks(cx);
-        lease::settle(cx);
-        drain(cx);
-        async_ops::send_batch(cx);
-        size::send_batch(cx);
-        prefetch::advance(cx);
-        query_space(cx);
-        session::settle(cx);
-        if !cx.files.has_touched() {
+        // The files may have dropped buffered bytes, which frees memory.
+        admit_writers(mount);
+        // Whether a refused file may retry depends on the releases that the other files have just begun.
+        mount.writes.space.reclaim.advance(&mut mount.data.files, mount.cx.now());
+        // A lease looks drained unless the hand-over of its locks has begun.
+        settle_locks(mount);
+        lease::settle(&mut mount.cx, &mut mount.data, &mount.sharing);
+        // That has restarted the reads of released files, and woken the calls that waited for leases.
+        drain(mount);
+        send_background(mount);
+        if !mount.data.files.has_touched() {
             break;
         }
     }
-    pause::settle(cx);
-    growth::watch(cx);
-    cx.files.journal(&mut cx.sink.journal, &cx.leases);
-    cx.locks.journal(&mut cx.sink.journal);
-    cx.guards.journal(&mut cx.sink.journal);
+    finish(mount);
+}
+
+fn advance_recovery(mount: &mut Mount) {
+    let Mount { cx, data, writes, sharing, .. } = mount;
+    // A resume may end by starting a recovery.
+    resume::advance(cx, data, writes, &mut sharing.locks);
+    recover::advance(cx, data, &writes.staging, sharing);
+}
+
+/// Sends the requests that depend on all that the calls and files of a round have done.
+fn send_background(mount: &mut Mount) {
+    let Mount { cx, data, writes, sharing, walk, .. } = mount;
+    // A batch takes every change of the round, and lingers unless a call is still pending.
+    async_ops::send_batch(cx, data, writes);
+    size::send_batch(cx, data, writes);
+    // No call waits for these listings, so they go behind the batches.
+    prefetch::advance(cx, walk);
+    // The query counts on the files to show all that was charged.
+    query_space(cx, data, &mut writes.space);
+    // The volume lease and the session end only if nothing above has left work.
+    session::settle(cx, data, sharing);
+}
+
+/// The steps that need a mount at rest. None of them touches a file or wakes a call.
+fn finish(mount: &mut Mount) {
+    let Mount { cx, data, writes, sharing, growth, .. } = mount;
+    // A snapshot counts on the report that everything is committed.
+    pause::settle(cx, &data.files, writes);
+    // Only now is it known which files stay in use.
+    growth::watch(cx, &data.files, growth);
+    // One record for each change of the whole step. The shell writes them before any other effect.
+    data.files.journal(&mut cx.sink.journal, &cx.leases);
+    sharing.locks.journal(&mut cx.sink.journal);
+    sharing.guards.journal(&mut cx.sink.journal);
 }
 
 /// Starts the calls that wait for the buffer, in order, as far as they fit.
-fn admit_writers(cx: &mut Mount) {
-    while cx.buffer.next_waiting().is_some_and(|call| write::fits(cx, call)) {
-        let mut rest = cx.buffer.take_queue();
-        rest.pop_front().into_iter().for_each(|(id, call)| dispatch::restart(cx, id, call));
-        cx.buffer.put_back(rest);
+fn admit_writers(mount: &mut Mount) {
+    while next_writer_fits(mount) {
+        let mut rest = mount.data.buffer.take_queue();
+        if let Some((id, call)) = rest.pop_front() {
+            dispatch::restart(mount, id, call);
+        }
+        mount.data.buffer.put_back(rest);
     }
-    cx.buffer.note_relief();
+    mount.data.buffer.note_relief();
 }
 
-fn advance_file(cx: &mut Mount, inode: InodeId) {
+fn next_writer_fits(mount: &Mount) -> bool {
+    let Mount { cx, data, writes, .. } = mount;
+    data.buffer.next_waiting().is_some_and(|call| write::fits(&cx.leases, data, &writes.space, call))
+}
+
+fn follow_file(mount: &mut Mount, inode: InodeId) {
+    let Mount { cx, data, sharing, .. } = mount;
+    // A recall that has waited for mapped pages begins first, so that the file is flushed for it at once.
+    if mappings::advance(cx, &data.files, sharing, inode) {
+        lease::give_up(cx, data, inode);
+    }
+    advance_file(mount, inode);
+    let Mount { cx, data, sharing, .. } = mount;
+    // A close that was just sent ends the guard, which then needs no request of its own.
+    guards::advance(cx, &mut data.files, &mut sharing.guards, inode);
+}
+
+/// Takes a file as far as it can go: flushes, then its size, then the calls that wait for those, and last its close.
+fn advance_file(mount: &mut Mount, inode: InodeId) {
+    let Mount { cx, data, writes, sharing, walk, .. } = mount;
     let now = cx.now();
-    let Some(file) = cx.files.get_mut(inode) else { return close::finish_closers(cx, inode) };
+    let Some(file) = data.files.get_mut(inode) else {
+        return close::finish_closers(cx, &mut data.files, writes, inode);
+    };
     if file.is_gone() && !file.data.dirty().is_empty() {
         file.drop_dirty(ByteRange::new(0, u64::MAX));
-        cx.buffer.recount(file);
+        data.buffer.recount(file);
     }
-    cx.buffer.recount_retained(file);
+    data.buffer.recount_retained(file);
     if file.is_unrecorded()
         && !file.is_recalled()
         && now >= file.open.opened_at() + RECORD_AFTER
-        && !guards::record_with_open(cx, inode)
+        && !guards::record_with_open(cx, &mut data.files, &mut sharing.guards, inode)
     {
-        open::record(cx, inode);
+        open::record(cx, &mut data.files, inode);
     }
-    stage::hurry_for(cx, inode);
-    let policy = size::policy(cx, inode);
-    write::flush_due(cx, inode, &policy);
-    size::advance(cx, inode, &policy);
-    let done = cx.files.get_mut(inode).map(|file| file.take_finished_syncs(policy.rights.has(Rights::DEFER_SIZE)));
-    done.into_iter().flatten().for_each(|sync| finish_sync(cx, sync));
-    close::finish_closers(cx, inode);
-    if cx.files.get(inode).is_some_and(|file| !file.is_blocked() && !file.open.is_closing()) {
+    stage::hurry_for(cx, data, &writes.space, inode);
+    let policy = size::policy(cx, &data.buffer, writes, inode);
+    write::flush_due(cx, data, writes, inode, &policy);
+    size::advance(cx, data, writes, inode, &policy);
+    let done = data.files.get_mut(inode).map(|file| file.take_finished_syncs(policy.rights.has(Rights::DEFER_SIZE)));
+    for sync in done.unwrap_or_default() {
+        finish_sync(cx, data, writes, walk, sync);
+    }
+    close::finish_closers(cx, &mut data.files, writes, inode);
+    if data.files.get(inode).is_some_and(|file| !file.is_blocked() && !file.open.is_closing()) {
         cx.sink.calls.wake(&WaitFor::File(inode));
     }
     // A woken call may keep the file in use.
-    drain(cx);
-    close::retire(cx, inode);
-    if let Some(file) = cx.files.get_mut(inode)
+    drain(mount);
+    let Mount { cx, data, .. } = mount;
+    close::retire(cx, data, inode);
+    if let Some(file) = data.files.get_mut(inode)
         && let Some(at) = policy.next_deadline(file)
         && file.set_timer(at)
     {
@@ -100,34 +156,34 @@ fn advance_file(cx: &mut Mount, inode: InodeId) {
     }
 }
 
-fn finish_sync(cx: &mut Mount, Sync { id, then, .. }: Sync) {
+fn finish_sync(cx: &mut Context, data: &mut FileData, writes: &mut Writes, walk: &Walk, Sync { id, then, .. }: Sync) {
     match then {
         Then::Reply(reply) => cx.sink.complete(id, Ok(reply)),
         Then::Grown => cx.sink.complete(id, Ok(Reply::Done)),
-        Then::SyncAll => cx.buffer.on_file_synced(&mut cx.sink, id, None),
-        Then::SnapshotFlush => cx.flush.on_synced(),
-        Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, id, *call),
+        Then::SyncAll => data.buffer.on_file_synced(&mut cx.sink, id, None),
+        Then::SnapshotFlush => writes.snapshot_flush.on_synced(),
+        Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, data, writes, walk, id, *call),
         Then::Link(call) if cx.sink.calls.is_pending(id) => dispatch::link(cx, id, *call),
         Then::Rename(_) | Then::Link(_) => {}
         Then::Restart(call) => cx.sink.calls.restart(id, *call),
     }
 }
 
-fn settle_locks(cx: &mut Mount) {
-    if cx.session.is_attached() && !cx.is_recovering() {
-        lock::settle(cx);
+fn settle_locks(mount: &mut Mount) {
+    if mount.cx.session.is_attached() && !mount.cx.is_recovering() {
+        lock::settle(&mut mount.cx, &mut mount.data, &mut mount.sharing);
         // Calls that wait for a lock go before those that were parked.
-        for (id, call) in cx.sink.calls.unpark(&WaitFor::LockDecider) {
-            cx.locks.wake_waiters(&mut cx.sink, &mut cx.leases);
-            dispatch::restart(cx, id, call);
+        for (id, call) in mount.cx.sink.calls.unpark(&WaitFor::LockDecider) {
+            mount.sharing.locks.wake_waiters(&mut mount.cx.sink, &mut mount.cx.leases);
+            dispatch::restart(mount, id, call);
         }
-        cx.locks.wake_waiters(&mut cx.sink, &mut cx.leases);
+        mount.sharing.locks.wake_waiters(&mut mount.cx.sink, &mut mount.cx.leases);
     }
 }
 
-fn query_space(cx: &mut Mount) {
+fn query_space(cx: &mut Context, data: &FileData, space: &mut Space) {
     let may_write = cx.session.is_live() && !cx.config.read_only && !cx.is_recovering();
-    if may_write && cx.space.begin_query(&cx.files, cx.buffer.bytes(), cx.leases.cache_epoch(), cx.sink.now()) {
+    if may_write && space.begin_query(&data.files, data.buffer.bytes(), cx.leases.cache_epoch(), cx.sink.now()) {
         request::query(cx, Query::StatVolume, Purpose::Space);
     }
 }

@@ -1,11 +1,12 @@
 //! Runs a file's metadata operations: size commits, size reservations, refreshes and the queued changes.
 
-use super::mount::Mount;
+use super::context::{Context, FileData, Writes};
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::{acquire, append, blocks, cache, close, request, setattr, sync, write, zero};
 use crate::error::ClientError;
-use crate::file::{Change, Commit, File, Need, Op, Policy, Step, Then};
+use crate::file::{Buffer, Change, Commit, File, Files, Need, Op, Policy, Space, Step, Then};
 use crate::journal::CachedReply;
+use crate::sink::Sink;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Sequence};
 use holdfast_wire::async_ops::AsyncOp;
@@ -15,37 +16,37 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, NamespaceError, Outcome, SizeCommit};
 use std::collections::BTreeMap;
 
-pub(super) fn policy(cx: &Mount, inode: InodeId) -> Policy {
+pub(super) fn policy(cx: &Context, buffer: &Buffer, writes: &Writes, inode: InodeId) -> Policy {
     Policy {
         now: cx.now(),
         writeback_delay: cx.config.writeback_delay,
         rights: cx.leases.rights(inode),
         is_delegation: cx.leases.table.rights(inode) == Rights::DELEGATION,
-        may_close: close::may_send(cx),
-        is_reclaiming: cx.space.reclaim.is_active() || cx.pause.holds_calls(),
-        is_refused: cx.space.reclaim.is_refused(inode),
+        may_close: close::may_send(&cx.session, &cx.leases),
+        is_reclaiming: writes.space.reclaim.is_active() || writes.pause.holds_calls(),
+        is_refused: writes.space.reclaim.is_refused(inode),
         is_limited: cx.is_limited(),
-        retains_much: cx.buffer.retains_much(),
-        spare_bytes: cx.space.spare_bytes(&cx.leases),
+        retains_much: buffer.retains_much(),
+        spare_bytes: writes.space.spare_bytes(&cx.leases),
     }
 }
 
 /// Starts a file's next operation, if one is due. The service may not know a file with uncommitted asynchronous ones.
-pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
-    let is_batched = is_batched(cx, inode);
+pub(super) fn advance(cx: &mut Context, data: &mut FileData, writes: &mut Writes, inode: InodeId, policy: &Policy) {
+    let is_batched = is_batched(cx, &data.files, &writes.space, inode);
     let is_free = |file: &&mut File| file.queue.current().is_none() && !cx.log.changes(inode);
-    let Some(file) = cx.files.get_mut(inode).filter(is_free) else { return };
+    let Some(file) = data.files.get_mut(inode).filter(is_free) else { return };
     match policy.next_step(file) {
         Some(Step::Refresh) => {
             file.begin_refresh();
             request::attributes(cx, inode, Purpose::File(inode, FilePurpose::Refresh));
         }
-        Some(Step::Change(Change::Set { id, set, is_part })) => setattr::run(cx, id, inode, set, is_part),
-        Some(Step::Change(Change::Zero(zeroing))) => zero::begin(cx, inode, zeroing),
-        Some(Step::Change(Change::Allocate(allocating))) => blocks::begin(cx, inode, allocating),
-        Some(Step::Change(Change::Free(ranges))) => blocks::free(cx, inode, ranges),
-        Some(Step::Claim) => blocks::claim(cx, inode, policy.is_reclaiming),
-        Some(Step::Commit) if is_batched => cx.sizes.add(inode),
+        Some(Step::Change(Change::Set { id, set, is_part })) => setattr::run(cx, data, writes, id, inode, set, is_part),
+        Some(Step::Change(Change::Zero(zeroing))) => zero::begin(cx, data, inode, zeroing),
+        Some(Step::Change(Change::Allocate(allocating))) => blocks::begin(cx, &mut data.files, inode, allocating),
+        Some(Step::Change(Change::Free(ranges))) => blocks::free(cx, &mut data.files, inode, ranges),
+        Some(Step::Claim) => blocks::claim(cx, &mut data.files, inode, policy.is_reclaiming),
+        Some(Step::Commit) if is_batched => writes.sizes.add(inode),
         Some(step @ (Step::Commit | Step::Release)) => {
             let must_release = matches!(step, Step::Release);
             let is_missed = !must_release && !file.syncs().is_empty() && policy.rights == Rights::DELEGATION;
@@ -62,13 +63,13 @@ pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
             request::mutate(cx, size.into(), Purpose::File(inode, FilePurpose::Commit(commit)));
         }
         Some(Step::Reserve { bound, least }) => {
-            cx.space.charge(Need { inode, start: None, end: bound, pool_bytes: 0 }, Some(file), &cx.leases);
+            writes.space.charge(Need { inode, start: None, end: bound, pool_bytes: 0 }, Some(file), &cx.leases);
             let mutation = file.begin_reserve(bound, least);
             request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Reserve));
         }
-        Some(Step::CheckRaced) => check_raced(cx, inode),
-        Some(Step::Append) => append::begin(cx, inode),
-        Some(Step::FailAppends) => append::fail_all(cx, inode, &ClientError::Stale),
+        Some(Step::CheckRaced) => check_raced(cx, data, inode),
+        Some(Step::Append) => append::begin(cx, data, &mut writes.space, inode),
+        Some(Step::FailAppends) => append::fail_all(&mut cx.sink, &mut data.files, inode, &ClientError::Stale),
         None => {}
     }
 }
@@ -76,23 +77,26 @@ pub(super) fn advance(cx: &mut Mount, inode: InodeId, policy: &Policy) {
 /// Whether a file's next size commit may join a batch: its writes are over and durable, and a write lease keeps the
 /// commit from waiting for another session, which would hold up the whole batch. A reclaim of space waits only for
 /// the commits that have begun, so none is batched meanwhile.
-fn is_batched(cx: &Mount, inode: InodeId) -> bool {
+fn is_batched(cx: &Context, files: &Files, space: &Space, inode: InodeId) -> bool {
     let is_finished = |file: &File| !file.open.has_writers() && file.data.is_clean() && file.queue.is_idle();
-    cx.files.get(inode).is_some_and(is_finished)
+    files.get(inode).is_some_and(is_finished)
         && !cx.log.changes(inode)
-        && !cx.space.reclaim.is_active()
+        && !space.reclaim.is_active()
         && cx.leases.covers(inode, Rights::DEFER_SIZE)
         && cx.metadata.cluster.has(Feature::SizeCommitBatches)
 }
 
 /// Sends the next batch of size commits, if one is due.
-pub(super) fn send_batch(cx: &mut Mount) {
-    let (is_urgent, runs_ahead) = (cx.awaits_batches(), cx.config.bugs.has(InjectedBug::SizeAheadOfBytes));
-    let (mut sizes, mut commits) = (Vec::new(), Vec::new());
-    for inode in cx.sizes.take(&mut cx.sink, is_urgent) {
+pub(super) fn send_batch(cx: &mut Context, data: &mut FileData, writes: &mut Writes) {
+    let is_urgent = cx.awaits_batches(&writes.pause);
+    let runs_ahead = cx.config.bugs.has(InjectedBug::SizeAheadOfBytes);
+    let mut sizes = Vec::new();
+    let mut commits = Vec::new();
+    for inode in writes.sizes.take(&mut cx.sink, is_urgent) {
         // The file may have changed while it waited.
-        let (policy, is_batched) = (policy(cx, inode), is_batched(cx, inode));
-        if let Some(file) = cx.files.touch(inode).filter(|_| is_batched)
+        let policy = policy(cx, &data.buffer, writes, inode);
+        let is_batched = is_batched(cx, &data.files, &writes.space, inode);
+        if let Some(file) = data.files.touch(inode).filter(|_| is_batched)
             && matches!(policy.next_step(file), Some(Step::Commit))
         {
             let (size, commit) = policy.begin_commit(file, false, runs_ahead);
@@ -101,13 +105,19 @@ pub(super) fn send_batch(cx: &mut Mount) {
         }
     }
     if !sizes.is_empty() {
-        cx.sizes.set_in_flight(true);
+        writes.sizes.set_in_flight(true);
         request::mutate(cx, Mutation::CommitSizes { sizes }, Purpose::SizeBatch(commits));
     }
 }
 
-pub(super) fn on_batch_committed(cx: &mut Mount, commits: &[(InodeId, Commit)], result: Result<Outcome, ClientError>) {
-    cx.sizes.set_in_flight(false);
+pub(super) fn on_batch_committed(
+    cx: &mut Context,
+    data: &mut FileData,
+    writes: &mut Writes,
+    commits: &[(InodeId, Commit)],
+    result: Result<Outcome, ClientError>,
+) {
+    writes.sizes.set_in_flight(false);
     let results = match result {
         Ok(Outcome::SizesCommitted(results)) if results.len() == commits.len() => {
             results.into_iter().map(|result| Ok(Outcome::Attributes { attributes: result? })).collect()
@@ -116,24 +126,38 @@ pub(super) fn on_batch_committed(cx: &mut Mount, commits: &[(InodeId, Commit)], 
         Err(error) => vec![Err(error); commits.len()],
     };
     for ((inode, commit), result) in commits.iter().zip(results) {
-        on_committed(cx, *inode, commit, result);
+        on_committed(cx, data, writes, *inode, commit, result);
     }
 }
 
-pub(super) fn on_committed(cx: &mut Mount, inode: InodeId, commit: &Commit, result: Result<Outcome, ClientError>) {
+pub(super) fn on_committed(
+    cx: &mut Context,
+    data: &mut FileData,
+    writes: &mut Writes,
+    inode: InodeId,
+    commit: &Commit,
+    result: Result<Outcome, ClientError>,
+) {
     let is_leased = cx.leases.table.rights(inode).has(Rights::BUFFER_DATA);
     if let Some(error) =
-        cx.files.touch(inode).and_then(|file| file.on_committed(commit, result, is_leased, cx.sink.now()))
+        data.files.touch(inode).and_then(|file| file.on_committed(commit, result, is_leased, cx.sink.now()))
     {
-        sync::lose(cx, inode, 0, error);
+        sync::lose(&mut cx.sink, data, writes, inode, 0, error);
     }
 }
 
-pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
-    let (is_contended, is_final) = (cx.leases.is_contended(inode), cx.space.reclaim.on_answer(inode));
-    let Some(file) = cx.files.touch(inode) else { return };
+pub(super) fn on_reserved(
+    cx: &mut Context,
+    data: &mut FileData,
+    writes: &mut Writes,
+    inode: InodeId,
+    result: Result<(), ClientError>,
+) {
+    let is_contended = cx.leases.is_contended(inode);
+    let is_final = writes.space.reclaim.on_answer(inode);
+    let Some(file) = data.files.touch(inode) else { return };
     file.queue.finish();
-    let is_short = file.base().size_bound < file.size.requested().1;
+    let is_short = file.base().size_bound < file.size.requested().least;
     let error = match result {
         Ok(()) if is_short && is_contended => return file.lose_reservation(),
         Ok(()) => {
@@ -153,67 +177,83 @@ pub(super) fn on_reserved(cx: &mut Mount, inode: InodeId, result: Result<(), Cli
             if !matches!(error, ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) {
                 let limit = file.limit();
                 let refused = file.take_syncs(|sync| matches!(sync.then, Then::Grown) && sync.end > limit);
-                refused.iter().for_each(|sync| cx.sink.fail(sync.id, error.clone()));
+                for sync in refused.iter() {
+                    cx.sink.fail(sync.id, error.clone());
+                }
             }
             error
         }
     };
     let is_over_limit = error == NamespaceError::Quota.into() && !is_contended;
     match error {
-        ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(cx, inode),
+        ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(&mut cx.names, data, inode),
         ClientError::Namespace(NamespaceError::Stale) => file.fresh.invalidate(),
-        _ if is_over_limit && !is_final => cx.space.reclaim.on_refused(&mut cx.sink, &mut cx.files, inode),
-        _ if is_over_limit && cx.space.take_broken_promise(file) => {
+        _ if is_over_limit && !is_final => writes.space.reclaim.on_refused(&mut cx.sink, &mut data.files, inode),
+        _ if is_over_limit && writes.space.take_broken_promise(file) => {
             // The limit was lowered after the writes were acknowledged. No limit refuses an asynchronous operation.
-            let (end, stamp) =
-                (file.block_view().reservable(file.data.dirty().end()), cx.session.clock.stamp(cx.sink.now()));
+            let end = file.block_view().reservable(file.data.dirty().end());
+            let stamp = cx.session.clock.stamp(cx.sink.now());
             let changes = vec![AsyncOp { stamp, inode: InodeId(0), mutation: file.begin_reserve(end, end) }];
             request::mutate(cx, Mutation::AsyncOps { first: 0, changes }, Purpose::File(inode, FilePurpose::Overdraw));
         }
         error if file.data.dirty().end() > file.limit() => {
-            cx.space.on_refused(inode);
-            write::drop_dirty(cx, inode, File::limit, error);
+            writes.space.on_refused(inode);
+            write::drop_dirty(&mut cx.sink, data, writes, inode, File::limit, error);
         }
         _ => {}
     }
 }
 
 /// An ordinary reservation follows, whose answer is final. Below feature level 2 it is refused again.
-pub(super) fn on_overdrawn(cx: &mut Mount, inode: InodeId) {
-    if let Some(file) = cx.files.touch(inode) {
+pub(super) fn on_overdrawn(files: &mut Files, space: &mut Space, inode: InodeId) {
+    if let Some(file) = files.touch(inode) {
         file.queue.finish();
-        cx.space.reclaim.retry(inode);
+        space.reclaim.retry(inode);
     }
 }
 
-pub(super) fn on_refreshed(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
-    let Some(file) = cx.files.touch(inode) else { return };
+pub(super) fn on_refreshed(
+    cx: &mut Context,
+    data: &mut FileData,
+    writes: &mut Writes,
+    inode: InodeId,
+    result: Result<(), ClientError>,
+) {
+    let Some(file) = data.files.touch(inode) else { return };
     file.queue.finish();
     match result {
         Ok(()) => file.on_refreshed(cx.leases.is_contended(inode)),
-        Err(ClientError::Namespace(_)) => cache::on_gone(cx, inode),
+        Err(ClientError::Namespace(_)) => cache::on_gone(&mut cx.names, data, inode),
         Err(error) => {
             file.fresh.on_refresh_failed();
-            sync::lose(cx, inode, 0, error);
+            sync::lose(&mut cx.sink, data, writes, inode, 0, error);
         }
     }
 }
 
-pub(super) fn on_trimmed(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
-    let Some(file) = cx.files.touch(inode) else { return };
+pub(super) fn on_trimmed(
+    cx: &mut Context,
+    data: &mut FileData,
+    writes: &mut Writes,
+    inode: InodeId,
+    result: Result<(), ClientError>,
+) {
+    let Some(file) = data.files.touch(inode) else { return };
     file.queue.set_awaits_trim(false);
     match result {
         Ok(()) => {}
-        Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) => cache::on_gone(cx, inode),
-        Err(error) => write::drop_dirty(cx, inode, File::trim_from, error),
+        Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) => {
+            cache::on_gone(&mut cx.names, data, inode)
+        }
+        Err(error) => write::drop_dirty(&mut cx.sink, data, writes, inode, File::trim_from, error),
     }
 }
 
 /// Asks storage on which side of another host's truncate the raced writes were made, once the trim is done.
-fn check_raced(cx: &mut Mount, inode: InodeId) {
-    let Some(file) = cx.files.get_mut(inode) else { return };
+fn check_raced(cx: &mut Context, data: &mut FileData, inode: InodeId) {
+    let Some(file) = data.files.get_mut(inode) else { return };
     if file.base().trim_from.is_some() {
-        return write::await_trim(cx, inode);
+        return write::await_trim(cx, &mut data.files, inode);
     }
     let chunk = |start: u64| cx.session.chunk(file.base(), ChunkIndex(start / CHUNK_BYTES));
     let raced: BTreeMap<_, _> =
@@ -221,14 +261,21 @@ fn check_raced(cx: &mut Mount, inode: InodeId) {
     file.queue.begin(Op::Check { left: raced.len() });
     for (sequence, chunk) in raced {
         let purpose = StoragePurpose::Check(inode, sequence);
-        request::chunk(cx, (inode, chunk.index), ChunkOp::Made { chunk, sequence }, Vec::new(), purpose);
+        request::chunk(cx, data, inode, chunk.index, ChunkOp::Made { chunk, sequence }, Vec::new(), purpose);
     }
 }
 
-pub(super) fn on_checked(cx: &mut Mount, inode: InodeId, sequence: Sequence, survived: Result<bool, ClientError>) {
-    let oldest = cx.files.touch(inode).and_then(|file| file.on_checked(sequence, survived == Ok(true)));
+pub(super) fn on_checked(
+    sink: &mut Sink,
+    data: &mut FileData,
+    writes: &mut Writes,
+    inode: InodeId,
+    sequence: Sequence,
+    survived: Result<bool, ClientError>,
+) {
+    let oldest = data.files.touch(inode).and_then(|file| file.on_checked(sequence, survived == Ok(true)));
     if let (Some(number), Err(error)) = (oldest, survived) {
-        sync::lose(cx, inode, number, error);
+        sync::lose(sink, data, writes, inode, number, error);
     }
 }
 

@@ -3,15 +3,16 @@
 //! With the right to buffer, a write is answered from the buffer. Otherwise it is written through: it takes the same
 //! path, and the call waits until its bytes are durable and its size is committed.
 
-use super::mount::Mount;
+use super::context::{Context, FileData, Writes};
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::{cache, open, request, sync};
 use crate::call::{Call, CallId, Durability, OpenMode, Reply};
 use crate::effect::Expired;
 use crate::error::ClientError;
-use crate::file::{Content, File, Need, Policy, Then, WriteAttributes};
+use crate::file::{Content, File, Files, Need, Policy, Space, Then, WriteAttributes};
 use crate::journal::CachedReply;
-use crate::sink::WaitFor;
+use crate::lease::Leases;
+use crate::sink::{Sink, WaitFor};
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId};
 use holdfast_wire::chunk::{ByteRange, ChunkOp};
@@ -20,20 +21,21 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Query};
 use holdfast_wire::open::Access;
 
-pub(super) fn is_through(cx: &Mount, inode: InodeId) -> bool {
-    !cx.leases.has(inode, Rights::BUFFER_DATA)
+pub(super) fn is_through(leases: &Leases, inode: InodeId) -> bool {
+    !leases.has(inode, Rights::BUFFER_DATA)
 }
 
-pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
+pub(super) fn start(cx: &mut Context, data: &mut FileData, writes: &mut Writes, id: CallId, call: Call) {
     let Call::Write { handle, .. } = call else { return };
-    let Some((inode, mode)) = cx.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let Some((inode, mode)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     if let Some((offset, length)) = cx.recovery.take_write(&cx.sink, id) {
-        return repeat(cx, id, inode, mode, Reply::Written { offset, length });
+        return repeat(cx, &mut data.files, id, inode, mode, Reply::Written { offset, length });
     }
-    let (may_go, is_through) = (cx.buffer.next_waiting().is_none() && fits(cx, &call), is_through(cx, inode));
-    let file = cx.files.get_mut(inode).expect("a handle keeps its file");
+    let may_go = data.buffer.next_waiting().is_none() && fits(&cx.leases, data, &writes.space, &call);
+    let is_through = is_through(&cx.leases, inode);
+    let file = data.files.get_mut(inode).expect("a handle keeps its file");
     if let Some(error) = file.losses.refuse_write() {
-        cx.losses.told((inode, &mut file.losses), &mut cx.sink.journal);
+        writes.losses.told(inode, &mut file.losses, &mut cx.sink.journal);
         cx.sink.fail(id, error);
     } else if cx.config.read_only {
         cx.sink.fail(id, NamespaceError::ReadOnly);
@@ -42,12 +44,12 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
     } else if reaches_lost_tail(file, mode, &call) {
         cx.sink.fail(id, ClientError::Damaged);
     } else if !may_go {
-        cx.buffer.enqueue(&mut cx.files, id, call);
+        data.buffer.enqueue(&mut data.files, id, call);
     } else if mode.append && is_through {
         file.queue.push_append(id, call);
-        cx.files.touch(inode);
+        data.files.touch(inode);
     } else {
-        buffer(cx, id, call);
+        buffer(cx, data, &mut writes.space, id, call);
     }
 }
 
@@ -58,117 +60,158 @@ fn reaches_lost_tail(file: &File, mode: OpenMode, call: &Call) -> bool {
 }
 
 /// The previous worker has buffered this write. It only waits until it is as safe as its caller wants.
-fn repeat(cx: &mut Mount, id: CallId, inode: InodeId, mode: OpenMode, reply: Reply) {
-    let is_through = is_through(cx, inode);
+fn repeat(cx: &mut Context, files: &mut Files, id: CallId, inode: InodeId, mode: OpenMode, reply: Reply) {
+    let is_through = is_through(&cx.leases, inode);
     // The journal does not say whether an exclusive mount had space for it.
     let waits = is_through || mode.durable != Durability::Buffered || cx.config.client.exclusive;
-    match cx.files.touch(inode).filter(|_| waits) {
+    match files.touch(inode).filter(|_| waits) {
         Some(file) => file.await_writes(id, !is_through && mode.durable == Durability::Data, Then::Reply(reply)),
         None => cx.sink.complete(id, Ok(reply)),
     }
 }
 
 /// Whether there is memory and space for a call beside what is buffered.
-pub(super) fn fits(cx: &Mount, call: &Call) -> bool {
-    let is_covered = |need: Need| cx.space.covers(need, cx.files.get(need.inode), &cx.leases);
-    cx.buffer.bytes() == 0 || (cx.buffer.has_memory_for(call) && Need::of(call, &cx.files).is_none_or(is_covered))
+pub(super) fn fits(leases: &Leases, data: &FileData, space: &Space, call: &Call) -> bool {
+    let is_covered = |need: Need| space.covers(need, data.files.get(need.inode), leases);
+    data.buffer.bytes() == 0 || (data.buffer.has_memory_for(call) && Need::of(call, &data.files).is_none_or(is_covered))
 }
 
 /// Returns whether a grant covered the need.
-pub(super) fn charge(cx: &mut Mount, need: Need) -> bool {
-    cx.space.charge(need, cx.files.get(need.inode), &cx.leases)
+pub(super) fn charge(leases: &Leases, files: &Files, space: &mut Space, need: Need) -> bool {
+    space.charge(need, files.get(need.inode), leases)
 }
 
 /// Charges a call that may extend a file without writing. Returns false if it waits, and will start again.
-pub(super) fn take_space(cx: &mut Mount, id: CallId, call: Call) -> bool {
-    let fits = fits(cx, &call);
-    match Need::of(&call, &cx.files) {
-        Some(need) if fits => _ = charge(cx, need),
-        Some(_) => cx.buffer.enqueue(&mut cx.files, id, call),
+pub(super) fn take_space(leases: &Leases, data: &mut FileData, space: &mut Space, id: CallId, call: Call) -> bool {
+    let fits = fits(leases, data, space, &call);
+    match Need::of(&call, &data.files) {
+        Some(need) if fits => _ = charge(leases, &data.files, space, need),
+        Some(_) => data.buffer.enqueue(&mut data.files, id, call),
         None => {}
     }
     fits
 }
 
-/// Puts a write into the buffer.
-pub(super) fn buffer(cx: &mut Mount, id: CallId, call: Call) {
-    let (need, stamp, now) = (Need::of(&call, &cx.files), cx.stamp(), cx.now());
-    let Call::Write { handle, offset, data, clear_set_ids } = call else { return };
-    let Some((file, mode, _)) = cx.files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
-    let (inode, offset, length) = (file.inode(), if mode.append { file.length() } else { offset }, data.len() as u32);
-    let (reply, end) = (Reply::Written { offset, length }, offset.saturating_add(length.into()));
-    match length {
-        0 => return cx.sink.complete(id, Ok(reply)),
-        _ if end > FILE_BYTES_MAX => return cx.sink.fail(id, NamespaceError::TooLarge),
-        _ if file.is_gone() => return cx.sink.fail(id, ClientError::Stale),
-        _ => cx.leases.table.used(inode, now),
+/// When the caller of a write gets its reply.
+#[derive(Clone, Copy)]
+enum Acknowledge {
+    /// At once: the mount may buffer this file's data, and has space for it.
+    Buffered,
+    /// Once the bytes are durable, with a size that covers them.
+    Stored,
+    /// Once the times are as safe too. Without a lease, other hosts then see the write.
+    Committed,
+}
+
+impl Acknowledge {
+    fn of(durable: Durability, is_through: bool, has_space: bool) -> Self {
+        match durable {
+            _ if is_through => Self::Committed,
+            Durability::Full => Self::Committed,
+            Durability::Data => Self::Stored,
+            Durability::Buffered if has_space => Self::Buffered,
+            // The cluster may refuse the bytes, and this call must then fail.
+            Durability::Buffered => Self::Stored,
+        }
     }
-    let is_through = is_through(cx, inode);
-    let may_buffer = !is_through && mode.durable == Durability::Buffered;
-    let is_answered = need.is_none_or(|need| charge(cx, need)) && may_buffer;
-    let (is_limited, may_overdraw) = (cx.is_limited(), cx.metadata.cluster.has(Feature::Overdrafts));
-    let file = cx.files.touch(inode).expect("a handle keeps its file");
+}
+
+/// Puts a write into the buffer. The end of the step flushes it if that is due ([`flush_due`]).
+pub(super) fn buffer(cx: &mut Context, data: &mut FileData, space: &mut Space, id: CallId, call: Call) {
+    let need = Need::of(&call, &data.files);
+    let stamp = cx.stamp();
+    let now = cx.now();
+    let Call::Write { handle, offset, data: bytes, clear_set_ids } = call else { return };
+    let Some((file, mode, _)) = data.files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let inode = file.inode();
+    let offset = if mode.append { file.length() } else { offset };
+    let length = bytes.len() as u32;
+    let end = offset.saturating_add(length.into());
+    let reply = Reply::Written { offset, length };
+    if length == 0 {
+        return cx.sink.complete(id, Ok(reply));
+    }
+    if end > FILE_BYTES_MAX {
+        return cx.sink.fail(id, NamespaceError::TooLarge);
+    }
+    if file.is_gone() {
+        return cx.sink.fail(id, ClientError::Stale);
+    }
+
+    cx.leases.table.used(inode, now);
+    let is_through = is_through(&cx.leases, inode);
+    let has_space = need.is_none_or(|need| charge(&cx.leases, &data.files, space, need));
+    let file = data.files.touch(inode).expect("a handle keeps its file");
+    let is_first_under_lease = !is_through && file.size.attributes().mtime.is_none();
+    // A write at the end may be an `RWF_APPEND`, which the next worker would repeat at the new end.
+    let may_be_append = mode.append || (offset == file.length() && !cx.config.client.exclusive);
+
     if cx.sink.journal.is_on() {
         file.data.enable_journal();
     }
-    let is_first = !is_through && file.size.attributes().mtime.is_none();
     let by = WriteAttributes { mtime: (!cx.config.kernel_write_back).then_some(stamp), clear_set_ids, sparse: false };
-    // It may be an `RWF_APPEND`, which the next worker would repeat at the new end.
-    let starts_at_end = offset == file.length() && !cx.config.client.exclusive;
-    let number = file.write(offset, data.clone(), by, is_through, now);
-    cx.buffer.recount(file);
+    let number = file.write(offset, bytes.clone(), by, is_through, now);
+    data.buffer.recount(file);
     if is_through && !mode.append {
+        // Another host may have truncated the file. An append has just learned the size from its reservation.
         file.fresh.require(number);
     }
-    if !may_buffer || mode.append || starts_at_end {
+    if is_through || mode.durable != Durability::Buffered || may_be_append {
         // A repetition would go elsewhere, or other hosts could see it twice.
         cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Wrote { offset, length });
     }
-    if is_answered {
-        cx.space.promise(file, end, &cx.leases, is_limited, may_overdraw);
-        file.losses.acknowledge(number);
-        cx.sink.complete(id, Ok(reply));
-    } else {
-        file.await_writes(id, !is_through && mode.durable != Durability::Full, Then::Reply(reply));
+
+    match Acknowledge::of(mode.durable, is_through, has_space) {
+        Acknowledge::Buffered => {
+            let may_overdraw = cx.metadata.cluster.has(Feature::Overdrafts);
+            space.promise(file, end, &cx.leases, cx.is_limited(), may_overdraw);
+            file.losses.acknowledge(number);
+            cx.sink.complete(id, Ok(reply));
+        }
+        Acknowledge::Stored => file.await_writes(id, true, Then::Reply(reply)),
+        Acknowledge::Committed => file.await_writes(id, false, Then::Reply(reply)),
     }
-    let polls = cx.leases.is_contended(inode) && file.open.is_recorded_writer() && file.poll.take_turn(now);
-    cache::on_changed(cx, inode, (offset, end), &Content::Bytes(offset, data), is_through.then_some(number));
-    if is_first && cx.leases.needs_read_leases() {
+
+    let asks_for_lease = cx.leases.is_contended(inode) && file.open.is_recorded_writer() && file.poll.take_turn(now);
+    let range = ByteRange::new(offset, end);
+    let content = Content::Bytes(offset, bytes);
+    cache::on_changed(&cx.leases, &mut data.reads, inode, range, &content, is_through.then_some(number));
+    if is_first_under_lease && cx.leases.needs_read_leases() {
         // Only the first write outdates the times in the kernel cache.
         cx.sink.expire(Expired::Inodes(vec![inode]));
     }
-    if polls {
+    if asks_for_lease {
         // The other hosts may have closed the file.
-        open::send_open(cx, inode, Access::Write, Purpose::Reopen(inode));
+        open::send_open(cx, &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
     }
-    cx.buffer.signal_pressure(&mut cx.files);
+    data.buffer.signal_pressure(&mut data.files);
 }
 
 // ---- flushing ----
 
-pub(super) fn flush_due(cx: &mut Mount, inode: InodeId, policy: &Policy) {
-    while let Some(file) = cx.files.get_mut(inode).filter(|_| !cx.pause.is_paused()) {
-        let is_urgent = cx.buffer.is_under_pressure() || cx.space.hurries(file);
+pub(super) fn flush_due(cx: &mut Context, data: &mut FileData, writes: &Writes, inode: InodeId, policy: &Policy) {
+    while let Some(file) = data.files.get_mut(inode).filter(|_| !writes.pause.is_paused()) {
+        let is_urgent = data.buffer.is_under_pressure() || writes.space.hurries(file);
         // An append must leave before another host's truncate is known, or it would go to its old offset afterwards.
         let may_wait = !cx.leases.is_contended(inode) || file.data.dirty().end() <= file.base().size;
         let (range, awaited) = policy.next_flush(file, cx.config.request_bytes, is_urgent);
-        if awaited.claim || cx.space.has_closers(inode) {
+        if awaited.claim || writes.space.has_closers(inode) {
             file.blocks.request_claim();
         }
         if awaited.trim {
-            await_trim(cx, inode);
+            await_trim(cx, &mut data.files, inode);
         }
         match range {
-            Some((start, end)) if cx.buffer.begin_flush(inode, end - start, may_wait) => {
-                flush(cx, inode, start, end, policy);
+            Some((start, end)) if data.buffer.begin_flush(inode, end - start, may_wait) => {
+                flush(cx, data, inode, start, end, policy);
             }
             _ => return,
         }
     }
 }
 
-fn flush(cx: &mut Mount, inode: InodeId, start: u64, end: u64, policy: &Policy) {
-    let file = cx.files.get_mut(inode).expect("just seen");
+fn flush(cx: &mut Context, data: &mut FileData, inode: InodeId, start: u64, end: u64, policy: &Policy) {
+    let file = data.files.get_mut(inode).expect("just seen");
     let mut flush = file.take_flush(start, end, cx.leases.cache_epoch(), policy.rights.has(Rights::DEFER_SIZE));
     if cx.config.bugs.has(InjectedBug::BytesForgottenEarly) {
         file.data.unjournal(start, end);
@@ -176,41 +219,58 @@ fn flush(cx: &mut Mount, inode: InodeId, start: u64, end: u64, policy: &Policy) 
     let chunk = cx.session.chunk(file.base(), ChunkIndex(start / CHUNK_BYTES));
     let op = ChunkOp::Write { chunk, offset: (start % CHUNK_BYTES) as u32, sums: Vec::new() };
     let purpose = StoragePurpose::Flush { inode, start, is_last: flush.is_last };
-    flush.sequence = request::chunk(cx, (inode, chunk.index), op, flush.pieces.clone(), purpose);
-    let file = cx.files.get_mut(inode).expect("just seen");
+    flush.sequence = request::chunk(cx, data, inode, chunk.index, op, flush.pieces.clone(), purpose);
+    let file = data.files.get_mut(inode).expect("just seen");
     file.data.begin_flush(flush);
-    cx.buffer.recount(file);
+    data.buffer.recount(file);
 }
 
-pub(super) fn on_flushed(cx: &mut Mount, inode: InodeId, start: u64, result: Result<(), ClientError>) {
-    let buffers = !is_through(cx, inode);
-    let Some(file) = cx.files.touch(inode) else { return };
+pub(super) fn on_flushed(
+    cx: &mut Context,
+    data: &mut FileData,
+    writes: &mut Writes,
+    inode: InodeId,
+    start: u64,
+    result: Result<(), ClientError>,
+) {
+    let buffers = !is_through(&cx.leases, inode);
+    let Some(file) = data.files.touch(inode) else { return };
     let Some(mut flush) = file.data.end_flush(start) else { return };
-    let (end, number, is_cacheable) =
-        (flush.end, flush.number, buffers && flush.cache_epoch == cx.leases.cache_epoch());
-    cx.buffer.end_flush(end - start);
+    let end = flush.end;
+    let number = flush.number;
+    let is_cacheable = buffers && flush.cache_epoch == cx.leases.cache_epoch();
+    data.buffer.end_flush(end - start);
     flush.is_last |= cx.config.bugs.has(InjectedBug::SizeNotCommitted);
     match result {
-        Ok(()) => file.on_flushed(flush, is_cacheable, &mut cx.pages),
-        Err(_) => cx.pages.remove(inode, start, end),
+        Ok(()) => file.on_flushed(flush, is_cacheable, &mut data.pages),
+        Err(_) => data.pages.remove(inode, start, end),
     }
     file.data.unjournal(start, end);
-    cx.buffer.recount(file);
-    result.err().into_iter().for_each(|error| sync::lose(cx, inode, number, error));
+    data.buffer.recount(file);
+    if let Err(error) = result {
+        sync::lose(&mut cx.sink, data, writes, inode, number, error);
+    }
 }
 
 /// Waits until storage has removed the bytes of a truncate, before anything is written there.
-pub(super) fn await_trim(cx: &mut Mount, inode: InodeId) {
-    if cx.files.get_mut(inode).is_some_and(|file| file.queue.set_awaits_trim(true)) {
+pub(super) fn await_trim(cx: &mut Context, files: &mut Files, inode: InodeId) {
+    if files.get_mut(inode).is_some_and(|file| file.queue.set_awaits_trim(true)) {
         request::query(cx, Query::AwaitTrim { inode }, Purpose::File(inode, FilePurpose::AwaitTrim));
     }
 }
 
 /// Dirty bytes from the offset that `from` returns can never be stored.
-pub(super) fn drop_dirty(cx: &mut Mount, inode: InodeId, from: fn(&File) -> u64, error: ClientError) {
-    let Some(file) = cx.files.get_mut(inode) else { return };
+pub(super) fn drop_dirty(
+    sink: &mut Sink,
+    data: &mut FileData,
+    writes: &mut Writes,
+    inode: InodeId,
+    from: fn(&File) -> u64,
+    error: ClientError,
+) {
+    let Some(file) = data.files.get_mut(inode) else { return };
     let number = file.data.durable_below();
     file.drop_dirty(ByteRange::new(from(file), u64::MAX));
-    cx.buffer.recount(file);
-    sync::lose(cx, inode, number, error);
+    data.buffer.recount(file);
+    sync::lose(sink, data, writes, inode, number, error);
 }

@@ -1,12 +1,13 @@
 //! `fallocate(2)` with the flags that punch holes and zero ranges.
 
-use super::mount::Mount;
+use super::context::{Context, FileData, Writes};
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::{blocks, cache, request, sync, write};
 use crate::call::{Call, CallId, Reply, ZeroMode};
 use crate::error::ClientError;
-use crate::file::{Allocated, Change, Content, File, Op, Question, Survey, Then, Zeroing, grow};
+use crate::file::{Allocated, Change, Content, File, Op, Question, Space, Survey, Then, Zeroing, grow};
 use crate::journal::CachedReply;
+use crate::sink::Sink;
 use holdfast_types::InodeId;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::pieces;
@@ -18,23 +19,24 @@ use std::collections::BTreeSet;
 /// Up to this length every chunk is zeroed, existing or not. By eye: a few requests cost less than another round trip.
 const UNSURVEYED_BYTES_MAX: u64 = 16 * CHUNK_BYTES;
 
-pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
+pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id: CallId, call: Call) {
     let Call::Zero { handle, offset, length, mode } = call else { return };
-    let Some((inode, _)) = cx.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let Some((inode, _)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     if cx.config.read_only {
         return cx.sink.fail(id, NamespaceError::ReadOnly);
     }
     if offset.saturating_add(length) > FILE_BYTES_MAX {
         return cx.sink.fail(id, NamespaceError::TooLarge);
     }
-    let (repeated, is_through) = (cx.recovery.take_zeroing(&cx.sink, id), write::is_through(cx, inode));
-    if repeated.is_none() && !write::take_space(cx, id, call) {
+    let repeated = cx.recovery.take_zeroing(&cx.sink, id);
+    let is_through = write::is_through(&cx.leases, inode);
+    if repeated.is_none() && !write::take_space(&cx.leases, data, space, id, call) {
         return;
     }
     if let Some(error) = repeated.and_then(|_| cx.recovery.take_zeroing_error(inode)) {
         return cx.sink.report_loss(id, error);
     }
-    let file = cx.files.touch(inode).expect("a handle keeps its file");
+    let file = data.files.touch(inode).expect("a handle keeps its file");
     // If the previous worker has zeroed the range, only the count, the size or the time is left.
     let whole = Zeroing { id, offset, length, mode, needs_end: is_through && mode == ZeroMode::Extend && length > 0 };
     let zeroing = match repeated {
@@ -52,13 +54,13 @@ pub(super) fn start(cx: &mut Mount, id: CallId, call: Call) {
 }
 
 /// The call has its turn. A large range is surveyed first.
-pub(super) fn begin(cx: &mut Mount, inode: InodeId, zeroing: Zeroing) {
+pub(super) fn begin(cx: &mut Context, data: &mut FileData, inode: InodeId, zeroing: Zeroing) {
     if !cx.sink.calls.is_pending(zeroing.id) {
         // An interrupted call must not zero what is written next.
-        cx.files.touch(inode);
+        data.files.touch(inode);
         return;
     }
-    let Some(file) = cx.files.get_mut(inode) else { return };
+    let Some(file) = data.files.get_mut(inode) else { return };
     let wanted = zeroing.offset + zeroing.length;
     if zeroing.needs_end && wanted > file.limit() {
         // An append between the zeroing and the size commit would stay in the middle of the range.
@@ -66,42 +68,52 @@ pub(super) fn begin(cx: &mut Mount, inode: InodeId, zeroing: Zeroing) {
         let mutation = file.begin_reserve(wanted, 0);
         return request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Reserve));
     }
-    let (end, generation) = ((zeroing.offset + zeroing.length).min(file.stored_end()), file.base().generation);
+    let end = (zeroing.offset + zeroing.length).min(file.stored_end());
+    let generation = file.base().generation;
     if end.saturating_sub(zeroing.offset) <= UNSURVEYED_BYTES_MAX {
-        return run(cx, inode, zeroing, None);
+        return run(cx, data, inode, zeroing, None);
     }
-    let chunks = (zeroing.offset / CHUNK_BYTES, (end - 1) / CHUNK_BYTES);
-    let (survey, questions) = Survey::new(zeroing, generation, chunks, cx.session.volume().groups);
+    let first = zeroing.offset / CHUNK_BYTES;
+    let last = (end - 1) / CHUNK_BYTES;
+    let (survey, questions) = Survey::new(zeroing, generation, first, last, cx.session.volume().groups);
     file.queue.begin_survey(survey);
     for question in questions {
-        request::allocated(cx, (inode, generation), question, StoragePurpose::Survey(inode, question));
+        request::allocated(cx, data, inode, generation, question, StoragePurpose::Survey(inode, question));
     }
 }
 
-pub(super) fn on_allocated(cx: &mut Mount, inode: InodeId, question: Question, answer: Allocated) {
-    let Some(file) = cx.files.touch(inode) else { return };
+pub(super) fn on_allocated(
+    cx: &mut Context,
+    data: &mut FileData,
+    inode: InodeId,
+    question: Question,
+    answer: Result<Allocated, ClientError>,
+) {
+    let Some(file) = data.files.touch(inode) else { return };
     let Some(survey) = file.queue.survey() else { return };
     let generation = survey.generation();
     if let Some(next) = survey.on_answer(question, answer) {
-        return request::allocated(cx, (inode, generation), next, StoragePurpose::Survey(inode, next));
+        return request::allocated(cx, data, inode, generation, next, StoragePurpose::Survey(inode, next));
     }
     match file.queue.finish_survey().map(|survey| survey.finish()) {
         // An interrupted call must not zero what its caller writes next.
         Some((zeroing, _)) if !cx.sink.calls.is_pending(zeroing.id) => {}
         Some((zeroing, Err(error))) => cx.sink.fail(zeroing.id, error),
-        Some((zeroing, Ok(held))) if generation == file.base().generation => run(cx, inode, zeroing, Some(held)),
-        Some((zeroing, Ok(_))) => begin(cx, inode, zeroing),
+        Some((zeroing, Ok(held))) if generation == file.base().generation => run(cx, data, inode, zeroing, Some(held)),
+        Some((zeroing, Ok(_))) => begin(cx, data, inode, zeroing),
         None => {}
     }
 }
 
 /// `held`: the chunks that hold data, if the range was surveyed.
-fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u64>>) {
+fn run(cx: &mut Context, data: &mut FileData, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u64>>) {
     let Zeroing { id, offset, length, mode, .. } = zeroing;
-    let (stamp, is_through) = (cx.stamp(), write::is_through(cx, inode));
-    let Some(file) = cx.files.touch(inode) else { return };
+    let stamp = cx.stamp();
+    let is_through = write::is_through(&cx.leases, inode);
+    let Some(file) = data.files.touch(inode) else { return };
     let end = if mode == ZeroMode::Extend { offset + length } else { (offset + length).min(file.length()) };
-    let (size, is_empty) = ((end > file.length()).then_some(end), offset >= end);
+    let size = (end > file.length()).then_some(end);
+    let is_empty = offset >= end;
     let commits_size = is_through && mode == ZeroMode::Extend;
     if commits_size && is_empty && blocks::is_overtaken(&cx.sink, file, id) {
         return cx.sink.complete(id, Ok(Reply::Done));
@@ -109,8 +121,8 @@ fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u
     let sets_attributes = !commits_size && (size.is_some() || is_empty);
     if commits_size {
         grow(file, end, stamp, cx.sink.now());
-        if let Some((request, _)) = cx.sink.calls.origin(id) {
-            file.blocks.on_extended(request);
+        if let Some(origin) = cx.sink.calls.origin(id) {
+            file.blocks.on_extended(origin.request);
         }
     } else if sets_attributes {
         let set = SetAttributes { size, mtime: is_empty.then_some(SetTime::Now), ..SetAttributes::default() };
@@ -139,15 +151,22 @@ fn run(cx: &mut Mount, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u
         free_next(file, zeroing);
         file.await_writes(id, !is_through, if commits_size { Then::Grown } else { Then::Reply(Reply::Done) });
     }
-    cx.buffer.recount(file);
+    data.buffer.recount(file);
     let base = file.base().clone();
-    cx.pages.remove(inode, offset, end);
-    cache::on_changed(cx, inode, (offset, end), &Content::Zeros, is_through.then_some(number));
+    data.pages.remove(inode, offset, end);
+    cache::on_changed(
+        &cx.leases,
+        &mut data.reads,
+        inode,
+        ByteRange::new(offset, end),
+        &Content::Zeros,
+        is_through.then_some(number),
+    );
     // A repetition could erase what other hosts have written since.
     cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Zeroed { size });
     for part in parts {
         let op = ChunkOp::Zero { chunk: cx.session.chunk(&base, part.index), offset: part.offset, length: part.length };
-        request::chunk(cx, (inode, part.index), op, Vec::new(), StoragePurpose::Zero(inode));
+        request::chunk(cx, data, inode, part.index, op, Vec::new(), StoragePurpose::Zero(inode));
     }
 }
 
@@ -159,12 +178,20 @@ fn free_next(file: &mut File, Zeroing { offset, length, mode, .. }: Zeroing) {
     }
 }
 
-pub(super) fn on_zeroed(cx: &mut Mount, inode: InodeId, result: Result<(), ClientError>) {
-    if let Some(file) = cx.files.touch(inode) {
+pub(super) fn on_zeroed(
+    sink: &mut Sink,
+    data: &mut FileData,
+    writes: &mut Writes,
+    inode: InodeId,
+    result: Result<(), ClientError>,
+) {
+    if let Some(file) = data.files.touch(inode) {
         file.queue.finish_part();
         if result.is_err() && file.queue.is_about_to_free() {
             file.queue.pop();
         }
     }
-    result.err().into_iter().for_each(|error| sync::lose(cx, inode, 0, error));
+    if let Err(error) = result {
+        sync::lose(sink, data, writes, inode, 0, error);
+    }
 }

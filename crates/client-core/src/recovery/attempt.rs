@@ -50,6 +50,13 @@ enum Stage {
     Reopening,
 }
 
+/// The leader's grant of the write leases for a replay.
+#[derive(Clone, Copy)]
+pub(crate) struct Regrant {
+    pub regained: Regained,
+    pub at: LogIndex,
+}
+
 /// What remains of an attempt that has succeeded.
 pub(crate) struct Finished {
     pub held: Held,
@@ -57,15 +64,15 @@ pub(crate) struct Finished {
     pub lost: Vec<LostFile>,
     /// The claimed inodes that do not exist, sorted.
     pub gone: Vec<InodeId>,
-    /// The changes to commit, with the leader's grant and its index.
-    pub replay: Option<(Replay, (Regained, LogIndex))>,
+    /// The changes to commit, with the leader's grant.
+    pub replay: Option<(Replay, Regrant)>,
 }
 
 pub(crate) struct Attempt {
     stage: Stage,
     held: Held,
     replay: Option<Replay>,
-    grant: Option<(Regained, LogIndex)>,
+    grant: Option<Regrant>,
     handles: Vec<Reopened>,
     lost: Vec<LostFile>,
     /// The claimed inodes that do not exist, sorted.
@@ -112,7 +119,9 @@ impl Attempt {
 
     /// Starts over with another session. `admitted`: the one that has taken over the claim meanwhile.
     pub fn retry(&mut self, nonce: u128, admitted: Option<SessionId>) {
-        (self.stage, self.grant, self.held.nonce) = (Stage::Asking, None, nonce);
+        self.stage = Stage::Asking;
+        self.grant = None;
+        self.held.nonce = nonce;
         self.held.claim.previous = admitted.unwrap_or(self.held.claim.previous);
     }
 
@@ -136,7 +145,8 @@ impl Attempt {
     }
 
     pub fn on_regained(&mut self, regained: Regained, at: LogIndex) {
-        (self.stage, self.grant) = (Stage::Decided, Some((regained, at)));
+        self.stage = Stage::Decided;
+        self.grant = Some(Regrant { regained, at });
     }
 
     /// There will be no replay. Returns the one that was planned.
@@ -154,7 +164,7 @@ impl Attempt {
         }
         self.stage = Stage::Reopening;
         let granted = self.replay.as_ref().zip(self.grant);
-        let is_leased = |inode: InodeId| granted.is_some_and(|(replay, (regained, _))| replay.covers(inode, regained));
+        let is_leased = |inode: InodeId| granted.is_some_and(|(replay, grant)| replay.covers(inode, grant.regained));
         let written = self.held.claim.open.iter().filter(|(_, access)| *access == Access::Write);
         written.map(|(inode, _)| *inode).filter(|inode| !is_leased(*inode)).collect()
     }

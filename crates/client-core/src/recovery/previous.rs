@@ -16,8 +16,12 @@ use holdfast_wire::metadata::{Answer, Request};
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
 use std::collections::BTreeMap;
 
-/// A request to the metadata service that may still be in flight, with its sequence number and its caller.
-type Unanswered = (Option<Sequence>, Request, Option<Origin>);
+/// A request to the metadata service that may still be in flight.
+pub(crate) struct Unanswered {
+    pub sequence: Option<Sequence>,
+    pub request: Request,
+    pub origin: Option<Origin>,
+}
 
 /// ```text
 /// Begin ──▶ Settling ──every old request is answered──▶ Attaching ──attached, and every call is repeated──▶ Done
@@ -49,8 +53,13 @@ pub(crate) struct Inheritance {
     pub locks: Vec<(InodeId, Lock)>,
 }
 
-/// A chunk change to send again: its sequence, whether it was contended, and its payload.
-type ChunkChange = (Sequence, ChunkOp, bool, Vec<Bytes>);
+/// A chunk change to send again.
+pub(crate) struct ChunkChange {
+    pub sequence: Sequence,
+    pub op: ChunkOp,
+    pub is_contended: bool,
+    pub payload: Vec<Bytes>,
+}
 
 #[derive(Default)]
 pub(crate) struct Recovery {
@@ -83,15 +92,18 @@ impl Recovery {
                 Kind::Written => _ = value.read::<Timestamp>()?,
                 Kind::RangeLocks | Kind::WholeLocks => _ = value.read::<Vec<HeldLock>>()?,
                 Kind::Request if second > 0 => match value.read()? {
-                    CachedReply::Answered { call, at, result } => _ = new.answers.insert((request, call), (at, result)),
+                    CachedReply::Answered { call, at, result } => {
+                        _ = new.answers.insert(Origin { request, call }, (at, result))
+                    }
                     CachedReply::Wrote { offset, length } => _ = new.wrote.insert(request, (offset, length)),
                     CachedReply::Zeroed { size } => _ = new.zeroed.insert(request, size),
-                    CachedReply::Failed { call, why } => _ = new.failed.insert((request, call), why),
+                    CachedReply::Failed { call, why } => _ = new.failed.insert(Origin { request, call }, why),
                 },
                 _ => {}
             }
         }
-        (new.inheritance.journaled, new.inheritance.handles) = (journaled, handles);
+        new.inheritance.journaled = journaled;
+        new.inheritance.handles = handles;
         Ok(new)
     }
 
@@ -156,24 +168,32 @@ impl Recovery {
         let journaled = std::mem::take(&mut self.inheritance.journaled);
         let mutations = journaled.of(Kind::Mutation).filter_map(|(key, value)| {
             let (origin, mutation) = value.read().ok()?;
-            Some((Some(Sequence(key.1)), Request::Mutate(mutation), origin))
+            Some(Unanswered { sequence: Some(Sequence(key.1)), request: Request::Mutate(mutation), origin })
         });
-        let releases =
-            journaled.of(Kind::VolumeRelease).filter_map(|(_, value)| Some((None, value.read().ok()?, None)));
-        let (requests, mut changes) = (mutations.chain(releases).collect::<Vec<_>>(), Vec::<ChunkChange>::new());
+        let releases = journaled
+            .of(Kind::VolumeRelease)
+            .filter_map(|(_, value)| Some(Unanswered { sequence: None, request: value.read().ok()?, origin: None }));
+        let requests: Vec<Unanswered> = mutations.chain(releases).collect();
+        let mut changes: Vec<ChunkChange> = Vec::new();
         for (&Key(_, sequence, slot), value) in journaled.of(Kind::Change).filter(|(key, _)| key.2 != 1) {
             let Ok((op, is_contended)) = value.read::<(ChunkOp, bool)>() else { continue };
             if journaled.get(Key(Kind::Change, sequence, 1)).is_some() {
                 self.add_contended(Sequence(sequence), &op, &value.data);
-            } else if slot == WAITING && changes.iter().all(|(_, earlier, ..)| earlier.chunk() != op.chunk()) {
+            } else if slot == WAITING && changes.iter().all(|earlier| earlier.op.chunk() != op.chunk()) {
                 // It waits for nothing, so a worker of release 0.1.0 has run since, and has taken over its bytes.
                 self.inheritance.stored.extend(op.chunk().map(|chunk| (Sequence(sequence), chunk, 0)));
             } else {
-                changes.push((Sequence(sequence), op, is_contended, value.data.clone()));
+                changes.push(ChunkChange {
+                    sequence: Sequence(sequence),
+                    op,
+                    is_contended,
+                    payload: value.data.clone(),
+                });
             }
         }
-        (self.stage, self.unanswered, self.inheritance.journaled) =
-            (Stage::Settling, requests.len() + changes.len(), journaled);
+        self.stage = Stage::Settling;
+        self.unanswered = requests.len() + changes.len();
+        self.inheritance.journaled = journaled;
         (requests, changes)
     }
 
@@ -203,8 +223,10 @@ impl Recovery {
     }
 
     pub fn on_chunk_answer<T>(&mut self, done: &StorageRequest<T>, error: Option<ClientError>) {
-        let (sequence, StorageRequest { op, payload, is_contended, .. }) = (done.sequence.unwrap_or_default(), done);
-        let (is_ok, is_zeroing) = (error.is_none(), done.is_zeroing());
+        let sequence = done.sequence.unwrap_or_default();
+        let StorageRequest { op, payload, is_contended, .. } = done;
+        let is_ok = error.is_none();
+        let is_zeroing = done.is_zeroing();
         self.unanswered -= 1;
         self.unzeroed.extend(op.chunk().filter(|_| is_zeroing).map(|chunk| chunk.inode).zip(error));
         if !is_contended || is_zeroing {
@@ -272,7 +294,7 @@ impl Recovery {
     }
 
     pub fn has_zeroing(&self, sink: &Sink, id: CallId) -> bool {
-        !self.zeroed.is_empty() && sink.origin(id).is_some_and(|(request, _)| self.zeroed.contains_key(&request))
+        !self.zeroed.is_empty() && sink.origin(id).is_some_and(|origin| self.zeroed.contains_key(&origin.request))
     }
 
     pub fn take_zeroing_error(&mut self, inode: InodeId) -> Option<ClientError> {
@@ -280,11 +302,11 @@ impl Recovery {
     }
 
     pub fn take_write(&mut self, sink: &Sink, id: CallId) -> Option<(u64, u32)> {
-        take(&mut self.wrote, || Some(sink.origin(id)?.0))
+        take(&mut self.wrote, || Some(sink.origin(id)?.request))
     }
 
     pub fn take_zeroing(&mut self, sink: &Sink, id: CallId) -> Option<Option<u64>> {
-        take(&mut self.zeroed, || Some(sink.origin(id)?.0))
+        take(&mut self.zeroed, || Some(sink.origin(id)?.request))
     }
 }
 

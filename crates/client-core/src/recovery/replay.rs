@@ -15,13 +15,19 @@ use std::collections::BTreeSet;
 /// 0.2.0 must not resume from it. It does not read this key, and sees a session that is over.
 pub(crate) const REPLAY: Key = Key(Kind::Session, 20, 0);
 
+/// The asynchronous directory operations that were sent and not answered.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct SentBatch {
+    pub sequence: Option<Sequence>,
+    pub changes: Vec<AsyncOp>,
+}
+
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Replay {
     /// The session that made the changes.
     pub origin: SessionId,
-    /// The asynchronous directory operations that were sent and not answered, with the sequence of their batch.
-    pub sent: (Option<Sequence>, Vec<AsyncOp>),
-    /// Those that come after them.
+    pub sent: SentBatch,
+    /// The operations that come after those.
     pub queued: Vec<AsyncOp>,
     /// The inodes that those operations change, and the files with buffered data, sizes or times.
     pub inodes: BTreeSet<InodeId>,
@@ -34,8 +40,9 @@ pub(crate) struct Replay {
 impl Replay {
     /// The request for the write leases.
     pub fn request(&self) -> Mutation {
-        let (mut entries, mut written) = (BTreeSet::new(), self.written.clone());
-        for change in self.sent.1.iter().chain(&self.queued) {
+        let mut entries = BTreeSet::new();
+        let mut written = self.written.clone();
+        for change in self.sent.changes.iter().chain(&self.queued) {
             match &change.mutation {
                 Mutation::Unlink { parent, name, .. } | Mutation::RemoveDirectory { parent, name } => {
                     entries.insert((*parent, name.clone()));
@@ -49,7 +56,7 @@ impl Replay {
         }
         Mutation::Regain(Box::new(Regain {
             origin: self.origin,
-            batch: self.sent.0,
+            batch: self.sent.sequence,
             inodes: self.inodes.iter().copied().collect(),
             if_volume_held: self.if_volume_held.iter().copied().collect(),
             entries: entries.into_iter().collect(),
@@ -72,7 +79,7 @@ impl Replay {
 
     /// The operations to commit, in order.
     pub fn changes(&self, regained: Regained) -> impl Iterator<Item = &AsyncOp> {
-        let sent = if regained.is_batch_applied { &[] } else { self.sent.1.as_slice() };
+        let sent = if regained.is_batch_applied { &[] } else { self.sent.changes.as_slice() };
         sent.iter().chain(&self.queued)
     }
 }

@@ -9,7 +9,7 @@ use super::retry::{Retries, backoff};
 use crate::call::CallId;
 use crate::compat;
 use crate::config::Config;
-use crate::effect::{Effect, Failure, Notice, Ticket};
+use crate::effect::{Effect, Failure, Notice, Reason, Ticket};
 use crate::error::End;
 use crate::journal::{Counter, LEAVING};
 use crate::recovery_journal::{Key, Kind};
@@ -38,6 +38,8 @@ pub(crate) trait Tag {
     fn caller(&self) -> Option<CallId>;
     /// Whether an aborted mutation need not be submitted again.
     fn is_abandoned(&self, calls: &Calls) -> bool;
+    /// Why its request is sent.
+    fn reason(&self, request: &Request) -> Reason;
     /// [`Envelope::term`] and [`Envelope::bypassed`].
     fn leases(&self) -> (Term, Vec<InodeId>);
 }
@@ -67,6 +69,7 @@ impl<T> MetadataRequest<T> {
 
 pub(crate) struct MetadataRpc<T> {
     pub cluster: Cluster,
+    pub adapter: compat::Adapter,
     session: SessionId,
     requests: BTreeMap<u64, MetadataRequest<T>>,
     by_ticket: BTreeMap<Ticket, u64>,
@@ -84,6 +87,7 @@ impl<T: Tag> MetadataRpc<T> {
     pub fn new(config: &Config) -> Self {
         Self {
             cluster: Cluster::new(config.servers.clone()),
+            adapter: compat::Adapter::default(),
             session: SessionId::NONE,
             requests: BTreeMap::new(),
             by_ticket: BTreeMap::new(),
@@ -116,9 +120,17 @@ impl<T: Tag> MetadataRpc<T> {
 
     /// Registers a request for [`Self::start`], and returns its number.
     pub fn add(&mut self, request: Request, tag: T, hold: Option<Duration>) -> u64 {
-        let (sequence, sent, sent_at) = (None, None, Instant(0));
         self.last_number += 1;
-        let pending = MetadataRequest { request, tag, sequence, sent_at, sent, attempts: 0, hold, is_replay: false };
+        let pending = MetadataRequest {
+            request,
+            tag,
+            sequence: None,
+            sent_at: Instant(0),
+            sent: None,
+            attempts: 0,
+            hold,
+            is_replay: false,
+        };
         self.requests.insert(self.last_number, pending);
         self.last_number
     }
@@ -139,7 +151,10 @@ impl<T: Tag> MetadataRpc<T> {
         self.unanswered.extend(requests.iter().filter_map(|(sequence, ..)| *sequence));
         for (sequence, request, tag) in requests {
             let number = self.add(request, tag, None);
-            self.requests.entry(number).and_modify(|pending| (pending.sequence, pending.is_replay) = (sequence, true));
+            if let Some(pending) = self.requests.get_mut(&number) {
+                pending.sequence = sequence;
+                pending.is_replay = true;
+            }
             self.send(sink, number);
         }
     }
@@ -166,7 +181,9 @@ impl<T: Tag> MetadataRpc<T> {
         let (mut now, later): (Vec<u64>, Vec<u64>) = self.queue.iter().copied().partition(matches);
         now.extend(self.retries.dequeue(matches));
         self.queue = later.into();
-        now.into_iter().for_each(|number| self.send(sink, number));
+        for number in now {
+            self.send(sink, number);
+        }
     }
 
     pub fn probe(&mut self, sink: &mut Sink, service: Service) {
@@ -210,9 +227,11 @@ impl<T: Tag> MetadataRpc<T> {
         if is_first && !pending.is_replay && !self.bugs.has(InjectedBug::SequenceNotJournaled) {
             journal(sink, pending);
         }
-        let (ticket, shard) = (sink.ticket(), pending.shard());
+        let ticket = sink.ticket();
+        let shard = pending.shard();
         let server = self.cluster.leader(shard);
-        (pending.sent, pending.sent_at) = (Some((ticket, server)), sink.now());
+        pending.sent = Some((ticket, server));
+        pending.sent_at = sink.now();
         self.by_ticket.insert(ticket, number);
         let (term, bypassed) = pending.tag.leases();
         let envelope = Envelope {
@@ -225,7 +244,8 @@ impl<T: Tag> MetadataRpc<T> {
             request: pending.request.clone(),
         };
         let deadline = sink.now() + pending.hold.unwrap_or(if pending.attempts == 0 { ATTEMPT_FIRST } else { ATTEMPT });
-        sink.emit(Effect::SendMetadata { ticket, server, envelope, deadline });
+        let reason = pending.tag.reason(&pending.request);
+        sink.emit(Effect::SendMetadata { ticket, server, envelope, reason, deadline });
     }
 
     /// Returns the request with its answer if that is final, and otherwise arranges a retry.
@@ -240,7 +260,8 @@ impl<T: Tag> MetadataRpc<T> {
         let Some(pending) = self.requests.get_mut(&number) else { return Ok(None) };
         let Some((_, server)) = pending.sent.take() else { return Ok(None) };
         pending.attempts += 1;
-        let (shard, attempts) = (pending.shard(), pending.attempts);
+        let shard = pending.shard();
+        let attempts = pending.attempts;
         match refusal::settle(result, &pending.request, attempts, self.cluster.servers().len()) {
             Err(failure) => {
                 self.cluster.not_leader(shard, server, None);
@@ -291,7 +312,8 @@ impl<T: Tag> MetadataRpc<T> {
             // It waited too long for another session. A new sequence lets the reply cache shrink meanwhile. A replay is
             // not resubmitted: it may be waiting for leases that this worker releases only after its recovery.
             Ok(Response::Outcome(Outcome::Aborted)) if !pending.is_replay => {
-                (pending.hold, pending.attempts) = (pending.hold.or(Some(ATTEMPT)), 0);
+                pending.hold = pending.hold.or(Some(ATTEMPT));
+                pending.attempts = 0;
                 let old = pending.sequence.take().inspect(|old| _ = self.unanswered.remove(old));
                 self.send(sink, number);
                 self.settle(sink, old);
@@ -349,7 +371,8 @@ impl<T: Tag> MetadataRpc<T> {
         if self.cluster.leader(shard) == server {
             return;
         }
-        let (now, probe) = (sink.now(), self.retries.last_probe(Service::Shard(shard)));
+        let now = sink.now();
+        let probe = self.retries.last_probe(Service::Shard(shard));
         let stuck = self.requests.iter().filter(|(number, pending)| {
             let is_late = pending.sent_at + ATTEMPT_FIRST <= now || probe == Some(**number);
             pending.shard() == shard && pending.sent.is_some_and(|(_, to)| to == server) && is_late

@@ -74,13 +74,22 @@ struct Backoff {
     paid: BTreeSet<u64>,
     probe_due: Option<Instant>,
     /// The last probe, and when it was sent.
-    probe: (u64, Instant),
+    probe: u64,
+    probed_at: Instant,
 }
 
 impl Backoff {
     fn new(now: Instant) -> Self {
-        let (queue, paid) = Default::default();
-        Self { budget: Budget::FULL, since: now, failed_at: now, queue, paid, probe_due: None, probe: (0, now) }
+        Self {
+            budget: Budget::FULL,
+            since: now,
+            failed_at: now,
+            queue: VecDeque::new(),
+            paid: BTreeSet::new(),
+            probe_due: None,
+            probe: 0,
+            probed_at: now,
+        }
     }
 
     /// The pause grows with the length of the outage, because many requests would soon add up to many attempts.
@@ -152,28 +161,32 @@ impl Retries {
 
     /// Returns the request to send as a probe, unless the last probe is still in flight.
     pub fn probe(&mut self, sink: &mut Sink, service: Service, in_flight: impl Fn(u64) -> Option<bool>) -> Option<u64> {
-        let (now, state) = (sink.now(), self.0.get_mut(&service)?);
+        let now = sink.now();
+        let state = self.0.get_mut(&service)?;
         // The timer may be that of an earlier outage.
         state.probe_due.take_if(|due| *due <= now)?;
         let number = state.first(|next| in_flight(next) == Some(false))?;
         state.schedule_probe(sink, service);
-        if now < state.probe.1 + SILENCE && in_flight(state.probe.0) == Some(true) {
+        if now < state.probed_at + SILENCE && in_flight(state.probe) == Some(true) {
             return None;
         }
-        state.probe = (number, now);
+        state.probe = number;
+        state.probed_at = now;
         state.paid.insert(number);
         state.queue.pop_front()
     }
 
     /// The last probe of a service, which may have ended.
     pub fn last_probe(&self, service: Service) -> Option<u64> {
-        self.0.get(&service).map(|state| state.probe.0)
+        self.0.get(&service).map(|state| state.probe)
     }
 
     /// Takes requests out of the queues.
     pub fn dequeue(&mut self, matches: impl Fn(&u64) -> bool) -> Vec<u64> {
         let taken = self.0.values().flat_map(|state| &state.queue).copied().filter(&matches).collect();
-        self.0.values_mut().for_each(|state| state.queue.retain(|number| !matches(number)));
+        for state in self.0.values_mut() {
+            state.queue.retain(|number| !matches(number));
+        }
         taken
     }
 

@@ -98,8 +98,10 @@ impl Routing {
         &self,
         now: Instant,
         map: &ClusterMap,
-        (group, view): (GroupId, &View),
-        (chunk, length): (ChunkKey, u32),
+        group: GroupId,
+        view: &View,
+        chunk: ChunkKey,
+        length: u32,
     ) -> MemberId {
         // Members of release 0.1.0 serve no reads.
         if !map.level().has(Feature::MemberReads) || self.ahead.contains_key(&group) {
@@ -171,7 +173,8 @@ mod tests {
             let labels = vec![(ZONE_LABEL.into(), zone.into()), (KERNEL_LABEL.into(), format!("boot-{id}/1"))];
             (NodeId(id), NodeRecord { id: NodeId(id), address: String::new(), labels, disks: Vec::new(), alive: true })
         };
-        let (in_sync, syncing) = ([1, 2, 3].map(member).into(), vec![member(4)]);
+        let in_sync = [1, 2, 3].map(member).into();
+        let syncing = vec![member(4)];
         ClusterMap {
             feature_level: Level::V2.0,
             nodes: (1..).zip(["a", "a", "b", "c", "b"]).map(node).collect(),
@@ -193,9 +196,12 @@ mod tests {
 
     /// The nodes that get the reads of many chunks.
     fn chosen(routing: &Routing, now: Instant, map: &ClusterMap, length: u32) -> Vec<u64> {
-        let (volume, inode, generation, born) = (VolumeId(1), InodeId(2), Generation(1), SnapshotNumber(0));
+        let volume = VolumeId(1);
+        let inode = InodeId(2);
+        let generation = Generation(1);
+        let born = SnapshotNumber(0);
         let chunks = (0..50).map(|index| ChunkKey { volume, inode, generation, index: ChunkIndex(index), born });
-        let node = |chunk| routing.nearest(now, map, (GROUP, &map.views[0]), (chunk, length)).node.0;
+        let node = |chunk| routing.nearest(now, map, GROUP, &map.views[0], chunk, length).node.0;
         chunks.map(node).collect::<BTreeSet<_>>().into_iter().collect()
     }
 

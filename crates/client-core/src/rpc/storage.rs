@@ -54,12 +54,20 @@ pub(crate) struct StorageRequest<T> {
     attempts: u32,
     damaged: u32,
     choice: Choice,
-    /// Where and when the last attempt went.
-    attempt: Option<(NodeId, Replica, Instant)>,
+    /// The last attempt.
+    attempt: Option<Attempt>,
     retry_at: Option<Instant>,
 }
 
-/// Who gets a read's next attempt.
+/// Where and when a request was sent.
+#[derive(Clone, Copy)]
+struct Attempt {
+    node: NodeId,
+    replica: Replica,
+    sent_at: Instant,
+}
+
+/// Which member gets a read's next attempt.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Choice {
     Nearest,
@@ -118,10 +126,19 @@ pub(crate) struct Due<T> {
     target: Target,
 }
 
-type Target = (NodeId, String, Epoch, Replica);
+/// Where an attempt goes.
+struct Target {
+    node: NodeId,
+    address: String,
+    epoch: Epoch,
+    replica: Replica,
+}
 
 /// A request with its final result.
-type Done<T> = (StorageRequest<T>, Result<ChunkReply, ClientError>);
+pub(crate) struct Done<T> {
+    pub request: StorageRequest<T>,
+    pub result: Result<ChunkReply, ClientError>,
+}
 
 /// What a reply calls for.
 enum Verdict {
@@ -201,7 +218,7 @@ impl<T: Copy> StorageRpc<T> {
             let number = self.due.pop_front()?;
             let Some(request) = self.requests.get(&number) else { continue };
             if let Some(target) = target(&self.routing, now, map, request) {
-                let view = (request.choice != Choice::InTurn).then_some((request.group, target.2));
+                let view = (request.choice != Choice::InTurn).then_some((request.group, target.epoch));
                 return Some(Due { tag: request.tag, view, number, target });
             }
             self.unrouted.insert(number);
@@ -211,13 +228,16 @@ impl<T: Copy> StorageRpc<T> {
 
     /// Makes an attempt. For `term` and `ends`, see [`ChunkRequest`].
     pub fn send(&mut self, sink: &mut Sink, session: &SessionRecord, due: Due<T>, term: Term, ends: bool) {
-        let Due { number, target: (node, address, epoch, replica), .. } = due;
+        let Due { number, target: Target { node, address, epoch, replica }, .. } = due;
         let Some(pending) = self.requests.get_mut(&number) else { return };
-        let (ticket, repeated) = (sink.ticket(), std::mem::replace(&mut pending.was_sent, true));
+        let ticket = sink.ticket();
+        let repeated = std::mem::replace(&mut pending.was_sent, true);
         if !repeated && !pending.is_journaled_at_start() {
             pending.journal(&mut sink.journal, false);
         }
-        (pending.epoch, pending.attempt, pending.retry_at) = (epoch, Some((node, replica, sink.now())), None);
+        pending.epoch = epoch;
+        pending.attempt = Some(Attempt { node, replica, sent_at: sink.now() });
+        pending.retry_at = None;
         if let Some(old) = pending.ticket.replace(ticket) {
             self.by_ticket.remove(&old);
             sink.emit(Effect::Forget { ticket: old });
@@ -286,7 +306,8 @@ impl<T: Copy> StorageRpc<T> {
         &mut self,
         sink: &mut Sink,
         map: &ClusterMap,
-        (ticket, result): (Ticket, Result<ChunkReply, Failure>),
+        ticket: Ticket,
+        result: Result<ChunkReply, Failure>,
         is_urgent: impl Fn(&T) -> bool,
     ) -> Result<Option<Done<T>>, End> {
         let Some(number) = self.by_ticket.remove(&ticket) else { return Ok(None) };
@@ -312,7 +333,7 @@ impl<T: Copy> StorageRpc<T> {
                 let done = self.remove(&mut sink.journal, number);
                 let in_flight = |number| self.requests.get(&number).map(|request| request.ticket.is_some());
                 self.due.extend(self.retries.on_answer(sink.now(), service, number, in_flight));
-                Ok(Some((done, result)))
+                Ok(Some(Done { request: done, result }))
             }
         }
     }
@@ -351,17 +372,18 @@ fn target<T>(routing: &Routing, now: Instant, map: &ClusterMap, request: &Storag
     let view = map.view(request.group)?;
     let member = match (request.choice, &request.op) {
         (Choice::Nearest, ChunkOp::Read { chunk, length, .. }) => {
-            routing.nearest(now, map, (request.group, view), (*chunk, *length))
+            routing.nearest(now, map, request.group, view, *chunk, *length)
         }
         (Choice::InTurn, ChunkOp::Read { .. }) => view.in_sync[request.damaged as usize % view.in_sync.len()],
         _ => view.primary,
     };
     let replica = match request.attempt {
         _ if member != view.primary => Replica::Member,
-        Some((_, Replica::Member, _)) => Replica::Fallback,
+        Some(Attempt { replica: Replica::Member, .. }) => Replica::Fallback,
         _ => Replica::Primary,
     };
-    Some((member.node, map.nodes.get(&member.node)?.address.clone(), view.epoch, replica))
+    let address = map.nodes.get(&member.node)?.address.clone();
+    Some(Target { node: member.node, address, epoch: view.epoch, replica })
 }
 
 /// Tells the routing what an attempt has shown. Returns whether a member other than the primary has not served it.
@@ -372,12 +394,13 @@ fn falls_back<T>(
     request: &StorageRequest<T>,
     result: &Result<ChunkReply, Failure>,
 ) -> bool {
-    let Some(((node, replica, sent), view)) = request.attempt.zip(map.view(request.group)) else { return false };
+    let Some(Attempt { node, replica, sent_at }) = request.attempt else { return false };
+    let Some(view) = map.view(request.group) else { return false };
     let is_member = replica == Replica::Member;
     match result.as_ref().map(|reply| (&reply.answer, reply.intact)) {
         Ok((ChunkAnswer::Data { .. }, true)) => {
             if let ChunkOp::Read { length, .. } = request.op {
-                routing.on_read(now, node, view.primary.node, length, now.since(sent));
+                routing.on_read(now, node, view.primary.node, length, now.since(sent_at));
             }
             return false;
         }
@@ -423,11 +446,13 @@ fn judge<T>(
     };
     match refusal {
         Refusal::WrongEpoch { .. } | Refusal::NotPrimary | Refusal::Io => {
-            (request.choice, *suspects_map) = (Choice::Primary, true);
+            request.choice = Choice::Primary;
+            *suspects_map = true;
         }
         Refusal::OldMap { .. } | Refusal::NotServing { .. } => {}
         Refusal::BadBlock if request.damaged + 1 < DAMAGED_READS_MAX => {
-            (request.damaged, request.choice) = (request.damaged + 1, Choice::InTurn);
+            request.damaged += 1;
+            request.choice = Choice::InTurn;
         }
         Refusal::Damaged if request.attempts < DAMAGED_WRITES_MAX => {}
         Refusal::BadBlock | Refusal::Damaged => return fail(ClientError::Damaged),

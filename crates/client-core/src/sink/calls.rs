@@ -111,7 +111,7 @@ impl Calls {
 
     pub fn origin(&self, id: CallId) -> Option<Origin> {
         let pending = self.pending.get(&id).filter(|pending| pending.request > 0)?;
-        Some((pending.request, <&'static str>::from(&pending.call).into()))
+        Some(Origin { request: pending.request, call: <&'static str>::from(&pending.call).into() })
     }
 
     // ---- waiting ----
@@ -163,7 +163,9 @@ impl Calls {
     pub(super) fn clear_waits(&mut self) {
         self.parked.clear();
         self.ready.clear();
-        self.pending.values_mut().for_each(|pending| pending.open_wait = None);
+        for pending in self.pending.values_mut() {
+            pending.open_wait = None;
+        }
     }
 
     // ---- across workers and sessions ----

@@ -82,7 +82,7 @@ fn a_reclaim_of_space_does_not_wait_for_a_batch() {
     world.run_for(Duration::from_millis(2));
     assert!(world.service.inodes[&files[1]].bound > 0);
     let mount = world.core.mount();
-    mount.space.reclaim.on_refused(&mut mount.sink, &mut mount.files, files[0]);
+    mount.writes.space.reclaim.on_refused(&mut mount.cx.sink, &mut mount.data.files, files[0]);
     world.step(Input::Tick);
     world.run_for(Duration::from_millis(2));
     assert_committed(&world, &files);

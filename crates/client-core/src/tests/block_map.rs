@@ -28,12 +28,15 @@ impl BlockMap {
     /// Returns the blocks that it adds.
     pub fn count(&mut self, file: &mut Attributes, count: &Count, bound: u64) -> Vec<ByteRange> {
         assert!(count.is_valid(), "{count:?}");
-        let (mut used, tail, written) =
-            (self.used(file.size), self.tail(file.size), whole_blocks(count.written.min(bound)));
+        let mut used = self.used(file.size);
+        let tail = self.tail(file.size);
+        let written = whole_blocks(count.written.min(bound));
         used.insert(ByteRange::new(tail, written));
         let added = count.used.iter().flat_map(|range| used.gaps(*range)).collect();
         used.extend(count.used.iter().copied());
-        count.freed.iter().for_each(|range| used.remove(*range));
+        for range in &count.freed {
+            used.remove(*range);
+        }
         file.sparse = true;
         self.set(file, used, count.used.last().map_or(0, |last| last.end).max(tail).max(written));
         added
@@ -41,7 +44,9 @@ impl BlockMap {
 
     /// Sets the size. The tail is written up to `written`.
     pub fn resize(&mut self, file: &mut Attributes, size: u64, written: u64, is_cut: bool) {
-        let (mut used, tail, end) = (self.used(file.size), self.tail(file.size), whole_blocks(size));
+        let mut used = self.used(file.size);
+        let tail = self.tail(file.size);
+        let end = whole_blocks(size);
         used.insert(ByteRange::new(tail, whole_blocks(written).min(end)));
         if is_cut {
             used.remove(ByteRange::new(end, u64::MAX));

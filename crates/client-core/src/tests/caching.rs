@@ -113,7 +113,8 @@ fn what_a_dead_leader_holds_is_asked_elsewhere_as_soon_as_one_request_shows_its_
     let mut world = World::new(6);
     world.mount();
     world.run_for(Duration::from_millis(500));
-    (world.dead, world.service.leader) = (Some(ServerId(1)), Some(ServerId(3)));
+    world.dead = Some(ServerId(1));
+    world.service.leader = Some(ServerId(3));
     let started = world.now;
     world.ask(make_directory(InodeId::ROOT, name("d"))).expect("made");
     assert!(world.now.since(started) < Duration::from_millis(1500), "{:?}", world.now.since(started));
@@ -179,7 +180,7 @@ fn an_open_file_outlives_its_name() {
     world.ask(Call::Unlink { parent: InodeId::ROOT, name: name("a") }).expect("unlink");
     world.write(handle, 5, &b" there"[..]).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-    world.core.mount().pages.clear();
+    world.core.mount().data.pages.clear();
     assert_eq!(world.read(handle, 0, 100).expect("read"), b"hello there");
     assert!(world.service.inodes.contains_key(&inode));
     world.ask(Call::Release { handle }).expect("close");
@@ -238,17 +239,17 @@ fn one_read_of_a_file_confirms_the_view_for_those_that_follow() {
     // The next view's primary may be the one that never heard of it.
     world.service.publish_map(2);
     assert_eq!(world.reads_alone(handle, &[800, 400]), [false, true]);
-    // Bytes are removed above a cut, by the service: whoever has not heard of that has them still.
+    // Bytes are removed above a cut, by the service: a member that has missed that still has them.
     let set = SetAttributes { size: Some(3 << 20), ..SetAttributes::default() };
     world.ask(Call::SetAttributes { inode, set }).expect("cut");
     assert_eq!(world.reads_alone(handle, &[700, 300]), [false, true]);
-    // Beside others the same is so from when nobody else writes to it.
+    // On a shared volume, the same holds once no other host writes to it.
     world.service.events.push((1, Event::RecallVolume));
     world.run_until("news", |w| w.notices.contains(&Notice::VolumeRecalled { event: 1 }));
     world.step(Input::Invalidated { event: 1 });
     world.run_until("it shares", |w| w.service.stopped.is_some());
     world.run_for(Duration::from_millis(100));
-    assert_eq!(world.reads_alone(handle, &[600, 200]), [false, false], "anybody may write");
+    assert_eq!(world.reads_alone(handle, &[600, 200]), [false, false], "any host may write");
 }
 
 #[test]
@@ -293,7 +294,8 @@ fn a_whiteout_is_seen_at_once_and_needs_level_2() {
         world.ask(Call::Release { handle }).expect("closed");
         let list = || Call::ReadDirectory { inode: InodeId::ROOT, after: 0, limit: 10, plus: true };
         world.ask(list()).expect("listed");
-        let (root, mode) = (InodeId::ROOT, RenameMode::Whiteout { replace: true, uid: 0, gid: 0 });
+        let root = InodeId::ROOT;
+        let mode = RenameMode::Whiteout { replace: true, uid: 0, gid: 0 };
         let renamed = world.ask(Call::Rename {
             from_parent: root,
             from_name: name("a"),

@@ -77,10 +77,12 @@ fn sync_root() -> Call {
 
 #[test]
 fn a_small_new_file_is_whole_or_absent_and_its_close_does_not_wait() {
-    let (mut world, data) = (early(1, false), [7; SMALL]);
+    let mut world = early(1, false);
+    let data = [7; SMALL];
     let (inode, has_waited) = put(&mut world, "f", &data);
     assert!(!has_waited);
-    let (shown, mutations) = (world.stat(inode), world.service.mutations);
+    let shown = world.stat(inode);
+    let mutations = world.service.mutations;
     assert_always(&mut world, "f", &[None, Some(&data)]);
     assert_eq!((world.service.mutations - mutations, world.sent_chunks), (2, 1), "no size commit follows the create");
     for found in [world.stat(inode), world.service.inodes[&inode].attributes.clone()] {
@@ -140,7 +142,8 @@ fn close_does_not_wait_for_one_write_to_a_file_that_was_created_and_closed_empty
             world.ask(Call::SetAttributes { inode, set }).expect("truncated");
             world.run_for(Duration::from_secs(3));
         }
-        let (handle, data) = (open(&mut world, inode), vec![7; size]);
+        let handle = open(&mut world, inode);
+        let data = vec![7; size];
         write(&mut world, handle, 0, &data);
         assert_eq!(close(&mut world, handle), waits, "{size} bytes");
         assert_always(&mut world, "f", &[Some(&[]), Some(&data)]);
@@ -168,7 +171,8 @@ fn a_file_that_was_closed_empty_gets_a_new_name_only_with_its_content() {
 
 #[test]
 fn later_changes_of_names_do_not_overtake_a_new_files_content() {
-    let (mut world, data) = (early(1, false), [7; SMALL]);
+    let mut world = early(1, false);
+    let data = [7; SMALL];
     put(&mut world, "temporary", &data);
     world.at_once(rename((ROOT, "temporary"), (ROOT, "f"))).expect("renamed");
     world.at_once(Call::Unlink { parent: ROOT, name: name("first") }).expect("removed");
@@ -178,7 +182,8 @@ fn later_changes_of_names_do_not_overtake_a_new_files_content() {
 
 #[test]
 fn fsync_of_a_directory_makes_the_files_that_were_closed_before_it_whole() {
-    let (mut world, data) = (early(1, false), [7; SMALL]);
+    let mut world = early(1, false);
+    let data = [7; SMALL];
     // The kernel releases a handle some time after `close` has returned.
     let (_, handle) = create(&mut world, "f");
     write(&mut world, handle, 0, &data);
@@ -252,10 +257,8 @@ fn a_small_file_that_is_rewritten_in_a_loop_is_never_empty() {
 #[test]
 fn fsync_commits_a_truncation_and_later_writes_go_to_the_new_generation() {
     let (mut world, inode, handle) = with_file(&[1; SMALL]);
-    let (set, sync) = (
-        SetAttributes { size: Some(0), ..SetAttributes::default() },
-        Call::Fsync { inode, handle: None, data_only: true },
-    );
+    let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
+    let sync = Call::Fsync { inode, handle: None, data_only: true };
     world.at_once(Call::SetAttributes { inode, set }).expect("truncated");
     world.ask(sync.clone()).expect("synced");
     assert_eq!(surviving(&world, "f"), Some(Vec::new()));
@@ -292,7 +295,8 @@ fn a_file_that_is_changed_in_place_is_old_or_new_and_close_waits_only_for_severa
     ];
     for (writes, waits) in cases {
         let old = vec![1; LARGE];
-        let (mut new, (mut world, _, handle)) = (old.clone(), with_file(&old));
+        let mut new = old.clone();
+        let (mut world, _, handle) = with_file(&old);
         for &(offset, length) in writes {
             write(&mut world, handle, offset, &vec![2; length]);
             new.resize(new.len().max(offset + length), 0);
@@ -309,7 +313,8 @@ fn a_closed_file_is_old_or_new_whenever_the_worker_is_killed() {
     let story = |world: &mut World| {
         let (inode, _) = put(world, "f", &data);
         assert_always(world, "f", &[None, Some(&data)]);
-        let (handle, set) = (open(world, inode), SetAttributes { size: Some(0), ..SetAttributes::default() });
+        let handle = open(world, inode);
+        let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
         world.ask(Call::SetAttributes { inode, set }).expect("truncated");
         write(world, handle, 0, b"new");
         close(world, handle);
@@ -321,7 +326,8 @@ fn a_closed_file_is_old_or_new_whenever_the_worker_is_killed() {
     for moment in 0..whole.effects - begun {
         for after in [None, Some(moment % 7)] {
             let mut world = early(8, true);
-            (world.killed_at, world.killed_after) = (Some(begun + moment), after);
+            world.killed_at = Some(begun + moment);
+            world.killed_after = after;
             story(&mut world);
             assert!(world.lives > 0, "killed at {moment}");
         }
@@ -331,7 +337,8 @@ fn a_closed_file_is_old_or_new_whenever_the_worker_is_killed() {
 #[test]
 fn a_recall_and_a_snapshot_find_closed_files_whole_and_do_not_wait_for_open_ones() {
     for event in [Event::RecallVolume, Event::Pause] {
-        let (mut world, data) = (early(1, false), [7; SMALL]);
+        let mut world = early(1, false);
+        let data = [7; SMALL];
         let before = world.now;
         create(&mut world, "open");
         put(&mut world, "f", &data);
@@ -383,11 +390,12 @@ fn content_that_storage_refuses_is_reported_lost() {
 
 #[test]
 fn an_unavailable_group_holds_up_other_syncs_only_for_a_while() {
-    let (mut world, data) = (early(1, false), [7; SMALL]);
+    let mut world = early(1, false);
+    let data = [7; SMALL];
     let (_, earlier) = create(&mut world, "earlier");
     write(&mut world, earlier, 0, &data);
     let (inode, _) = put(&mut world, "f", &data);
-    let group: GroupId = world.core.mount().session.group(inode, holdfast_types::ChunkIndex(0));
+    let group: GroupId = world.core.mount().cx.session.group(inode, holdfast_types::ChunkIndex(0));
     world.service.stuck = Some(group);
     world.run_for(Duration::from_millis(50));
     // The round begins without the file at the head of the log, which is closed later.
@@ -403,7 +411,7 @@ fn an_unavailable_group_holds_up_other_syncs_only_for_a_while() {
 fn below_level_3_nothing_is_staged_and_close_does_not_wait() {
     let mut world = early(1, false);
     world.service.map.feature_level = 2;
-    world.core.mount().metadata.cluster.map_mut().feature_level = 2;
+    world.core.mount().cx.metadata.cluster.map_mut().feature_level = 2;
     assert!(!put(&mut world, "f", &[7; SMALL]).1);
     assert_always(&mut world, "f", &[None, Some(&[]), Some(&[7; SMALL])]);
 }

@@ -9,7 +9,9 @@ use std::time::Duration;
 /// A session that shares its volume, and has the new file `a` open.
 pub fn delegated(seed: u64) -> (World, InodeId, HandleId) {
     let mut service = Service::new();
-    (service.holds_volume, service.leases, service.delegates) = (false, true, true);
+    service.holds_volume = false;
+    service.leases = true;
+    service.delegates = true;
     let mut world = World::with(seed, Config { keeps_journal: true, ..config() }, service);
     world.mount();
     world.run_for(Duration::from_millis(100));
@@ -41,7 +43,8 @@ fn a_file_that_others_want_is_returned_when_all_of_it_is_published_and_calls_wai
         world.loss = if seed % 2 == 0 { 0 } else { 10 };
         world.at_once(write(handle, 0, 1)).expect("buffered");
         world.service.wants_back = true;
-        let (mut kept, mut late) = (0, None);
+        let mut kept = 0;
+        let mut late = None;
         while world.service.delegated.contains_key(&inode) {
             world.happen();
             if late.is_none() && !world.service.chunks.is_empty() {
@@ -67,12 +70,14 @@ fn queued_appends_finish_when_their_file_is_recalled() {
     for seed in 0..2 {
         let (mut world, inode, other) = delegated(seed);
         world.write(other, 0, vec![9; 100]).expect("buffered");
-        (world.service.wants_back, world.service.delegates) = (true, false);
+        world.service.wants_back = true;
+        world.service.delegates = false;
         world.run_until("it is returned", |world| !world.service.delegated.contains_key(&inode));
         let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
         let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("open") };
         world.run_for(Duration::from_secs(3));
-        (world.service.delegates, world.service.aborts) = (true, 1);
+        world.service.delegates = true;
+        world.service.aborts = 1;
         let appends = [1, 2, 3].map(|byte| world.start(write(handle, 0, byte)));
         world.start(write(other, 0, 9));
         world.run_for(Duration::from_secs(5));
@@ -88,7 +93,7 @@ fn queued_appends_finish_when_their_file_is_recalled() {
 }
 
 #[test]
-fn whoever_goes_on_writing_asks_for_the_file_again() {
+fn a_mount_that_goes_on_writing_asks_for_the_file_again() {
     let (mut world, inode, handle) = delegated(2);
     world.at_once(write(handle, 0, 1)).expect("buffered");
     world.service.wants_back = true;
@@ -109,7 +114,8 @@ fn whoever_goes_on_writing_asks_for_the_file_again() {
 #[test]
 fn what_waits_for_others_for_long_is_asked_for_under_another_number() {
     let (mut world, ..) = delegated(4);
-    let (made, floor) = (world.service.mutations, world.service.floor);
+    let made = world.service.mutations;
+    let floor = world.service.floor;
     // Whatever it is called, for a while.
     world.service.aborts = 1;
     let id = world.start(Call::Unlink { parent: InodeId::ROOT, name: name("a") });

@@ -53,7 +53,7 @@ pub struct Service {
     pub stopped: Option<Vec<(InodeId, Access)>>,
     /// What is answered to a session that does not cache may be kept.
     pub leases: bool,
-    /// Nobody else writes to any file.
+    /// No other session writes to any file.
     pub leases_data: bool,
     /// Files that are opened for writing are delegated.
     pub delegates: bool,
@@ -136,9 +136,9 @@ pub struct Service {
     pub guards: BTreeMap<InodeId, Guard>,
     /// What was granted and given back, in order.
     pub locks: Vec<Lock>,
-    /// How often somebody who waits for a lock was looked at.
+    /// How often a request that waits for a lock was checked.
     pub lock_waits: u64,
-    /// Inodes have extended attributes, for all that anybody knows.
+    /// Inodes have extended attributes, as far as the mount can tell.
     pub xattrs_unknown: bool,
     /// Numbers of early changes, in the order in which they were made.
     pub early: Vec<u64>,
@@ -327,7 +327,8 @@ impl Service {
             chunk.truncate(length.saturating_sub(key.index.0 * CHUNK_BYTES) as usize);
         }
         for (inode, row) in &mut self.inodes {
-            (row.attributes.size, row.bound) = (lengths[inode], 0);
+            row.attributes.size = lengths[inode];
+            row.bound = 0;
         }
     }
 
@@ -336,7 +337,7 @@ impl Service {
         let mut content = self.content(inode);
         content.extend_from_slice(data);
         let row = self.inodes.get_mut(&inode).expect("there");
-        assert_eq!(row.bound, 0, "somebody may be writing there");
+        assert_eq!(row.bound, 0, "a session may be writing there");
         row.attributes.size = content.len() as u64;
         let key = ChunkKey {
             volume: VolumeId(3),
@@ -352,7 +353,8 @@ impl Service {
 
     /// Answers a request; `None`: it is held until the deadline.
     pub fn metadata(&mut self, server: ServerId, envelope: &Envelope) -> Option<Answer> {
-        let (term, leased) = (Term(self.term), self.leased(&envelope.request));
+        let term = Term(self.term);
+        let leased = self.leased(&envelope.request);
         let answer = |index, result| {
             Some(Answer { term, applied: LogIndex(index), result, leased: leased.clone(), delegated: None })
         };
@@ -372,7 +374,10 @@ impl Service {
             && std::mem::replace(&mut self.nonce, nonce) != nonce
         {
             // A new session numbers its requests from the start.
-            (self.answers, self.floor, self.data_seen, self.floors) = Default::default();
+            self.answers = Default::default();
+            self.floor = Default::default();
+            self.data_seen = Default::default();
+            self.floors = Default::default();
         }
         let Request::Mutate(mutation) = &envelope.request else {
             assert_eq!(envelope.sequence, Sequence(0), "only mutations have a sequence");
@@ -426,7 +431,7 @@ impl Service {
         }
     }
 
-    /// Nobody else has anything open: whatever is opened for writing is delegated, if files are.
+    /// No other session has anything open: whatever is opened for writing is delegated, if files are.
     fn delegate(
         &mut self,
         mutation: &Mutation,
@@ -544,7 +549,8 @@ impl Service {
                         return None;
                     }
                 }
-                let (recalls, wanted) = (self.recalls.clone(), self.wanted());
+                let recalls = self.recalls.clone();
+                let wanted = self.wanted();
                 Response::Renewed { events, recalls, wanted, holds_volume: self.holds_volume, now: self.now }
             }
             Request::ReleaseVolume { event, open } => {
@@ -609,7 +615,8 @@ impl Service {
         let unapplied_from =
             self.resumes.ok_or(MetadataError::SessionEnded { reason: EndReason::Other("cannot resume".into()) })?;
         let gone: BTreeSet<InodeId> = claim.inodes().filter(|inode| !self.inodes.contains_key(inode)).collect();
-        let (root, gone) = (self.attributes(InodeId::ROOT)?, gone.into_iter().collect());
+        let root = self.attributes(InodeId::ROOT)?;
+        let gone = gone.into_iter().collect();
         let resumed = Resumed { root, holds_volume: self.holds_volume, now: self.now, event: 0, unapplied_from, gone };
         Ok(Response::Resumed(Box::new(resumed)))
     }
@@ -651,7 +658,8 @@ impl Service {
             Query::AwaitGrowth { .. } => unreachable!("only a mount with a kernel asks"),
             Query::ListLeases => Ok(Outcome::Leases(self.regained_leases.clone())),
             Query::StatVolume => {
-                let (bytes_max, bytes_used) = (self.bytes_max, self.charged(|_| 0));
+                let bytes_max = self.bytes_max;
+                let bytes_used = self.charged(|_| 0);
                 let bytes_free = bytes_max.saturating_sub(bytes_used);
                 Ok(Outcome::Usage(VolumeUsage {
                     bytes_max: bytes_max.max(bytes_used),
@@ -762,18 +770,23 @@ impl Service {
                 Ok(Outcome::Renamed { moved: self.attributes(moved.0)?, replaced, orphan })
             }
             Mutation::Count { inode, count } => {
-                let (others, most) = (self.charged(|row| row.bound), self.bytes_max);
+                let others = self.charged(|row| row.bound);
+                let most = self.bytes_max;
                 let row = self.inodes.get_mut(inode).filter(|row| row.attributes.generation == count.generation);
                 let row = row.ok_or(NamespaceError::Stale)?;
-                let (mut blocks, mut file) = (row.blocks.clone(), row.attributes.clone());
+                let mut blocks = row.blocks.clone();
+                let mut file = row.attributes.clone();
                 let added = blocks.count(&mut file, count, row.bound);
                 let bound = row.bound.min(count.keep.unwrap_or(u64::MAX).max(1));
-                let (before, after) = (row.blocks.cost(file.size, row.bound), blocks.cost(file.size, bound));
+                let before = row.blocks.cost(file.size, row.bound);
+                let after = blocks.cost(file.size, bound);
                 if after > before && others - before + after > most && !count.overdraw {
                     return Err(NamespaceError::Quota);
                 }
                 let tail = blocks.tail(file.size);
-                (row.blocks, row.attributes, row.bound) = (blocks, file, bound);
+                row.blocks = blocks;
+                row.attributes = file;
+                row.bound = bound;
                 Ok(Outcome::Counted { attributes: self.attributes(*inode)?, tail, nearby: Vec::new(), added })
             }
             Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. } => {
@@ -878,7 +891,8 @@ impl Service {
             Mutation::Close { inode, .. } => {
                 self.guards.remove(inode);
                 if let Some(row) = self.inodes.get_mut(inode) {
-                    (row.opener, row.bound) = (false, 0);
+                    row.opener = false;
+                    row.bound = 0;
                     if row.orphan {
                         self.inodes.remove(inode);
                     }
@@ -897,16 +911,20 @@ impl Service {
             }
             Mutation::AsyncOps { first, changes } => {
                 assert!(self.holds_volume || self.write_leases.is_some(), "early changes need a lease");
-                let (now, mut refused) = (self.now, Vec::new());
+                let now = self.now;
+                let mut refused = Vec::new();
                 for (place, early) in (0..).zip(changes) {
                     self.early.push(first + u64::from(place));
                     self.now = early.stamp;
                     self.making = Some(early.clone());
                     let new = Some(early.inode).filter(|inode| *inode != InodeId(0));
-                    self.write_leases.iter_mut().for_each(|held| held.extend(new));
+                    if let Some(held) = &mut self.write_leases {
+                        held.extend(new);
+                    }
                     refused.extend(self.mutate(&early.mutation).err().map(|error| (place, error)));
                 }
-                (self.now, self.making) = (now, None);
+                self.now = now;
+                self.making = None;
                 Ok(Outcome::AsyncOps { refused, limited: self.bytes_max < u64::MAX })
             }
             Mutation::Regain(_) => self.regained.map(Outcome::Regained).ok_or(NamespaceError::Stale),
@@ -944,7 +962,8 @@ impl Service {
     fn change_directory(&mut self, inode: InodeId, by: i64) {
         let directory = &mut self.inodes.get_mut(&inode).expect("a directory").attributes;
         directory.size = directory.size.saturating_add_signed(by);
-        (directory.mtime, directory.ctime) = (self.now, self.now);
+        directory.mtime = self.now;
+        directory.ctime = self.now;
     }
 
     fn lose(&mut self, inode: InodeId, open: bool) -> (Attributes, bool) {
@@ -953,7 +972,8 @@ impl Service {
         row.attributes.ctime = self.now;
         row.opener |= open;
         row.orphan = row.opener;
-        let (attributes, orphan) = (Attributes { size_bound: row.bound, ..row.attributes.clone() }, row.orphan);
+        let attributes = Attributes { size_bound: row.bound, ..row.attributes.clone() };
+        let orphan = row.orphan;
         if !orphan {
             self.inodes.remove(&inode);
         }
@@ -1035,7 +1055,8 @@ impl Service {
             ChunkOp::Read { chunk, offset, length } => {
                 let empty = Vec::new();
                 let bytes = self.chunks.get(chunk).unwrap_or(&empty);
-                let (start, end) = (*offset as usize, (*offset + *length) as usize);
+                let start = *offset as usize;
+                let end = (*offset + *length) as usize;
                 let end = end.min(bytes.len());
                 let mut data = bytes[start.min(end)..end].to_vec();
                 let sums = holdfast_types::checksum::piece_sums(*offset, &data);
@@ -1085,7 +1106,7 @@ impl Service {
         ChunkAnswer::Allocated { ranges, through: ChunkIndex(u64::MAX) }
     }
 
-    /// Nobody writes beyond what was granted.
+    /// No write goes beyond its reservation.
     fn check_bound(&self, chunk: &ChunkKey, end: u64) {
         if let Some(row) = self.inodes.get(&chunk.inode)
             && row.attributes.generation == chunk.generation

@@ -23,7 +23,8 @@ fn written(world: &mut World) -> (InodeId, HandleId) {
 fn append_elsewhere(world: &mut World, inode: InodeId) -> Option<usize> {
     let service = &mut world.service;
     let row = service.inodes.get_mut(&inode).filter(|row| row.bound <= row.attributes.size)?;
-    let (start, chunk) = (row.attributes.size as usize, service.chunks.values_mut().next().expect("written"));
+    let start = row.attributes.size as usize;
+    let chunk = service.chunks.values_mut().next().expect("written");
     chunk.resize(start, 0);
     chunk.extend([9; 5000]);
     row.attributes.size += 5000;
@@ -67,7 +68,9 @@ fn a_new_worker_does_not_repeat_an_extension_after_another_hosts_truncate() {
     world.run_until("the extension", |world| world.service.inodes[&inode].attributes.size == 1000);
     world.kill();
     let row = world.service.inodes.get_mut(&inode).expect("it exists");
-    (row.attributes.size, row.attributes.cuts, row.bound) = (100, row.attributes.cuts + 1, 0);
+    row.attributes.size = 100;
+    row.attributes.cuts += 1;
+    row.bound = 0;
     world.service.index += 1;
     assert_eq!(world.wait(call), Ok(Reply::Done));
     assert_eq!(world.service.content(inode), [7; 100]);
@@ -83,7 +86,9 @@ fn an_allocation_succeeds_whenever_another_host_empties_the_file() {
             world.happen();
         }
         let row = world.service.inodes.get_mut(&inode).expect("it exists");
-        (row.attributes.size, row.attributes.generation, row.bound) = (0, row.attributes.generation.next(), 0);
+        row.attributes.size = 0;
+        row.attributes.generation = row.attributes.generation.next();
+        row.bound = 0;
         world.service.index += 1;
         assert_eq!(world.wait(call), Ok(Reply::Done), "at {moment}");
     }
@@ -105,7 +110,8 @@ fn a_punch_that_storage_refuses_fails_across_two_restarts() {
         let mut world = survivor(1, false);
         world.mount();
         let (_, handle) = written(&mut world);
-        (world.service.refuses_zeroing, world.hold_chunks) = (true, true);
+        world.service.refuses_zeroing = true;
+        world.hold_chunks = true;
         let call = world.start(Call::Zero { handle, offset: 10, length: 10, mode: ZeroMode::KeepSize });
         world.run_until("the request to storage", World::are_reads_held);
         world.killed_after = Some(killed_after);

@@ -36,7 +36,8 @@ fn a_group_that_is_stuck_does_not_hold_back_the_floor_of_others() {
         world.write(second, 0, vec![n; 4096]).expect("buffered");
         world.ask(Call::Fsync { inode: b, handle: None, data_only: true }).expect("durable");
     }
-    let (stuck, other) = (world.service.floors[&group(a)], world.service.floors[&group(b)]);
+    let stuck = world.service.floors[&group(a)];
+    let other = world.service.floors[&group(b)];
     assert!(other.0 >= stuck.0 + 15, "{stuck} and {other}: it would be refused after some thousand more");
     world.service.stuck = None;
     world.ask(Call::Fsync { inode: a, handle: None, data_only: true }).expect("durable");
@@ -54,7 +55,8 @@ fn fsync_returns_when_storage_has_the_bytes_and_others_will_find_them() {
         assert_ne!(world.service.content(inode), data, "not flushed yet, or the test shows nothing");
         world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
         assert_eq!(world.service.content(inode), data);
-        let (metadata, chunks) = (world.sent_metadata, world.sent_chunks);
+        let metadata = world.sent_metadata;
+        let chunks = world.sent_chunks;
         world.at_once(Call::Fsync { inode, handle: None, data_only: false }).expect("nothing to do");
         assert_eq!((world.sent_metadata, world.sent_chunks), (metadata, chunks), "a clean fsync is free");
         let shown = world.stat(inode);
@@ -154,7 +156,7 @@ fn what_is_written_is_flushed_within_the_delay_without_being_asked() {
     world.run_for(Duration::from_secs(2));
     assert_eq!(world.service.inodes[&inode].bound, 0, "the bound is given back after the last close");
     assert!(
-        world.core.mount().files.iter().next().is_none(),
+        world.core.mount().data.files.iter().next().is_none(),
         "nothing is remembered of a file that is closed and clean"
     );
 }
@@ -189,7 +191,7 @@ fn writers_wait_when_the_buffer_is_full_and_memory_stays_bounded() {
             id
         })
         .collect();
-    assert!(calls.iter().any(|id| !world.completed.contains_key(id)), "somebody waits");
+    assert!(calls.iter().any(|id| !world.completed.contains_key(id)), "a call waits");
     for id in calls {
         world.wait(id).expect("written in the end");
     }
@@ -278,7 +280,8 @@ fn random_operation(
         }
         _ => {
             // Two overlapping writes at once: the later one wins, whatever the network does.
-            let (first, second) = (random_bytes(prng, length), random_bytes(prng, length));
+            let first = random_bytes(prng, length);
+            let second = random_bytes(prng, length);
             let ids = [first, second.clone()]
                 .map(|data| world.start(Call::Write { handle: *handle, offset, data, clear_set_ids: false }));
             let sync = world.start(Call::Fsync { inode, handle: None, data_only: false });
@@ -301,7 +304,7 @@ fn a_stream_is_read_ahead_and_the_rest_comes_from_memory() {
     let data = random_bytes(&mut Prng::new(5), 16 * MIB);
     world.write(handle, 0, data.clone()).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-    world.core.mount().pages.clear();
+    world.core.mount().data.pages.clear();
     let mut waited = 0;
     for i in 0..128 {
         let id = world.start(Call::Read { handle, offset: i * 128 * KIB, length: 128 * 1024 });
@@ -324,10 +327,10 @@ fn damaged_bytes_are_never_returned() {
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![7; 5000]).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-    world.core.mount().pages.clear();
+    world.core.mount().data.pages.clear();
     world.service.damaged = 2;
     assert_eq!(world.read(handle, 0, 5000).expect("another copy is good"), [7; 5000]);
-    world.core.mount().pages.clear();
+    world.core.mount().data.pages.clear();
     world.service.damaged = 100;
     assert_eq!(world.read(handle, 0, 5000), Err(ClientError::Damaged));
 }
@@ -341,7 +344,7 @@ fn a_lost_block_fails_only_the_reads_that_want_it() {
         let (inode, handle) = world.create("a");
         world.write(handle, 0, vec![7; blocks as usize * 4096]).expect("write");
         world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-        world.core.mount().pages.clear();
+        world.core.mount().data.pages.clear();
         world.service.lost_at = Some(lost as u32 * 4096);
         for block in 0..blocks {
             let expected = if block == lost { Err(ClientError::Damaged) } else { Ok(true) };
@@ -354,7 +357,7 @@ fn a_lost_block_fails_only_the_reads_that_want_it() {
     }
 }
 
-/// A file whose buffered bytes found no room, and nobody has heard of it yet.
+/// A file whose buffered bytes found no room, and no call has reported that yet.
 fn with_lost_bytes() -> (World, InodeId, HandleId) {
     let mut world = World::new(7);
     world.mount();
@@ -366,7 +369,7 @@ fn with_lost_bytes() -> (World, InodeId, HandleId) {
 }
 
 #[test]
-fn what_a_write_hears_of_lost_bytes_is_told_to_whoever_synchronizes_as_well() {
+fn a_loss_that_a_write_reports_is_reported_by_fsync_too() {
     let (mut world, inode, handle) = with_lost_bytes();
     world.service.full = false;
     // The kernel makes several of one write(2); of this error it would make a short write, which is none to its caller.
@@ -384,7 +387,7 @@ fn a_write_that_cannot_be_stored_is_reported_once() {
     assert_eq!(world.ask(Call::Flush { handle }), Ok(Reply::Done));
     world.write(handle, 0, vec![2; 4096]).expect("buffered");
     assert_eq!(world.ask(Call::Fsync { inode, handle: None, data_only: false }), Err(ClientError::NoSpace));
-    // Whoever was interrupted, or synchronized all files, has not told the file's user.
+    // An interrupted call, or a sync of the mount, has not told the file's user.
     world.write(handle, 0, vec![2; 4096]).expect("buffered");
     let interrupted = world.start(Call::Fsync { inode, handle: None, data_only: false });
     world.step(Input::Cancel { id: interrupted });
@@ -459,7 +462,7 @@ fn a_new_primary_gets_what_the_old_one_did_not_answer() {
 }
 
 #[test]
-fn room_that_is_given_after_a_file_is_gone_keeps_nobody_from_leaving() {
+fn a_late_reservation_of_a_removed_file_does_not_delay_the_unmount() {
     for seed in 0..40 {
         let mut world = World::new(seed);
         world.mount();
@@ -482,7 +485,7 @@ fn set_id_bits_that_are_set_after_a_write_stay_when_it_is_published() {
     let write = || Call::Write { handle, offset: 0, data: b"abc"[..].into(), clear_set_ids: true };
     world.ask(Call::SetAttributes { inode, set: set(0o4755) }).expect("set");
     world.ask(write()).expect("buffered");
-    assert_eq!(world.stat(inode).mode, 0o755, "a write by somebody without privilege takes them");
+    assert_eq!(world.stat(inode).mode, 0o755, "an unprivileged write clears them");
     world.ask(Call::SetAttributes { inode, set: set(0o4711) }).expect("set again");
     assert_eq!(world.stat(inode).mode, 0o4711);
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");

@@ -14,7 +14,10 @@ use std::time::Duration;
 /// A mount of a shared volume, with a new file that is open for writing and delegated.
 fn world() -> (World, InodeId, HandleId) {
     let mut service = Service::new();
-    (service.holds_volume, service.leases, service.leases_data, service.delegates) = (false, true, true, true);
+    service.holds_volume = false;
+    service.leases = true;
+    service.leases_data = true;
+    service.delegates = true;
     let mut world = World::with(1, Config { keeps_journal: true, writes_back_mappings: true, ..config() }, service);
     world.mount();
     world.run_for(Duration::from_millis(100));
@@ -101,7 +104,8 @@ fn a_file_that_another_host_writes_does_not_run() {
     let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else {
         panic!("not opened")
     };
-    (world.service.open_elsewhere, world.service.holder_lives) = (Some(inode), true);
+    world.service.open_elsewhere = Some(inode);
+    world.service.holder_lives = true;
     assert_eq!(world.ask(Call::Execute { handle }), Err(NamespaceError::TextBusy.into()));
     assert!(world.service.guards.is_empty());
 }
@@ -160,13 +164,13 @@ fn stores_under_an_exclusive_lock_are_not_judged_by_the_next_readers_lock() {
     world.ask(request(1, None, false)).expect("unlocked");
     assert_eq!(world.wait(reader), Ok(Reply::Locked { granted: true }));
     world.run_for(Duration::from_secs(1));
-    assert_eq!(world.core.mount().guards.needed(inode), None);
+    assert_eq!(world.core.mount().sharing.guards.needed(inode), None);
 }
 
 #[test]
 fn below_level_3_nothing_is_guarded() {
     let (mut world, inode) = world_with_program();
-    world.core.mount().metadata.cluster.map_mut().feature_level = 2;
+    world.core.mount().cx.metadata.cluster.map_mut().feature_level = 2;
     execute(&mut world, inode).expect("it runs");
     world.run_for(Duration::from_secs(2));
     assert!(world.service.guards.is_empty() && world.service.is_opener(inode));

@@ -1,5 +1,5 @@
 //! A thousand clients whose metadata service was away for a while. All that they could not do meanwhile is asked for when it is back: it must not
-//! be so much at once that it fails again, and nobody may lose a session over it.
+//! be so much at once that it fails again, and no mount may lose its session over it.
 
 use super::fake::Service;
 use super::world::config;
@@ -200,7 +200,7 @@ impl Herd {
         self.clients[client].core.step(self.now, input, &mut effects);
         for effect in effects {
             match effect {
-                Effect::SendMetadata { ticket, server, envelope, deadline } => {
+                Effect::SendMetadata { ticket, server, envelope, deadline, .. } => {
                     let key = (client, ticket);
                     self.open.insert(key);
                     self.send(Event::Arrival(Message { key, server, envelope: Box::new(envelope), deadline }));
@@ -219,13 +219,13 @@ impl Herd {
                 }
                 Effect::Notify(notice) => assert!(!matches!(notice, Notice::SessionOver { .. }), "{notice:?}"),
                 Effect::Journal(_) | Effect::SendChunk { .. } | Effect::Expire(_) => {
-                    unreachable!("nobody has a file open, or goes on after us")
+                    unreachable!("no mount has an open file or a journal")
                 }
             }
         }
     }
 
-    /// The servers take the next request, one at a time. One that nobody waits for any more costs nothing.
+    /// The servers take the next request, one at a time. One that was cancelled costs nothing.
     fn serve(&mut self) {
         if self.busy || self.servers == Servers::Frozen {
             return;
@@ -259,7 +259,7 @@ impl Herd {
         }
     }
 
-    /// The servers serve no longer. If they can still speak, whoever waits for news hears of it.
+    /// The servers serve no longer. If they can still speak, they tell the mounts that wait for events.
     fn stop(&mut self, servers: Servers) {
         self.servers = servers;
         if servers == Servers::Leaderless {
@@ -273,13 +273,14 @@ impl Herd {
         if std::mem::replace(&mut self.servers, Servers::Serving) == Servers::Leaderless {
             self.leader = ServerId(2);
             for client in &mut self.clients {
-                (client.service.leader, client.service.term) = (Some(self.leader), client.service.term + 1);
+                client.service.leader = Some(self.leader);
+                client.service.term += 1;
             }
         }
         self.serve();
     }
 
-    /// Whether everybody was heard, and had an answer to all that was asked, since a time.
+    /// Whether every mount was heard, and had an answer to all that was asked, since a time.
     fn is_well(&self, since: Instant) -> bool {
         self.clients.iter().all(|client| client.heard > since && client.calls.values().all(|made| *made > since))
     }
@@ -292,7 +293,7 @@ struct Return {
     arrive: u32,
     /// The most requests that wait for their turn.
     wait: usize,
-    /// How long it takes until everybody was heard, and has an answer to all that was asked meanwhile.
+    /// How long it takes until every mount was heard, and has an answer to all that was asked meanwhile.
     lasts: Duration,
 }
 
@@ -319,7 +320,8 @@ fn come_back(servers: Servers, away: Duration) -> Return {
 /// Without jitter 2,400 requests arrive within a window. Without a budget it is 2,000, and up to 35,000 wait.
 #[test]
 fn a_thousand_clients_come_back_as_fast_as_they_are_served() {
-    let (short, long) = (Duration::from_secs(5), SESSION_TTL + Duration::from_secs(5));
+    let short = Duration::from_secs(5);
+    let long = SESSION_TTL + Duration::from_secs(5);
     // Servers that were frozen have in hand what was sent to them meanwhile, and name the leader to those who did not ask it, all at once.
     for (servers, away, arrive_max) in [
         (Servers::Leaderless, short, 2 * WINDOW_WORK),

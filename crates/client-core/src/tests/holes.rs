@@ -32,10 +32,12 @@ struct Image {
 
 impl Image {
     fn new(seed: u64, kind: Kind, bytes_max: u64) -> Self {
-        let (mut config, mut service) = (Config { keeps_journal: true, ..config() }, Service::new());
-        (config.client.exclusive, service.bytes_max) = (kind == Kind::Exclusive, bytes_max);
-        (service.holds_volume, service.delegates) =
-            (matches!(kind, Kind::Exclusive | Kind::Sole), kind == Kind::Delegated);
+        let mut config = Config { keeps_journal: true, ..config() };
+        let mut service = Service::new();
+        config.client.exclusive = kind == Kind::Exclusive;
+        service.bytes_max = bytes_max;
+        service.holds_volume = matches!(kind, Kind::Exclusive | Kind::Sole);
+        service.delegates = kind == Kind::Delegated;
         let mut world = World::with(seed, config, service);
         world.mount();
         let (inode, handle) = world.create("image");
@@ -78,7 +80,7 @@ impl Image {
 }
 
 /// One random call, and its effect on the blocks that must count. Nothing is set aside beyond the end.
-fn change(image: &mut Image, prng: &mut Prng, (used, size): (&mut RangeSet, &mut u64)) {
+fn change(image: &mut Image, prng: &mut Prng, used: &mut RangeSet, size: &mut u64) {
     let offset = if prng.chance(1, 3) { *size } else { prng.below(200 * BLOCK) };
     let length = prng.between(1, 6 * BLOCK);
     let range = ByteRange::new(offset, offset + length);
@@ -112,10 +114,14 @@ fn change(image: &mut Image, prng: &mut Prng, (used, size): (&mut RangeSet, &mut
 fn the_count_is_exact_after_any_calls_and_worker_crashes() {
     for kind in KINDS {
         for seed in 0..25 {
-            let (mut image, mut prng) = (Image::new(seed, kind, u64::MAX), Prng::new(seed));
-            let (mut used, mut size) = (RangeSet::default(), 0);
+            let mut image = Image::new(seed, kind, u64::MAX);
+            let mut prng = Prng::new(seed);
+            let mut used = RangeSet::default();
+            let mut size = 0;
             for _ in 0..4 {
-                (0..25).for_each(|_| change(&mut image, &mut prng, (&mut used, &mut size)));
+                for _ in 0..25 {
+                    change(&mut image, &mut prng, &mut used, &mut size);
+                }
                 image.fsync().expect("synced");
                 image.world.run_for(Duration::from_secs(3));
                 assert_eq!((image.counted(), image.shown()), (used.clone(), used.bytes()), "{kind:?}, seed {seed}");
@@ -170,7 +176,9 @@ fn what_was_set_aside_can_be_written_on_a_full_volume() {
         assert_eq!(image.allocate(0, MIB + 1), FULL, "{kind:?}");
         assert_eq!((image.allocate(1 << 30, MIB), image.shown()), (Ok(Reply::Done), MIB), "{kind:?}");
         assert_eq!((image.world.stat(image.inode).size, image.world.service.set_aside), (0, MIB));
-        (0..16).for_each(|part| _ = image.write((1 << 30) + part * MIB / 16, MIB / 16).expect("reserved"));
+        for part in 0..16 {
+            image.write((1 << 30) + part * MIB / 16, MIB / 16).expect("reserved");
+        }
         assert_eq!((image.fsync(), image.write((1 << 30) + MIB, 1)), (Ok(Reply::Done), FULL), "{kind:?}");
     }
 }

@@ -19,14 +19,16 @@ const FLOORS: usize = 2048;
 /// Checks every table that has an entry for each file. Returns the number of write leases.
 fn check(world: &mut World) -> usize {
     // These belong to the test.
-    (world.trace, world.service.unused) = (Vec::new(), Vec::new());
+    world.trace = Vec::new();
+    world.service.unused = Vec::new();
     let mount = world.core.mount();
-    let (names, leases) = (mount.names.records(), mount.leases.table.inode_count());
+    let names = mount.cx.names.records();
+    let leases = mount.cx.leases.table.inode_count();
     // The cache, and the evicted inodes whose leases are not returned yet.
-    assert!(names <= 2 * mount.config.metadata_cache_entries + FLOORS, "{names} entries in the name cache");
+    assert!(names <= 2 * mount.cx.config.metadata_cache_entries + FLOORS, "{names} entries in the name cache");
     assert!(leases <= WRITE_LEASES_MAX + BATCH_MAX, "{leases} write leases");
-    assert!(mount.leases.table.release_count() <= 2 * (WRITE_LEASES_MAX + BATCH_MAX));
-    assert!(mount.log.len() <= ASYNC_OPS_MAX && mount.files.iter().count() <= FILES_PER_DIRECTORY);
+    assert!(mount.cx.leases.table.release_count() <= 2 * (WRITE_LEASES_MAX + BATCH_MAX));
+    assert!(mount.cx.log.len() <= ASYNC_OPS_MAX && mount.data.files.iter().count() <= FILES_PER_DIRECTORY);
     leases
 }
 
@@ -36,7 +38,9 @@ fn tables_stay_within_their_limits_with_many_leased_files() {
     let is_long = std::env::var_os("HOLDFAST_TEST_LONG").is_some();
     let (count, entries) = if is_long { (4000, config().metadata_cache_entries) } else { (20, 2000) };
     let mut service = Service::new();
-    (service.holds_volume, service.leases, service.write_leases) = (false, true, Some(BTreeSet::new()));
+    service.holds_volume = false;
+    service.leases = true;
+    service.write_leases = Some(BTreeSet::new());
     service.xattrs_unknown = false;
     let config = Config { async_ops_max: ASYNC_OPS_MAX, metadata_cache_entries: entries, ..config() };
     let mut world = World::with(1, config, service);
@@ -45,7 +49,8 @@ fn tables_stay_within_their_limits_with_many_leased_files() {
 
     // Counting takes time, so a long run checks only now and then.
     let is_checked = |number: usize| number.is_multiple_of(count / 20);
-    let (mut directories, mut most) = (Vec::new(), 0);
+    let mut directories = Vec::new();
+    let mut most = 0;
     for number in 0..count {
         let (directory, _) = made(world.ask(create(ROOT, &format!("d{number}"), NewNode::Directory, None)));
         for file in 0..FILES_PER_DIRECTORY {
@@ -58,7 +63,7 @@ fn tables_stay_within_their_limits_with_many_leased_files() {
     }
     assert!(most >= (count * FILES_PER_DIRECTORY / 2).min(WRITE_LEASES_MAX * 9 / 10), "only {most} write leases");
     world.run_for(Duration::from_secs(10));
-    assert_eq!((check(&mut world), world.core.mount().leases.table.release_count()), (0, 0), "idle leases end");
+    assert_eq!((check(&mut world), world.core.mount().cx.leases.table.release_count()), (0, 0), "idle leases end");
     assert_eq!(world.service.write_leases, Some(BTreeSet::new()));
 
     let mut returned = 0;

@@ -19,7 +19,8 @@ fn shared(seed: u64) -> (World, InodeId) {
 
 fn shared_with(seed: u64, config: Config) -> (World, InodeId) {
     let mut service = Service::new();
-    (service.holds_volume, service.leases) = (false, true);
+    service.holds_volume = false;
+    service.leases = true;
     let mut world = World::with(seed, config, service);
     world.mount();
     // It may keep what a leader says once it has renewed with it.
@@ -87,7 +88,7 @@ fn read(world: &mut World, handle: HandleId) -> (Vec<u8>, u64) {
 }
 
 #[test]
-fn the_bytes_of_a_quiet_file_are_read_once_until_somebody_writes_to_it() {
+fn a_file_is_read_once_until_another_host_writes_to_it() {
     let (mut world, inode) = shared(7);
     let write = OpenMode { write: true, ..OpenMode::default() };
     let open = |world: &mut World, mode| match world.ask(Call::Open { inode, mode }) {
@@ -120,7 +121,7 @@ fn the_bytes_of_a_quiet_file_are_read_once_until_somebody_writes_to_it() {
     world.service.leases_data = true;
     world.run_for(Duration::from_secs(2));
     assert_eq!(read(&mut world, handle), (content.clone(), 1));
-    assert_eq!(read(&mut world, handle), (content, 0), "nobody writes to it any more");
+    assert_eq!(read(&mut world, handle), (content, 0), "no host writes to it any more");
 }
 
 #[test]
@@ -132,7 +133,7 @@ fn a_read_that_has_met_another_hosts_write_begins_anew() {
     world.ask(Call::Release { handle }).expect("closed");
     world.run_for(Duration::from_secs(2));
     let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else { panic!() };
-    // Its beginning is kept; the rest is on its way when somebody writes over all of it.
+    // Its beginning is kept; the rest is on its way when another host writes over all of it.
     assert_eq!(world.read(handle, 0, 4096).expect("read"), [1; 4096]);
     world.hold_reads = true;
     let under_way = world.start(Call::Read { handle, offset: 0, length: 2_000_000 });
@@ -152,7 +153,7 @@ fn a_read_that_has_met_another_hosts_write_begins_anew() {
 }
 
 #[test]
-fn a_file_is_opened_for_reading_without_a_word_until_somebody_wants_it_or_it_stays_open() {
+fn an_open_for_reading_is_recorded_only_on_a_recall_or_if_it_lasts() {
     let (mut world, inode) = shared(9);
     let open = |world: &mut World| match world.ask(Call::Open { inode, mode: OpenMode::default() }) {
         Ok(Reply::Opened { handle, .. }) => handle,
@@ -271,7 +272,7 @@ fn what_is_being_changed_here_is_asked_for() {
     let (mut world, inode) = shared(5);
     assert!(is_known(&mut world, Call::GetAttributes { inode }) && is_known(&mut world, lookup("a")));
     let change = world.start(chmod(inode, 0o711));
-    // Another host may have seen the new mode and told somebody here.
+    // Another host may have seen the new mode and told a process here.
     assert!(!is_known(&mut world, lookup("a")));
     world.wait(change).expect("changed");
     let Ok(Reply::Attributes(attributes)) = world.at_once(Call::GetAttributes { inode }) else { panic!() };
@@ -283,7 +284,7 @@ fn what_is_being_changed_here_is_asked_for() {
 }
 
 #[test]
-fn a_read_asks_storage_alone_while_nobody_has_changed_the_file() {
+fn a_read_asks_storage_alone_while_the_file_is_unchanged() {
     let (mut world, inode) = shared(5);
     world.service.append(inode, b"one");
     world.ask(Call::GetAttributes { inode }).expect("there");
@@ -304,11 +305,12 @@ fn a_read_asks_storage_alone_while_nobody_has_changed_the_file() {
     world.service.index += 1;
     assert_eq!(world.read(handle, 0, 100).expect("read"), b"onetwo");
     assert!(world.service.queries > before);
-    // While the end of a file is being removed, nobody is told when that is done: it is asked about each time.
+    // While the end of a file is being removed, no recall says when that is done: it is asked about each time.
     world.service.recalls.push(ReadRecall { number: 2, what: Recalled::Inode(inode) });
     world.run_until("the answer", |world| world.service.recalled == 2);
     let attributes = &mut world.service.inodes.get_mut(&inode).expect("there").attributes;
-    (attributes.trim_from, attributes.cuts) = (Some(3), attributes.cuts + 1);
+    attributes.trim_from = Some(3);
+    attributes.cuts += 1;
     world.service.index += 1;
     assert_eq!(world.read(handle, 0, 100).expect("read"), b"one\0\0\0");
     world.service.inodes.get_mut(&inode).expect("there").attributes.trim_from = None;
@@ -329,7 +331,7 @@ fn a_quiet_files_views_are_confirmed_anew_each_time_that_it_falls_quiet() {
     world.service.index += 1;
     // It is not asked all the time whether a file has fallen quiet.
     world.run_for(Duration::from_secs(2));
-    assert_eq!(world.reads_alone(handle, &[800, 400]), [false, true], "somebody may have written meanwhile");
+    assert_eq!(world.reads_alone(handle, &[800, 400]), [false, true], "another host may have written meanwhile");
 }
 
 #[test]
@@ -347,7 +349,7 @@ fn what_was_used_least_recently_is_given_back() {
     world.run_for(LEASE_TTL);
     let given_back = |inode: &InodeId| world.service.unused.contains(inode);
     assert!(cold[..50].iter().all(given_back) && !given_back(&hot) && !given_back(&cold[99]));
-    // Nobody changes anything any more, so the log stands still: what was given back can be kept again all the same.
+    // Nothing changes any more, so the log stands still: what was given back can be kept again all the same.
     for inode in cold.iter().chain(&cold).copied() {
         world.run_for(Duration::from_millis(300));
         world.ask(Call::GetAttributes { inode }).expect("there");

@@ -1,4 +1,4 @@
-//! Locks: waits that hold nothing up, callers who give up, and what is granted without asking anybody.
+//! Locks: waits that hold nothing up, callers who give up, and what is granted without a request.
 
 use super::fake::Service;
 use super::world::{World, config, name};
@@ -59,7 +59,7 @@ fn a_caller_who_gives_up_waits_at_the_service_no_longer() {
     let waiting = world.start(call(inode, true));
     world.run_until("it waits", |world| world.service.lock_waits > 0);
     let forgotten = cancel(&mut world, waiting);
-    assert!(forgotten, "the service is not told that nobody waits any more");
+    assert!(forgotten, "the service is not told that the wait has ended");
     assert_eq!(world.completed.remove(&waiting), Some(Err(ClientError::Interrupted)));
     let waits = world.service.lock_waits;
     world.service.locked_elsewhere = false;
@@ -113,7 +113,7 @@ fn what_an_owner_asks_for_does_not_overtake_what_it_gives_back() {
     let (mut world, inode) = world(false);
     // At level 2, a request for a write lease would be counted too.
     world.run_for(Duration::from_millis(100));
-    world.core.mount().metadata.cluster.map_mut().feature_level = 1;
+    world.core.mount().cx.metadata.cluster.map_mut().feature_level = 1;
     world.ask(call(inode, false)).expect("granted");
     let Call::SetLock { lock, .. } = call(inode, false) else { unreachable!() };
     // A close tells of itself late, and the next open file may have the same number: its lock must stand.
@@ -158,7 +158,7 @@ fn alone_locks_are_granted_and_waited_for_without_a_message() {
     let Call::SetLock { lock, .. } = ask(inode, 2, (0, 99), SHARED, false) else { unreachable!() };
     let Ok(Reply::Conflict(Some(held))) = world.at_once(Call::TestLock { inode, lock }) else { panic!("in the way") };
     assert_eq!((held.owner, held.pid, held.start, held.end), (1, 6, 0, 9));
-    // Whoever waits has it when it is given back, in the order of asking; whoever gave up does not.
+    // Waiting calls get the released lock in the order of asking. Interrupted ones do not.
     let gone = world.start(ask(inode, 4, (0, 0), EXCLUSIVE, true));
     let first = world.start(ask(inode, 3, (0, 5), EXCLUSIVE, true));
     let second = world.start(ask(inode, 5, (5, 9), EXCLUSIVE, true));
@@ -206,7 +206,7 @@ fn before_another_host_comes_the_service_has_every_lock_on_record() {
         let waiting = world.start(ask(inode, 3, (25, 25), EXCLUSIVE, true));
         world.service.events.push((1, Event::RecallVolume));
         world.run_until("the notice", |w| w.notices.contains(&Notice::VolumeRecalled { event: 1 }));
-        // Nobody decides now.
+        // Neither side decides now.
         let late = world.start(ask(inode, 4, (30, 30), EXCLUSIVE, false));
         world.step(Input::Invalidated { event: 1 });
         world.run_until("the answer", |w| {
@@ -224,12 +224,12 @@ fn before_another_host_comes_the_service_has_every_lock_on_record() {
             [(1, 0, 2, EXCLUSIVE), (1, 5, 9, EXCLUSIVE), (2, 20, 29, SHARED), (4, 30, 30, EXCLUSIVE)],
             "seed {seed}"
         );
-        // Alone again: what was given back here goes first when somebody comes once more.
+        // Alone again: what was given back here goes first when another host attaches again.
         world.loss = 0;
         world.service.holds_volume = true;
         world.service.events.push((2, Event::GrantVolume));
         world.run_until("caching", |w| w.notices.contains(&Notice::VolumeGranted));
-        world.wait(waiting).expect("nobody of another host is in the way");
+        world.wait(waiting).expect("no lock of another host is in the way");
         let sent = world.service.locks.len();
         assert_eq!(world.at_once(ask(inode, 1, ALL, None, false)), yes);
         assert_eq!(world.at_once(ask(inode, 5, (0, 9), EXCLUSIVE, false)), yes);
@@ -248,7 +248,7 @@ fn before_another_host_comes_the_service_has_every_lock_on_record() {
 
 /// Found by the simulator: the session ended, with all that it had not flushed.
 #[test]
-fn a_lock_on_a_file_that_is_gone_costs_nobody_his_session() {
+fn a_lock_on_a_removed_file_does_not_end_the_session() {
     let (mut world, _) = alone();
     let (inode, handle) = world.create("g");
     assert_eq!(world.at_once(ask(inode, 1, (0, 9), EXCLUSIVE, false)), Ok(Reply::Locked { granted: true }));
@@ -301,7 +301,8 @@ fn a_circle_that_closes_while_one_waits_is_found_when_something_is_given_back() 
 /// A file under a write lease, whose first ten bytes were locked locally.
 fn locked_locally() -> (World, InodeId) {
     let (mut world, inode) = world(false);
-    (world.service.leases, world.service.write_leases) = (true, Some(BTreeSet::new()));
+    world.service.leases = true;
+    world.service.write_leases = Some(BTreeSet::new());
     let Call::SetLock { lock, .. } = call(inode, false) else { unreachable!() };
     for _ in 0..3 {
         world.ask(call(inode, false)).expect("locked");

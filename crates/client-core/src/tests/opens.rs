@@ -47,7 +47,7 @@ fn a_file_that_is_open_elsewhere_is_busy_if_its_holder_lives() {
 }
 
 #[test]
-fn whoever_waits_opens_the_file_when_it_is_free_and_says_how_long_it_has_waited() {
+fn a_waiting_open_says_how_long_it_has_waited_and_succeeds_when_the_file_is_free() {
     let (mut world, inode) = world();
     let waiting = begin(&mut world, inode);
     world.run_for(Duration::from_secs(25));
@@ -66,11 +66,11 @@ fn a_caller_who_gives_up_waits_for_the_file_no_longer() {
     let waiting = begin(&mut world, inode);
     let before = world.forgotten;
     world.step(Input::Cancel { id: waiting });
-    assert!(world.forgotten > before, "the service is not told that nobody waits any more");
+    assert!(world.forgotten > before, "the service is not told that the wait has ended");
     assert_eq!(world.completed.remove(&waiting), Some(Err(ClientError::Interrupted)));
     world.service.open_elsewhere = None;
     world.run_for(Duration::from_secs(60));
-    assert!(world.service.opens.is_empty(), "nobody would close it");
+    assert!(world.service.opens.is_empty(), "no caller would close it");
 }
 
 #[test]
@@ -122,7 +122,8 @@ fn what_is_created_while_the_service_is_told_what_is_open_is_on_record_as_well()
 #[test]
 fn a_writer_that_was_closed_while_caching_is_missed_when_caching_ends() {
     let (mut world, inode) = world();
-    let (_reader, writer) = (opened(&mut world, inode, false), opened(&mut world, inode, true));
+    let _reader = opened(&mut world, inode, false);
+    let writer = opened(&mut world, inode, true);
     world.service.holds_volume = true;
     world.service.events.push((1, Event::GrantVolume));
     world.run_until("caching", |world| world.notices.contains(&Notice::VolumeGranted));

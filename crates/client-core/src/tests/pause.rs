@@ -56,11 +56,15 @@ fn a_pause_commits_everything_and_holds_back_only_changes() {
     for call in [Call::Fsync { inode, handle: Some(handle), data_only: false }, Call::Flush { handle }, Call::SyncAll] {
         assert_eq!(world.ask(call), Ok(Reply::Done));
     }
-    held.iter().for_each(|id| assert_waits(&mut world, *id, 15 * SECOND));
+    for id in held.iter() {
+        assert_waits(&mut world, *id, 15 * SECOND);
+    }
 
     world.service.snapshot = None;
     let ended = world.now;
-    held.iter().for_each(|id| _ = world.wait(*id).expect("done"));
+    for id in held.iter() {
+        world.wait(*id).expect("done");
+    }
     assert!(world.now.since(ended) < SECOND / 10, "a long pause does not slow the retries");
 }
 
@@ -72,7 +76,8 @@ fn a_pause_and_its_map_outlive_the_worker() {
         let held = world.start(write(handle, "new"));
         world.kill();
         assert_waits(&mut world, held, SECOND);
-        (world.service.snapshot, world.service.map_min.0) = (None, MapVersion(9));
+        world.service.snapshot = None;
+        world.service.map_min.0 = MapVersion(9);
         world.killed_at = Some(world.effects + kill_at);
         world.wait(held).expect("written");
         world.ask(Call::SyncAll).expect("durable");
@@ -99,7 +104,8 @@ fn a_pause_outlives_the_session() {
 #[test]
 fn a_failed_snapshot_ends_a_drain_that_is_stuck_and_another_may_follow() {
     let (mut world, inode, handle) = buffered(config());
-    (world.hold_chunks, world.service.snapshot) = (true, Some((1, Event::Pause)));
+    world.hold_chunks = true;
+    world.service.snapshot = Some((1, Event::Pause));
     world.run_for(SECOND);
     let held = world.start(write(handle, "new"));
     assert_waits(&mut world, held, SECOND);

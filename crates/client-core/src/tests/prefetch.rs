@@ -15,12 +15,15 @@ fn cold(fill: impl FnOnce(&mut World)) -> World {
     fill(&mut first);
     first.ask(Call::Unmount).expect("flushed");
     let mut service: Service = first.service;
-    (service.holds_volume, service.leases, service.write_leases) = (false, true, Some([].into()));
+    service.holds_volume = false;
+    service.leases = true;
+    service.write_leases = Some([].into());
     let mut world = World::with(2, Config { nonce: 100, async_ops_max: 1000, ..config() }, service);
     world.mount();
     world.run_for(Duration::from_millis(100));
     world.stat(ROOT);
-    (world.service.queries, world.service.mutations) = (0, 0);
+    world.service.queries = 0;
+    world.service.mutations = 0;
     world
 }
 
@@ -98,7 +101,9 @@ fn a_walk_finds_most_directories_listed_and_a_glance_fetches_nothing() {
     world.run_for(Duration::from_millis(10));
     assert_eq!(world.service.queries, 3 + 4, "one visit pays for four listings");
     let begun = world.now;
-    directories.iter().for_each(|directory| assert_eq!(list(&mut world, directory.inode).len(), 5));
+    for directory in directories.iter() {
+        assert_eq!(list(&mut world, directory.inode).len(), 5);
+    }
     assert_eq!(world.service.queries, 61, "each is listed once");
     assert!(world.now.since(begun) < Duration::from_millis(8), "{:?}", world.now.since(begun));
 }

@@ -42,7 +42,7 @@ impl Race {
         prng.fill(&mut model);
         world.write(handle, 0, model.clone()).expect("write");
         world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-        world.core.mount().pages.clear();
+        world.core.mount().data.pages.clear();
         world.loss = 10;
         Self { world, prng, inode, handle, model, reads: Vec::new() }
     }
@@ -133,7 +133,8 @@ fn an_answer_from_before_a_write_fills_no_gap_of_a_read_from_after_it() {
     let mut race = Race::new(1, Config { read_cache_bytes: 0, ..small() }, true);
     race.world.loss = 0;
     race.world.hold_reads = true;
-    let (handle, inode) = (race.handle, race.inode);
+    let handle = race.handle;
+    let inode = race.inode;
     let early = race.world.start(Call::Read { handle, offset: 0, length: 60_000 });
     race.world.run_for(Duration::from_millis(5));
     race.world.write(handle, 20_000, vec![9; 10_000]).expect("write");
@@ -151,7 +152,8 @@ fn bytes_that_were_cut_do_not_come_back_with_a_read_from_before() {
     let mut race = Race::new(2, small(), true);
     race.world.loss = 0;
     race.world.hold_reads = true;
-    let (handle, inode) = (race.handle, race.inode);
+    let handle = race.handle;
+    let inode = race.inode;
     let early = race.world.start(Call::Read { handle, offset: 0, length: 60_000 });
     race.world.run_for(Duration::from_millis(5));
     for size in [10_000, 60_000] {

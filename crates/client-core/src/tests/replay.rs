@@ -159,7 +159,9 @@ fn a_stream_commits_its_size_so_that_it_stays_replayable() {
 #[test]
 fn a_regained_lease_grants_no_lock_that_a_reader_holds() {
     let mut service = Service::new();
-    (service.holds_volume, service.leases, service.delegates) = (false, true, true);
+    service.holds_volume = false;
+    service.leases = true;
+    service.delegates = true;
     // The mount keeps the lease until the kernel has written the file's mapped pages back.
     let mut world = World::with(7, Config { writes_back_mappings: true, ..config() }, service);
     world.mount();
@@ -168,7 +170,8 @@ fn a_regained_lease_grants_no_lock_that_a_reader_holds() {
     world.cut = true;
     world.write(handle, 0, &b"new"[..]).expect("buffered");
     fence(&mut world, Regained { held_volume: false, ..GRANTED });
-    (world.service.regained_leases, world.service.locked_elsewhere) = (vec![inode], true);
+    world.service.regained_leases = vec![inode];
+    world.service.locked_elsewhere = true;
     let lock = Lock { space: LockSpace::Range, owner: 1, pid: 1, start: 0, end: 0, kind: Some(LockKind::Exclusive) };
     assert_eq!(world.ask(Call::SetLock { inode, lock, wait: false }), Ok(Reply::Locked { granted: false }));
     assert_eq!(world.ask(fsync(inode, Some(handle))), DONE);

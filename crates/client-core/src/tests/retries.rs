@@ -31,7 +31,8 @@ fn depose(world: &mut World) {
 }
 
 fn elect(world: &mut World, server: u64) {
-    (world.service.leader, world.service.term) = (Some(ServerId(server)), world.service.term + 1);
+    world.service.leader = Some(ServerId(server));
+    world.service.term += 1;
 }
 
 /// The group of a file's first bytes.
@@ -62,7 +63,8 @@ fn a_read_that_the_local_member_does_not_serve_goes_to_the_primary_at_once() {
     world.service.members_refuse = true;
     assert_eq!(world.reads_alone(handle, &[700]).len(), 2, "the member, then the primary");
 
-    let (begun, sent) = (world.now, world.sent_chunks);
+    let begun = world.now;
+    let sent = world.sent_chunks;
     world.cut = true;
     let read = world.start(Call::Read { handle, offset: 500 * 4096, length: 4096 });
     world.run_until("a second attempt", |world| world.sent_chunks == sent + 2);
@@ -73,7 +75,7 @@ fn a_read_that_the_local_member_does_not_serve_goes_to_the_primary_at_once() {
 }
 
 #[test]
-fn while_nobody_leads_one_request_looks_for_a_leader_and_the_others_follow_it() {
+fn without_a_leader_one_request_looks_for_a_leader_and_the_others_follow_it() {
     let mut world = World::new(1);
     world.mount();
     // However often: what is left of one outage does not add to the next.
@@ -107,7 +109,7 @@ fn what_a_leader_was_asked_when_it_died_is_done_as_soon_as_its_silence_is_notice
 }
 
 #[test]
-fn whoever_looks_for_a_leader_leaves_a_dead_server_when_another_request_shows_its_death() {
+fn the_probe_leaves_a_dead_server_when_another_request_shows_its_death() {
     let mut noticed = 0;
     for seed in 0..20 {
         let mut world = World::new(seed);
@@ -122,7 +124,7 @@ fn whoever_looks_for_a_leader_leaves_a_dead_server_when_another_request_shows_it
         assert!(lasts < Duration::from_millis(1200), "{lasts:?}, seed {seed}");
         noticed += u32::from(lasts >= Duration::from_secs(1));
     }
-    assert!(noticed > 0, "nobody asked the dead one");
+    assert!(noticed > 0, "no request went to the dead one");
 }
 
 #[test]
@@ -152,7 +154,7 @@ fn a_change_that_cannot_be_made_holds_others_back_before_the_service_has_to() {
     let mut world = World::new(5);
     world.mount();
     world.service.refused =
-        Some(holdfast_types::Sequence(world.core.mount().sink.journal.peek(crate::journal::Counter::Mutation)));
+        Some(holdfast_types::Sequence(world.core.mount().cx.sink.journal.peek(crate::journal::Counter::Mutation)));
     let calls = change(&mut world, 5000);
     world.run_for(Duration::from_secs(10));
     let made = world.service.mutations;
@@ -183,7 +185,7 @@ fn a_group_that_does_not_serve_is_not_sent_the_same_bytes_over_and_over() {
             world.service.publish_map(2);
         }
         world.wait(sync).expect("durable");
-        // Nobody waits for a probe when there is another primary.
+        // No request waits for a probe when there is another primary.
         let most = Duration::from_millis(if another_view { 200 } else { 1000 });
         assert!(world.now.since(since) < most, "{:?}, another view: {another_view}", world.now.since(since));
     }
@@ -198,7 +200,7 @@ fn who_knows_another_map_than_storage_asks_again_soon_and_with_a_newer_one_at_on
         world.service.uninformed = true;
         let sync = write_pieces(&mut world, inode, handle);
         world.run_for(Duration::from_millis(300));
-        // Nobody waits for another's answer: pauses of 20, 40, 80 and 160 ms at the most are over.
+        // No request waits for another's answer: pauses of 20, 40, 80 and 160 ms at the most are over.
         assert!(world.sent_chunks >= 400, "{} messages, seed {seed}", world.sent_chunks);
         world.service.uninformed = false;
         world.service.publish_map(2);

@@ -9,8 +9,11 @@ use holdfast_wire::namespace::{NamespaceError, SetAttributes};
 use std::time::Duration;
 
 fn mounted(seed: u64, exclusive: bool, (bytes_max, pool): (u64, u64)) -> World {
-    let (mut config, mut service) = (Config { async_ops_max: 100, keeps_journal: true, ..config() }, Service::new());
-    (config.client.exclusive, service.bytes_max, service.pool) = (exclusive, bytes_max, pool);
+    let mut config = Config { async_ops_max: 100, keeps_journal: true, ..config() };
+    let mut service = Service::new();
+    config.client.exclusive = exclusive;
+    service.bytes_max = bytes_max;
+    service.pool = pool;
     service.xattrs_unknown = false;
     let mut world = World::with(seed, config, service);
     world.mount();
@@ -23,7 +26,8 @@ fn mounted(seed: u64, exclusive: bool, (bytes_max, pool): (u64, u64)) -> World {
 
 /// Appends to some files, and makes them longer and shorter, far beyond what there is room for. Returns whether all that was acknowledged is there.
 fn overfill(world: &mut World, seed: u64) -> bool {
-    let (mut prng, mut refused) = (Prng::new(seed), 0);
+    let mut prng = Prng::new(seed);
+    let mut refused = 0;
     let mut files: Vec<_> = (0..5).map(|n| (world.create(&format!("f{n}")), Vec::new())).collect();
     for number in 1..=200 {
         let ((inode, handle), content) = &mut files[prng.below(5) as usize];
@@ -85,7 +89,7 @@ fn close_waits_for_the_data_only_while_the_pool_is_low() {
         let (inode, handle) = world.create("f");
         world.write(handle, 0, vec![1; 5000]).expect("buffered");
         world.ask(Call::Flush { handle }).expect("closed");
-        assert_eq!(world.core.mount().files.get(inode).expect("in use").data.is_clean(), waits);
+        assert_eq!(world.core.mount().data.files.get(inode).expect("in use").data.is_clean(), waits);
     }
 }
 
@@ -113,7 +117,7 @@ fn writes_that_were_acknowledged_before_a_lower_limit_was_known_are_stored() {
     for exclusive in [false, true] {
         let mut world = mounted(5, exclusive, (64 * MIB, u64::MAX));
         // From level 3, this file's `close` would wait for its content.
-        world.core.mount().metadata.cluster.map_mut().feature_level = 2;
+        world.core.mount().cx.metadata.cluster.map_mut().feature_level = 2;
         world.service.bytes_max = 4096;
         let (inode, handle) = world.create("f");
         world.write(handle, 0, vec![1; 50_000]).expect("buffered");
@@ -128,7 +132,7 @@ fn writes_that_were_acknowledged_before_a_lower_limit_was_known_are_stored() {
 fn below_level_2_close_waits_for_the_reservation_only_on_a_limited_volume() {
     for limit in [64 * MIB, u64::MAX] {
         let mut world = mounted(5, false, (limit, u64::MAX));
-        world.core.mount().metadata.cluster.map_mut().feature_level = 1;
+        world.core.mount().cx.metadata.cluster.map_mut().feature_level = 1;
         let (_, handle) = world.create("f");
         if limit != u64::MAX {
             world.service.bytes_max = 4096;
@@ -196,7 +200,7 @@ fn no_file_is_refused_for_room_that_others_have_reserved_and_not_used() {
 fn two_files_beyond_a_limit_do_not_wait_for_each_other() {
     let mut world = mounted(3, false, (MIB, u64::MAX));
     // Until the service has answered, writes are buffered unchecked.
-    world.core.mount().space = crate::file::Space::default();
+    world.core.mount().writes.space = crate::file::Space::default();
     let handles = ["a", "b"].map(|name| world.create(name).1);
     world.run_for(Duration::from_millis(100));
     for handle in handles {

@@ -180,7 +180,8 @@ fn no_byte_is_ever_said_to_be_in_a_hole() {
 
 fn check(world: &mut World, handle: HandleId, bytes: &[u8], at: u64) {
     let size = bytes.len() as u64;
-    let (data, hole) = (seek(world, handle, at, Seek::Data), seek(world, handle, at, Seek::Hole));
+    let data = seek(world, handle, at, Seek::Data);
+    let hole = seek(world, handle, at, Seek::Hole);
     if at >= size {
         return assert_eq!((data, hole), (None, None), "at {at} of {size}");
     }

@@ -43,7 +43,7 @@ fn before_it_says_that_it_stopped_everything_is_flushed_and_dropped() {
         assert_eq!(world.service.stopped, Some(vec![(inode, Access::Write)]), "what is open is named");
         assert_eq!(world.service.content(inode), [vec![4; 10], vec![5; 200_000]].concat());
         assert_eq!(world.service.content(other), [6; 10]);
-        assert!(world.service.inodes.values().all(|row| row.bound == 0), "no bound is held by anybody");
+        assert!(world.service.inodes.values().all(|row| row.bound == 0), "no session holds a reservation");
         // The other host removes the name: the file stays, since it is open here.
         world.loss = 0;
         world.run_for(Duration::from_secs(1));
@@ -60,7 +60,7 @@ fn uncached_everything_is_asked_and_written_through() {
     let (inode, handle) = world.create("a");
     world.write(handle, 0, &b"hello"[..]).expect("write");
     assert_eq!(world.service.content(inode), b"hello", "durable and committed before the reply");
-    // Somebody else appends and renames.
+    // Another host appends and renames.
     let key = *world.service.chunks.keys().next().expect("stored");
     world.service.chunks.get_mut(&key).expect("stored").extend_from_slice(b" you");
     world.service.inodes.get_mut(&inode).expect("there").attributes.size = 9;
@@ -167,7 +167,7 @@ fn a_session_that_ends_before_sizes_are_published_has_not_unmounted_well() {
     assert!(!world.completed.contains_key(&leaving));
     world.end_session(EndReason::Fenced);
     world.step(Input::Tick);
-    assert!(world.wait(leaving).is_err(), "nobody will ever see these bytes");
+    assert!(world.wait(leaving).is_err(), "no host will ever see these bytes");
     assert!(matches!(world.notices.last(), Some(Notice::SessionOver { lost_bytes: 5000, .. })), "{:?}", world.notices);
 }
 
@@ -180,9 +180,11 @@ fn what_stands_beyond_a_cut_by_others_goes_with_a_cut_of_our_own() {
     let cut = |size| Call::SetAttributes { inode, set: SetAttributes { size: Some(size), ..SetAttributes::default() } };
     // Another host has cut the file to 10 bytes; one of our writes arrived after that, and storage has just said so.
     let row = world.service.inodes.get_mut(&inode).expect("there");
-    (row.attributes.size, row.attributes.cuts, row.bound) = (10, 1, 0);
+    row.attributes.size = 10;
+    row.attributes.cuts = 1;
+    row.bound = 0;
     world.ask(Call::GetAttributes { inode }).expect("asked");
-    world.core.mount().files.get_mut(inode).expect("open").data.extend_to(100_000);
+    world.core.mount().data.files.get_mut(inode).expect("open").data.extend_to(100_000);
     world.ask(cut(50_000)).expect("longer than 10");
     let held: usize = world.service.chunks.values().map(Vec::len).max().unwrap_or(0);
     assert!(held <= 50_000, "{held} bytes are left");
@@ -219,7 +221,7 @@ fn appends_go_where_the_end_is_when_their_turn_comes() {
 
 /// Found by the simulator: who read the log elsewhere saw zeros where a record was on its way.
 #[test]
-fn nobody_is_told_of_an_end_beyond_an_append_that_is_not_finished() {
+fn no_size_is_reported_beyond_an_unfinished_append() {
     for seed in 0..10 {
         let mut world = uncached(seed);
         let (inode, handle) = world.create("a");
@@ -229,7 +231,7 @@ fn nobody_is_told_of_an_end_beyond_an_append_that_is_not_finished() {
         let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
         let Ok(Reply::Opened { handle: log, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("open") };
         // The record lies in two chunks, of which the first one's group does not answer.
-        let volume = world.core.mount().session.volume().id;
+        let volume = world.core.mount().cx.session.volume().id;
         world.service.stuck = Some(GroupId::of(volume, inode, ChunkIndex(1), GROUPS));
         let append = Call::Write { handle: log, offset: 0, data: vec![7; 20].into(), clear_set_ids: false };
         let append = world.start(append);
@@ -254,7 +256,9 @@ fn a_write_on_top_of_one_that_waits_goes_to_what_others_left_before_it() {
         world.run_until("room is given", |w| w.service.inodes[&inode].bound > 0);
         world.service.index += 1;
         let row = world.service.inodes.get_mut(&inode).expect("there");
-        (row.attributes.generation, row.attributes.size, row.bound) = (row.attributes.generation.next(), 0, 0);
+        row.attributes.generation = row.attributes.generation.next();
+        row.attributes.size = 0;
+        row.bound = 0;
         let over = Call::Write { handle, offset: 300, data: vec![2; 100].into(), clear_set_ids: false };
         let over = world.start(over);
         world.wait(over).expect("written");
@@ -279,7 +283,8 @@ fn a_read_shows_nothing_that_was_written_above_a_cut_and_is_not_published() {
         let cut = |world: &mut World| {
             world.service.index += 1;
             let row = world.service.inodes.get_mut(&inode).expect("there");
-            (row.attributes.size, row.attributes.cuts) = (2, row.attributes.cuts + 1);
+            row.attributes.size = 2;
+            row.attributes.cuts += 1;
         };
         cut(&mut world);
         world.service.chunks.values_mut().next().expect("stored").splice(2.., *b"XYZ");
@@ -325,7 +330,8 @@ fn what_is_written_before_it_is_known_what_others_left_goes_to_what_they_left() 
         // Another host cuts the file to nothing, writes anew and leaves. What is asked about it now is answered late.
         world.service.index += 1;
         let row = world.service.inodes.get_mut(&inode).expect("there");
-        (row.attributes.generation, row.attributes.size) = (row.attributes.generation.next(), 0);
+        row.attributes.generation = row.attributes.generation.next();
+        row.attributes.size = 0;
         world.service.append(inode, b"abcdefgh");
         let old: Vec<_> = world.service.chunks.keys().filter(|key| key.generation.0 == 1).copied().collect();
         assert_eq!(old.len(), 1);
@@ -360,7 +366,8 @@ fn an_append_that_has_its_place_does_not_wait_for_other_files_flushes() {
     service.holds_volume = false;
     let mut world = World::with(1, Config { flush_requests_in_flight: 1, ..config() }, service);
     world.mount();
-    let ((_, other), (log, _)) = (world.create("other"), world.create("log"));
+    let (_, other) = world.create("other");
+    let (log, _) = world.create("log");
     world.write(other, 0, vec![7; 100]).expect("durable");
     let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
     let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode: log, mode }) else { panic!("not opened") };
@@ -399,7 +406,7 @@ fn overwrites_in_flight_do_not_keep_other_hosts_from_the_end() {
     world.ask(Call::SetAttributes { inode, set }).expect("longer");
     let append = world.start(Call::Write { handle: log, offset: 0, data: vec![3; 10].into(), clear_set_ids: false });
     world.run_until("storage to have the append", |w| w.service.chunks.len() == 2);
-    let volume = world.core.mount().session.volume().id;
+    let volume = world.core.mount().cx.session.volume().id;
     world.service.stuck = Some(GroupId::of(volume, inode, ChunkIndex(0), GROUPS));
     world.start(Call::Write { handle: plain, offset: 0, data: vec![4; 10].into(), clear_set_ids: false });
     world.wait(append).expect("appended");

@@ -1,4 +1,4 @@
-//! A core whose process is killed, and another one that goes on in its place: nobody notices.
+//! A new core takes over from one whose process is killed, and no caller notices.
 
 use super::fake::Service;
 use super::world::{World, config, name};
@@ -173,19 +173,23 @@ fn a_client_that_is_killed_after_any_effect_goes_on_as_if_nothing_had_happened()
 }
 
 #[test]
-fn what_the_service_has_aborted_is_made_once_whoever_asks_for_it_again() {
+fn an_aborted_mutation_is_applied_once_whichever_worker_repeats_it() {
     kill_anywhere(story_beside_others, false, 80);
 }
 
 #[test]
-fn what_was_lost_with_a_session_is_told_until_somebody_has_kept_it() {
+fn lost_writes_are_reported_until_they_are_quarantined() {
     let mut world = survivor(1, true);
     world.mount();
     let write = OpenMode { write: true, ..OpenMode::default() };
     let (inode, handle) = make(&mut world, "f", NewNode::File, Some(write));
     world.write(handle.expect("opened"), 3, vec![1; 5000]).expect("buffered");
     let at_hand = world.memory.lost();
-    assert_eq!((at_hand.len(), at_hand[0].inode, at_hand[0].size), (1, inode, 5003), "whoever gives the mount up");
+    assert_eq!(
+        (at_hand.len(), at_hand[0].inode, at_hand[0].size),
+        (1, inode, 5003),
+        "for a supervisor that gives the mount up"
+    );
     let session = world.memory.session();
     assert!(session.is_some());
     world.end_session(EndReason::Fenced);
@@ -240,9 +244,9 @@ fn what_an_earlier_life_had_opened_under_a_lease_is_on_record_before_that_is_giv
     world.run_until("nothing is on record", |world| !world.service.inodes[&inode].opener);
 }
 
-/// What takes the place of a file must be there when that one is gone; whoever goes on does not know the names any more.
+/// What takes the place of a file must be there when that one is gone; a new worker does not know the names any more.
 #[test]
-fn a_file_takes_the_place_of_another_when_its_bytes_are_safe_whoever_sees_to_it() {
+fn a_rename_over_a_file_waits_for_durable_bytes_under_any_worker() {
     let mut world = survivor(1, true);
     world.mount();
     let write = OpenMode { write: true, ..OpenMode::default() };
@@ -271,7 +275,8 @@ fn who_goes_on_may_be_killed_as_well() {
         for killed_at in (0..effects).step_by(7) {
             for after in (0..24).step_by(5) {
                 let mut world = survivor(1, holds_volume);
-                (world.killed_at, world.killed_after) = (Some(killed_at), Some(after));
+                world.killed_at = Some(killed_at);
+                world.killed_after = Some(after);
                 let told = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| story(&mut world)));
                 if let Err(panic) = told {
                     eprintln!("killed at {killed_at} of {effects} and {after} later, volume lease {holds_volume}");
@@ -321,11 +326,13 @@ fn writes_that_were_answered_outlive_ten_kills_under_loss() {
         let mut model = vec![0; 300_000];
         for round in 0..10u8 {
             for _ in 0..20 {
-                let (start, length) = (prng.below(290_000), prng.between(1, 10_000));
+                let start = prng.below(290_000);
+                let length = prng.between(1, 10_000);
                 world.write(handle, start, vec![round + 1; length as usize]).expect("written");
                 model[start as usize..(start + length) as usize].fill(round + 1);
             }
-            let (start, length) = (prng.below(290_000), prng.between(1, 10_000));
+            let start = prng.below(290_000);
+            let length = prng.between(1, 10_000);
             let call =
                 Call::Write { handle, offset: start, data: vec![round; length as usize].into(), clear_set_ids: false };
             let under_way = world.start(call);
@@ -413,7 +420,8 @@ fn stored_but_unanswered(world: &mut World) -> (InodeId, HandleId, CallId) {
 fn overwrite_and_punch(world: &mut World, overwritten: Range<usize>, punched: Range<usize>) {
     let (inode, handle, first) = stored_but_unanswered(world);
     let second = world.start(write_call(handle, overwritten.start as u64, vec![8; overwritten.len()]));
-    let (offset, length) = (punched.start as u64, punched.len() as u64);
+    let offset = punched.start as u64;
+    let length = punched.len() as u64;
     let punch = world.start(Call::Zero { handle, offset, length, mode: ZeroMode::KeepSize });
     for call in [first, second, punch] {
         world.wait(call).expect("durable");
@@ -443,7 +451,9 @@ fn a_new_worker_does_not_repeat_the_rest_of_a_partly_overwritten_write() {
     let second = world.start(write_call(handle, 0, vec![8; 100]));
     world.kill();
     // Another host writes over the rest.
-    world.service.chunks.values_mut().for_each(|chunk| chunk[100..300].fill(9));
+    for chunk in world.service.chunks.values_mut() {
+        chunk[100..300].fill(9);
+    }
     for call in [first, second] {
         world.wait(call).expect("durable");
     }
@@ -486,7 +496,8 @@ fn no_part_of_an_append_outlives_another_hosts_truncation_during_a_restart() {
     let (mut world, inode, append) = half_sent_append();
     world.kill();
     let row = world.service.inodes.get_mut(&inode).expect("exists");
-    (row.attributes.generation, row.bound) = (row.attributes.generation.next(), 0);
+    row.attributes.generation = row.attributes.generation.next();
+    row.bound = 0;
     world.service.index += 1;
     world.release_reads();
     world.wait(append).expect("it came before the truncation");
@@ -516,7 +527,9 @@ fn a_replayed_write_below_the_floor_counts_as_stored() {
     let (inode, handle) = world.create("f");
     world.write(handle, 0, vec![7; 1 << 20]).expect("buffered");
     world.run_until("storage to have the write", |w| !w.service.chunks.is_empty());
-    world.service.floors.values_mut().for_each(|floor| floor.0 += 1);
+    for floor in world.service.floors.values_mut() {
+        floor.0 += 1;
+    }
     world.kill();
     world.ask(Call::Zero { handle, offset: 100, length: 100, mode: ZeroMode::KeepSize }).expect("punched");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");

@@ -71,7 +71,7 @@ pub struct World {
     config: Config,
     /// What outlives the core.
     pub memory: JournalRecords,
-    /// Calls without an answer, and open handles, as whoever made them knows them.
+    /// Calls without an answer, and open handles, as their callers know them.
     calls: BTreeMap<CallId, Call>,
     handles: BTreeMap<HandleId, (InodeId, OpenMode)>,
     /// How many cores there were before this one. Tickets are told apart by it.
@@ -150,8 +150,12 @@ impl World {
             self.trace.push(format!("{:?} {effect:?}", self.now).chars().take(200).collect());
             let of_life = |ticket: Ticket| Ticket(ticket.0 + self.lives * TICKETS);
             match effect {
-                Effect::Journal(changes) => changes.into_iter().for_each(|change| self.memory.apply(change)),
-                Effect::SendMetadata { ticket, server, envelope, deadline } => {
+                Effect::Journal(changes) => {
+                    for change in changes {
+                        self.memory.apply(change);
+                    }
+                }
+                Effect::SendMetadata { ticket, server, envelope, deadline, .. } => {
                     let ticket = of_life(ticket);
                     self.sent_metadata += 1;
                     self.post(Event::Metadata(ticket, server, Box::new(envelope), deadline));
@@ -206,7 +210,9 @@ impl World {
         self.timer = None;
         let handles =
             self.handles.iter().map(|(handle, (inode, mode))| Reopened { handle: *handle, inode: *inode, mode: *mode });
-        let (config, memory, seed) = (self.config.clone(), self.memory.clone(), self.prng.next_u64());
+        let config = self.config.clone();
+        let memory = self.memory.clone();
+        let seed = self.prng.next_u64();
         self.core = ClientCore::successor(config, memory, handles.collect(), self.now, seed).expect("readable");
         let again = |(id, call): (CallId, Call)| Input::Request { request: id.0, id, call };
         for input in self.calls.clone().into_iter().map(again).chain([Input::AllCalled]) {
@@ -257,7 +263,8 @@ impl World {
 
     /// What was held arrives, before anything else does.
     pub fn release_reads(&mut self) {
-        (self.hold_reads, self.hold_chunks) = (false, false);
+        self.hold_reads = false;
+        self.hold_chunks = false;
         for event in std::mem::take(&mut self.held) {
             self.arrive(event);
         }

@@ -1,38 +1,39 @@
 //! Tracks kernel cache invalidations in flight, so that sends on other threads can wait for them.
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeSet;
 
 #[derive(Default)]
+struct Numbers {
+    last: u64,
+    unfinished: BTreeSet<u64>,
+}
+
+#[derive(Default)]
 pub(super) struct Expiries {
-    /// The last number assigned, and the numbers of the unfinished invalidations.
-    open: Mutex<(u64, BTreeSet<u64>)>,
+    numbers: Mutex<Numbers>,
     ended: Condvar,
 }
 
 impl Expiries {
-    fn lock(&self) -> MutexGuard<'_, (u64, BTreeSet<u64>)> {
-        self.open.lock()
-    }
-
     pub(super) fn begin(&self) -> u64 {
-        let mut open = self.lock();
-        open.0 += 1;
-        let number = open.0;
-        open.1.insert(number);
+        let mut numbers = self.numbers.lock();
+        numbers.last += 1;
+        let number = numbers.last;
+        numbers.unfinished.insert(number);
         number
     }
 
     pub(super) fn end(&self, number: u64) {
-        self.lock().1.remove(&number);
+        self.numbers.lock().unfinished.remove(&number);
         self.ended.notify_all();
     }
 
     /// Blocks until every invalidation begun so far has ended.
     pub(super) fn wait(&self) {
-        let mut open = self.lock();
-        let newest = open.0;
-        let earlier = |open: &mut (u64, BTreeSet<u64>)| open.1.first().is_some_and(|number| *number <= newest);
-        self.ended.wait_while(&mut open, earlier);
+        let mut numbers = self.numbers.lock();
+        let newest = numbers.last;
+        let has_earlier = |numbers: &mut Numbers| numbers.unfinished.first().is_some_and(|number| *number <= newest);
+        self.ended.wait_while(&mut numbers, has_earlier);
     }
 }

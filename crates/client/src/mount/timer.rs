@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn the_task_is_woken_only_if_it_would_be_late() {
-        let (mut timer, ms) = (Timer::default(), Duration::from_millis);
+        let mut timer = Timer::default();
+        let ms = Duration::from_millis;
         let at = |time| Instant(0) + ms(time);
         assert_eq!(timer.sleep(at(0)), Some(SLEEP_MAX));
         assert!(!timer.set(at(5000), at(1)));

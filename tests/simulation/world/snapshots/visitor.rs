@@ -75,7 +75,7 @@ impl Sim {
 
     fn visitor_effect(&mut self, (actor, now): (Actor, Instant), effect: Effect) {
         match effect {
-            Effect::SendMetadata { ticket, server, envelope, deadline } => {
+            Effect::SendMetadata { ticket, server, envelope, deadline, .. } => {
                 let (call, to) = (self.next_call(), self.servers[slot_of(server)].actor);
                 self.visitor().asked.insert(call, Asked { ticket, to, chunk: None });
                 self.send(actor, to, Body::Ask { call, envelope: Box::new(envelope), patience: deadline.since(now) });

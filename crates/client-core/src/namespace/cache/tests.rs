@@ -35,9 +35,9 @@ fn an_older_answer_never_replaces_a_newer_one() {
     let mut names = NameCache::new(100);
     let dir = InodeId(1);
     names.put_entry(dir, &name("a"), None, LogIndex(12));
-    names.put_entry(dir, &name("a"), Some((InodeId(5), FileKind::File)), LogIndex(10));
+    names.put_entry(dir, &name("a"), Some(Target { inode: InodeId(5), kind: FileKind::File }), LogIndex(10));
     assert_eq!(names.entry(dir, &name("a")), Found::Absent);
-    names.put_entry(dir, &name("a"), Some((InodeId(6), FileKind::File)), LogIndex(13));
+    names.put_entry(dir, &name("a"), Some(Target { inode: InodeId(6), kind: FileKind::File }), LogIndex(13));
     assert_eq!(names.entry(dir, &name("a")), Found::Present(InodeId(6)));
 }
 
@@ -88,7 +88,7 @@ fn a_complete_listing_answers_for_absent_names_and_is_served_again() {
     let (entries, end) = names.list(InodeId(1), 3, 1, true).expect("all is known");
     assert_eq!((entries[0].inode, entries.len(), end), (InodeId(6), 1, false));
     // A name of our own has no position yet: names are known, the listing is asked for again.
-    names.put_entry(InodeId(1), &name("d"), Some((InodeId(8), FileKind::File)), LogIndex(12));
+    names.put_entry(InodeId(1), &name("d"), Some(Target { inode: InodeId(8), kind: FileKind::File }), LogIndex(12));
     assert_eq!(names.entry(InodeId(1), &name("y")), Found::Absent);
     assert!(names.list(InodeId(1), 0, 10, false).is_none());
     names.put_entry(InodeId(1), &name("d"), None, LogIndex(13));
@@ -112,7 +112,7 @@ fn memory_is_bounded_and_what_was_dropped_does_not_come_back_older() {
 fn what_is_here_takes_up_its_own_changes_whatever_else_was_dropped() {
     let mut names = NameCache::new(100);
     names.put_attributes(&attributes(1, FileKind::Directory, 0), LogIndex(10));
-    names.put_entry(InodeId(1), &name("a"), Some((InodeId(2), FileKind::File)), LogIndex(10));
+    names.put_entry(InodeId(1), &name("a"), Some(Target { inode: InodeId(2), kind: FileKind::File }), LogIndex(10));
     names.put_xattr(InodeId(1), &"x".into(), Some("old".into()), LogIndex(10));
     // Something else that was seen later goes.
     names.put_attributes(&attributes(7, FileKind::File, 0), LogIndex(50));
@@ -135,12 +135,12 @@ fn what_comes_too_late_to_be_kept_still_outdates_what_is_kept() {
     let root = InodeId(1);
     names.put_attributes(&attributes(1, FileKind::Directory, 0), LogIndex(4));
     names.put_entry(root, &name("f"), None, LogIndex(5));
-    names.put_entry(root, &name("kept"), Some((InodeId(7), FileKind::File)), LogIndex(5));
+    names.put_entry(root, &name("kept"), Some(Target { inode: InodeId(7), kind: FileKind::File }), LogIndex(5));
     let value = Bytes::from_static(b"old");
     names.put_xattr(root, &Bytes::from_static(b"user.a"), Some(value), LogIndex(5));
     // Another host is about to change another name; then our own creation of this one is answered.
     names.forget_entry(root, &name("g"), LogIndex(12));
-    names.put_entry(root, &name("f"), Some((InodeId(8), FileKind::File)), LogIndex(10));
+    names.put_entry(root, &name("f"), Some(Target { inode: InodeId(8), kind: FileKind::File }), LogIndex(10));
     names.put_xattr(root, &Bytes::from_static(b"user.a"), None, LogIndex(11));
     assert_eq!(names.entry(root, &name("f")), Found::Unknown, "it is there");
     assert_eq!(names.xattr(root, &Bytes::from_static(b"user.a")), None, "it is gone");
