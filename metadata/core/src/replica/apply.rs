@@ -110,6 +110,7 @@ impl<M: Machine> Replica<M> {
         let mut changes = Batch::new();
         changes.put(members::key(), MembersRow::of(&state).encode());
         self.node.mut_store().set_members(state);
+        self.last_when_members_changed = self.node.raft.raft_log.last_index();
         Ok(changes)
     }
 

@@ -8,8 +8,9 @@
 //!   entries of earlier terms.
 //! * A server with an empty log starts from a snapshot, never from the first log entry, because only a snapshot carries
 //!   the configuration.
-//! * A change is complete only once a later entry is committed. A server applies a change when it knows that it is
-//!   committed, and stores that knowledge only with its next entry. Until then, a power cut undoes the change.
+//! * A change is complete only once an entry is committed that was appended after it took effect. A server
+//!   applies a change when it knows that it is committed, and stores that knowledge only with its next entry. Until
+//!   then, a power cut undoes the change.
 //! * A leader that must leave hands over leadership first.
 
 use super::Replica;
@@ -85,7 +86,7 @@ impl<M: Machine> Replica<M> {
 
     /// Whether this server leads, and a majority would still know the current configuration after a power cut.
     pub(crate) fn are_members_durable(&self) -> bool {
-        self.knows_its_members() && self.applied.index.0 > self.node.raft.pending_conf_index
+        self.knows_its_members() && self.applied.index.0 > self.last_when_members_changed
     }
 
     /// Whether a server takes part, as far as this server has applied.
@@ -127,7 +128,7 @@ impl<M: Machine> Replica<M> {
                 }
             }
         }
-        if self.node.raft.raft_log.last_index() == self.node.raft.pending_conf_index {
+        if self.node.raft.raft_log.last_index() == self.last_when_members_changed {
             // An idle shard has no later entry of its own. If Raft refuses this one, a later call retries.
             let _ = self.node.propose(Vec::new(), Vec::new());
         }

@@ -90,6 +90,8 @@ pub(crate) struct Replica<M> {
     /// The term and role for which the election timeout was drawn.
     drawn_for: (u64, StateRole),
     succession: Succession,
+    /// The end of the log when this process last applied a membership change.
+    last_when_members_changed: u64,
     /// Raft's hard state as of the last record that this process submitted to the log; unknown at first.
     state_written: HardState,
     ticket: u64,
@@ -141,6 +143,7 @@ impl<M: Machine> Replica<M> {
             election_ticks: ELECTION_TICKS_MIN,
             drawn_for: (u64::MAX, StateRole::Follower),
             succession: Succession::default(),
+            last_when_members_changed: 0,
             state_written: HardState::default(),
             ticket: 0,
             in_flight: VecDeque::new(),
