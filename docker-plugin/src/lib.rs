@@ -29,8 +29,8 @@ pub mod requests;
 mod restarts;
 mod run;
 pub mod server;
-pub mod state_file;
-mod status;
+mod state_file;
+pub mod status;
 mod users;
 pub mod volumes;
 

@@ -503,6 +503,7 @@ CHECKS = [
 
 
 def advance(check):
+    input("next check\n")
     try:
         next(check, None)
     except (AssertionError, OSError, threading.BrokenBarrierError):

@@ -28,6 +28,7 @@ fn the_kernel_acts_on_nothing_that_another_host_has_outdated() {
     let mut checks = Told::start(Command::new("python3").arg("-I").arg(program).args(paths));
     loop {
         match checks.answers.recv_timeout(LIMIT).expect("it answers").as_str() {
+            "next check" => {}
             "alone" => cluster.mounted(mounts[1]).restart().expect("mount"),
             "freeze storage" => cluster.server("storage-1").expect("a node").suspend().expect("frozen"),
             "thaw storage" => cluster.server("storage-1").expect("a node").signal(Signal::CONT).expect("thawed"),

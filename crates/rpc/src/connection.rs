@@ -119,7 +119,13 @@ impl Connection {
             tokio::select! {
                 reason = &mut read => reason,
                 reason = shared.run_timers() => reason,
-                reason = exit => reason,
+                reason = exit => {
+                    // The host limits its reports of closed ports, so the next attempt to connect may get none.
+                    if let Some(handler) = handler {
+                        handler.refused();
+                    }
+                    reason
+                }
                 () = shared.until_stopped() => "closed here".into(),
                 result = shared.run_writer(writer) => match result {
                     Err(error) => format!("cannot write: {}", whole(&error)).into(),

@@ -35,7 +35,7 @@ pub trait Handler: Send + Sync + 'static {
         let _ = (from, message);
     }
 
-    /// Called after each connection attempt that finds the peer's port closed: its process has exited or never started.
+    /// Called whenever the peer's port is found closed: its process has exited or never started.
     fn refused(&self) {}
 
     /// Called last when a connection ends, once per [`Self::connected`].

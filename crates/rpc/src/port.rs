@@ -25,7 +25,11 @@ pub(crate) async fn closed(address: SocketAddr) -> io::Result<io::Error> {
     // Probe repeatedly: an exiting server keeps its port open briefly after it stops answering.
     let mut pause = PAUSE_FIRST;
     loop {
-        socket.send(&[0]).await?;
+        match socket.send(&[0]).await {
+            // The answer to the previous probe has come just now.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => return Ok(error),
+            sent => sent?,
+        };
         if tokio::time::timeout(pause, socket.ready(Interest::ERROR)).await.is_ok() {
             let refused = socket.take_error()?.filter(|error| error.kind() == io::ErrorKind::ConnectionRefused);
             return refused.ok_or_else(|| io::ErrorKind::HostUnreachable.into());
@@ -40,7 +44,11 @@ pub(crate) async fn watch(shared: &Shared, server: SocketAddr) -> Arc<str> {
     loop {
         shared.until_prompt_call().await;
         tokio::time::sleep(PATIENCE).await;
-        while shared.has_prompt_call() && shared.silent_for() >= PATIENCE {
+        while shared.has_prompt_call() {
+            if shared.silent_for() < PATIENCE {
+                tokio::time::sleep(PATIENCE).await;
+                continue;
+            }
             match tokio::time::timeout(PATIENCE, closed(server)).await {
                 Ok(Ok(_)) => return "the server's port is closed".into(),
                 // Only the idle timeout ends a connection whose route may come back.

@@ -76,7 +76,7 @@ pub const NODE_HEARTBEAT: Duration = Duration::from_millis(500);
 /// The leader removes a node from its views after this long without a heartbeat, measured in the leader's own ticks.
 pub const NODE_TTL: Duration = Duration::from_millis(2500);
 /// The leader removes a node after only this long without a heartbeat, if a peer has waited as long for it in vain.
-/// A frozen node then stalls writers for less than a second.
+/// A frozen node then stalls a busy writer for less than a second.
 pub const NODE_SUSPECT_AFTER: Duration = Duration::from_millis(750);
 /// How long a primary waits for a member before it requests the member's removal from the view.
 pub const MEMBER_PATIENCE: Duration = Duration::from_secs(2);

@@ -56,6 +56,8 @@ pub(crate) struct NodeState {
     pub(crate) lost: BTreeMap<NodeId, Instant>,
     /// Nodes that refused a connection, and when that was last reported to the leader.
     pub(crate) refused: BTreeMap<NodeId, Instant>,
+    /// When each node was last reported as unresponsive.
+    pub(crate) unresponsive: BTreeMap<NodeId, Instant>,
     /// The send time of the last heartbeat that the leader answered.
     pub(crate) leader_heard: Option<Instant>,
     /// The fences that wait for unsettled operations, and in how many groups.

@@ -35,9 +35,9 @@ impl Frozen {
     }
 
     /// Handles a heartbeat. Returns whether its node was believed frozen.
-    pub(super) fn hear(&mut self, node: NodeId, now: u64) -> bool {
+    pub(super) fn hear(&mut self, node: NodeId, now: u64, has_restarted: bool) -> bool {
         let Some(heard) = self.nodes.remove(&node) else { return false };
-        if now - heard <= ticks(NODE_TTL) {
+        if now - heard <= ticks(NODE_TTL) && !has_restarted {
             self.cautious_until = now + CAUTION_TICKS;
         }
         true

@@ -80,8 +80,9 @@ impl Heartbeats {
         self.admission.admit(&heartbeat, evidence.as_ref(), Incumbent::of(before, record, is_active), tick)?;
         let heard = Heard::new(heartbeat, evidence, extras, before, tick, cx.clock.now());
         let changed = before.is_none_or(|old| heard.differs_from(old)) || record.is_none();
+        let has_restarted = before.is_some_and(|old| old.incarnations_since != heard.incarnations_since);
         self.heard.insert(node, heard);
-        let has_thawed = self.frozen.hear(node, tick);
+        let has_thawed = self.frozen.hear(node, tick, has_restarted);
         Ok(if changed || has_thawed { Beat::Changed } else { Beat::Same })
     }
 
@@ -105,7 +106,12 @@ impl Heartbeats {
         // If the reporter's heartbeats are late too, the fault may be this server's.
         let is_heard = live.heard().contains_key(&reporter) && live.silent_for(reporter) <= HEARTBEAT_TICKS;
         let silent_for = live.silent_for(member.node);
-        is_current && is_heard && self.frozen.report(member.node, cx.clock.ticks(), silent_for)
+        // A removal that leaves a group too few members ends no wait, and would cost a resync before the next write.
+        let is_dispensable = live.machine.groups.of(member.node).all(|(group, row)| {
+            let others = row.view.in_sync.iter().filter(|other| other.node != member.node).count();
+            others == 0 || others == row.view.in_sync.len() || others >= live.machine.min_in_sync(group)
+        });
+        is_current && is_heard && is_dispensable && self.frozen.report(member.node, cx.clock.ticks(), silent_for)
     }
 
     /// Records that a node is about to stop.

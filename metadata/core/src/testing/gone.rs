@@ -116,6 +116,14 @@ fn an_unresponsive_node_leaves_once_it_has_missed_a_heartbeat() {
 }
 
 #[test]
+fn an_unresponsive_node_stays_if_its_groups_could_not_write_without_it() {
+    let mut world = World::formed(3, 3);
+    world.storage.get_mut(&1).unwrap().alive = false;
+    world.run(ticks(NODE_TTL) + 4 * SOON);
+    assert!(!leaves_when_reported_unresponsive(&mut world, ticks(NODE_SUSPECT_AFTER)));
+}
+
+#[test]
 fn after_a_needless_removal_only_the_heartbeat_timeout_counts() {
     let mut world = World::formed(3, 3);
     assert!(leaves_when_reported_unresponsive(&mut world, ticks(NODE_SUSPECT_AFTER)));

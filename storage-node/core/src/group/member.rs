@@ -89,7 +89,11 @@ impl Member {
     }
 
     /// Announces this member to the primary until it responds. Returns whether the next tick is needed.
-    pub(crate) fn tick(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
+    pub(crate) fn tick(&mut self, base: &Base, ctx: &mut Ctx<'_>, slept: bool) -> bool {
+        if slept {
+            // The answers may be waiting to be read.
+            self.probes = Probes::default();
+        }
         let limits = &ctx.config.limits;
         let syncing = base.view.syncing.contains(&base.me);
         let lost = match self.heard {

@@ -391,7 +391,7 @@ impl Group {
             Role::Outside if self.halt.is_some() => self.tick_halted(ctx),
             Role::Outside => self.discard(ctx),
             Role::Failed => false,
-            Role::Member(member) => member.tick(&self.base, ctx) || reads,
+            Role::Member(member) => member.tick(&self.base, ctx, slept) || reads,
             Role::Primary(primary) => primary.tick(&mut self.base, &mut self.checks, ctx, slept) || reads,
         }
     }

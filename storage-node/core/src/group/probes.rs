@@ -18,14 +18,13 @@ pub(crate) const PROBE_ROUND: u64 = 0;
 
 /// Probing starts once a peer has been awaited for this long.
 pub(crate) const PROBE_AFTER: Duration = Duration::from_millis(150);
-/// The pause between two reports to the leader, which may not have missed a heartbeat yet at the first.
+/// The pause between two reports of a node to the leader, which may not have missed a heartbeat yet at the first.
 const REPORT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A replica's probes during one wait.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
     sent_at: Option<Instant>,
-    reported_at: Option<Instant>,
     /// For each member, when the first probe after its last message was sent.
     unanswered: BTreeMap<MemberId, Instant>,
 }
@@ -44,16 +43,17 @@ impl Probes {
         }
     }
 
-    fn report(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
-        if !ctx.capabilities.unresponsive_reports || self.reported_at.is_some_and(|at| ctx.now.since(at) < REPORT_PAUSE)
-        {
+    fn report(&self, base: &Base, ctx: &mut Ctx<'_>) {
+        if !ctx.capabilities.unresponsive_reports {
             return;
         }
         for member in base.view.in_sync.iter().copied() {
             // After that, the leader's own timeout has passed.
             let is_known = self.is_unanswered(member, ctx.now, NODE_TTL);
-            if self.is_unanswered(member, ctx.now, NODE_SUSPECT_AFTER - PROBE_AFTER) && !is_known {
-                self.reported_at = Some(ctx.now);
+            let reported_at = ctx.node_state.unresponsive.get(&member.node);
+            let is_due = reported_at.is_none_or(|at| ctx.now.since(*at) >= REPORT_PAUSE);
+            if self.is_unanswered(member, ctx.now, NODE_SUSPECT_AFTER - PROBE_AFTER) && !is_known && is_due {
+                ctx.node_state.unresponsive.insert(member.node, ctx.now);
                 ctx.ask_view(Request::ReportUnresponsive { member, reporter: base.me.node });
             }
         }
