@@ -21,7 +21,7 @@ use holdfast_wire::namespace::{
 };
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::replay::Regained;
-use holdfast_wire::resume::{Claim, Resumed};
+use holdfast_wire::resume::{Claim, Resumed, UseReport};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const GROUPS: u32 = 8;
@@ -51,6 +51,8 @@ pub struct Service {
     pub holds_volume: bool,
     pub events: Vec<(u64, Event)>,
     pub stopped: Option<Vec<(InodeId, Access)>>,
+    /// The last report of what the session did under the volume lease.
+    pub use_report: Option<UseReport>,
     /// What is answered to a session that does not cache may be kept.
     pub leases: bool,
     /// No other session writes to any file.
@@ -168,6 +170,7 @@ impl Service {
             holds_volume: true,
             events: Vec::new(),
             stopped: None,
+            use_report: None,
             leases: false,
             leases_data: true,
             delegates: false,
@@ -563,7 +566,10 @@ impl Service {
                 }
                 Response::Done
             }
-            Request::ReportUses(_) => Response::Done,
+            Request::ReportUses(report) => {
+                self.use_report = Some(report.clone());
+                Response::Done
+            }
             Request::Resume(resume) => return Some(self.resume(&resume.claim)),
             Request::Detach => {
                 self.detached = true;

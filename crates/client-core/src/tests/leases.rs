@@ -7,7 +7,7 @@ use holdfast_types::InodeId;
 use holdfast_types::limits::LEASE_TTL;
 use holdfast_wire::lease::{ReadRecall, Recalled};
 use holdfast_wire::metadata::Event;
-use holdfast_wire::namespace::SetAttributes;
+use holdfast_wire::namespace::{NewNode, SetAttributes};
 use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -217,6 +217,21 @@ fn an_answer_from_before_a_recall_is_not_kept() {
 }
 
 #[test]
+fn attributes_from_before_the_recall_of_their_inode_are_not_kept() {
+    let (mut world, _) = shared(2);
+    let stat = || Call::GetAttributes { inode: ROOT };
+    world.hold_reads = true;
+    let early = world.start(stat());
+    world.run_until("it is granted", World::are_reads_held);
+    world.service.recalls.push(ReadRecall { number: 1, what: Recalled::Inode(ROOT) });
+    world.run_until("the answer", |world| world.service.recalled == 1);
+    world.release_reads();
+    world.wait(early).expect("answered");
+    world.service.index += 1;
+    assert!(!is_known(&mut world, stat()));
+}
+
+#[test]
 fn without_renewals_nothing_is_served_when_the_lease_is_over() {
     let (mut world, inode) = shared(3);
     assert!(is_known(&mut world, Call::GetAttributes { inode }));
@@ -355,6 +370,36 @@ fn what_was_used_least_recently_is_given_back() {
         world.ask(Call::GetAttributes { inode }).expect("there");
         assert!(is_known(&mut world, Call::GetAttributes { inode }), "{inode}");
     }
+}
+
+/// The leader has dropped its record of the lease, and would not recall it.
+#[test]
+fn a_grant_that_arrives_after_its_inode_was_given_back_is_void() {
+    let (mut world, inode) = shared_with(1, Config { metadata_cache_entries: 32, ..config() });
+    for n in 0..40 {
+        let create = Call::Create {
+            parent: ROOT,
+            name: name(&format!("f{n}")),
+            node: NewNode::File,
+            mode: 0o644,
+            umask: 0,
+            uid: 0,
+            gid: 0,
+            exclusive: true,
+            open: None,
+        };
+        world.ask(create).expect("created");
+    }
+    let stat = || Call::GetAttributes { inode };
+    world.hold_reads = true;
+    let delayed = world.start(stat());
+    world.run_until("it is granted", World::are_reads_held);
+    assert!(world.service.unused.is_empty(), "the next renewal offers the evicted inodes");
+    world.run_until("the return", |world| world.service.unused.contains(&inode) && world.service.recalls.is_empty());
+    world.release_reads();
+    world.wait(delayed).expect("answered");
+    assert!(!is_known(&mut world, stat()));
+    assert!(is_known(&mut world, stat()), "a later grant holds");
 }
 
 #[test]

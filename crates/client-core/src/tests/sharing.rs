@@ -6,9 +6,11 @@ use crate::{Call, ClientError, Config, HandleId, Input, Notice, OpenMode, Reply}
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, GroupId, InodeId};
 use holdfast_wire::end_reason::EndReason;
+use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::Event;
 use holdfast_wire::namespace::SetAttributes;
 use holdfast_wire::open::Access;
+use holdfast_wire::resume::{USES_MAX, Use};
 use std::time::Duration;
 
 pub(super) fn uncached(seed: u64) -> World {
@@ -51,6 +53,38 @@ fn before_it_says_that_it_stopped_everything_is_flushed_and_dropped() {
         assert_eq!(world.read(handle, 0, 10).expect("read"), [4; 10]);
         world.ask(Call::Release { handle }).expect("close");
         world.run_until("the orphan is let go", |w| !w.service.inodes.contains_key(&inode));
+    }
+}
+
+/// Recalls the volume lease, and returns the uses that the mount has reported by its release.
+fn reported_uses(world: &mut World) -> Option<Vec<(InodeId, Use)>> {
+    world.service.events.push((1, Event::RecallVolume));
+    world.run_until("the notice", |w| w.notices.contains(&Notice::VolumeRecalled { event: 1 }));
+    world.step(Input::Invalidated { event: 1 });
+    world.run_until("the release", |w| w.service.stopped.is_some());
+    world.service.use_report.take().expect("a report").uses
+}
+
+#[test]
+fn an_open_for_writing_is_reported_before_the_volume_lease_is_released() {
+    let mut world = World::new(1);
+    world.mount();
+    let (inode, _) = world.create("a");
+    world.ask(Call::Open { inode, mode: OpenMode { write: true, ..OpenMode::default() } }).expect("opened");
+    assert_eq!(reported_uses(&mut world), Some(vec![(inode, Use::Write)]));
+}
+
+#[test]
+fn more_uses_than_a_report_holds_are_reported_as_unknown() {
+    for (locks, reported) in [(USES_MAX, Some(USES_MAX)), (USES_MAX + 1, None)] {
+        let mut world = World::new(1);
+        world.mount();
+        let (inode, _) = world.create("a");
+        for end in 0..locks as u64 {
+            let lock = Lock { space: LockSpace::Range, owner: 1, pid: 1, start: 0, end, kind: Some(LockKind::Shared) };
+            assert_eq!(world.ask(Call::SetLock { inode, lock, wait: false }), Ok(Reply::Locked { granted: true }));
+        }
+        assert_eq!(reported_uses(&mut world).map(|uses| uses.len()), reported);
     }
 }
 

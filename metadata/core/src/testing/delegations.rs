@@ -112,6 +112,19 @@ fn access_to_a_delegated_file_waits_for_its_return() {
 }
 
 #[test]
+fn a_recall_ends_with_its_delegation_and_spares_the_next_one() {
+    let (mut world, first, second, f, since) = delegated();
+    look(&mut world, second);
+    world.run(3);
+    assert_eq!(wanted(&mut world, first), [(f, since)]);
+    world.mutate(first, Mutation::ReturnDelegation { inode: f, since }).unwrap();
+    world.run(3);
+    let again = open(&mut world, first, f, Access::Write);
+    assert_eq!(again.delegated, Some(again.applied));
+    assert_eq!(wanted(&mut world, first), []);
+}
+
+#[test]
 fn new_leader_knows_the_delegations() {
     let (mut world, first, second, f, since) = delegated();
     let old = world.leader(VOLUMES).unwrap();

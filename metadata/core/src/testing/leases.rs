@@ -3,6 +3,7 @@
 use super::sessions::two_sessions;
 use super::{World, create, envelope, name};
 use crate::api::{Caller, ticks};
+use crate::command::VolumesCommand;
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
 use holdfast_types::{InjectedBug, InjectedBugs, InodeId, SessionId, ShardId, Term};
 use holdfast_wire::lease::{Leased, Recalled};
@@ -217,6 +218,24 @@ fn new_leader_waits_for_the_old_leaders_leases() {
     renew(&mut world, second, 0);
     assert!(done(&mut world, made).is_some());
     world.check();
+}
+
+/// The session may have come back, and got a lease, just before the election.
+#[test]
+fn new_leader_waits_for_a_parked_session_unless_it_was_parked_two_leases_ago() {
+    let lease = LEASE_TTL + DRIFT_MARGIN;
+    for (parked_for, waits) in [(lease, true), (lease * 2, false)] {
+        let mut world = World::formed(3, 3);
+        let (first, second) = two_holders(&mut world);
+        let old = world.leader(VOLUMES).unwrap();
+        world.command(old, VolumesCommand::Park { sessions: vec![(second, true)] });
+        world.wall_ahead = parked_for;
+        world.crash(old, 1);
+        world.until("another leads", |world| world.leader(VOLUMES).is_some_and(|other| other != old));
+        let made = begin(&mut world, first, mkdir("d"), vec![ROOT]);
+        world.run(ticks(Duration::from_secs(1)));
+        assert_eq!(world.answer(made).is_none(), waits, "parked for {parked_for:?}");
+    }
 }
 
 #[test]

@@ -120,6 +120,19 @@ fn a_mount_resumes_once_with_its_files_and_locks_after_readers() {
 }
 
 #[test]
+fn a_mount_may_resume_for_a_day() {
+    let absent_for = |hours: u64| {
+        let mut outage = Outage::new();
+        outage.world.wall_ahead = Duration::from_secs(hours * 3600);
+        outage.world.tick();
+        outage.world.create(outage.other, ROOT, "unrelated", NewNode::File);
+        outage
+    };
+    absent_for(23).resume().unwrap();
+    absent_for(25).stays_out("over a day ago");
+}
+
+#[test]
 fn a_use_of_what_it_held_keeps_a_mount_out_even_if_it_was_undone() {
     let written = "changed ino2, or opened it for writing";
     let close = |inode| Mutation::Close { inode, keep_reading: false };

@@ -1,6 +1,7 @@
 //! The requests that a primary refuses, and the cost of idle groups.
 
 use super::authority::{DISK, VOLUME};
+use crate::access::NotPermitted;
 use crate::api::{Config, Effect, Input, Limits};
 use crate::local::{Cover, LocalCommand, LocalError, LocalOutcome};
 use crate::node::StorageCore;
@@ -11,7 +12,9 @@ use holdfast_types::{
     ChunkIndex, ChunkKey, Epoch, Generation, GroupId, Incarnation, InjectedBugs, InodeId, Instant, MapVersion,
     MemberId, NodeId, Sequence, SessionId, SnapshotNumber, Term, VolumeId,
 };
+use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::credential::{Caller, CredentialId, MapAccess, Operators};
 use holdfast_wire::map::{ClusterMap, MapDelta, MapUpdate, SessionGrant, View};
 use std::time::Duration;
 
@@ -374,7 +377,6 @@ fn many_idle_groups_cost_nothing_when_time_passes() {
 #[test]
 fn a_session_serves_only_its_credential_and_the_service_only_current_servers() {
     use holdfast_types::ServerId;
-    use holdfast_wire::credential::{Caller, CredentialId, MapAccess, Operators};
     let mut core = serving(Limits::default());
     let own = CredentialId(1 << 32);
     let other = CredentialId(1 << 33);
@@ -402,4 +404,14 @@ fn a_session_serves_only_its_credential_and_the_service_only_current_servers() {
             |effect: &Effect| matches!(effect, Effect::Answer { answer: ChunkAnswer::Refused(Refusal::Forbidden), .. });
         assert_eq!(effects.iter().any(forbids), !is_admitted, "{from:?} in {session}");
     }
+}
+
+#[test]
+fn only_an_unknown_operator_at_a_node_without_a_map_is_told_to_try_again() {
+    let operator = Caller::Issued(CredentialId(1 << 32));
+    let request = AdminRequest::ScrubNow;
+    let mapless = core(Limits::default());
+    assert_eq!(mapless.permit(operator, &request), Err(NotPermitted::NoMap));
+    assert!(matches!(mapless.permit(Caller::Client, &request), Err(NotPermitted::Denied(_))));
+    assert!(matches!(serving(Limits::default()).permit(operator, &request), Err(NotPermitted::Denied(_))));
 }

@@ -90,6 +90,18 @@ fn a_member_that_cannot_list_its_changes_reports_every_key() {
 }
 
 #[test]
+fn only_a_syncing_member_announces_itself_again_and_only_after_its_primary_falls_silent() {
+    for (mut rig, is_syncing) in [(Rig::new(view(2, &[PRIMARY, 3], &[1])), true), (in_sync(), false)] {
+        write(&mut rig, PRIMARY, (1, 1), BYTE);
+        rig.sent.clear();
+        for announces in [false, is_syncing] {
+            rig.tick(500);
+            assert_eq!(rig.sent.iter().any(|message| message.body == GroupBody::Here), announces);
+        }
+    }
+}
+
+#[test]
 fn only_members_of_the_view_may_fetch_blocks() {
     let mut rig = in_sync();
     for (node, reads) in [(4, 0), (3, 1)] {

@@ -1,6 +1,7 @@
 //! The guards of a read at a member other than the primary, one by one.
 
 use super::rig::{BYTE, CHUNK, Rig, SESSION, view};
+use crate::api::Input;
 use crate::local::Origin;
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::{ChunkKey, Epoch, GroupRange, OpCount, OpNumber, SetId, Term};
@@ -188,4 +189,17 @@ fn reads_in_flight_end_with_their_view_their_stream_and_their_session() {
         end(&mut rig);
         assert_eq!(is_served(&rig, id), Some(false));
     }
+}
+
+#[test]
+fn a_cancellation_drops_only_its_own_read() {
+    let mut rig = in_sync();
+    let cancelled = read(&mut rig, false);
+    let other = read(&mut rig, false);
+    rig.step(Input::Cancelled { id: cancelled });
+    // The second read needs a round of its own.
+    for node in [PRIMARY, 3, PRIMARY, 3] {
+        confirm(&mut rig, node);
+    }
+    assert_eq!([cancelled, other].map(|id| is_served(&rig, id)), [None, Some(true)]);
 }

@@ -7,9 +7,11 @@ use crate::invariants::observe;
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOutcome, Made};
 use bytes::Bytes;
 use holdfast_types::checksum::crc32;
-use holdfast_types::{Epoch, GroupId, Incarnation, MemberId, NodeId, OpCount, OpNumber, SessionId, Term};
+use holdfast_types::{
+    ChunkIndex, ChunkKey, Epoch, GroupId, Incarnation, MemberId, NodeId, OpCount, OpNumber, SessionId, Term,
+};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
-use holdfast_wire::group::{Difference, GroupBody, GroupMessage};
+use holdfast_wire::group::{COMPARE_CHUNKS_MAX, Difference, GroupBody, GroupMessage};
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::Request;
 
@@ -333,6 +335,39 @@ fn a_damaged_chunk_is_adopted_only_with_the_checksums_that_its_source_reported()
     }
 }
 
+/// A reconciling primary that has asked node 2 for its damaged block, because the chunk differs there.
+fn unable_to_copy(theirs: Difference) -> Rig {
+    let mut rig = comparing();
+    rig.store.damaged.insert((G, CHUNK, 0));
+    rig.hear(2, rig.differences(2, &[theirs]));
+    rig.tick(50);
+    rig.sync();
+    rig
+}
+
+#[test]
+fn a_damaged_chunk_that_its_source_lacks_is_deleted() {
+    let mut rig = unable_to_copy(Difference { chunk: CHUNK, length: 0, sums: Vec::new(), contenders: Vec::new() });
+    rig.answer_fetches(b"");
+    assert_eq!(rig.given.last().map(|(_, op)| &op.change), Some(&Change::DeleteChunk { chunk: CHUNK }));
+}
+
+#[test]
+fn a_late_reply_to_an_earlier_fetch_does_not_end_an_adoption() {
+    let theirs = [9; 4096];
+    let differs = Difference { chunk: CHUNK, length: 4096, sums: vec![crc32(&theirs)], contenders: Vec::new() };
+    let mut rig = unable_to_copy(differs);
+    let id = rig.last_to(2, |body| if let GroupBody::Fetch { id, .. } = body { Some(*id) } else { None }).unwrap();
+    rig.sent.clear();
+    // The first reply ends the verification, and the adoption begins.
+    for _ in 0..2 {
+        rig.hear(2, GroupBody::Fetched { id, chunk: CHUNK, blocks: Vec::new() });
+    }
+    assert_eq!(rig.changes(), 0);
+    rig.answer_fetches(&theirs);
+    assert_eq!(rig.changes(), 1);
+}
+
 /// As with a block that a version shares with an older one, reconciliation ends without having read it.
 #[test]
 fn the_retry_of_a_write_to_a_damaged_block_waits_for_its_repair() {
@@ -351,6 +386,51 @@ fn the_retry_of_a_write_to_a_damaged_block_waits_for_its_repair() {
     rig.sync();
     rig.acknowledge(2);
     assert!(is_done(&rig, retry) && rig.store.damaged.is_empty());
+}
+
+#[test]
+fn a_syncing_member_that_has_not_announced_itself_is_told_of_the_epoch_once_a_second() {
+    let mut rig = Rig::serving(&[1, 2], &[3]);
+    let nudge = GroupBody::Idle { stream: 0, position: 0 };
+    for (ms, nudges) in [(50, 1), (500, 1), (500, 2)] {
+        rig.tick(ms);
+        assert_eq!(rig.sent.iter().filter(|message| message.to == member(3) && message.body == nudge).count(), nudges);
+    }
+}
+
+#[test]
+fn a_resync_compares_more_chunks_than_one_comparison_holds() {
+    let mut rig = Rig::serving(&[1, 2], &[3]);
+    let chunks: Vec<ChunkKey> =
+        (0..=COMPARE_CHUNKS_MAX as u64).map(|index| ChunkKey { index: ChunkIndex(index), ..CHUNK }).collect();
+    rig.store.groups.entry(G).or_default().chunks.extend(chunks.iter().map(|chunk| (*chunk, vec![7])));
+    rig.hear(3, GroupBody::Here);
+    rig.tick(50);
+    let mut compared = Vec::new();
+    for _ in 0..2 {
+        rig.sync();
+        let digests = rig.last_to(3, |body| match body {
+            GroupBody::Compare { chunks, .. } => Some(chunks.clone()),
+            _ => None,
+        });
+        compared.extend(digests.unwrap().iter().map(|digest| digest.chunk));
+        rig.hear(3, rig.differences(3, &[]));
+    }
+    assert_eq!(compared, chunks);
+}
+
+#[test]
+fn a_syncing_member_is_dropped_once_its_backlog_exceeds_the_limit() {
+    let mut rig = Rig::serving(&[1, 2], &[3]);
+    // Each write has one byte.
+    rig.core.config.limits.syncing_bytes = 2;
+    rig.hear(3, GroupBody::Here);
+    rig.tick(50);
+    for (sequence, interrupted) in [(1, 0), (2, 0), (3, 1)] {
+        rig.ask(rig.writing(sequence));
+        rig.tick(50);
+        assert_eq!(rig.core.counters().resyncs_interrupted, interrupted, "after write {sequence}");
+    }
 }
 
 #[test]
