@@ -265,7 +265,10 @@ impl Policy {
             awaited.claim |= waits;
             !waits
         });
-        let found = claimed.map(|(start, end)| (start, end.min(limit))).find(|(start, end)| {
+        // Without a lease, another host's write could land between the two parts of a cut range.
+        let may_cut = self.buffers() || self.is_refused;
+        let whole = claimed.filter(|(_, end)| *end <= limit || may_cut);
+        let found = whole.map(|(start, end)| (start, end.min(limit))).find(|(start, end)| {
             awaited.trim |= *end > file.trim_from();
             *end <= file.trim_from() && start < end && !file.data.overlaps_in_flight(*start, *end)
         });

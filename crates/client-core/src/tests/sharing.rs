@@ -433,6 +433,18 @@ fn an_append_after_another_hosts_takes_one_reservation_and_one_commit() {
 }
 
 #[test]
+fn a_write_across_the_end_reaches_storage_whole() {
+    let mut world = uncached(1);
+    let (_, handle) = world.create("f");
+    world.write(handle, 0, vec![1; 100]).expect("written");
+    let write = world.start(Call::Write { handle, offset: 50, data: vec![2; 100].into(), clear_set_ids: false });
+    let stored = |world: &World| world.service.chunks.values().flatten().filter(|byte| **byte == 2).count();
+    world.run_until("storage to have some of it", |world| stored(world) > 0);
+    assert_eq!(stored(&world), 100);
+    world.wait(write).expect("written");
+}
+
+#[test]
 fn overwrites_in_flight_do_not_keep_other_hosts_from_the_end() {
     let mut world = uncached(1);
     let (inode, plain, log) = appender(&mut world);
