@@ -50,6 +50,9 @@ fn message<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) ->
     true
 }
 
+/// The flags of a header.
+const FLAGS: std::ops::Range<usize> = 10..12;
+
 /// Decodes a header as it is, and with the checksum that a deliberate sender would give it.
 fn header(bytes: &[u8]) -> bool {
     let Some(given) = bytes.first_chunk::<HEADER_BYTES>() else { return false };
@@ -58,7 +61,11 @@ fn header(bytes: &[u8]) -> bool {
     sum.copy_from_slice(&holdfast_types::checksum::crc32(fields).to_le_bytes());
     assert!(Header::decode(given).is_err() || *given == summed, "a wrong checksum is accepted");
     Header::decode(&summed).is_ok_and(|header| {
-        assert_eq!(header.encode(), summed, "two readings of one header");
+        let encoded = header.encode();
+        // A reader ignores the flag and the unused field, which the checksum follows.
+        for kept in [0..FLAGS.start, FLAGS.end..HEADER_BYTES - 8] {
+            assert_eq!(encoded[kept.clone()], summed[kept], "two readings of one header");
+        }
         !Build::of_hello(&header).to_string().is_empty()
     })
 }

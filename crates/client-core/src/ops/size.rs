@@ -36,6 +36,7 @@ pub(super) fn advance(cx: &mut Context, data: &mut FileData, writes: &mut Writes
     let is_batched = is_batched(cx, &data.files, &writes.space, inode);
     let is_free = |file: &&mut File| file.queue.current().is_none() && !cx.log.changes(inode);
     let Some(file) = data.files.get_mut(inode).filter(is_free) else { return };
+    let stored_end = file.stored_end();
     match policy.next_step(file) {
         Some(Step::Refresh) => {
             file.begin_refresh();
@@ -70,6 +71,8 @@ pub(super) fn advance(cx: &mut Context, data: &mut FileData, writes: &mut Writes
         Some(Step::CheckRaced) => check_raced(cx, data, inode),
         Some(Step::Append) => append::begin(cx, data, &mut writes.space, inode),
         Some(Step::FailAppends) => append::fail_all(&mut cx.sink, &mut data.files, inode, &ClientError::Stale),
+        // The policy has extended the file. Dirty bytes that waited for a claim need none now, and may be flushed.
+        None if file.stored_end() > stored_end => _ = data.files.touch(inode),
         None => {}
     }
 }
