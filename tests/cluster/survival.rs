@@ -295,7 +295,7 @@ fn make_unrecoverable(cluster: &mut Cluster, mount: usize) {
     std::fs::rename(&file, &hidden).expect("hidden");
     signal_worker(cluster, mount, Signal::KILL);
     until("replacement workers to fail", LIMIT, || {
-        let log = cluster.mounted(mount).process().log_tail();
+        let log = cluster.mounted(mount).process().log();
         anyhow::ensure!(log.contains("workers of the mount exit as soon as they start"), "{log}");
         Ok(())
     })
