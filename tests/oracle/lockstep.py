@@ -108,6 +108,8 @@ class Lockstep:
         is_timed = view is not None and rules.stores_set_the_time_at_write_back(step, view[0])
         if is_timed:
             self.publish_stores()
+            # ext4 sets the time only in the fault on a clean page (`ext4_page_mkwrite`), and an unlock cleans none.
+            self.reference.call(call(step.process, "msync", view=step.get("view")))
         self._prepare(step, slots)
         found = (perform or self.agents.call)(step)
         if self.is_allowed_refusal(step, slots, found):
