@@ -55,8 +55,8 @@ fn postgresql_passes_pgbench_and_its_checks() {
     let local = local_folder();
     let server = Postgres::create(&at, local.path());
     server.start();
-    server.run(&["pgbench", "-i", "-q", "-s", "3"]).expect("pgbench -i");
-    let seconds = if long() { "60" } else { "8" };
+    let (scale, seconds) = if long() { ("3", "60") } else { ("1", "8") };
+    server.run(&["pgbench", "-i", "-q", "-s", scale]).expect("pgbench -i");
     let said = server.run(&["pgbench", "-c", "4", "-j", "2", "-T", seconds]).expect("pgbench");
     assert!(said.contains("number of failed transactions: 0"), "{said}");
     let tps = said.lines().find(|line| line.starts_with("tps")).unwrap_or_default();
@@ -87,7 +87,8 @@ fn a_second_postgresql_is_refused_without_its_lock_file() {
     if !can_mount("a_second_postgresql_is_refused_without_its_lock_file", &PROGRAMS) {
         return;
     }
-    let mut cluster = Cluster::start(&Options::default()).expect("a cluster");
+    let small = Options { metadata: 1, storage: 1, replicas: 1, ..Options::default() };
+    let mut cluster = Cluster::start(&if long() { Options::default() } else { small }).expect("a cluster");
     let first = cluster.mount().expect("mounted");
     let folder = cluster.mounted(first).path().join("db");
     std::fs::create_dir(&folder).expect("made");
@@ -154,7 +155,7 @@ fn each_snapshot_of_a_busy_postgresql_starts_as_a_clone_and_passes_its_checks() 
                 assert!(said.contains("number of failed transactions: 0"), "{said}");
             }
         });
-        for round in 0..if long() { 20 } else { 3 } {
+        for round in 0..if long() { 20 } else { 2 } {
             // Every other snapshot follows a checkpoint, so that tables change between snapshots, and not only the log.
             if round % 2 == 1 {
                 server.run(&["psql", "-c", "CHECKPOINT"]).expect("a checkpoint");

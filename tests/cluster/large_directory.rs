@@ -1,6 +1,7 @@
 //! A very large directory: listed completely from another host while names come and go, looked up, and removed.
 //!
-//! It has ten thousand entries by default, ten million with `HOLDFAST_TEST_LONG=1`, or `HOLDFAST_TEST_ENTRIES`.
+//! It has ten million entries with `HOLDFAST_TEST_LONG=1`, or `HOLDFAST_TEST_ENTRIES`. By default it has five thousand,
+//! which is more than a mount fetches at once.
 
 use crate::memory::{MIB, metadata_pids, status};
 use holdfast_tests::report::long;
@@ -22,7 +23,7 @@ const ENTRY_BYTES: u64 = 4 << 10;
 
 fn entries() -> u64 {
     let said = std::env::var("HOLDFAST_TEST_ENTRIES").ok().and_then(|text| text.parse().ok());
-    said.unwrap_or(if long() { 10_000_000 } else { 10_000 })
+    said.unwrap_or(if long() { 10_000_000 } else { 5_000 })
 }
 
 fn make_node(path: &Path) {

@@ -19,6 +19,8 @@ const BLOCK: usize = 4096;
 /// The numbers of acknowledged writes and of reads over which a rate is measured.
 const WRITES: u64 = 150;
 const READS: u64 = 300;
+/// The pause between two reads of a thread while no rate is measured. It leaves CPU time to other tests.
+const READ_PAUSE: Duration = Duration::from_millis(20);
 
 fn options() -> Options {
     Options { faults: true, ..Options::default() }
@@ -49,14 +51,18 @@ fn check_files(at: &Path) {
 struct Readers {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
+    /// They read without pauses until `done` reaches this.
+    goal: Arc<AtomicU64>,
     threads: Vec<JoinHandle<Result<()>>>,
 }
 
 impl Readers {
     fn start(at: &Path) -> Self {
         let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let goal = Arc::new(AtomicU64::new(0));
         let read = |thread: usize| {
             let (stop, done, at): (_, _, PathBuf) = (Arc::clone(&stop), Arc::clone(&done), at.join("files"));
+            let goal = Arc::clone(&goal);
             std::thread::spawn(move || {
                 for round in thread.. {
                     if stop.load(Ordering::Relaxed) {
@@ -71,17 +77,20 @@ impl Readers {
                     let mut block = vec![0; BLOCK];
                     file.read_exact_at(&mut block, offset as u64)?;
                     ensure!(block == content(number)[offset..offset + BLOCK], "file {number} at {offset}");
-                    done.fetch_add(1, Ordering::Relaxed);
+                    if done.fetch_add(1, Ordering::Relaxed) >= goal.load(Ordering::Relaxed) {
+                        std::thread::sleep(READ_PAUSE);
+                    }
                 }
                 Ok(())
             })
         };
         let threads = (0..2).map(read).collect();
-        Self { stop, done, threads }
+        Self { stop, done, goal, threads }
     }
 
     fn wait_for(&self, count: u64) -> Result<()> {
         let goal = self.done.load(Ordering::Relaxed) + count;
+        self.goal.store(goal, Ordering::Relaxed);
         until(&format!("{count} more reads"), LIMIT, || {
             ensure!(!self.threads.iter().any(JoinHandle::is_finished), "a reader has ended");
             let now = self.done.load(Ordering::Relaxed);

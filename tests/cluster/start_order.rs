@@ -66,11 +66,13 @@ fn single_processes_start_in_random_orders() {
     let seed = holdfast_tests::report::seed();
     println!("HOLDFAST_SEED={seed}");
     let mut prng = Prng::new(seed);
-    let orders = [(); 6].map(|()| {
+    let random_order = |_| {
         let mut names = [kind("metadata"), kind("storage"), kind("mount")].concat();
         prng.shuffle(&mut names);
         let order = names.into_iter().map(|name| vec![name]).collect();
         (order, Duration::from_millis(prng.between(0, 2000)))
-    });
+    };
+    let count = if holdfast_tests::report::long() { 6 } else { 2 };
+    let orders: Vec<Order> = (0..count).map(random_order).collect();
     start_each(&orders);
 }

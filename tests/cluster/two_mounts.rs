@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use holdfast_tests::{Cluster, Options, can_mount, note};
+use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::prng::Prng;
 
 /// A small random generator, so that a failure can be reproduced from its seed.
@@ -181,14 +182,14 @@ fn two_mounts_see_one_file_system() {
     note(&format!("two mounts: {} operations on both agreed with the model", count + count / 3));
 }
 
-/// Records that each host appends to a log.
-const RECORDS: u32 = 5_000;
+/// Records that each host appends to a log: enough for it to grow into a second chunk.
+const RECORDS: u32 = 1_000;
 const RECORDS_LONG: u32 = 100_000;
 
 /// A record: its writer, its number, and derived bytes, from a few bytes to several blocks long.
 fn record(who: u8, number: u32) -> Vec<u8> {
     let mut prng = Prng::new(u64::from(who) << 32 | u64::from(number));
-    let length = if prng.chance(1, 50) { prng.between(4_000, 20_000) } else { prng.between(0, 600) };
+    let length = if prng.chance(1, 5) { prng.between(4_000, 20_000) } else { prng.between(0, 600) };
     let mut record = vec![who];
     record.extend(number.to_le_bytes());
     let begins = record.len();
@@ -241,6 +242,7 @@ fn appends_from_two_mounts_never_overwrite_each_other() {
     for mount in &mounts {
         let log = std::fs::read(mount.join("log")).expect("readable");
         assert_eq!(records_in(&log), written, "through {}", mount.display());
+        assert!(log.len() as u64 > CHUNK_BYTES, "no record crossed the end of a chunk");
     }
     note(&format!("two hosts appended {all} records to one log: {:.0} /s", f64::from(all) / took));
 }

@@ -22,6 +22,8 @@ fn the_deb_installs_and_matches_the_tarball() {
     let folder = temporary_folder("package", None, &janitor).expect("a folder");
     let mut build = Command::new(repository().join("deploy/package/build.sh"));
     build.arg(holdfast().expect("built")).arg(folder.join("packages"));
+    // The default level only makes this test slower.
+    build.env("DPKG_DEB_COMPRESSOR_LEVEL", "1");
     let packages = must(&mut build, LIMIT).unwrap_or_else(|error| panic!("{error:#}"));
 
     let mut install = Command::new("unshare");
