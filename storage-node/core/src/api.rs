@@ -247,6 +247,18 @@ pub enum Input {
     },
 }
 
+/// What a numbered change waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Awaited {
+    /// The primary's disk.
+    Disk,
+    /// Other members, after the primary's disk had finished.
+    Members {
+        /// The node of a member that has still not acknowledged the change.
+        lagging: Option<NodeId>,
+    },
+}
+
 /// An action for the shell. Effects must start in the order given.
 #[derive(Clone, Debug)]
 pub enum Effect {
@@ -258,7 +270,7 @@ pub enum Effect {
         ticket: Ticket,
         /// What to do.
         command: LocalCommand,
-        /// The request that waits for it, if one does.
+        /// The request that waits for it, if one does. A lookup for a change that is waiting for its turn names none.
         request: Option<u64>,
     },
     /// A message to another node, sent in order. Without a connection the shell drops it, connects, and reports
@@ -281,8 +293,8 @@ pub enum Effect {
         answer: ChunkAnswer,
         /// Bytes of a read.
         payload: Bytes,
-        /// For a change, the node of a member that has still not acknowledged it.
-        lagging: Option<NodeId>,
+        /// What a numbered change waited for last. `None` for a read, and for a request that never had its turn.
+        awaited: Option<Awaited>,
     },
     /// A `Promote`, `Evict` or `ReportGone` request for the metadata leader. The reply is an [`Input::ViewAnswer`].
     AskView {

@@ -33,7 +33,7 @@ mod span;
 mod tests;
 
 pub use access::NotPermitted;
-pub use api::{Config, Counters, Effect, Input, Limits, Scrubbed};
+pub use api::{Awaited, Config, Counters, Effect, Input, Limits, Scrubbed};
 pub use capabilities::Capabilities;
 pub use catch_up::{CatchUp, Moment};
 pub use lineage::Lineage;

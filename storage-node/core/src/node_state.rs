@@ -1,7 +1,7 @@
 //! State that all groups of a slice share during a step: time, map, effects, tickets and limits.
 
 use crate::access::Access;
-use crate::api::{Config, Counters, Effect};
+use crate::api::{Awaited, Config, Counters, Effect};
 use crate::capabilities::Capabilities;
 use crate::families::Families;
 use crate::local::{LocalCommand, Ticket};
@@ -149,14 +149,14 @@ impl Ctx<'_> {
     /// Answers a request, once; a request that was cancelled or answered before gets nothing.
     pub(crate) fn answer(&mut self, id: u64, answer: ChunkAnswer, payload: Bytes) {
         if self.node_state.answered(id).is_some() {
-            self.effects.push(Effect::Answer { id, answer, payload, lagging: None });
+            self.effects.push(Effect::Answer { id, answer, payload, awaited: None });
         }
     }
 
-    /// Like [`Self::answer`], for a numbered change. A member on the `lagging` node has not acknowledged it.
-    pub(crate) fn answer_change(&mut self, id: u64, answer: ChunkAnswer, lagging: Option<NodeId>) {
+    /// Like [`Self::answer`], for a numbered change.
+    pub(crate) fn answer_change(&mut self, id: u64, answer: ChunkAnswer, awaited: Awaited) {
         if self.node_state.answered(id).is_some() {
-            self.effects.push(Effect::Answer { id, answer, payload: Bytes::new(), lagging });
+            self.effects.push(Effect::Answer { id, answer, payload: Bytes::new(), awaited: Some(awaited) });
         }
     }
 

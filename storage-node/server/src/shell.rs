@@ -14,7 +14,7 @@ use crate::status::SharedStatus;
 use crate::timings::{Answered, RequestTimings};
 use holdfast_storage_core::combine::Acknowledgements;
 use holdfast_storage_core::local::LocalError;
-use holdfast_storage_core::{CatchUp, Effect, Input, Moment, Scrubbed};
+use holdfast_storage_core::{Awaited, CatchUp, Effect, Input, Moment, Scrubbed};
 use holdfast_types::{DiskId, Incarnation, MapVersion, MemberId, NodeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::credential::Operators;
@@ -98,7 +98,7 @@ impl Shell {
             Effect::SendPeer { to, message, payload, request } => {
                 self.peers.send(to, &message, payload, self.timings.sent(&message, request))
             }
-            Effect::Answer { id, answer, payload, lagging } => self.answer(id, &answer, payload, lagging),
+            Effect::Answer { id, answer, payload, awaited } => self.answer(id, &answer, payload, awaited),
             Effect::AskView { token, request } => self.ask(token, request),
             Effect::FetchMap { .. } => {
                 fetch_map(&self.control, &self.shared_status, Weak::clone(&self.owner), &self.fetching, &self.runtime)
@@ -132,7 +132,7 @@ impl Shell {
         }
     }
 
-    fn answer(&mut self, id: u64, answer: &ChunkAnswer, payload: bytes::Bytes, lagging: Option<NodeId>) {
+    fn answer(&mut self, id: u64, answer: &ChunkAnswer, payload: bytes::Bytes, awaited: Option<Awaited>) {
         let refusal = if let ChunkAnswer::Refused(refusal) = answer { Some(refusal) } else { None };
         let is_admitted = !matches!(
             refusal,
@@ -140,7 +140,7 @@ impl Shell {
         );
         let caller = self.requests.take(id, is_admitted);
         let bytes = payload.len();
-        let answered = self.timings.answered(id, caller.as_ref().map(|(_, arrived)| *arrived), lagging);
+        let answered = self.timings.answered(id, caller.as_ref().map(|(_, arrived)| *arrived), awaited);
         if let Some((respond, _)) = caller {
             if refusal == Some(&Refusal::Forbidden) {
                 self.audit.refused(respond.link().peer().caller(), CHUNK_REFUSED);

@@ -4,13 +4,13 @@
 //! arrival ──queue──▶ in the core ──turn──▶ given to the disk ──disk──▶ durable here ──members──▶ committed, answered
 //! ```
 //!
-//! The core's effects name the request that each disk command and message serves, and the member that an answered
-//! change still waits for. This module adds the clock and the trace fields of frames.
+//! The core's effects name the request that each disk command and message serves, and what an answered change
+//! waited for. This module adds the clock and the trace fields of frames.
 
 use crate::metrics::Metrics;
 use holdfast_rpc::{Delay, PeerIdentity, Role, Stage};
-use holdfast_storage_core::Input;
 use holdfast_storage_core::local::{LocalCommand, Ticket};
+use holdfast_storage_core::{Awaited, Input};
 use holdfast_telemetry::trace::{self, Kind, Span, TraceContext};
 use holdfast_types::{GroupId, NodeId};
 use holdfast_wire::chunk::Refusal;
@@ -150,26 +150,27 @@ impl RequestTimings {
         }
     }
 
-    /// Splits the time of a request that is being answered into its stages. `lagging` comes from the core's answer.
-    pub fn answered(&mut self, id: u64, arrived: Option<Instant>, lagging: Option<NodeId>) -> Option<Answered> {
+    /// Splits the time of a request that is being answered into its stages. `awaited` comes from the core's answer.
+    pub fn answered(&mut self, id: u64, arrived: Option<Instant>, awaited: Option<Awaited>) -> Option<Answered> {
         let request = self.requests.remove(&id)?;
         let arrived = arrived?;
         let now = Instant::now();
         // Without a member's message, the wait ended with a timeout or a new view.
-        let member = match self.step {
-            Step::Peer(from, reported) => Some((identity(from), reported)),
-            _ => lagging.map(|node| (identity(node), None)),
+        let member = match (&self.step, awaited) {
+            (Step::Peer(from, reported), _) => Some((identity(*from), *reported)),
+            (_, Some(Awaited::Members { lagging: Some(node) })) => Some((identity(node), None)),
+            _ => None,
         };
-        // A retry, or a request refused in the queue, has no command of its own. The step shows what it waited for.
-        let unseen = match self.step {
-            Step::Peer(..) => Stage::Members,
-            Step::Local(took) if took * 2 >= now - request.taken => Stage::Disk,
-            _ => Stage::Turn,
+        // A retry, or a request refused in the queue, has no disk command of its own, and so a single stage.
+        let single = match awaited {
+            None => Stage::Turn,
+            Some(Awaited::Disk) => Stage::Disk,
+            Some(Awaited::Members { .. }) => Stage::Members,
         };
         let InFlight { taken, to_disk, local, .. } = request;
         let stages = [
             Some((Stage::Queue, arrived..taken)),
-            Some(to_disk.map_or((unseen, taken..now), |to_disk| (Stage::Turn, taken..to_disk))),
+            Some(to_disk.map_or((single, taken..now), |to_disk| (Stage::Turn, taken..to_disk))),
             to_disk.map(|to_disk| (Stage::Disk, to_disk..local.unwrap_or(now))),
             local.map(|local| (Stage::Members, local..now)),
         ];
@@ -323,7 +324,9 @@ mod tests {
     fn answer(mut timings: RequestTimings, last: &Input, header: TraceContext) -> Answered {
         timings.steps(last, header);
         let lagging = matches!(last, Input::Tick).then_some(NodeId(3));
-        let answered = timings.answered(5, Some(timings.requests[&5].taken), lagging).expect("in flight");
+        let answered = timings
+            .answered(5, Some(timings.requests[&5].taken), Some(Awaited::Members { lagging }))
+            .expect("in flight");
         assert!(timings.requests.is_empty() && timings.tickets.is_empty());
         answered
     }

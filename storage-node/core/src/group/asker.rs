@@ -13,12 +13,19 @@ pub(crate) struct Asker {
     pub(crate) id: u64,
     pub(crate) origin: Origin,
     pub(crate) requester: Requester,
+    /// The request has stayed in the queue beyond the step in which it arrived.
+    pub(crate) awaits_turn: bool,
 }
 
 impl Asker {
+    /// The request that a lookup names in its effect. Later lookups are part of the wait for its turn, and name none.
+    pub(crate) fn named_by_lookups(self) -> Option<u64> {
+        (!self.awaits_turn).then_some(self.id)
+    }
+
     /// Gives the disk a command that reads a family's chunks as the sender sees them.
     pub(crate) fn look_up(self, base: &mut Base, ctx: &mut Ctx<'_>, family: VolumeId, command: LocalCommand, tag: Tag) {
         let command = self.requester.through(ctx.map, &ctx.node_state.families, family, command);
-        base.local_for(ctx, Some(self.id), command, tag);
+        base.local_for(ctx, self.named_by_lookups(), command, tag);
     }
 }

@@ -20,6 +20,7 @@
 //!   each promotion. The metadata leader relies on this to tell a restored copy of a disk from the members that kept
 //!   their data.
 
+use crate::api::Awaited;
 use crate::group::base::{Base, Tag};
 use crate::group::query::Query;
 use crate::group::stream::{Ack, StreamOut};
@@ -71,6 +72,8 @@ struct PendingOp {
     reshapes: bool,
     /// Durable on this disk.
     local_done: bool,
+    /// A counted member lacked it when this disk had finished.
+    awaits_members: bool,
     /// It was numbered in an older epoch as well, so it may be on the disk already.
     again: bool,
     /// The local disk refused it. The refusal is sent only after reconciliation has undone it on the other members.
@@ -316,6 +319,7 @@ impl Pipeline {
             request,
             reshapes,
             local_done: false,
+            awaits_members: false,
             again: false,
             failed: None,
         };
@@ -347,13 +351,19 @@ impl Pipeline {
     /// Records this disk's result for an operation. Returns whether the operation is pending.
     pub(crate) fn record_local_result(
         &mut self,
+        base: &Base,
         ctx: &Ctx<'_>,
         count: OpCount,
         result: Result<(), LocalError>,
     ) -> bool {
+        let holds = |member| self.stream(member).is_some_and(|stream| stream.acked_count >= count);
+        let members_hold_it = base.others_in_sync().chain(self.promoting()).all(holds);
         let Some(op) = self.ops.get_mut(&count) else { return false };
         match result {
-            Ok(()) => op.local_done = true,
+            Ok(()) => {
+                op.local_done = true;
+                op.awaits_members = !members_hold_it;
+            }
             Err(error) => {
                 let uncertain = || Refusal::NotServing { reason: format!("outcome unknown: {error}") };
                 // Reservations in flight can overshoot the low mark of a small disk. A purge will make room.
@@ -418,12 +428,16 @@ impl Pipeline {
         }
         let Some(request) = op.request else { return };
         let answer = refusal.map_or(ChunkAnswer::Done { number: op.number }, ChunkAnswer::Refused);
-        ctx.answer_change(request, answer, self.lagging(op.number.count));
+        ctx.answer_change(request, answer, self.awaited(&op));
     }
 
-    /// The node of a member that has not acknowledged an operation.
-    fn lagging(&self, count: OpCount) -> Option<NodeId> {
-        self.streams.values().find(|stream| stream.acked_count < count).map(|stream| stream.member.node)
+    /// What an operation waits for, or waited for last.
+    fn awaited(&self, op: &PendingOp) -> Awaited {
+        if !op.awaits_members {
+            return Awaited::Disk;
+        }
+        let lagging = self.streams.values().find(|stream| stream.acked_count < op.number.count);
+        Awaited::Members { lagging: lagging.map(|stream| stream.member.node) }
     }
 
     /// Makes a retry the request that gets the result of its pending operation. Returns whether there is one.
@@ -431,7 +445,7 @@ impl Pipeline {
         let Some(&count) = self.index.get(&origin.key()) else { return false };
         let Some(op) = self.ops.get_mut(&count).filter(|op| repeats(change, &op.change)) else { return false };
         if let Some(older) = op.request.replace(id) {
-            ctx.answer_change(older, ChunkAnswer::Refused(superseded()), self.lagging(count));
+            ctx.answer_change(older, ChunkAnswer::Refused(superseded()), self.awaited(&self.ops[&count]));
         }
         true
     }

@@ -90,7 +90,10 @@ impl Primary {
             Err(refusal) => Err(refusal),
         };
         match queued {
-            Ok(()) => self.pump(base, ctx),
+            Ok(()) => {
+                self.pump(base, ctx);
+                self.queue.begin_wait(id);
+            }
             Err(refusal) => ctx.refuse(id, refusal),
         }
     }
@@ -155,7 +158,7 @@ impl Primary {
         count: OpCount,
         result: Result<(), LocalError>,
     ) {
-        if !self.pipeline.record_local_result(ctx, count, result) {
+        if !self.pipeline.record_local_result(base, ctx, count, result) {
             return;
         }
         if result.is_err() {

@@ -114,7 +114,7 @@ impl RequestQueue {
     ) -> Result<Option<Waiting>, Refusal> {
         let ChunkRequest { session, sequence, contended, ends, .. } = request;
         let origin = Origin { session, sequence, contended, ends };
-        let asker = Asker { id, origin, requester: Requester { session, layer: request.snapshot } };
+        let asker = Asker { id, origin, requester: Requester { session, layer: request.snapshot }, awaits_turn: false };
         let known = self.sessions.entry(request.session).or_default();
         known.raise_floor(request.floor);
         let expires = deadline.min(ctx.now + ctx.config.limits.request_wait);
@@ -181,6 +181,13 @@ impl RequestQueue {
             }
         }
         Ok(())
+    }
+
+    /// Records that the newest change, if it is still queued after its arrival, now waits for its turn.
+    pub(crate) fn begin_wait(&mut self, id: u64) {
+        if let Some(waiting) = self.waiting.back_mut().filter(|waiting| waiting.asker.id == id) {
+            waiting.asker.awaits_turn = true;
+        }
     }
 
     /// Handles the result of a lookup: whether an earlier primary applied a retried change. Returns whether the change
@@ -397,7 +404,7 @@ impl RequestQueue {
             (_, None) if is_service => return only(Change::Mark),
             (_, None) => return Err(Refusal::Forbidden),
         };
-        let goal = Goal { request: asker.id, intent, change, keys };
+        let goal = Goal { request: asker.named_by_lookups(), intent, change, keys };
         Ok(self.versions.step(pipeline, base, ctx, &readers, goal, planning))
     }
 

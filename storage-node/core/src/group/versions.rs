@@ -35,7 +35,8 @@ pub(crate) enum Intent {
 /// A request's change, and what it means for the family.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Goal<'a> {
-    pub(crate) request: u64,
+    /// The request that its listings name.
+    pub(crate) request: Option<u64>,
     pub(crate) intent: Intent,
     pub(crate) change: &'a Change,
     pub(crate) keys: KeyRange,
@@ -160,7 +161,7 @@ impl Versions {
         pipeline: &Pipeline,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
-        request: u64,
+        request: Option<u64>,
         range: KeyRange,
         planning: &mut Planning,
     ) {
@@ -172,7 +173,7 @@ impl Versions {
         planning.stage = Stage::Listing(self.listings);
         planning.disturbed = disturbed;
         let command = LocalCommand::Versions { group: base.group, range, limit: LISTED_MAX, measures: false };
-        base.local_for(ctx, Some(request), command, Tag::Versions(self.listings));
+        base.local_for(ctx, request, command, Tag::Versions(self.listings));
     }
 }
 

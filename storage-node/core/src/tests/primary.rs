@@ -2,7 +2,7 @@
 
 use super::rig::{CHUNK, Rig, SECOND_DISK, member, persisted, view};
 use super::scenarios::G;
-use crate::api::Input;
+use crate::api::{Awaited, Input};
 use crate::invariants::observe;
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOutcome, Made};
 use bytes::Bytes;
@@ -77,7 +77,35 @@ fn effects_name_their_request_and_the_member_that_lags() {
     rig.sync();
     rig.acknowledge(2);
     rig.enter(view(3, &[2, 1, 3], &[]));
-    assert_eq!(rig.lagging, [NodeId(3)]);
+    assert_eq!(rig.awaited, [Awaited::Members { lagging: Some(NodeId(3)) }]);
+}
+
+#[test]
+fn an_answer_says_whether_the_disk_or_a_member_was_last() {
+    for (order, awaited) in [([2, 3, 1], Awaited::Disk), ([2, 1, 3], Awaited::Members { lagging: None })] {
+        let mut rig = Rig::serving(&ALL, &[]);
+        rig.ask(rig.writing(1));
+        for node in order {
+            persist(&mut rig, node);
+        }
+        assert_eq!(rig.awaited, [awaited]);
+    }
+}
+
+#[test]
+fn a_lookup_names_no_request_that_waits_for_its_turn() {
+    let retry = |rig: &Rig| ChunkRequest { contended: true, repeated: true, ..rig.writing(1) };
+    let mut rig = Rig::serving(&ALL, &[]);
+    let write = rig.ask(retry(&rig));
+    assert_eq!(rig.served, [write]);
+
+    let mut rig = Rig::new(view(2, &ALL, &[]));
+    rig.sync();
+    rig.ask(retry(&rig));
+    rig.report(2);
+    rig.report(3);
+    assert!(rig.pending.iter().any(|(_, command)| matches!(command, LocalCommand::Contended { .. })));
+    assert!(rig.served.is_empty(), "{:?}", rig.served);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::authority::{DISK, VOLUME};
 use super::scenarios::G;
 use super::store::FakeStore;
 use super::world::at;
-use crate::api::{Config, Effect, Input, Limits};
+use crate::api::{Awaited, Config, Effect, Input, Limits};
 use crate::lineage::Lineage;
 use crate::local::{Change, LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
 use crate::node::StorageCore;
@@ -56,8 +56,8 @@ pub(super) struct Rig {
     pub(super) answers: BTreeMap<u64, ChunkAnswer>,
     /// The requests that disk commands and messages have named.
     pub(super) served: Vec<u64>,
-    /// The nodes that answers have named as lagging.
-    pub(super) lagging: Vec<NodeId>,
+    /// What the answered changes waited for.
+    pub(super) awaited: Vec<Awaited>,
     /// The reasons of the halts, and the number of restarts that the core has asked for.
     pub(super) halts: Vec<String>,
     pub(super) restarts: usize,
@@ -92,7 +92,7 @@ impl Rig {
             asked: Vec::new(),
             answers: BTreeMap::new(),
             served: Vec::new(),
-            lagging: Vec::new(),
+            awaited: Vec::new(),
             halts: Vec::new(),
             restarts: 0,
             may_halt: false,
@@ -143,8 +143,8 @@ impl Rig {
                     self.served.extend(request);
                     self.sent.push(message);
                 }
-                Effect::Answer { id, answer, lagging, .. } => {
-                    self.lagging.extend(lagging);
+                Effect::Answer { id, answer, awaited, .. } => {
+                    self.awaited.extend(awaited);
                     self.answers.insert(id, answer);
                 }
                 Effect::AskView { request, .. } => self.asked.push(request),
