@@ -93,7 +93,8 @@ pub fn background(mount: &Mount, verbose: bool) -> Result<ExitCode> {
     let errors = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
     // Open the log now: its path is unreachable after the root changes.
     let logged = File::open(&log).with_context(|| format!("cannot read {}", log.display()))?;
-    let (cluster, point) = (std::path::absolute(&mount.cluster)?, std::path::absolute(&mount.directory)?);
+    let cluster = std::path::absolute(&mount.cluster)?;
+    let point = std::path::absolute(&mount.directory)?;
     let (mut command, cluster) = match &mount.leave_root {
         Some(home) => {
             holdfast_volume::leave_root(home, &cluster, &point, options(mount)?.quarantine.folder().as_deref())?

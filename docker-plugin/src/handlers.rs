@@ -409,7 +409,8 @@ impl<V: Volumes> Plugin<V> {
     pub async fn admit(&self, question: Question, is_abandoned: impl FnOnce() -> bool) -> Option<Verdict> {
         let is_asked = |name: &&str| volume_name(name).is_ok_and(|known| known == question.name);
         let name = self.requests.lock().volumes().find(is_asked).unwrap_or(&question.name).to_owned();
-        let (engines, point) = (self.requests.lock().engines(&name), self.volumes.mounted_at(&name));
+        let engines = self.requests.lock().engines(&name);
+        let point = self.volumes.mounted_at(&name);
         let Question { thread, changes, generation, .. } = question;
         // Check without the volume's lock, because the call that holds the lock may be waiting for this request.
         if !blocking(move || needs_takeover(thread, changes, point.as_deref(), &engines)).await {

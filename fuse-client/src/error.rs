@@ -74,3 +74,25 @@ pub enum Error {
     #[error("a thread of the mount panicked")]
     Panicked,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::OptionError;
+    use holdfast_mounts::MountFailure;
+    use holdfast_types::FileName;
+
+    #[test]
+    fn a_plugin_recognizes_each_error_of_an_option() {
+        let name = FileName::new(b"a").expect("valid");
+        for output in [
+            OptionError::Unknown { given: "a".into(), nearest: None }.to_string(),
+            OptionError::NoWriteBack { other: "a", reason: "b" }.to_string(),
+            OptionError::Value { name: "a".into(), value: "b".into(), wanted: "c" }.to_string(),
+            Error::Subdir { name, reason: "b".into() }.to_string(),
+        ] {
+            assert_eq!(MountFailure::of_output(&output), MountFailure::InvalidOption, "{output}");
+        }
+        assert_eq!(MountFailure::of_output(&Error::Panicked.to_string()), MountFailure::Other);
+    }
+}

@@ -176,7 +176,7 @@ async fn connect(
         options.journal = store.clone().map(|store| store as _);
         match Client::connect(&config.cluster, options.clone()).await {
             Ok((client, notices)) => return Ok((client, notices, store)),
-            Err(error) if !options.read_only && snapshot::is_cause(&error) => {
+            Err(error) if !options.read_only && snapshot::is_read_only_refusal(&error) => {
                 is_snapshot = true;
                 options.read_only = true;
                 config.options.read_only = true;

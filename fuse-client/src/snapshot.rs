@@ -11,8 +11,8 @@ use holdfast_wire::snapshot::READ_ONLY;
 /// Present if the mount shows a snapshot. A release that does not know this record cannot mount one.
 const SNAPSHOT: Key = Key(Kind::Mount, 8, 0);
 
-/// Whether a writable session was refused because its name is a snapshot's.
-pub(crate) fn is_cause(error: &MountError) -> bool {
+/// Whether a writable session was refused because its name is a snapshot's. Release 0.2.0 says so only in the text.
+pub(crate) fn is_read_only_refusal(error: &MountError) -> bool {
     matches!(error, MountError::Client(ClientError::Refused { reason }) if reason.ends_with(READ_ONLY))
 }
 
@@ -24,4 +24,16 @@ pub(crate) fn record(store: &Store) {
 /// Whether the first worker found a snapshot.
 pub(crate) fn is_recorded(store: &Store) -> bool {
     store.memory().get(SNAPSHOT).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_refusal_of_release_0_2_is_recognized() {
+        let refused = |reason: &str| MountError::Client(ClientError::Refused { reason: reason.into() });
+        assert!(is_read_only_refusal(&refused("\"db@one\" is a snapshot, which can only be mounted read-only")));
+        assert!(!is_read_only_refusal(&refused("there is no volume \"db@one\"")));
+    }
 }

@@ -52,7 +52,7 @@ enum Mounts {
     Unmounted,
     Live,
     /// Its sessions are parked, or have ended since its last renewal.
-    Quiet {
+    Silent {
         since: Instant,
     },
 }
@@ -104,9 +104,9 @@ impl Detector {
         for (node, watch) in &mut self.nodes {
             watch.mounts = match (sessions.get(node).unwrap_or(&Sessions::Absent), watch.mounts) {
                 (Sessions::Live, _) => Mounts::Live,
-                (_, quiet @ Mounts::Quiet { .. }) => quiet,
+                (_, silent @ Mounts::Silent { .. }) => silent,
                 // A silent session ends at once if another host needs what it holds.
-                (Sessions::Silent, _) | (Sessions::Absent, Mounts::Live) => Mounts::Quiet { since: now },
+                (Sessions::Silent, _) | (Sessions::Absent, Mounts::Live) => Mounts::Silent { since: now },
                 (Sessions::Absent, Mounts::Unmounted) => Mounts::Unmounted,
             };
         }
@@ -128,11 +128,11 @@ impl Detector {
         let missed_renewal = watch.unchanged_since + RENEWAL;
         let failed_by = match watch.mounts {
             Mounts::Live => return Verdict::Working,
-            Mounts::Quiet { since } if sessions_at - since >= CONFIRMATION => {
+            Mounts::Silent { since } if sessions_at - since >= CONFIRMATION => {
                 since.checked_sub(PARKED_AFTER).unwrap_or(since).clamp(watch.unchanged_since, missed_renewal)
             }
             Mounts::Unmounted if age(watch) >= STALE_UNMOUNTED => missed_renewal,
-            Mounts::Quiet { .. } | Mounts::Unmounted => return Verdict::Unknown,
+            Mounts::Silent { .. } | Mounts::Unmounted => return Verdict::Unknown,
         };
         // Leases that stop together turn stale up to 10 s apart, so a count of stale ones would miss a mass failure.
         let survived = |other: &&Watch| other.renewed && other.unchanged_since > failed_by && age(other) < STALE;

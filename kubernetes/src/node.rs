@@ -29,6 +29,32 @@ const REREAD: Duration = Duration::from_millis(100);
 /// How often a node with nothing to do is read again while its verdict stays the same.
 const IDLE: Duration = Duration::from_secs(5);
 
+/// The reason of a Kubernetes event.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    NodeLost,
+    VolumeFenced,
+    FailedOver,
+    VolumeReleased,
+    NodeReturned,
+    FailoverSuspended,
+    FailoverSkipped,
+}
+
+impl Reason {
+    fn name(self) -> &'static str {
+        match self {
+            Self::NodeLost => "NodeLost",
+            Self::VolumeFenced => "VolumeFenced",
+            Self::FailedOver => "FailedOver",
+            Self::VolumeReleased => "VolumeReleased",
+            Self::NodeReturned => "NodeReturned",
+            Self::FailoverSuspended => "FailoverSuspended",
+            Self::FailoverSkipped => "FailoverSkipped",
+        }
+    }
+}
+
 /// The failover of one node. It keeps only caches.
 pub(crate) struct Failover<C> {
     shared: Arc<Shared>,
@@ -139,7 +165,7 @@ impl<C: Cluster> Failover<C> {
                 call("taint a node", nodes.patch(name, &params, &patch)).await?;
                 self.event(
                     of_node(node),
-                    "NodeLost",
+                    Reason::NodeLost,
                     format!("Tainted {name}: its lease is stale and its mounts are silent"),
                 );
             }
@@ -149,19 +175,27 @@ impl<C: Cluster> Failover<C> {
                 let force = DeleteParams { grace_period_seconds: Some(0), preconditions, ..DeleteParams::default() };
                 let pods = Api::<core::Pod>::namespaced(self.shared.client(), &pod.namespace);
                 call("delete a pod", pods.delete(&pod.name, &force)).await?;
-                self.event(of_pod(&pod), "FailedOver", format!("Deleted pod {} after fencing it on {name}", pod.name));
+                self.event(
+                    of_pod(&pod),
+                    Reason::FailedOver,
+                    format!("Deleted pod {} after fencing it on {name}", pod.name),
+                );
             }
             Step::Release(volumes) => {
                 let patch = Patch::Merge(objects::release_patch(node, self.shared.driver(), &volumes));
                 call("release volumes", nodes.patch_status(name, &params, &patch)).await?;
                 for volume in volumes {
-                    self.event(of_node(node), "VolumeReleased", format!("Released volume {volume} from {name}"));
+                    self.event(of_node(node), Reason::VolumeReleased, format!("Released volume {volume} from {name}"));
                 }
             }
             Step::Untaint => {
                 let patch = Patch::Merge(objects::taint_patch(node, None));
                 call("untaint a node", nodes.patch(name, &params, &patch)).await?;
-                self.event(of_node(node), "NodeReturned", format!("Removed the taint: {name} renews its lease again"));
+                self.event(
+                    of_node(node),
+                    Reason::NodeReturned,
+                    format!("Removed the taint: {name} renews its lease again"),
+                );
             }
         }
         Ok(())
@@ -178,7 +212,7 @@ impl<C: Cluster> Failover<C> {
         for fenced in fences.join_all().await {
             match fenced {
                 Ok(volume) => {
-                    self.event(of_node(node), "VolumeFenced", format!("Fenced volume {volume} on {}", self.name))
+                    self.event(of_node(node), Reason::VolumeFenced, format!("Fenced volume {volume} on {}", self.name))
                 }
                 Err(error) => result = Err(error.into()),
             }
@@ -190,25 +224,27 @@ impl<C: Cluster> Failover<C> {
     fn report_inaction(&mut self, verdict: Verdict, node: &Node, state: &NodeState) {
         if verdict == Verdict::LostAmongMany && self.reported.insert(node.uid().unwrap_or_default()) {
             let message = format!("Not moving the pods of {}: half of the nodes or more look lost", self.name);
-            self.event(of_node(node), "FailoverSuspended", message);
+            self.event(of_node(node), Reason::FailoverSuspended, message);
         }
         for (pod, reason) in plan::left_behind(&state.pods) {
             if verdict == Verdict::Lost && self.reported.insert(pod.uid.clone()) {
                 let message = format!("Not moving pod {} off the lost node {}: {reason}", pod.name, self.name);
-                self.event(of_pod(pod), "FailoverSkipped", message);
+                self.event(of_pod(pod), Reason::FailoverSkipped, message);
             }
         }
     }
 
     /// Logs a message and posts it in the background. A failover never waits for its events.
-    fn event(&self, about: Value, reason: &'static str, message: String) {
+    fn event(&self, about: Value, reason: Reason, message: String) {
+        let kind = if reason == Reason::NodeReturned { "Normal" } else { "Warning" };
+        let reason = reason.name();
         tracing::info!(node = self.name, reason, "{message}");
         let events = Api::<Event>::namespaced(self.shared.client(), about["namespace"].as_str().unwrap_or("default"));
         let now = Timestamp::now().to_string();
         let event = json!({
             "metadata": { "generateName": "holdfast-failover-" },
             "involvedObject": about,
-            "type": if reason == "NodeReturned" { "Normal" } else { "Warning" },
+            "type": kind,
             "reason": reason,
             "message": message,
             "source": { "component": "holdfast-failover-controller" },

@@ -90,15 +90,18 @@ pub async fn run<C: Cluster>(
 
 /// Polls for ever.
 async fn repeat(mut poll: impl AsyncFnMut() -> Result<(), Error>) {
-    let mut quiet_since = Instant::now();
+    let mut last_success_or_warning = Instant::now();
     loop {
         let begun = Instant::now();
         let mut pause = POLL;
         match poll().await {
-            Ok(()) => (quiet_since, pause) = (Instant::now(), begun.elapsed().clamp(POLL, POLL_MAX)),
-            Err(error) if quiet_since.elapsed() >= COMPLAIN_AFTER => {
+            Ok(()) => {
+                last_success_or_warning = Instant::now();
+                pause = begun.elapsed().clamp(POLL, POLL_MAX);
+            }
+            Err(error) if last_success_or_warning.elapsed() >= COMPLAIN_AFTER => {
                 tracing::warn!(%error, "no failover is possible at present");
-                quiet_since = Instant::now();
+                last_success_or_warning = Instant::now();
             }
             Err(error) => tracing::debug!(%error, "a poll failed"),
         }

@@ -6,7 +6,7 @@ use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, Member};
 use holdfast_types::ServerId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use serde_json::json;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>) -> 
     for server in servers {
         // Release 0.1 never waits, and would log the request as a warning.
         let build = cluster.build_of(&Member::Metadata(server), PROBE_TIMEOUT).await;
-        if !build.is_some_and(|build| build.speaks(Level::V2)) {
+        if !build.is_some_and(|build| build.knows(Feature::ServerReports)) {
             continue;
         }
         let answer = cluster.ask_server(server, AdminRequest::Admission, PROBE_TIMEOUT).await;

@@ -9,6 +9,7 @@
 
 use super::clock::{date, now};
 use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status};
+use super::compat;
 use super::output::Output;
 use super::progress::Progress;
 use super::stored_data::{self, Nodes};
@@ -23,7 +24,6 @@ use holdfast_metadata_server::restore::Before;
 use holdfast_metadata_server::{format, restore};
 use holdfast_types::{LogIndex, MapVersion, NodeId, ServerId, ShardId, Term};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, HeldByNode, HeldTable};
-use holdfast_wire::level::Level;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::Request;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -117,7 +117,7 @@ async fn take(
                     cluster: file.cluster,
                     created,
                     release: env!("CARGO_PKG_VERSION").into(),
-                    rows_format: format::of_level(level_of(cluster, server).await?),
+                    rows_format: format::of_level(compat::level_of(cluster, server, LEADER_TIMEOUT).await?),
                     server,
                     confirmed: unconfirmed.is_none(),
                     at: held.map(|table| (table.index, table.term)),
@@ -130,16 +130,6 @@ async fn take(
         }
     }
     bail!("no backup was taken: {}", refusals.join("; "))
-}
-
-/// The feature level that a server has applied. It is at least the level of any snapshot that the server already holds.
-async fn level_of(cluster: &Cluster, server: ServerId) -> Result<Level> {
-    match cluster.ask_server(server, AdminRequest::UpgradeStatus, LEADER_TIMEOUT).await {
-        Some(AdminAnswer::Upgrade(upgrade)) => Ok(upgrade.level),
-        // Release 0.1.0 does not know the request.
-        Some(AdminAnswer::Refused(_)) => Ok(Level::V1),
-        Some(_) | None => bail!("metadata server {} did not report its feature level; try again", server.0),
-    }
 }
 
 /// The reachable voters, with the leaders last.

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use holdfast_client::{Cluster, Member, RequestError};
 use holdfast_types::{MapVersion, ShardId, escape};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::VolumeRecord;
@@ -63,7 +63,7 @@ pub async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeRecord>> {
     }
 }
 
-/// The answers of the metadata servers to a request of protocol level 2.
+/// The answers of the metadata servers to a request that needs [`Feature::ServerReports`].
 #[derive(Default)]
 pub struct Answers {
     pub answers: Vec<AdminAnswer>,
@@ -91,7 +91,7 @@ pub async fn ask_all(cluster: &Cluster, request: AdminRequest, is_final: impl Fn
         let request = request.clone();
         asked.spawn(async move {
             match cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await {
-                Some(build) if build.speaks(Level::V2) => {
+                Some(build) if build.knows(Feature::ServerReports) => {
                     (cluster.ask_server(id, request, SERVER_TIMEOUT).await, false)
                 }
                 build => (None, build.is_some()),

@@ -1,7 +1,10 @@
-//! Queries a leader of release 0.1.0.
+//! Queries a metadata server that may run release 0.1.0.
 
+use anyhow::bail;
 use holdfast_client::{Cluster, RequestError};
-use holdfast_types::ShardId;
+use holdfast_types::{ServerId, ShardId};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Request, Response};
 use std::time::Duration;
 
@@ -11,4 +14,14 @@ pub async fn request_status(cluster: &Cluster, timeout: Duration) -> Result<Resp
         Response::Status(status) => Response::StatusV2(Box::new(holdfast_wire::compat::current_status(*status))),
         other => other,
     })
+}
+
+/// The feature level that a server has applied. It is at least the level of any snapshot that the server already holds.
+pub async fn level_of(cluster: &Cluster, server: ServerId, timeout: Duration) -> anyhow::Result<Level> {
+    match cluster.ask_server(server, AdminRequest::UpgradeStatus, timeout).await {
+        Some(AdminAnswer::Upgrade(upgrade)) => Ok(upgrade.level),
+        // Release 0.1.0 does not know the request.
+        Some(AdminAnswer::Refused(_)) => Ok(Level::V1),
+        Some(_) | None => bail!("metadata server {} did not report its feature level; try again", server.0),
+    }
 }

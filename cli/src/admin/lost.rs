@@ -14,7 +14,7 @@ use holdfast_types::{InodeId, NodeId, ShardId, SnapshotNumber as Layer, VolumeId
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, DamagedChunk, InodeFacts, InodeVersions};
 use holdfast_wire::family::{Family, Readers};
 use holdfast_wire::health::{Finding, volume_subject};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::snapshot::split_name;
@@ -83,7 +83,7 @@ pub(super) async fn findings(cluster: &Cluster) -> Result<Vec<Finding>> {
 /// The files in which lost blocks have been found, those of volumes before those of snapshots. Searches for their paths
 /// for as long as `patience` allows.
 pub(super) async fn find(cluster: &Cluster, map: &ClusterMap, patience: Duration) -> Result<Vec<LostFile>> {
-    if map.level() < Level::V3 {
+    if !map.level().has(Feature::LostBlocks) {
         return Ok(Vec::new());
     }
     let lost = on_all_members(map, &ask_nodes(cluster, map, patience.min(SERVER_TIMEOUT)).await);

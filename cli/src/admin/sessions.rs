@@ -12,7 +12,7 @@ use anyhow::{Result, bail};
 use holdfast_client::Cluster;
 use holdfast_types::{SessionId, ShardId, Timestamp, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, SessionState, SessionStatus};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::resume::Resumable;
 use holdfast_wire::upgrade::{MountBuild, TakeoverFailure};
@@ -131,7 +131,7 @@ fn selects(which: &SessionFilter, volume: Option<&String>, host: &str, instance:
 
 /// The sessions that were ended for silence, and whose mounts may still resume.
 async fn resumable(cluster: &Cluster) -> Result<Vec<Resumable>> {
-    if ask_map(cluster).await?.level() < Level::V2 {
+    if !ask_map(cluster).await?.level().has(Feature::Resume) {
         return Ok(Vec::new());
     }
     match cluster.request(ShardId::VOLUMES, Request::ListResumable, FENCE_TIMEOUT).await? {

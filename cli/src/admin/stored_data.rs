@@ -8,7 +8,7 @@ use holdfast_types::{GroupId, MemberId, NodeId, escape};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::inventory::{KnownFamilies, Listing};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 
 /// The storage nodes that have answered.
@@ -24,7 +24,7 @@ impl Nodes<'_> {
         let mut can_list = true;
         for (node, address) in &self.addresses {
             let build = self.cluster.build_of(&Member::Storage(*node, address.clone()), PROBE_TIMEOUT).await;
-            if build.is_some_and(|build| !build.speaks(Level::V3)) {
+            if build.is_some_and(|build| !build.knows(Feature::Inventories)) {
                 can_list = false;
                 continue;
             }

@@ -54,7 +54,11 @@ impl Running {
     }
 
     fn occupant(&self) -> Occupant<'_> {
-        Occupant { task: self.job.task, target: target_of(&self.job), quiet: self.progressed.borrow().elapsed() }
+        Occupant {
+            task: self.job.task,
+            target: target_of(&self.job),
+            since_progress: self.progressed.borrow().elapsed(),
+        }
     }
 }
 

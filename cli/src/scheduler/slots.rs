@@ -18,7 +18,7 @@ pub struct Occupant<'a> {
     pub task: Task,
     pub target: Option<&'a str>,
     /// The time since its start or its last progress.
-    pub quiet: Duration,
+    pub since_progress: Duration,
 }
 
 /// Whether a run may start beside these.
@@ -27,7 +27,7 @@ pub fn has_room<'a>(running: impl Iterator<Item = Occupant<'a>>, task: Task, tar
     if task == Task::Snapshot {
         return alike.len() < SNAPSHOTS_AT_ONCE;
     }
-    let working = alike.iter().filter(|other| other.quiet < STALLED).count();
+    let working = alike.iter().filter(|other| other.since_progress < STALLED).count();
     match alike.iter().filter(|other| other.target == target).count() {
         0 => working < BACKUPS_WORKING.1,
         own => own < BACKUPS_PER_TARGET && working < BACKUPS_WORKING.0,
@@ -43,7 +43,7 @@ mod tests {
         let running = running.iter().map(|(target, seconds)| Occupant {
             task: Task::Backup,
             target: Some(target),
-            quiet: Duration::from_secs(*seconds),
+            since_progress: Duration::from_secs(*seconds),
         });
         has_room(running, Task::Backup, Some(target))
     }

@@ -1,72 +1,172 @@
 //! What a failed request to a store means: whether it may pass, and what to tell the operator.
+//!
+//! `object_store` has the server's status and answer only in its messages. [`Failure::of`] alone reads them.
 
 use object_store::client::HttpError;
+use std::error::Error;
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-type Failure = dyn std::error::Error + 'static;
+/// The most characters of a cause that are shown.
+const CAUSE_CHARS_MAX: usize = 400;
 
 /// A request that took too long.
 #[derive(Debug, thiserror::Error)]
 #[error("the server did not answer within {0:?}")]
 pub struct Silence(pub Duration);
 
-fn causes(error: &Failure) -> impl Iterator<Item = &Failure> {
-    std::iter::successors(Some(error), |error| error.source())
+/// A failed request. It displays as its cause and remedy.
+#[derive(Debug)]
+pub struct Failure {
+    /// The HTTP status of the server's answer.
+    status: Option<u16>,
+    /// The server has waited too long for the request's body.
+    is_request_timeout: bool,
+    /// The connection has failed, or the server was silent.
+    is_of_transport: bool,
+    lacks_space: bool,
+    /// It omits the server's answer, which may repeat a session token.
+    cause: String,
+    remedy: Option<Remedy>,
 }
 
-/// The HTTP status of the server's answer. `object_store` has it only in its message.
-pub fn status(error: &Failure) -> Option<u16> {
-    error.to_string().split_once("status code: ")?.1.get(..3)?.parse().ok()
+/// What the operator can do about a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Remedy {
+    CreateBucket,
+    SetRegion,
+    CorrectClock,
+    RenewCredentials,
+    TrustAuthority,
+    CheckCredentials,
+    CheckEndpoint,
 }
 
-/// Whether the same request may succeed later without an operator's help.
-pub fn may_pass(error: &Failure) -> bool {
-    match status(error) {
-        Some(501 | 505 | 507) => false,
-        Some(408 | 429 | 500..) => true,
-        Some(_) => error.to_string().contains("<Code>RequestTimeout</Code>"),
-        None => causes(error).any(|cause| cause.is::<HttpError>() || cause.is::<Silence>()),
+impl Failure {
+    /// Classifies an error of a store.
+    pub fn of(error: &(dyn Error + 'static)) -> Self {
+        let causes = || std::iter::successors(Some(error), |error| (*error).source());
+        let text = error.to_string();
+        let root = causes().last().unwrap_or(error).to_string();
+        let between = |open: &str, close: &str| Some(text.split_once(open)?.1.split_once(close)?.0);
+        let status = text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3)?.parse().ok());
+        let code = between("<Code>", "</Code>").unwrap_or_default();
+        let is_silence = causes().any(|cause| cause.is::<Silence>());
+        let is_full = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+        let is_disk_full = causes().any(|cause| cause.downcast_ref().is_some_and(is_full));
+        let remedy = match code {
+            "NoSuchBucket" => Some(Remedy::CreateBucket),
+            "AuthorizationHeaderMalformed" | "PermanentRedirect" => Some(Remedy::SetRegion),
+            "RequestTimeTooSkewed" => Some(Remedy::CorrectClock),
+            "ExpiredToken" => Some(Remedy::RenewCredentials),
+            // Its status may be 403, but the credentials are good.
+            _ if code.contains("QuotaExceeded") => None,
+            _ if root.contains("No CA certificates") || root.contains("UnknownIssuer") => Some(Remedy::TrustAuthority),
+            _ if root.contains("incorrectly configured region") => Some(Remedy::SetRegion),
+            _ if code.contains("AccessKey") || code.contains("Signature") || root.contains("status code: 403") => {
+                Some(Remedy::CheckCredentials)
+            }
+            _ if text.contains("error sending request") || is_silence => Some(Remedy::CheckEndpoint),
+            _ => None,
+        };
+        let cause = match between("<Message>", "</Message>") {
+            _ if code.is_empty() => root,
+            Some(message) => format!("{code} ({message})"),
+            None => code.to_owned(),
+        };
+        Self {
+            status,
+            is_request_timeout: text.contains("<Code>RequestTimeout</Code>"),
+            is_of_transport: is_silence || causes().any(|cause| cause.is::<HttpError>()),
+            lacks_space: is_disk_full || status == Some(507) || text.contains("QuotaExceeded</Code>"),
+            cause: cause.chars().take(CAUSE_CHARS_MAX).collect(),
+            remedy,
+        }
+    }
+
+    /// The HTTP status of the server's answer.
+    pub fn status(&self) -> Option<u16> {
+        self.status
+    }
+
+    /// Whether the same request may succeed later without an operator's help.
+    pub fn may_pass(&self) -> bool {
+        match self.status {
+            Some(501 | 505 | 507) => false,
+            Some(408 | 429 | 500..) => true,
+            Some(_) => self.is_request_timeout,
+            None => self.is_of_transport,
+        }
+    }
+
+    /// Whether the store is full, or over its quota.
+    pub fn lacks_space(&self) -> bool {
+        self.lacks_space
     }
 }
 
-/// Whether a write failed for lack of room.
-pub fn is_full(error: &Failure) -> bool {
-    let lacks_room = |error: &io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-    causes(error).any(|cause| cause.downcast_ref().is_some_and(lacks_room))
-        || status(error) == Some(507)
-        || error.to_string().contains("QuotaExceeded</Code>")
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.remedy {
+            Some(remedy) => write!(f, "{}: {}", self.cause, remedy.advice()),
+            None => f.write_str(&self.cause),
+        }
+    }
 }
 
-/// The cause of a failure, with its remedy. It omits the server's answer, which may repeat a session token.
-pub fn explain(error: &Failure) -> String {
-    let text = error.to_string();
-    let between = |open: &str, close: &str| Some(text.split_once(open)?.1.split_once(close)?.0);
-    let root = causes(error).last().unwrap_or(error).to_string();
-    let code = between("<Code>", "</Code>").unwrap_or_default();
-    let remedy = match code {
-        "NoSuchBucket" => "create the bucket, or correct the URL",
-        "AuthorizationHeaderMalformed" | "PermanentRedirect" => "set the bucket's region with --region or AWS_REGION",
-        "RequestTimeTooSkewed" => "correct this host's clock",
-        "ExpiredToken" => "renew the S3 credentials",
-        _ if code.contains("QuotaExceeded") => "",
-        _ if root.contains("No CA certificates") || root.contains("UnknownIssuer") => {
-            "install the package ca-certificates, or name the server's certificate authority in AWS_CA_BUNDLE"
+impl Remedy {
+    fn advice(self) -> &'static str {
+        match self {
+            Self::CreateBucket => "create the bucket, or correct the URL",
+            Self::SetRegion => "set the bucket's region with --region or AWS_REGION",
+            Self::CorrectClock => "correct this host's clock",
+            Self::RenewCredentials => "renew the S3 credentials",
+            Self::TrustAuthority => {
+                "install the package ca-certificates, or name the server's certificate authority in AWS_CA_BUNDLE"
+            }
+            Self::CheckCredentials => {
+                "the server refuses the S3 credentials; check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights"
+            }
+            Self::CheckEndpoint => "check the endpoint, and that the server is running",
         }
-        _ if root.contains("incorrectly configured region") => "set the bucket's region with --region or AWS_REGION",
-        _ if code.contains("AccessKey") || code.contains("Signature") || root.contains("status code: 403") => {
-            "the server refuses the S3 credentials; check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(status: u16, code: &str) -> Failure {
+        let body = format!("<Error><Code>{code}</Code><Message>no</Message><Token>secret</Token></Error>");
+        Failure::of(&io::Error::other(format!("Server returned non-2xx status code: {status} Refused: {body}")))
+    }
+
+    #[test]
+    fn an_answer_is_classified_by_its_status_and_code() {
+        for (status, code, may_pass, lacks_space, remedy) in [
+            (503, "SlowDown", true, false, None),
+            (501, "NotImplemented", false, false, None),
+            (400, "RequestTimeout", true, false, None),
+            (404, "NoSuchBucket", false, false, Some(Remedy::CreateBucket)),
+            (403, "AccessDenied", false, false, Some(Remedy::CheckCredentials)),
+            (403, "QuotaExceeded", false, true, None),
+            (507, "StorageFull", false, true, None),
+        ] {
+            let failure = answer(status, code);
+            assert_eq!(failure.status(), Some(status));
+            assert_eq!(failure.may_pass(), may_pass, "{code}");
+            assert_eq!(failure.lacks_space(), lacks_space, "{code}");
+            assert_eq!(failure.remedy, remedy, "{code}");
         }
-        _ if text.contains("error sending request") || causes(error).any(|cause| cause.is::<Silence>()) => {
-            "check the endpoint, and that the server is running"
-        }
-        _ => "",
-    };
-    let cause = match between("<Message>", "</Message>") {
-        _ if code.is_empty() => root,
-        Some(message) => format!("{code} ({message})"),
-        None => code.to_owned(),
-    };
-    let cause: String = cause.chars().take(400).collect();
-    if remedy.is_empty() { cause } else { format!("{cause}: {remedy}") }
+        assert_eq!(answer(400, "ExpiredToken").to_string(), "ExpiredToken (no): renew the S3 credentials");
+    }
+
+    #[test]
+    fn silence_may_pass_and_a_full_disk_does_not() {
+        let silence = Failure::of(&Silence(Duration::from_secs(1)));
+        assert!(silence.may_pass() && silence.status().is_none());
+        let full = Failure::of(&io::Error::from(ErrorKind::StorageFull));
+        assert!(full.lacks_space() && !full.may_pass());
+    }
 }

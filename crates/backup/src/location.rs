@@ -5,7 +5,7 @@
 //! * The instance metadata service is asked for credentials only if [`Options::instance_credentials`] says so.
 
 use crate::error::{Error, Result};
-use crate::failure::explain;
+use crate::failure::Failure;
 use crate::http::Connector;
 use crate::store::{Remote, Store};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
@@ -162,7 +162,9 @@ impl Location {
             Self::S3 { bucket, prefix } => {
                 let builder = builder(&bucket, options)?;
                 let build = |builder: AmazonS3Builder| {
-                    builder.build().map_err(|e| Error::Invalid(format!("cannot use the S3 settings: {}", explain(&e))))
+                    builder
+                        .build()
+                        .map_err(|e| Error::Invalid(format!("cannot use the S3 settings: {}", Failure::of(&e))))
                 };
                 let with_checksums = build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?;
                 let remote = Remote::s3(build(builder)?, with_checksums, &bucket, &prefix);

@@ -2,7 +2,7 @@
 //!
 //! Every request of a repository may be repeated, and may take effect after it was given up.
 
-use crate::failure::{Silence, may_pass, status};
+use crate::failure::{Failure, Silence};
 use object_store::{Error, Result};
 use std::time::{Duration, Instant};
 
@@ -49,10 +49,14 @@ impl Retry {
         loop {
             let began = Instant::now();
             let error = match attempt(Limit(Some(attempts.limit))).await {
-                Err(error) if may_pass(&error) => error,
-                result => return result,
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
             };
-            match attempts.failed(began.elapsed(), first.elapsed(), status(&error).is_some()) {
+            let failure = Failure::of(&error);
+            if !failure.may_pass() {
+                return Err(error);
+            }
+            match attempts.failed(began.elapsed(), first.elapsed(), failure.status().is_some()) {
                 Some(pause) => tokio::time::sleep(pause).await,
                 None => return Err(error),
             }

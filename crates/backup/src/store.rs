@@ -5,7 +5,7 @@
 
 use crate::control::joined;
 use crate::error::{Error, Result};
-use crate::failure::{explain, is_full, may_pass, status};
+use crate::failure::Failure;
 use crate::format::{CONFIGS, Folder};
 use crate::retry::{Limit, Retry};
 use bytes::Bytes;
@@ -120,12 +120,15 @@ impl Remote {
     }
 
     fn failed(&self, action: &'static str, path: &str, error: &(dyn std::error::Error + 'static)) -> Error {
-        let object = format!("{}/{path}", self.url);
-        let reason = explain(error);
-        if action == "write" && is_full(error) {
-            Error::Full { object, reason }
+        Error::Store { action, object: format!("{}/{path}", self.url), reason: Failure::of(error).to_string() }
+    }
+
+    fn write_failed(&self, path: &str, error: &object_store::Error) -> Error {
+        let failure = Failure::of(error);
+        if failure.lacks_space() {
+            Error::Full { object: format!("{}/{path}", self.url), reason: failure.to_string() }
         } else {
-            Error::Store { action, object, reason }
+            self.failed("write", path, error)
         }
     }
 
@@ -174,7 +177,7 @@ impl Remote {
         };
         let with_checksum = self.demands_checksums.load(Relaxed);
         match put(with_checksum).await {
-            Err(error) if !with_checksum && status(&error) == Some(400) => {
+            Err(error) if !with_checksum && Failure::of(&error).status() == Some(400) => {
                 put(true).await?;
                 self.demands_checksums.store(true, Relaxed);
                 Ok(())
@@ -228,7 +231,7 @@ impl Store for Remote {
             {
                 return Err(Error::NoRepository(self.url.clone()));
             }
-            self.write(path, &bytes, PutMode::Overwrite).await.map_err(|error| self.failed("write", path, &error))
+            self.write(path, &bytes, PutMode::Overwrite).await.map_err(|error| self.write_failed(path, &error))
         }
         .boxed()
     }
@@ -237,7 +240,7 @@ impl Store for Remote {
         async move {
             match self.write(path, &bytes, PutMode::Create).await {
                 Ok(()) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
-                Err(error) if may_pass(&error) => Err(self.failed("write", path, &error)),
+                Err(error) if Failure::of(&error).may_pass() => Err(self.write_failed(path, &error)),
                 // Some servers lack conditional writes, and some file systems hard links.
                 Err(_) => match self.get(path, 0).await? {
                     Some(_) => Ok(()),

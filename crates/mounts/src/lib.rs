@@ -4,15 +4,18 @@
 //! * [`is_dead`]: whether a mount's FUSE server is gone.
 //! * [`is_served`]: whether a local process serves a volume at a mount point, even after the unmount.
 //! * [`host_name`], [`log_file`]: this host's name, and the log file of a background mount.
+//! * [`MountFailure`]: why the mount command has failed.
 //! * [`gate`]: holds a mount's requests for its plugin.
 //! * [`Cgroup`]: where mounts and their watchdogs outlive the unit that starts them.
 
 mod cgroup;
+mod failure;
 pub mod gate;
 mod process;
 mod table;
 
 pub use cgroup::{Cgroup, JoinError};
+pub use failure::MountFailure;
 pub use process::{is_served, read_proc, sees_all_processes, supervisors};
 pub use table::{
     BLOCK_TYPE, Mounted, TYPE, device_of, is_covered, is_mounted, mounted, mounted_at, mounted_in, place_at, place_of,

@@ -55,7 +55,8 @@ pub(crate) async fn secure(
     let party = party.map_err(records::broken).map_err(failed)?;
     let agreed = handshake::run(party, &mut tcp).await.map_err(failed)?;
     let proven = proven(agreed.chain.as_deref(), identity, remote)?;
-    let (read, write) = records::protect(tcp.into_split(), agreed.keys).map_err(failed)?;
+    let (read, write) = tcp.into_split();
+    let (read, write) = records::protect(read, write, agreed.secrets, agreed.schedule).map_err(failed)?;
     Ok(Stream { read: Box::new(read), write: Box::new(write), proven, remote: remote.into(), quic: None })
 }
 

@@ -50,7 +50,9 @@ party!(UnbufferedServerConnection, ServerConnectionData);
 pub(crate) struct Agreed<Side> {
     /// The peer's certificates, which rustls has verified.
     pub chain: Option<Vec<CertificateDer<'static>>>,
-    pub keys: (ExtractedSecrets, KernelConnection<Side>),
+    pub secrets: ExtractedSecrets,
+    /// Derives the keys that follow an update.
+    pub schedule: KernelConnection<Side>,
 }
 
 /// Runs the handshake to its end.
@@ -70,7 +72,8 @@ pub(crate) async fn run<P: Party>(
         processed.map_err(broken).and(sent)?;
         if !party.state().is_handshaking() {
             let chain = party.state().peer_certificates().map(<[_]>::to_vec);
-            return Ok(Agreed { chain, keys: party.into_keys().map_err(broken)? });
+            let (secrets, schedule) = party.into_keys().map_err(broken)?;
+            return Ok(Agreed { chain, secrets, schedule });
         }
         // rustls sees each header before we wait for its body, and so refuses another protocol at once.
         let start = incoming.len();

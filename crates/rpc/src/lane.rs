@@ -39,7 +39,7 @@ const LOCAL_SHARE: u32 = 2;
 const INCOMPATIBLE_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long a peer may be unreachable without a warning. Servers start and stop in any order.
-const FAILING_QUIET: Duration = Duration::from_secs(5);
+const WARN_AFTER: Duration = Duration::from_secs(5);
 
 /// Cancels its call when dropped, unless it is done.
 pub(crate) struct Ticket {
@@ -312,7 +312,7 @@ impl Driver {
         let peer = &self.lane.target.name;
         let since = *self.failing_since.get_or_insert_with(Instant::now);
         let may_pass = matches!(error, ConnectError::Io { .. } | ConnectError::Quic { .. } | ConnectError::Timeout(_));
-        if may_pass && since.elapsed() < FAILING_QUIET {
+        if may_pass && since.elapsed() < WARN_AFTER {
             tracing::debug!(%peer, %error, "cannot connect yet");
         } else if !std::mem::replace(&mut self.warned, true) {
             tracing::warn!(%peer, %error, "cannot connect; retrying");

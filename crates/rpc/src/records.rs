@@ -47,8 +47,10 @@ const CLOSE_NOTIFY: &[u8] = &[1, 0];
 
 /// Wraps the halves of a socket. No byte after the handshake may have been read or written.
 pub(crate) fn protect<R, W, Side: Send + 'static>(
-    (read, write): (R, W),
-    (secrets, schedule): (ExtractedSecrets, KernelConnection<Side>),
+    read: R,
+    write: W,
+    secrets: ExtractedSecrets,
+    schedule: KernelConnection<Side>,
 ) -> io::Result<(Opener<R>, Sealer<W>)> {
     let suite = schedule.negotiated_cipher_suite().tls13().ok_or_else(unknown_suite)?;
     let session = Arc::new(Session { suite, schedule: Mutex::new(Box::new(schedule)), update_requested: false.into() });

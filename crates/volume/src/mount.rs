@@ -19,7 +19,7 @@ use crate::lifecycle::Volumes;
 use crate::outlive::Launcher;
 use crate::scratch::remove_scratch;
 use crate::turns::{Turn, Turns};
-use holdfast_mounts::{Mounted, source_of};
+use holdfast_mounts::{MountFailure, Mounted, source_of};
 use holdfast_types::SessionId;
 use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::namespace::VolumeFacts;
@@ -239,7 +239,10 @@ impl<C: Cluster> Mounts<C> {
             }
             return Ok(());
         }
-        Err(mount_failure(point, said))
+        match MountFailure::of_output(&said) {
+            MountFailure::InvalidOption => Err(VolumeError::Invalid { reason: said }),
+            MountFailure::Other => Err(failed(said)),
+        }
     }
 
     /// Unmounts a volume, and waits until its writes are durable and its session is closed. Succeeds if it is not
@@ -381,16 +384,6 @@ impl<C: Cluster> Mounts<C> {
             Some(Ok(()) | Err(Errno::INVAL)) => Ok(()),
             Some(Err(errno)) => Err(VolumeError::Mount { point: point.into(), reason: errno.to_string() }),
         }
-    }
-}
-
-/// Classifies a failure of `holdfast mount`. Its exit status is the same for every error, so only its output shows that
-/// the request is invalid and that a retry is useless.
-fn mount_failure(point: &Path, output: String) -> VolumeError {
-    if output.contains("mount option") {
-        VolumeError::Invalid { reason: output }
-    } else {
-        VolumeError::Mount { point: point.into(), reason: output }
     }
 }
 

@@ -98,6 +98,8 @@ pub enum Feature {
     Witnesses,
     /// A change time that a wrong clock has set may go back.
     ClockCorrection,
+    /// Each server reports its admission, findings, events and traffic to an administrator.
+    ServerReports,
 
     // ---- level 3 ----
     /// Programs and shared memory keep other hosts out, and any call can wait for that.
@@ -136,6 +138,12 @@ pub enum Feature {
     Watermarks,
     /// A late duplicate of its creation does not revive a revoked credential.
     FinalRevocations,
+    /// Storage nodes record the blocks that no member can supply.
+    LostBlocks,
+    /// A listing of chunks gives the number of the last operation on each.
+    NumberedChunks,
+    /// Storage nodes list their families and chunks for a metadata restore.
+    Inventories,
 }
 
 impl Feature {
@@ -168,6 +176,7 @@ impl Feature {
             Self::RecordedEvents => (Level::V2, "recording events"),
             Self::Witnesses => (Level::V2, "a report of runs"),
             Self::ClockCorrection => (Level::V2, "correcting a change time"),
+            Self::ServerReports => (Level::V2, "a server's report"),
             Self::Guards => (Level::V3, "guarding an open file"),
             Self::ConditionalRemovals => (Level::V3, "a conditional removal"),
             Self::Replay => (Level::V3, "replaying buffered changes"),
@@ -186,6 +195,9 @@ impl Feature {
             Self::Standbys => (Level::V3, "a standby"),
             Self::Watermarks => (Level::V3, "a watermark"),
             Self::FinalRevocations => (Level::V3, "refusing a spent nonce"),
+            Self::LostBlocks => (Level::V3, "recording lost blocks"),
+            Self::NumberedChunks => (Level::V3, "a listing of numbered chunks"),
+            Self::Inventories => (Level::V3, "an inventory of stored data"),
         }
     }
 }

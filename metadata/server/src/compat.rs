@@ -11,9 +11,6 @@ use holdfast_wire::level::{Feature, Level, LevelTooLow};
 use holdfast_wire::metadata::Answer;
 use holdfast_wire::peer::PeerMessage;
 
-/// The level from which certificates can be revoked, and no rollback is possible.
-const SIGNING: Level = Level::V2;
-
 /// Encodes an answer in a form that the caller can decode.
 pub(crate) fn encode_answer(caller: &Build, answer: &Answer) -> Bytes {
     match result_for(caller, &answer.result) {
@@ -38,9 +35,9 @@ pub(crate) fn refusal(caller: &Build, request: &AdminRequest, core: &MetadataCor
     (is_old_fsck && core.map().added.is_some()).then_some(OLD_FSCK)
 }
 
-/// Whether the metadata servers may hold the signing key.
+/// Whether the metadata servers may hold the signing key: certificates can be revoked, and no rollback is possible.
 pub(crate) fn may_sign(level: Level) -> bool {
-    level >= SIGNING
+    level.has(Feature::ServerSigning)
 }
 
 /// Like [`may_sign`], with the remedy for the operator.

@@ -2,7 +2,7 @@
 //!
 //! The core authorizes every request, including those about this server itself.
 
-use crate::authority::Keeper;
+use crate::authority::{Audit, Keeper};
 use crate::check::Checks;
 use crate::compat;
 use crate::metrics::Metrics;
@@ -57,7 +57,7 @@ impl Parts {
         let inlet = self.inlet.clone();
         self.runtime.spawn(async move {
             let (answer, audit) = keeper.answer(&respond.link(), request).await;
-            if let Some((code, subject, message)) = audit {
+            if let Some(Audit { code, subject, message }) = audit {
                 inlet.send(Arrival::Input(Input::Audited { from, code, subject, message }));
             } else if let AuthorityAnswer::Refused(reason) = &answer {
                 inlet.send(Arrival::Input(Input::Refused { from, reason: reason.clone() }));

@@ -6,7 +6,7 @@
 use crate::admin::common::ask_map;
 use holdfast_client::{Cluster, Member};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::traffic::{Tally, Traffic};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -148,7 +148,7 @@ async fn ask_all(cluster: &Cluster, members: &[Member], before: &Reports) -> Rep
 
 async fn ask(cluster: &Cluster, member: &Member, has_answered: bool) -> Option<Traffic> {
     // A server of release 0.1.0 would log a warning at each request.
-    if !has_answered && !cluster.build_of(member, ANSWER_TIMEOUT).await?.speaks(Level::V2) {
+    if !has_answered && !cluster.build_of(member, ANSWER_TIMEOUT).await?.knows(Feature::ServerReports) {
         return None;
     }
     let answer = match member {

@@ -11,7 +11,7 @@ use holdfast_types::{
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, InodeVersions, WholeFile};
 use holdfast_wire::family::Readers;
 use holdfast_wire::group::KeyRange;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Request, Response};
 use std::collections::{BTreeMap, BTreeSet};
@@ -161,10 +161,13 @@ impl Chunks {
         if wanted.is_empty() {
             return Ok(BTreeMap::new());
         }
-        // Below level 2 there are no families, and the leader may be of release 0.1.0.
+        // Without snapshots there are no families, and the leader may be of release 0.1.0.
         let inodes = wanted.clone();
-        let request =
-            if level >= Level::V2 { Request::InspectVersions { inodes } } else { Request::InspectInodes { inodes } };
+        let request = if level.has(Feature::Snapshots) {
+            Request::InspectVersions { inodes }
+        } else {
+            Request::InspectInodes { inodes }
+        };
         let InodeVersions { families, inodes } =
             match self.cluster.request(ShardId::VOLUMES, request, 3 * SERVER_TIMEOUT).await {
                 Ok(Response::InodeVersions(found)) => found,
@@ -177,8 +180,9 @@ impl Chunks {
             };
         let families: BTreeMap<_, _> =
             families.into_iter().map(|family| (family.id, Arc::new(Readers::new(family)))).collect();
+        let are_leftovers_purged = level.has(Feature::LeftoverPurges);
         let file = |(at, versions): ((VolumeId, InodeId), _)| {
-            (at, File { readers: families.get(&at.0).cloned(), versions, are_leftovers_purged: level >= Level::V3 })
+            (at, File { readers: families.get(&at.0).cloned(), versions, are_leftovers_purged })
         };
         Ok(wanted.into_iter().zip(inodes).map(file).collect())
     }

@@ -24,7 +24,7 @@ pub(super) struct File {
     pub readers: Option<Arc<Readers>>,
     /// By ascending layer.
     pub versions: Vec<(Layer, InodeFacts)>,
-    /// The service purges what a family no longer needs, and says while it does. From feature level 3.
+    /// The service purges what a family no longer needs, and says while it does. It needs `Feature::LeftoverPurges`.
     pub are_leftovers_purged: bool,
 }
 

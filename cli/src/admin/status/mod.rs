@@ -16,7 +16,7 @@ use holdfast_client::{Cluster, ClusterFile, Member, MetadataAddress, RequestErro
 use holdfast_metadata_server::health::{self, Code, Observation, Probe};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
 use holdfast_wire::health::{Finding, Health};
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -84,7 +84,7 @@ async fn with_leader(cluster: &Cluster, status: ClusterStatusV2, listed: Vec<Ser
         // Only an administrator may see the names of files. The leader's findings tell the others what to do.
         health.findings = health::merge(health.findings, lost::findings(cluster).await.unwrap_or_default());
     }
-    let standbys = match status.level >= Level::V3 {
+    let standbys = match status.level.has(Feature::Standbys) {
         true => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
         false => Some(Vec::new()),
     };
@@ -108,7 +108,11 @@ async fn probe(cluster: Cluster, record: ServerRecord) -> (Probe, Vec<Finding>) 
     let Some(AdminAnswer::Server(status)) = ask(AdminRequest::ServerStatus).await else { return (probe, findings) };
     probe.status = Some(status);
     // Release 0.1.0 would log each of the other requests as a warning.
-    if !cluster.build_of(&Member::Metadata(id), PROBE_TIMEOUT).await.is_some_and(|build| build.speaks(Level::V2)) {
+    if !cluster
+        .build_of(&Member::Metadata(id), PROBE_TIMEOUT)
+        .await
+        .is_some_and(|build| build.knows(Feature::ServerReports))
+    {
         return (probe, findings);
     }
     let answers = tokio::join!(ask(AdminRequest::Admission), ask(AdminRequest::Findings));

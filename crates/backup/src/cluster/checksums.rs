@@ -18,7 +18,7 @@ use holdfast_types::{
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts};
 use holdfast_wire::family::branch;
 use holdfast_wire::group::KeyRange;
-use holdfast_wire::level::Level;
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
 
 /// The most groups that are listed at once, and the most chunks of one answer.
@@ -113,7 +113,7 @@ impl Checksums {
 async fn list(cluster: &Cluster, map: &ClusterMap, group: GroupId, range: KeyRange) -> Result<Vec<Listed>, String> {
     let member = map.view(group).ok_or("a group has no view")?.primary;
     let address = &map.nodes.get(&member.node).ok_or("a group has no primary")?.address;
-    let request = match map.level() >= Level::V3 {
+    let request = match map.level().has(Feature::NumberedChunks) {
         true => AdminRequest::ListNumberedChunks { member, group, range, limit: PAGE },
         false => AdminRequest::ListChunks { member, group, range, limit: PAGE, verify: false },
     };

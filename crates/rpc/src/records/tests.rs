@@ -50,13 +50,17 @@ async fn pair(we_dial: bool, suite: SupportedCipherSuite, capacity: usize) -> Pa
         let party = UnbufferedClientConnection::new(Arc::new(client), name).expect("valid");
         let accept = TlsAcceptor::from(Arc::new(server)).accept(theirs);
         let (agreed, rustls) = tokio::join!(handshake::run(party, &mut ours), accept);
-        let (opener, sealer) = protect(tokio::io::split(ours), agreed.expect("agreed").keys).expect("keys");
+        let agreed = agreed.expect("agreed");
+        let (read, write) = tokio::io::split(ours);
+        let (opener, sealer) = protect(read, write, agreed.secrets, agreed.schedule).expect("keys");
         Pair { opener, sealer, rustls: rustls.expect("accepted").into() }
     } else {
         let party = UnbufferedServerConnection::new(configs.server.clone()).expect("valid");
         let connect = TlsConnector::from(Arc::new(client)).connect(name, theirs);
         let (agreed, rustls) = tokio::join!(handshake::run(party, &mut ours), connect);
-        let (opener, sealer) = protect(tokio::io::split(ours), agreed.expect("agreed").keys).expect("keys");
+        let agreed = agreed.expect("agreed");
+        let (read, write) = tokio::io::split(ours);
+        let (opener, sealer) = protect(read, write, agreed.secrets, agreed.schedule).expect("keys");
         Pair { opener, sealer, rustls: rustls.expect("connected").into() }
     }
 }

@@ -5,7 +5,7 @@
 
 use super::segments::Segments;
 use crate::table::{Batch, StoreError};
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 /// The table between two commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub(super) struct State {
     /// The last version issued. Held during a commit, so that the table and the segments see commits in one order.
     committing: Mutex<Version>,
     /// If a panic poisons this lock, the cache is never used again.
-    current: Mutex<Current>,
+    current: std::sync::Mutex<Current>,
 }
 
 #[derive(Debug)]
@@ -30,7 +30,7 @@ struct Current {
 impl State {
     pub(super) fn new(bytes_max: usize) -> Self {
         let current = Current { version: Some(Version(0)), segments: Segments::new(bytes_max) };
-        Self { committing: Mutex::new(Version(0)), current: Mutex::new(current) }
+        Self { committing: Mutex::new(Version(0)), current: std::sync::Mutex::new(current) }
     }
 
     /// The current version, or `None` during a commit.
@@ -51,7 +51,7 @@ impl State {
         batch: &Batch,
         write: impl FnOnce() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
-        let mut last = self.committing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.committing.lock();
         // There is no version if the previous commit panicked, and its changes are then unknown.
         let was_exact = self.current.lock().is_ok_and(|mut current| current.version.take().is_some());
         let result = write();

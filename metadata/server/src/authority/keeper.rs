@@ -30,8 +30,12 @@ const SAVES_PER_LIFETIME: u64 = 2000;
 /// A token's certificate outlasts the token by this many seconds, so that a late `join` is told why it is refused.
 const BEARER_GRACE: u64 = 24 * 3600;
 
-/// The code of an event, its subject, and what happened.
-pub(crate) type Audit = (&'static str, String, String);
+/// An event for the audit trail.
+pub(crate) struct Audit {
+    pub code: &'static str,
+    pub subject: String,
+    pub message: String,
+}
 
 /// This server's part of the authority.
 pub(crate) struct Keeper {
@@ -115,8 +119,11 @@ impl Keeper {
                 self.certify(from, &application).map(|new| (Answer::Certified(new), None))
             }
             (Request::Issue { holder, application }, _) => self.certify(holder, &application).map(|new| {
-                let audit =
-                    ("certificate_issued", holder.to_string(), format!("a certificate was issued for {holder}"));
+                let audit = Audit {
+                    code: "certificate_issued",
+                    subject: holder.to_string(),
+                    message: format!("a certificate was issued for {holder}"),
+                };
                 (Answer::Certified(new), Some(audit))
             }),
             (Request::Change { version, change }, _) => self.change(version, change).await,
@@ -163,8 +170,11 @@ impl Keeper {
         let random = ca::random().map_err(|error| error.to_string())?;
         let bearer = self.state.lock().invitations.add(now(), random as u64, invitation, seconds)?;
         let validity = Validity { issued: age, lifetime: seconds + BEARER_GRACE, wall: application.wall };
-        let audit =
-            ("token_created", holder.to_string(), format!("a join token for {holder} was created, for {seconds} s"));
+        let audit = Audit {
+            code: "token_created",
+            subject: holder.to_string(),
+            message: format!("a join token for {holder} was created, for {seconds} s"),
+        };
         Ok((Answer::Certified(self.sign(bearer, application, Some(validity))?), Some(audit)))
     }
 
@@ -175,7 +185,7 @@ impl Keeper {
         match joined {
             Ok((certified, invitation)) => {
                 let message = format!("the join token for {} was used from {}", invitation.holder, link.remote());
-                let audit = ("token_used", invitation.holder.to_string(), message);
+                let audit = Audit { code: "token_used", subject: invitation.holder.to_string(), message };
                 (Answer::Joined(invitation, certified), Some(audit))
             }
             Err(reason) => (Answer::Refused(reason), None),
@@ -313,5 +323,5 @@ impl Keeper {
 }
 
 fn ca_changed(message: String) -> (Answer, Option<Audit>) {
-    (Answer::Done, Some(("ca_changed", holdfast_wire::health::CLUSTER.into(), message)))
+    (Answer::Done, Some(Audit { code: "ca_changed", subject: holdfast_wire::health::CLUSTER.into(), message }))
 }

@@ -87,11 +87,15 @@ use std::sync::atomic::Ordering;
 
 /// A batch is reported before it is placed if it has at most these bytes of records and these rows. Reads then wait for
 /// it, which takes a fraction of a millisecond.
-const EARLY_BYTES_MAX: usize = 128 << 10;
-const EARLY_ROWS_MAX: usize = 256;
+const REPORTED_BYTES_MAX: usize = 128 << 10;
+const REPORTED_ROWS_MAX: usize = 256;
 
-/// The bits of a batch's groups, and whom to tell that it is durable.
-type Early<'a> = (u64, &'a mut dyn FnMut());
+/// The means to report that a batch is durable, before it is placed.
+struct DurableReport<'a> {
+    /// The bits of the batch's groups, whose reads must then wait.
+    group_bits: u64,
+    send: &'a mut dyn FnMut(),
+}
 
 /// The store of one disk, for one writer. [`ChunkStore::reader`] gives handles that read from any thread.
 pub struct ChunkStore<D: Disk> {
@@ -262,8 +266,8 @@ impl<D: Disk> ChunkStore<D> {
             }
         }
         let group_bits = ops.iter().fold(0, |bits, op| bits | group_bit(op.group));
-        let early = results.iter().all(Result::is_ok).then_some((group_bits, report));
-        self.flush(ops, &mut results, &mut durable, early);
+        let report = results.iter().all(Result::is_ok).then_some(DurableReport { group_bits, send: report });
+        self.flush(ops, &mut results, &mut durable, report);
         results
     }
 
@@ -307,9 +311,9 @@ impl<D: Disk> ChunkStore<D> {
         ops: &[LocalOp],
         results: &mut [Result<(), LocalError>],
         durable: &mut usize,
-        early: Option<Early<'_>>,
+        report: Option<DurableReport<'_>>,
     ) {
-        let committed = self.commit(early);
+        let committed = self.commit(report);
         for (op, result) in ops.iter().zip(results.iter_mut()).skip(*durable).filter(|(_, result)| result.is_ok()) {
             match committed {
                 Ok(()) => self.track_damage(op),
@@ -331,7 +335,7 @@ impl<D: Disk> ChunkStore<D> {
     }
 
     /// Fresh extents, then records, then blocks in place, then the index.
-    fn commit(&mut self, early: Option<Early<'_>>) -> Result<(), LocalError> {
+    fn commit(&mut self, report: Option<DurableReport<'_>>) -> Result<(), LocalError> {
         self.shared.check()?;
         if self.writer.staged.records.is_empty() {
             return Ok(());
@@ -358,12 +362,12 @@ impl<D: Disk> ChunkStore<D> {
 
         let shared = Arc::clone(&self.shared);
         let _placing = shared.placing.write();
-        let is_small = staged.bytes <= EARLY_BYTES_MAX && staged.rows.len() <= EARLY_ROWS_MAX;
+        let is_small = staged.bytes <= REPORTED_BYTES_MAX && staged.rows.len() <= REPORTED_ROWS_MAX;
         // Reads also see the list of damaged blocks, which changes only after this call.
         let is_sound = || shared.damage.lock().count() == 0;
-        if let Some((group_bits, report)) = early.filter(|_| is_small && is_sound()) {
+        if let Some(DurableReport { group_bits, send }) = report.filter(|_| is_small && is_sound()) {
             shared.unplaced.store(group_bits, Ordering::SeqCst);
-            report();
+            send();
         }
         self.writer.extents.make_room_for_index();
         if !self.options.bugs.has(InjectedBug::OverwriteBeforeDurable) {

@@ -319,7 +319,7 @@ impl<D: Disk> Reader<D> {
         for piece in &plan.pieces {
             let block = plan.first_block(piece);
             let read = piece.file.read_at(&mut buffer[piece.within.clone()], piece.offset);
-            let failed = |error| self.shared.read_failed((wanted.group, wanted.chunk, block), &error);
+            let failed = |error| self.shared.read_failed(wanted.group, wanted.chunk, block, &error);
             read.map_err(|error| failed(error).map_or(Miss::Block(block), Miss::Index))?;
         }
         self.shared.read_well();

@@ -78,14 +78,20 @@ impl<D: Disk> Shared<D> {
 
     /// Records a read error. A few errors, even adjacent ones, are bad blocks. If the probe block is unreadable too,
     /// the disk is dead and the reason is returned.
-    pub(super) fn read_failed(&self, block: (GroupId, ChunkKey, u32), error: &std::io::Error) -> Option<String> {
+    pub(super) fn read_failed(
+        &self,
+        group: GroupId,
+        chunk: ChunkKey,
+        block: u32,
+        error: &std::io::Error,
+    ) -> Option<String> {
         if !is_of_device(error) {
             return None;
         }
         {
             let mut refused = self.refused.lock();
             self.refuses.store(true, Ordering::Relaxed);
-            refused.insert(block);
+            refused.insert((group, chunk, block));
             if refused.len() < REFUSED_MAX {
                 return None;
             }
