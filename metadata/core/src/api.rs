@@ -445,6 +445,8 @@ pub enum Effect {
         request: u64,
         /// The answer.
         answer: Answer,
+        /// What the request has waited for.
+        waits: Waits,
     },
     /// Call `persist` on the shard's table in a worker, then send [`Input::TablesPersisted`].
     PersistTables {
@@ -507,6 +509,15 @@ pub enum Effect {
         /// What the operator has to do depends on it.
         cause: HaltCause,
     },
+}
+
+/// What a request has waited for, for metrics and traces. No behaviour depends on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Waits {
+    /// How long after its input the leader stopped holding it for other sessions' leases and reservations.
+    pub held: Duration,
+    /// The log entry that applied its mutation.
+    pub entry: Option<LogIndex>,
 }
 
 /// Why a shard has halted.

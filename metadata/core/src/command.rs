@@ -16,6 +16,7 @@ use holdfast_wire::credential::{CredentialId, NewCredential, Publication};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::events::ClusterEvent;
 use holdfast_wire::family::Family;
+use holdfast_wire::lease::Release;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{DiskRecord, View};
 use holdfast_wire::metadata::ClientRecord;
@@ -96,6 +97,15 @@ pub(crate) enum VolumesCommand {
     SearchHoles { volume: VolumeId, rows: u32 },
     /// Records which blocks the storage nodes hold of queued files.
     Recounted { files: Vec<Recounted> },
+}
+
+/// A step of a session's lease on its volume. The log has a command for each, and `compat/leases.rs` translates. The
+/// grants and releases of leases on inodes are part of mutations.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum LeaseStep {
+    Grant,
+    Recall,
+    Release(Release),
 }
 
 /// Shard 1's commands about families. Feature level 2.

@@ -120,7 +120,7 @@ impl MetadataCore {
         match input {
             Input::Tick { wall } => self.tick(wall),
             Input::Request { request, from, envelope, deadline } => {
-                self.replies.open(request);
+                self.replies.open(request, self.clock.now());
                 self.screen.open(request, from, &envelope.request);
                 self.request(Waiter { asker: Asker::Shell(request), deadline }, from, envelope);
             }

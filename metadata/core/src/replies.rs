@@ -3,13 +3,13 @@
 //! Every accepted request gets exactly one reply, triggered by one of: its command being applied, its read being
 //! confirmed, the event it waits for, its deadline, or the loss of leadership.
 
-use crate::api::Effect;
+use crate::api::{Effect, Waits};
 use crate::machine::Machine;
 use crate::replica::Replica;
 use holdfast_types::{Instant, LogIndex, ServerId, ShardId};
 use holdfast_wire::metadata::{Answer, MetadataError, Response};
 use holdfast_wire::peer::PeerMessage;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// How long before its deadline a waiting request is answered, so that the answer arrives in time.
@@ -40,11 +40,18 @@ impl Waiter {
     }
 }
 
+/// An unanswered request of the shell.
+#[derive(Debug)]
+struct Open {
+    since: Instant,
+    waits: Waits,
+}
+
 /// The requests that this server has not answered yet.
 #[derive(Debug, Default)]
 pub(crate) struct Replies {
     /// The shell's requests.
-    open: BTreeSet<u64>,
+    open: BTreeMap<u64, Open>,
     /// Answers for this server's other shard, until the core delivers them.
     own: VecDeque<(u64, Answer)>,
     /// The server is about to stop, and gives up leadership as soon as it can.
@@ -56,8 +63,27 @@ pub(crate) struct Replies {
 
 impl Replies {
     /// Registers a request of the shell.
-    pub(crate) fn open(&mut self, request: u64) {
-        self.open.insert(request);
+    pub(crate) fn open(&mut self, request: u64, now: Instant) {
+        self.open.insert(request, Open { since: now, waits: Waits::default() });
+    }
+
+    /// Records that a request waits for other sessions no longer.
+    pub(crate) fn end_hold(&mut self, asker: Asker, now: Instant) {
+        if let Some(open) = self.open_of(asker) {
+            open.waits.held = now.since(open.since);
+        }
+    }
+
+    /// Records the log entry that applied a request's mutation.
+    pub(crate) fn set_entry(&mut self, asker: Asker, entry: LogIndex) {
+        if let Some(open) = self.open_of(asker) {
+            open.waits.entry = Some(entry);
+        }
+    }
+
+    fn open_of(&mut self, asker: Asker) -> Option<&mut Open> {
+        let Asker::Shell(request) = asker else { return None };
+        self.open.get_mut(&request)
     }
 
     /// Forgets a request whose sender has gone. Its answer is discarded.
@@ -68,7 +94,7 @@ impl Replies {
     /// Whether a request is still waiting for a reply. Only the shell cancels requests.
     pub(crate) fn is_open(&self, asker: Asker) -> bool {
         match asker {
-            Asker::Shell(request) => self.open.contains(&request),
+            Asker::Shell(request) => self.open.contains_key(&request),
             Asker::Peer { .. } | Asker::Own(_) => true,
         }
     }
@@ -111,8 +137,8 @@ impl Replies {
     pub(crate) fn send(&mut self, asker: Asker, answer: Answer, out: &mut Vec<Effect>) {
         match asker {
             Asker::Shell(request) => {
-                if self.open.remove(&request) {
-                    out.push(Effect::Answer { request, answer });
+                if let Some(Open { waits, .. }) = self.open.remove(&request) {
+                    out.push(Effect::Answer { request, answer, waits });
                 }
             }
             Asker::Peer { server, id } => {

@@ -32,7 +32,7 @@ impl Screen {
     /// Screens the answers among a step's effects.
     pub(crate) fn apply(&mut self, cluster: &Cluster, effects: &mut [Effect]) {
         for effect in effects {
-            if let Effect::Answer { request, answer: Answer { result, .. } } = effect
+            if let Effect::Answer { request, answer: Answer { result, .. }, .. } = effect
                 && let Some(id) = self.0.remove(request)
                 && let Ok(response) = result
             {

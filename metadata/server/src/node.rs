@@ -534,8 +534,8 @@ impl Machine {
                 Effect::PersistHistory(history) => drop(workers.history.send(*history)),
                 Effect::Send { to, message } if holds => self.held.push((to, message)),
                 Effect::Send { to, message } => workers.peers.send(to, &message, header),
-                Effect::Answer { request, answer } => {
-                    let answered = self.timings.answered(request, &answer);
+                Effect::Answer { request, answer, waits } => {
+                    let answered = self.timings.answered(request, waits);
                     let error = answer.result.as_ref().err();
                     if let Some(respond) = self.waiting.remove(&request) {
                         let delay = answered.as_ref().map(Answered::delay);

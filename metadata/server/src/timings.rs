@@ -5,16 +5,16 @@
 //!                          ──recall──▶ ──────────────commit──────────────────▶ read, answered         a read
 //! ```
 //!
-//! The core knows nothing of this. A reply names its log index, which leads to the log write, and the step that emits
-//! the reply shows which peer completed the quorum.
+//! The core reports with each answer how long it held the request, and which log entry applied it ([`Waits`]). This
+//! module adds what only the shell has: the times of the log writes, and the report in the frame of the peer whose
+//! message brought the answer.
 
 use crate::metrics::{Metrics, name};
-use holdfast_metadata_core::report::Report;
-use holdfast_metadata_core::{Effect, LogRecord};
+use holdfast_metadata_core::{Effect, LogRecord, Waits};
 use holdfast_rpc::{Delay, PeerIdentity, Role, Stage};
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::{LogIndex, ServerId, ShardId};
-use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
+use holdfast_wire::metadata::{Envelope, MetadataError, Request};
 use holdfast_wire::namespace::Query;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
@@ -39,12 +39,10 @@ pub enum Trigger {
 struct InFlight {
     name: &'static str,
     shard: ShardId,
-    is_mutation: bool,
-    is_query: bool,
+    /// It is a mutation or a query.
+    is_namespace: bool,
     is_routine: bool,
     waits_by_design: bool,
-    /// Its command went to the log in the step that took it.
-    proposed_at_once: bool,
     arrived: Instant,
     taken: Instant,
     /// The peer whose message let the core reply, its own report, and when that step began.
@@ -90,8 +88,6 @@ pub struct RequestTimings {
     me: PeerIdentity,
     requests: BTreeMap<u64, InFlight>,
     writes: BTreeMap<ShardId, VecDeque<LogWrite>>,
-    /// The latest recall.
-    recall: Option<Range<Instant>>,
 }
 
 fn identity(server: ServerId) -> PeerIdentity {
@@ -109,7 +105,7 @@ fn entries(records: &[LogRecord]) -> Option<RangeInclusive<LogIndex>> {
 impl RequestTimings {
     /// The timings of server `me`.
     pub fn new(me: ServerId) -> Self {
-        Self { me: identity(me), requests: BTreeMap::new(), writes: BTreeMap::new(), recall: None }
+        Self { me: identity(me), requests: BTreeMap::new(), writes: BTreeMap::new() }
     }
 
     /// Records that the loop has taken a request.
@@ -120,11 +116,9 @@ impl RequestTimings {
         let in_flight = InFlight {
             name,
             shard: envelope.shard,
-            is_mutation: matches!(envelope.request, Request::Mutate(_)),
-            is_query: matches!(envelope.request, Request::Query(_)),
+            is_namespace: matches!(envelope.request, Request::Mutate(_) | Request::Query(_)),
             is_routine: crate::idle::is_routine(&envelope.request),
             waits_by_design: waits_by_design(&envelope.request),
-            proposed_at_once: false,
             arrived,
             taken: Instant::now(),
             released_by: None,
@@ -162,9 +156,8 @@ impl RequestTimings {
                     let Some(entries) = entries(records) else { continue };
                     self.writing(*shard, *ticket, entries, trigger);
                     if let Trigger::Request(request) = trigger
-                        && let Some(request) = self.requests.get_mut(&request)
+                        && let Some(request) = self.requests.get(&request)
                     {
-                        request.proposed_at_once = true;
                         header = request.span.context();
                     }
                 }
@@ -172,9 +165,6 @@ impl RequestTimings {
                     if let Some(request) = self.requests.get_mut(request) {
                         request.released_by = Some((from, Delay::decode(reported), begun));
                     }
-                }
-                (Effect::Report(Report::Recalled { took, .. }), _) => {
-                    self.recall = begun.checked_sub(*took).map(|start| start..begun);
                 }
                 _ => {}
             }
@@ -193,6 +183,12 @@ impl RequestTimings {
         writes.push_back(LogWrite { ticket, entries, begun: Instant::now(), durable: None, sync: None, span });
     }
 
+    /// The write that holds an entry, if it is recent.
+    fn write_of(&self, shard: ShardId, entry: LogIndex) -> Option<&LogWrite> {
+        let mut later = self.writes.get(&shard)?.iter().rev().take_while(|write| *write.entries.end() >= entry);
+        later.find(|write| write.entries.contains(&entry))
+    }
+
     /// Whether a request other than a routine one is in flight.
     pub fn has_waiting_caller(&self) -> bool {
         self.requests.values().any(|request| !request.is_routine)
@@ -206,24 +202,15 @@ impl RequestTimings {
     }
 
     /// Splits the time of a request that is being answered into its stages.
-    pub fn answered(&mut self, request: u64, answer: &Answer) -> Option<Answered> {
+    pub fn answered(&mut self, request: u64, waits: Waits) -> Option<Answered> {
         let request = self.requests.remove(&request)?;
         let now = Instant::now();
         let taken = request.taken;
-        let writes = self.writes.get(&request.shard).filter(|_| request.is_mutation).into_iter();
-        let write = (writes.flat_map(|writes| writes.iter().rev()))
-            .take_while(|write| *write.entries.end() >= answer.applied)
-            .find(|write| write.entries.contains(&answer.applied));
-        let proposed = |write: &LogWrite| if request.proposed_at_once { taken } else { write.begun.max(taken) };
-        let log = write.and_then(|write| Some(proposed(write)..write.durable.filter(|durable| *durable > taken)?));
-        let released = match (&log, &self.recall) {
-            (Some(log), _) => log.start,
-            // A read has no entry to go by. The latest recall counts if it lasted for most of the request.
-            (None, Some(recall)) if recall.end.saturating_duration_since(recall.start.max(taken)) * 2 > now - taken => {
-                recall.end
-            }
-            (None, _) => taken,
-        };
+        // The core's clock also runs while the host is suspended.
+        let released = taken + waits.held.min(now - taken);
+        let write = waits.entry.and_then(|entry| self.write_of(request.shard, entry));
+        // The entry of a repeated mutation may have been durable before this request came.
+        let log = write.and_then(|write| write.durable).filter(|durable| *durable > released).map(|end| released..end);
         let sync = write.filter(|_| log.is_some()).and_then(|write| write.sync.clone());
         let commit = log.as_ref().map_or(released, |log| log.end)..now;
         Some(Answered {
@@ -287,7 +274,7 @@ impl Answered {
             error.filter(|error| matches!(error, MetadataError::Unavailable { .. } | MetadataError::Backpressure));
         metrics.request(self.request.name, delay.total, failure.is_some());
         let is_served = failure.is_none() && !matches!(error, Some(MetadataError::NotLeader { .. }));
-        if is_served && (self.request.is_mutation || self.request.is_query) && !self.request.waits_by_design {
+        if is_served && self.request.is_namespace && !self.request.waits_by_design {
             metrics.served(delay.total);
         }
         let mut span = std::mem::take(&mut self.request.span);
@@ -331,7 +318,7 @@ mod tests {
     use holdfast_metadata_core::{LogEntry, LogPosition};
     use holdfast_telemetry::metrics::{Registry, text};
     use holdfast_types::{FileName, InodeId, Term};
-    use holdfast_wire::metadata::Response;
+    use holdfast_wire::metadata::{Answer, Response};
     use holdfast_wire::namespace::Mutation;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -358,11 +345,11 @@ mod tests {
         assert_eq!(header == trace, held == 0, "the proposal's messages carry its trace");
         assert!(matches!(timings.logged(ShardId::VOLUMES, 2, None), Trigger::Logged(_)));
         let write = &mut timings.writes.get_mut(&ShardId::VOLUMES).expect("written")[0];
-        write.begun = taken + SECOND * held;
         write.durable = Some(now - SECOND * commit);
         let from_peer = Trigger::Peer(ServerId(3), reported.map(Delay::encode).unwrap_or_default());
-        timings.stepped(from_peer, now, &[Effect::Answer { request: 7, answer: answer() }]);
-        let answered = timings.answered(7, &answer()).expect("in flight");
+        let waits = Waits { held: SECOND * held, entry: Some(LogIndex(5)) };
+        timings.stepped(from_peer, now, &[Effect::Answer { request: 7, answer: answer(), waits }]);
+        let answered = timings.answered(7, waits).expect("in flight");
         assert!(timings.requests.is_empty());
         answered
     }

@@ -314,7 +314,7 @@ impl Sim {
                     self.send(actor, peer.actor, Body::Peer { from: self.servers[at].id, to, message });
                 }
             }
-            Effect::Answer { request, answer } => {
+            Effect::Answer { request, answer, .. } => {
                 let map = matches!(answer.result, Ok(Response::Map(_) | Response::MapV2(..)));
                 if let Some((asker, call)) = process.requests.remove(&request)
                     && !(map && self.is_map_held(asker))

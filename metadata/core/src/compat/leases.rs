@@ -1,10 +1,12 @@
-//! Translates between grants, recalls and releases and the frozen messages that [`holdfast_wire::lease`] lists.
+//! Translates between grants, recalls and releases and the frozen messages that [`holdfast_wire::lease`] lists, and
+//! the frozen commands of the log.
 
-use crate::tables::session::VolumeLease;
-use holdfast_types::{InodeId, LogIndex, Sequence, Timestamp};
+use crate::command::{LeaseStep, VolumesCommand};
+use crate::tables::session::{SessionRow, VolumeLease};
+use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp};
 use holdfast_wire::lease::{Grant, Leased, ReadRecall, Recall, Recalled, Release, Rights, Scope};
-use holdfast_wire::metadata::{Answer, Event, Response};
-use holdfast_wire::namespace::{Attributes, Mutation};
+use holdfast_wire::metadata::{Answer, Event, Request, Response};
+use holdfast_wire::namespace::{Attributes, Mutation, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::Resumed;
 
@@ -29,6 +31,11 @@ pub(crate) fn with_grants(answer: Answer, leased: Option<Leased>, delegation: Op
 /// Marks the answer to a query as the committed state of a file whose holder does not release its lease.
 pub(crate) fn as_committed(answer: Answer, granted_at: LogIndex) -> Answer {
     Answer { delegated: Some(granted_at), ..answer }
+}
+
+/// Whether the volume lease of a session has changed since the event that its renewal names as `seen`.
+pub(crate) fn has_unseen_event(row: &SessionRow, seen: u64) -> bool {
+    row.lease.seq() > seen
 }
 
 /// What the answer to a renewal tells a session.
@@ -74,23 +81,79 @@ fn read_recall(recall: Recall) -> ReadRecall {
 
 // ---- releases ----
 
-/// Whether a mutation releases leases, in either form.
-pub(crate) fn is_release(mutation: &Mutation) -> bool {
-    matches!(mutation, Mutation::Release { .. } | Mutation::ReturnDelegation { .. })
+/// A pattern for every mutation that releases leases. Unlike a function, it keeps a `match` exhaustive.
+macro_rules! any_release {
+    () => {
+        Mutation::Release { .. } | Mutation::ReturnDelegation { .. }
+    };
 }
+pub(crate) use any_release;
 
-/// The release in a `ReleaseVolume`.
-pub(crate) fn volume_release(event: u64, open: &[(InodeId, Access)]) -> Release {
-    Release { scope: Scope::Volume, rights: Rights::VOLUME, seq: event, open: open.to_vec() }
+/// The releases that a mutation carries.
+pub(crate) fn releases_in(mutation: &Mutation) -> Vec<Release> {
+    match mutation {
+        Mutation::Release { inodes } => inodes.iter().map(|(inode, open)| inode_release(*inode, *open)).collect(),
+        Mutation::ReturnDelegation { inode, since } => {
+            vec![Release { scope: Scope::Inode(*inode), rights: Rights::DELEGATION, seq: since.0, open: Vec::new() }]
+        }
+        _ => Vec::new(),
+    }
 }
 
 /// One of the releases in a `Mutation::Release`. It ends whichever lease the session has on the inode.
-pub(crate) fn inode_release(inode: InodeId, open: Option<Access>) -> Release {
+fn inode_release(inode: InodeId, open: Option<Access>) -> Release {
     let open = open.map(|access| (inode, access)).into_iter().collect();
     Release { scope: Scope::Inode(inode), rights: Rights::WRITE, seq: 0, open }
 }
 
-/// The release in a `ReturnDelegation`.
-pub(crate) fn delegation_release(inode: InodeId, since: LogIndex) -> Release {
-    Release { scope: Scope::Inode(inode), rights: Rights::DELEGATION, seq: since.0, open: Vec::new() }
+/// The outcome of a mutation that releases leases. The `readable` inodes may keep a read lease.
+pub(crate) fn released(mutation: &Mutation, readable: Vec<InodeId>) -> Outcome {
+    match mutation {
+        Mutation::ReturnDelegation { .. } => Outcome::Done,
+        _ => Outcome::Leases(readable),
+    }
+}
+
+/// The release in a request that is no mutation, if it carries one.
+pub(crate) fn release_in(request: &Request) -> Option<Release> {
+    let Request::ReleaseVolume { event, open } = request else { return None };
+    Some(volume_release(*event, open))
+}
+
+fn volume_release(event: u64, open: &[(InodeId, Access)]) -> Release {
+    Release { scope: Scope::Volume, rights: Rights::VOLUME, seq: event, open: open.to_vec() }
+}
+
+// ---- commands ----
+
+/// A pattern for every command that records a [`LeaseStep`].
+macro_rules! any_lease_command {
+    () => {
+        VolumesCommand::GrantVolume { .. } | VolumesCommand::RecallVolume { .. } | VolumesCommand::ReleaseVolume { .. }
+    };
+}
+pub(crate) use any_lease_command;
+
+/// The command that records a step of a session's lease.
+pub(crate) fn command_for(session: SessionId, step: LeaseStep) -> VolumesCommand {
+    match step {
+        LeaseStep::Grant => VolumesCommand::GrantVolume { session },
+        LeaseStep::Recall => VolumesCommand::RecallVolume { session },
+        LeaseStep::Release(Release { seq, open, .. }) => VolumesCommand::ReleaseVolume { session, event: seq, open },
+    }
+}
+
+/// The step that a command records, and the holder.
+///
+/// # Panics
+/// If the command does not match `any_lease_command!`.
+pub(crate) fn step_in(command: &VolumesCommand) -> (SessionId, LeaseStep) {
+    match command {
+        VolumesCommand::GrantVolume { session } => (*session, LeaseStep::Grant),
+        VolumesCommand::RecallVolume { session } => (*session, LeaseStep::Recall),
+        VolumesCommand::ReleaseVolume { session, event, open } => {
+            (*session, LeaseStep::Release(volume_release(*event, open)))
+        }
+        _ => unreachable!("no other command records a step of a lease"),
+    }
 }

@@ -41,7 +41,9 @@ impl Op<'_, '_> {
                 given: Some(change.inode),
             };
             match op.mutate(&change.mutation, at) {
-                Ok(Outcome::Created { new: true, .. }) if needs_inode_leases => op.put_lease(change.inode, at),
+                Ok(Outcome::Created { new: true, .. }) if needs_inode_leases => {
+                    op.grant_lease(change.inode.into(), Rights::WRITE, at)?
+                }
                 Ok(_) => {}
                 Err(Fail::Refused(MetadataError::Namespace(error))) => {
                     self.txn.undo();

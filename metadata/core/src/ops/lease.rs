@@ -1,4 +1,4 @@
-//! Grants write leases on inodes, and releases every lease that the log records.
+//! Grants and releases the leases that the log records, of every scope.
 //!
 //! Invariants (checked by `invariants`):
 //! * A leased inode exists, and no other session has it open for writing. Only a replay gets the lease of a file that
@@ -7,7 +7,6 @@
 
 use super::lease_rows::{holder, remove};
 use super::{InodeRow, Op, policy};
-use crate::compat;
 use crate::error::Applied;
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::session::{self, SessionRow};
@@ -16,7 +15,7 @@ use bytes::Bytes;
 use holdfast_types::{InodeId, LogIndex, SessionId};
 use holdfast_wire::lease::{BATCH_MAX, Release, Rights, Scope};
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
-use holdfast_wire::open::{Access, OpenRule};
+use holdfast_wire::open::OpenRule;
 
 impl Op<'_, '_> {
     /// Whether the session holds an inode's write lease.
@@ -24,10 +23,27 @@ impl Op<'_, '_> {
         Ok(holder(self.txn, self.volume, inode)? == Some(self.session))
     }
 
-    /// Gives the session an inode's write lease.
-    pub(crate) fn put_lease(&mut self, inode: InodeId, seq: LogIndex) {
-        self.txn.put(lease::key(self.volume, inode), &LeaseRow { session: self.session, seq, since: self.stamp });
-        self.txn.put_raw(lease::by_session(self.session, self.volume, inode), Bytes::new());
+    /// Gives the session a lease in the log entry `at`. The caller has checked that no other session is in the way, and
+    /// for a delegation that the session has the file open for writing.
+    pub(crate) fn grant_lease(&mut self, scope: Scope, rights: Rights, at: LogIndex) -> Applied<()> {
+        let Self { volume, session, stamp, .. } = *self;
+        match scope {
+            Scope::Volume => {
+                let key = session::key(session);
+                if let Some(mut row) = self.txn.get::<SessionRow>(&key)? {
+                    row.lease.grant();
+                    self.txn.put(key, &row);
+                }
+            }
+            Scope::Inode(inode) if rights == Rights::DELEGATION => {
+                self.txn.put_raw(mark::opener(volume, inode, session), mark::delegated(at, stamp));
+            }
+            Scope::Inode(inode) => {
+                self.txn.put(lease::key(volume, inode), &LeaseRow { session, seq: at, since: stamp });
+                self.txn.put_raw(lease::by_session(session, volume, inode), Bytes::new());
+            }
+        }
+        Ok(())
     }
 
     /// Grants the write leases of those inodes that no other session uses.
@@ -40,7 +56,7 @@ impl Op<'_, '_> {
             let Some(row) = self.txn.get::<InodeRow>(&inode::key(self.volume, inode))? else { continue };
             match holder(self.txn, self.volume, inode)? {
                 Some(holder) if holder == self.session => {}
-                None if !self.is_used_elsewhere(inode, &row)? => self.put_lease(inode, seq),
+                None if !self.is_used_elsewhere(inode, &row)? => self.grant_lease(inode.into(), Rights::WRITE, seq)?,
                 Some(_) | None => continue,
             }
             granted.push(inode);
@@ -107,22 +123,23 @@ impl Op<'_, '_> {
         Ok(was_held)
     }
 
-    /// Releases the leases of inodes. Lists those that may become read leases.
-    pub(super) fn release_leases(&mut self, inodes: &[(InodeId, Option<Access>)]) -> Applied<Outcome> {
-        if inodes.len() > BATCH_MAX {
+    /// Ends leases. Returns the inodes on which they may become read leases.
+    pub(super) fn release_leases(&mut self, releases: &[Release]) -> Applied<Vec<InodeId>> {
+        if releases.len() > BATCH_MAX {
             return Err(NamespaceError::Invalid.into());
         }
         let mut readable = Vec::new();
-        for (inode, open) in inodes.iter().copied() {
-            if !self.release_lease(&compat::leases::inode_release(inode, open))? {
+        for release in releases {
+            if !self.release_lease(release)? {
                 continue;
             }
+            let Scope::Inode(inode) = release.scope else { continue };
             let row = self.inode(inode)?;
             // The open policy applies to readers too, so they must ask.
             let must_ask =
                 row.kind == FileKind::File && policy(self.txn, self.volume, &row)?.rule == OpenRule::Exclusive;
             readable.extend((row.links > 0 && !must_ask).then_some(inode));
         }
-        Ok(Outcome::Leases(readable))
+        Ok(readable)
     }
 }

@@ -3,7 +3,7 @@
 use super::rename::Location;
 use super::set_attributes::Resize;
 use super::{Op, block_map, create, squash};
-use crate::compat;
+use crate::compat::leases::{any_release, released, releases_in};
 use crate::error::Applied;
 use holdfast_types::LogIndex;
 use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, Outcome, SizeCommit};
@@ -58,13 +58,12 @@ impl Op<'_, '_> {
             }
             Mutation::Guard { inode, guard, is_running } => self.guard(*inode, *guard, *is_running),
             Mutation::SetLock { inode, lock } => self.set_lock(*inode, lock),
-            Mutation::ReturnDelegation { inode, since } => {
-                self.release_lease(&compat::leases::delegation_release(*inode, *since))?;
-                Ok(Outcome::Done)
-            }
             Mutation::AsyncOps { changes, .. } => self.apply_async_ops(changes, at),
             Mutation::Acquire { inodes } => self.acquire(inodes, at),
-            Mutation::Release { inodes } => self.release_leases(inodes),
+            any_release!() => {
+                let readable = self.release_leases(&releases_in(mutation))?;
+                Ok(released(mutation, readable))
+            }
             Mutation::Stage { inodes } => self.stage(inodes),
             Mutation::Rewrite { inode, set, content } => self.rewrite(*inode, set, content),
             Mutation::TakeNumbers { count } => self.give_numbers(*count),

@@ -84,10 +84,10 @@ impl Op<'_, '_> {
         let (Outcome::Attributes { attributes } | Outcome::Created { attributes, .. }) = outcome else { return Ok(()) };
         if opens && attributes.kind == FileKind::File {
             let openers = self.txn.prefix(mark::openers(self.volume, attributes.inode), 2)?;
-            if let [(key, value)] = &openers[..]
+            if let [(_, value)] = &openers[..]
                 && value == mark::WRITES
             {
-                self.txn.put_raw(key.to_vec(), mark::delegated(at, self.stamp));
+                self.grant_lease(attributes.inode.into(), Rights::DELEGATION, at)?;
             }
         }
         Ok(())

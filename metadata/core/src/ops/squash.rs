@@ -3,6 +3,7 @@
 //! Every mutation passes here, also each one that a mount has answered under a lease.
 
 use super::Op;
+use crate::compat::leases::any_release;
 use crate::error::Applied;
 use crate::tables::session;
 use holdfast_types::{FileName, InodeId};
@@ -62,9 +63,8 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         Mutation::AsyncOps { .. }
         | Mutation::TakeNumbers { .. }
         | Mutation::Stage { .. }
-        | Mutation::ReturnDelegation { .. }
         | Mutation::Acquire { .. }
         | Mutation::Regain(_)
-        | Mutation::Release { .. } => true,
+        | any_release!() => true,
     })
 }

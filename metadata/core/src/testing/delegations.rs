@@ -33,12 +33,13 @@ impl World {
     /// Returns every delegation, for tests of shared access.
     pub(super) fn return_all(&mut self) {
         let leader = self.leader(VOLUMES).expect("a leader exists");
-        let delegations = self.core(leader).volumes.machine.leases().all().filter_map(|(scope, lease)| match scope {
-            Scope::Inode(inode) if lease.rights == Rights::DELEGATION => {
-                Some((lease.session, inode, LogIndex(lease.seq)))
-            }
-            Scope::Inode(_) | Scope::Volume => None,
-        });
+        let delegations =
+            self.core(leader).volumes.machine.logged_leases().all().filter_map(|(scope, lease)| match scope {
+                Scope::Inode(inode) if lease.rights == Rights::DELEGATION => {
+                    Some((lease.session, inode, LogIndex(lease.seq)))
+                }
+                Scope::Inode(_) | Scope::Volume => None,
+            });
         let held: Vec<_> = delegations.collect();
         for (holder, inode, since) in held {
             self.mutate(holder, Mutation::ReturnDelegation { inode, since }).expect("returned");

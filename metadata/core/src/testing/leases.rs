@@ -2,7 +2,7 @@
 
 use super::sessions::two_sessions;
 use super::{World, create, envelope, name};
-use crate::api::{Caller, ticks};
+use crate::api::{Caller, TICK, ticks};
 use crate::command::VolumesCommand;
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
 use holdfast_types::{InjectedBug, InjectedBugs, InodeId, SessionId, ShardId, Term};
@@ -112,6 +112,8 @@ fn leases_are_recalled_before_a_change() {
     let answer = done(&mut world, made).expect("made");
     assert!(matches!(answer.result, Ok(Response::Outcome(Outcome::Created { new: true, .. }))));
     assert_eq!(answer.leased, Some(Leased::default()), "the only writer keeps its lease");
+    assert_eq!(world.waits[&made].entry, Some(answer.applied));
+    assert!(world.waits[&made].held >= TICK * SOON as u32, "the wait for the recall is reported");
     // Its attributes are still leased, and are recalled separately.
     let changed = begin(&mut world, first, chmod(f, 0o600), vec![f]);
     assert!(done(&mut world, changed).is_none());

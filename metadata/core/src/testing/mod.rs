@@ -55,7 +55,7 @@ mod views;
 use self::disk::ShardDisk;
 pub(crate) use self::storage::Storage;
 use crate::History;
-use crate::api::{Caller, Config, Effect, Input, LogRecord, Recovered, TICK};
+use crate::api::{Caller, Config, Effect, Input, LogRecord, Recovered, TICK, Waits};
 use crate::core::MetadataCore;
 use crate::report::Report;
 use holdfast_store::{MemoryTable, Table};
@@ -104,6 +104,8 @@ pub(crate) struct World {
     ticks: u64,
     requests: u64,
     answers: BTreeMap<u64, Answer>,
+    /// What each answered request has waited for.
+    pub(crate) waits: BTreeMap<u64, Waits>,
     pub(crate) chunks: Vec<ChunkRequest>,
     /// Storage nodes leave chunk requests unanswered.
     pub(crate) chunks_stuck: bool,
@@ -147,6 +149,7 @@ impl World {
             ticks: 0,
             requests: 0,
             answers: BTreeMap::new(),
+            waits: BTreeMap::new(),
             chunks: Vec::new(),
             chunks_stuck: false,
             allocated: Vec::new(),
@@ -244,7 +247,8 @@ impl World {
             Effect::Persist { .. } if self.chaos.is_some() => {}
             Effect::Persist { shard, ticket, .. } => self.step(id, Input::Persisted { shard, ticket }),
             Effect::Send { to, message } => self.messages.push_back((id, to.0, message)),
-            Effect::Answer { request, answer } => {
+            Effect::Answer { request, answer, waits } => {
+                self.waits.insert(request, waits);
                 assert!(self.answers.insert(request, answer).is_none(), "a request is answered once");
             }
             Effect::PersistTables { shard, applied } => {

@@ -259,7 +259,7 @@ impl Outage {
 
     fn holder(&mut self, inode: InodeId) -> Option<SessionId> {
         let machine = &self.world.core(1).volumes.machine;
-        machine.leases().get(machine.sessions()[&self.other].volume, inode).map(|lease| lease.session)
+        machine.logged_leases().get(machine.sessions()[&self.other].volume, inode).map(|lease| lease.session)
     }
 
     fn changes_mode(self) -> Self {

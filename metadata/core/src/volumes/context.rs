@@ -136,6 +136,7 @@ impl VolumesContext<'_> {
     /// Proposes a mutation. No other session may still cache what it changes.
     pub(super) fn propose_mutation(&mut self, request: MutationRequest, change: Option<Change>) {
         let again = request.needs_end_of().map(|_| Box::new(request.clone()));
+        self.end_hold(request.key());
         let MutationRequest { session, sequence, command, .. } = request;
         if self.config.bugs.has(InjectedBug::ReplyBeforeCommit) {
             self.answer_too_early(MutationId { session, sequence }, &command);
@@ -143,6 +144,13 @@ impl VolumesContext<'_> {
         let change = change.map(Box::new);
         let may_resize = matches!(&command, VolumesCommand::Mutate { mutation, .. } if may_resize(mutation));
         self.propose_volumes(Purpose::Mutation { session, sequence, again, change, may_resize }, command);
+    }
+
+    /// Records that the requests for a mutation wait for other sessions no longer.
+    pub(super) fn end_hold(&mut self, key: MutationId) {
+        for waiter in self.pending.waiters(key) {
+            self.replies.end_hold(waiter.asker, self.now);
+        }
     }
 
     /// Injected bug: answers with the predicted result.
@@ -160,6 +168,7 @@ impl VolumesContext<'_> {
     pub(super) fn abort(&mut self, command: VolumesCommand) {
         let VolumesCommand::Mutate { session, sequence, answered_below, .. } = command else { return };
         self.counters.aborts += 1;
+        self.end_hold(MutationId { session, sequence });
         let purpose = Purpose::Mutation { session, sequence, again: None, change: None, may_resize: false };
         self.propose_volumes(purpose, VolumesCommand::Abort { session, sequence, answered_below });
     }

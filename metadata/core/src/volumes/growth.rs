@@ -13,12 +13,15 @@
 //! All of this is advisory and in the leader's memory. No data depends on it.
 
 use super::context::VolumesContext;
+use super::leases::{LeaseTable, Place};
+use super::leasing::view;
 use crate::api::ticks;
 use crate::ops::find_inode;
 use crate::replies::Waiter;
 use crate::tables::mark;
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, VolumeId};
 use holdfast_wire::growth::{GROWN_FILES_MAX, Growth};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Response};
 use holdfast_wire::namespace::{Attributes, Outcome};
@@ -163,21 +166,27 @@ impl Announcements {
     pub(super) fn answer_resized(
         &mut self,
         cx: &mut VolumesContext<'_>,
+        leases: &LeaseTable,
         resized: &Resized<'_>,
         waiters: Vec<Waiter>,
         answer: Answer,
     ) {
-        let awaited = self.announce(cx, resized);
+        let awaited = self.announce(cx, leases, resized);
         let held = Held { waiters, answer, awaited, until: cx.ticks + ticks(HOLD_MAX) };
         if held.awaited.is_empty() { held.send(cx) } else { self.held.push(held) }
     }
 
     /// Returns the sessions whose confirmations the answer waits for.
-    fn announce(&mut self, cx: &mut VolumesContext<'_>, resized: &Resized<'_>) -> BTreeMap<SessionId, LogIndex> {
+    fn announce(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        leases: &LeaseTable,
+        resized: &Resized<'_>,
+    ) -> BTreeMap<SessionId, LogIndex> {
         let file = resized.file;
         let mut awaited = BTreeMap::new();
         let Some(volume) = cx.volumes.machine.sessions().get(&resized.by).map(|row| row.volume) else { return awaited };
-        let openers = self.watching_openers(cx, resized, volume);
+        let openers = self.watching_openers(cx, leases, resized, volume);
         let version = (file.generation, file.cuts, file.size);
         let is_alone = openers.iter().all(|(session, _)| *session == resized.by);
         let has_grown = !is_alone
@@ -208,12 +217,12 @@ impl Announcements {
     fn watching_openers(
         &self,
         cx: &VolumesContext<'_>,
+        leases: &LeaseTable,
         resized: &Resized<'_>,
         volume: VolumeId,
     ) -> Vec<(SessionId, Access)> {
-        let machine = &cx.volumes.machine;
         let inode = resized.file.inode;
-        let is_leased = machine.leases().covering(volume, inode).is_some();
+        let is_leased = leases.is_covered(&view(cx), Place { volume, inode }, Rights::BUFFER_DATA);
         if self.watchers.is_empty() || is_leased {
             return Vec::new();
         }

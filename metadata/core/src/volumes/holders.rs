@@ -2,7 +2,8 @@
 //! replicated tables with the leader's in-memory state.
 
 use super::context::VolumesContext;
-use super::leases::{LeaseManager, Place};
+use super::leases::{LeaseManager, Lifetime, Place};
+use super::leasing::view;
 use super::locks::LockWaits;
 use super::opens::OpenWaits;
 use crate::api::TICK;
@@ -140,22 +141,22 @@ impl Inspector<'_> {
 
     /// The sessions with a read lease on an inode.
     fn readers(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = Held> + '_ {
-        let readers = self.leases.readers(Place { volume, inode }, self.cx.ticks).take(HOLDERS_MAX);
+        let leases = self.leases.table().holders(&view(self.cx), volume, inode.into(), Rights::CACHE_NAMES);
         let ago = |ticks: u64| {
             let nanos = u128::from(ticks) * TICK.as_nanos();
             Timestamp::from_nanos(self.cx.stamp().as_nanos() - nanos as i128)
         };
-        readers.map(move |(session, rights, [has, left])| Held {
-            session,
-            what: Holding::Kept { bytes: rights.has(Rights::CACHE_DATA) },
-            since: Some(ago(has)),
-            left_ms: milliseconds(left),
-        })
+        let readers = leases.filter_map(move |lease| {
+            let Lifetime { age, left } = lease.lifetime?;
+            let what = Holding::Kept { bytes: lease.rights.has(Rights::CACHE_DATA) };
+            Some(Held { session: lease.session, what, since: Some(ago(age)), left_ms: milliseconds(left) })
+        });
+        readers.take(HOLDERS_MAX)
     }
 
     /// The holder of the volume lease, even if it is silent.
     fn volume_lease(&self, volume: VolumeId) -> Option<Held> {
-        let lease = self.cx.volumes.machine.leases().get(volume, Scope::Volume)?;
+        let lease = self.leases.table().holders(&view(self.cx), volume, Scope::Volume, Rights::VOLUME).next()?;
         Some(self.held(lease.session, Holding::VolumeLease, None))
     }
 

@@ -10,7 +10,7 @@ use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
 use super::leases::{LeaseManager, MutationId, MutationRequest, Visibility};
-use super::leasing::{Leasing, delegation_in, view};
+use super::leasing::{Leasing, view};
 use super::liveness::Liveness;
 use super::locks::LockWaits;
 use super::measuring::Measuring;
@@ -22,7 +22,7 @@ use super::reply_cache::live;
 use super::snapshotting::Snapshotting;
 use super::waiting::Waiting;
 use crate::api::ChunkFailure;
-use crate::command::VolumesCommand;
+use crate::command::{LeaseStep, VolumesCommand};
 use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::replica::{Event, Outcome, describe};
@@ -35,7 +35,7 @@ use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::level::Feature;
-use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
+use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome as Output, Query};
 use holdfast_wire::open::OpenRule;
 use holdfast_wire::peer::PoolSpace;
@@ -87,6 +87,10 @@ impl VolumesLead {
         }
         self.waiting.heard_session(cx, session);
         self.open_waits.heard_of_opener(cx, session);
+        if let Some(release) = compat::leases::release_in(&request) {
+            let command = compat::leases::command_for(session, LeaseStep::Release(release));
+            return cx.propose_volumes(Purpose::Answer(waiter.asker), command);
+        }
         match request {
             Request::Mutate(mutation) => {
                 if let Err(error) = mutation.features().try_for_each(|feature| cx.require(feature)) {
@@ -116,10 +120,6 @@ impl VolumesLead {
                 cx.propose_volumes(Purpose::Answer(waiter.asker), VolumesCommand::ReportUses { session, report });
             }
             Request::ReportUses(_) => cx.answer(waiter.asker, None, Ok(Response::Done)),
-            Request::ReleaseVolume { event, open } => {
-                let command = VolumesCommand::ReleaseVolume { session, event, open };
-                cx.propose_volumes(Purpose::Answer(waiter.asker), command);
-            }
             Request::Detach => {
                 let command = VolumesCommand::End { sessions: vec![(session, EndReason::Detached)] };
                 cx.propose_volumes(Purpose::End(Leaving { waiter, session, forced: false }), command);
@@ -242,7 +242,7 @@ impl VolumesLead {
                     }
                     _ => self.leasing.end_change(cx, &self.lock_waits, change.as_deref(), Some(&output)),
                 };
-                let delegation = delegation_in(cx, session, &output);
+                let delegation = self.leasing.delegation_in(cx, session, &output);
                 cx.counters.delegations += u64::from(delegation.is_some_and(|grant| grant.seq == output.at.0));
                 if let Ok(Response::Outcome(Output::Locked { in_the_way: Some(holder), .. })) = &output.result
                     && *holder != session
@@ -250,6 +250,9 @@ impl VolumesLead {
                     self.lock_waits.refused(session, *holder, cx.ticks);
                 }
                 let waiters = cx.pending.end_mutation(MutationId { session, sequence });
+                for waiter in &waiters {
+                    cx.replies.set_entry(waiter.asker, output.at);
+                }
                 let answer = replies::answer(cx.volumes, Some(output.at), output.result.clone());
                 let answer = compat::leases::with_grants(answer, leased, delegation);
                 match &output.result {
@@ -258,7 +261,7 @@ impl VolumesLead {
                     {
                         let is_end_awaited = self.cleaner.is_end_awaited(cx, session, file.inode);
                         let resized = Resized { by: session, at: output.at, file, is_end_awaited };
-                        self.announcements.answer_resized(cx, &resized, waiters, answer);
+                        self.announcements.answer_resized(cx, self.leasing.table(), &resized, waiters, answer);
                     }
                     _ => cx.answer_all(&waiters, &answer),
                 }
@@ -314,7 +317,7 @@ impl VolumesLead {
             return cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
         if let ReadFor::Query(_, _, query) = &read
-            && let Some(place) = LeaseManager::query_blocker(&view(cx), session, query)
+            && let Some(place) = self.leasing.manager().query_blocker(&view(cx), session, query)
         {
             return self.leasing.await_release(cx, waiter, session, query.clone(), place);
         }
@@ -410,7 +413,7 @@ impl VolumesLead {
             .leasing
             .with_leases(cx, |leases, view, out| leases.grants(view, out).for_query(session, query, &answer));
         let answer = replies::answer(cx.volumes, None, answer);
-        cx.send(waiter.asker, Answer { leased, ..answer });
+        cx.send(waiter.asker, compat::leases::with_grants(answer, leased, None));
     }
 
     fn query(&self, cx: &VolumesContext<'_>, session: SessionId, query: &Query) -> Applied<Response> {
@@ -467,7 +470,7 @@ impl VolumesLead {
                 (self.cleaner.at_ends_of_files(cx), Wanted::EndOfFile),
                 (self.lock_waits.holders_wanted(cx), Wanted::Lock),
                 (self.open_waits.openers_wanted(cx), Wanted::Open),
-                (self.leasing.manager().blocking_holders(&view(cx)), Wanted::WriteLease),
+                (self.leasing.table().blocking_holders(&view(cx)), Wanted::WriteLease),
             ]
         });
         self.cleaner.tick();
@@ -494,7 +497,7 @@ impl VolumesLead {
             if done {
                 self.limits.insert(record.id, record.limits_version);
                 if record.open.rule == OpenRule::Exclusive {
-                    self.leasing.with_leases(cx, |leases, view, out| leases.recall_read_leases(view, record.id, out));
+                    self.leasing.with_leases(cx, |leases, view, out| leases.recall_for_policy(view, record.id, out));
                 }
             } else {
                 let volume = record.id;
@@ -515,7 +518,7 @@ impl VolumesLead {
         }
         self.snapshotting.drive(cx, &mut self.leasing, &mut self.waiting);
         self.following.drive(cx, |family| self.snapshotting.is_sealing(family));
-        self.waiting.drive_sessions(cx);
+        self.waiting.drive_sessions(cx, &mut self.leasing);
         self.cleaner.drive_cleaning(cx);
         // Leases may have been granted while they waited.
         for request in self.cleaner.take_woken() {

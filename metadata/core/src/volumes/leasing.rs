@@ -6,17 +6,18 @@ use super::absences;
 use super::context::VolumesContext;
 use super::inspections::{Inspection, Inspections};
 use super::leases::{
-    Change, Decision, Decisions, LeaseManager, MutationRequest, Place, View, Visibility, WaitingQuery,
+    Change, Decision, Decisions, LeaseManager, LeaseTable, MutationRequest, Place, View, Visibility, WaitingQuery,
 };
 use super::locks::LockWaits;
-use super::pending::ReadFor;
+use super::pending::{ReadFor, Work};
 use crate::api::Effect;
-use crate::compat::leases::Renewal;
+use crate::command::LeaseStep;
+use crate::compat::leases::{Renewal, command_for, has_unseen_event};
 use crate::machine::Output;
 use crate::replies::Waiter;
 use crate::tables::session::Phase;
 use holdfast_types::{InodeId, SessionId, Term, Timestamp};
-use holdfast_wire::lease::{Grant, Leased, Rights, Scope};
+use holdfast_wire::lease::{Grant, Leased, Rights};
 use holdfast_wire::metadata::{Event, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +45,11 @@ impl Leasing {
         &self.leases
     }
 
+    /// Who holds which rights.
+    pub(super) fn table(&self) -> &LeaseTable {
+        self.leases.table()
+    }
+
     /// The pending renewals and inspections.
     pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
         self.renewing.iter().map(|renewing| renewing.waiter).chain(self.inspections.waiters())
@@ -54,12 +60,13 @@ impl Leasing {
         let machine = &cx.volumes.machine;
         let mut unreported = match request {
             Request::ListHolders { volume, .. } | Request::ListLocks { volume, after: InodeId(0), .. } => {
-                machine.leases().inode_holders(volume, Rights::LOCK)
+                self.table().inode_holders(&view(cx), volume, Rights::LOCK)
             }
             _ => BTreeSet::new(),
         };
-        // The answer names the holder of the volume lease in any case.
-        unreported.retain(|session| machine.sessions().get(session).is_some_and(|row| !row.lease.is_held()));
+        // The answer names a session that may lock the whole volume in any case.
+        unreported
+            .retain(|session| machine.sessions().get(session).is_some_and(|row| !row.lease.rights().has(Rights::LOCK)));
         let is_heard = |session: &SessionId| {
             let row = machine.sessions().get(session);
             row.is_some_and(|row| row.phase == Phase::Attached && !cx.is_session_silent(*session, row))
@@ -119,13 +126,24 @@ impl Leasing {
         match decision {
             Decision::Propose(request, change) => cx.propose_mutation(request, change),
             Decision::Refuse(key, error) => {
+                cx.end_hold(key);
                 for waiter in cx.pending.end_mutation(key) {
                     cx.refuse(waiter.asker, error.clone());
                 }
             }
             Decision::Abort(command) => cx.abort(command),
-            Decision::Answer(waiter, session, query) => cx.volumes_read(ReadFor::Query(waiter, session, query)),
-            Decision::RefuseQuery(waiter, error) => cx.refuse(waiter.asker, error),
+            Decision::LogGrant(session) => cx.propose_own(Work::Grant(session), command_for(session, LeaseStep::Grant)),
+            Decision::LogRecall(session) => {
+                cx.propose_own(Work::Recall(session), command_for(session, LeaseStep::Recall));
+            }
+            Decision::Answer(waiter, session, query) => {
+                cx.replies.end_hold(waiter.asker, cx.now);
+                cx.volumes_read(ReadFor::Query(waiter, session, query));
+            }
+            Decision::RefuseQuery(waiter, error) => {
+                cx.replies.end_hold(waiter.asker, cx.now);
+                cx.refuse(waiter.asker, error);
+            }
             Decision::WakeRenewals(sessions) => self.ask_for_a_sign(cx, &sessions),
             Decision::Report(report) => cx.out.push(Effect::Report(report)),
         }
@@ -163,7 +181,7 @@ impl Leasing {
 
     /// Whether a session may see the result of its query.
     pub(super) fn screen(&self, cx: &VolumesContext<'_>, session: SessionId, response: &mut Response) -> Visibility {
-        self.leases.screen(&view(cx), session, response, |place| is_holder_silent(cx, place))
+        self.leases.screen(&view(cx), session, response, |place| self.is_holder_silent(cx, place))
     }
 
     /// Queues a query until an inode's write lease or delegation is released.
@@ -203,7 +221,7 @@ impl Leasing {
     pub(super) fn tick_waiting_mutations(&mut self, cx: &mut VolumesContext<'_>, locks: &LockWaits) {
         let now = cx.now;
         let ticks = cx.ticks + cx.hasty_ticks();
-        cx.counters.leases_lapsed += self.leases.tick_read_leases(ticks);
+        cx.counters.leases_lapsed += self.leases.tick_leases(ticks);
         self.advance_mutations(cx, locks);
         let due = self.leases.waiting_mutations().filter(|key| cx.is_due(*key)).collect();
         self.with_leases(cx, |leases, view, out| leases.expire_mutations(view, &due, out));
@@ -213,6 +231,7 @@ impl Leasing {
             refused.extend(cx.pending.take_due(key, now));
         }
         for waiter in refused {
+            cx.replies.end_hold(waiter.asker, now);
             cx.refuse(waiter.asker, LeaseManager::recall_pending());
         }
     }
@@ -221,7 +240,7 @@ impl Leasing {
     pub(super) fn tick_waiting_queries(&mut self, cx: &mut VolumesContext<'_>) {
         for waiting in self.leases.take_queries() {
             if cx.is_open(waiting.waiter.asker) {
-                let is_holder_silent = is_holder_silent(cx, waiting.place);
+                let is_holder_silent = self.is_holder_silent(cx, waiting.place);
                 self.with_leases(cx, |leases, view, out| leases.tick_query(view, waiting, is_holder_silent, out));
             }
         }
@@ -242,10 +261,10 @@ impl Leasing {
         }
         let Some(row) = cx.volumes.machine.sessions().get(&session) else { return };
         let hold = wait
-            && !self.leases.has_recalls_to_send(&view(cx), session)
+            && !self.table().has_recalls_to_send(&view(cx), session)
             && !self.inspections.has_unsent(session)
             && self.requests.get(&session).is_none_or(|(_, is_sent)| *is_sent);
-        if hold && row.lease.seq() <= seen && !waiter.is_due(cx.now) {
+        if hold && !has_unseen_event(row, seen) && !waiter.is_due(cx.now) {
             self.renewing.push(Renewing { waiter, session, seen });
         } else {
             self.answer_renewal(cx, &Renewing { waiter, session, seen });
@@ -258,13 +277,13 @@ impl Leasing {
             return cx.refuse(asker, error);
         }
         let recalls = self.with_leases(cx, |leases, view, _| leases.send_recalls(view, renewing.session));
-        let Some(row) = cx.volumes.machine.sessions().get(&renewing.session) else { return };
+        let grant = self.table().grant_to_send(&view(cx), renewing.session);
         let mut requests = Vec::from_iter(self.inspections.send(renewing.session));
         if let Some((event, is_sent)) = self.requests.get_mut(&renewing.session) {
             requests.push(event.clone());
             *is_sent = true;
         }
-        let renewal = Renewal { grant: row.lease.current_grant(), recalls, requests, now: cx.stamp() };
+        let renewal = Renewal { grant, recalls, requests, now: cx.stamp() };
         cx.answer(asker, None, Ok(renewal.into_response(renewing.seen)));
     }
 
@@ -289,7 +308,7 @@ impl Leasing {
     pub(super) fn tell_sessions(&mut self, cx: &mut VolumesContext<'_>) {
         self.answer_renewals(cx, |cx, renewing| {
             let row = cx.volumes.machine.sessions().get(&renewing.session);
-            row.is_none_or(|row| row.phase != Phase::Attached || row.lease.seq() > renewing.seen)
+            row.is_none_or(|row| row.phase != Phase::Attached || has_unseen_event(row, renewing.seen))
         });
     }
 
@@ -297,28 +316,28 @@ impl Leasing {
     pub(super) fn tick_renewals(&mut self, cx: &mut VolumesContext<'_>) {
         self.answer_renewals(cx, |cx, renewing| renewing.waiter.is_due(cx.now));
     }
-}
 
-/// The delegation that comes with the answer to a session's mutation.
-pub(super) fn delegation_in(cx: &VolumesContext<'_>, session: SessionId, output: &Output) -> Option<Grant> {
-    let Ok(Response::Outcome(Outcome::Attributes { attributes } | Outcome::Created { attributes, .. })) =
-        &output.result
-    else {
-        return None;
-    };
-    let volume = cx.volumes.machine.sessions().get(&session)?.volume;
-    let lease = cx.volumes.machine.leases().delegation(volume, attributes.inode)?;
-    let grant = Grant { scope: Scope::Inode(attributes.inode), rights: lease.rights, seq: lease.seq };
-    // The answer may come from the reply cache, and other sessions may have had the file since.
-    (lease.session == session && lease.seq <= output.at.0).then_some(grant)
-}
+    /// The delegation that comes with the answer to a session's mutation.
+    pub(super) fn delegation_in(&self, cx: &VolumesContext<'_>, session: SessionId, output: &Output) -> Option<Grant> {
+        let Ok(Response::Outcome(Outcome::Attributes { attributes } | Outcome::Created { attributes, .. })) =
+            &output.result
+        else {
+            return None;
+        };
+        let volume = cx.volumes.machine.sessions().get(&session)?.volume;
+        let lease = self.table().delegation(&view(cx), Place { volume, inode: attributes.inode })?;
+        let grant = Grant { scope: lease.scope, rights: lease.rights, seq: lease.seq };
+        // The answer may come from the reply cache, and other sessions may have had the file since.
+        (lease.session == session && lease.seq <= output.at.0).then_some(grant)
+    }
 
-/// Whether the holder of an inode's write lease or delegation is silent or gone.
-fn is_holder_silent(cx: &VolumesContext<'_>, place: Place) -> bool {
-    cx.volumes.machine.leases().get(place.volume, place.inode).is_some_and(|lease| {
-        let row = cx.volumes.machine.sessions().get(&lease.session);
-        row.is_none_or(|row| cx.is_session_silent(lease.session, row))
-    })
+    /// Whether the session that may buffer an inode's changes is silent or gone.
+    fn is_holder_silent(&self, cx: &VolumesContext<'_>, place: Place) -> bool {
+        self.table().holder(&view(cx), place, Rights::BUFFER_DATA).is_some_and(|lease| {
+            let row = cx.volumes.machine.sessions().get(&lease.session);
+            row.is_none_or(|row| cx.is_session_silent(lease.session, row))
+        })
+    }
 }
 
 /// What the lease manager may read.

@@ -17,12 +17,12 @@ pub(crate) mod growth;
 mod holders;
 mod inspections;
 pub(crate) mod lead;
-mod lease_table;
 mod leases;
 mod leasing;
 mod lengths;
 pub(crate) mod liveness;
 mod locks;
+mod logged_leases;
 mod measuring;
 mod opens;
 pub(crate) mod pending;
@@ -38,7 +38,6 @@ mod snapshotting;
 mod surveys;
 mod takeovers;
 mod unflushed;
-mod volume_lease;
 mod waiting;
 
 pub(crate) use sessions::make_root;
@@ -65,7 +64,7 @@ use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
-use lease_table::LeaseTable;
+use logged_leases::LoggedLeases;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Shard 1's state machine. Its state is the table, and it caches the decoded rows that the leader reads often.
@@ -78,7 +77,7 @@ pub(crate) struct Volumes {
     level: Option<Level>,
     /// Files in length recovery, with the session that was writing each.
     unmeasured: BTreeMap<(VolumeId, InodeId), SessionId>,
-    leases: LeaseTable,
+    leases: LoggedLeases,
     /// Opens for writing.
     writers: BTreeSet<(VolumeId, InodeId, SessionId)>,
     changed: Changed,
@@ -141,7 +140,7 @@ impl Volumes {
     }
 
     /// The leases that the log records.
-    pub(crate) fn leases(&self) -> &LeaseTable {
+    pub(crate) fn logged_leases(&self) -> &LoggedLeases {
         &self.leases
     }
 
@@ -321,10 +320,9 @@ impl Machine for Volumes {
                     return self.apply(txn, context, &Command::Volumes(rest.clone()));
                 }
             },
-            VolumesCommand::GrantVolume { session } => volume_lease::grant(txn, *session)?,
-            VolumesCommand::RecallVolume { session } => volume_lease::recall(txn, *session)?,
-            VolumesCommand::ReleaseVolume { session, event, open } => {
-                volume_lease::release(txn, context, *session, &compat::leases::volume_release(*event, open))?
+            compat::leases::any_lease_command!() => {
+                let (session, step) = compat::leases::step_in(command);
+                sessions::step_lease(txn, context, session, &step)?
             }
             VolumesCommand::End { sessions } => {
                 let done = sessions::end(txn, context, sessions)?;

@@ -13,6 +13,7 @@ use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::mark;
 use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::replay::{Regain, Regained};
@@ -52,7 +53,7 @@ pub(super) fn regain(op: &mut Op<'_, '_>, at: LogIndex, regain: &Regain) -> Appl
             leased.push(inode);
         }
         for inode in &leased {
-            op.put_lease(*inode, at);
+            op.grant_lease(Scope::Inode(*inode), Rights::WRITE, at)?;
         }
         absences::replay_granted(op, at, &leased)?;
     }

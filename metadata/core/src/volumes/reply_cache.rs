@@ -6,7 +6,7 @@
 //! * An aborted sequence has a cached reply too, so a late copy of its mutation changes nothing.
 
 use super::{absences, replays};
-use crate::compat;
+use crate::compat::leases::any_release;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Output};
 use crate::ops::Op;
@@ -99,9 +99,9 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
             | Mutation::Close { .. }
             | Mutation::Guard { .. }
             | Mutation::Stage { .. }
-            | Mutation::AsyncOps { .. },
+            | Mutation::AsyncOps { .. }
+            | any_release!(),
         ) => 2 * ANSWERS_PER_SESSION_MAX,
-        Some(mutation) if compat::leases::is_release(mutation) => 2 * ANSWERS_PER_SESSION_MAX,
         Some(_) => ANSWERS_PER_SESSION_MAX,
         // The session may need only this abort before it can raise its floor.
         None => 3 * ANSWERS_PER_SESSION_MAX,

@@ -1,8 +1,9 @@
-//! Applies session commands: attaching, parking and ending.
+//! Applies session commands: attaching, the steps of the lease on the volume, parking and ending.
 
 use super::reply_cache::live;
 use super::rows::others;
 use super::{absences, generations, lengths};
+use crate::command::LeaseStep;
 use crate::compat;
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
@@ -19,7 +20,7 @@ use crate::tables::{Key, number_at, versions};
 use crate::txn::Txn;
 use holdfast_types::{Generation, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::end_reason::EndReason;
-use holdfast_wire::lease::Rights;
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, VolumeRecord};
 use holdfast_wire::resume::Resume;
@@ -148,6 +149,38 @@ pub(crate) fn make_root(txn: &mut Txn<'_>, record: &VolumeRecord, stamp: Timesta
         generation_floor: Generation(0),
     };
     txn.put(volume::key(record.id), &row);
+}
+
+/// Applies a step of a session's lease on its volume, unless it is outdated.
+pub(super) fn step_lease(
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    session: SessionId,
+    step: &LeaseStep,
+) -> Applied<Response> {
+    let mut row = live(txn, session)?;
+    let volume = row.volume;
+    let mut op = Op { txn, volume, session, rights: Rights::NONE, stamp: context.stamp, given: None };
+    match step {
+        // From now on the session reports which file is open when it removes a name. Existing open records stay until
+        // it closes them, because an unlink sent before it learned of the lease relies on them.
+        LeaseStep::Grant => {
+            if !row.lease.is_held() && others(op.txn, volume, session)?.is_empty() {
+                op.grant_lease(Scope::Volume, Rights::VOLUME, context.index)?;
+            }
+        }
+        LeaseStep::Recall => {
+            if !row.client.exclusive && row.lease.recall() {
+                txn.put(session::key(session), &row);
+            }
+        }
+        LeaseStep::Release(release) => {
+            if op.release_lease(release)? {
+                absences::volume_lease_ended(txn, context, volume, Some(session))?;
+            }
+        }
+    }
+    Ok(Response::Done)
 }
 
 pub(super) fn end(txn: &mut Txn<'_>, context: &Context<'_>, sessions: &[(SessionId, EndReason)]) -> Applied<Response> {

@@ -16,6 +16,7 @@ mod endings;
 
 use super::context::VolumesContext;
 use super::generations::Superseded;
+use super::leasing::Leasing;
 use super::pending::{Leaving, Work};
 use super::takeovers::{Claim, Takeovers};
 use crate::api::{TICK, ticks};
@@ -276,7 +277,7 @@ impl Waiting {
     }
 
     /// Advances attaching, recalling and ending as far as currently possible.
-    pub(super) fn drive_sessions(&mut self, cx: &mut VolumesContext<'_>) {
+    pub(super) fn drive_sessions(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing) {
         if !std::mem::take(&mut self.look) {
             return;
         }
@@ -293,12 +294,11 @@ impl Waiting {
         for (volume, rows) in &volumes {
             if let [(session, row)] = rows.as_slice()
                 && row.phase == Phase::Attached
-                && !row.lease.is_held()
                 && !wanted.contains(volume)
                 // With the lease, a dead host's session would hold up snapshots and mounts.
                 && !cx.is_session_silent(*session, row)
             {
-                cx.propose_own(Work::Grant(*session), VolumesCommand::GrantVolume { session: *session });
+                leasing.with_leases(cx, |leases, view, out| leases.grant_volume(view, *session, out));
             }
             for (session, _) in rows.iter().filter(|(_, row)| matches!(row.phase, Phase::Ending { .. })) {
                 self.drive_ending(cx, *session);
@@ -307,7 +307,7 @@ impl Waiting {
         }
         let waiting: Vec<SessionId> = self.newcomers.all().map(|(session, _)| session).collect();
         for session in waiting {
-            self.newcomers.drive_attaching(cx, &mut self.endings, &mut self.takeovers, session, &volumes);
+            self.newcomers.drive_attaching(cx, leasing, &mut self.endings, &mut self.takeovers, session, &volumes);
         }
         self.drive_lists(cx);
     }

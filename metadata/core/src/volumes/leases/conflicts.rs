@@ -1,9 +1,13 @@
 //! The conflict table: how a request uses which inodes, and what each use takes from which kind of lease.
 
+use crate::compat::leases::any_release;
 use holdfast_types::{FileName, InodeId};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::open::Access;
+
+/// The right that every lease in the log has, and no read lease.
+pub(super) const ANY_WRITER: Rights = Rights::BUFFER_DATA;
 
 /// An inode that a request uses. The caller looks entries up, and only if it must.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +60,9 @@ pub(super) enum FromReaders<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FromWriter {
     Nothing,
-    /// Another session's write lease, but not its delegation, which covers no locks, reservations or entries.
-    WriteLease,
-    /// Another session's write lease or delegation.
+    /// Another session's lease, if it has these rights.
+    With(Rights),
+    /// Another session's lease, whatever its rights.
     Any,
     /// Also the requester's own write lease, unless it bypasses its cache of the inode. Otherwise it does not know that
     /// this is the target, and may open or change it meanwhile.
@@ -66,12 +70,12 @@ pub(super) enum FromWriter {
 }
 
 impl FromWriter {
-    /// Whether another session must release a lease with these rights first.
-    pub(super) fn recalls(self, rights: Rights) -> bool {
+    /// The rights that no other session may have meanwhile.
+    pub(super) fn rights(self) -> Option<Rights> {
         match self {
-            Self::Nothing => false,
-            Self::WriteLease => rights == Rights::WRITE,
-            Self::Any | Self::AnyAndOwn => true,
+            Self::Nothing => None,
+            Self::With(rights) => Some(rights),
+            Self::Any | Self::AnyAndOwn => Some(ANY_WRITER),
         }
     }
 }
@@ -89,9 +93,9 @@ pub(super) struct Conflict<'a> {
 pub(super) fn conflict(used: Use<'_>) -> Conflict<'_> {
     let (readers, writer, needs_length) = match used {
         // The leader checks a query's result for delegated files afterwards.
-        Use::Query | Use::Inherit => (FromReaders::Nothing, FromWriter::WriteLease, false),
-        Use::ChangeEntry(name) => (FromReaders::Entry(name), FromWriter::WriteLease, false),
-        Use::Lock => (FromReaders::Nothing, FromWriter::WriteLease, true),
+        Use::Query | Use::Inherit => (FromReaders::Nothing, FromWriter::With(Rights::CHANGE), false),
+        Use::ChangeEntry(name) => (FromReaders::Entry(name), FromWriter::With(Rights::CHANGE), false),
+        Use::Lock => (FromReaders::Nothing, FromWriter::With(Rights::LOCK), true),
         Use::Open => (FromReaders::Nothing, FromWriter::Any, true),
         Use::OpenForWriting | Use::Regain => (FromReaders::AllOfOthers, FromWriter::Any, true),
         Use::Change => (FromReaders::All, FromWriter::Any, true),
@@ -150,8 +154,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         Mutation::SetAccessTimes { .. }
         | Mutation::Close { .. }
         | Mutation::Guard { guard: None, .. }
-        | Mutation::ReturnDelegation { .. }
-        | Mutation::Release { .. }
+        | any_release!()
         | Mutation::AsyncOps { .. }
         | Mutation::Stage { .. }
         | Mutation::TakeNumbers { .. } => Vec::new(),
@@ -185,7 +188,8 @@ mod tests {
         ];
         for (used, readers, delegation, write) in table {
             let row = conflict(used);
-            let found = (row.readers, row.writer.recalls(Rights::DELEGATION), row.writer.recalls(Rights::WRITE));
+            let recalls = |held: Rights| row.writer.rights().is_some_and(|rights| held.has(rights));
+            let found = (row.readers, recalls(Rights::DELEGATION), recalls(Rights::WRITE));
             assert_eq!(found, (readers, delegation, write), "{used:?}");
         }
     }

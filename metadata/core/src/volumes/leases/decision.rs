@@ -1,7 +1,7 @@
 //! What the lease manager asks the leader to do.
 
+use super::changes::Change;
 use super::queue::{MutationId, MutationRequest};
-use super::read_leases::Change;
 use super::view::Place;
 use crate::api::Counters;
 use crate::command::VolumesCommand;
@@ -20,6 +20,10 @@ pub(crate) enum Decision {
     Refuse(MutationId, MetadataError),
     /// Log that a mutation is aborted.
     Abort(VolumesCommand),
+    /// Log the grant of a session's lease on its volume.
+    LogGrant(SessionId),
+    /// Log the recall of that lease.
+    LogRecall(SessionId),
     /// Run a query again, and answer it.
     Answer(Waiter, SessionId, Query),
     /// Refuse a query.

@@ -1,6 +1,7 @@
 //! Decides which read leases come with an answer.
 
-use super::read_leases::{Change, ReadLeases};
+use super::changes::{Change, Changes};
+use super::table::LeaseTable;
 use super::view::{Place, View};
 use crate::api::Counters;
 use crate::machine::Output;
@@ -15,7 +16,8 @@ use std::collections::BTreeSet;
 
 /// Grants the read leases of one answer.
 pub(crate) struct Grants<'a> {
-    pub(super) table: &'a mut ReadLeases,
+    pub(super) table: &'a mut LeaseTable,
+    pub(super) changes: &'a Changes,
     pub(super) view: &'a View<'a>,
     pub(super) counters: &'a mut Counters,
 }
@@ -111,15 +113,8 @@ impl Grants<'_> {
         }
         let volume = row.volume;
         let all = inodes.len();
-        let now = self.view.ticks;
-        let config = self.view.config;
-        let ignore_changes = config.bugs.has(InjectedBug::GrantedWhileChanging);
-        let but: Vec<InodeId> = inodes
-            .into_iter()
-            .filter(|inode| {
-                !self.table.grant(session, Place { volume, inode: *inode }, now, &config.limits, ignore_changes)
-            })
-            .collect();
+        let but: Vec<InodeId> =
+            inodes.into_iter().filter(|inode| !self.grant_names(session, Place { volume, inode: *inode })).collect();
         let data =
             file.filter(|inode| !but.contains(inode) && self.may_cache_data(session, Place { volume, inode: *inode }));
         if let Some(inode) = data {
@@ -129,6 +124,18 @@ impl Grants<'_> {
         let any = but.len() < all;
         self.counters.leased += u64::from(any);
         any.then_some(Leased { but, data })
+    }
+
+    /// Grants a read lease without the data, unless the inode is changing or has just changed.
+    fn grant_names(&mut self, session: SessionId, place: Place) -> bool {
+        if self.changes.is_cooling_for(session, place, self.view.ticks) {
+            return false;
+        }
+        let ignores_changes = self.view.config.bugs.has(InjectedBug::GrantedWhileChanging);
+        if self.changes.is_changing_for(session, place) && !ignores_changes {
+            return false;
+        }
+        self.table.grant_names(self.view, session, place)
     }
 
     /// Whether no other session has a file open for writing, and its open policy excludes no reader. An open for

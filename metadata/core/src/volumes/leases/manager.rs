@@ -11,24 +11,23 @@
 //!   committed state after a while. Under a write lease the committed state may be stale, and a query waits.
 //! * A listing omits the attributes of leased inodes, so it disturbs no writer.
 
-use super::conflicts::{FromReaders, FromWriter, Target, Use, conflict, uses};
+use super::changes::{Change, Changes};
+use super::conflicts::{ANY_WRITER, FromReaders, FromWriter, Target, Use, conflict, uses};
 use super::decision::{Decision, Decisions, Visibility};
 use super::grants::Grants;
 use super::queue::{MutationId, MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
-use super::read_leases::{Change, ReadLeases};
-use super::recalls::WriteRecalls;
+use super::table::{Demand, Lease, LeaseTable};
 use super::view::{Place, View};
 use crate::api::ticks;
 use crate::command::VolumesCommand;
 use crate::ops::obstacles;
 use crate::replies::Waiter;
 use crate::report::{Recalled, Report};
-use crate::tables::session::{Phase, SessionRow};
-use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
-use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex, SessionId, Timestamp, VolumeId};
+use crate::tables::session::Phase;
+use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::admin::Holding;
 use holdfast_wire::guard::Intent;
-use holdfast_wire::lease::{Leased, Recall, Rights};
+use holdfast_wire::lease::{Leased, Recall, Rights, Scope};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,15 +35,20 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Whether something other than a lease forbids giving a session the write lease of an inode.
 type Withheld<'a> = &'a dyn Fn(SessionId, Place) -> bool;
 
-/// The leader's state of all leases on inodes.
+/// The leader's state of all leases, and of the requests that wait for them.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseManager {
-    read_leases: ReadLeases,
-    recalls: WriteRecalls,
+    table: LeaseTable,
+    changes: Changes,
     queue: WaitQueue,
 }
 
 impl LeaseManager {
+    /// Who holds which rights.
+    pub(crate) fn table(&self) -> &LeaseTable {
+        &self.table
+    }
+
     // ---- mutations ----
 
     /// Proposes, refuses or queues a new mutation.
@@ -91,7 +95,7 @@ impl LeaseManager {
                 let inherited = self.begin_inheriting(view, &waiting.request);
                 return out.push(Decision::Propose(waiting.request, inherited));
             };
-            if self.read_leases.has_busy_name(&change) {
+            if self.changes.has_busy_name(&change) {
                 return self.queue.push_mutation(waiting);
             }
             waiting.awaited = self.recall_readers(view, &change, out);
@@ -102,7 +106,7 @@ impl LeaseManager {
         let volume = waiting.change.as_ref().map(|change| change.volume);
         waiting.awaited.retain(|session, number| {
             let lives = rows.get(session).is_some_and(|row| row.phase == Phase::Attached && Some(row.volume) == volume);
-            lives && self.read_leases.is_unacknowledged(*session, *number)
+            lives && self.table.is_unacknowledged(*session, *number)
         });
         if !waiting.awaited.is_empty() && !view.config.bugs.has(InjectedBug::RecallNotAwaited) {
             return self.queue.push_mutation(waiting);
@@ -112,7 +116,7 @@ impl LeaseManager {
             waiting.blocked_on = self.recall_writer(view, &waiting.request, out);
             if waiting.blocked_on.is_some() {
                 if let Some(change) = waiting.change.take() {
-                    self.read_leases.cancel_change(&change);
+                    self.changes.cancel(&change);
                 }
                 return self.queue.push_mutation(waiting);
             }
@@ -120,7 +124,7 @@ impl LeaseManager {
             out.push(Decision::Report(Report::Recalled { what: Recalled::Read, took }));
         }
         if let Some(change) = &waiting.change {
-            self.read_leases.propose_change(change);
+            self.changes.propose(change);
         }
         if let VolumesCommand::Mutate { term, .. } = &mut waiting.request.command {
             *term = view.replica.term();
@@ -136,15 +140,12 @@ impl LeaseManager {
             // This server knows neither all that earlier leaders have done, nor which sessions hold leases.
             return true;
         }
-        if bugs.has(InjectedBug::QueuedBehindRecall)
-            && (self.recalls.has_any(view, session) || self.read_leases.has_recalls(session))
-        {
+        if bugs.has(InjectedBug::QueuedBehindRecall) && self.table.has_recalls(view, session) {
             return true;
         }
-        let Some(place) = waiting.blocked_on.filter(|place| view.is_held_by_other(session, *place)) else {
-            return false;
-        };
-        self.recalls.recall(view, place, Some(session), out);
+        let is_held = |place: &Place| self.table.has_conflict(view, session, *place, ANY_WRITER);
+        let Some(place) = waiting.blocked_on.filter(is_held) else { return false };
+        self.recall_inode(view, place, Some(session), out);
         true
     }
 
@@ -156,21 +157,25 @@ impl LeaseManager {
         };
         let Some(volume) = view.shared_volume_of(session) else { return inodes.clear() };
         let is_peer = |other: SessionId| other != session && view.volume_of(other) == Some(volume);
-        if self.read_leases.unrenewed().any(is_peer) {
+        if self.table.unrenewed().any(is_peer) {
             return inodes.clear();
         }
+        // An old read lease may be left from a scan, which must not keep a whole tree from write leases.
+        let recent = ticks(view.config.limits.cooldown);
+        let is_old = |lease: Lease| lease.lifetime.is_some_and(|lifetime| lifetime.age > recent);
         inodes.retain(|inode| {
             let place = Place { volume, inode: *inode };
-            !self.recalls.is_contended(place)
-                && !view.is_held_by_other(session, place)
-                && self.read_leases.is_uncontended(session, place, view.ticks, ticks(view.config.limits.cooldown))
+            !self.table.is_contended(place)
+                && !self.changes.is_cooling_for(session, place, view.ticks)
+                && !self.changes.is_changing_for(session, place)
+                && self.table.conflicts(view, session, volume, Scope::Inode(*inode), Rights::CACHE_NAMES).all(is_old)
                 && !is_withheld(session, place)
         });
     }
 
     /// Recalls and returns an inode whose lease must be released, or whose grant applied, before a mutation proceeds.
     fn recall_writer(&mut self, view: &View<'_>, request: &MutationRequest, out: &mut Decisions<'_>) -> Option<Place> {
-        if !view.has_inode_leases() && !self.read_leases.is_granting_any() {
+        if !self.table.has_writers(view) && !self.changes.is_granting_any() {
             return None;
         }
         let session = request.session;
@@ -182,27 +187,37 @@ impl LeaseManager {
             .into_iter()
             .filter(|(_, used)| !(skips_children && *used == Use::Unlink))
             .filter_map(|(target, used)| Some((Place { volume, inode: resolve(view, volume, target)? }, used)))
-            .find(|(place, used)| match conflict(*used).writer {
-                FromWriter::Nothing => false,
-                FromWriter::AnyAndOwn if view.writer_of(*place) == Some(session) => {
-                    !request.bypassed.contains(&place.inode)
-                }
-                _ => {
-                    is_recalled_by(view, session, *place, *used) || self.read_leases.is_granting_other(session, *place)
-                }
-            })?;
+            .find(|(place, used)| self.is_blocked(view, request, *place, conflict(*used).writer))?;
         if matches!(used, Use::Open | Use::OpenForWriting) && is_refused_anyway(view, session, place, mutation) {
             return None;
         }
-        self.recalls.recall(view, place, Some(session), out);
+        self.recall_inode(view, place, Some(session), out);
         Some(place)
+    }
+
+    /// Whether a mutation must wait before it uses an inode, because of a lease that the log records or is about to.
+    fn is_blocked(&self, view: &View<'_>, request: &MutationRequest, place: Place, takes: FromWriter) -> bool {
+        let session = request.session;
+        let Some(rights) = takes.rights() else { return false };
+        if takes == FromWriter::AnyAndOwn
+            && self.table.holder(view, place, Rights::CHANGE).is_some_and(|lease| lease.session == session)
+        {
+            return !request.bypassed.contains(&place.inode);
+        }
+        self.table.has_conflict(view, session, place, rights) || self.changes.is_granting_other(session, place)
+    }
+
+    /// Recalls an inode's write lease or delegation, if it has one.
+    fn recall_inode(&mut self, view: &View<'_>, place: Place, required_by: Option<SessionId>, out: &mut Decisions<'_>) {
+        let demand = self.table.holder(view, place, ANY_WRITER).map(Demand::all_of);
+        self.table.recall(view, demand, required_by, out);
     }
 
     /// What a mutation changes that read leases may cover. `None` if there is nothing, or no other session.
     fn describe(&self, view: &View<'_>, request: &MutationRequest) -> Option<Change> {
         let mutation = request.mutation()?;
         let volume = view.shared_volume_of(request.session)?;
-        let mut change = self.read_leases.new_change(request.session, volume, request.bypassed.clone());
+        let mut change = self.changes.new_change(request.session, volume, request.bypassed.clone());
         // These two may change nothing, but their answers grant leases.
         let mut matters = matches!(mutation, Mutation::Open { .. } | Mutation::Acquire { .. });
         for (target, used) in uses(mutation) {
@@ -226,10 +241,10 @@ impl LeaseManager {
     fn begin_inheriting(&mut self, view: &View<'_>, request: &MutationRequest) -> Option<Change> {
         let Mutation::AsyncOps { changes, .. } = request.mutation()? else { return None };
         let volume = view.shared_volume_of(request.session)?;
-        let mut change = self.read_leases.new_change(request.session, volume, Vec::new());
+        let mut change = self.changes.new_change(request.session, volume, Vec::new());
         change.written = changes.iter().map(|change| change.inode).filter(|inode| *inode != InodeId(0)).collect();
-        self.read_leases.begin_change(&change);
-        self.read_leases.propose_change(&change);
+        self.changes.begin(&change);
+        self.changes.propose(&change);
         Some(change)
     }
 
@@ -241,27 +256,40 @@ impl LeaseManager {
         change: &Change,
         out: &mut Decisions<'_>,
     ) -> BTreeMap<SessionId, u64> {
-        self.read_leases.begin_change(change);
-        let mut awaited = self.read_leases.recall_for(change, view.ticks, ticks(view.config.limits.cooldown));
-        if !awaited.is_empty() {
-            out.counters.recalls += 1;
-            out.push(Decision::WakeRenewals(awaited.keys().copied().collect()));
+        self.changes.begin(change);
+        let now = view.ticks;
+        let cooldown_end = now + ticks(view.config.limits.cooldown);
+        let mut demands = Vec::new();
+        for (place, exempt) in change.places() {
+            let leases = self.table.conflicts(view, exempt, place.volume, place.inode.into(), Rights::CACHE_NAMES);
+            let readers: Vec<Lease> = leases.filter(|lease| !lease.rights.has(ANY_WRITER)).collect();
+            if readers.is_empty() {
+                self.changes.extend_cooldown(place, change.by, now, cooldown_end);
+                continue;
+            }
+            // A directory that changes again during its cooldown is recalled whole.
+            let entry = change.only_entry_of(place.inode).filter(|_| !self.changes.is_cooling(place, now));
+            demands.extend(readers.into_iter().map(|lease| Demand { entry: entry.cloned(), ..Demand::all_of(lease) }));
+            self.changes.start_cooldown(place, change.by, cooldown_end);
         }
-        awaited.extend(self.read_leases.unrenewed_for(change).map(|session| (session, 0)));
+        out.counters.recalls += u64::from(!demands.is_empty());
+        let mut awaited = self.table.recall(view, demands, Some(change.by), out);
+        let unrenewed = self.table.unrenewed().filter(|session| change.may_concern(*session));
+        awaited.extend(unrenewed.map(|session| (session, 0)));
         awaited
     }
 
     /// Ends a change whose mutation is applied or lost.
     pub(crate) fn end_change(&mut self, change: &Change) {
-        self.read_leases.end_change(change);
+        self.changes.end(change);
     }
 
     /// Aborts or refuses the mutations that are `due` and have not recalled read leases yet. The others stay, since
     /// a read lease soon ends whatever its holder does.
     pub(crate) fn expire_mutations(&mut self, view: &View<'_>, due: &BTreeSet<MutationId>, out: &mut Decisions<'_>) {
         let late = self.queue.take_mutations(|one| one.change.is_none() && due.contains(&one.request.key()));
-        let (blocked, next): (Vec<_>, Vec<_>) =
-            late.into_iter().partition(|one| one.blocked_on.is_some_and(|place| view.holder_of(place).is_some()));
+        let is_held = |place: Place| self.table.holder(view, place, ANY_WRITER).is_some();
+        let (blocked, next): (Vec<_>, Vec<_>) = late.into_iter().partition(|one| one.blocked_on.is_some_and(is_held));
         out.list.extend(blocked.into_iter().map(|one| Decision::Abort(one.request.command)));
         // Their turn comes soon. The client retries, or no longer waits.
         out.list.extend(next.into_iter().map(|one| Decision::Refuse(one.request.key(), Self::recall_pending())));
@@ -276,7 +304,7 @@ impl LeaseManager {
 
     /// Grants read leases with an answer.
     pub(crate) fn grants<'a>(&'a mut self, view: &'a View<'a>, out: &'a mut Decisions<'_>) -> Grants<'a> {
-        Grants { table: &mut self.read_leases, view, counters: out.counters }
+        Grants { table: &mut self.table, changes: &self.changes, view, counters: out.counters }
     }
 
     /// Turns the write leases that a session has just released into read leases, unless a mutation waits for them.
@@ -291,12 +319,20 @@ impl LeaseManager {
         self.grants(view, out).for_release(session, inodes, &awaited)
     }
 
+    /// Grants a session the lease of its volume, unless it has it. The caller has checked that the session is alone.
+    pub(crate) fn grant_volume(&self, view: &View<'_>, session: SessionId, out: &mut Decisions<'_>) {
+        if view.shared_volume_of(session).is_some() {
+            out.push(Decision::LogGrant(session));
+        }
+    }
+
     // ---- queries ----
 
     /// The inode that a query reads, if another session must release its lease before the query runs.
-    pub(crate) fn query_blocker(view: &View<'_>, session: SessionId, query: &Query) -> Option<Place> {
+    pub(crate) fn query_blocker(&self, view: &View<'_>, session: SessionId, query: &Query) -> Option<Place> {
         let place = Place { volume: view.volume_of(session)?, inode: query.inode()? };
-        is_recalled_by(view, session, place, Use::Query).then_some(place)
+        let rights = conflict(Use::Query).writer.rights()?;
+        self.table.has_conflict(view, session, place, rights).then_some(place)
     }
 
     /// Checks a query's result for inodes to which another session may have buffered changes, and removes their
@@ -310,10 +346,11 @@ impl LeaseManager {
     ) -> Visibility {
         let Response::Outcome(outcome) = response else { return Visibility::Current };
         let Some(volume) = view.volume_of(session) else { return Visibility::Current };
-        if !view.has_inode_leases() || view.config.bugs.has(InjectedBug::DelegationIgnored) {
+        if !self.table.has_writers(view) || view.config.bugs.has(InjectedBug::DelegationIgnored) {
             return Visibility::Current;
         }
-        let is_held = |inode: &InodeId| view.is_held_by_other(session, Place { volume, inode: *inode });
+        let is_held =
+            |inode: &InodeId| self.table.has_conflict(view, session, Place { volume, inode: *inode }, ANY_WRITER);
         if let Outcome::Directory { entries, .. } = outcome {
             for entry in entries.iter_mut().filter(|entry| is_held(&entry.inode)) {
                 entry.attributes = None;
@@ -332,18 +369,17 @@ impl LeaseManager {
     /// file then gets the committed state. Under a write lease only a lookup does, because the kernel locks the
     /// directory meanwhile. Its answer may not be cached, so a `stat` or an open still waits.
     fn stalled_lease(&self, view: &View<'_>, place: Place, is_holder_silent: bool) -> Option<LogIndex> {
-        let lease = view.lease(place)?;
-        let is_stalled = if is_holder_silent {
-            lease.rights == Rights::DELEGATION
-        } else {
-            self.recalls.is_overdue(place, view.ticks)
-        };
+        let lease = self.table.holder(view, place, ANY_WRITER)?;
+        let is_stalled =
+            if is_holder_silent { !lease.rights.has(Rights::CHANGE) } else { self.table.is_overdue(view, place) };
         is_stalled.then_some(LogIndex(lease.seq))
     }
 
     /// Queues a query, and recalls the lease that it waits for.
     pub(crate) fn queue_query(&mut self, view: &View<'_>, waiting: WaitingQuery, out: &mut Decisions<'_>) {
-        self.recalls.recall(view, waiting.place, view.writer_of(waiting.place).map(|_| waiting.session), out);
+        // Without the right to change the inode, its holder defers nothing that the query cannot do without.
+        let required_by = self.table.holder(view, waiting.place, Rights::CHANGE).map(|_| waiting.session);
+        self.recall_inode(view, waiting.place, required_by, out);
         self.queue.push_query(waiting);
     }
 
@@ -364,7 +400,7 @@ impl LeaseManager {
             let reason = "another host has not released its write lease yet".into();
             out.push(Decision::RefuseQuery(waiting.waiter, MetadataError::Unavailable { reason }));
         } else if self.stalled_lease(view, waiting.place, is_holder_silent).is_some()
-            && Self::query_blocker(view, waiting.session, &waiting.query).is_none()
+            && self.query_blocker(view, waiting.session, &waiting.query).is_none()
         {
             out.push(Decision::Answer(waiting.waiter, waiting.session, waiting.query));
         } else {
@@ -374,83 +410,71 @@ impl LeaseManager {
 
     /// Ends the recalls of released write leases and delegations, and answers the queries that waited for them.
     pub(crate) fn on_release(&mut self, view: &View<'_>, out: &mut Decisions<'_>) {
-        self.recalls.end_released(view, out);
-        let free = self.queue.take_queries(|one| !view.is_held_by_other(one.session, one.place));
+        self.table.end_released(view, out);
+        let free = self.queue.take_queries(|one| !self.table.has_conflict(view, one.session, one.place, ANY_WRITER));
         out.list.extend(free.into_iter().map(|one| Decision::Answer(one.waiter, one.session, one.query)));
     }
 
     // ---- sessions ----
 
-    /// Begins a term as leader. Sessions may still use the read leases of the previous leader.
+    /// Begins a term as leader.
     pub(crate) fn begin_term(&mut self, view: &View<'_>, wall: Timestamp) {
-        // A session that was parked a moment ago may have come back, and got a lease, just before.
-        let lease_nanos = (LEASE_TTL + DRIFT_MARGIN).as_nanos() as i128;
-        let is_gone =
-            |row: &SessionRow| row.parked.is_some_and(|since| wall.as_nanos() - since.as_nanos() > 2 * lease_nanos);
-        let forgets = view.config.bugs.has(InjectedBug::OlderLeasesForgotten);
-        let holders =
-            view.machine().sessions().iter().filter(|(_, row)| !is_gone(row) && uses_read_leases(row) && !forgets);
-        self.read_leases.begin(view.replica.term().0, view.ticks, holders.map(|(session, _)| *session));
+        self.table.begin_term(view, wall);
+        self.changes = Changes::in_term(view.replica.term().0);
     }
 
     /// Handles a renewal in this term, which acknowledges the recalls up to `recalled` and gives up `unused` leases.
     pub(crate) fn renew(&mut self, view: &View<'_>, session: SessionId, recalled: u64, unused: &[InodeId]) {
-        // A zombie must not become a holder again: it would own the records of its former leases without a count.
-        if let Some(volume) = view.volume_of(session) {
-            self.read_leases.renew(session, recalled, view.ticks);
-            self.read_leases.recall_unused(session, volume, unused, view.ticks);
-        }
-    }
-
-    /// Whether a session's renewal must be answered at once, to deliver a recall.
-    pub(crate) fn has_recalls_to_send(&self, view: &View<'_>, session: SessionId) -> bool {
-        self.read_leases.has_recalls(session) || self.recalls.has_unsent(view, session)
+        self.table.renew(view, session, recalled, unused);
     }
 
     /// The recalls for the answer to a session's renewal.
     pub(crate) fn send_recalls(&mut self, view: &View<'_>, session: SessionId) -> Vec<Recall> {
-        let mut recalls = self.read_leases.recalls_of(session);
-        recalls.extend(self.recalls.send(view, session));
-        recalls.extend(view.machine().sessions().get(&session).and_then(|row| row.lease.current_recall()));
-        recalls
+        self.table.send_recalls(view, session)
+    }
+
+    /// Recalls the lease that keeps a session from attaching to a volume.
+    pub(crate) fn recall_for_attach(
+        &mut self,
+        view: &View<'_>,
+        session: SessionId,
+        volume: VolumeId,
+        out: &mut Decisions<'_>,
+    ) {
+        let leases = self.table.conflicts(view, session, volume, Scope::Volume, Rights::EXCLUDE_SESSIONS);
+        let demands: Vec<Demand> = leases.map(Demand::all_of).collect();
+        self.table.recall(view, demands, Some(session), out);
     }
 
     /// Recalls all read leases in a volume, whose open policy no longer allows the local opens that they permit.
-    pub(crate) fn recall_read_leases(&mut self, view: &View<'_>, volume: VolumeId, out: &mut Decisions<'_>) {
-        let rows = view.machine().sessions().iter().filter(|(_, row)| row.volume == volume && uses_read_leases(row));
-        let sessions: Vec<SessionId> = rows.map(|(session, _)| *session).collect();
-        for session in &sessions {
-            self.read_leases.recall_all(*session, view.ticks);
-        }
-        out.push(Decision::WakeRenewals(sessions));
+    pub(crate) fn recall_for_policy(&mut self, view: &View<'_>, volume: VolumeId, out: &mut Decisions<'_>) {
+        self.table.recall(view, LeaseTable::all_read_leases(view, volume), None, out);
     }
 
-    /// Drops the read leases of the sessions that are gone.
+    /// Forgets the sessions that are gone.
     pub(crate) fn drop_ended_sessions(&mut self, view: &View<'_>) {
-        self.read_leases.retain(|session| view.volume_of(session).is_some());
+        let exists = |session| view.volume_of(session).is_some();
+        self.table.retain(exists);
+        self.changes.retain(exists);
     }
 
-    /// Expires read leases. Returns how many sessions have lost theirs.
-    pub(crate) fn tick_read_leases(&mut self, now: u64) -> u64 {
-        self.read_leases.tick(now)
+    /// Expires leases and cooldowns. Returns how many sessions have lost their leases.
+    pub(crate) fn tick_leases(&mut self, now: u64) -> u64 {
+        self.changes.tick(now);
+        self.table.expire_leases(now)
     }
 
     /// Expires contention, and the recalls that no request waits for any more.
     pub(crate) fn tick_recalls(&mut self, now: u64) {
-        self.recalls.tick(now);
+        self.table.expire_recalls(now);
     }
 
     // ---- inspection ----
 
-    /// The holders whose release another session requires, each with that session and the start of the recall.
-    pub(crate) fn blocking_holders(&self, view: &View<'_>) -> BTreeMap<SessionId, (SessionId, Instant)> {
-        self.recalls.blocking_holders(view)
-    }
-
     /// The number of entries in all tables.
     #[cfg(test)]
     pub(crate) fn records(&self) -> usize {
-        self.read_leases.records() + self.recalls.records()
+        self.table.records() + self.changes.records()
     }
 
     /// The waiting mutations, in order.
@@ -469,15 +493,6 @@ impl LeaseManager {
         let queries = queries.map(|waiting| (waiting.session, Holding::Kept { bytes: false }));
         queries.chain(self.queue.mutations().filter_map(move |waiting| waiting.waits_on(place)))
     }
-
-    /// The read leases on an inode: the session, its rights, and the lease's age and remaining ticks.
-    pub(crate) fn readers(&self, place: Place, now: u64) -> impl Iterator<Item = (SessionId, Rights, [u64; 2])> + '_ {
-        self.read_leases.holders(place, now)
-    }
-}
-
-fn uses_read_leases(row: &SessionRow) -> bool {
-    !row.lease.rights().has(Rights::CACHE_ALL)
 }
 
 fn resolve(view: &View<'_>, volume: VolumeId, target: Target<'_>) -> Option<InodeId> {
@@ -485,12 +500,6 @@ fn resolve(view: &View<'_>, volume: VolumeId, target: Target<'_>) -> Option<Inod
         Target::Inode(inode) => Some(inode),
         Target::Entry(parent, name) => view.lookup(volume, parent, name),
     }
-}
-
-/// Whether a session's use of an inode recalls another session's write lease or delegation.
-fn is_recalled_by(view: &View<'_>, session: SessionId, place: Place, used: Use<'_>) -> bool {
-    let lease = view.lease(place);
-    lease.is_some_and(|lease| lease.session != session && conflict(used).writer.recalls(lease.rights))
 }
 
 /// Whether an open will be refused whatever the holder does, so that it need not disturb the holder.

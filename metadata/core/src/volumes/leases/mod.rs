@@ -1,7 +1,8 @@
-//! Leases on inodes, as shard 1's leader manages them. The design is in `docs/leases.md`.
+//! Leases, as shard 1's leader manages them. The design is in `docs/leases.md`.
 //!
 //! [`LeaseManager`] reads the replicated state through a [`View`] and returns [`Decision`]s. It neither proposes nor
-//! replies: `leasing.rs` does that. `waiting/attaching.rs` recalls the lease of a whole volume.
+//! replies: `leasing.rs` does that. `conflicts.rs` says which rights a request conflicts with. [`LeaseTable`] says who
+//! holds them, and recalls them.
 //!
 //! Invariants:
 //! * The leader recalls conflicting leases before it proposes a change, so no client serves stale data afterwards.
@@ -13,17 +14,18 @@
 //!   after the release, and whatever was proposed before the release is applied before it.
 //! * Write leases and delegations are in the log, so a new leader knows them. All state here is in memory.
 
+mod changes;
 mod conflicts;
 mod decision;
 mod grants;
 mod manager;
 mod queue;
-mod read_leases;
-mod recalls;
+mod table;
 mod view;
 
+pub(super) use changes::Change;
 pub(super) use decision::{Decision, Decisions, Visibility};
 pub(super) use manager::LeaseManager;
 pub(super) use queue::{MutationId, MutationRequest, WaitingQuery};
-pub(super) use read_leases::Change;
+pub(super) use table::{LeaseTable, Lifetime};
 pub(super) use view::{Place, View};

@@ -1,6 +1,6 @@
 //! The requests that wait for leases. Mutations keep their order of arrival, and so do queries.
 
-use super::read_leases::Change;
+use super::changes::Change;
 use super::view::Place;
 use crate::command::VolumesCommand;
 use crate::replies::Waiter;

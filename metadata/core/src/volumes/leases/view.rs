@@ -5,7 +5,6 @@ use crate::replica::Replica;
 use crate::tables::entry::{self, EntryRow};
 use crate::txn::Txn;
 use crate::volumes::Volumes;
-use crate::volumes::lease_table::Lease;
 use holdfast_store::Batch;
 use holdfast_types::{FileName, InodeId, Instant, SessionId, VolumeId};
 use holdfast_wire::lease::Rights;
@@ -53,30 +52,5 @@ impl View<'_> {
     pub(super) fn shared_volume_of(&self, session: SessionId) -> Option<VolumeId> {
         let row = self.machine().sessions().get(&session)?;
         (!row.lease.rights().has(Rights::EXCLUDE_SESSIONS)).then_some(row.volume)
-    }
-
-    /// An inode's write lease or delegation.
-    pub(super) fn lease(&self, place: Place) -> Option<Lease> {
-        self.machine().leases().get(place.volume, place.inode)
-    }
-
-    /// Whether any inode has a write lease or a delegation.
-    pub(super) fn has_inode_leases(&self) -> bool {
-        self.machine().leases().on_inodes() > 0
-    }
-
-    /// The session that holds an inode's write lease or delegation.
-    pub(super) fn holder_of(&self, place: Place) -> Option<SessionId> {
-        self.lease(place).map(|lease| lease.session)
-    }
-
-    /// Whether another session holds an inode's write lease or delegation.
-    pub(super) fn is_held_by_other(&self, session: SessionId, place: Place) -> bool {
-        self.holder_of(place).is_some_and(|holder| holder != session)
-    }
-
-    /// The session that holds an inode's write lease.
-    pub(super) fn writer_of(&self, place: Place) -> Option<SessionId> {
-        self.lease(place).filter(|lease| lease.rights == Rights::WRITE).map(|lease| lease.session)
     }
 }

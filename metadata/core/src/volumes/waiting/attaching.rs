@@ -21,8 +21,9 @@ use crate::volumes::absences;
 use crate::volumes::context::VolumesContext;
 use crate::volumes::following;
 use crate::volumes::generations;
+use crate::volumes::leasing::Leasing;
 use crate::volumes::measuring::PATIENCE_TICKS;
-use crate::volumes::pending::{Purpose, Work};
+use crate::volumes::pending::Purpose;
 use crate::volumes::takeovers::Takeovers;
 use holdfast_store::Batch;
 use holdfast_types::{Instant, SessionId, VolumeId};
@@ -187,6 +188,7 @@ impl Newcomers {
     pub(super) fn drive_attaching(
         &mut self,
         cx: &mut VolumesContext<'_>,
+        leasing: &mut Leasing,
         endings: &mut Endings,
         takeovers: &mut Takeovers,
         session: SessionId,
@@ -222,7 +224,7 @@ impl Newcomers {
         for (other, row) in others {
             match &row.phase {
                 Phase::Ending { .. } => clear = false,
-                Phase::Attached => clear &= make_way(cx, endings, takeovers, *other, row, &newcomer),
+                Phase::Attached => clear &= make_way(cx, leasing, endings, takeovers, *other, row, &newcomer),
             }
         }
         let now = cx.ticks;
@@ -287,6 +289,7 @@ fn is_superseded(cx: &VolumesContext<'_>, volume: VolumeId, client: &ClientRecor
 /// Ends `session` or recalls its volume lease if it blocks the newcomer. Returns true if it does not block it.
 fn make_way(
     cx: &mut VolumesContext<'_>,
+    leasing: &mut Leasing,
     endings: &mut Endings,
     takeovers: &mut Takeovers,
     session: SessionId,
@@ -306,8 +309,8 @@ fn make_way(
         endings.end(session, EndReason::Superseded(generation));
     } else if cx.is_session_silent(session, row) {
         endings.end_if_silent(session, EndReason::Displaced(Wanted::Volume));
-    } else if row.lease.current_recall().is_none() {
-        cx.propose_own(Work::Recall(session), VolumesCommand::RecallVolume { session });
+    } else {
+        leasing.with_leases(cx, |leases, view, out| leases.recall_for_attach(view, newcomer.session, row.volume, out));
     }
     false
 }

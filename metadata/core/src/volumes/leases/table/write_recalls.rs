@@ -7,10 +7,10 @@
 //! * A recall lasts until the lease is released, or no request has asked for it for a while.
 //! * After a recall the inode is contended, and gets no write lease for a while.
 
-use super::decision::{Decision, Decisions};
-use super::view::{Place, View};
 use crate::api::ticks;
 use crate::report::{Recalled, Report};
+use crate::volumes::leases::decision::{Decision, Decisions};
+use crate::volumes::leases::view::{Place, View};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
 use holdfast_types::{Instant, SessionId};
 use holdfast_wire::lease::{Recall, Scope};
@@ -48,15 +48,16 @@ pub(super) struct WriteRecalls {
 }
 
 impl WriteRecalls {
-    /// Recalls an inode's lease, if it has one. `required_by` is the requester, unless the committed state would do.
+    /// Recalls an inode's lease. `required_by` is the requester, unless the committed state would do. Returns whether
+    /// the holder has yet to be told.
     pub(super) fn recall(
         &mut self,
         view: &View<'_>,
+        holder: SessionId,
         place: Place,
         required_by: Option<SessionId>,
         out: &mut Decisions<'_>,
-    ) {
-        let Some(holder) = view.holder_of(place) else { return };
+    ) -> bool {
         let now = view.ticks;
         if required_by != Some(holder) {
             self.contended.insert(place, now + ticks(view.config.limits.contended));
@@ -67,9 +68,7 @@ impl WriteRecalls {
         });
         recall.requested = now;
         recall.required_by = required_by.filter(|by| *by != holder).map(|by| (by, now)).or(recall.required_by);
-        if !recall.sent {
-            out.push(Decision::WakeRenewals(vec![holder]));
-        }
+        !recall.sent
     }
 
     /// The number of entries in all tables.
@@ -91,25 +90,29 @@ impl WriteRecalls {
     pub(super) fn blocking_holders(&self, view: &View<'_>) -> BTreeMap<SessionId, (SessionId, Instant)> {
         let blocking = |(place, recall): (&Place, &Outstanding)| {
             let (by, _) = recall.required_by.filter(|(_, requested)| view.ticks <= requested + UNREQUESTED_TICKS)?;
-            Some((view.holder_of(*place)?, (by, recall.begun)))
+            Some((holder_of(view, *place)?, (by, recall.begun)))
         };
         self.outstanding.iter().filter_map(blocking).collect()
     }
 
     /// Whether any of a session's leases is recalled.
     pub(super) fn has_any(&self, view: &View<'_>, session: SessionId) -> bool {
-        self.outstanding.keys().any(|place| view.holder_of(*place) == Some(session))
+        self.outstanding.keys().any(|place| holder_of(view, *place) == Some(session))
     }
 
     /// Whether a session has a recall that the leader has not sent yet.
     pub(super) fn has_unsent(&self, view: &View<'_>, session: SessionId) -> bool {
-        self.outstanding.iter().any(|(place, recall)| !recall.sent && view.holder_of(*place) == Some(session))
+        self.outstanding.iter().any(|(place, recall)| !recall.sent && holder_of(view, *place) == Some(session))
     }
 
     /// Marks a session's recalls as sent, and returns them. Unsent ones come first.
     pub(super) fn send(&mut self, view: &View<'_>, session: SessionId) -> Vec<Recall> {
         let held = |(place, recall): (&Place, _)| {
-            let lease = view.lease(*place).filter(|lease| lease.session == session)?;
+            let lease = view
+                .machine()
+                .logged_leases()
+                .get(place.volume, place.inode)
+                .filter(|lease| lease.session == session)?;
             Some((
                 recall,
                 Recall { scope: Scope::Inode(place.inode), rights: lease.rights, seq: lease.seq, entry: None },
@@ -127,7 +130,7 @@ impl WriteRecalls {
     /// Ends the recalls whose lease is gone.
     pub(super) fn end_released(&mut self, view: &View<'_>, out: &mut Decisions<'_>) {
         self.outstanding.retain(|place, recall| {
-            let is_held = view.holder_of(*place).is_some();
+            let is_held = holder_of(view, *place).is_some();
             if !is_held {
                 let took = view.now.since(recall.begun);
                 out.push(Decision::Report(Report::Recalled { what: Recalled::Write, took }));
@@ -141,4 +144,9 @@ impl WriteRecalls {
         self.outstanding.retain(|_, recall| now <= recall.requested + UNREQUESTED_TICKS);
         self.contended.retain(|_, until| now < *until);
     }
+}
+
+/// The session that holds an inode's write lease or delegation.
+fn holder_of(view: &View<'_>, place: Place) -> Option<SessionId> {
+    view.machine().logged_leases().get(place.volume, place.inode).map(|lease| lease.session)
 }

@@ -1,14 +1,12 @@
-//! The table of read leases: which session may cache what, the recalls that it has not acknowledged, and expiry.
+//! The read leases: which session may cache what, the recalls that it has not acknowledged, and expiry.
 //!
-//! The table is only in the leader's memory. Invariants:
-//! * No session gets a lease on an inode that another session is changing, from before the change is proposed until it
-//!   is applied or lost.
+//! They are only in the leader's memory. Invariants:
 //! * A lease stays on record until its holder has acknowledged the recall, or it has expired. The table may list too
 //!   many leases, never too few.
 //! * An earlier leader's grants are void once the session has renewed with this leader, or they have expired.
 
-use super::view::Place;
 use crate::api::{Limits, ticks};
+use crate::volumes::leases::view::Place;
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
 use holdfast_types::{FileName, InodeId, SessionId, VolumeId};
 use holdfast_wire::lease::{Recall, Rights, Scope, UNUSED_MAX};
@@ -24,42 +22,15 @@ const RECALLS_MAX: usize = 4 * UNUSED_MAX;
 /// The records that one tick checks for void leases.
 const SWEPT_PER_TICK: usize = 5000;
 
-/// What a mutation changes that read leases may cover.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Change {
-    pub(super) by: SessionId,
-    pub(super) volume: VolumeId,
-    /// The inodes whose attributes change.
-    pub(super) inodes: BTreeSet<InodeId>,
-    /// The inodes that the requester does not serve from its cache until it has the answer.
-    bypassed: Vec<InodeId>,
-    /// The entries that change. Their directories are in `inodes`.
-    pub(super) names: Vec<(InodeId, FileName)>,
-    /// Inodes of which the session may get the write lease or the delegation, so that no other may cache them.
-    pub(super) written: Vec<InodeId>,
-    /// The term in which the change began.
-    term: u64,
-}
-
-impl Change {
-    /// The inodes on which grants stop, each with the session that is exempt.
-    fn places(&self) -> impl Iterator<Item = (Place, SessionId)> + '_ {
-        let written = self.written.iter().map(|inode| (Place { volume: self.volume, inode: *inode }, self.by));
-        self.inodes
-            .iter()
-            .map(|inode| (Place { volume: self.volume, inode: *inode }, self.exempt(*inode)))
-            .chain(written)
-    }
-
-    /// Whether it involves an inode.
-    pub(super) fn touches(&self, place: Place) -> bool {
-        self.places().any(|(changed, _)| changed == place)
-    }
-
-    /// The session that may keep its lease on a changed inode: the requester, if it bypasses its cache.
-    fn exempt(&self, inode: InodeId) -> SessionId {
-        if self.bypassed.contains(&inode) { self.by } else { SessionId::NONE }
-    }
+/// A valid read lease, and its holder.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Reader {
+    pub(super) session: SessionId,
+    pub(super) rights: Rights,
+    /// The ticks since the grant.
+    pub(super) age: u64,
+    /// The ticks until it expires, unless the session renews.
+    pub(super) left: u64,
 }
 
 /// A session's read lease on an inode.
@@ -113,15 +84,7 @@ impl Holder {
     }
 }
 
-/// A pause in the grants of an inode that changed while other sessions held leases on it.
-#[derive(Debug)]
-struct Cooldown {
-    until: u64,
-    /// The only session that changes the inode, which is exempt. `None` if there are several.
-    by: Option<SessionId>,
-}
-
-/// The table of read leases.
+/// The read leases of one term.
 #[derive(Debug, Default)]
 pub(super) struct ReadLeases {
     /// The leases, including void ones that the sweep has not reached.
@@ -130,45 +93,22 @@ pub(super) struct ReadLeases {
     sessions: BTreeMap<SessionId, Holder>,
     /// Sessions that existed when this term began, and may still use an earlier leader's grants.
     unrenewed: BTreeSet<SessionId>,
-    /// The inodes that are being changed, with the exempt session of each change.
-    changing: BTreeMap<Place, Vec<SessionId>>,
-    /// The inodes whose write lease or delegation a proposed mutation may grant, with the session of each mutation.
-    granting: BTreeMap<Place, Vec<SessionId>>,
-    /// The entries that are being changed. One mutation at a time changes an entry, since the inode that it names
-    /// determines what else the mutation changes.
-    names: BTreeSet<(VolumeId, InodeId, FileName)>,
-    cooldowns: BTreeMap<Place, Cooldown>,
     recall_last: u64,
-    term: u64,
     began: u64,
     swept: Option<(VolumeId, InodeId, SessionId)>,
 }
 
 impl ReadLeases {
     /// Begins a term. `sessions` may still use an earlier leader's grants.
-    pub(super) fn begin(&mut self, term: u64, now: u64, sessions: impl Iterator<Item = SessionId>) {
-        *self = Self { term, began: now, unrenewed: sessions.collect(), ..Self::default() };
+    pub(super) fn begin(&mut self, now: u64, sessions: impl Iterator<Item = SessionId>) {
+        *self = Self { began: now, unrenewed: sessions.collect(), ..Self::default() };
     }
 
     /// The number of entries in all tables.
     #[cfg(test)]
     pub(super) fn records(&self) -> usize {
         let recalls: usize = self.sessions.values().map(|holder| 1 + holder.recalls.len()).sum();
-        let changes = self.changing.len() + self.granting.len() + self.names.len() + self.cooldowns.len();
-        self.held.len() + recalls + self.unrenewed.len() + changes
-    }
-
-    /// An empty change for the caller to fill in.
-    pub(super) fn new_change(&self, by: SessionId, volume: VolumeId, bypassed: Vec<InodeId>) -> Change {
-        Change {
-            by,
-            volume,
-            inodes: BTreeSet::new(),
-            bypassed,
-            names: Vec::new(),
-            written: Vec::new(),
-            term: self.term,
-        }
+        self.held.len() + recalls + self.unrenewed.len()
     }
 
     /// The recorded leases on an inode, including void ones.
@@ -178,135 +118,30 @@ impl ReadLeases {
         self.held.range(first..=last).map(|((_, _, session), grant)| (*session, *grant))
     }
 
-    // ---- changes ----
-
-    /// Whether another mutation is changing one of the entries.
-    pub(super) fn has_busy_name(&self, change: &Change) -> bool {
-        change.names.iter().any(|(parent, name)| self.names.contains(&(change.volume, *parent, name.clone())))
-    }
-
-    /// Stops the grants that conflict with a change.
-    pub(super) fn begin_change(&mut self, change: &Change) {
-        for (place, exempt) in change.places() {
-            self.changing.entry(place).or_default().push(exempt);
-        }
-        self.names.extend(change.names.iter().map(|(parent, name)| (change.volume, *parent, name.clone())));
-    }
-
-    /// Records that a change is proposed.
-    pub(super) fn propose_change(&mut self, change: &Change) {
-        for inode in &change.written {
-            self.granting.entry(Place { volume: change.volume, inode: *inode }).or_default().push(change.by);
-        }
-    }
-
-    /// Whether no other session is changing an inode, has changed it just now, or has got a lease on it in the last
-    /// `recent` ticks. An older lease may be left from a scan, which must not keep a whole tree from write leases.
-    pub(super) fn is_uncontended(&self, session: SessionId, place: Place, now: u64, recent: u64) -> bool {
-        let is_cooling = self.cooldowns.get(&place).is_some_and(|r| r.until > now && r.by != Some(session));
-        let is_changing = self.changing.get(&place).is_some_and(|by| by.iter().any(|by| *by != session));
-        !is_cooling
-            && !is_changing
-            && self.holders(place, now).all(|(holder, _, [age, _])| holder == session || age > recent)
-    }
-
     /// The sessions that may still use the read leases of an earlier leader.
     pub(super) fn unrenewed(&self) -> impl Iterator<Item = SessionId> + '_ {
         self.unrenewed.iter().copied()
     }
 
-    /// Whether a proposed mutation may grant a write lease or a delegation.
-    pub(super) fn is_granting_any(&self) -> bool {
-        !self.granting.is_empty()
-    }
+    // ---- recalls ----
 
-    /// Whether a proposed mutation may grant an inode's write lease or delegation to another session.
-    pub(super) fn is_granting_other(&self, session: SessionId, place: Place) -> bool {
-        self.granting.get(&place).is_some_and(|by| by.iter().any(|by| *by != session))
-    }
-
-    /// Ends a proposed change, which is applied or lost.
-    pub(super) fn end_change(&mut self, change: &Change) {
-        if change.term != self.term {
-            return;
-        }
-        for place in change.written.iter().map(|inode| Place { volume: change.volume, inode: *inode }) {
-            let Some(by) = self.granting.get_mut(&place) else { continue };
-            by.iter().position(|session| *session == change.by).map(|at| by.swap_remove(at));
-            if by.is_empty() {
-                self.granting.remove(&place);
+    /// Recalls a session's lease on an inode, one entry of it, or with the volume as scope all its leases. Returns the
+    /// recall's number, or `None` if there is nothing more to recall.
+    pub(super) fn recall(
+        &mut self,
+        session: SessionId,
+        volume: VolumeId,
+        scope: Scope,
+        entry: Option<FileName>,
+        now: u64,
+    ) -> Option<u64> {
+        let holder = self.sessions.get(&session).filter(|holder| !holder.expired)?;
+        match scope {
+            Scope::Volume if holder.is_clearing() => None,
+            Scope::Inode(inode) if !holder.is_clearing() && holder.recalls.len() < RECALLS_MAX => {
+                Some(self.push_recall(session, Some(Place { volume, inode }), entry, now))
             }
-        }
-        self.cancel_change(change);
-    }
-
-    /// Resumes the grants that a change has stopped.
-    pub(super) fn cancel_change(&mut self, change: &Change) {
-        for (place, exempt) in change.places() {
-            let Some(by) = self.changing.get_mut(&place) else { continue };
-            if let Some(at) = by.iter().position(|session| *session == exempt) {
-                by.swap_remove(at);
-            }
-            if by.is_empty() {
-                self.changing.remove(&place);
-            }
-        }
-        for (parent, name) in &change.names {
-            self.names.remove(&(change.volume, *parent, name.clone()));
-        }
-    }
-
-    /// Recalls the leases that conflict with a change. Returns the holders, each with the number of its last recall.
-    pub(super) fn recall_for(&mut self, change: &Change, now: u64, cooldown_ticks: u64) -> BTreeMap<SessionId, u64> {
-        let mut awaited = BTreeMap::new();
-        for (place, exempt) in change.places() {
-            let inode = &place.inode;
-            let is_recalled = |(session, grant): &(SessionId, ReadLease)| {
-                *session != exempt && self.sessions.get(session).is_some_and(|h| !h.expired && h.epoch == grant.epoch)
-            };
-            let holders: Vec<SessionId> = self.held_at(place).filter(is_recalled).map(|(session, _)| session).collect();
-            if holders.is_empty() {
-                self.extend_cooldown(place, change.by, now, cooldown_ticks);
-                continue;
-            }
-            let entry = change.names.iter().find(|(parent, _)| parent == inode);
-            let several = change.names.iter().filter(|(parent, _)| parent == inode).count() > 1;
-            let cooldown = self.cooldowns.get(&place).is_some_and(|cooldown| cooldown.until > now);
-            let entry = entry.filter(|_| !cooldown && !several).map(|(_, name)| name);
-            for holder in holders {
-                let number = self.recall(holder, place, entry.cloned(), now);
-                awaited.insert(holder, number);
-            }
-            let by = self.cooldowns.get(&place).map_or(Some(change.by), |before| before.by);
-            let by = by.filter(|by| *by == change.by);
-            self.cooldowns.insert(place, Cooldown { until: now + cooldown_ticks, by });
-        }
-        awaited
-    }
-
-    /// Sessions that change an inode in turns would recall it from each other every time, so its cooldown lasts for as
-    /// long as they do.
-    fn extend_cooldown(&mut self, place: Place, by: SessionId, now: u64, cooldown_ticks: u64) {
-        if let Some(cooldown) = self.cooldowns.get_mut(&place).filter(|cooldown| cooldown.until > now) {
-            cooldown.by = cooldown.by.filter(|before| *before == by);
-            if cooldown.by.is_none() {
-                cooldown.until = now + cooldown_ticks;
-            }
-        }
-    }
-
-    fn recall(&mut self, session: SessionId, place: Place, entry: Option<FileName>, now: u64) -> u64 {
-        let holder = self.sessions.get(&session).expect("the caller has found the holder");
-        if holder.is_clearing() || holder.recalls.len() >= RECALLS_MAX {
-            return self.clear(session, now);
-        }
-        self.push_recall(session, Some(place), entry, now)
-    }
-
-    /// Recalls all leases of a session, if it may hold any.
-    pub(super) fn recall_all(&mut self, session: SessionId, now: u64) {
-        if self.sessions.get(&session).is_some_and(|holder| !holder.expired && !holder.is_clearing()) {
-            self.clear(session, now);
+            Scope::Volume | Scope::Inode(_) => Some(self.clear(session, now)),
         }
     }
 
@@ -335,13 +170,6 @@ impl ReadLeases {
             Some(holder) => holder.acknowledged < number,
             None => self.unrenewed.contains(&session),
         }
-    }
-
-    /// The sessions that may hold an earlier leader's lease that conflicts with a change.
-    pub(super) fn unrenewed_for(&self, change: &Change) -> impl Iterator<Item = SessionId> + '_ {
-        let needless = change.inodes.iter().all(|inode| change.bypassed.contains(inode)).then_some(change.by);
-        let any = change.places().next().is_some();
-        self.unrenewed.iter().copied().filter(move |session| any && Some(*session) != needless)
     }
 
     // ---- sessions ----
@@ -404,14 +232,13 @@ impl ReadLeases {
         self.sessions.get(&session).is_some_and(|holder| !holder.recalls.is_empty())
     }
 
-    /// Drops the sessions that are gone, and the cooldowns that only their changes have caused.
+    /// Drops the sessions that are gone.
     pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool) {
         self.sessions.retain(|session, _| exists(*session));
         self.unrenewed.retain(|session| exists(*session));
-        self.cooldowns.retain(|_, cooldown| cooldown.by.is_none_or(&exists));
     }
 
-    /// Expires leases, recalls and cooldowns. Returns how many sessions have lost their leases.
+    /// Expires leases and recalls. Returns how many sessions have lost their leases.
     pub(super) fn tick(&mut self, now: u64) -> u64 {
         if now > self.began + LEASE_TICKS {
             self.unrenewed.clear();
@@ -433,7 +260,6 @@ impl ReadLeases {
         for (session, number) in over {
             self.acknowledge(session, number);
         }
-        self.cooldowns.retain(|_, cooldown| cooldown.until > now);
         self.sweep();
         expired
     }
@@ -453,20 +279,8 @@ impl ReadLeases {
 
     // ---- granting ----
 
-    /// Grants a read lease, if possible. `ignore_changes` is an injected bug.
-    pub(super) fn grant(
-        &mut self,
-        session: SessionId,
-        place: Place,
-        now: u64,
-        limits: &Limits,
-        ignore_changes: bool,
-    ) -> bool {
-        let changed_by_others = |by: &Vec<SessionId>| by.iter().any(|by| *by != session);
-        let cooldown = self.cooldowns.get(&place).is_some_and(|r| r.until > now && r.by != Some(session));
-        if cooldown || (self.changing.get(&place).is_some_and(changed_by_others) && !ignore_changes) {
-            return false;
-        }
+    /// Grants a read lease, if possible.
+    pub(super) fn grant(&mut self, session: SessionId, place: Place, now: u64, limits: &Limits) -> bool {
         let key = (place.volume, place.inode, session);
         let known = self.held.get(&key).copied();
         if known.is_none() && self.held.len() >= limits.leases {
@@ -501,12 +315,12 @@ impl ReadLeases {
         }
     }
 
-    /// The valid leases on an inode: the session, its rights, and the lease's age and remaining ticks.
-    pub(super) fn holders(&self, place: Place, now: u64) -> impl Iterator<Item = (SessionId, Rights, [u64; 2])> + '_ {
+    /// The valid leases on an inode.
+    pub(super) fn holders(&self, place: Place, now: u64) -> impl Iterator<Item = Reader> + '_ {
         self.held_at(place).filter_map(move |(session, grant)| {
             let holder = self.sessions.get(&session).filter(|h| !h.expired && h.epoch == grant.epoch)?;
             let left = (holder.renewed + LEASE_TICKS).saturating_sub(now);
-            Some((session, grant.rights, [now.saturating_sub(u64::from(grant.since)), left]))
+            Some(Reader { session, rights: grant.rights, age: now.saturating_sub(u64::from(grant.since)), left })
         })
     }
 
@@ -532,28 +346,5 @@ impl ReadLeases {
         if let Some(largest) = sessions().max_by_key(|(_, holder)| holder.count).map(|(session, _)| *session) {
             self.clear(largest, now);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_cooldown_ends_with_the_session_that_caused_it() {
-        let [writer, reader, next] = [1, 2, 3].map(SessionId);
-        let place = Place { volume: VolumeId(1), inode: InodeId(5) };
-        let (mut leases, limits) = (ReadLeases::default(), Limits::default());
-        for session in [writer, reader, next] {
-            leases.renew(session, 0, 0);
-        }
-        assert!(leases.grant(reader, place, 0, &limits, false));
-        let mut change = leases.new_change(writer, place.volume, Vec::new());
-        change.inodes.insert(place.inode);
-        assert_eq!(leases.recall_for(&change, 0, 20).len(), 1);
-        leases.retain(|session| session != reader);
-        assert!(!leases.grant(next, place, 1, &limits, false));
-        leases.retain(|session| session == next);
-        assert!(leases.grant(next, place, 1, &limits, false));
     }
 }

@@ -1,7 +1,8 @@
 //! The leases that the log records, of every scope. Each keeps all other sessions from what it covers.
 //!
 //! Three kinds of rows hold them: a session's row has the volume lease, a lease row a write lease, and an open record a
-//! delegation. This index follows all three. A session may have both the write lease and the delegation of a file.
+//! delegation. This index follows all three, and the leader reads it through `leases/table.rs`.
+//! A session may have both the write lease and the delegation of a file.
 
 use holdfast_types::{InodeId, SessionId, VolumeId};
 use holdfast_wire::lease::{Grant, Rights, Scope};
@@ -9,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A lease, and its holder.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Lease {
+pub(crate) struct LoggedLease {
     pub(crate) session: SessionId,
     pub(crate) rights: Rights,
     /// As in the [`Grant`]. For an inode, the log index of the grant.
@@ -17,16 +18,16 @@ pub(crate) struct Lease {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct LeaseTable {
-    leases: BTreeMap<(VolumeId, Scope, Rights), Lease>,
+pub(crate) struct LoggedLeases {
+    leases: BTreeMap<(VolumeId, Scope, Rights), LoggedLease>,
     /// How many of them are on inodes.
     on_inodes: usize,
 }
 
-impl LeaseTable {
+impl LoggedLeases {
     pub(super) fn insert(&mut self, volume: VolumeId, session: SessionId, grant: Grant) {
         let Grant { scope, rights, seq } = grant;
-        let is_new = self.leases.insert((volume, scope, rights), Lease { session, rights, seq }).is_none();
+        let is_new = self.leases.insert((volume, scope, rights), LoggedLease { session, rights, seq }).is_none();
         if is_new && scope != Scope::Volume {
             self.on_inodes += 1;
         }
@@ -46,19 +47,14 @@ impl LeaseTable {
     }
 
     /// The lease on exactly this scope that has the most rights.
-    pub(crate) fn get(&self, volume: VolumeId, scope: impl Into<Scope>) -> Option<Lease> {
+    pub(crate) fn get(&self, volume: VolumeId, scope: impl Into<Scope>) -> Option<LoggedLease> {
         let scope = scope.into();
         let all = (volume, scope, Rights::NONE)..=(volume, scope, Rights::VOLUME);
         self.leases.range(all).next_back().map(|(_, lease)| *lease)
     }
 
-    /// The lease that covers an inode: the volume's, or else its own.
-    pub(crate) fn covering(&self, volume: VolumeId, inode: InodeId) -> Option<Lease> {
-        self.get(volume, Scope::Volume).or_else(|| self.get(volume, inode))
-    }
-
     /// A file's delegation, even if it also has a write lease.
-    pub(crate) fn delegation(&self, volume: VolumeId, inode: InodeId) -> Option<Lease> {
+    pub(crate) fn delegation(&self, volume: VolumeId, inode: InodeId) -> Option<LoggedLease> {
         self.leases.get(&(volume, Scope::Inode(inode), Rights::DELEGATION)).copied()
     }
 
@@ -72,7 +68,7 @@ impl LeaseTable {
 
     /// Every lease, with its scope.
     #[cfg(test)]
-    pub(crate) fn all(&self) -> impl Iterator<Item = (Scope, Lease)> + '_ {
+    pub(crate) fn all(&self) -> impl Iterator<Item = (Scope, LoggedLease)> + '_ {
         self.leases.iter().map(|((_, scope, _), lease)| (*scope, *lease))
     }
 
@@ -89,7 +85,7 @@ mod tests {
     #[test]
     fn a_delegation_outlasts_the_write_lease_that_hides_it() {
         let (volume, inode, holder) = (VolumeId(1), InodeId(5), SessionId(1));
-        let (scope, mut table) = (Scope::Inode(inode), LeaseTable::default());
+        let (scope, mut table) = (Scope::Inode(inode), LoggedLeases::default());
         table.insert(volume, holder, Grant { scope, rights: Rights::WRITE, seq: 8 });
         table.insert(volume, holder, Grant { scope, rights: Rights::DELEGATION, seq: 9 });
         assert_eq!(table.get(volume, inode).map(|lease| lease.seq), Some(8));

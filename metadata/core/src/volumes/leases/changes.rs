@@ -1,0 +1,229 @@
+//! The changes in progress, and the inodes on which they stop grants.
+//!
+//! Invariant: no session gets a lease on an inode that another session is changing, from before the change is proposed
+//! until it is applied or lost.
+
+use super::view::Place;
+use holdfast_types::{FileName, InodeId, SessionId, VolumeId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a mutation changes that read leases may cover.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub(super) by: SessionId,
+    pub(super) volume: VolumeId,
+    /// The inodes whose attributes change.
+    pub(super) inodes: BTreeSet<InodeId>,
+    /// The inodes that the requester does not serve from its cache until it has the answer.
+    bypassed: Vec<InodeId>,
+    /// The entries that change. Their directories are in `inodes`.
+    pub(super) names: Vec<(InodeId, FileName)>,
+    /// Inodes of which the session may get the write lease or the delegation, so that no other may cache them.
+    pub(super) written: Vec<InodeId>,
+    /// The term in which the change began.
+    term: u64,
+}
+
+impl Change {
+    /// The inodes on which grants stop, each with the session that is exempt.
+    pub(super) fn places(&self) -> impl Iterator<Item = (Place, SessionId)> + '_ {
+        let written = self.written.iter().map(|inode| (Place { volume: self.volume, inode: *inode }, self.by));
+        self.inodes
+            .iter()
+            .map(|inode| (Place { volume: self.volume, inode: *inode }, self.exempt(*inode)))
+            .chain(written)
+    }
+
+    /// Whether it involves an inode.
+    pub(super) fn touches(&self, place: Place) -> bool {
+        self.places().any(|(changed, _)| changed == place)
+    }
+
+    /// Whether it could conflict with a read lease of a session whose leases are unknown.
+    pub(super) fn may_concern(&self, session: SessionId) -> bool {
+        let is_exempt = session == self.by && self.inodes.iter().all(|inode| self.bypassed.contains(inode));
+        self.places().next().is_some() && !is_exempt
+    }
+
+    /// The entry that it changes in a directory, if there is exactly one.
+    pub(super) fn only_entry_of(&self, directory: InodeId) -> Option<&FileName> {
+        let mut entries = self.names.iter().filter(|(parent, _)| *parent == directory);
+        let (_, name) = entries.next()?;
+        entries.next().is_none().then_some(name)
+    }
+
+    /// The session that may keep its lease on a changed inode: the requester, if it bypasses its cache.
+    fn exempt(&self, inode: InodeId) -> SessionId {
+        if self.bypassed.contains(&inode) { self.by } else { SessionId::NONE }
+    }
+}
+
+/// A pause in the grants of an inode that changed while other sessions held leases on it.
+#[derive(Debug)]
+struct Cooldown {
+    until: u64,
+    /// The only session that changes the inode, which is exempt. `None` if there are several.
+    by: Option<SessionId>,
+}
+
+/// The changes of one term.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    /// The inodes that are being changed, with the exempt session of each change.
+    changing: BTreeMap<Place, Vec<SessionId>>,
+    /// The inodes whose write lease or delegation a proposed mutation may grant, with the session of each mutation.
+    granting: BTreeMap<Place, Vec<SessionId>>,
+    /// The entries that are being changed. One mutation at a time changes an entry, since the inode that it names
+    /// determines what else the mutation changes.
+    names: BTreeSet<(VolumeId, InodeId, FileName)>,
+    cooldowns: BTreeMap<Place, Cooldown>,
+    term: u64,
+}
+
+impl Changes {
+    pub(super) fn in_term(term: u64) -> Self {
+        Self { term, ..Self::default() }
+    }
+
+    /// The number of entries in all tables.
+    #[cfg(test)]
+    pub(super) fn records(&self) -> usize {
+        self.changing.len() + self.granting.len() + self.names.len() + self.cooldowns.len()
+    }
+
+    /// An empty change for the caller to fill in.
+    pub(super) fn new_change(&self, by: SessionId, volume: VolumeId, bypassed: Vec<InodeId>) -> Change {
+        Change {
+            by,
+            volume,
+            inodes: BTreeSet::new(),
+            bypassed,
+            names: Vec::new(),
+            written: Vec::new(),
+            term: self.term,
+        }
+    }
+
+    /// Whether another mutation is changing one of the entries.
+    pub(super) fn has_busy_name(&self, change: &Change) -> bool {
+        change.names.iter().any(|(parent, name)| self.names.contains(&(change.volume, *parent, name.clone())))
+    }
+
+    /// Stops the grants that conflict with a change.
+    pub(super) fn begin(&mut self, change: &Change) {
+        for (place, exempt) in change.places() {
+            self.changing.entry(place).or_default().push(exempt);
+        }
+        self.names.extend(change.names.iter().map(|(parent, name)| (change.volume, *parent, name.clone())));
+    }
+
+    /// Records that a change is proposed.
+    pub(super) fn propose(&mut self, change: &Change) {
+        for inode in &change.written {
+            self.granting.entry(Place { volume: change.volume, inode: *inode }).or_default().push(change.by);
+        }
+    }
+
+    /// Ends a proposed change, which is applied or lost.
+    pub(super) fn end(&mut self, change: &Change) {
+        if change.term != self.term {
+            return;
+        }
+        for inode in &change.written {
+            remove_one(&mut self.granting, Place { volume: change.volume, inode: *inode }, change.by);
+        }
+        self.cancel(change);
+    }
+
+    /// Resumes the grants that a change has stopped.
+    pub(super) fn cancel(&mut self, change: &Change) {
+        for (place, exempt) in change.places() {
+            remove_one(&mut self.changing, place, exempt);
+        }
+        for (parent, name) in &change.names {
+            self.names.remove(&(change.volume, *parent, name.clone()));
+        }
+    }
+
+    /// Whether a change in progress keeps a session from getting a lease on an inode.
+    pub(super) fn is_changing_for(&self, session: SessionId, place: Place) -> bool {
+        self.changing.get(&place).is_some_and(|exempt| exempt.iter().any(|exempt| *exempt != session))
+    }
+
+    /// Whether a proposed mutation may grant a write lease or a delegation.
+    pub(super) fn is_granting_any(&self) -> bool {
+        !self.granting.is_empty()
+    }
+
+    /// Whether a proposed mutation may grant an inode's write lease or delegation to another session.
+    pub(super) fn is_granting_other(&self, session: SessionId, place: Place) -> bool {
+        self.granting.get(&place).is_some_and(|by| by.iter().any(|by| *by != session))
+    }
+
+    // ---- cooldowns ----
+
+    /// Whether an inode is in its cooldown.
+    pub(super) fn is_cooling(&self, place: Place, now: u64) -> bool {
+        self.cooldowns.get(&place).is_some_and(|cooldown| cooldown.until > now)
+    }
+
+    /// Whether a cooldown keeps a session from getting a lease on an inode.
+    pub(super) fn is_cooling_for(&self, session: SessionId, place: Place, now: u64) -> bool {
+        self.cooldowns.get(&place).is_some_and(|cooldown| cooldown.until > now && cooldown.by != Some(session))
+    }
+
+    /// Starts the cooldown of an inode whose leases a session's change recalls.
+    pub(super) fn start_cooldown(&mut self, place: Place, by: SessionId, until: u64) {
+        let is_only_writer = self.cooldowns.get(&place).is_none_or(|before| before.by == Some(by));
+        self.cooldowns.insert(place, Cooldown { until, by: is_only_writer.then_some(by) });
+    }
+
+    /// Handles a change that recalls nothing. Sessions that change an inode in turns would recall it from each other
+    /// every time, so its cooldown lasts for as long as they do.
+    pub(super) fn extend_cooldown(&mut self, place: Place, by: SessionId, now: u64, until: u64) {
+        if let Some(cooldown) = self.cooldowns.get_mut(&place).filter(|cooldown| cooldown.until > now) {
+            cooldown.by = cooldown.by.filter(|before| *before == by);
+            if cooldown.by.is_none() {
+                cooldown.until = until;
+            }
+        }
+    }
+
+    /// Drops the cooldowns that only the changes of sessions which are gone have caused.
+    pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool) {
+        self.cooldowns.retain(|_, cooldown| cooldown.by.is_none_or(&exists));
+    }
+
+    /// Expires cooldowns.
+    pub(super) fn tick(&mut self, now: u64) {
+        self.cooldowns.retain(|_, cooldown| cooldown.until > now);
+    }
+}
+
+/// Removes one mention of a session from an inode's list, and the list if it is then empty.
+fn remove_one(lists: &mut BTreeMap<Place, Vec<SessionId>>, place: Place, session: SessionId) {
+    let Some(list) = lists.get_mut(&place) else { return };
+    if let Some(at) = list.iter().position(|listed| *listed == session) {
+        list.swap_remove(at);
+    }
+    if list.is_empty() {
+        lists.remove(&place);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cooldown_ends_with_the_session_that_caused_it() {
+        let [writer, reader, next] = [1, 2, 3].map(SessionId);
+        let place = Place { volume: VolumeId(1), inode: InodeId(5) };
+        let mut changes = Changes::default();
+        changes.start_cooldown(place, writer, 20);
+        changes.retain(|session| session != reader);
+        assert!(changes.is_cooling_for(next, place, 1));
+        changes.retain(|session| session == next);
+        assert!(!changes.is_cooling_for(next, place, 1));
+    }
+}
