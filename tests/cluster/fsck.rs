@@ -107,6 +107,41 @@ fn fsck_accepts_shared_versions_and_finds_a_chunk_that_only_a_snapshot_lacks() {
 }
 
 #[test]
+fn fsck_finds_a_replica_that_no_view_lists_and_its_node_keeps() {
+    if !can_mount("fsck_finds_a_replica_that_no_view_lists_and_its_node_keeps", &[]) {
+        return;
+    }
+    let options = Options { metadata: 1, storage: 1, replicas: 1, groups: Some(4), ..Options::default() };
+    let mut cluster = Cluster::start(&options).expect("healthy");
+    let mount = cluster.mount().expect("mounted");
+    std::fs::write(cluster.mounted(mount).path().join("file"), [1; 20_000]).expect("written");
+    cluster.mounted(mount).unmount().expect("unmounts");
+    let (report, clean) = fsck(&cluster);
+    assert!(clean && report["other_bytes"] == 0, "{report}");
+
+    // The chunk and its checksums move to a group that the pool does not have.
+    cluster.server("storage-1").expect("runs").terminate(LIMIT).expect("stopped");
+    let index = FjallTable::open(&cluster.folder().join("cluster/storage-1/data/index"), FjallConfig::default())
+        .expect("opened");
+    let in_other_group = |key: &[u8]| [&key[..1], &999_u32.to_be_bytes(), &key[5..]].concat();
+    let mut batch = Batch::new();
+    for pair in [b'c', b's'].into_iter().flat_map(|kind| index.range(KeyRange::prefix(vec![kind]))) {
+        let (key, value) = pair.expect("read");
+        let group = [b"g", &key[1..5]].concat();
+        batch.put(in_other_group(&group), index.get(&group).expect("read").expect("its group has a row"));
+        batch.put(in_other_group(&key), value);
+        batch.remove(key);
+    }
+    index.commit(batch).and_then(|()| index.persist()).expect("moved");
+    drop(index);
+    cluster.restart("storage-1").and_then(|()| cluster.wait_healthy(LIMIT)).expect("serves again");
+    let (report, clean) = fsck(&cluster);
+    let is_leftover = |finding: &Value| finding["kind"] == "leftover-replica" && finding["place"] == "group 999";
+    assert!(!clean && report["findings"].as_array().expect("a list").iter().any(is_leftover), "{report}");
+    assert_eq!(report["other_bytes"], 20_000, "{report}");
+}
+
+#[test]
 fn fsck_reports_what_it_could_not_check() {
     let mut cluster = Cluster::start(&Options { storage: 1, replicas: 1, ..Options::default() }).expect("healthy");
     let (report, clean) = fsck(&cluster);

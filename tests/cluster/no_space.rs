@@ -220,6 +220,41 @@ fn a_full_pool_fails_the_write_or_the_close_and_fallocate() {
 }
 
 #[test]
+fn a_closed_file_is_stored_although_the_pool_fills_at_once() {
+    let name = "no_space::a_closed_file_is_stored_although_the_pool_fills_at_once";
+    if !can_mount(name, &["losetup", "mkfs.ext4", "fallocate"]) {
+        return;
+    }
+    let small_disks = Some((vec!["storage-1".to_owned()], 4096 * MIB));
+    let mut cluster = Cluster::start(&Options { small_disks, ..one_node() }).expect("healthy");
+    let (number, at) = mount(&mut cluster, "writeback_delay=5s");
+    let free = until("enough free space that `close` does not wait", LIMIT, || {
+        let free = rustix::fs::statvfs(&at).map(|shown| shown.f_bavail * shown.f_frsize)?;
+        ensure!(free < 3600 * MIB && free > 2200 * MIB, "{free} bytes");
+        Ok(free)
+    })
+    .expect("known");
+
+    std::fs::write(at.join("closed"), [7; FILE_BYTES]).expect("written");
+    let filler = quote(cluster.folder().join("cluster/storage-1/filler"));
+    shell(&format!("fallocate -l {} {filler}", free + 48 * MIB), LIMIT).expect("filled");
+    let mut probes = 0;
+    until("the pool to refuse writes", LIMIT, || {
+        probes += 1;
+        let file = File::create(at.join(format!("probe-{probes}")))?;
+        let result = file.write_all_at(&[1], 0).and_then(|()| file.sync_all());
+        ensure!(result.is_err_and(|error| error.kind() == std::io::ErrorKind::StorageFull), "it takes them");
+        Ok(())
+    })
+    .expect("the grace ends");
+    File::open(at.join("closed")).and_then(|file| file.sync_all()).expect("nothing of it was refused");
+    cluster.mounted(number).unmount().expect("unmounts");
+    let (number, at) = mount(&mut cluster, "");
+    assert!(std::fs::read(at.join("closed")).expect("read") == [7; FILE_BYTES]);
+    cluster.mounted(number).unmount().expect("unmounts");
+}
+
+#[test]
 fn fallocate_beyond_a_limit_fails() {
     if !can_mount("no_space::fallocate_beyond_a_limit_fails", &[]) {
         return;

@@ -86,7 +86,7 @@ pub(super) async fn find(cluster: &Cluster, map: &ClusterMap, patience: Duration
     if !map.level().has(Feature::LostBlocks) {
         return Ok(Vec::new());
     }
-    let lost = on_all_members(map, &ask_nodes(cluster, map, patience.min(SERVER_TIMEOUT)).await);
+    let lost = on_all_members(map, &damaged_chunks(cluster, map, patience.min(SERVER_TIMEOUT)).await);
     let mut by_member: BTreeMap<VolumeId, BTreeMap<InodeId, BTreeSet<u64>>> = BTreeMap::new();
     for page in lost.chunks(CHUNKS_PER_REQUEST) {
         let inodes = page.iter().map(|lost| (lost.chunk.volume, lost.chunk.inode)).collect();
@@ -124,7 +124,11 @@ pub(super) async fn find(cluster: &Cluster, map: &ClusterMap, patience: Duration
 }
 
 /// The damaged chunks of the nodes that answer.
-async fn ask_nodes(cluster: &Cluster, map: &ClusterMap, timeout: Duration) -> Vec<(NodeId, DamagedChunk)> {
+pub(super) async fn damaged_chunks(
+    cluster: &Cluster,
+    map: &ClusterMap,
+    timeout: Duration,
+) -> Vec<(NodeId, DamagedChunk)> {
     let ask = |node: NodeId, address: String, cluster: Cluster| async move {
         match cluster.ask_storage(node, &address, AdminRequest::ListDamage, timeout).await {
             Some(AdminAnswer::Damage(chunks)) => chunks.into_iter().map(|chunk| (node, chunk)).collect(),

@@ -162,6 +162,17 @@ impl ClusterMap {
         homes.and_then(|homes| homes.get(group.number() as usize)).map_or(&[], Vec::as_slice)
     }
 
+    /// Whether a disk may delete its replica of a group: it is neither a member nor a home, and the group is whole.
+    pub fn may_discard(&self, group: GroupId, place: (NodeId, DiskId)) -> bool {
+        let Some(view) = self.view(group) else { return false };
+        let homes = self.homes_of(group);
+        !homes.is_empty()
+            && !homes.contains(&place)
+            && !view.members().any(|member| (member.node, member.disk) == place)
+            // Only a group that no volume uses has fewer homes than replicas.
+            && view.in_sync.len() >= self.replicas_of(group).min(homes.len())
+    }
+
     /// The groups of all sets with their views, ascending.
     pub fn groups(&self) -> impl Iterator<Item = (GroupId, &View)> {
         let others = self.added.iter().flat_map(|added| &added.sets).map(|(id, set)| (*id, &set.views));

@@ -58,6 +58,7 @@ pub(crate) fn being_purged(view: &dyn View) -> Applied<BTreeSet<VolumeId>> {
 }
 
 /// A family's snapshots that were sealed and never committed. They have no contents, and shard 0 is about to drop them.
+/// [`crate::fsck::check_snapshots`] reports those that it lists instead.
 pub(crate) fn uncommitted(stored: &dyn View, family: &Family) -> Applied<Vec<VolumeId>> {
     let mut found = Vec::new();
     for snapshot in family.snapshots().keys() {

@@ -123,6 +123,9 @@ fn run(tables: &[Arc<dyn Table>; 2], shared: &Mutex<Shared>) {
         for what in found {
             fsck::Watch::found(&mut watcher, format!("cluster: {what}"));
         }
+        for what in fsck::check_snapshots(&*cluster, &*volumes)? {
+            fsck::Watch::found(&mut watcher, what);
+        }
         shared.lock().progress.inodes.1 = fsck::inodes_expected(&*volumes)?;
         fsck::check_volumes(&*volumes, &mut watcher)
     });

@@ -234,6 +234,8 @@ impl StorageCore {
             // The copy begins below.
             Input::CopyDue { .. } => {}
             Input::ScrubNow => self.node_state.scrubs.all_due(now),
+            Input::Grace { disk, is_on: true } => _ = self.node_state.in_grace.insert(disk),
+            Input::Grace { disk, is_on: false } => _ = self.node_state.in_grace.remove(&disk),
             Input::Space { disk, low } => {
                 let news = if low { self.node_state.low.insert(disk) } else { self.node_state.low.remove(&disk) };
                 if news {

@@ -48,6 +48,8 @@ pub(crate) struct NodeState {
     pub(crate) discarded: u64,
     /// Scrub schedule.
     pub(crate) scrubs: Scrubs,
+    /// Disks that have just fallen below their low mark, and still take writes.
+    pub(crate) in_grace: BTreeSet<DiskId>,
     /// Disks that are nearly full.
     pub(crate) low: BTreeSet<DiskId>,
     /// Whether the leader will make room on them.

@@ -78,6 +78,7 @@ impl Slices {
             | Input::PeerLost { .. }
             | Input::LeaderHeard { .. }
             | Input::ScrubNow
+            | Input::Grace { .. }
             | Input::Space { .. }
             | Input::Reclaimable(_)
             | Input::DiskFailed { .. } => Route::All,

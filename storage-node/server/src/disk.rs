@@ -18,8 +18,8 @@ use crate::clock::now;
 use crate::medium::Medium;
 use crate::metrics::{Metrics, add};
 use crate::status::Vitals;
-use holdfast_storage_core::Input;
 use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
+use holdfast_storage_core::{Input, LowMark, Room};
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, Incarnation, Instant};
@@ -162,7 +162,8 @@ pub(crate) fn start(
             last_checkpoint: now(),
             checkpoint_took: Duration::ZERO,
             punches,
-            low: false,
+            low_mark: LowMark::default(),
+            room: Room::Ample,
             damage: DamageTotals::default(),
         };
         let thread = std::thread::Builder::new().name(format!("disk-{}", id.0)).spawn(move || writer.run(&queue))?;
@@ -216,7 +217,9 @@ struct Writer {
     last_checkpoint: Instant,
     checkpoint_took: Duration,
     punches: Sender<Punch>,
-    low: bool,
+    low_mark: LowMark,
+    /// What the core was last told.
+    room: Room,
     /// The damage totals already added to the metrics.
     damage: DamageTotals,
 }
@@ -347,14 +350,15 @@ impl Writer {
                 self.vitals.reserve.store(space.low_bytes, Ordering::Relaxed);
                 self.vitals.stored.store(space.stored, Ordering::Relaxed);
                 self.vitals.failure.look(&space);
-                if space.low != self.low {
-                    self.low = space.low;
-                    tracing::warn!(disk = %self.id, free = space.free, low = space.low, "free disk space crossed the low-space threshold");
+                let room = self.low_mark.measure(now(), space.free, space.low_bytes);
+                if room != self.room {
+                    self.room = room;
+                    tracing::warn!(disk = %self.id, free = space.free, ?room, "free disk space crossed the low-space threshold");
                     // A volume may have been deleted since the last heartbeat, so writers wait for the next one.
-                    let presumed = space.low.then_some(Input::Reclaimable(true));
-                    (self.report)(
-                        presumed.into_iter().chain([Input::Space { disk: self.id, low: space.low }]).collect(),
-                    );
+                    let presumed = (room != Room::Ample).then_some(Input::Reclaimable(true));
+                    let low = Input::Space { disk: self.id, low: room == Room::Low };
+                    let grace = Input::Grace { disk: self.id, is_on: room == Room::Grace };
+                    (self.report)(presumed.into_iter().chain([low, grace]).collect());
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.store.give_up(error.to_string()),

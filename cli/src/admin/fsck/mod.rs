@@ -4,6 +4,7 @@
 //! each metadata server: checks a snapshot of its own tables (started, then polled)
 //! each group: the chunks of all in-sync members, compared ──┐
 //!             their inodes, from the leader               ──┴▶ suspects ──rechecked several times──▶ findings
+//! each storage node: its other replicas, counted, and watched if it should discard them
 //! ```
 //!
 //! Members are read one after another while they change, so a difference only makes a chunk a suspect. It becomes a
@@ -14,6 +15,7 @@ mod chunks;
 mod end_sums;
 mod ends;
 mod observation;
+mod other_replicas;
 mod report;
 
 use super::common::{SERVER_TIMEOUT, ask_map};
@@ -80,6 +82,7 @@ pub(super) async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options
     cluster.learn(&map.servers);
     tables(servers.clone(), cluster, &mut report).await;
     data(cluster, &map, servers, options, &mut report).await;
+    other_replicas::check(cluster, &map, &mut report).await;
     lost_files(cluster, &map, &mut report).await;
     report.end(options.json)
 }

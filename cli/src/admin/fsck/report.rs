@@ -20,13 +20,15 @@ pub(super) struct Report {
     pub entries: u64,
     pub groups: u32,
     pub chunks: u64,
-    /// Summed over all replicas.
+    /// Summed over all in-sync replicas.
     pub bytes: u64,
+    /// Summed over the other replicas on live nodes.
+    pub other_bytes: u64,
 }
 
 #[derive(Serialize)]
 struct Finding {
-    /// namespace, lost, orphan-chunk, length, checksum, replicas or placement.
+    /// namespace, lost, orphan-chunk, length, checksum, replicas, placement or leftover-replica.
     kind: &'static str,
     place: String,
     what: String,
@@ -70,6 +72,9 @@ impl Report {
                 "{} chunks changed between all rechecks; run fsck again when they are not being written",
                 self.unsettled
             );
+        }
+        if self.other_bytes > 0 {
+            println!("{} MiB are in replicas that are not in sync", self.other_bytes.div_ceil(1 << 20));
         }
         println!(
             "{}: tables of {} metadata servers, {} inodes, {} entries; {} groups, {} chunks, {} MiB in all replicas; {} findings",

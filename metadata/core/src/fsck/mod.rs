@@ -20,6 +20,7 @@ mod lost;
 mod merge;
 mod names;
 mod paths;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
@@ -35,6 +36,7 @@ pub use check::Watch;
 pub use files::{files, inode_versions, inodes};
 use holdfast_store::{KeyRange, View};
 pub use paths::paths;
+pub use snapshots::check_snapshots;
 
 /// The number of inodes according to the volumes' totals, for progress reports.
 ///

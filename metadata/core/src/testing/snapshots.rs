@@ -5,8 +5,10 @@ use super::sessions::renew;
 use super::{World, envelope, name, restore};
 use crate::api::Caller;
 use crate::command::{FamilyChange, FamilyCommand, VolumesCommand};
+use crate::tables::snapshot::{self, SnapshotRow};
 use crate::tables::versions::{FAMILY, MEMBER, VERSIONED};
-use holdfast_store::{KeyRange, View};
+use crate::tables::{Row, volume};
+use holdfast_store::{Batch, KeyRange, Table, View};
 use holdfast_types::prng::Prng;
 use holdfast_types::{Generation, InodeId, SessionId, ShardId, Timestamp, VolumeId};
 use holdfast_wire::async_ops::AsyncOp;
@@ -293,6 +295,30 @@ fn the_table_checks_ignore_a_snapshot_that_was_sealed_and_never_committed() {
     world.command(1, VolumesCommand::Family(Box::new(follow)));
     assert_eq!(rows(&world, &[MEMBER]), 2);
     world.check();
+}
+
+#[test]
+fn fsck_reports_a_snapshot_without_contents_only_if_it_is_listed() {
+    let mut world = World::formed(1, 3);
+    let (session, main) = mount(&mut world, "main");
+    unmount(&mut world, session);
+    let taken = take(&mut world, main.id, "s", None);
+    let cluster = world.table(1, ShardId::CLUSTER);
+    let volumes = world.table(1, VOLUMES);
+    let found = || crate::fsck::check_snapshots(&cluster, &volumes).unwrap();
+    assert_eq!(found(), [""; 0]);
+
+    let mut batch = Batch::new();
+    batch.remove(volume::key(taken.id));
+    volumes.commit(batch).unwrap();
+    assert_eq!(found(), [r#"snapshot "main@s" is listed, but has no contents"#]);
+
+    let key = snapshot::key(taken.id);
+    let pending = SnapshotRow { snapshot: taken, nonce: 0, pending: Some((1, world.map().version)) };
+    let mut batch = Batch::new();
+    batch.put(key, pending.encode());
+    cluster.commit(batch).unwrap();
+    assert_eq!(found(), [""; 0], "shard 0 is about to drop it");
 }
 
 #[test]

@@ -29,14 +29,7 @@ impl Group {
     /// Whether the map allows removing this disk's replica.
     fn may_discard(&self, ctx: &Ctx<'_>) -> bool {
         let place = (self.base.me.node, self.base.me.disk);
-        let group = self.base.group;
-        let (Some(view), homes) = (ctx.map.view(group), ctx.map.homes_of(group)) else { return false };
-        matches!(self.role, Role::Outside)
-            && !homes.is_empty()
-            && !homes.contains(&place)
-            && !view.members().any(|member| (member.node, member.disk) == place)
-            // Only a group that no volume uses has fewer homes than replicas.
-            && view.in_sync.len() >= ctx.map.replicas_of(group).min(homes.len())
+        matches!(self.role, Role::Outside) && ctx.map.may_discard(self.base.group, place)
     }
 
     /// Handles a tick outside the view. Returns whether the group needs the next tick too.

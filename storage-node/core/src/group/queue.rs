@@ -380,7 +380,10 @@ impl RequestQueue {
         if !edges.admit(&self.lost, base, ctx, *asker, change)? {
             return Ok(None);
         }
-        if change.needs().is_some() && pipeline.is_low(base, ctx) {
+        // An `fallocate` spreads over its volume's groups, so it stops soon even if only some of them refuse it.
+        let takes_headroom =
+            matches!(change, Change::Allocate { .. }) && ctx.node_state.in_grace.contains(&base.me.disk);
+        if takes_headroom || (change.needs().is_some() && pipeline.is_low(base, ctx)) {
             pipeline.poll_low_members(base, ctx);
             if !space.admits(base, ctx, *asker, change)? {
                 return Ok(None);

@@ -351,6 +351,34 @@ fn a_nearly_full_disk_refuses_growth_but_overwrites_and_truncates() {
 }
 
 #[test]
+fn a_disk_in_its_grace_refuses_fallocate_and_takes_writes() {
+    let mut core = serving(Limits::default());
+    let mut at_level_2 = map(1);
+    at_level_2.version = at_level_2.version.next();
+    at_level_2.feature_level = 2;
+    let effects = step(&mut core, Input::Map(MapUpdate::Full(Box::new(at_level_2))));
+    finish(&mut core, effects);
+    let change = |core: &mut StorageCore, id, (op, payload)| {
+        ask(core, id, ChunkRequest { sequence: Sequence(id), ..request(op) }, payload)
+    };
+    let allocate = || (ChunkOp::Allocate { chunk: chunk(), offset: 8192, length: 4096 }, Bytes::new());
+    let is_applied = |effects: Vec<Effect>| {
+        effects.iter().any(|effect| matches!(effect, Effect::Local { command: LocalCommand::Apply(_), .. }))
+    };
+
+    step(&mut core, Input::Grace { disk: DISK, is_on: true });
+    let effects = change(&mut core, 1, allocate());
+    let [Effect::Local { ticket, command: LocalCommand::Cover { .. }, .. }] = effects[..] else {
+        panic!("{effects:?}")
+    };
+    let result = Ok(LocalOutcome::Cover { cover: Cover::Lacking, versions: Vec::new() });
+    assert_eq!(refusal(&step(&mut core, Input::LocalDone { ticket, result })), Refusal::NoSpace);
+    assert!(is_applied(change(&mut core, 2, write(0, b"x"))));
+    step(&mut core, Input::Grace { disk: DISK, is_on: false });
+    assert!(is_applied(change(&mut core, 3, allocate())));
+}
+
+#[test]
 fn a_failed_disk_serves_nothing_more() {
     let mut core = serving(Limits::default());
     let (op, payload) = write(0, b"x");

@@ -120,9 +120,7 @@ pub struct StoreSpace {
     pub total: u64,
     /// Free space in the file system and within extent files.
     pub free: u64,
-    /// The disk is nearly full, so writes should be refused.
-    pub low: bool,
-    /// The free space below which `low` is set.
+    /// The low mark: the free space below which the disk counts as full.
     pub low_bytes: u64,
     /// Free file system space as a percentage of the reserve for the index.
     pub reserve_percent: u64,
@@ -212,7 +210,7 @@ impl<D: Disk> ChunkStore<D> {
         let free = within + available.saturating_sub(self.options.reserve_bytes);
         let reserve_percent = available.saturating_mul(100) / self.options.reserve_bytes.max(1);
         let low_bytes = self.options.low_bytes;
-        Ok(StoreSpace { total, free, low: free < low_bytes, low_bytes, reserve_percent, stored })
+        Ok(StoreSpace { total, free, low_bytes, reserve_percent, stored })
     }
 
     /// Tells the store that about half a second has passed. It keeps as much free space as the last ticks needed,

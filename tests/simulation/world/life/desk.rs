@@ -185,6 +185,7 @@ pub(super) fn check_tables(cluster: &dyn View, volumes: &dyn View) -> TableCheck
     let mut findings = Findings(Vec::new());
     let result = invariants::check(ShardId::CLUSTER, cluster).and_then(|found| {
         findings.0 = found;
+        findings.0.extend(fsck::check_snapshots(cluster, volumes)?);
         fsck::check_volumes(volumes, &mut findings)
     });
     TableCheck { findings: findings.0, done: true, failed: result.err(), ..TableCheck::default() }
