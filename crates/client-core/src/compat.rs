@@ -123,6 +123,11 @@ impl Adapter {
         Some(Renewal { directives, flush, pause, time: now })
     }
 
+    /// A renewal that acknowledges the recalls of read leases up to `recalled`, and offers to return `unused`.
+    pub fn renewal(&self, wait: bool, recalled: u64, unused: Vec<InodeId>) -> Request {
+        Request::Renew { seen: self.event_seen, wait, recalled, unused }
+    }
+
     /// Returns whether an event is new.
     fn see(&mut self, number: u64) -> bool {
         let is_new = number > self.event_seen;
@@ -130,13 +135,19 @@ impl Adapter {
         is_new
     }
 
-    fn volume_grant(&self) -> Grant {
+    /// The grant of the volume lease that the newest event stands for.
+    pub fn volume_grant(&self) -> Grant {
         Grant { scope: Scope::Volume, rights: Rights::VOLUME, seq: self.event_seen }
     }
 
     fn volume_recall(&self) -> Recall {
         Recall { scope: Scope::Volume, rights: Rights::VOLUME, seq: self.event_seen, entry: None }
     }
+}
+
+/// A renewal that listens only for recalls of read leases, and acknowledges those up to `recalled`.
+pub(crate) fn read_renewal_request(recalled: u64) -> Request {
+    Request::Renew { seen: u64::MAX, wait: true, recalled, unused: Vec::new() }
 }
 
 /// Only the recalls of read leases in the answer to a renewal.

@@ -8,7 +8,7 @@ use crate::journal::LostFile;
 use crate::lease::Phase;
 use crate::ops::kernel::{self, PageLease, Privileges};
 use crate::ops::mount::Mount;
-use crate::ops::{answer, atime, dispatch, end, lease, pause, recover, request, session, settle, sync};
+use crate::ops::{answer, atime, chunks, dispatch, end, lease, pause, recover, session, settle, sync};
 use crate::recovery_journal::JournalRecords;
 use crate::sink::{Service, Timer};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -56,7 +56,7 @@ impl ClientCore {
     ) -> Result<Self, CodecError> {
         let mut core = Self::new(Config { keeps_journal: true, ..config }, now, seed);
         let Mount { cx, writes, sharing, .. } = &mut core.mount;
-        recover::load(cx, writes, sharing, journaled, handles)?;
+        recover::load(cx, &mut writes.staging, &mut writes.pause, &mut writes.losses, sharing, journaled, handles)?;
         Ok(core)
     }
 
@@ -87,15 +87,17 @@ impl ClientCore {
                 mount.cx.recovery.on_all_called();
             }
             Input::Cancel { id } => {
-                dispatch::give_up(&mut mount.cx, &mut mount.sharing.locks, id, ClientError::Interrupted)
+                let Mount { cx, sharing, .. } = mount;
+                dispatch::give_up(&mut cx.sink, &mut cx.metadata, &mut sharing.locks, id, ClientError::Interrupted);
             }
             Input::MetadataAnswer { ticket, result } => answer::metadata(mount, ticket, result)?,
             Input::ChunkAnswer { ticket, result } => {
-                answer::storage(&mut mount.cx, &mut mount.data, &mut mount.writes, ticket, result)?
+                let Mount { cx, data, writes, .. } = mount;
+                answer::storage(cx, data, &mut writes.space, &mut writes.staging, &mut writes.losses, ticket, result)?;
             }
             Input::Invalidated { event } => mount.cx.leases.on_invalidated(event),
             Input::WrittenBack { event } => {
-                pause::flush(&mut mount.data.files, &mut mount.writes.snapshot_flush, event)
+                pause::flush(&mut mount.data.files, &mut mount.data.buffer.snapshot_flush, event)
             }
             Input::Raised { event } => mount.growth.on_raised(event),
             Input::Tick => {}
@@ -110,7 +112,7 @@ impl ClientCore {
             Timer::RetryStorage(number) => data.storage.on_retry_timer(cx.sink.now(), number),
             Timer::Probe(service @ Service::Shard(_)) => cx.metadata.probe(&mut cx.sink, service),
             Timer::Probe(service @ Service::Group(..)) => data.storage.probe(&mut cx.sink, service),
-            Timer::Call(id) => dispatch::on_timeout(cx, &mut sharing.locks, id),
+            Timer::Call(id) => dispatch::on_timeout(&cx.config, &mut cx.sink, &mut cx.metadata, &mut sharing.locks, id),
             Timer::File(inode) => {
                 if let Some(file) = data.files.touch(inode) {
                     file.on_timer();
@@ -120,17 +122,17 @@ impl ClientCore {
             Timer::PollRecalls => session::poll_recalls(cx),
             Timer::AccessTimes => {
                 data.atimes.on_timer();
-                atime::send(cx, &mut data.atimes);
+                atime::send(&mut cx.requester(), &mut data.atimes);
             }
             Timer::RecoveryRenew => recover::renew(cx, &writes.staging),
             Timer::ReportPause => writes.pause.repeat_report(),
             Timer::AwaitGrowth => growth.on_timer(),
             Timer::Space => writes.space.request_query(),
-            Timer::Leases => lease::release_idle(cx, data, sharing),
+            Timer::Leases => lease::release_idle(cx, data, &sharing.locks, &mut sharing.mappings),
             // The end of the step sends it.
             Timer::Batch => {}
         }
-        request::send_chunks(cx, data);
+        chunks::send_due(&mut cx.requester(), &mut data.files, &mut data.pages, &mut data.reads, &mut data.storage);
     }
 
     // ---- the session ----
@@ -179,7 +181,8 @@ impl ClientCore {
     /// On a shared volume: how long the kernel may cache these attributes. The shell must pass them on before it
     /// carries out any later [`Effect::Expire`].
     pub fn leased_for(&self, now: Instant, attributes: &Attributes) -> Duration {
-        kernel::attribute_timeout(&self.mount.cx, &self.mount.data, now, attributes)
+        let Mount { cx, data, .. } = &self.mount;
+        kernel::attribute_timeout(&cx.config, &cx.leases, &cx.names, &cx.changes, data, now, attributes)
     }
 
     /// On a shared volume: the inode that a name refers to, or its absence, and how long the kernel may cache that.
@@ -190,17 +193,20 @@ impl ClientCore {
         parent: InodeId,
         name: &FileName,
     ) -> Option<(Option<InodeId>, Duration)> {
-        kernel::name(&mut self.mount.cx, now, parent, name)
+        let Mount { cx, .. } = &mut self.mount;
+        kernel::name(&cx.config, &cx.leases, &mut cx.names, &cx.changes, now, parent, name)
     }
 
     /// Why the kernel may keep the pages of a file that it fills now.
     pub fn page_lease(&self, now: Instant, inode: InodeId) -> PageLease {
-        kernel::page_lease(&self.mount.cx, &self.mount.data.files, &self.mount.sharing.mappings, now, inode)
+        let Mount { cx, data, sharing, .. } = &self.mount;
+        kernel::page_lease(&cx.leases, &cx.names, &cx.changes, &data.files, &sharing.mappings, now, inode)
     }
 
     /// The privileges of a file in use, without a message.
     pub fn privileges(&mut self, inode: InodeId) -> Option<Privileges> {
-        kernel::privileges(&mut self.mount.cx, &self.mount.data.files, inode)
+        let Mount { cx, data, .. } = &mut self.mount;
+        kernel::privileges(&cx.leases, &mut cx.names, cx.sink.now(), &data.files, inode)
     }
 
     /// The length of a file in use whose writes the mount may buffer, unless its lease is being recalled.
@@ -217,7 +223,7 @@ impl ClientCore {
 
     /// The calls answered from the caches on a shared volume: those about names and attributes, and reads.
     pub fn served_under_leases(&self) -> (u64, u64) {
-        (self.mount.cx.leases.hits.names, self.mount.cx.leases.hits.reads)
+        (self.mount.cx.sink.hits.names, self.mount.cx.sink.hits.reads)
     }
 
     /// The memory taken by writes that are not known to be durable, in bytes.
@@ -242,15 +248,15 @@ impl ClientCore {
 
     /// Whether the mount would serve an inode's attributes from its cache at this time.
     pub fn keeps(&self, now: Instant, inode: InodeId) -> bool {
-        kernel::serves(&self.mount.cx, now, inode)
+        kernel::serves(&self.mount.cx.leases, &self.mount.cx.names, &self.mount.cx.changes, now, inode)
     }
 
     /// The inodes of a shared volume whose writes the mount would buffer at this time.
     pub fn buffering_inodes(&self, now: Instant) -> impl Iterator<Item = InodeId> + '_ {
         let leases = &self.mount.cx.leases;
         let is_live = !leases.session_left(now).is_zero();
-        let inodes = leases.table.inodes().map(|(inode, _)| inode);
-        inodes.filter(move |inode| is_live && leases.table.own(*inode, Rights::BUFFER_DATA).is_some())
+        let inodes = leases.inodes().map(|(inode, _)| inode);
+        inodes.filter(move |inode| is_live && leases.own(*inode, Rights::BUFFER_DATA).is_some())
     }
 
     #[cfg(test)]

@@ -111,6 +111,8 @@ pub enum Effect {
         envelope: Envelope,
         /// Why it is sent.
         reason: Reason,
+        /// The call that it is sent for. `None` if it serves no call, or any number of them.
+        call: Option<CallId>,
         /// When to give up, on the clock of `step`.
         deadline: Instant,
     },
@@ -160,6 +162,8 @@ pub enum Reason {
     AwaitProgram,
     /// It waits for the end of a trim or a pause, or for a size that another host commits.
     AwaitEvent,
+    /// It commits asynchronous directory operations, whose calls have returned.
+    AsyncBatch,
     /// It reads or changes the namespace.
     Namespace,
 }

@@ -2,15 +2,16 @@
 
 mod clock;
 mod demand;
-mod holder;
 mod read;
+mod renewal;
 mod session;
+mod state;
 mod table;
 mod uses;
 
-pub(crate) use demand::Wait;
-pub(crate) use holder::Leases;
-#[cfg(test)]
-pub(crate) use holder::WRITE_LEASES_MAX;
+pub(crate) use demand::{Demand, Wait};
 pub(crate) use session::{Phase, Session};
-pub(crate) use table::{Lease, State, WhenRecalled};
+pub(crate) use state::{Lease, Released, State, WhenRecalled};
+pub(crate) use table::Leases;
+#[cfg(test)]
+pub(crate) use table::WRITE_LEASES_MAX;

@@ -1,8 +1,7 @@
 //! The steps that span several owners of state: one module for each kind of call, and for each background task.
 //!
-//! A step names the state that it uses in its parameters: single owners, or the groups in [`context`] if it needs
-//! several of one. Only the routing ([`dispatch`], [`answer`], [`settle`]) and the steps that replace a session's state
-//! take the whole [`mount::Mount`].
+//! A step names the state that it uses in its parameters: see [`context`]. Only the routing ([`dispatch`], [`answer`],
+//! [`settle`]) and the steps that replace a session's state take the whole [`mount::Mount`].
 //!
 //! A step never calls back into a module above it. It returns a value, touches a file, or puts a call on the ready
 //! queue, and [`settle`] follows up before the input's effects leave the core.
@@ -15,6 +14,7 @@ pub(crate) mod atime;
 mod batch;
 mod blocks;
 mod cache;
+pub(crate) mod chunks;
 mod close;
 mod context;
 pub(crate) mod dispatch;
@@ -38,7 +38,7 @@ pub(crate) mod recover;
 mod remove;
 mod repeat;
 mod replay;
-pub(crate) mod request;
+mod requester;
 mod resume;
 mod seek;
 pub(crate) mod session;

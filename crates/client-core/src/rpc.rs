@@ -9,6 +9,7 @@ mod retry;
 mod routing;
 mod storage;
 
+pub(crate) use cluster::Cluster;
 pub(crate) use metadata::{MetadataRequest, MetadataRpc, Tag};
 pub(crate) use retry::backoff;
 pub(crate) use storage::{Done, Due, StorageRequest, StorageRpc};

@@ -52,9 +52,17 @@ pub(crate) enum Timer {
     Batch,
 }
 
+/// Calls that were answered from the caches on a shared volume.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Hits {
+    pub names: u64,
+    pub reads: u64,
+}
+
 pub(crate) struct Sink {
     pub calls: Calls,
     pub journal: Journal,
+    pub hits: Hits,
     now: Instant,
     prng: Prng,
     effects: Vec<Effect>,
@@ -71,6 +79,7 @@ impl Sink {
         Self {
             calls: Calls::default(),
             journal: Journal::new(config.keeps_journal),
+            hits: Hits::default(),
             now,
             prng: Prng::new(seed),
             effects: Vec::new(),

@@ -1,9 +1,9 @@
 //! Links the messages that the core sends to the calls that wait for them, for traces and the slow-operation log.
 //!
-//! The core says why it sends a message, but not for which call: many calls may wait for one flush or batch. A message
-//! belongs to the call whose step sends it. One that is sent later belongs to the call that waits for the same inode, or
-//! to a waiting sync. The rest, such as write-back, begin traces of their own. A batch of asynchronous directory
-//! operations belongs to the first traced call in it. A wrong guess misplaces a span and changes nothing else.
+//! A message belongs to the call that the core names. It names none for a file's flushes, fetches and commits, for
+//! listings and for batches, because any number of calls may wait for those. Such a message belongs to the call whose
+//! step sends it, or else to one that waits for the same inode, or to a waiting sync. The rest, such as write-back,
+//! begin traces of their own. A batch of asynchronous directory operations belongs to the first traced call in it.
 
 use crate::message::{Cause, Message, Purpose, Trouble};
 use holdfast_client_core::{Call, CallId, HandleId, Reopened, Reply};
@@ -132,25 +132,12 @@ impl Flights {
             | Call::Allocate { handle, .. }
             | Call::Seek { handle, .. } => self.handles.get(handle).map_or(Interest::None, |of| Interest::Inode(*of)),
             Call::Lookup { parent: inode, .. }
-            | Call::Create { parent: inode, .. }
-            | Call::CreateUnnamed { parent: inode, .. }
-            | Call::Link { parent: inode, .. }
-            | Call::Unlink { parent: inode, .. }
-            | Call::RemoveDirectory { parent: inode, .. }
-            | Call::Rename { from_parent: inode, .. }
-            | Call::GetAttributes { inode }
-            | Call::SetAttributes { inode, .. }
-            | Call::ReadLink { inode }
-            | Call::Open { inode, .. }
             | Call::ReadDirectory { inode, .. }
-            | Call::GetXattr { inode, .. }
-            | Call::ListXattrs { inode }
-            | Call::SetXattr { inode, .. }
-            | Call::RemoveXattr { inode, .. }
+            | Call::SetAttributes { inode, .. }
             | Call::SetAcl { inode, .. }
-            | Call::TestLock { inode, .. }
+            | Call::Open { inode, .. }
             | Call::SetLock { inode, wait: false, .. } => Interest::Inode(*inode),
-            // A call that waits for a lock must not adopt the writes of the lock's holder.
+            // The core names the others in their requests. One that waits for a lock must not adopt any writes.
             _ => Interest::None,
         };
         let may_be_batched = matches!(
@@ -199,10 +186,11 @@ impl Flights {
             return Flight { message, owner: None, span: Span::default() };
         }
         let batch_trace = self.batch_trace.take_if(|_| message.is_async_batch);
-        let owner = match &self.calling {
+        let owner = match (message.call, &self.calling) {
             _ if batch_trace.is_some() => None,
-            Some(Calling { id, waiter, .. }) => Some((*id, waiter.trace)),
-            None => self.waiter_for(&message).map(|id| (id, self.calls[&id].trace)),
+            (Some(id), _) => self.trace_of(id).map(|trace| (id, trace)),
+            (None, Some(Calling { id, waiter, .. })) => Some((*id, waiter.trace)),
+            (None, None) => self.waiter_for(&message).map(|id| (id, self.calls[&id].trace)),
         };
         let name = format_args!("rpc.{}", message.name);
         let mut span = match batch_trace.or(owner.map(|(_, trace)| trace)) {
@@ -220,6 +208,13 @@ impl Flights {
         Flight { message, owner, span }
     }
 
+    /// `None`: the call has ended, and its request goes on without it.
+    fn trace_of(&self, id: CallId) -> Option<TraceContext> {
+        let calling = self.calling.as_ref().filter(|calling| calling.id == id);
+        calling.map(|calling| &calling.waiter).or(self.calls.get(&id)).map(|waiter| waiter.trace)
+    }
+
+    /// The waiting call that adopts a message which the core has sent for no single one.
     fn waiter_for(&self, message: &Message) -> Option<CallId> {
         let previous = self.ended.as_ref().and_then(|ended| ended.owner).filter(|id| self.calls.contains_key(id));
         let Some(inode) = message.inode else { return previous.or(self.syncs.first().copied()) };
@@ -228,8 +223,7 @@ impl Flights {
         let oldest = || self.by_inode.range((inode, CallId(0))..=(inode, CallId(u64::MAX))).next().map(|(_, id)| *id);
         let syncs_all = || self.syncs.iter().copied().find(|id| self.calls[id].interest == Interest::All);
         let is_read = matches!(message.purpose, Purpose::Read(_));
-        let follows = || previous.filter(|id| !matches!(self.calls[id].interest, Interest::Sync(_)));
-        previous.filter(is_about).or_else(oldest).or_else(follows).or_else(|| syncs_all().filter(|_| !is_read))
+        previous.filter(is_about).or_else(oldest).or_else(|| syncs_all().filter(|_| !is_read))
     }
 
     /// The step completes a call. Returns what the call has waited for.
@@ -287,7 +281,7 @@ mod tests {
         let purpose = Purpose::Change(GroupId(0));
         let inode = inode.map(InodeId);
         let sent = Instant::now() - 9 * SECOND;
-        Message { to: node(1), name: "write", purpose, inode, is_held: false, is_async_batch: false, sent }
+        Message { to: node(1), name: "write", purpose, call: None, inode, is_held: false, is_async_batch: false, sent }
     }
 
     fn begin_fsync(flights: &mut Flights) {
@@ -305,6 +299,16 @@ mod tests {
         flights.completed(CallId(1), None);
         assert!(!flights.sending(write(Some(7))).span.is_sampled());
         assert!(flights.calls.is_empty() && flights.by_inode.is_empty() && flights.syncs.is_empty());
+    }
+
+    #[test]
+    fn a_message_for_one_call_is_not_adopted_by_another() {
+        let mut flights = Flights::default();
+        begin_fsync(&mut flights);
+        flights.calling(CallId(2), &Call::GetAttributes { inode: InodeId(7) }, Instant::now(), TraceContext::default());
+        flights.stepped();
+        let owners = [2, 3].map(|id| flights.sending(Message { call: Some(CallId(id)), ..write(Some(7)) }).owner);
+        assert_eq!(owners, [Some(CallId(2)), None]);
     }
 
     #[test]

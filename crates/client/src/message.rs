@@ -1,7 +1,7 @@
 //! What the shell remembers of a request to a server, and what it concludes from the outcome: who caused the delay, and
 //! in which stage.
 
-use holdfast_client_core::{ChunkCall, Failure, Reason};
+use holdfast_client_core::{CallId, ChunkCall, Failure, Reason};
 use holdfast_rpc::{Delay, PeerIdentity, Role, Stage};
 use holdfast_types::{GroupId, InodeId, ServerId, ShardId};
 use holdfast_wire::chunk::ChunkOp;
@@ -34,6 +34,8 @@ pub(crate) struct Message {
     pub to: PeerIdentity,
     pub name: &'static str,
     pub purpose: Purpose,
+    /// The call that the core has sent it for.
+    pub call: Option<CallId>,
     /// The file, or the directory of a name. `None` for a request about several, or about none.
     pub inode: Option<InodeId>,
     /// The server holds it by design, so it is never slow.
@@ -44,7 +46,7 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    pub fn to_metadata(server: ServerId, envelope: &Envelope, reason: Reason) -> Self {
+    pub fn to_metadata(server: ServerId, envelope: &Envelope, reason: Reason, call: Option<CallId>) -> Self {
         let request = &envelope.request;
         let (name, inode) = match request {
             Request::Query(query) => (query.into(), inode_of_query(query)),
@@ -56,15 +58,16 @@ impl Message {
             Reason::Map => Purpose::Map,
             Reason::Attach => Purpose::Attach,
             Reason::AwaitProgram | Reason::AwaitEvent => Purpose::Await,
-            Reason::Namespace => Purpose::Namespace,
+            Reason::AsyncBatch | Reason::Namespace => Purpose::Namespace,
         };
         let is_held = matches!(purpose, Purpose::Attach | Purpose::Await)
             || matches!(request, Request::Renew { wait: true, .. } | Request::GetMap { wait: true, .. });
         Self {
             to: PeerIdentity { role: Role::Metadata, id: server.0 },
             name,
-            is_async_batch: matches!(request, Request::Mutate(Mutation::AsyncOps { .. })),
+            is_async_batch: reason == Reason::AsyncBatch,
             purpose,
+            call,
             inode,
             is_held,
             sent: Instant::now(),
@@ -83,7 +86,16 @@ impl Message {
         };
         let purpose = if op.is_change() { Purpose::Change(group) } else { Purpose::Read(group) };
         let to = PeerIdentity { role: Role::Storage, id: call.node.0 };
-        Self { to, name: op.into(), purpose, inode, is_async_batch: false, is_held: false, sent: Instant::now() }
+        Self {
+            to,
+            name: op.into(),
+            purpose,
+            call: None,
+            inode,
+            is_async_batch: false,
+            is_held: false,
+            sent: Instant::now(),
+        }
     }
 
     /// The server and stage that account for most of the time until `now`.

@@ -160,6 +160,7 @@ mod tests {
         let to = PeerIdentity { role: Role::Storage, id: 2 };
         let purpose = Purpose::Read(GroupId(0));
         let message = Message {
+            call: None,
             to,
             name: "read",
             purpose,

@@ -396,14 +396,21 @@ impl Shared {
                     // The receiver is gone only while the mount shuts down.
                     let _ = state_ref.notices.send(notice);
                 }
-                Effect::SendMetadata { ticket, server, envelope, reason: reason @ Reason::AwaitProgram, deadline } => {
+                Effect::SendMetadata {
+                    ticket,
+                    server,
+                    envelope,
+                    reason: reason @ Reason::AwaitProgram,
+                    call,
+                    deadline,
+                } => {
                     // Under the lock, so that the abort handle is stored before a cancellation or an answer.
-                    let flight = state_ref.flights.sending(Message::to_metadata(server, &envelope, reason));
+                    let flight = state_ref.flights.sending(Message::to_metadata(server, &envelope, reason, call));
                     let answer = self.transport.metadata(server, envelope, deadline.since(now()));
                     state_ref.held.insert(ticket, self.hold(ticket, flight, answer));
                 }
-                Effect::SendMetadata { ticket, server, ref envelope, reason, .. } => {
-                    let flight = state_ref.flights.sending(Message::to_metadata(server, envelope, reason));
+                Effect::SendMetadata { ticket, server, ref envelope, reason, call, .. } => {
+                    let flight = state_ref.flights.sending(Message::to_metadata(server, envelope, reason, call));
                     sends.push(Sending { ticket, message: flight.message, unsent: Some((flight, effect)) });
                 }
                 Effect::SendChunk { ticket, ref call, .. } => {

@@ -289,8 +289,16 @@ mod tests {
         fn end(&self, second: u64, role: Role, id: u64, purpose: Purpose, trouble: Option<Trouble>) -> Option<u64> {
             let to = PeerIdentity { role, id };
             let sent = self.1 + Duration::from_secs(second);
-            let message =
-                Message { to, name: "request", purpose, inode: None, is_held: false, is_async_batch: false, sent };
+            let message = Message {
+                to,
+                name: "request",
+                purpose,
+                call: None,
+                inode: None,
+                is_held: false,
+                is_async_batch: false,
+                sent,
+            };
             self.0.sent(Ticket(1), message);
             self.0.ended(Ticket(1), &message, trouble.as_ref(), sent).map(|node| node.id)
         }

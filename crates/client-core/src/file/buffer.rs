@@ -5,6 +5,7 @@ use super::table::Files;
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
+use crate::pause::SnapshotFlush;
 use crate::sink::Sink;
 use holdfast_types::InodeId;
 use holdfast_types::size::MIB;
@@ -25,6 +26,8 @@ struct Load {
 
 #[derive(Default)]
 pub(crate) struct Buffer {
+    /// It waits for the syncs of files, as a sync of the mount does.
+    pub snapshot_flush: SnapshotFlush,
     /// The memory that dirty bytes and flushes in flight take, and its limit.
     bytes: u64,
     bytes_max: u64,

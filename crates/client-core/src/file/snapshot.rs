@@ -92,7 +92,7 @@ fn state_of(file: &File, leases: &Leases) -> FileState {
         clear_set_ids: attributes.clear_set_ids,
         sparse: attributes.sparse,
         is_unrecorded: file.is_unrecorded() && !leases.covers(inode, Rights::OPEN),
-        lease_seq: leases.table.own(inode, Rights::BUFFER_DATA).map(|lease| LogIndex(lease.seq)),
+        lease_seq: leases.own(inode, Rights::BUFFER_DATA).map(|lease| LogIndex(lease.seq)),
         error: file.losses.pending().map(Loss::of),
     }
 }

@@ -230,7 +230,7 @@ impl Space {
         let is_unlimited = !self.is_limited && !is_limited;
         let may = match self.counts_volume(leases) {
             true => is_unlimited || may_overdraw,
-            false => is_unlimited && leases.table.is(inode, State::Held) && leases.covers(inode, Rights::CHANGE),
+            false => is_unlimited && leases.is(inode, State::Held) && leases.covers(inode, Rights::CHANGE),
         };
         if may {
             let promised = self.promised.entry(inode).or_default();

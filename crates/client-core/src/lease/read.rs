@@ -1,11 +1,9 @@
-//! The lifetime of the read leases. They live in one leader's memory, and the name cache knows which inodes have one.
+//! The lease table's entry for the read leases. They live in one leader's memory, and whatever is in the name cache
+//! has one.
 //!
 //! * They hold while the session renews with the leader that granted them, counted from when the renewal was *sent*.
 //! * The mount drops them all before it accepts a renewal that is late or from another leader.
-//! * A renewal acknowledges recalls. It is held back until the service knows of the files that were opened under the
-//!   recalled leases.
 
-use crate::sink::{Sink, Timer};
 use holdfast_types::{InodeId, Instant, Term};
 use holdfast_wire::lease::Recall;
 use holdfast_wire::metadata::{Answer, Request, Response};
@@ -13,11 +11,8 @@ use holdfast_wire::namespace::{Outcome, Query};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The interval between polls for recalls of write leases while a renewal is held back.
-const POLL_PAUSE: Duration = Duration::from_secs(1);
-
 #[derive(Debug, Default)]
-pub(crate) struct ReadLeases {
+pub(super) struct ReadLeases {
     /// Of the granting leader; 0: none.
     term: Term,
     until: Instant,
@@ -25,10 +20,6 @@ pub(crate) struct ReadLeases {
     dropped_at: Instant,
     /// The number of the last recall that was carried out.
     recalled: u64,
-    /// Open files that must be recorded before the next renewal.
-    unrecorded: BTreeSet<InodeId>,
-    is_renewal_held: bool,
-    is_polling: bool,
     /// Evicted inodes whose recall the last renewal has asked for.
     offered: BTreeSet<InodeId>,
     /// Those that the answer in hand has recalled.
@@ -52,7 +43,7 @@ impl ReadLeases {
         self.until.since(now)
     }
 
-    pub(super) fn extend(&mut self, until: Instant) {
+    pub fn extend(&mut self, until: Instant) {
         self.until = self.until.max(until);
     }
 
@@ -67,7 +58,7 @@ impl ReadLeases {
     }
 
     /// Follows a leader but keeps its predecessor's leases: an injected bug.
-    pub(super) fn follow_blindly(&mut self, term: Term) {
+    pub fn follow_blindly(&mut self, term: Term) {
         self.term = term;
     }
 
@@ -106,7 +97,7 @@ impl ReadLeases {
     }
 
     /// Whether the leases in an answer may have been dropped or returned while the request was in flight.
-    pub(super) fn is_outdated(&self, request: &Request, sent_at: Instant, answer: &Answer) -> bool {
+    pub fn is_outdated(&self, request: &Request, sent_at: Instant, answer: &Answer) -> bool {
         let inodes = &self.returned;
         if sent_at <= self.dropped_at || sent_at > self.returned_at || inodes.is_empty() {
             return sent_at <= self.dropped_at;
@@ -121,48 +112,5 @@ impl ReadLeases {
         };
         let shows = |outcome: &Outcome| outcome.attributes().any(|shown| inodes.contains(&shown.inode));
         inodes.contains(asked) || matches!(&answer.result, Ok(Response::Outcome(outcome)) if shows(outcome))
-    }
-
-    // ---- holding renewals back ----
-
-    pub fn await_record(&mut self, inode: InodeId) {
-        self.unrecorded.insert(inode);
-    }
-
-    pub fn awaits_record(&self, inode: InodeId) -> bool {
-        self.unrecorded.contains(&inode)
-    }
-
-    pub fn awaits_records(&self) -> bool {
-        !self.unrecorded.is_empty()
-    }
-
-    /// Returns whether a renewal was held back and may go now.
-    pub fn on_recorded(&mut self, inode: InodeId) -> bool {
-        self.unrecorded.remove(&inode);
-        !self.awaits_records() && std::mem::take(&mut self.is_renewal_held)
-    }
-
-    /// Returns whether a renewal must wait. The mount then polls for recalls of its write leases: the open that it
-    /// waits for may wait for another host, which waits for one of those.
-    pub fn hold_renewal(&mut self, sink: &mut Sink) -> bool {
-        if self.awaits_records() {
-            self.is_renewal_held = true;
-            if !self.is_polling {
-                self.schedule_poll(sink);
-            }
-        }
-        self.awaits_records()
-    }
-
-    pub fn schedule_poll(&mut self, sink: &mut Sink) {
-        self.is_polling = true;
-        sink.timer_in(POLL_PAUSE, Timer::PollRecalls);
-    }
-
-    /// Returns whether to poll.
-    pub fn on_poll_timer(&mut self) -> bool {
-        self.is_polling = self.is_renewal_held;
-        self.is_polling
     }
 }

@@ -6,9 +6,12 @@
 //! ```
 
 use super::clock::LeaderClock;
+use super::renewal::NextRenewal;
+use super::table::Leases;
 use crate::call::Reply;
 use crate::journal::SessionRecord;
 use holdfast_types::{ChunkIndex, ChunkKey, GroupId, InodeId, MapVersion, SessionId};
+use holdfast_wire::lease::Scope;
 use holdfast_wire::namespace::{Attributes, VolumeRecord};
 
 /// See the diagram above.
@@ -31,6 +34,7 @@ pub(crate) enum Phase {
 #[derive(Default)]
 pub(crate) struct Session {
     pub clock: LeaderClock,
+    pub renewal: NextRenewal,
     phase: Phase,
     id: Option<SessionId>,
     record: Option<SessionRecord>,
@@ -52,6 +56,11 @@ impl Session {
 
     pub fn is_attached(&self) -> bool {
         self.is_live() || self.is_leaving()
+    }
+
+    /// Whether another host, or an unmount, waits for everything to be committed.
+    pub fn is_draining(&self, leases: &Leases) -> bool {
+        leases.is_ending(Scope::Volume) || self.is_leaving()
     }
 
     /// [`SessionId::NONE`] until the session is opened.

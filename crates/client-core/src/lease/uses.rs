@@ -25,14 +25,9 @@ pub(crate) struct Uses {
 }
 
 impl Uses {
-    /// The previous worker may have made any.
-    pub fn set_unknown(&mut self) {
-        self.incomplete = true;
-    }
-
-    /// The service has confirmed that the session lacks the volume lease, so the previous worker left none to report.
-    pub fn set_known(&mut self) {
-        self.incomplete = false;
+    /// The previous worker may have made any, until the service confirms that the session lacks the volume lease.
+    pub fn set_unknown(&mut self, is_unknown: bool) {
+        self.incomplete = is_unknown;
     }
 
     pub fn add(&mut self, inode: InodeId, used: Use) {

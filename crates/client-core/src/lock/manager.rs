@@ -208,7 +208,7 @@ impl Locks {
         } else {
             self.changed.insert(call.owner());
         }
-        leases.table.used(inode, sink.now());
+        leases.used(inode, sink.now());
         match verdict {
             Asking::Granted => {
                 if let Some(used) = Use::of_lock(&lock) {
@@ -304,9 +304,7 @@ impl Locks {
             let is_forgotten = self.bugs.has(InjectedBug::LocksNotHandedOver) && lease.scope == inode.into();
             lease.rights.has(Rights::LOCK) && lease.state != State::Releasing && !is_forgotten
         };
-        self.has_unrecorded(inode)
-            && leases.table.covering(inode).is_some_and(is_owed)
-            && !leases.has(inode, Rights::LOCK)
+        self.has_unrecorded(inode) && leases.covering(inode).is_some_and(is_owed) && !leases.has(inode, Rights::LOCK)
     }
 
     /// Whether a file's locks were granted here. If a request for them is in flight, the service has decided so far.
@@ -318,7 +316,7 @@ impl Locks {
     pub fn begin_hand_overs(&mut self, leases: &Leases, is_draining_all: bool) {
         let inodes: BTreeSet<InodeId> = match is_draining_all {
             true => self.changed.iter().map(|owner| owner.inode).collect(),
-            false => leases.table.draining().collect(),
+            false => leases.draining().collect(),
         };
         let owed = inodes.into_iter().filter(|inode| self.owes_hand_over(*inode, leases));
         self.hand_over(owed.collect());
@@ -329,7 +327,7 @@ impl Locks {
     /// decides, so their leases must go.
     pub fn begin_inspection(&mut self, number: u64, leases: &Leases) -> Vec<InodeId> {
         let is_leased =
-            |inode: &InodeId| leases.table.own(*inode, Rights::LOCK).is_some() && leases.has(*inode, Rights::LOCK);
+            |inode: &InodeId| leases.own(*inode, Rights::LOCK).is_some() && leases.has(*inode, Rights::LOCK);
         let waits = self.local_waits.iter().filter(|call| is_leased(&call.inode));
         if !self.inspection.begin(number, waits.clone().map(|call| call.id)) {
             return Vec::new();

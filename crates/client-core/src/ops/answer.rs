@@ -1,17 +1,18 @@
 //! Passes each final answer to the caches, and then to the step that its purpose names.
 
-use super::context::{Context, FileData, Writes};
+use super::context::{Context, FileData};
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
-    acquire, append, async_ops, atime, blocks, cache, close, dispatch, growth, guards, lease, lock, lookup, open, read,
+    acquire, append, async_ops, atime, blocks, cache, chunks, close, dispatch, growth, guards, lease, lock, lookup,
+    open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size, stage, write, zero,
 };
-use super::{pause, prefetch, recover, remove, request, resume, seek, session, setattr, size, stage, write, zero};
 use crate::call::Reply;
 use crate::compat;
 use crate::effect::{Failure, Ticket};
 use crate::error::{ClientError, End};
-use crate::file::{Allocated, Files, Guards};
+use crate::file::{Allocated, Files, Guards, MountLosses, Space};
+use crate::namespace::Staging;
 use crate::payload::ChunkReply;
 use crate::recovery_journal::{Key, Kind};
 use crate::rpc::{Done, MetadataRequest, StorageRequest};
@@ -25,7 +26,7 @@ use holdfast_wire::namespace::{Mutation, Outcome, Query};
 
 pub(crate) fn metadata(mount: &mut Mount, ticket: Ticket, result: Result<Answer, Failure>) -> Result<(), End> {
     let Mount { cx, .. } = mount;
-    let is_urgent = |tag: &Tagged| request::is_urgent(&cx.leases, &tag.purpose);
+    let is_urgent = |tag: &Tagged| tag.purpose.is_urgent(&cx.leases);
     let Some((done, answer)) = cx.metadata.on_answer(&mut cx.sink, ticket, result, is_urgent)? else { return Ok(()) };
     let MetadataRequest { request, tag, sequence, sent_at, .. } = done;
     cx.changes.end(&tag.changed);
@@ -55,15 +56,16 @@ fn of_session(
         SessionPurpose::Open => session::on_opened(cx, &mut sharing.locks, answer.result)?,
         SessionPurpose::Attach => session::on_attached(cx, &mut writes.space, sent_at, answer)?,
         SessionPurpose::Renew { .. } => session::on_renewed(cx, data, writes, sharing, sent_at, answer)?,
-        SessionPurpose::PollRecalls => session::on_polled(cx, data, sharing, answer),
+        SessionPurpose::PollRecalls => session::on_polled(cx, data, &mut sharing.guards, &mut sharing.mappings, answer),
         SessionPurpose::Detach => return Err(End::other("unmounted")),
         SessionPurpose::Map { is_subscription } => {
             let update = if let Ok(Response::Map(update)) = answer.result { Some(update) } else { None };
             if cx.metadata.cluster.on_map(update, is_subscription) {
-                data.storage.on_map(cx.metadata.cluster.map());
-                request::send_chunks(cx, data);
+                let FileData { files, pages, reads, storage, .. } = data;
+                storage.on_map(cx.metadata.cluster.map());
+                chunks::send_due(&mut cx.requester(), files, pages, reads, storage);
                 if cx.metadata.cluster.has(Feature::BlockCounts) {
-                    data.files.count_blocks();
+                    files.count_blocks();
                 }
                 cx.sink.calls.wake(&WaitFor::Map);
             }
@@ -72,10 +74,10 @@ fn of_session(
                 return Err(End::refused("that needs feature level 2"));
             }
             if is_subscription {
-                request::subscribe_map(cx);
+                cx.requester().subscribe_map();
             }
         }
-        SessionPurpose::ReportUses => cx.leases.uses.report_answered(),
+        SessionPurpose::ReportUses => cx.leases.on_uses_reported(),
         SessionPurpose::Acquire => {
             if let Request::Mutate(Mutation::Acquire { inodes }) = request {
                 lease::on_acquired(cx, data, &mut writes.space, &inodes, &answer);
@@ -91,8 +93,15 @@ fn of_session(
         SessionPurpose::RecoveryRenew => recover::on_renewed(cx, &writes.staging, answer),
         SessionPurpose::ListLeases => cx.recovery.on_leases(lease::listed_in(&answer).collect()),
         SessionPurpose::LocksRecorded | SessionPurpose::Flushed => {}
-        SessionPurpose::AwaitGrowth => growth::on_answer(cx, data, growth, answer.result),
-        SessionPurpose::Paused => pause::on_answer(cx, &mut data.files, &mut writes.pause, answer.result),
+        SessionPurpose::AwaitGrowth => growth::on_answer(&mut cx.sink, &cx.leases, &data.files, growth, answer.result),
+        SessionPurpose::Paused => pause::on_answer(
+            &cx.config,
+            &mut cx.sink,
+            &mut cx.session,
+            &mut data.files,
+            &mut writes.pause,
+            answer.result,
+        ),
     }
     Ok(())
 }
@@ -119,9 +128,13 @@ fn of_namespace(
     };
     cx.log.saw_answer(at);
     if let Ok(outcome) = &mut result {
-        if !is_mutation && !cx.is_draining() && !cx.log.correct(outcome, at, &mut cx.names) && !tag.has_waited {
+        if !is_mutation
+            && !cx.session.is_draining(&cx.leases)
+            && !cx.log.correct(outcome, at, &mut cx.names)
+            && !tag.has_waited
+        {
             // The answer predates changes that callers have seen.
-            request::enter(cx, request, Tagged { has_waited: true, ..tag });
+            cx.requester().enter(request, Tagged { has_waited: true, ..tag });
             return Ok(());
         }
         if is_mutation && cx.leases.has_any() {
@@ -131,7 +144,7 @@ fn of_namespace(
         }
     }
     cache::learn(cx, data, &request, &tag, at, &result, leased.as_ref());
-    acquire::follow_demand(cx, &request, result.as_ref().ok());
+    acquire::follow_demand(&mut cx.requester(), &request, result.as_ref().ok());
     if let Request::Query(Query::ReadDirectory { inode, after: 0, .. }) = &request {
         prefetch::find_subdirectories(&cx.names, walk, *inode);
     }
@@ -144,7 +157,8 @@ fn of_namespace(
     if let Some(grant) = delegation.filter(|_| opens) {
         // A woken open may keep the delegation from being used.
         dispatch::drain(mount);
-        lease::on_delegated(&mut mount.cx, &mut mount.data, &mut mount.writes.space, grant, at);
+        let Mount { cx, data, writes, .. } = mount;
+        lease::on_delegated(cx, &mut data.files, &mut data.pages, &mut data.reads, &mut writes.space, grant, at);
     }
     Ok(())
 }
@@ -164,37 +178,62 @@ fn continue_with(
     let answered = open::Answered { at, cache_epoch: tag.cache_epoch };
     match (tag.purpose, result) {
         (Purpose::Session(_) | Purpose::Prefetch, _) => {}
-        (Purpose::Listing(inode, after), _) => prefetch::on_listed(cx, walk, inode, after),
-        (Purpose::File(inode, purpose), result) => of_file(cx, data, writes, inode, purpose, result),
-        (Purpose::Reply(id), result) => lookup::reply(cx, data, &mut writes.space, id, result),
+        (Purpose::Listing(inode, after), _) => prefetch::on_listed(&mut cx.requester(), walk, inode, after),
+        (Purpose::File(inode, purpose), result) => {
+            of_file(cx, data, &mut writes.space, &mut writes.losses, inode, purpose, result)
+        }
+        (Purpose::Reply(id), result) => {
+            lookup::reply(&mut cx.requester(), &data.files, &data.atimes, &mut writes.space, id, result)
+        }
         (Purpose::Done(id), result) => cx.sink.complete(id, result.map(|_| Reply::Done)),
-        (Purpose::Create(id, call), result) => open::on_created(cx, &mut data.files, id, *call, answered, result),
+        (Purpose::Create(id, call), result) => {
+            open::on_created(&mut cx.requester(), &mut data.files, id, *call, answered, result)
+        }
         (Purpose::OpenCreated(id, created), result) => {
             let (call, created) = *created;
-            open::on_created_opened(cx, &mut data.files, id, call, created, answered, result);
+            open::on_created_opened(&mut cx.requester(), &mut data.files, id, call, created, answered, result);
         }
         (Purpose::Open(call), result) => {
-            open::on_opened(cx, &mut data.files, call, matches!(request, Request::Mutate(_)), at, result);
+            let is_mutation = matches!(request, Request::Mutate(_));
+            open::on_opened(&mut cx.requester(), &mut data.files, call, is_mutation, at, result);
         }
         (Purpose::RecordOpen(inode), result) => {
-            open::on_recorded(cx, data, inode, result);
-            acknowledge_recall(cx, &mut data.files, writes, &mut sharing.guards, inode);
+            open::on_recorded(
+                &mut cx.sink,
+                &mut cx.names,
+                &mut data.files,
+                &mut data.pages,
+                &mut data.buffer,
+                inode,
+                result,
+            );
+            acknowledge_recall(cx, &mut data.files, &mut writes.space, &writes.staging, &mut sharing.guards, inode);
         }
         (Purpose::Guard { inode, guard, caller }, result) => {
-            guards::on_answer(cx, &mut data.files, sharing, inode, guard, caller, result);
-            acknowledge_recall(cx, &mut data.files, writes, &mut sharing.guards, inode);
+            guards::on_answer(&mut cx.requester(), &mut data.files, sharing, inode, guard, caller, result);
+            acknowledge_recall(cx, &mut data.files, &mut writes.space, &writes.staging, &mut sharing.guards, inode);
         }
         (Purpose::Reopen(inode), _) => data.files.end_open(inode),
         (Purpose::RenameSource(id, call), result) => {
-            remove::on_source(cx, data, writes, walk, id, *call, inode_of(&result))
+            remove::on_source(&mut cx.requester(), data, writes, walk, id, *call, inode_of(&result))
         }
-        (Purpose::RemovalTarget(id, call), result) => remove::on_target(cx, data, writes, id, *call, inode_of(&result)),
+        (Purpose::RemovalTarget(id, call), result) => remove::on_target(
+            &mut cx.requester(),
+            data,
+            &mut writes.space,
+            &mut writes.staging,
+            id,
+            *call,
+            inode_of(&result),
+        ),
         (Purpose::Remove(id, guarded), result) => {
-            remove::on_removed(cx, data, &mut writes.space, id, guarded, at, result)
+            remove::on_removed(&mut cx.requester(), data, &mut writes.space, id, guarded, at, result)
         }
-        (Purpose::ReadCheck(number), result) => read::on_checked(cx, data, number, result.map(drop)),
-        (Purpose::SeekCheck(number), result) => seek::on_checked(&mut cx.sink, data, number, result.map(drop)),
-        (Purpose::Lock(call), result) => lock::on_answer(cx, data, &mut sharing.locks, call, result),
+        (Purpose::ReadCheck(number), result) => read::on_checked(&mut cx.requester(), data, number, result.map(drop)),
+        (Purpose::SeekCheck(number), result) => {
+            seek::on_checked(&mut cx.sink, &data.files, &mut data.seeks, number, result.map(drop))
+        }
+        (Purpose::Lock(call), result) => lock::on_answer(&mut cx.requester(), data, &mut sharing.locks, call, result),
         (Purpose::AwaitLock(call), result) => {
             sharing.locks.cancel(call.id);
             match result {
@@ -203,20 +242,30 @@ fn continue_with(
             }
         }
         (Purpose::HandOver(inode, lock), result) => {
-            lock::on_handed_over(cx, data, &mut sharing.locks, inode, lock, result)?
+            lock::on_handed_over(&mut cx.requester(), data, &mut sharing.locks, inode, lock, result)?
         }
         (Purpose::AccessTimes, result) => {
             if let Request::Mutate(Mutation::SetAccessTimes { times }) = request {
-                atime::on_answer(cx, data, times, result.is_ok());
+                atime::on_answer(&mut cx.requester(), &mut data.files, &mut data.atimes, times, result.is_ok());
             }
         }
-        (Purpose::AsyncBatch, result) => async_ops::on_committed(cx, data, writes, at, result),
+        (Purpose::AsyncBatch, result) => {
+            async_ops::on_committed(cx, data, &mut writes.staging, &mut writes.losses, at, result)
+        }
         (Purpose::Stage, result) => {
             if let Request::Mutate(Mutation::Stage { inodes }) = request {
-                stage::on_announced(cx, data, &mut writes.staging, inodes, &result);
+                stage::on_announced(&mut cx.requester(), data, &mut writes.staging, inodes, &result);
             }
         }
-        (Purpose::SizeBatch(commits), result) => size::on_batch_committed(cx, data, writes, &commits, result),
+        (Purpose::SizeBatch(commits), result) => size::on_batch_committed(
+            &mut cx.requester(),
+            &mut data.files,
+            &mut data.buffer,
+            &mut writes.sizes,
+            &mut writes.losses,
+            &commits,
+            result,
+        ),
         (Purpose::InodeNumbers, result) => {
             cx.log.numbers.on_answer(result.ok().filter(|_| tag.cache_epoch == cx.leases.cache_epoch()), cx.sink.now());
         }
@@ -232,9 +281,9 @@ fn continue_with(
             cx.sink.fail(id, error);
         }
         (Purpose::AwaitOpen(id, call), Ok(_)) => cx.sink.calls.restart(id, *call),
-        (Purpose::Size(id, call), Ok(_)) => read::on_size(cx, data, id, *call),
+        (Purpose::Size(id, call), Ok(_)) => read::on_size(&mut cx.requester(), data, id, *call),
         (Purpose::Truncate(id, set), Ok(Outcome::Attributes { attributes })) if cx.sink.calls.is_pending(id) => {
-            setattr::truncate(cx, data, writes, id, &attributes, at, *set);
+            setattr::truncate(&mut cx.requester(), data, writes, id, &attributes, at, *set);
         }
         (Purpose::LockTarget(id, call), Ok(Outcome::Attributes { attributes })) if cx.sink.calls.is_pending(id) => {
             lock::start(cx, &data.files, &mut sharing.locks, id, *call, Some(attributes.kind));
@@ -245,49 +294,71 @@ fn continue_with(
 }
 
 /// Sends the renewal that has waited for the service to record a file's open and its guard.
-fn acknowledge_recall(cx: &mut Context, files: &mut Files, writes: &mut Writes, guards: &mut Guards, inode: InodeId) {
-    if cx.leases.read.awaits_record(inode)
-        && !guards::record(cx, files, guards, inode)
-        && cx.leases.read.on_recorded(inode)
+fn acknowledge_recall(
+    cx: &mut Context,
+    files: &mut Files,
+    space: &mut Space,
+    staging: &Staging,
+    guards: &mut Guards,
+    inode: InodeId,
+) {
+    if cx.session.renewal.awaits_record(inode)
+        && !guards::record(&mut cx.requester(), files, guards, inode)
+        && cx.session.renewal.on_recorded(inode)
     {
-        session::renew(cx, &mut writes.space);
+        session::renew(cx, space);
     }
-    recover::renew(cx, &writes.staging);
+    recover::renew(cx, staging);
 }
 
 fn of_file(
     cx: &mut Context,
     data: &mut FileData,
-    writes: &mut Writes,
+    space: &mut Space,
+    losses: &mut MountLosses,
     inode: InodeId,
     purpose: FilePurpose,
     result: Result<Outcome, ClientError>,
 ) {
     match purpose {
-        FilePurpose::Set { id, is_part } => setattr::on_set(cx, data, &mut writes.space, id, inode, is_part, result),
-        FilePurpose::Commit(commit) => size::on_committed(cx, data, writes, inode, &commit, result),
-        FilePurpose::Reserve => size::on_reserved(cx, data, writes, inode, result.map(drop)),
-        FilePurpose::ReserveEnd => append::on_reserved(cx, data, &mut writes.space, inode, result.map(drop)),
-        FilePurpose::Overdraw => size::on_overdrawn(&mut data.files, &mut writes.space, inode),
-        FilePurpose::Claim => blocks::on_claimed(cx, data, writes, inode, result),
-        FilePurpose::Allocate => blocks::on_counted(cx, data, &mut writes.space, inode, result),
-        FilePurpose::Free => blocks::on_freed(&mut data.files, &mut writes.space, inode, result),
-        FilePurpose::AwaitTrim => size::on_trimmed(cx, data, writes, inode, result.map(drop)),
-        FilePurpose::Refresh => size::on_refreshed(cx, data, writes, inode, result.map(drop)),
-        FilePurpose::Close { .. } => close::on_closed(cx, data, &mut writes.space, inode),
+        FilePurpose::Set { id, is_part } => {
+            setattr::on_set(&mut cx.requester(), data, space, id, inode, is_part, result)
+        }
+        FilePurpose::Commit(commit) => {
+            size::on_committed(&mut cx.requester(), &mut data.files, &mut data.buffer, losses, inode, &commit, result)
+        }
+        FilePurpose::Reserve => size::on_reserved(&mut cx.requester(), data, space, losses, inode, result.map(drop)),
+        FilePurpose::ReserveEnd => append::on_reserved(&mut cx.requester(), data, space, inode, result.map(drop)),
+        FilePurpose::Overdraw => size::on_overdrawn(&mut data.files, space, inode),
+        FilePurpose::Claim => blocks::on_claimed(&mut cx.requester(), data, space, losses, inode, result),
+        FilePurpose::Allocate => blocks::on_counted(&mut cx.requester(), data, space, inode, result),
+        FilePurpose::Free => blocks::on_freed(&mut data.files, space, inode, result),
+        FilePurpose::AwaitTrim => size::on_trimmed(&mut cx.sink, &mut cx.names, data, losses, inode, result.map(drop)),
+        FilePurpose::Refresh => size::on_refreshed(
+            &mut cx.requester(),
+            &mut data.files,
+            &mut data.pages,
+            &mut data.buffer,
+            losses,
+            inode,
+            result.map(drop),
+        ),
+        FilePurpose::Close { .. } => close::on_closed(cx, &mut data.files, &data.atimes, space, inode),
     }
 }
 
 pub(crate) fn storage(
     cx: &mut Context,
     data: &mut FileData,
-    writes: &mut Writes,
+    space: &mut Space,
+    staging: &mut Staging,
+    losses: &mut MountLosses,
     ticket: Ticket,
     result: Result<ChunkReply, Failure>,
 ) -> Result<(), End> {
-    let is_urgent = |purpose: &StoragePurpose| request::is_recalled(&cx.leases, purpose.file());
+    let is_urgent = |purpose: &StoragePurpose| purpose.is_urgent(&cx.leases);
     let done = data.storage.on_answer(&mut cx.sink, cx.metadata.cluster.map(), ticket, result, is_urgent)?;
-    request::send_chunks(cx, data);
+    chunks::send_due(&mut cx.requester(), &mut data.files, &mut data.pages, &mut data.reads, &mut data.storage);
     let Some(Done { request: done, result }) = done else { return Ok(()) };
     // A write that an earlier recovery has replayed is still in the journal only if it succeeded.
     let was_stored = matches!((done.tag, &done.op), (StoragePurpose::Replay, ChunkOp::Write { .. }))
@@ -296,27 +367,30 @@ pub(crate) fn storage(
     journal_change(&mut cx.sink, &mut data.files, &done, result.is_ok() || was_stored);
     match done.tag {
         StoragePurpose::Flush { inode, start, .. } => {
-            write::on_flushed(cx, data, writes, inode, start, result.map(drop))
+            write::on_flushed(&mut cx.requester(), data, losses, inode, start, result.map(drop))
         }
         StoragePurpose::Stage(inode, generation) => {
-            stage::on_written(&mut cx.sink, &mut writes.staging, inode, generation, result.is_ok())
+            // After a refusal, the file flushes its bytes once the operation commits, and reports it if that fails.
+            staging.on_written(inode, generation, result.is_ok(), &mut cx.sink.journal)
         }
-        StoragePurpose::Zero(inode) => zero::on_zeroed(&mut cx.sink, data, writes, inode, result.map(drop)),
+        StoragePurpose::Zero(inode) => {
+            zero::on_zeroed(&mut cx.sink, &mut data.files, &mut data.buffer, losses, inode, result.map(drop))
+        }
         StoragePurpose::SetAside(inode, index) => {
-            blocks::on_set_aside(cx, data, &mut writes.space, inode, index, result.map(drop))
+            blocks::on_set_aside(&mut cx.requester(), data, space, inode, index, result.map(drop))
         }
         StoragePurpose::Survey(inode, question) => {
-            zero::on_allocated(cx, data, inode, question, result.and_then(allocated))
+            zero::on_allocated(&mut cx.requester(), data, inode, question, result.and_then(allocated))
         }
         StoragePurpose::Seek(number, question) => {
-            seek::on_allocated(cx, data, number, question, result.and_then(allocated))
+            seek::on_allocated(&mut cx.requester(), data, number, question, result.and_then(allocated))
         }
         StoragePurpose::Fetch(fetch) => {
-            read::on_fetched(cx, data, fetch, done.group, done.epoch, result.map(|reply| reply.data))
+            read::on_fetched(&mut cx.requester(), data, fetch, done.group, done.epoch, result.map(|reply| reply.data))
         }
         StoragePurpose::Check(inode, sequence) => {
             let survived = result.map(|reply| matches!(reply.answer, ChunkAnswer::Made { stands: true }));
-            size::on_checked(&mut cx.sink, data, writes, inode, sequence, survived);
+            size::on_checked(&mut cx.sink, &mut data.files, &mut data.buffer, losses, inode, sequence, survived);
         }
         StoragePurpose::Replay => cx.recovery.on_chunk_answer(&done, result.err().filter(|_| !was_stored)),
     }

@@ -1,27 +1,27 @@
 //! Answers a change of names or attributes locally, under write leases on all that it changes, and commits it later.
-//!
-//! A new inode inherits the write lease of its directory.
 
-use super::context::{Context, FileData, Writes};
+use super::batch::Linger;
+use super::context::{Context, FileData};
 use super::purpose::Purpose;
-use super::{cache, request, stage, sync};
+use super::requester::Requester;
+use super::{cache, stage, sync};
 use crate::call::CallId;
 use crate::effect::Notice;
 use crate::error::ClientError;
-use crate::file::{File, Files};
-use crate::journal::Journal;
-use crate::journal::{CachedReply, Counter};
+use crate::file::{Buffer, File, Files, MountLosses, Pages, Reads};
+use crate::journal::{CachedReply, Counter, Journal};
 use crate::namespace::{Changed, Create, NameCache, Predictor, Staging, learn, provisional};
+use crate::pause::Pause;
 use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST, created};
-use holdfast_wire::lease::{Grant, Rights, Scope};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome};
 use holdfast_wire::open::Access;
 
 /// Returns the outcome if the mutation is now an asynchronous operation. Otherwise the caller sends it.
 pub(super) fn try_answer(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     staging: &mut Staging,
     id: CallId,
@@ -31,7 +31,7 @@ pub(super) fn try_answer(
         return None;
     }
     let now = cx.now();
-    let changed = Changed::by(mutation, &mut cx.names);
+    let changed = Changed::by(mutation, cx.names);
     let is_leased = cx.leases.can_inherit() && changed.all().all(|inode| cx.leases.may(inode, Rights::CHANGE, now));
     let mut change = is_leased.then(|| AsyncOp { stamp: cx.stamp(), inode: InodeId(0), mutation: mutation.clone() })?;
     let outcome = predict(cx, &data.files, &mut change)?;
@@ -39,24 +39,21 @@ pub(super) fn try_answer(
     Some(outcome)
 }
 
-fn predict(cx: &mut Context, files: &Files, change: &mut AsyncOp) -> Option<Outcome> {
+fn predict(cx: &mut Requester<'_>, files: &Files, change: &mut AsyncOp) -> Option<Outcome> {
     let now = cx.now();
     let delay = cx.config.writeback_delay;
     let is_at_rest = |inode, is_set| files.get(inode).is_none_or(|file| file.is_at_rest(is_set, delay, now));
     let may_truncate = matches!(&change.mutation, Mutation::SetAttributes { inode, set }
-        if set.size == Some(0) && stage::may_defer_truncation(cx, files, *inode));
-    let mut predictor = Predictor { names: &mut cx.names, changes: &cx.changes, stamp: change.stamp };
+        if set.size == Some(0) && stage::may_defer_truncation(&cx.metadata.cluster, &cx.log, files, *inode));
+    let mut predictor = Predictor { names: cx.names, changes: &cx.changes, stamp: change.stamp };
     match &change.mutation {
         Mutation::Create { parent, name, node, .. } => match predictor.create(*parent, name, node)? {
             Create::Ask(query) => {
-                request::query(cx, query, Purpose::Prefetch);
+                cx.query(query, Purpose::Prefetch);
                 None
             }
             Create::In(directory) => {
-                if let Some(mutation) = cx.log.numbers.request(now) {
-                    request::mutate(cx, mutation, Purpose::InodeNumbers);
-                }
-                change.inode = cx.log.numbers.take()?;
+                change.inode = cx.take_inode_number()?;
                 Some(Outcome::Created { attributes: created(&directory, change)?, new: true, inherited: false })
             }
         },
@@ -68,7 +65,7 @@ fn predict(cx: &mut Context, files: &Files, change: &mut AsyncOp) -> Option<Outc
 }
 
 fn enter(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     staging: &mut Staging,
     id: CallId,
@@ -81,13 +78,7 @@ fn enter(
     let mut inodes: Vec<InodeId> = changed.all().chain(outcome.attributes().map(|shown| shown.inode)).collect();
     inodes.sort_unstable();
     inodes.dedup();
-    for inode in inodes.iter() {
-        cx.leases.table.used(*inode, now);
-    }
-    if change.inode != InodeId(0) {
-        cx.leases.grant(Grant { scope: Scope::Inode(change.inode), rights: Rights::WRITE, seq: 0 }, now);
-    }
-    learn::mutation(&mut cx.names, &change.mutation, outcome, provisional(number));
+    learn::mutation(cx.names, &change.mutation, outcome, provisional(number));
     for attributes in outcome.attributes() {
         data.atimes.follow(attributes);
     }
@@ -97,7 +88,9 @@ fn enter(
         file.on_async_set(attributes);
     }
     match &change.mutation {
-        Mutation::Create { node: NewNode::File, open: Some(Access::Write), .. } if stage::is_enabled(&cx.metadata) => {
+        Mutation::Create { node: NewNode::File, open: Some(Access::Write), .. }
+            if stage::is_enabled(&cx.metadata.cluster) =>
+        {
             staging.on_emptied(change.inode, number, now, cx.config.writeback_delay);
         }
         Mutation::SetAttributes { inode, set } if set.size.is_some() => {
@@ -113,54 +106,62 @@ fn enter(
     // At index 0, any later answer of the service about the file is newer.
     let reply = |call| CachedReply::Answered { call, at: LogIndex(0), result: Ok(outcome.clone()) };
     cx.sink.cache_reply(id, provisional(number).0, reply);
-    cx.log.push(number, change, inodes);
+    cx.queue_change(number, change, inodes);
 }
 
 /// Sends the next batch if it is due, or begins the round that stores its files' content.
-pub(super) fn send_batch(cx: &mut Context, data: &FileData, writes: &mut Writes) {
+pub(super) fn send_batch(
+    cx: &mut Requester<'_>,
+    files: &Files,
+    buffer: &Buffer,
+    staging: &mut Staging,
+    log_linger: &mut Linger,
+    pause: &Pause,
+) {
     if !cx.recovery.may_send_async() || !cx.log.can_send() {
         return;
     }
-    writes.staging.expire(cx.sink.now(), &mut cx.sink.journal);
-    let is_awaited = cx.awaits_batches(&writes.pause) || cx.log.has_requests();
-    let is_in_round = writes.staging.is_in_round();
+    staging.expire(cx.sink.now(), &mut cx.sink.journal);
+    let is_awaited = cx.awaits_batches(pause) || cx.log.has_requests();
+    let is_in_round = staging.is_in_round();
     // What a round has stored has lingered before the round.
-    let has_lingered = !is_in_round && writes.staging.has_stored() && stage::sendable(cx, data, writes) > 0;
-    let is_full = !is_in_round && cx.log.is_full(cx.config.async_ops_max) && !stage::awaits_close(cx, data, writes);
+    let has_lingered = !is_in_round && staging.has_stored() && stage::sendable(cx, files, buffer, staging, pause) > 0;
+    let is_full = !is_in_round
+        && cx.log.is_full(cx.config.async_ops_max)
+        && !stage::awaits_close(cx, files, buffer, staging, pause);
     let is_urgent = is_awaited || has_lingered || is_full;
-    if !writes.log_linger.ends(&mut cx.sink, is_urgent) {
+    if !log_linger.ends(cx.sink, is_urgent) {
         return;
     }
-    let count = stage::sendable(cx, data, writes);
+    let count = stage::sendable(cx, files, buffer, staging, pause);
     // The operations before the round's first file go with the round's batch, unless that would delay something.
-    let has_begun_round = (is_awaited || !has_lingered) && stage::begin_round(cx, data, writes);
+    let has_begun_round = (is_awaited || !has_lingered) && stage::begin_round(cx, files, buffer, staging, pause);
     if has_begun_round && !is_awaited {
         return;
     }
     let is_limited = cx.is_limited();
     let complete = |change: &mut AsyncOp, journal: &mut Journal| {
         let Some(inode) = change.empties() else { return };
-        if let Some(content) = writes.staging.on_sent(inode, journal) {
+        if let Some(content) = staging.on_sent(inode, journal) {
             change.add_content(content);
         }
         // A file that is not being written would only have to release its reservation again.
         let is_written = |file: &File| {
-            let is_flushed = file.data.dirty().is_empty() || writes.staging.covers(inode, file.data.last_number());
+            let is_flushed = file.data.dirty().is_empty() || staging.covers(inode, file.data.last_number());
             !file.is_gone() && (file.open.has_writers() || !is_flushed)
         };
         if let Mutation::Create { open, .. } = &mut change.mutation {
-            *open = open.filter(|_| !is_limited && data.files.get(inode).is_some_and(is_written));
+            *open = open.filter(|_| !is_limited && files.get(inode).is_some_and(is_written));
         }
     };
-    if let Some(batch) = cx.log.next_batch(count, &mut cx.sink.journal, complete) {
-        request::mutate(cx, batch, Purpose::AsyncBatch);
-    }
+    cx.send_changes(count, complete);
 }
 
 pub(super) fn on_committed(
     cx: &mut Context,
     data: &mut FileData,
-    writes: &mut Writes,
+    staging: &mut Staging,
+    losses: &mut MountLosses,
     at: LogIndex,
     result: Result<Outcome, ClientError>,
 ) {
@@ -175,10 +176,10 @@ pub(super) fn on_committed(
         }
     }
     for change in batch.iter() {
-        stage::on_committed(cx, data, &mut writes.staging, change, at);
+        stage::on_committed(&cx.leases, &mut cx.names, data, staging, change, at);
     }
     for inode in settled {
-        refresh_file(&mut cx.names, data, inode, at);
+        refresh_file(&mut cx.names, &mut data.files, &mut data.pages, &mut data.reads, inode, at);
     }
     let refused: Vec<(usize, ClientError)> = match result {
         Ok(Outcome::AsyncOps { refused, .. }) => {
@@ -191,11 +192,11 @@ pub(super) fn on_committed(
     for (change, error) in refused.into_iter().filter_map(|(i, error)| Some((batch.get(i)?, error))) {
         // The next `fsync` of what it changed fails, and so does the next sync of the mount.
         let changed = Changed::by(&change.mutation, &mut cx.names);
-        writes.losses.add_dropped(changed.all(), true);
-        writes.losses.record(&mut cx.sink.journal);
+        losses.add_dropped(changed.all(), true);
+        losses.record(&mut cx.sink.journal);
         cx.names.clear_to(at);
         if change.inode != InodeId(0) {
-            cache::on_gone(&mut cx.names, data, change.inode);
+            cache::on_gone(&mut cx.names, &mut data.files, &mut data.pages, &mut data.buffer, change.inode);
         } else if let Some(file) = change.empties().and_then(|inode| data.files.touch(inode)) {
             // It still has its old content.
             file.fresh.distrust();
@@ -203,21 +204,28 @@ pub(super) fn on_committed(
         cx.sink.notify(Notice::ChangeLost { change: (&change.mutation).into(), error });
     }
     while let Some(number) = cx.log.release_request() {
-        request::start(cx, number);
+        cx.requester().start(number);
     }
     while let Some((id, call)) = cx.log.release_sync() {
         // An interrupted call must not consume the report of a lost write.
         if cx.sink.calls.is_pending(id) {
-            sync::sync_data(&mut cx.sink, data, &mut writes.losses, id, &call);
+            sync::sync_data(&mut cx.sink, &mut data.files, &mut data.buffer, losses, id, &call);
         }
     }
 }
 
 /// All operations on an inode are committed.
-fn refresh_file(names: &mut NameCache, data: &mut FileData, inode: InodeId, at: LogIndex) {
-    let Some(file) = data.files.touch(inode) else { return };
+fn refresh_file(
+    names: &mut NameCache,
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    inode: InodeId,
+    at: LogIndex,
+) {
+    let Some(file) = files.touch(inode) else { return };
     match names.attributes(inode).cloned() {
-        Some(known) => cache::update_leased_file(data, known, at),
+        Some(known) => cache::update_leased_file(files, pages, reads, known, at),
         None if !file.is_gone() => file.fresh.invalidate(),
         None => {}
     }

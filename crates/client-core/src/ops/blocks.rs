@@ -4,14 +4,15 @@
 //! fallocate ──▶ counted against the limit ──▶ set aside chunk by chunk ──storage refuses──▶ the rest is freed again
 //! ```
 
-use super::context::{Context, FileData, Writes};
-use super::purpose::{FilePurpose, Purpose, StoragePurpose, Tagged};
-use super::{cache, request, sync, write};
+use super::context::FileData;
+use super::purpose::{FilePurpose, Purpose, StoragePurpose};
+use super::requester::Requester;
+use super::{cache, chunks, sync, write};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
-use crate::file::{Allocating, Change, File, Files, Need, Op, Space, counting};
+use crate::file::{Allocating, Buffer, Change, File, Files, MountLosses, Need, Op, Space, counting};
 use crate::journal::Origin;
-use crate::rpc::MetadataRpc;
+use crate::rpc::Cluster;
 use crate::sink::Sink;
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::{ChunkIndex, InodeId};
@@ -21,9 +22,9 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{NamespaceError, Outcome};
 
 /// Whether a call may make or reserve a hole, so that it must wait until the feature level is known.
-pub(super) fn needs_map(metadata: &MetadataRpc<Tagged>, files: &Files, call: &Call) -> bool {
+pub(super) fn needs_map(cluster: &Cluster, files: &Files, call: &Call) -> bool {
     let length = |inode| files.get(inode).map_or(0, |file| file.length());
-    !metadata.cluster.has_map()
+    !cluster.has_map()
         && (matches!(call, Call::Zero { .. } | Call::Allocate { .. })
             || Need::of(call, files).is_some_and(|need| need.start > Some(length(need.inode))))
 }
@@ -31,35 +32,38 @@ pub(super) fn needs_map(metadata: &MetadataRpc<Tagged>, files: &Files, call: &Ca
 // ---- claims ----
 
 /// `is_short`: the limit is near, so the file gives up the reservation that it does not need.
-pub(super) fn claim(cx: &mut Context, files: &mut Files, inode: InodeId, is_short: bool) {
+pub(super) fn claim(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId, is_short: bool) {
     if let Some(mutation) = files.get_mut(inode).map(|file| counting::begin_claim(file, is_short)) {
-        request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Claim));
+        cx.mutate(mutation, Purpose::File(inode, FilePurpose::Claim));
     }
 }
 
 pub(super) fn on_claimed(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    space: &mut Space,
+    losses: &mut MountLosses,
     inode: InodeId,
     result: Result<Outcome, ClientError>,
 ) {
     let is_contended = cx.leases.is_contended(inode);
-    let is_final = writes.space.reclaim.on_answer(inode);
+    let is_final = space.reclaim.on_answer(inode);
     let Some(file) = data.files.touch(inode) else { return };
     file.queue.finish();
     let Err(error) = counting::on_counted(file, result) else { return file.fresh.on_answer() };
     let is_over_limit = error == NamespaceError::Quota.into() && !is_contended;
     match error {
-        ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(&mut cx.names, data, inode),
+        ClientError::Namespace(NamespaceError::NotFound) => {
+            cache::on_gone(cx.names, &mut data.files, &mut data.pages, &mut data.buffer, inode)
+        }
         ClientError::Namespace(NamespaceError::Stale) => file.fresh.invalidate(),
-        _ if is_over_limit && !is_final => writes.space.reclaim.on_refused(&mut cx.sink, &mut data.files, inode),
-        _ if is_over_limit && file.blocks.break_promise() => writes.space.on_limit_lowered(),
+        _ if is_over_limit && !is_final => space.reclaim.on_refused(cx.sink, &mut data.files, inode),
+        _ if is_over_limit && file.blocks.break_promise() => space.on_limit_lowered(),
         error => {
             let number = counting::drop_unclaimed(file);
             data.buffer.recount(file);
-            writes.space.request_query();
-            sync::lose(&mut cx.sink, data, writes, inode, number, error);
+            space.request_query();
+            sync::lose(cx.sink, &mut data.files, &mut data.buffer, losses, inode, number, error);
         }
     }
 }
@@ -67,11 +71,11 @@ pub(super) fn on_claimed(
 // ---- freeing ----
 
 /// Frees blocks that storage does not hold. Calls that wait for the file's writes also wait for this.
-pub(super) fn free(cx: &mut Context, files: &mut Files, inode: InodeId, ranges: Vec<ByteRange>) {
+pub(super) fn free(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId, ranges: Vec<ByteRange>) {
     let Some(file) = files.get_mut(inode) else { return };
     file.queue.begin(Op::Change { left: 1 });
     let mutation = counting::begin_count(file, Vec::new(), ranges, false);
-    request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Free));
+    cx.mutate(mutation, Purpose::File(inode, FilePurpose::Free));
 }
 
 /// A failure leaves too much counted, and loses nothing.
@@ -84,9 +88,16 @@ pub(super) fn on_freed(files: &mut Files, space: &mut Space, inode: InodeId, res
 
 // ---- allocating ----
 
-pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id: CallId, call: Call) {
+pub(super) fn start(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    buffer: &mut Buffer,
+    space: &mut Space,
+    id: CallId,
+    call: Call,
+) {
     let Call::Allocate { handle, offset, length } = call else { return };
-    let Some((inode, _)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let Some((inode, _)) = files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     if cx.config.read_only {
         return cx.sink.fail(id, NamespaceError::ReadOnly);
     }
@@ -94,14 +105,14 @@ pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id
         return cx.sink.fail(id, NamespaceError::TooLarge);
     }
     // If the previous worker got as far as the request's next step, another host may have truncated the file since.
-    if length == 0 || !cx.metadata.cluster.has(Feature::BlockCounts) || cx.recovery.has_zeroing(&cx.sink, id) {
+    if length == 0 || !cx.metadata.cluster.has(Feature::BlockCounts) || cx.recovery.has_zeroing(cx.sink, id) {
         return cx.sink.complete(id, Ok(Reply::Done));
     }
-    if !write::take_space(&cx.leases, data, space, id, call) {
+    if !write::take_space(&cx.leases, files, buffer, space, id, call) {
         return;
     }
     let is_through = write::is_through(&cx.leases, inode);
-    let file = data.files.touch(inode).expect("a handle keeps its file");
+    let file = files.touch(inode).expect("a handle keeps its file");
     if is_through {
         file.fresh.require(file.data.next_number());
     }
@@ -114,7 +125,7 @@ pub(super) fn is_overtaken(sink: &Sink, file: &File, id: CallId) -> bool {
 }
 
 /// The call has its turn.
-pub(super) fn begin(cx: &mut Context, files: &mut Files, inode: InodeId, allocating: Allocating) {
+pub(super) fn begin(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId, allocating: Allocating) {
     let is_limited = cx.is_limited();
     let Some(file) = files.get_mut(inode) else { return };
     if !cx.sink.calls.is_pending(allocating.id()) {
@@ -126,7 +137,7 @@ pub(super) fn begin(cx: &mut Context, files: &mut Files, inode: InodeId, allocat
     } else if file.block_view().has_free_holes() {
         let mutation = counting::begin_count(file, vec![allocating.range().outer()], Vec::new(), is_limited);
         file.queue.begin_allocating(allocating);
-        request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Allocate));
+        cx.mutate(mutation, Purpose::File(inode, FilePurpose::Allocate));
     } else {
         // The file awaits its recount. Until then it counts with its size, which the caller raises next.
         cx.sink.complete(allocating.id(), Ok(Reply::Done));
@@ -135,7 +146,7 @@ pub(super) fn begin(cx: &mut Context, files: &mut Files, inode: InodeId, allocat
 }
 
 pub(super) fn on_counted(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     space: &mut Space,
     inode: InodeId,
@@ -168,7 +179,7 @@ pub(super) fn on_counted(
 }
 
 pub(super) fn on_set_aside(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     space: &mut Space,
     inode: InodeId,
@@ -182,13 +193,13 @@ pub(super) fn on_set_aside(
 }
 
 /// Sends the next requests to storage, or answers the call.
-fn set_aside(cx: &mut Context, data: &mut FileData, space: &mut Space, inode: InodeId) {
+fn set_aside(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, inode: InodeId) {
     while let Some(file) = data.files.get_mut(inode)
         && let Some(part) = file.queue.allocating().and_then(|allocating| allocating.next_part(&cx.sink.calls))
     {
         let chunk = cx.session.chunk(file.base(), part.index);
         let op = ChunkOp::Allocate { chunk, offset: part.offset, length: part.length };
-        request::chunk(cx, data, inode, part.index, op, Vec::new(), StoragePurpose::SetAside(inode, part.index));
+        chunks::request(cx, data, inode, part.index, op, Vec::new(), StoragePurpose::SetAside(inode, part.index));
     }
     let Some(file) = data.files.get_mut(inode) else { return };
     let Some(allocating) = file.queue.finish_allocating() else { return };

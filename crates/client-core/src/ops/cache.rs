@@ -2,11 +2,12 @@
 
 use super::context::{Context, FileData};
 use super::purpose::Tagged;
+use super::requester::Requester;
 use crate::error::ClientError;
-use crate::file::{Content, File, Files, Reads};
+use crate::file::{Buffer, Content, File, Files, Pages, Reads};
 use crate::lease::{Leases, State};
-use crate::namespace::{Changes, NameCache, committed, learn};
-use holdfast_types::{InjectedBug, InodeId, LogIndex};
+use crate::namespace::{AccessTimes, Changes, NameCache, committed, learn};
+use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex};
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::{Leased, Rights, Scope};
 use holdfast_wire::metadata::Request;
@@ -17,9 +18,9 @@ use holdfast_wire::open::XATTR_PREFIX;
 const OF_WRITE_LEASE: u64 = 1 << 63;
 
 /// Adds this mount's uncommitted writes and reads to the service's attributes.
-pub(super) fn show(leases: &Leases, data: &FileData, attributes: &mut Attributes) {
-    data.atimes.show(attributes);
-    if let Some(file) = data.files.get(attributes.inode).filter(|file| !file.is_gone()) {
+pub(super) fn show(leases: &Leases, files: &Files, atimes: &AccessTimes, attributes: &mut Attributes) {
+    atimes.show(attributes);
+    if let Some(file) = files.get(attributes.inode).filter(|file| !file.is_gone()) {
         let committed = attributes.size.max(file.base().size);
         file.show(attributes);
         if leases.is_contended(attributes.inode) {
@@ -31,11 +32,11 @@ pub(super) fn show(leases: &Leases, data: &FileData, attributes: &mut Attributes
 
 /// Whether a request in flight may have outdated what is cached of an inode on a shared volume.
 pub(super) fn is_unsettled(leases: &Leases, changes: &Changes, inode: InodeId) -> bool {
-    changes.touches(inode) || leases.table.is(inode, State::Releasing)
+    changes.touches(inode) || leases.is(inode, State::Releasing)
 }
 
 /// What the service would say of an inode now, if a read lease tells. No recall announces the end of a trim.
-pub(super) fn leased_attributes(cx: &mut Context, inode: InodeId) -> Option<(Attributes, LogIndex)> {
+pub(super) fn leased_attributes(cx: &mut Requester<'_>, inode: InodeId) -> Option<(Attributes, LogIndex)> {
     if cx.leases.read_ttl(cx.now()).is_none() || is_unsettled(&cx.leases, &cx.changes, inode) {
         return None;
     }
@@ -44,44 +45,74 @@ pub(super) fn leased_attributes(cx: &mut Context, inode: InodeId) -> Option<(Att
 }
 
 /// Refreshes a file's attributes from its read lease, if it has one.
-pub(super) fn refresh_from_lease(cx: &mut Context, data: &mut FileData, inode: InodeId) -> bool {
+pub(super) fn refresh_from_lease(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    inode: InodeId,
+) -> bool {
     let Some((attributes, at)) = leased_attributes(cx, inode) else { return false };
     if cx.leases.has(inode, Rights::BUFFER_DATA) {
-        update_leased_file(data, attributes, at);
+        update_leased_file(files, pages, reads, attributes, at);
     } else {
-        update_file(data, &attributes, at);
+        update_file(files, pages, reads, &attributes, at);
     }
     true
 }
 
 /// Updates a file under a write lease from the name cache, which does not follow its reservations and trims on a shared
 /// volume. An outdated reservation would look like another host's truncate, and drop the uncommitted size.
-pub(super) fn update_leased_file(data: &mut FileData, cached: Attributes, at: LogIndex) {
-    if let Some(&Attributes { size_bound, trim_from, .. }) = data.files.get(cached.inode).map(File::base) {
-        update_file(data, &Attributes { size_bound, trim_from, ..cached }, at);
+pub(super) fn update_leased_file(
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    cached: Attributes,
+    at: LogIndex,
+) {
+    if let Some(&Attributes { size_bound, trim_from, .. }) = files.get(cached.inode).map(File::base) {
+        update_file(files, pages, reads, &Attributes { size_bound, trim_from, ..cached }, at);
     }
 }
 
 /// A number that names the inode's lease under which its data may be cached. The file's attributes are then current.
-pub(super) fn data_lease(cx: &mut Context, data: &mut FileData, inode: InodeId) -> Option<u64> {
-    if let Some(lease) = cx.leases.table.own(inode, Rights::BUFFER_DATA) {
+pub(super) fn data_lease(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    inode: InodeId,
+) -> Option<u64> {
+    if let Some(lease) = cx.leases.own(inode, Rights::BUFFER_DATA) {
         return (!cx.leases.session_left(cx.now()).is_zero()).then_some(lease.seq | OF_WRITE_LEASE);
     }
     let lease = cx.names.data_lease(inode)?;
-    data.files.get(inode).filter(|file| !file.open.has_writers() && file.is_settled())?;
-    refresh_from_lease(cx, data, inode).then_some(lease)
+    files.get(inode).filter(|file| !file.open.has_writers() && file.is_settled())?;
+    refresh_from_lease(cx, files, pages, reads, inode).then_some(lease)
 }
 
 /// The file of an inode, which is added if it is not in use.
-pub(super) fn file<'a>(cx: &Context, files: &'a mut Files, attributes: &Attributes, at: LogIndex) -> &'a mut File {
-    let is_recalled = cx.leases.table.is_ending(attributes.inode);
-    files.ensure(attributes, committed(at), is_recalled, cx.sink.now())
+pub(super) fn file<'a>(
+    leases: &Leases,
+    now: Instant,
+    files: &'a mut Files,
+    attributes: &Attributes,
+    at: LogIndex,
+) -> &'a mut File {
+    let is_recalled = leases.is_ending(attributes.inode);
+    files.ensure(attributes, committed(at), is_recalled, now)
 }
 
-pub(super) fn update_file(data: &mut FileData, attributes: &Attributes, at: LogIndex) {
-    if data.files.update(attributes, at) {
-        data.pages.remove_file(attributes.inode);
-        data.reads.overwritten(attributes.inode, 0, u64::MAX);
+pub(super) fn update_file(
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    attributes: &Attributes,
+    at: LogIndex,
+) {
+    if files.update(attributes, at) {
+        pages.remove_file(attributes.inode);
+        reads.overwritten(attributes.inode, 0, u64::MAX);
     }
 }
 
@@ -101,12 +132,18 @@ pub(super) fn on_changed(
 }
 
 /// The inode no longer exists.
-pub(super) fn on_gone(names: &mut NameCache, data: &mut FileData, inode: InodeId) {
+pub(super) fn on_gone(
+    names: &mut NameCache,
+    files: &mut Files,
+    pages: &mut Pages,
+    buffer: &mut Buffer,
+    inode: InodeId,
+) {
     names.remove(inode);
-    data.pages.remove_file(inode);
-    if let Some(file) = data.files.touch(inode) {
+    pages.remove_file(inode);
+    if let Some(file) = files.touch(inode) {
         file.on_gone();
-        data.buffer.recount(file);
+        buffer.recount(file);
     }
 }
 
@@ -142,7 +179,7 @@ pub(super) fn learn(
         (Err(_), _) => return,
     };
     for attributes in outcome.attributes() {
-        update_file(data, attributes, at);
+        update_file(&mut data.files, &mut data.pages, &mut data.reads, attributes, at);
         data.atimes.follow(attributes);
         // A later local write must not be stamped earlier.
         cx.session.clock.not_before(attributes.ctime, cx.sink.now());
@@ -169,7 +206,7 @@ pub(super) fn learn(
         file.on_xattr_set();
     }
     if let Some(leased) = leased {
-        learn_data_leases(cx, data, leased, outcome, at);
+        learn_data_leases(&mut cx.requester(), &mut data.files, &mut data.pages, leased, outcome, at);
     }
     if !cx.leases.has(Scope::Volume, Rights::CACHE_ALL) {
         // No recall announces the last close of an orphan.
@@ -179,16 +216,24 @@ pub(super) fn learn(
     }
 }
 
-fn learn_data_leases(cx: &mut Context, data: &mut FileData, leased: &Leased, outcome: &Outcome, at: LogIndex) {
+fn learn_data_leases(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    pages: &mut Pages,
+    leased: &Leased,
+    outcome: &Outcome,
+    at: LogIndex,
+) {
     let covers_all = leased.data.is_some() && matches!(outcome, Outcome::Directory { .. });
-    let files = outcome.attributes().filter(|shown| shown.kind == FileKind::File).map(|shown| shown.inode);
-    for inode in files.filter(|inode| leased.data == Some(*inode) || (covers_all && !leased.but.contains(inode))) {
+    let shown_files = outcome.attributes().filter(|shown| shown.kind == FileKind::File).map(|shown| shown.inode);
+    for inode in shown_files.filter(|inode| leased.data == Some(*inode) || (covers_all && !leased.but.contains(inode)))
+    {
         let is_new =
             cx.leases.needs_read_leases() && cx.names.grant_data_lease(inode, at) && cx.leases.is_contended(inode);
         if is_new && !cx.config.bugs.has(InjectedBug::BytesOutliveRecall) {
-            data.pages.remove_file(inode);
+            pages.remove_file(inode);
         }
-        if let Some(file) = data.files.get_mut(inode) {
+        if let Some(file) = files.get_mut(inode) {
             file.poll.reset();
         }
     }

@@ -5,18 +5,21 @@
 
 use super::context::{Context, FileData, Writes};
 use super::purpose::{FilePurpose, Purpose};
-use super::{lease, lookup, request, stage, sync};
+use super::requester::Requester;
+use super::{lease, lookup, stage, sync};
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::{Files, MountLosses, Record, Space, Then};
+use crate::file::{Files, MountLosses, Pages, Record, Space, Then};
 use crate::lease::{Leases, Session, State};
+use crate::namespace::AccessTimes;
+use crate::rpc::Cluster;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::lease::Scope;
 use holdfast_wire::level::Feature;
 
-pub(super) fn flush(cx: &mut Context, files: &mut Files, writes: &mut Writes, id: CallId, handle: HandleId) {
+pub(super) fn flush(cx: &mut Requester<'_>, files: &mut Files, writes: &mut Writes, id: CallId, handle: HandleId) {
     let Some((file, mode, _)) = files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let inode = file.inode();
     if mode.write && cx.config.flush_on_close {
@@ -27,12 +30,12 @@ pub(super) fn flush(cx: &mut Context, files: &mut Files, writes: &mut Writes, id
         // A reader must not consume the error that a writer is to get.
         cx.sink.complete(id, Ok(Reply::Done));
     } else {
-        answer(&mut cx.sink, files, &mut writes.losses, id, inode, handle);
+        answer(cx.sink, files, &mut writes.losses, id, inode, handle);
     }
 }
 
 fn close_writer(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     files: &mut Files,
     writes: &mut Writes,
     id: CallId,
@@ -42,28 +45,28 @@ fn close_writer(
     if let Some(file) = files.get_mut(inode) {
         file.open.on_close(file.data.last_number());
     }
-    if is_torn_by_crash(cx, files, inode)
-        && !stage::on_close(cx, files, writes, inode)
-        && !fills_at_once(&cx.config, files, inode)
+    if is_torn_by_crash(cx.config, &cx.metadata.cluster, files, inode)
+        && !stage::on_close(cx.config, cx.sink, files, &writes.space, &mut writes.staging, inode)
+        && !fills_at_once(cx.config, files, inode)
     {
-        if let Some(error) = sync::take_loss(&mut cx.sink, files, &mut writes.losses, inode, Some(handle), true) {
+        if let Some(error) = sync::take_loss(cx.sink, files, &mut writes.losses, inode, Some(handle), true) {
             return cx.sink.report_loss(id, error);
         }
         let file = files.touch(inode).expect("a handle keeps its file");
         return file.await_sync(id, file.data.last_number(), true, Some(handle), Then::Reply(Reply::Done));
     }
     writes.space.add_closer(id, handle, files.get(inode).expect("a handle keeps its file"));
-    finish_closers(cx, files, writes, inode);
+    finish_closers(cx.sink, &cx.leases, files, &mut writes.space, &mut writes.losses, inode);
     if writes.space.has_closers(inode) {
         files.touch(inode);
     }
 }
 
 /// Whether a crash could leave a file with neither its old nor its new content, if its writes were flushed as usual.
-fn is_torn_by_crash(cx: &Context, files: &Files, inode: InodeId) -> bool {
+fn is_torn_by_crash(config: &Config, cluster: &Cluster, files: &Files, inode: InodeId) -> bool {
     // Below level 3, every new file would wait. The level is unknown for a moment after mounting.
-    let is_promised = !cx.metadata.cluster.lacks(Feature::StagedContent);
-    is_promised && files.get(inode).is_some_and(|file| file.is_torn_by_crash(cx.config.request_bytes))
+    let is_promised = !cluster.lacks(Feature::StagedContent);
+    is_promised && files.get(inode).is_some_and(|file| file.is_torn_by_crash(config.request_bytes))
 }
 
 /// Whether one write fills a file that was closed empty. If so, it is noted.
@@ -76,12 +79,19 @@ fn fills_at_once(config: &Config, files: &mut Files, inode: InodeId) -> bool {
 }
 
 /// Answers the closes whose writes the cluster can no longer refuse.
-pub(super) fn finish_closers(cx: &mut Context, files: &mut Files, writes: &mut Writes, inode: InodeId) {
+pub(super) fn finish_closers(
+    sink: &mut Sink,
+    leases: &Leases,
+    files: &mut Files,
+    space: &mut Space,
+    losses: &mut MountLosses,
+    inode: InodeId,
+) {
     // Writes to a contended file are acknowledged only when they are stored.
     while let Some((id, handle)) =
-        writes.space.pop_closer(&cx.sink, inode, files.get(inode).filter(|_| !cx.leases.is_contended(inode)))
+        space.pop_closer(sink, inode, files.get(inode).filter(|_| !leases.is_contended(inode)))
     {
-        answer(&mut cx.sink, files, &mut writes.losses, id, inode, handle);
+        answer(sink, files, losses, id, inode, handle);
     }
 }
 
@@ -96,7 +106,7 @@ fn answer(sink: &mut Sink, files: &mut Files, losses: &mut MountLosses, id: Call
 
 /// A close must not overtake the release of the volume lease, which may list the file as open.
 pub(super) fn may_send(session: &Session, leases: &Leases) -> bool {
-    session.is_live() && !leases.table.is(Scope::Volume, State::Releasing)
+    session.is_live() && !leases.is(Scope::Volume, State::Releasing)
 }
 
 /// Tells the service when a file's last writer or last handle is gone, and then forgets the file.
@@ -110,7 +120,7 @@ pub(super) fn retire(cx: &mut Context, data: &mut FileData, inode: InodeId) {
         let was_written = record == Record::Yes && file.open.is_recorded_writer() && !file.open.has_writers();
         if was_written && !file.size.is_reserved() && may_send {
             // Another host may be waiting to write.
-            send(cx, data, inode, true);
+            send(cx, &mut data.files, &mut data.pages, inode, true);
         }
         return;
     }
@@ -131,31 +141,31 @@ pub(super) fn retire(cx: &mut Context, data: &mut FileData, inode: InodeId) {
         data.buffer.forget(inode);
     } else if record != Record::No && may_send {
         cx.names.set_reservation(inode, 0);
-        send(cx, data, inode, false);
+        send(cx, &mut data.files, &mut data.pages, inode, false);
     }
 }
 
-fn send(cx: &mut Context, data: &mut FileData, inode: InodeId, keep_reading: bool) {
-    let Some(file) = data.files.get_mut(inode) else { return };
+fn send(cx: &mut Context, files: &mut Files, pages: &mut Pages, inode: InodeId, keep_reading: bool) {
+    let Some(file) = files.get_mut(inode) else { return };
     let releases = file.size.is_reserved();
     let mutation = file.begin_close(keep_reading);
-    if cx.leases.table.closed(inode) {
-        lease::drop_data(&mut cx.sink, &mut data.pages, vec![inode]);
+    if cx.leases.closed(inode) {
+        lease::drop_data(&mut cx.sink, pages, vec![inode]);
     }
     if cx.metadata.requests().any(|pending| pending.tag.purpose.is_create()) {
-        data.files.on_close_during_create(inode);
+        files.on_close_during_create(inode);
     }
-    request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Close { releases }));
+    cx.requester().mutate(mutation, Purpose::File(inode, FilePurpose::Close { releases }));
 }
 
-pub(super) fn on_closed(cx: &mut Context, data: &mut FileData, space: &mut Space, inode: InodeId) {
+pub(super) fn on_closed(cx: &mut Context, files: &mut Files, atimes: &AccessTimes, space: &mut Space, inode: InodeId) {
     if let Some((id, outcome)) = cx.changes.take_deferred_reply(inode) {
-        lookup::reply(cx, data, space, id, Ok(outcome));
+        lookup::reply(&mut cx.requester(), files, atimes, space, id, Ok(outcome));
     }
-    if let Some(file) = data.files.touch(inode) {
+    if let Some(file) = files.touch(inode) {
         file.open.end_close();
     }
-    if !data.files.is_open(inode) && cx.names.attributes(inode).is_some_and(|attributes| attributes.links == 0) {
+    if !files.is_open(inode) && cx.names.attributes(inode).is_some_and(|attributes| attributes.links == 0) {
         cx.names.remove(inode);
     }
 }

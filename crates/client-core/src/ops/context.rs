@@ -1,37 +1,36 @@
-//! The owners of a mount's state, in groups that steps use together. Each owner keeps its own fields private.
+//! The owners of a mount's state, in groups. Each owner keeps its own fields private.
 //!
-//! | steps | [`Context`] | [`FileData`] | [`Writes`] | [`Sharing`] |
-//! | --- | --- | --- | --- | --- |
-//! | requests for leases, prefetching | yes | | | |
-//! | reads, searches, the caches | yes | yes | | |
-//! | writes, sizes, changes of names | yes | yes | yes | |
-//! | locks, guards, recalls | yes | yes | | yes |
-//! | renewals, recovery | yes | yes | yes | yes |
+//! A step's parameters say what it can change. It takes the least of these that will do:
 //!
-//! A step that needs only one owner of a group takes that owner.
+//! | parameter | the step can | taken by |
+//! | --- | --- | --- |
+//! | single owners | change those that it has by `&mut` | steps that need few |
+//! | a [`Requester`](super::requester::Requester) | send requests, and act under the leases that the mount has | the steps of calls |
+//! | the [`Context`] | also change the session, the recovery and the leases themselves | their steps, and the routing |
+//!
+//! Likewise, a step takes [`FileData`], [`Writes`] or [`Sharing`] only if a list of their owners would be too long.
 
 use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::config::Config;
 use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Pages, Reads, Seeks, Space};
-use crate::lease::{Leases, Session};
+use crate::lease::{Demand, Leases, Session};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging};
-use crate::pause::{Pause, SnapshotFlush};
+use crate::pause::Pause;
 use crate::recovery::{Attempt, Recovery};
 use crate::rpc::{MetadataRpc, StorageRpc};
 use crate::sink::Sink;
-use holdfast_types::{Instant, Timestamp};
-use holdfast_wire::lease::Scope;
+use holdfast_types::Instant;
 
-/// What it takes to send a request to the metadata service. The leases and the recovery decide how it is tagged, it
-/// may have to wait for the log, and the cache must not serve what it changes.
+/// The mount's side of its session with the metadata service.
 pub(crate) struct Context {
     pub config: Config,
     pub sink: Sink,
     pub metadata: MetadataRpc<Tagged>,
     pub session: Session,
     pub leases: Leases,
+    pub demand: Demand,
     pub recovery: Recovery,
     pub resume: Option<Box<Attempt>>,
     pub names: NameCache,
@@ -46,6 +45,7 @@ impl Context {
             metadata: MetadataRpc::new(&config),
             session: Session::default(),
             leases: Leases::new(config.bugs),
+            demand: Demand::default(),
             recovery: Recovery::default(),
             resume: None,
             names: NameCache::new(config.metadata_cache_entries),
@@ -59,34 +59,9 @@ impl Context {
         self.sink.now()
     }
 
-    /// The time for a change, by the metadata leader's clock.
-    pub fn stamp(&mut self) -> Timestamp {
-        self.session.clock.stamp(self.sink.now())
-    }
-
     /// Whether the mount is taking over from a previous worker or session. No call begins meanwhile.
     pub fn is_recovering(&self) -> bool {
         self.recovery.is_active() || self.resume.is_some()
-    }
-
-    /// Whether another host, or an unmount, waits for everything to be committed.
-    pub fn is_draining(&self) -> bool {
-        self.leases.table.is_ending(Scope::Volume) || self.session.is_leaving()
-    }
-
-    /// Whether a call, another host or a snapshot may be waiting for a batch. Any pending call counts, because calls
-    /// depend on batches in many ways.
-    pub fn awaits_batches(&self, pause: &Pause) -> bool {
-        self.sink.calls.any_pending()
-            || self.is_draining()
-            || self.is_recovering()
-            || pause.holds_calls()
-            || self.leases.table.draining().next().is_some()
-    }
-
-    /// Whether the volume is known to have a size limit.
-    pub fn is_limited(&self) -> bool {
-        self.log.found_limit() || self.session.was_limited()
     }
 }
 
@@ -117,13 +92,12 @@ impl FileData {
 }
 
 /// What follows from answering a change before it is committed: the space that it needs, the batch that commits it,
-/// the snapshots that wait for it, and the report if it is lost.
+/// the pause that waits for it, and the report if it is lost.
 pub(crate) struct Writes {
     pub space: Space,
     pub staging: Staging,
     pub log_linger: Linger,
     pub sizes: SizeBatch,
-    pub snapshot_flush: SnapshotFlush,
     pub pause: Pause,
     pub losses: MountLosses,
 }
@@ -135,7 +109,6 @@ impl Writes {
             staging: Staging::default(),
             log_linger: Linger::default(),
             sizes: SizeBatch::default(),
-            snapshot_flush: SnapshotFlush::default(),
             pause: Pause::default(),
             losses: MountLosses::default(),
         }

@@ -1,18 +1,19 @@
 //! Starts each call in the module for its kind, and drains the ready queue.
 
-use super::context::Context;
 use super::mount::Mount;
-use super::purpose::Purpose;
+use super::purpose::{Purpose, Tagged};
+use super::requester::Requester;
 use super::{
-    atime, blocks, close, guards, lock, lookup, mappings, open, read, remove, repeat, request, setattr, sync, write,
-    zero,
+    atime, blocks, close, guards, lock, lookup, mappings, open, read, remove, repeat, setattr, sync, write, zero,
 };
 use crate::call::{Call, CallId, Reply};
+use crate::config::Config;
 use crate::error::ClientError;
 use crate::file::Then;
 use crate::lease::Phase;
 use crate::lock::Locks;
-use crate::sink::{Timer, WaitFor};
+use crate::rpc::MetadataRpc;
+use crate::sink::{Sink, Timer, WaitFor};
 use holdfast_wire::namespace::Mutation;
 use holdfast_wire::snapshot::PAUSE_PATIENCE;
 
@@ -28,21 +29,33 @@ pub(crate) fn accept(mount: &mut Mount, id: CallId, request: u64, call: Call) {
 }
 
 /// Fails a call and ends its waits at the service. Its numbered requests go on.
-pub(crate) fn give_up(cx: &mut Context, locks: &mut Locks, id: CallId, error: ClientError) {
-    for query in locks.cancel(id).into_iter().chain(cx.sink.calls.open_wait(id).map(|wait| wait.request)) {
-        cx.metadata.cancel(&mut cx.sink, query);
+pub(crate) fn give_up(
+    sink: &mut Sink,
+    metadata: &mut MetadataRpc<Tagged>,
+    locks: &mut Locks,
+    id: CallId,
+    error: ClientError,
+) {
+    for query in locks.cancel(id).into_iter().chain(sink.calls.open_wait(id).map(|wait| wait.request)) {
+        metadata.cancel(sink, query);
     }
-    cx.sink.fail(id, error);
+    sink.fail(id, error);
 }
 
-pub(crate) fn on_timeout(cx: &mut Context, locks: &mut Locks, id: CallId) {
-    if cx.sink.calls.take_was_paused(id) {
-        return cx.sink.timer_in(PAUSE_PATIENCE, Timer::Call(id));
+pub(crate) fn on_timeout(
+    config: &Config,
+    sink: &mut Sink,
+    metadata: &mut MetadataRpc<Tagged>,
+    locks: &mut Locks,
+    id: CallId,
+) {
+    if sink.calls.take_was_paused(id) {
+        return sink.timer_in(PAUSE_PATIENCE, Timer::Call(id));
     }
     // A call that waits for another host's close does not wait for the cluster.
-    match cx.config.soft.filter(|_| cx.sink.calls.open_wait(id).is_some() && !cx.metadata.is_unreachable()) {
-        Some(soft) => cx.sink.timer_in(soft, Timer::Call(id)),
-        None => give_up(cx, locks, id, ClientError::TimedOut),
+    match config.soft.filter(|_| sink.calls.open_wait(id).is_some() && !metadata.is_unreachable()) {
+        Some(soft) => sink.timer_in(soft, Timer::Call(id)),
+        None => give_up(sink, metadata, locks, id, ClientError::TimedOut),
     }
 }
 
@@ -91,17 +104,19 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
         }
         _ if !cx.session.is_attached() || cx.is_recovering() => return cx.sink.calls.park(WaitFor::Session, id, call),
         _ if writes.pause.holds_calls() && call.is_change() => return cx.sink.calls.pause(id, call),
-        _ if blocks::needs_map(&cx.metadata, &data.files, &call) => return cx.sink.calls.park(WaitFor::Map, id, call),
+        _ if blocks::needs_map(&cx.metadata.cluster, &data.files, &call) => {
+            return cx.sink.calls.park(WaitFor::Map, id, call);
+        }
         _ => {}
     }
-    if !repeat::answer(cx, data, writes, id, &call) {
+    if !repeat::answer(cx, data, &mut writes.space, &mut writes.losses, id, &call) {
         route(mount, id, call);
     }
 }
 
-pub(super) fn link(cx: &mut Context, id: CallId, call: Call) {
-    if let Some(Call::Link { inode, parent, name }) = cx.changes.lock_names(&mut cx.sink.calls, id, call) {
-        request::mutate(cx, Mutation::Link { inode, parent, name }, Purpose::Reply(id));
+pub(super) fn link(cx: &mut Requester<'_>, id: CallId, call: Call) {
+    if let Some(Call::Link { inode, parent, name }) = cx.lock_names(id, call) {
+        cx.mutate(Mutation::Link { inode, parent, name }, Purpose::Reply(id));
     }
 }
 
@@ -120,8 +135,12 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         | Call::ReadDirectory { .. }
         | Call::GetXattr { .. }
         | Call::ListXattrs { .. }
-        | Call::StatVolume => lookup::start(cx, data, &mut writes.space, walk, id, call),
-        Call::Create { .. } | Call::CreateUnnamed { .. } => open::create(cx, data, writes, id, call),
+        | Call::StatVolume => {
+            lookup::start(&mut cx.requester(), &data.files, &data.atimes, &mut writes.space, walk, id, call)
+        }
+        Call::Create { .. } | Call::CreateUnnamed { .. } => {
+            open::create(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, id, call)
+        }
         Call::Link { inode, .. }
             if data.files.get(inode).is_some_and(|file| file.is_unsafe_orphan() || file.is_being_filled()) =>
         {
@@ -129,51 +148,67 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             let file = data.files.touch(inode).expect("just seen");
             file.await_writes(id, true, Then::Link(Box::new(call)));
         }
-        Call::Link { .. } => link(cx, id, call),
-        Call::Unlink { .. } | Call::RemoveDirectory { .. } => remove::remove(cx, data, writes, walk, id, call),
-        Call::Rename { .. } => remove::rename(cx, data, writes, walk, id, call),
-        Call::SetAttributes { inode, set } => setattr::start(cx, data, writes, id, inode, set),
-        Call::SetAcl { .. } => setattr::set_acl(cx, &mut data.files, id, call),
+        Call::Link { .. } => link(&mut cx.requester(), id, call),
+        Call::Unlink { .. } | Call::RemoveDirectory { .. } => {
+            remove::remove(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, walk, id, call)
+        }
+        Call::Rename { .. } => remove::rename(&mut cx.requester(), data, writes, walk, id, call),
+        Call::SetAttributes { inode, set } => setattr::start(&mut cx.requester(), data, writes, id, inode, set),
+        Call::SetAcl { .. } => setattr::set_acl(&mut cx.requester(), &mut data.files, id, call),
         Call::SetXattr { inode, name, value, mode } => {
-            request::mutate(cx, Mutation::SetXattr { inode, name, value, mode }, Purpose::Reply(id));
+            cx.requester().mutate(Mutation::SetXattr { inode, name, value, mode }, Purpose::Reply(id));
         }
         Call::RemoveXattr { inode, name } => {
-            request::mutate(cx, Mutation::RemoveXattr { inode, name }, Purpose::Reply(id))
+            cx.requester().mutate(Mutation::RemoveXattr { inode, name }, Purpose::Reply(id))
         }
-        Call::Open { inode, mode } => open::open(cx, &mut data.files, id, inode, mode),
-        Call::Execute { handle } => guards::execute(cx, &mut data.files, &mut sharing.guards, id, handle),
+        Call::Open { inode, mode } => open::open(&mut cx.requester(), &mut data.files, id, inode, mode),
+        Call::Execute { handle } => {
+            guards::execute(&mut cx.requester(), &mut data.files, &mut sharing.guards, id, handle)
+        }
         Call::MappedStore { inode, offset, length } => {
-            mappings::on_stored(cx, &mut data.files, sharing, inode, offset, length);
+            mappings::on_stored(
+                &mut cx.requester(),
+                &mut data.files,
+                &sharing.guards,
+                &mut sharing.mappings,
+                inode,
+                offset,
+                length,
+            );
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::MappingsWrittenBack { inode } => {
             mappings::on_written_back(&mut data.files, &mut sharing.mappings, inode);
             cx.sink.complete(id, Ok(Reply::Done));
         }
-        Call::Flush { handle } => close::flush(cx, &mut data.files, writes, id, handle),
+        Call::Flush { handle } => close::flush(&mut cx.requester(), &mut data.files, writes, id, handle),
         Call::Release { handle } => {
             cx.sink.complete(id, data.files.remove_handle(handle, cx.sink.now()).map(|()| Reply::Done))
         }
-        Call::Read { .. } | Call::Seek { .. } => read::start(cx, data, id, call),
+        Call::Read { .. } | Call::Seek { .. } => read::start(&mut cx.requester(), data, id, call),
         Call::MarkRead { handle } => {
-            atime::on_read(cx, data, handle);
+            atime::on_read(&mut cx.requester(), &data.files, &mut data.atimes, handle);
             cx.sink.complete(id, Ok(Reply::Done));
         }
-        Call::Write { .. } => write::start(cx, data, writes, id, call),
+        Call::Write { .. } => write::start(&mut cx.requester(), data, &mut writes.space, &mut writes.losses, id, call),
         Call::SetWriteTime { inode, mtime } => {
             if let Some(file) = data.files.touch(inode) {
                 file.set_write_time(mtime, cx.sink.now());
             }
             cx.sink.complete(id, Ok(Reply::Done));
         }
-        Call::Zero { .. } => zero::start(cx, data, &mut writes.space, id, call),
-        Call::Allocate { .. } => blocks::start(cx, data, &mut writes.space, id, call),
+        Call::Zero { .. } => zero::start(cx, &mut data.files, &mut data.buffer, &mut writes.space, id, call),
+        Call::Allocate { .. } => {
+            blocks::start(&mut cx.requester(), &mut data.files, &mut data.buffer, &mut writes.space, id, call)
+        }
         Call::Fsync { inode, .. } => {
             mappings::on_sync(&mut data.files, &mut sharing.mappings, inode);
-            sync::start(cx, data, &mut writes.losses, id, call);
+            sync::start(&cx.config, &mut cx.sink, &mut cx.log, data, &mut writes.losses, id, call);
         }
-        Call::SyncAll => sync::start(cx, data, &mut writes.losses, id, call),
-        Call::SetLock { inode, lock, .. } if mappings::delay_lock(cx, &mut data.files, sharing, inode, &lock) => {
+        Call::SyncAll => sync::start(&cx.config, &mut cx.sink, &mut cx.log, data, &mut writes.losses, id, call),
+        Call::SetLock { inode, lock, .. }
+            if mappings::delay_lock(&mut cx.requester(), &mut data.files, sharing, inode, &lock) =>
+        {
             cx.sink.calls.park(WaitFor::Guard(inode), id, call);
         }
         Call::SetLock { .. } | Call::TestLock { .. } => {

@@ -8,13 +8,12 @@
 //! Invariant: the mount confirms a size only after the shell has given it to the kernel. The other host's call waits
 //! for that.
 
-use super::context::{Context, FileData};
 use super::purpose::SessionPurpose;
-use super::request;
+use super::requester::Requester;
 use crate::effect::{GrownFile, Notice};
 use crate::file::{Files, GrowthWatch};
 use crate::lease::Leases;
-use crate::sink::Timer;
+use crate::sink::{Sink, Timer};
 use holdfast_types::InodeId;
 use holdfast_types::limits::LEASE_RENEWAL;
 use holdfast_wire::lease::{Rights, Scope};
@@ -23,7 +22,7 @@ use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 
 /// Sends the next request, if one is due. A request stays after the last close, so that opens cost no message.
-pub(super) fn watch(cx: &mut Context, files: &Files, growth: &mut GrowthWatch) {
+pub(super) fn watch(cx: &mut Requester<'_>, files: &Files, growth: &mut GrowthWatch) {
     let is_possible = cx.config.expires_kernel_cache
         && cx.session.is_attached()
         && !cx.is_recovering()
@@ -31,27 +30,28 @@ pub(super) fn watch(cx: &mut Context, files: &Files, growth: &mut GrowthWatch) {
     let has_files = files.is_opening_any() || files.iter().next().is_some();
     let is_needed = has_files && !cx.leases.covers(Scope::Volume, Rights::EXCLUDE_SESSIONS);
     if is_possible && let Some(seen) = growth.begin_request(is_needed) {
-        request::session(cx, Request::Query(Query::AwaitGrowth { seen }), SessionPurpose::AwaitGrowth);
+        cx.session_request(Request::Query(Query::AwaitGrowth { seen }), SessionPurpose::AwaitGrowth);
     }
 }
 
 pub(super) fn on_answer(
-    cx: &mut Context,
-    data: &FileData,
+    sink: &mut Sink,
+    leases: &Leases,
+    files: &Files,
     growth: &mut GrowthWatch,
     result: Result<Response, MetadataError>,
 ) {
     let Ok(Response::Outcome(Outcome::Grown(announced))) = result else {
-        return cx.sink.timer_in(LEASE_RENEWAL, Timer::AwaitGrowth);
+        return sink.timer_in(LEASE_RENEWAL, Timer::AwaitGrowth);
     };
-    let files: Vec<GrownFile> =
-        announced.sizes.iter().filter_map(|(inode, size)| grown(&cx.leases, &data.files, *inode, *size)).collect();
+    let open: Vec<GrownFile> =
+        announced.sizes.iter().filter_map(|(inode, size)| grown(leases, files, *inode, *size)).collect();
     growth.on_announced(announced.through);
     let event = announced.through.0;
-    if files.is_empty() {
+    if open.is_empty() {
         growth.on_raised(event);
     } else {
-        cx.sink.notify(Notice::Grown { event, files });
+        sink.notify(Notice::Grown { event, files: open });
     }
 }
 

@@ -5,14 +5,15 @@
 //! * The service has a guard on record before the mount gives up the lease that stood in for it. Under a read lease,
 //!   the guard is recorded in place of the open, so a program that ends within a second costs no commit.
 
-use super::context::{Context, Sharing};
-use super::purpose::{Purpose, Tagged};
-use super::{cache, open_wait, request};
+use super::context::Sharing;
+use super::purpose::Purpose;
+use super::requester::Requester;
+use super::{cache, open_wait};
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
 use crate::file::{File, Files, Guards, Record};
-use crate::rpc::MetadataRpc;
+use crate::rpc::Cluster;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::guard::{Guard, Intent};
@@ -21,17 +22,17 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Mutation, NamespaceError, Outcome};
 
 /// Whether another host could use the volume, and the service knows guards.
-pub(super) fn are_available(config: &Config, metadata: &MetadataRpc<Tagged>) -> bool {
-    !config.client.exclusive && metadata.cluster.has(Feature::Guards)
+pub(super) fn are_available(config: &Config, cluster: &Cluster) -> bool {
+    !config.client.exclusive && cluster.has(Feature::Guards)
 }
 
 /// Starts `Call::Execute`.
-pub(super) fn execute(cx: &mut Context, files: &mut Files, guards: &mut Guards, id: CallId, handle: HandleId) {
+pub(super) fn execute(cx: &mut Requester<'_>, files: &mut Files, guards: &mut Guards, id: CallId, handle: HandleId) {
     let Some((inode, _)) = files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     if !cx.metadata.cluster.has_map() {
         return cx.sink.calls.park(WaitFor::Map, id, Call::Execute { handle });
     }
-    if !are_available(&cx.config, &cx.metadata) {
+    if !are_available(cx.config, &cx.metadata.cluster) {
         return cx.sink.complete(id, Ok(Reply::Done));
     }
     if guards.is_changing(inode) {
@@ -42,14 +43,14 @@ pub(super) fn execute(cx: &mut Context, files: &mut Files, guards: &mut Guards, 
         return cx.sink.fail(id, NamespaceError::TextBusy);
     }
     if cx.leases.may(inode, Rights::OPEN, cx.now()) || has_no_writers(cx, inode) {
-        start_program(&mut cx.sink, files, guards, id, inode, handle);
+        start_program(cx.sink, files, guards, id, inode, handle);
     } else {
         send(cx, files, guards, inode, Some(Guard::Program), Some((id, handle)));
     }
 }
 
 /// Whether a read lease shows that no other host has the file open for writing.
-fn has_no_writers(cx: &mut Context, inode: InodeId) -> bool {
+fn has_no_writers(cx: &mut Requester<'_>, inode: InodeId) -> bool {
     cx.names.data_lease(inode).is_some() && cache::leased_attributes(cx, inode).is_some()
 }
 
@@ -68,7 +69,7 @@ fn start_program(
 
 /// `caller`: the call that waits to run the file.
 fn send(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     files: &mut Files,
     guards: &mut Guards,
     inode: InodeId,
@@ -82,11 +83,11 @@ fn send(
         file.open.note(Record::Maybe, false);
     }
     let is_running = guard == Some(Guard::Program) && caller.is_none();
-    request::mutate(cx, Mutation::Guard { inode, guard, is_running }, Purpose::Guard { inode, guard, caller });
+    cx.mutate(Mutation::Guard { inode, guard, is_running }, Purpose::Guard { inode, guard, caller });
 }
 
 /// Records the guard that a file needs, now. Returns whether a request about its guard is in flight.
-pub(super) fn record(cx: &mut Context, files: &mut Files, guards: &mut Guards, inode: InodeId) -> bool {
+pub(super) fn record(cx: &mut Requester<'_>, files: &mut Files, guards: &mut Guards, inode: InodeId) -> bool {
     if !guards.is_changing(inode)
         && !guards.is_recorded(inode)
         && let Some(guard) = guards.needed(inode)
@@ -98,12 +99,12 @@ pub(super) fn record(cx: &mut Context, files: &mut Files, guards: &mut Guards, i
 
 /// Records the guard of a file whose open under a read lease is to be recorded. Returns whether a request is in flight
 /// that records both.
-pub(super) fn record_with_open(cx: &mut Context, files: &mut Files, guards: &mut Guards, inode: InodeId) -> bool {
+pub(super) fn record_with_open(cx: &mut Requester<'_>, files: &mut Files, guards: &mut Guards, inode: InodeId) -> bool {
     !cx.leases.has(inode, Rights::OPEN) && record(cx, files, guards, inode)
 }
 
 pub(super) fn on_answer(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     files: &mut Files,
     sharing: &mut Sharing,
     inode: InodeId,
@@ -131,7 +132,7 @@ pub(super) fn on_answer(
                 file.open.note(Record::Yes, false);
             }
             if let Some((id, handle)) = caller.filter(|(id, _)| cx.sink.calls.is_pending(*id)) {
-                start_program(&mut cx.sink, files, &mut sharing.guards, id, inode, handle);
+                start_program(cx.sink, files, &mut sharing.guards, id, inode, handle);
             }
             sharing.guards.set_recorded(inode, guard);
         }
@@ -145,7 +146,7 @@ pub(super) fn on_answer(
 }
 
 /// Follows a file's handles and leases. Call this after a close that is due has been sent.
-pub(super) fn advance(cx: &mut Context, files: &mut Files, guards: &mut Guards, inode: InodeId) {
+pub(super) fn advance(cx: &mut Requester<'_>, files: &mut Files, guards: &mut Guards, inode: InodeId) {
     if !guards.has(inode) || guards.is_changing(inode) || cx.is_recovering() {
         return;
     }

@@ -3,10 +3,11 @@
 //! The mount invalidates the kernel cache ([`crate::Effect::Expire`]) before it releases a lease or sends a mutation.
 
 use super::cache;
-use super::context::{Context, FileData};
+use super::context::FileData;
+use crate::config::Config;
 use crate::file::{Files, Mappings};
 use crate::lease::{Leases, State};
-use crate::namespace::Found;
+use crate::namespace::{Changes, Found, NameCache};
 use bytes::Bytes;
 use holdfast_types::{FileName, InodeId, Instant};
 use holdfast_wire::lease::Rights;
@@ -40,16 +41,22 @@ pub struct Privileges {
     pub current: bool,
 }
 
-pub(crate) fn privileges(cx: &mut Context, files: &Files, inode: InodeId) -> Option<Privileges> {
-    let is_cached = cx.leases.are_caches_current(cx.now());
+pub(crate) fn privileges(
+    leases: &Leases,
+    names: &mut NameCache,
+    now: Instant,
+    files: &Files,
+    inode: InodeId,
+) -> Option<Privileges> {
+    let is_cached = leases.are_caches_current(now);
     let file = files.get(inode)?;
     let name = Bytes::from_static(CAPABILITY_XATTR);
     let base = file.base();
     Some(Privileges {
         mode: if file.size.attributes().clear_set_ids { without_set_ids(base.mode) } else { base.mode },
         gid: base.gid,
-        capability: base.xattrs && !(is_cached && cx.names.xattr(inode, &name) == Some(None)),
-        current: cx.leases.has(inode, Rights::BUFFER_DATA) && !file.is_blocked(),
+        capability: base.xattrs && !(is_cached && names.xattr(inode, &name) == Some(None)),
+        current: leases.has(inode, Rights::BUFFER_DATA) && !file.is_blocked(),
     })
 }
 
@@ -59,39 +66,54 @@ pub(crate) fn buffered_length(leases: &Leases, files: &Files, mappings: &Mapping
     (leases.has(inode, Rights::BUFFER_DATA) && !is_recalled).then(|| file.length())
 }
 
-pub(crate) fn serves(cx: &Context, now: Instant, inode: InodeId) -> bool {
-    let is_settled =
-        cx.leases.has(inode, Rights::EXCLUDE_SESSIONS) || !cache::is_unsettled(&cx.leases, &cx.changes, inode);
-    cx.leases.may(inode, Rights::CACHE_NAMES, now) && is_settled && cx.names.peek(inode).is_some()
+pub(crate) fn serves(leases: &Leases, names: &NameCache, changes: &Changes, now: Instant, inode: InodeId) -> bool {
+    let is_settled = leases.has(inode, Rights::EXCLUDE_SESSIONS) || !cache::is_unsettled(leases, changes, inode);
+    leases.may(inode, Rights::CACHE_NAMES, now) && is_settled && names.peek(inode).is_some()
 }
 
-pub(crate) fn page_lease(cx: &Context, files: &Files, mappings: &Mappings, now: Instant, inode: InodeId) -> PageLease {
+pub(crate) fn page_lease(
+    leases: &Leases,
+    names: &NameCache,
+    changes: &Changes,
+    files: &Files,
+    mappings: &Mappings,
+    now: Instant,
+    inode: InodeId,
+) -> PageLease {
     // The answer to a release decides on the pages of a closed file, which nothing can read until then.
-    let is_pending = cx.leases.table.is(inode, State::Releasing) && !files.is_open(inode);
+    let is_pending = leases.is(inode, State::Releasing) && !files.is_open(inode);
     if mappings.delayed_recall(inode).is_some() {
         // Pages that a mapping fills now must be written back when a lock is released.
         return PageLease::None;
     }
-    if cx.leases.table.rights(inode).has(Rights::BUFFER_DATA) || is_pending {
+    if leases.unrecalled_rights(inode).has(Rights::BUFFER_DATA) || is_pending {
         PageLease::Exclusive
-    } else if serves(cx, now, inode) {
+    } else if serves(leases, names, changes, now, inode) {
         PageLease::Shared
     } else {
         PageLease::None
     }
 }
 
-pub(crate) fn attribute_timeout(cx: &Context, data: &FileData, now: Instant, attributes: &Attributes) -> Duration {
+pub(crate) fn attribute_timeout(
+    config: &Config,
+    leases: &Leases,
+    names: &NameCache,
+    changes: &Changes,
+    data: &FileData,
+    now: Instant,
+    attributes: &Attributes,
+) -> Duration {
     let inode = attributes.inode;
     // No recall announces the end of a trim.
-    let is_settled = attributes.trim_from.is_none() && !cache::is_unsettled(&cx.leases, &cx.changes, inode);
-    let Some(ttl) = cx.leases.read_ttl(now).filter(|_| cx.config.expires_kernel_cache && is_settled) else {
+    let is_settled = attributes.trim_from.is_none() && !cache::is_unsettled(leases, changes, inode);
+    let Some(ttl) = leases.read_ttl(now).filter(|_| config.expires_kernel_cache && is_settled) else {
         return Duration::ZERO;
     };
-    let Some(mut shown) = cx.names.peek(inode).cloned() else { return Duration::ZERO };
+    let Some(mut shown) = names.peek(inode).cloned() else { return Duration::ZERO };
     // Only local changes that other hosts cannot see without a recall may be cached.
-    if cx.leases.has(inode, Rights::BUFFER_DATA) {
-        cache::show(&cx.leases, data, &mut shown)
+    if leases.has(inode, Rights::BUFFER_DATA) {
+        cache::show(leases, &data.files, &data.atimes, &mut shown)
     } else {
         data.atimes.show(&mut shown)
     }
@@ -99,13 +121,16 @@ pub(crate) fn attribute_timeout(cx: &Context, data: &FileData, now: Instant, att
 }
 
 pub(crate) fn name(
-    cx: &mut Context,
+    config: &Config,
+    leases: &Leases,
+    names: &mut NameCache,
+    changes: &Changes,
     now: Instant,
     parent: InodeId,
     name: &FileName,
 ) -> Option<(Option<InodeId>, Duration)> {
-    let is_settled = !cx.leases.table.is(parent, State::Releasing) && !cx.changes.is_locked(parent, name);
-    let ttl = cx.leases.read_ttl(now).filter(|_| cx.config.expires_kernel_cache && is_settled)?;
-    let found = cx.names.entry(parent, name);
+    let is_settled = !leases.is(parent, State::Releasing) && !changes.is_locked(parent, name);
+    let ttl = leases.read_ttl(now).filter(|_| config.expires_kernel_cache && is_settled)?;
+    let found = names.entry(parent, name);
     (found != Found::Unknown).then(|| (found.inode(), ttl))
 }

@@ -8,17 +8,20 @@
 //! * An idle lease is released, so that other hosts neither wait for a recall nor depend on this host's liveness.
 
 use super::context::{Context, FileData, Sharing};
-use super::purpose::SessionPurpose;
-use super::{acquire, cache, mappings, request};
+use super::purpose::{Purpose, SessionPurpose, Tagged};
+use super::{acquire, atime, cache, chunks, mappings};
 use crate::compat;
 use crate::config::Config;
 use crate::effect::{Expired, Notice};
-use crate::file::{File, Files, Pages, Record, Space};
-use crate::lease::{Phase, State, WhenRecalled};
+use crate::file::{File, Files, Mappings, Pages, Reads, Record, Seeks, Space};
+use crate::lease::{Demand, Phase, Released, State, WhenRecalled};
 use crate::lock::Locks;
+use crate::namespace::{AccessTimes, AsyncLog, NameCache};
+use crate::rpc::MetadataRpc;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, LogIndex};
 use holdfast_wire::lease::{BATCH_MAX, Grant, Leased, Release, Rights, Scope};
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Request, Response};
 use holdfast_wire::namespace::{FileKind, Mutation, Outcome};
 use std::collections::BTreeSet;
@@ -26,31 +29,39 @@ use std::collections::BTreeSet;
 // ---- grants ----
 
 /// Starts to use a lease that held at `at`. Returns false if it may have ended since, or is of no use.
-pub(super) fn accept(cx: &mut Context, data: &mut FileData, space: &mut Space, grant: Grant, at: LogIndex) -> bool {
+pub(super) fn accept(
+    cx: &mut Context,
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    space: &mut Space,
+    grant: Grant,
+    at: LogIndex,
+) -> bool {
     match grant.scope {
         Scope::Volume => {
             if !cx.leases.grant(grant, cx.sink.now()) {
                 return false;
             }
             cx.names.clear_to(LogIndex(0));
-            data.pages.clear();
-            for file in data.files.touch_all() {
+            pages.clear();
+            for file in files.touch_all() {
                 file.on_volume_granted();
             }
             space.request_query();
             cx.sink.notify(Notice::VolumeGranted);
         }
         Scope::Inode(inode) => {
-            if !cx.session.is_live() || !cx.leases.table.admits(inode, at) {
+            if !cx.session.is_live() || !cx.leases.admits(inode, at) {
                 return false;
             }
-            let is_new = cx.leases.table.get(inode).is_none();
-            if is_new && cache::data_lease(cx, data, inode).is_none() {
+            let is_new = cx.leases.get(inode).is_none();
+            if is_new && cache::data_lease(&mut cx.requester(), files, pages, reads, inode).is_none() {
                 // Cached data may be older than other hosts' writes.
-                data.pages.remove_file(inode);
+                pages.remove_file(inode);
             }
             cx.leases.grant(grant, cx.sink.now());
-            if let Some(file) = data.files.touch(inode) {
+            if let Some(file) = files.touch(inode) {
                 file.on_granted(is_new, Some(at));
             }
         }
@@ -59,12 +70,20 @@ pub(super) fn accept(cx: &mut Context, data: &mut FileData, space: &mut Space, g
 }
 
 /// An open that was applied at `at` has brought a delegation.
-pub(super) fn on_delegated(cx: &mut Context, data: &mut FileData, space: &mut Space, grant: Grant, at: LogIndex) {
+pub(super) fn on_delegated(
+    cx: &mut Context,
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    space: &mut Space,
+    grant: Grant,
+    at: LogIndex,
+) {
     let Scope::Inode(inode) = grant.scope else { return };
     // A close or another open in flight may end it.
-    let is_stable = |file: &File| !file.is_gone() && !file.open.is_closing() && !data.files.is_opening(inode);
-    if cx.leases.table.get(inode).is_none() && data.files.get(inode).is_some_and(is_stable) {
-        accept(cx, data, space, grant, at);
+    let is_stable = |file: &File| !file.is_gone() && !file.open.is_closing() && !files.is_opening(inode);
+    if cx.leases.get(inode).is_none() && files.get(inode).is_some_and(is_stable) {
+        accept(cx, files, pages, reads, space, grant, at);
     }
 }
 
@@ -78,9 +97,10 @@ pub(super) fn on_acquired(
     let granted: BTreeSet<InodeId> = listed_in(answer).collect();
     let at = answer.applied;
     cx.sink.calls.wake(&WaitFor::Leases);
-    cx.leases.demand.answered(asked.iter().copied().filter(|inode| !granted.contains(inode)), cx.sink.now());
+    cx.demand.answered(asked.iter().copied().filter(|inode| !granted.contains(inode)), cx.sink.now());
     for scope in granted.into_iter().map(Scope::Inode) {
-        if !accept(cx, data, space, Grant { scope, rights: Rights::WRITE, seq: at.0 }, at) {
+        let grant = Grant { scope, rights: Rights::WRITE, seq: at.0 };
+        if !accept(cx, &mut data.files, &mut data.pages, &mut data.reads, space, grant, at) {
             drain(cx, data, scope, at.0);
         }
     }
@@ -95,17 +115,18 @@ pub(super) fn drain(cx: &mut Context, data: &mut FileData, scope: Scope, seq: u6
         (Scope::Inode(inode), WhenRecalled::InUse) => {
             if let Some(file) = data.files.touch(inode) {
                 file.set_recalled(true);
-                request::hurry(cx, data, inode);
+                let FileData { files, pages, reads, storage, .. } = data;
+                chunks::hurry(&mut cx.requester(), files, pages, reads, storage, inode);
             }
         }
         (Scope::Inode(_), WhenRecalled::Unknown | WhenRecalled::Ending) => {}
         (Scope::Volume, WhenRecalled::InUse) => {
-            drop_volume_caches(cx, data);
+            drop_volume_caches(&mut cx.names, &mut cx.log, &mut data.files, &mut data.pages);
             cx.sink.notify(Notice::VolumeRecalled { event: seq });
-            restart_reads_and_seeks(&mut cx.sink, data);
+            restart_reads_and_seeks(&mut cx.sink, &mut data.files, &mut data.reads, &mut data.seeks);
         }
         (Scope::Volume, WhenRecalled::Unknown) => {
-            drop_volume_caches(cx, data);
+            drop_volume_caches(&mut cx.names, &mut cx.log, &mut data.files, &mut data.pages);
             // The kernel may cache what only a superseded write lease covered, which the leader will not recall.
             cx.sink.expire(Expired::All);
         }
@@ -120,23 +141,23 @@ pub(super) fn give_up(cx: &mut Context, data: &mut FileData, inode: InodeId) {
     drain(cx, data, Scope::Inode(inode), 0);
 }
 
-fn drop_volume_caches(cx: &mut Context, data: &mut FileData) {
+fn drop_volume_caches(names: &mut NameCache, log: &mut AsyncLog, files: &mut Files, pages: &mut Pages) {
     // The quota behind the numbers was granted to a sole mount.
-    cx.log.numbers.clear();
-    cx.names.clear();
-    data.pages.clear();
-    for file in data.files.touch_all() {
+    log.numbers.clear();
+    names.clear();
+    pages.clear();
+    for file in files.touch_all() {
         file.set_recalled(false);
     }
 }
 
-pub(crate) fn release_idle(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
+pub(crate) fn release_idle(cx: &mut Context, data: &mut FileData, locks: &Locks, mappings: &mut Mappings) {
+    cx.demand.age(cx.sink.now());
     for inode in cx.leases.sweep(cx.sink.now()) {
         // A lock that is held for long is recorded, so that administrators see it.
-        let is_in_use =
-            |file: &File| (file.open.has_writers() && !sharing.locks.has_unrecorded(inode)) || !file.is_committed();
+        let is_in_use = |file: &File| (file.open.has_writers() && !locks.has_unrecorded(inode)) || !file.is_committed();
         if !data.files.get(inode).is_some_and(is_in_use)
-            && !mappings::delay_recall(cx, &data.files, &mut sharing.mappings, inode)
+            && !mappings::delay_recall(&cx.config, &mut cx.sink, &cx.leases, &data.files, mappings, inode)
         {
             give_up(cx, data, inode);
         }
@@ -144,58 +165,120 @@ pub(crate) fn release_idle(cx: &mut Context, data: &mut FileData, sharing: &mut 
 }
 
 /// Whether a file holds up no release.
-pub(super) fn is_flushed(config: &Config, file: &File) -> bool {
+fn is_flushed(config: &Config, file: &File) -> bool {
     let is_sent = || file.data.dirty().is_empty() && file.data.is_flushing();
     file.is_settled() || (config.bugs.has(InjectedBug::ReleasedUnanswered) && is_sent())
 }
 
-fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, inode: InodeId) -> bool {
+/// Whether the service has everything that was buffered in a scope.
+fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> bool {
     let bugs = cx.config.bugs;
-    !cx.leases.table.is(inode, State::Draining)
-        || ((files.get(inode).is_none_or(|file| is_flushed(&cx.config, file))
-            || bugs.has(InjectedBug::ReturnedBeforeFlush))
-            && (!cx.log.changes(inode) || bugs.has(InjectedBug::DirectoryReleasedBeforeCommit))
-            && !sharing.locks.hand_overs.contains(inode)
-            && sharing.guards.is_recorded(inode))
+    match scope {
+        // Nothing was buffered under a lease without rights.
+        Scope::Inode(inode) if !cx.leases.is(inode, State::Draining) => true,
+        Scope::Inode(inode) => {
+            let is_stored = files.get(inode).is_none_or(|file| is_flushed(&cx.config, file));
+            (is_stored || bugs.has(InjectedBug::ReturnedBeforeFlush))
+                && (!cx.log.changes(inode) || bugs.has(InjectedBug::DirectoryReleasedBeforeCommit))
+                && !sharing.locks.hand_overs.contains(inode)
+                && sharing.guards.is_recorded(inode)
+        }
+        Scope::Volume => {
+            // The service may not record a create, or an open from an earlier cache epoch.
+            let is_opening = cx.metadata.requests().map(|pending| &pending.tag).any(|tag| {
+                tag.purpose.is_create()
+                    || (matches!(tag.purpose, Purpose::Open(..)) && tag.cache_epoch != cx.leases.cache_epoch())
+            });
+            // Locks and guards end with the session, so an unmount alone does not wait for them.
+            let is_handing_over = cx.leases.is_releasable(scope)
+                && (!sharing.locks.hand_overs.is_empty()
+                    || !sharing.guards.are_all_recorded()
+                    || mappings::any_awaits_sync(&cx.config, &cx.metadata.cluster, cx.sink.now(), files, sharing));
+            !is_opening
+                && !is_handing_over
+                && cx.log.is_empty()
+                && files.iter().all(|file| is_flushed(&cx.config, file))
+        }
+    }
+}
+
+/// Returns whether the service has everything of the whole volume. The access times and the uses go last.
+pub(super) fn drain_all(cx: &mut Context, files: &Files, atimes: &mut AccessTimes, sharing: &Sharing) -> bool {
+    if cx.is_recovering() || !is_drained(cx, files, sharing, Scope::Volume) {
+        return false;
+    }
+    if !atimes.is_empty() {
+        atime::send(&mut cx.requester(), atimes);
+        return false;
+    }
+    report_uses(cx)
+}
+
+/// Reports the uses of the volume lease, which is about to end. Returns whether that is done.
+fn report_uses(cx: &mut Context) -> bool {
+    let is_needed = cx.leases.covers(Scope::Volume, Rights::TRACK_OPENS) && cx.metadata.cluster.has(Feature::Resume);
+    let event = cx.metadata.adapter.event_seen();
+    if !is_needed || cx.leases.are_uses_reported(event) {
+        return true;
+    }
+    if let Some(report) = cx.leases.begin_use_report(event) {
+        cx.requester().session_request(Request::ReportUses(report), SessionPurpose::ReportUses);
+    }
+    false
 }
 
 // ---- releases ----
 
 /// Sends the releases of inodes and the request for leases that are due. The hand-overs of locks must have begun.
-pub(super) fn settle(cx: &mut Context, data: &mut FileData, sharing: &Sharing) {
+pub(super) fn settle(cx: &mut Context, files: &mut Files, reads: &mut Reads, sharing: &Sharing) {
     // While the volume lease drains, it covers what was buffered under the leases that it has superseded.
-    let is_draining = cx.leases.table.is_ending(Scope::Volume);
+    let is_draining = cx.leases.is_ending(Scope::Volume);
     if !matches!(cx.session.phase(), Phase::Live | Phase::Leaving) || cx.is_recovering() || is_draining {
         return;
     }
-    let drained = cx.leases.table.draining().filter(|inode| is_drained(cx, &data.files, sharing, *inode));
-    let drained: Vec<Scope> = drained.map(Scope::Inode).collect();
+    let draining = cx.leases.draining().map(Scope::Inode);
+    let drained: Vec<Scope> = draining.filter(|scope| is_drained(cx, files, sharing, *scope)).collect();
     for scopes in drained.chunks(BATCH_MAX) {
-        release(cx, data, scopes);
+        release(cx, files, reads, scopes);
     }
-    if let Some(inodes) = cx.leases.next_request(acquire::is_possible(cx)) {
-        request::session(cx, Request::Mutate(Mutation::Acquire { inodes }), SessionPurpose::Acquire);
-    } else if !cx.leases.demand.is_asking() {
+    let may_acquire = acquire::is_possible(&cx.requester());
+    if let Some(inodes) = cx.demand.next_request(|inode| may_acquire && cx.leases.would_gain(*inode)) {
+        cx.requester().session_request(Request::Mutate(Mutation::Acquire { inodes }), SessionPurpose::Acquire);
+    } else if !cx.demand.is_asking() {
         cx.sink.calls.wake(&WaitFor::Leases);
     }
-    cx.leases.schedule_sweep(&mut cx.sink);
+    cx.leases.schedule_sweep(&mut cx.sink, &cx.demand);
+}
+
+/// Releases the volume lease once it is drained. A mount that is leaving detaches instead.
+pub(super) fn settle_volume(
+    cx: &mut Context,
+    files: &mut Files,
+    reads: &mut Reads,
+    atimes: &mut AccessTimes,
+    sharing: &Sharing,
+) {
+    if cx.leases.is_releasable(Scope::Volume)
+        && *cx.session.phase() != Phase::Leaving
+        && drain_all(cx, files, atimes, sharing)
+    {
+        release(cx, files, reads, &[Scope::Volume]);
+    }
 }
 
 /// Releases drained leases.
-pub(super) fn release(cx: &mut Context, data: &mut FileData, scopes: &[Scope]) {
+fn release(cx: &mut Context, files: &mut Files, reads: &mut Reads, scopes: &[Scope]) {
     let mut releases = Vec::new();
     let mut expired = Vec::new();
     for scope in scopes.iter().copied() {
-        let Some(lease) = cx.leases.table.release(scope) else { continue };
+        let Some(lease) = cx.leases.release(scope) else { continue };
         let mut open = Vec::new();
         match scope {
-            Scope::Volume => {
-                open.extend(data.files.iter_mut().filter_map(|file| Some((file.inode(), file.open.report()?))))
-            }
+            Scope::Volume => open.extend(files.iter_mut().filter_map(|file| Some((file.inode(), file.open.report()?)))),
             Scope::Inode(_) if lease.rights == Rights::NONE => {}
             Scope::Inode(inode) => {
-                restart_reads(&mut cx.sink, data, |of| of == inode);
-                if let Some(access) = data.files.touch(inode).and_then(|file| file.on_release(cx.sink.now())) {
+                restart_reads(&mut cx.sink, files, reads, |of| of == inode);
+                if let Some(access) = files.touch(inode).and_then(|file| file.on_release(cx.sink.now())) {
                     open.push((inode, access));
                 }
                 expired.push((inode, None));
@@ -205,21 +288,21 @@ pub(super) fn release(cx: &mut Context, data: &mut FileData, scopes: &[Scope]) {
     }
     cx.sink.expire_with_entries(expired);
     for (request, releases) in compat::release_requests(releases, cx.metadata.cluster.level()) {
-        request::session(cx, request, SessionPurpose::Release(releases));
+        cx.requester().session_request(request, SessionPurpose::Release(releases));
     }
 }
 
 /// Other hosts may write from now on, so a read must not combine bytes from before and after.
-fn restart_reads(sink: &mut Sink, data: &mut FileData, matches: impl Fn(InodeId) -> bool) {
-    for read in data.reads.numbers_of(matches).into_iter().filter_map(|number| data.reads.take(number)) {
-        data.files.touch(read.inode);
+fn restart_reads(sink: &mut Sink, files: &mut Files, reads: &mut Reads, matches: impl Fn(InodeId) -> bool) {
+    for read in reads.numbers_of(matches).into_iter().filter_map(|number| reads.take(number)) {
+        files.touch(read.inode);
         sink.calls.restart(read.id, read.call());
     }
 }
 
-fn restart_reads_and_seeks(sink: &mut Sink, data: &mut FileData) {
-    restart_reads(sink, data, |_| true);
-    data.seeks.restart_all(&mut sink.calls);
+fn restart_reads_and_seeks(sink: &mut Sink, files: &mut Files, reads: &mut Reads, seeks: &mut Seeks) {
+    restart_reads(sink, files, reads, |_| true);
+    seeks.restart_all(&mut sink.calls);
 }
 
 /// The inodes in the answer to a request about leases. A server that does not know the request has granted none.
@@ -245,11 +328,24 @@ pub(super) fn on_released(
     let at = answer.applied;
     let mut uncovered = Vec::new();
     for release in releases {
+        let (rights, is_regranted) = match cx.leases.on_released(&release, answer) {
+            Released::Done { rights, is_regranted } => (rights, is_regranted),
+            Released::Refused => {
+                cx.sink.calls.wake(&WaitFor::VolumeRelease);
+                continue;
+            }
+            Released::Outdated => continue,
+        };
         let Scope::Inode(inode) = release.scope else {
-            on_volume_released(cx, data, space, &release, answer);
+            let FileData { files, pages, reads, seeks, .. } = data;
+            begin_sharing(&mut cx.sink, &mut cx.metadata, &mut cx.demand, files, reads, seeks);
+            if is_regranted {
+                let grant = cx.metadata.adapter.volume_grant();
+                accept(cx, files, pages, reads, space, grant, at);
+            }
+            cx.sink.calls.wake(&WaitFor::VolumeRelease);
             continue;
         };
-        let rights = cx.leases.table.released(release.scope, at);
         locks.on_lease_released(inode);
         let mut is_written = false;
         if let Some(file) = data.files.touch(inode) {
@@ -275,33 +371,27 @@ pub(super) fn on_released(
     drop_data(&mut cx.sink, &mut data.pages, uncovered);
 }
 
-fn on_volume_released(cx: &mut Context, data: &mut FileData, space: &mut Space, release: &Release, answer: &Answer) {
-    let Release { scope, rights, seq, .. } = *release;
-    if !cx.leases.table.get(scope).is_some_and(|lease| lease.state == State::Releasing && lease.seq == seq) {
-        // A newer recall has outdated this release.
-        return;
-    }
-    if answer.result.is_err() {
-        cx.leases.table.release_failed(scope);
-        return cx.sink.calls.wake(&WaitFor::VolumeRelease);
-    }
-    cx.leases.table.released(scope, answer.applied);
-    cx.metadata.adapter.on_volume_released(cx.sink.now());
-    for tag in cx.metadata.tags_mut() {
+/// The volume lease is released, so other hosts may use every inode.
+fn begin_sharing(
+    sink: &mut Sink,
+    metadata: &mut MetadataRpc<Tagged>,
+    demand: &mut Demand,
+    files: &mut Files,
+    reads: &mut Reads,
+    seeks: &mut Seeks,
+) {
+    metadata.adapter.on_volume_released(sink.now());
+    for tag in metadata.tags_mut() {
         tag.bypasses_cache = true;
         tag.is_unannounced = tag.changed.all().next().is_some();
     }
-    restart_reads_and_seeks(&mut cx.sink, data);
-    for file in data.files.touch_all() {
+    restart_reads_and_seeks(sink, files, reads, seeks);
+    for file in files.touch_all() {
         file.open.note(if file.open.is_open() { Record::Yes } else { Record::No }, false);
         file.size.forget_mark();
     }
     // The mount keeps what it is writing to.
-    cx.leases.demand.want(data.files.iter().filter(|file| file.open.has_writers()).map(File::inode));
-    if cx.leases.take_regrant() {
-        accept(cx, data, space, Grant { scope, rights, seq: cx.metadata.adapter.event_seen() }, answer.applied);
-    }
-    cx.sink.calls.wake(&WaitFor::VolumeRelease);
+    demand.want(files.iter().filter(|file| file.open.has_writers()).map(File::inode));
 }
 
 /// Drops the cached data of files, here and in the kernel, because no lease covers it.

@@ -1,14 +1,16 @@
 //! Lock calls. At the service, a call that waits alternates between `SetLock` and `AwaitLock`. The wait is a query, so
 //! however long it takes, the reply cache need not keep the answers of later mutations.
 
-use super::context::{Context, FileData, Sharing};
+use super::context::{Context, FileData};
 use super::purpose::{Purpose, SessionPurpose};
-use super::{acquire, cache, lease, mappings, open_wait, request};
+use super::requester::Requester;
+use super::{acquire, cache, lease, mappings, open_wait};
 use crate::call::{Call, CallId, Reply};
 use crate::error::{ClientError, End};
 use crate::file::{Files, Mappings};
 use crate::lock::{Decider, LockCall, Locks, Next};
-use crate::sink::WaitFor;
+use crate::namespace::NameCache;
+use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::guard::Intent;
 use holdfast_wire::level::Feature;
@@ -33,13 +35,13 @@ pub(super) fn start(
         (None, _) => cx.sink.calls.park(WaitFor::LockDecider, id, call),
         (Some(Decider::Service), Some(set)) => {
             if lock.kind.is_some() {
-                acquire::missed(cx, inode);
+                acquire::missed(&mut cx.requester(), inode);
             }
             if let Some(set) = locks.enqueue(set) {
-                send(cx, set);
+                send(&mut cx.requester(), set);
             }
         }
-        (Some(Decider::Service), None) => _ = request::query(cx, Query::TestLock { inode, lock }, Purpose::Reply(id)),
+        (Some(Decider::Service), None) => _ = cx.requester().query(Query::TestLock { inode, lock }, Purpose::Reply(id)),
         (Some(Decider::Local), Some(_)) if lock.start > lock.end || lock.end > i64::MAX as u64 => {
             cx.sink.fail(id, NamespaceError::Invalid);
         }
@@ -49,7 +51,7 @@ pub(super) fn start(
         (Some(Decider::Local), None) if is_known => {
             cx.sink.complete(id, Ok(Reply::Conflict(locks.conflict(inode, &lock))))
         }
-        (Some(Decider::Local), _) => request::attributes(cx, inode, Purpose::LockTarget(id, Box::new(call))),
+        (Some(Decider::Local), _) => cx.requester().attributes(inode, Purpose::LockTarget(id, Box::new(call))),
     }
 }
 
@@ -58,23 +60,22 @@ fn exists(files: &Files, inode: InodeId) -> bool {
     files.get(inode).is_some_and(|file| file.open.is_open() && !file.is_gone())
 }
 
-fn send(cx: &mut Context, call: LockCall) {
-    request::mutate(cx, Mutation::SetLock { inode: call.inode, lock: call.lock }, Purpose::Lock(call));
+fn send(cx: &mut Requester<'_>, call: LockCall) {
+    cx.mutate(Mutation::SetLock { inode: call.inode, lock: call.lock }, Purpose::Lock(call));
 }
 
 pub(super) fn on_answer(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     locks: &mut Locks,
     call: LockCall,
     result: Result<Outcome, ClientError>,
 ) {
-    follow_removal(cx, data, locks, call.inode, &result);
+    follow_removal(cx.sink, cx.names, data, locks, call.inode, &result);
     match locks.on_answer(&cx.sink.calls, call, result) {
         Next::Undo(unlock) => return send(cx, unlock),
         Next::Wait => {
-            let query =
-                request::query(cx, Query::AwaitLock { inode: call.inode, lock: call.lock }, Purpose::AwaitLock(call));
+            let query = cx.query(Query::AwaitLock { inode: call.inode, lock: call.lock }, Purpose::AwaitLock(call));
             locks.wait_remotely(call, query);
         }
         // Another host uses the file as shared memory.
@@ -89,20 +90,21 @@ pub(super) fn on_answer(
 }
 
 pub(super) fn on_handed_over(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     locks: &mut Locks,
     inode: InodeId,
     lock: Lock,
     result: Result<Outcome, ClientError>,
 ) -> Result<(), End> {
-    follow_removal(cx, data, locks, inode, &result);
+    follow_removal(cx.sink, cx.names, data, locks, inode, &result);
     locks.on_handed_over(inode, lock, result)
 }
 
 /// The locks of a removed file are forgotten without their owners' knowledge, so no other owner may get one.
 fn follow_removal(
-    cx: &mut Context,
+    sink: &mut Sink,
+    names: &mut NameCache,
     data: &mut FileData,
     locks: &mut Locks,
     inode: InodeId,
@@ -110,53 +112,59 @@ fn follow_removal(
 ) {
     if matches!(result, Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale))) {
         for id in locks.take_local_waits(inode) {
-            cx.sink.fail(id, NamespaceError::Stale);
+            sink.fail(id, NamespaceError::Stale);
         }
         if exists(&data.files, inode) {
-            cache::on_gone(&mut cx.names, data, inode);
+            cache::on_gone(names, &mut data.files, &mut data.pages, &mut data.buffer, inode);
         }
     }
 }
 
 /// An administrator is listing locks.
-pub(super) fn on_inspection(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing, number: u64) {
+pub(super) fn on_inspection(
+    cx: &mut Context,
+    data: &mut FileData,
+    locks: &mut Locks,
+    mappings: &mut Mappings,
+    number: u64,
+) {
     // Each renewal repeats the request.
     if !cx.is_recovering() {
-        for inode in sharing.locks.begin_inspection(number, &cx.leases) {
-            release_lease(cx, data, &mut sharing.mappings, inode);
+        for inode in locks.begin_inspection(number, &cx.leases) {
+            release_lease(cx, data, mappings, inode);
         }
     }
 }
 
 fn release_lease(cx: &mut Context, data: &mut FileData, mappings: &mut Mappings, inode: InodeId) {
-    if !mappings::delay_recall(cx, &data.files, mappings, inode) {
+    if !mappings::delay_recall(&cx.config, &mut cx.sink, &cx.leases, &data.files, mappings, inode) {
         lease::give_up(cx, data, inode);
     }
 }
 
 /// Follows the leases: hands locks over, and moves waiting calls to the side that decides.
-pub(super) fn settle(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
-    for (query, call) in sharing.locks.take_waits_from_service(&cx.leases, cx.sink.now()) {
+pub(super) fn settle(cx: &mut Context, data: &mut FileData, locks: &mut Locks, mappings: &mut Mappings) {
+    for (query, call) in locks.take_waits_from_service(&cx.leases, cx.sink.now()) {
         cx.metadata.cancel(&mut cx.sink, query);
         if exists(&data.files, call.inode) {
-            sharing.locks.wait_locally(call)
+            locks.wait_locally(call)
         } else {
-            start(cx, &data.files, &mut sharing.locks, call.id, call.call(), None)
+            start(cx, &data.files, locks, call.id, call.call(), None)
         }
     }
-    for inode in sharing.locks.hidden_waits() {
-        if cx.leases.table.get(inode).is_some() {
-            release_lease(cx, data, &mut sharing.mappings, inode);
+    for inode in locks.hidden_waits() {
+        if cx.leases.get(inode).is_some() {
+            release_lease(cx, data, mappings, inode);
         }
     }
-    sharing.locks.begin_hand_overs(&cx.leases, cx.is_draining());
-    while let Some((inode, lock)) = sharing.locks.hand_overs.next_request() {
-        request::mutate(cx, Mutation::SetLock { inode, lock }, Purpose::HandOver(inode, lock));
+    locks.begin_hand_overs(&cx.leases, cx.session.is_draining(&cx.leases));
+    while let Some((inode, lock)) = locks.hand_overs.next_request() {
+        cx.requester().mutate(Mutation::SetLock { inode, lock }, Purpose::HandOver(inode, lock));
     }
-    for call in sharing.locks.take_remote_waits(&cx.leases, cx.sink.now()) {
-        start(cx, &data.files, &mut sharing.locks, call.id, call.call(), None);
+    for call in locks.take_remote_waits(&cx.leases, cx.sink.now()) {
+        start(cx, &data.files, locks, call.id, call.call(), None);
     }
-    if let Some(number) = sharing.locks.finish_inspection(&cx.sink.calls) {
-        request::session(cx, Request::Query(Query::LocksRecorded { number }), SessionPurpose::LocksRecorded);
+    if let Some(number) = locks.finish_inspection(&cx.sink.calls) {
+        cx.requester().session_request(Request::Query(Query::LocksRecorded { number }), SessionPurpose::LocksRecorded);
     }
 }

@@ -1,13 +1,13 @@
 //! Calls that read names and attributes, from the cache if a lease allows, and the replies to namespace calls.
 
-use super::context::{Context, FileData};
 use super::purpose::Purpose;
-use super::{cache, prefetch, request};
+use super::requester::Requester;
+use super::{cache, prefetch};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
 use crate::file::{Files, Space};
 use crate::lease::{Leases, State};
-use crate::namespace::{Changes, Found, NameCache, Walk};
+use crate::namespace::{AccessTimes, Changes, Found, NameCache, Walk};
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_types::limits::BLOCK_BYTES;
@@ -21,7 +21,15 @@ const LIST_ENTRIES: u32 = 512;
 /// The most entries that the service returns at once.
 const LIST_ENTRIES_MAX: u32 = 10_000;
 
-pub(super) fn start(cx: &mut Context, data: &FileData, space: &mut Space, walk: &mut Walk, id: CallId, call: Call) {
+pub(super) fn start(
+    cx: &mut Requester<'_>,
+    files: &Files,
+    atimes: &AccessTimes,
+    space: &mut Space,
+    walk: &mut Walk,
+    id: CallId,
+    call: Call,
+) {
     let mut query = match call.clone() {
         Call::Lookup { parent, name } => Query::Lookup { parent, name },
         Call::GetAttributes { inode } => Query::GetAttributes { inode },
@@ -34,12 +42,12 @@ pub(super) fn start(cx: &mut Context, data: &FileData, space: &mut Space, walk: 
         }
         other => unreachable!("{other:?} is no query"),
     };
-    prefetch::on_query(cx, walk, &query);
+    prefetch::on_query(cx.names, cx.sink.now(), walk, &query);
     if cx.leases.may(Scope::Volume, Rights::CACHE_NAMES, cx.now())
         && let Some(result) = from_cache(cx, &query)
     {
-        cx.leases.note_name_hit();
-        return reply(cx, data, space, id, result);
+        cx.sink.hits.names += u64::from(cx.leases.needs_read_leases());
+        return reply(cx, files, atimes, space, id, result);
     }
     if let Some(directory) = prefetch::listing_for(cx, walk, &query) {
         return cx.sink.calls.park(WaitFor::Listing(directory), id, call);
@@ -55,7 +63,7 @@ pub(super) fn start(cx: &mut Context, data: &FileData, space: &mut Space, walk: 
         }
         *limit = LIST_ENTRIES_MAX.min(*limit);
     }
-    request::query(cx, query, Purpose::Reply(id));
+    cx.query(query, Purpose::Reply(id));
 }
 
 /// Whether a request in flight may have changed an inode. No other host sees that first while the mount has its lease.
@@ -65,25 +73,25 @@ fn is_changing(leases: &Leases, changes: &Changes, inode: InodeId) -> bool {
         && !leases.has(inode, Rights::CHANGE)
 }
 
-fn from_cache(cx: &mut Context, query: &Query) -> Option<Result<Outcome, ClientError>> {
+fn from_cache(cx: &mut Requester<'_>, query: &Query) -> Option<Result<Outcome, ClientError>> {
     let attributes = |names: &mut NameCache, inode| {
         names.attributes(inode).cloned().map(|attributes| Outcome::Attributes { attributes })
     };
     let outcome = match query {
         Query::Lookup { parent, name } => {
             let is_locked = !cx.changes.is_empty() && cx.changes.is_locked(*parent, name);
-            let is_unsettled = is_locked || cx.leases.table.is(*parent, State::Releasing);
+            let is_unsettled = is_locked || cx.leases.is(*parent, State::Releasing);
             if is_unsettled && !cx.leases.covers(*parent, Rights::EXCLUDE_SESSIONS) {
                 return None;
             }
             match cx.names.entry(*parent, name) {
                 Found::Absent => return Some(Err(NamespaceError::NotFound.into())),
-                found => attributes(&mut cx.names, found.inode()?)?,
+                found => attributes(cx.names, found.inode()?)?,
             }
         }
         Query::ReadLink { inode } => Outcome::Bytes(cx.names.target(*inode)?),
         _ if is_changing(&cx.leases, &cx.changes, query.inode()?) => return None,
-        Query::GetAttributes { inode } => attributes(&mut cx.names, *inode)?,
+        Query::GetAttributes { inode } => attributes(cx.names, *inode)?,
         // The product's own attributes change without a recall.
         Query::GetXattr { inode, name } if !name.starts_with(XATTR_PREFIX) => {
             return Some(cx.names.xattr(*inode, name)?.map(Outcome::Bytes).ok_or(NamespaceError::NoAttribute.into()));
@@ -105,8 +113,9 @@ fn from_cache(cx: &mut Context, query: &Query) -> Option<Result<Outcome, ClientE
 
 /// Answers a call with an outcome, and frees the names that it has locked.
 pub(super) fn reply(
-    cx: &mut Context,
-    data: &FileData,
+    cx: &mut Requester<'_>,
+    files: &Files,
+    atimes: &AccessTimes,
     space: &mut Space,
     id: CallId,
     result: Result<Outcome, ClientError>,
@@ -114,7 +123,7 @@ pub(super) fn reply(
     let reply = result.and_then(|mut outcome| {
         if !matches!(outcome, Outcome::Removed { .. } | Outcome::Renamed { .. }) {
             for attributes in outcome.attributes_mut() {
-                cache::show(&cx.leases, data, attributes);
+                cache::show(&cx.leases, files, atimes, attributes);
             }
         }
         Ok(match outcome {
@@ -128,7 +137,7 @@ pub(super) fn reply(
             Outcome::Names(names) => Reply::Names(names),
             Outcome::Usage(usage) => {
                 space.on_shown(&usage);
-                Reply::Usage(with_uncommitted(&data.files, usage))
+                Reply::Usage(with_uncommitted(files, usage))
             }
             Outcome::Locked { in_the_way, .. } => Reply::Locked { granted: in_the_way.is_none() },
             Outcome::Conflict(conflict) => Reply::Conflict(conflict),
@@ -148,7 +157,7 @@ pub(super) fn reply(
         })
     });
     cx.sink.complete(id, reply);
-    cx.changes.unlock_names(&mut cx.sink.calls, id);
+    cx.unlock_names(id);
 }
 
 fn removed(unlinked: Option<Attributes>, orphan: bool) -> Reply {

@@ -8,14 +8,17 @@
 //! ```
 //! The lease stays in use until then, because the writes of a draining lease wait for its release.
 
-use super::context::{Context, Sharing};
+use super::context::Sharing;
 use super::guards;
+use super::requester::Requester;
+use crate::config::Config;
 use crate::effect::Notice;
 use crate::file::{DelayedRecall, File, Files, Guards, Mappings};
-use crate::lease::State;
+use crate::lease::{Leases, State};
 use crate::lock::Locks;
-use crate::sink::Timer;
-use holdfast_types::InodeId;
+use crate::rpc::Cluster;
+use crate::sink::{Sink, Timer};
+use holdfast_types::{InodeId, Instant};
 use holdfast_wire::guard::Guard;
 use holdfast_wire::lock::{Lock, LockKind};
 use std::time::Duration;
@@ -28,44 +31,59 @@ fn has_writers(files: &Files, inode: InodeId) -> bool {
 }
 
 /// Whether a file may yet turn out to be shared memory.
-fn is_watched(cx: &Context, files: &Files, guards: &Guards, inode: InodeId) -> bool {
-    guards::are_available(&cx.config, &cx.metadata)
+fn is_watched(config: &Config, cluster: &Cluster, files: &Files, guards: &Guards, inode: InodeId) -> bool {
+    guards::are_available(config, cluster)
         && has_writers(files, inode)
         && guards.needed(inode) != Some(Guard::SharedMemory)
 }
 
 /// Whether the file's stores show shared memory while the host holds these locks, unless a sync follows.
-fn is_suspect(cx: &Context, files: &Files, sharing: &Sharing, inode: InodeId, held: &[Lock]) -> bool {
+fn is_suspect(
+    config: &Config,
+    cluster: &Cluster,
+    files: &Files,
+    guards: &Guards,
+    mappings: &Mappings,
+    inode: InodeId,
+    held: &[Lock],
+) -> bool {
     let size = files.get(inode).map_or(0, File::length);
-    is_watched(cx, files, &sharing.guards, inode) && sharing.mappings.is_shared_memory(inode, size, held)
+    is_watched(config, cluster, files, guards, inode) && mappings.is_shared_memory(inode, size, held)
 }
 
 /// Whether a file becomes shared memory unless a sync follows in time.
-fn awaits_sync(cx: &Context, files: &Files, sharing: &Sharing, inode: InodeId) -> bool {
+fn awaits_sync(config: &Config, cluster: &Cluster, files: &Files, sharing: &Sharing, inode: InodeId) -> bool {
     sharing.mappings.sync_deadline(inode).is_some()
-        && is_suspect(cx, files, sharing, inode, &sharing.locks.held_on(inode))
+        && is_suspect(config, cluster, files, &sharing.guards, &sharing.mappings, inode, &sharing.locks.held_on(inode))
 }
 
 /// Whether any file does. The release of the volume lease waits for that.
-pub(super) fn any_awaits_sync(cx: &Context, files: &Files, sharing: &Sharing) -> bool {
-    let is_early = |inode| sharing.mappings.sync_deadline(inode).is_some_and(|deadline| cx.now() < deadline);
-    sharing.mappings.inodes().any(|inode| is_early(inode) && awaits_sync(cx, files, sharing, inode))
+pub(super) fn any_awaits_sync(
+    config: &Config,
+    cluster: &Cluster,
+    now: Instant,
+    files: &Files,
+    sharing: &Sharing,
+) -> bool {
+    let is_early = |inode| sharing.mappings.sync_deadline(inode).is_some_and(|deadline| now < deadline);
+    sharing.mappings.inodes().any(|inode| is_early(inode) && awaits_sync(config, cluster, files, sharing, inode))
 }
 
 pub(super) fn on_stored(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     files: &mut Files,
-    sharing: &mut Sharing,
+    guards: &Guards,
+    mappings: &mut Mappings,
     inode: InodeId,
     offset: u64,
     length: u32,
 ) {
-    if !is_watched(cx, files, &sharing.guards, inode) {
+    if !is_watched(cx.config, &cx.metadata.cluster, files, guards, inode) {
         return;
     }
     let last = offset.saturating_add(u64::from(length).saturating_sub(1));
-    if sharing.mappings.on_stored(inode, offset, last, cx.now())
-        && let Some(deadline) = sharing.mappings.sync_deadline(inode)
+    if mappings.on_stored(inode, offset, last, cx.now())
+        && let Some(deadline) = mappings.sync_deadline(inode)
     {
         cx.sink.timer_at(deadline, Timer::File(inode));
     }
@@ -81,7 +99,7 @@ pub(super) fn on_sync(files: &mut Files, mappings: &mut Mappings, inode: InodeId
 
 /// A lock is requested. Returns whether the request must wait until the file's guard is recorded.
 pub(super) fn delay_lock(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     files: &mut Files,
     sharing: &mut Sharing,
     inode: InodeId,
@@ -91,10 +109,10 @@ pub(super) fn delay_lock(
         judge_unlock(&sharing.locks, &mut sharing.mappings, inode);
         return false;
     }
-    if is_watched(cx, files, &sharing.guards, inode) {
+    if is_watched(cx.config, &cx.metadata.cluster, files, &sharing.guards, inode) {
         sharing.mappings.on_lock(inode);
         if sharing.mappings.sync_deadline(inode).is_some() {
-            judge_lock(cx, files, sharing, inode, lock);
+            judge_lock(cx.config, &cx.metadata.cluster, files, sharing, inode, lock);
         }
     }
     // Another host may be waiting for a shared lock, which a downgrade would give it.
@@ -112,7 +130,7 @@ fn judge_unlock(locks: &Locks, mappings: &mut Mappings, inode: InodeId) {
 }
 
 /// A program that downgrades its lock has made all the stores and syncs that it meant to make under it.
-fn judge_lock(cx: &Context, files: &Files, sharing: &mut Sharing, inode: InodeId, lock: &Lock) {
+fn judge_lock(config: &Config, cluster: &Cluster, files: &Files, sharing: &mut Sharing, inode: InodeId, lock: &Lock) {
     let mut held = sharing.locks.held_on(inode);
     if held.is_empty() {
         // The stores were made under locks that are released, or under none. This lock says nothing about them.
@@ -124,21 +142,28 @@ fn judge_lock(cx: &Context, files: &Files, sharing: &mut Sharing, inode: InodeId
     };
     let is_downgrade = lock.kind == Some(LockKind::Shared) && held.extract_if(.., is_replaced).count() > 0;
     held.push(*lock);
-    if is_downgrade && is_suspect(cx, files, sharing, inode, &held) {
+    if is_downgrade && is_suspect(config, cluster, files, &sharing.guards, &sharing.mappings, inode, &held) {
         sharing.guards.set_shared_memory(inode, true);
     }
 }
 
 /// A file's lease is to be released. Returns whether that must wait until [`advance`] says so.
-pub(super) fn delay_recall(cx: &mut Context, files: &Files, mappings: &mut Mappings, inode: InodeId) -> bool {
-    if !cx.config.writes_back_mappings || !cx.leases.table.is(inode, State::Held) || !has_writers(files, inode) {
+pub(super) fn delay_recall(
+    config: &Config,
+    sink: &mut Sink,
+    leases: &Leases,
+    files: &Files,
+    mappings: &mut Mappings,
+    inode: InodeId,
+) -> bool {
+    if !config.writes_back_mappings || !leases.is(inode, State::Held) || !has_writers(files, inode) {
         return false;
     }
     if mappings.delayed_recall(inode).is_none() {
-        let deadline = cx.now() + RECALL_DELAY_MAX;
+        let deadline = sink.now() + RECALL_DELAY_MAX;
         mappings.set_delayed_recall(inode, Some(DelayedRecall { deadline, is_written_back: false }));
-        cx.sink.timer_at(deadline, Timer::File(inode));
-        cx.sink.notify(Notice::WriteBackMappings { inode });
+        sink.timer_at(deadline, Timer::File(inode));
+        sink.notify(Notice::WriteBackMappings { inode });
     }
     true
 }
@@ -151,24 +176,31 @@ pub(super) fn on_written_back(files: &mut Files, mappings: &mut Mappings, inode:
 }
 
 /// Guards a file whose stores no sync has followed in time. Returns whether a delayed recall must begin now.
-pub(super) fn advance(cx: &Context, files: &Files, sharing: &mut Sharing, inode: InodeId) -> bool {
+pub(super) fn advance(
+    config: &Config,
+    cluster: &Cluster,
+    leases: &Leases,
+    now: Instant,
+    files: &Files,
+    sharing: &mut Sharing,
+    inode: InodeId,
+) -> bool {
     if !sharing.mappings.has(inode) {
         return false;
     }
-    let now = cx.now();
     let recall = sharing.mappings.delayed_recall(inode);
-    let is_held = cx.leases.table.is(inode, State::Held);
+    let is_held = leases.is(inode, State::Held);
     if !has_writers(files, inode) {
         sharing.mappings.forget(inode);
         return recall.is_some() && is_held;
     }
     if sharing.mappings.sync_deadline(inode).is_some_and(|deadline| now >= deadline)
-        && awaits_sync(cx, files, sharing, inode)
+        && awaits_sync(config, cluster, files, sharing, inode)
     {
         sharing.guards.set_shared_memory(inode, true);
     }
     let is_due = recall.is_some_and(|recall| {
-        let is_judged = recall.is_written_back && !awaits_sync(cx, files, sharing, inode);
+        let is_judged = recall.is_written_back && !awaits_sync(config, cluster, files, sharing, inode);
         is_judged || now >= recall.deadline
     });
     if is_due {

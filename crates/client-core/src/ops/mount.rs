@@ -35,7 +35,6 @@ impl Mount {
         std::mem::swap(&mut self.writes.losses, &mut old.writes.losses);
         std::mem::swap(&mut self.sharing.guards, &mut old.sharing.guards);
         self.sharing.guards.on_session_ended();
-        self.cx.leases.hits = old.cx.leases.hits;
         self.cx.sink.end_session();
         old
     }

@@ -1,20 +1,21 @@
 //! Creates and opens, and the service's record of them.
 
-use super::context::{Context, FileData, Writes};
+use super::context::FileData;
 use super::purpose::{OpenCall, Purpose};
-use super::{async_ops, cache, lookup, open_wait, request};
+use super::requester::Requester;
+use super::{async_ops, cache, lookup, open_wait};
 use crate::call::{Call, CallId, HandleId, OpenMode, Reopened, Reply};
 use crate::error::ClientError;
-use crate::file::{File, Files, RECORD_AFTER, Record};
+use crate::file::{Buffer, File, Files, Pages, RECORD_AFTER, Record, Space};
 use crate::journal::Counter;
 use crate::lease::{Leases, State};
-use crate::sink::{Timer, WaitFor};
+use crate::namespace::{NameCache, Staging};
+use crate::sink::{Sink, Timer, WaitFor};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
-use holdfast_wire::resume::Use;
 
 /// When a create was answered.
 #[derive(Clone, Copy)]
@@ -25,39 +26,46 @@ pub(super) struct Answered {
     pub cache_epoch: u64,
 }
 
-pub(super) fn create(cx: &mut Context, data: &mut FileData, writes: &mut Writes, id: CallId, call: Call) {
+pub(super) fn create(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    space: &mut Space,
+    staging: &mut Staging,
+    id: CallId,
+    call: Call,
+) {
     if let Call::CreateUnnamed { parent, mode, umask, uid, gid, .. } = call {
         let mutation = Mutation::CreateUnnamed { parent, mode, umask, uid, gid };
-        return request::mutate(cx, mutation, Purpose::Create(id, Box::new(call)));
+        return cx.mutate(mutation, Purpose::Create(id, Box::new(call)));
     }
-    if cx.leases.table.is(Scope::Volume, State::Releasing) && matches!(call, Call::Create { open: Some(_), .. }) {
+    if cx.leases.is(Scope::Volume, State::Releasing) && matches!(call, Call::Create { open: Some(_), .. }) {
         // The release does not list the file, and a create that overtook it would not be recorded either.
         return cx.sink.calls.park(WaitFor::VolumeRelease, id, call);
     }
-    let Some(call) = cx.changes.lock_names(&mut cx.sink.calls, id, call) else { return };
+    let Some(call) = cx.lock_names(id, call) else { return };
     let Call::Create { parent, name, node, mode, umask, uid, gid, exclusive, open } = call.clone() else { return };
     let open = open.map(|mode| mode.access());
     let mutation = Mutation::Create { parent, name, node, mode, umask, uid, gid, exclusive, open };
-    match (async_ops::try_answer(cx, data, &mut writes.staging, id, &mutation), open) {
+    match (async_ops::try_answer(cx, data, staging, id, &mutation), open) {
         (Some(outcome), Some(_)) => {
             let answered = Answered { at: LogIndex(0), cache_epoch: cx.leases.cache_epoch() };
             on_created(cx, &mut data.files, id, call, answered, Ok(outcome));
         }
-        (Some(outcome), None) => lookup::reply(cx, data, &mut writes.space, id, Ok(outcome)),
-        (None, Some(_)) => request::mutate(cx, mutation, Purpose::Create(id, Box::new(call))),
-        (None, None) => request::mutate(cx, mutation, Purpose::Reply(id)),
+        (Some(outcome), None) => lookup::reply(cx, &data.files, &data.atimes, space, id, Ok(outcome)),
+        (None, Some(_)) => cx.mutate(mutation, Purpose::Create(id, Box::new(call))),
+        (None, None) => cx.mutate(mutation, Purpose::Reply(id)),
     }
 }
 
 pub(super) fn on_created(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     files: &mut Files,
     id: CallId,
     call: Call,
     answered: Answered,
     result: Result<Outcome, ClientError>,
 ) {
-    cx.changes.unlock_names(&mut cx.sink.calls, id);
+    cx.unlock_names(id);
     let (mode, is_unnamed) = match call {
         Call::Create { open: Some(mode), .. } => (mode, false),
         Call::CreateUnnamed { open, .. } => (open, true),
@@ -77,7 +85,7 @@ pub(super) fn on_created(
     let inode = attributes.inode;
     let is_old = answered.cache_epoch != cx.leases.cache_epoch();
     let is_leased = cx.leases.has(inode, Rights::TRACK_OPENS) || cx.log.is_creating(inode);
-    let file = cache::file(cx, files, &attributes, answered.at);
+    let file = cache::file(&cx.leases, cx.sink.now(), files, &attributes, answered.at);
     if file.open.is_closing() {
         // The file existed. The close may undo this open's record, so the call starts again after it.
         return cx.sink.calls.park(WaitFor::File(inode), id, call);
@@ -99,7 +107,7 @@ pub(super) fn on_created(
             cx.names.open(inode);
         }
         if mode.write && !new {
-            cx.leases.note_use(inode, Use::Write);
+            cx.note_writer(inode);
         }
         let handle = Some(add_handle(cx, files, &mut attributes, answered.at, mode));
         cx.sink.complete(id, Ok(Reply::Created { attributes, new, handle }));
@@ -107,7 +115,7 @@ pub(super) fn on_created(
 }
 
 pub(super) fn on_created_opened(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     files: &mut Files,
     id: CallId,
     call: Call,
@@ -123,12 +131,19 @@ pub(super) fn on_created_opened(
     on_created(cx, files, id, call, answered, result);
 }
 
-pub(super) fn open(cx: &mut Context, files: &mut Files, id: CallId, inode: InodeId, mode: OpenMode) {
+pub(super) fn open(cx: &mut Requester<'_>, files: &mut Files, id: CallId, inode: InodeId, mode: OpenMode) {
     open_or_ask(cx, files, id, inode, mode, !mode.write && cx.leases.may(inode, Rights::CACHE_NAMES, cx.now()));
 }
 
 /// `may_get_lease`: a query may bring a read lease, which spares the open and the close a commit each.
-fn open_or_ask(cx: &mut Context, files: &mut Files, id: CallId, inode: InodeId, mode: OpenMode, may_get_lease: bool) {
+fn open_or_ask(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    id: CallId,
+    inode: InodeId,
+    mode: OpenMode,
+    may_get_lease: bool,
+) {
     let now = cx.now();
     let file = files.get(inode);
     if cx.changes.is_removing(inode) && !files.is_open(inode) {
@@ -144,7 +159,7 @@ fn open_or_ask(cx: &mut Context, files: &mut Files, id: CallId, inode: InodeId, 
         && let Some((attributes, at)) = cx.names.attributes_at(inode)
     {
         if mode.write {
-            cx.leases.table.used(inode, now);
+            cx.keep_lease(inode);
         }
         return finish(cx, files, id, attributes, at, mode);
     }
@@ -157,7 +172,7 @@ fn open_or_ask(cx: &mut Context, files: &mut Files, id: CallId, inode: InodeId, 
     }
     if may_get_lease || needs_no_record(&cx.leases, files, inode, mode) {
         files.begin_open(inode);
-        request::attributes(cx, inode, Purpose::Open(OpenCall { id, inode, mode }));
+        cx.attributes(inode, Purpose::Open(OpenCall { id, inode, mode }));
     } else {
         send_open(cx, files, inode, mode.access(), Purpose::Open(OpenCall { id, inode, mode }));
     }
@@ -171,13 +186,13 @@ fn needs_no_record(leases: &Leases, files: &Files, inode: InodeId, mode: OpenMod
     files.get(inode).is_some_and(|file| file.open.covers(mode.write))
 }
 
-pub(super) fn send_open(cx: &mut Context, files: &mut Files, inode: InodeId, access: Access, purpose: Purpose) {
+pub(super) fn send_open(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId, access: Access, purpose: Purpose) {
     files.begin_open(inode);
-    request::mutate(cx, Mutation::Open { inode, access }, purpose);
+    cx.mutate(Mutation::Open { inode, access }, purpose);
 }
 
 pub(super) fn on_opened(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     files: &mut Files,
     call: OpenCall,
     is_mutation: bool,
@@ -196,7 +211,7 @@ pub(super) fn on_opened(
     };
     let is_recorded = is_mutation && attributes.kind == FileKind::File;
     if is_recorded {
-        cache::file(cx, files, &attributes, at).open.note(Record::Yes, mode.write);
+        cache::file(&cx.leases, cx.sink.now(), files, &attributes, at).open.note(Record::Yes, mode.write);
     }
     match cx.sink.calls.is_pending(id) {
         true if is_recorded || needs_no_record(&cx.leases, files, inode, mode) => {
@@ -208,7 +223,14 @@ pub(super) fn on_opened(
     }
 }
 
-fn finish(cx: &mut Context, files: &mut Files, id: CallId, mut attributes: Attributes, at: LogIndex, mode: OpenMode) {
+fn finish(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    id: CallId,
+    mut attributes: Attributes,
+    at: LogIndex,
+    mode: OpenMode,
+) {
     match attributes.kind {
         FileKind::File => {}
         FileKind::Directory => return cx.sink.fail(id, NamespaceError::IsDirectory),
@@ -217,7 +239,7 @@ fn finish(cx: &mut Context, files: &mut Files, id: CallId, mut attributes: Attri
     let inode = attributes.inode;
     let handle = add_handle(cx, files, &mut attributes, at, mode);
     if mode.write {
-        cx.leases.note_use(inode, Use::Write);
+        cx.note_writer(inode);
         if attributes.size == 0
             && attributes.mtime == attributes.btime
             && let Some(file) = files.get_mut(inode)
@@ -235,7 +257,7 @@ fn finish(cx: &mut Context, files: &mut Files, id: CallId, mut attributes: Attri
 
 /// Also adds the local writes to `attributes`.
 fn add_handle(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     files: &mut Files,
     attributes: &mut Attributes,
     at: LogIndex,
@@ -246,7 +268,7 @@ fn add_handle(
     if mode.write {
         cx.names.end_data_lease(inode);
     }
-    cache::file(cx, files, attributes, at).show(attributes);
+    cache::file(&cx.leases, cx.sink.now(), files, attributes, at).show(attributes);
     files.add_handle(Reopened { handle, inode, mode }, cx.sink.now());
     handle
 }
@@ -254,7 +276,7 @@ fn add_handle(
 // ---- opens under a read lease ----
 
 /// Reports an open that the service does not know of, and that no release will report. Returns whether there is one.
-pub(super) fn record(cx: &mut Context, files: &mut Files, inode: InodeId) -> bool {
+pub(super) fn record(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId) -> bool {
     let is_due = |file: &&mut File| file.is_unrecorded() && !cx.leases.covers(inode, Rights::OPEN);
     let Some(file) = files.get_mut(inode).filter(is_due) else { return false };
     if file.open.begin_record() {
@@ -263,17 +285,25 @@ pub(super) fn record(cx: &mut Context, files: &mut Files, inode: InodeId) -> boo
     true
 }
 
-pub(super) fn on_recorded(cx: &mut Context, data: &mut FileData, inode: InodeId, result: Result<Outcome, ClientError>) {
-    data.files.end_open(inode);
-    let Some(file) = data.files.get_mut(inode) else { return };
+pub(super) fn on_recorded(
+    sink: &mut Sink,
+    names: &mut NameCache,
+    files: &mut Files,
+    pages: &mut Pages,
+    buffer: &mut Buffer,
+    inode: InodeId,
+    result: Result<Outcome, ClientError>,
+) {
+    files.end_open(inode);
+    let Some(file) = files.get_mut(inode) else { return };
     file.open.end_record();
     match result {
         Ok(Outcome::Attributes { .. }) => file.open.note(Record::Yes, false),
-        Err(ClientError::Namespace(_)) => cache::on_gone(&mut cx.names, data, inode),
+        Err(ClientError::Namespace(_)) => cache::on_gone(names, files, pages, buffer, inode),
         // The open policy has changed, and another host has the file open.
         Ok(_) | Err(_) => {
-            file.open.postpone_record(cx.sink.now());
-            cx.sink.timer_in(RECORD_AFTER, Timer::File(inode));
+            file.open.postpone_record(sink.now());
+            sink.timer_in(RECORD_AFTER, Timer::File(inode));
         }
     }
 }

@@ -3,34 +3,41 @@
 //! A pause parks the changing calls that start, or start again. Those that are further along finish. Everything else
 //! goes on, because a peer's drain may wait for this mount to release a lease.
 
-use super::context::{Context, Writes};
 use super::purpose::{FilePurpose, Purpose, SessionPurpose};
-use super::request;
+use super::requester::Requester;
 use crate::call::CallId;
 use crate::compat::Renewal;
+use crate::config::Config;
 use crate::effect::Notice;
 use crate::file::{File, Files, Then};
 use crate::journal::SESSION;
+use crate::lease::Session;
 use crate::pause::{Pause, SnapshotFlush};
 use crate::rpc::backoff;
-use crate::sink::{Timer, WaitFor};
+use crate::sink::{Sink, Timer, WaitFor};
 use holdfast_types::InjectedBug;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 
 /// Follows what the answer to a renewal asks for a snapshot.
-pub(super) fn on_renewal(cx: &mut Context, files: &mut Files, writes: &mut Writes, renewal: &Renewal) {
+pub(super) fn on_renewal(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    snapshot_flush: &mut SnapshotFlush,
+    pause: &mut Pause,
+    renewal: &Renewal,
+) {
     // A new worker does not have the buffered writes yet.
-    if let Some(event) = renewal.flush.filter(|number| !cx.is_recovering() && writes.snapshot_flush.begin(*number)) {
+    if let Some(event) = renewal.flush.filter(|number| !cx.is_recovering() && snapshot_flush.begin(*number)) {
         if cx.config.kernel_write_back {
             cx.sink.notify(Notice::WriteBack { event })
         } else {
-            flush(files, &mut writes.snapshot_flush, event)
+            flush(files, snapshot_flush, event)
         }
     }
-    let held_calls = writes.pause.holds_calls();
-    writes.pause.on_renewal(renewal.pause);
-    match (held_calls, writes.pause.holds_calls()) {
+    let held_calls = pause.holds_calls();
+    pause.on_renewal(renewal.pause);
+    match (held_calls, pause.holds_calls()) {
         (false, true) => files.touch_where(has_changes),
         (true, false) => cx.sink.calls.wake(&WaitFor::Unpause),
         (false, false) | (true, true) => {}
@@ -48,22 +55,22 @@ pub(crate) fn flush(files: &mut Files, snapshot_flush: &mut SnapshotFlush, event
 }
 
 /// Tells the leader how far the mount is. No call may be ready, and no file touched.
-pub(super) fn settle(cx: &mut Context, files: &Files, writes: &mut Writes) {
-    if let Some(number) = writes.snapshot_flush.finish() {
+pub(super) fn settle(cx: &mut Requester<'_>, files: &Files, snapshot_flush: &mut SnapshotFlush, pause: &mut Pause) {
+    if let Some(number) = snapshot_flush.finish() {
         // Like any query about the whole volume, it waits for the asynchronous operations before it.
-        request::session(cx, Request::Query(Query::Flushed { number }), SessionPurpose::Flushed);
+        cx.session_request(Request::Query(Query::Flushed { number }), SessionPurpose::Flushed);
     }
-    if writes.pause.is_draining() && (is_drained(cx, files) || cx.config.bugs.has(InjectedBug::PausedBeforeFlush)) {
-        writes.pause.on_drained(&mut cx.sink.journal);
+    if pause.is_draining() && (is_drained(cx, files) || cx.config.bugs.has(InjectedBug::PausedBeforeFlush)) {
+        pause.on_drained(&mut cx.sink.journal);
     }
     if cx.session.is_attached()
-        && let Some(number) = writes.pause.begin_report()
+        && let Some(number) = pause.begin_report()
     {
-        request::session(cx, Request::Query(Query::Paused { number }), SessionPurpose::Paused);
+        cx.session_request(Request::Query(Query::Paused { number }), SessionPurpose::Paused);
     }
 }
 
-fn is_drained(cx: &Context, files: &Files) -> bool {
+fn is_drained(cx: &Requester<'_>, files: &Files) -> bool {
     !cx.is_recovering()
         && cx.log.is_empty()
         && !cx.metadata.requests().any(|pending| leads_to_change(&pending.request, &pending.tag.purpose))
@@ -109,20 +116,22 @@ fn leads_to_change(request: &Request, purpose: &Purpose) -> bool {
 }
 
 pub(super) fn on_answer(
-    cx: &mut Context,
+    config: &Config,
+    sink: &mut Sink,
+    session: &mut Session,
     files: &mut Files,
     pause: &mut Pause,
     result: Result<Response, MetadataError>,
 ) {
     let Ok(Response::Outcome(Outcome::Unpaused { map_min })) = result else {
-        let delay = backoff(&mut cx.sink, 4);
-        return cx.sink.timer_in(delay, Timer::ReportPause);
+        let delay = backoff(sink, 4);
+        return sink.timer_in(delay, Timer::ReportPause);
     };
-    if !cx.config.bugs.has(InjectedBug::PauseMapForgotten) {
-        cx.session.require_map(map_min);
-        cx.sink.journal.put(SESSION, cx.session.record());
+    if !config.bugs.has(InjectedBug::PauseMapForgotten) {
+        session.require_map(map_min);
+        sink.journal.put(SESSION, session.record());
     }
-    pause.on_unpaused(&mut cx.sink.journal);
+    pause.on_unpaused(&mut sink.journal);
     files.touch_where(has_changes);
-    cx.sink.calls.wake(&WaitFor::Unpause);
+    sink.calls.wake(&WaitFor::Unpause);
 }

@@ -2,13 +2,12 @@
 //!
 //! Only a directory whose attributes are cached is listed. The mount has a lease on it, so the listing recalls nothing.
 
-use super::context::Context;
 use super::purpose::Purpose;
-use super::request;
-use crate::lease::Wait;
+use super::requester::Requester;
+use crate::lease::{Demand, Leases, Wait};
 use crate::namespace::{NameCache, Walk};
 use crate::sink::WaitFor;
-use holdfast_types::InodeId;
+use holdfast_types::{InodeId, Instant};
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::namespace::{Attributes, FileKind, Query};
 
@@ -22,14 +21,14 @@ const ENTRIES_PER_LOOKUP: u64 = 128;
 const AHEAD_ENTRIES_MAX: u64 = 512;
 
 /// Follows a call's query, whether or not the cache has answered it.
-pub(super) fn on_query(cx: &Context, walk: &mut Walk, query: &Query) {
+pub(super) fn on_query(names: &NameCache, now: Instant, walk: &mut Walk, query: &Query) {
     let (directory, is_visit) = match *query {
-        Query::Lookup { parent, .. } => (parent, walk.on_lookup(parent, cx.sink.now())),
-        Query::ReadDirectory { inode, after: 0, .. } => (inode, walk.on_listing(inode, cx.sink.now())),
+        Query::Lookup { parent, .. } => (parent, walk.on_lookup(parent, now)),
+        Query::ReadDirectory { inode, after: 0, .. } => (inode, walk.on_listing(inode, now)),
         _ => return,
     };
     if is_visit {
-        find_subdirectories(&cx.names, walk, directory);
+        find_subdirectories(names, walk, directory);
     }
 }
 
@@ -42,32 +41,40 @@ pub(super) fn find_subdirectories(names: &NameCache, walk: &mut Walk, directory:
 
 /// Returns the directory whose listing a query that has missed the cache should wait for. A lookup does not go on
 /// beside the listing, because a change that followed its reply would outdate that.
-pub(super) fn listing_for(cx: &mut Context, walk: &mut Walk, query: &Query) -> Option<InodeId> {
+pub(super) fn listing_for(cx: &mut Requester<'_>, walk: &mut Walk, query: &Query) -> Option<InodeId> {
     let (Query::Lookup { parent: inode, .. } | Query::ReadDirectory { inode, .. }) = *query else { return None };
-    if !walk.is_in_flight(inode) && matches!(query, Query::Lookup { .. }) && saves_lookups(cx, walk, inode) {
-        cx.leases.demand.pause(inode, Wait::Unlisted, cx.sink.now());
+    if !walk.is_in_flight(inode)
+        && matches!(query, Query::Lookup { .. })
+        && saves_lookups(&cx.leases, cx.demand, cx.names, cx.sink.now(), walk, inode)
+    {
+        cx.demand.pause(inode, Wait::Unlisted, cx.sink.now());
         list(cx, walk, inode, 0);
     }
     walk.is_in_flight(inode).then_some(inode)
 }
 
 /// Whether enough lookups in a row have missed, or are about to, to outweigh a listing.
-fn saves_lookups(cx: &Context, walk: &Walk, inode: InodeId) -> bool {
-    let now = cx.now();
-    let demand = &cx.leases.demand;
-    let Some(size) = cx.names.peek(inode).map(|known| known.size) else { return false };
-    if size <= ENTRIES_PER_LOOKUP && walk.is_active(now) && !cx.names.is_complete(inode) {
+fn saves_lookups(
+    leases: &Leases,
+    demand: &Demand,
+    names: &NameCache,
+    now: Instant,
+    walk: &Walk,
+    inode: InodeId,
+) -> bool {
+    let Some(size) = names.peek(inode).map(|known| known.size) else { return false };
+    if size <= ENTRIES_PER_LOOKUP && walk.is_active(now) && !names.is_complete(inode) {
         return !demand.is_paused(inode, Wait::Unlisted, now);
     }
     // Creates need to know the free names of a leased directory, however small it is.
-    let is_worth = size >= LISTED_MIN || (cx.leases.needs_read_leases() && cx.leases.has(inode, Rights::CHANGE));
+    let is_worth = size >= LISTED_MIN || (leases.needs_read_leases() && leases.has(inode, Rights::CHANGE));
     let streak = u64::from(demand.streak(inode, Wait::Unlisted, now));
-    let fits = size <= LISTED_MAX.max(cx.names.listing_entries_max() as u64);
+    let fits = size <= LISTED_MAX.max(names.listing_entries_max() as u64);
     is_worth && fits && streak >= 3 + size / ENTRIES_PER_LOOKUP
 }
 
 /// Sends the listings that a walk has paid for.
-pub(super) fn advance(cx: &mut Context, walk: &mut Walk) {
+pub(super) fn advance(cx: &mut Requester<'_>, walk: &mut Walk) {
     while cx.leases.may(Scope::Volume, Rights::CACHE_NAMES, cx.now()) {
         let is_small = |known: &Attributes| known.size <= AHEAD_ENTRIES_MAX;
         let is_wanted = |inode| {
@@ -78,15 +85,15 @@ pub(super) fn advance(cx: &mut Context, walk: &mut Walk) {
     }
 }
 
-fn list(cx: &mut Context, walk: &mut Walk, inode: InodeId, after: u64) {
+fn list(cx: &mut Requester<'_>, walk: &mut Walk, inode: InodeId, after: u64) {
     let size = cx.names.peek(inode).map_or(0, |known| known.size);
     let limit = if size <= LISTED_MAX { 2 * size + LISTED_MIN } else { LISTED_MAX } as u32;
     walk.on_sent(inode);
-    request::query(cx, Query::ReadDirectory { inode, after, limit, plus: true }, Purpose::Listing(inode, after));
+    cx.query(Query::ReadDirectory { inode, after, limit, plus: true }, Purpose::Listing(inode, after));
 }
 
 /// Asks for the next page if the cache has kept the one that follows `after`, and wakes the calls that waited.
-pub(super) fn on_listed(cx: &mut Context, walk: &mut Walk, inode: InodeId, after: u64) {
+pub(super) fn on_listed(cx: &mut Requester<'_>, walk: &mut Walk, inode: InodeId, after: u64) {
     walk.on_answer(inode);
     let has_pages = cx.names.peek(inode).is_some_and(|known| known.size > LISTED_MAX);
     let goes_on = has_pages && cx.leases.may(inode, Rights::CACHE_NAMES, cx.now());

@@ -4,6 +4,7 @@ use crate::call::{Call, CallId, HandleId, OpenMode};
 use crate::effect::Reason;
 use crate::file::{Commit, Question};
 use crate::journal::Origin;
+use crate::lease::{Leases, State};
 use crate::lock::LockCall;
 use crate::namespace::Changed;
 use crate::rpc::Tag;
@@ -183,7 +184,7 @@ impl Purpose {
 
     /// Renewals keep the session alive, other hosts wait for releases and for what holds those up, and long polls must
     /// be in place when their event comes. There are few of each at a time.
-    pub fn is_urgent(&self) -> bool {
+    pub fn is_urgent(&self, leases: &Leases) -> bool {
         use SessionPurpose::{Flushed, Paused, PollRecalls, RecoveryRenew, Release, Renew, ReportUses};
         matches!(
             self,
@@ -197,8 +198,36 @@ impl Purpose {
                 | Self::AwaitLock(_)
                 | Self::AwaitOpen(..)
                 | Self::File(_, FilePurpose::AwaitTrim)
-        )
+        ) || is_recalled(leases, self.file())
     }
+
+    /// The one call that waits for the answer, if the request is made for a single call.
+    fn call(&self) -> Option<CallId> {
+        match *self {
+            Self::Reply(id)
+            | Self::Done(id)
+            | Self::Create(id, _)
+            | Self::OpenCreated(id, _)
+            | Self::Open(OpenCall { id, .. })
+            | Self::AwaitOpen(id, _)
+            | Self::Guard { caller: Some((id, _)), .. }
+            | Self::RenameSource(id, _)
+            | Self::RemovalTarget(id, _)
+            | Self::Remove(id, _)
+            | Self::Truncate(id, _)
+            | Self::Size(id, _)
+            | Self::LockTarget(id, _)
+            | Self::Lock(LockCall { id, .. })
+            | Self::AwaitLock(LockCall { id, .. })
+            | Self::File(_, FilePurpose::Set { id, .. }) => Some(id),
+            _ => None,
+        }
+    }
+}
+
+/// Whether other hosts may be waiting for a file.
+fn is_recalled(leases: &Leases, file: Option<InodeId>) -> bool {
+    file.is_some_and(|inode| leases.is(inode, State::Draining))
 }
 
 /// A purpose, and the circumstances in which its request began.
@@ -232,11 +261,16 @@ impl Tag for Tagged {
         }
     }
 
+    fn waiter(&self) -> Option<CallId> {
+        self.purpose.call()
+    }
+
     fn reason(&self, request: &Request) -> Reason {
         match &self.purpose {
             Purpose::Session(purpose) => purpose.reason(request),
             Purpose::AwaitOpen(..) | Purpose::AwaitLock(_) => Reason::AwaitProgram,
             Purpose::File(_, FilePurpose::AwaitTrim) => Reason::AwaitEvent,
+            Purpose::AsyncBatch => Reason::AsyncBatch,
             _ => Reason::Namespace,
         }
     }
@@ -269,6 +303,10 @@ pub(crate) enum StoragePurpose {
 }
 
 impl StoragePurpose {
+    pub fn is_urgent(&self, leases: &Leases) -> bool {
+        is_recalled(leases, self.file())
+    }
+
     /// The file whose release waits for it.
     pub fn file(&self) -> Option<InodeId> {
         match *self {

@@ -4,9 +4,10 @@
 //! asks the service whether the file was truncated meanwhile. If so the read starts again, because it may have found
 //! bytes that another host has written above the cut and not committed.
 
-use super::context::{Context, FileData};
+use super::context::FileData;
 use super::purpose::{Purpose, StoragePurpose};
-use super::{atime, cache, request, seek};
+use super::requester::Requester;
+use super::{atime, cache, chunks, seek};
 use crate::call::{Call, CallId, Data, Reply};
 use crate::error::ClientError;
 use crate::file::{Files, Read, ReadCall, SeekCall, Then, View};
@@ -31,12 +32,12 @@ fn admit(sink: &mut Sink, files: &mut Files, id: CallId, call: Call) -> Option<(
 }
 
 /// Starts a read or a search.
-pub(super) fn start(cx: &mut Context, data: &mut FileData, id: CallId, call: Call) {
-    let Some((inode, call)) = admit(&mut cx.sink, &mut data.files, id, call) else { return };
+pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, call: Call) {
+    let Some((inode, call)) = admit(cx.sink, &mut data.files, id, call) else { return };
     let now = cx.now();
     let caches_all = cx.leases.may(inode, Rights::CACHE_ALL, now);
     if let Call::Read { handle, offset, length } = call {
-        let lease = cache::data_lease(cx, data, inode);
+        let lease = cache::data_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode);
         if caches_all || lease.is_some() {
             return begin(cx, data, id, ReadCall { handle, offset, length }, lease, false);
         }
@@ -46,7 +47,7 @@ pub(super) fn start(cx: &mut Context, data: &mut FileData, id: CallId, call: Cal
             && cx.leases.is_contended(inode);
         if lacks_lease && !file.open.has_writers() && file.poll.take_turn(now) {
             // The other hosts may have stopped writing.
-            return request::attributes(cx, inode, Purpose::Size(id, Box::new(call)));
+            return cx.attributes(inode, Purpose::Size(id, Box::new(call)));
         }
         // The old size will do within the file, unless a trim is pending. An unrecorded open does not keep other hosts
         // from getting a write lease once the read lease has expired.
@@ -55,18 +56,18 @@ pub(super) fn start(cx: &mut Context, data: &mut FileData, id: CallId, call: Cal
             return begin(cx, data, id, ReadCall { handle, offset, length }, None, true);
         }
     }
-    if caches_all || cache::refresh_from_lease(cx, data, inode) {
+    if caches_all || cache::refresh_from_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode) {
         on_size(cx, data, id, call);
     } else {
-        request::attributes(cx, inode, Purpose::Size(id, Box::new(call)));
+        cx.attributes(inode, Purpose::Size(id, Box::new(call)));
     }
 }
 
 /// Continues a read or a search whose file has just been refreshed.
-pub(super) fn on_size(cx: &mut Context, data: &mut FileData, id: CallId, call: Call) {
-    match cx.sink.calls.is_pending(id).then(|| admit(&mut cx.sink, &mut data.files, id, call)).flatten() {
+pub(super) fn on_size(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, call: Call) {
+    match cx.sink.calls.is_pending(id).then(|| admit(cx.sink, &mut data.files, id, call)).flatten() {
         Some((inode, Call::Read { handle, offset, length })) => {
-            let lease = cache::data_lease(cx, data, inode);
+            let lease = cache::data_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode);
             begin(cx, data, id, ReadCall { handle, offset, length }, lease, false);
         }
         // Storage would report the lost bytes as a hole, which a copy skips.
@@ -78,7 +79,14 @@ pub(super) fn on_size(cx: &mut Context, data: &mut FileData, id: CallId, call: C
     }
 }
 
-fn begin(cx: &mut Context, data: &mut FileData, id: CallId, request: ReadCall, lease: Option<u64>, is_size_old: bool) {
+fn begin(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    id: CallId,
+    request: ReadCall,
+    lease: Option<u64>,
+    is_size_old: bool,
+) {
     let ReadCall { handle, offset, length } = request;
     let cache_epoch = cx.leases.cache_epoch();
     let (file, _, stream) = data.files.by_handle(handle).expect("admitted");
@@ -97,16 +105,16 @@ fn begin(cx: &mut Context, data: &mut FileData, id: CallId, request: ReadCall, l
     if is_cached {
         data.reads.read_ahead(file, view, stream, &data.pages, offset, end);
     }
-    atime::on_read(cx, data, handle);
+    atime::on_read(cx, &data.files, &mut data.atimes, handle);
     if let Some(read) = done {
-        cx.leases.hits.reads += u64::from(lease.is_some());
-        finish(&mut cx.sink, &mut data.files, read);
+        cx.sink.hits.reads += u64::from(lease.is_some());
+        finish(cx.sink, &mut data.files, read);
     }
     for (fetch, start, end) in data.reads.take_unsent() {
         let base = data.files.get(inode).expect("a handle keeps its file").base();
         let chunk = cx.session.chunk(base, ChunkIndex(start / CHUNK_BYTES));
         let op = ChunkOp::Read { chunk, offset: (start % CHUNK_BYTES) as u32, length: (end - start) as u32 };
-        request::chunk(cx, data, inode, chunk.index, op, Vec::new(), StoragePurpose::Fetch(fetch));
+        chunks::request(cx, data, inode, chunk.index, op, Vec::new(), StoragePurpose::Fetch(fetch));
     }
 }
 
@@ -122,7 +130,7 @@ fn finish(sink: &mut Sink, files: &mut Files, read: Read) {
 
 /// `group` and `epoch` name the view in which the answer was given.
 pub(super) fn on_fetched(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     number: u64,
     group: GroupId,
@@ -151,35 +159,37 @@ pub(super) fn on_fetched(
         on_filled(cx, data, read);
     }
     let is_current = data.files.get(inode).is_some_and(|file| file.base().generation == fetch.generation);
-    let is_leased =
-        cx.leases.has(inode, Rights::CACHE_ALL) || (lease.is_some() && cache::data_lease(cx, data, inode) == lease);
+    let is_leased = cx.leases.has(inode, Rights::CACHE_ALL)
+        || (lease.is_some()
+            && cache::data_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode) == lease);
     if fetch.view.is_cached && fetch.view.cache_epoch == cx.leases.cache_epoch() && is_leased && is_current {
         fetch.cache(&mut data.pages);
     }
 }
 
-fn on_filled(cx: &mut Context, data: &mut FileData, number: u64) {
+fn on_filled(cx: &mut Requester<'_>, data: &mut FileData, number: u64) {
     let Some(read) = data.reads.get(number) else { return };
     let inode = read.inode;
     let lease = read.lease;
     if read.needs_check() {
-        return match cache::refresh_from_lease(cx, data, inode) {
+        return match cache::refresh_from_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode) {
             true => on_checked(cx, data, number, Ok(())),
-            false => request::attributes(cx, inode, Purpose::ReadCheck(number)),
+            false => cx.attributes(inode, Purpose::ReadCheck(number)),
         };
     }
     // After a recall, some bytes may be from before another host's write and some from after it.
-    let holds = lease.is_none() || cache::data_lease(cx, data, inode) == lease;
+    let holds =
+        lease.is_none() || cache::data_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode) == lease;
     let Some(read) = data.reads.take(number) else { return };
     data.files.touch(inode);
-    if holds { finish(&mut cx.sink, &mut data.files, read) } else { cx.sink.calls.restart(read.id, read.call()) }
+    if holds { finish(cx.sink, &mut data.files, read) } else { cx.sink.calls.restart(read.id, read.call()) }
 }
 
-pub(super) fn on_checked(cx: &mut Context, data: &mut FileData, number: u64, result: Result<(), ClientError>) {
+pub(super) fn on_checked(cx: &mut Requester<'_>, data: &mut FileData, number: u64, result: Result<(), ClientError>) {
     let Some(read) = data.reads.take(number) else { return };
     let is_confirmed = data.files.touch(read.inode).is_some_and(|file| read.is_confirmed_by(file.base()));
     match result {
-        Ok(()) if is_confirmed => finish(&mut cx.sink, &mut data.files, read),
+        Ok(()) if is_confirmed => finish(cx.sink, &mut data.files, read),
         Ok(()) => on_size(cx, data, read.id, read.call()),
         Err(error) => cx.sink.fail(read.id, error),
     }

@@ -1,22 +1,30 @@
 //! Carries out the leader's recalls. A read lease ends at once, and any other lease begins to drain.
 
-use super::context::{Context, FileData, Sharing};
+use super::context::{Context, FileData};
 use super::{guards, lease, mappings, open};
 use crate::effect::Expired;
-use crate::file::{File, Files, Guards};
+use crate::file::{File, Files, Guards, Mappings, Pages};
 use crate::lease::WhenRecalled;
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::lease::{BATCH_MAX, Recall, Rights, Scope};
 use holdfast_wire::namespace::FileKind;
 
 /// Carries out a recall from an answer that holds at `at`.
-pub(super) fn carry_out(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing, recall: &Recall, at: LogIndex) {
+pub(super) fn carry_out(
+    cx: &mut Context,
+    data: &mut FileData,
+    guards: &mut Guards,
+    mappings: &mut Mappings,
+    recall: &Recall,
+    at: LogIndex,
+) {
     match recall.scope {
-        _ if recall.is_of_read_lease() => drop_read_lease(cx, data, &mut sharing.guards, recall, at),
+        _ if recall.is_of_read_lease() => drop_read_lease(cx, &mut data.files, &mut data.pages, guards, recall, at),
         Scope::Volume => _ = lease::drain(cx, data, recall.scope, recall.seq),
         // Each renewal repeats the recall of an inode's lease, so it can wait.
         Scope::Inode(inode)
-            if cx.is_recovering() || mappings::delay_recall(cx, &data.files, &mut sharing.mappings, inode) => {}
+            if cx.is_recovering()
+                || mappings::delay_recall(&cx.config, &mut cx.sink, &cx.leases, &data.files, mappings, inode) => {}
         Scope::Inode(inode) => {
             if lease::drain(cx, data, recall.scope, recall.seq) == WhenRecalled::InUse {
                 give_up_tree(cx, data, inode);
@@ -43,43 +51,52 @@ fn give_up_tree(cx: &mut Context, data: &mut FileData, root: InodeId) {
     }
 }
 
-fn drop_read_lease(cx: &mut Context, data: &mut FileData, guards: &mut Guards, recall: &Recall, at: LogIndex) {
+fn drop_read_lease(
+    cx: &mut Context,
+    files: &mut Files,
+    pages: &mut Pages,
+    guards: &mut Guards,
+    recall: &Recall,
+    at: LogIndex,
+) {
     match (recall.scope, &recall.entry) {
         (Scope::Volume, _) if cx.leases.has(Scope::Volume, Rights::CACHE_ALL) => {}
-        (Scope::Volume, _) => drop_read_leases(cx, data, guards),
+        (Scope::Volume, _) => drop_read_leases(cx, files, pages, guards),
         (Scope::Inode(directory), Some(name)) => cx.names.forget_entry(directory, name, at.next()),
         (Scope::Inode(inode), None) => {
-            record_open(cx, &mut data.files, guards, inode);
+            record_open(cx, files, guards, inode);
             // A change follows the recall, unless the mount has asked for it.
-            let is_returned = cx.leases.read.take_offer(inode);
+            let is_returned = cx.leases.take_offer(inode);
             cx.names.forget(inode, if is_returned { at } else { at.next() });
         }
     }
 }
 
 /// The read leases have expired, or are an earlier leader's.
-pub(super) fn on_read_leases_void(cx: &mut Context, data: &mut FileData, guards: &mut Guards) {
+pub(super) fn on_read_leases_void(cx: &mut Context, files: &mut Files, pages: &mut Pages, guards: &mut Guards) {
     if !cx.leases.has(Scope::Volume, Rights::CACHE_ALL) {
-        drop_read_leases(cx, data, guards);
+        drop_read_leases(cx, files, pages, guards);
         // The kernel's timeouts do not run while the host sleeps.
         cx.sink.expire(Expired::All);
     }
 }
 
-fn drop_read_leases(cx: &mut Context, data: &mut FileData, guards: &mut Guards) {
-    let open: Vec<InodeId> = data.files.iter().filter(|file| file.is_unrecorded()).map(File::inode).collect();
+fn drop_read_leases(cx: &mut Context, files: &mut Files, pages: &mut Pages, guards: &mut Guards) {
+    let open: Vec<InodeId> = files.iter().filter(|file| file.is_unrecorded()).map(File::inode).collect();
     let guarded: Vec<InodeId> = guards.inodes().collect();
     for inode in open.into_iter().chain(guarded) {
-        record_open(cx, &mut data.files, guards, inode);
+        record_open(cx, files, guards, inode);
     }
     cx.names.clear_to(LogIndex(0));
-    data.pages.clear();
-    cx.leases.read.drop_all(cx.sink.now());
+    pages.clear();
+    cx.leases.drop_read_leases(cx.sink.now());
 }
 
 /// The service must know of an open or a guard under a read lease before it hears that the lease is dropped.
 fn record_open(cx: &mut Context, files: &mut Files, guards: &mut Guards, inode: InodeId) {
-    if guards::record_with_open(cx, files, guards, inode) || open::record(cx, files, inode) {
-        cx.leases.read.await_record(inode);
+    if guards::record_with_open(&mut cx.requester(), files, guards, inode)
+        || open::record(&mut cx.requester(), files, inode)
+    {
+        cx.session.renewal.await_record(inode);
     }
 }

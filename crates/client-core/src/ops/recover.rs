@@ -8,20 +8,20 @@
 //!   them.
 //! * Files, buffered bytes, locks and handles are then restored. Each file is refreshed before it is used.
 
-use super::context::{Context, FileData, Sharing, Writes};
+use super::context::{Context, FileData, Sharing};
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose};
-use super::{cache, lease, lock, mappings, open, request, session, write};
+use super::{cache, chunks, lease, lock, mappings, open, session, write};
 use crate::call::{Call, CallId, Reopened};
 use crate::compat;
 use crate::effect::{Expired, Notice};
-use crate::file::{Guards, MountLosses, Record, snapshot};
+use crate::file::{Files, Guards, MountLosses, Pages, Reads, Record, snapshot};
 use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
 use crate::lock::{Owner, unlock_all};
 use crate::namespace::{AsyncLog, Staging};
 use crate::pause::Pause;
 use crate::recovery::{Attempt, ChunkChange, Recovery, Stage, Unanswered};
 use crate::recovery_journal::{JournalRecords, Key, Kind};
-use crate::rpc::StorageRequest;
+use crate::rpc::{StorageRequest, StorageRpc};
 use crate::sink::{Calls, Sink, Timer, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::codec::CodecError;
@@ -39,7 +39,9 @@ const RENEW_PAUSE: Duration = Duration::from_millis(20);
 /// Reads the journal into a new mount.
 pub(crate) fn load(
     cx: &mut Context,
-    writes: &mut Writes,
+    staging: &mut Staging,
+    pause: &mut Pause,
+    losses: &mut MountLosses,
     sharing: &mut Sharing,
     journaled: JournalRecords,
     handles: Vec<Reopened>,
@@ -48,8 +50,8 @@ pub(crate) fn load(
         cx.sink.journal.restore_numbers(numbers.read()?);
     }
     cx.sink.calls = Calls::recover(&journaled)?;
-    writes.losses = MountLosses::restore(&journaled)?;
-    writes.pause = Pause::restore(&journaled)?;
+    *losses = MountLosses::restore(&journaled)?;
+    *pause = Pause::restore(&journaled)?;
     sharing.guards = Guards::restore(&journaled)?;
     let lost = journaled.unquarantined();
     if let Some((held, replay)) = Attempt::recorded(&journaled)? {
@@ -61,7 +63,7 @@ pub(crate) fn load(
         cx.resume = Some(Attempt::new(held, replay, handles, lost));
         return Ok(());
     }
-    cx.leases.uses.set_unknown();
+    cx.leases.set_uses_unknown(true);
     if let Some(over) = journaled.get(OVER) {
         let OverRecord { session, reason, unmounted } = over.read()?;
         let lost = journaled.lost();
@@ -69,13 +71,13 @@ pub(crate) fn load(
         cx.session.end(session, reason.clone(), unmounted);
         cx.sink.notify(Notice::SessionOver { reason, unmounted, lost_bytes, lost, lost_changes: 0 });
     } else if let Some(record) = journaled.get(SESSION) {
-        session::adopt(cx, &mut sharing.locks, record.read()?);
+        session::adopt(&mut cx.metadata, &mut cx.session, &mut sharing.locks, record.read()?);
         if !lost.is_empty() {
             let reason = "the mount has since resumed under this session".into();
             cx.sink.notify(Notice::Dropped { session: cx.session.id(), reason, lost, changes: 0 });
         }
         queue_changes(&mut cx.log, &journaled)?;
-        writes.staging = Staging::restore(&journaled, cx.now())?;
+        *staging = Staging::restore(&journaled, cx.now())?;
         cx.recovery = Recovery::new(journaled, handles)?;
     }
     Ok(())
@@ -93,11 +95,11 @@ pub(super) fn queue_changes(log: &mut AsyncLog, journaled: &JournalRecords) -> R
 pub(super) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, sharing: &mut Sharing) {
     if cx.recovery.stage() == Stage::Begin {
         cx.sink.expire(Expired::All);
-        request::subscribe_map(cx);
-        replay(cx, data);
+        cx.requester().subscribe_map();
+        replay(cx, &mut data.files, &mut data.pages, &mut data.reads, &mut data.storage);
         for inode in cx.recovery.unrecorded() {
-            cx.leases.read.await_record(inode);
-            open::send_open(cx, &mut data.files, inode, Access::Read, Purpose::RecordOpen(inode));
+            cx.session.renewal.await_record(inode);
+            open::send_open(&mut cx.requester(), &mut data.files, inode, Access::Read, Purpose::RecordOpen(inode));
         }
         renew(cx, staging);
     }
@@ -113,7 +115,7 @@ pub(super) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, 
     // cannot decode in the same way as when they stop, so it would be retried for ever.
     if cx.session.is_attached() && cx.metadata.cluster.has_map() && cx.recovery.begin_listing() {
         if cx.metadata.cluster.has(Feature::WriteLeases) {
-            request::session(cx, Request::Query(Query::ListLeases), SessionPurpose::ListLeases);
+            cx.requester().session_request(Request::Query(Query::ListLeases), SessionPurpose::ListLeases);
         } else {
             cx.recovery.on_leases(Vec::new());
         }
@@ -133,19 +135,25 @@ pub(super) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, 
     }
 }
 
-fn replay(cx: &mut Context, data: &mut FileData) {
+fn replay(
+    cx: &mut Context,
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    storage: &mut StorageRpc<StoragePurpose>,
+) {
     let (requests, changes) = cx.recovery.begin_settling();
     let tag = |Unanswered { sequence, request, origin }| {
-        let tag = request::tag(cx, &request, Purpose::Session(SessionPurpose::Replay(origin)));
+        let tag = cx.requester().tag(&request, Purpose::Session(SessionPurpose::Replay(origin)));
         (sequence, request, tag)
     };
     let requests = requests.into_iter().map(tag).collect();
     cx.metadata.replay(&mut cx.sink, requests);
     for ChunkChange { sequence, op, is_contended, payload } in changes {
         let Some(group) = op.chunk().map(|chunk| cx.session.group(chunk.inode, chunk.index)) else { continue };
-        data.storage.replay(sequence, StorageRequest::new(group, op, payload, is_contended, StoragePurpose::Replay));
+        storage.replay(sequence, StorageRequest::new(group, op, payload, is_contended, StoragePurpose::Replay));
     }
-    request::send_chunks(cx, data);
+    chunks::send_due(&mut cx.requester(), files, pages, reads, storage);
 }
 
 pub(super) fn on_replayed(
@@ -175,20 +183,19 @@ pub(super) fn on_replayed(
 pub(crate) fn renew(cx: &mut Context, staging: &Staging) {
     // Staged content keeps the session from attaching until storage answers.
     let is_staging = staging.has_content() && !cx.session.is_attached();
-    if cx.recovery.needs_renewal(is_staging) && !cx.leases.read.awaits_records() {
-        let request =
-            Request::Renew { seen: u64::MAX, wait: true, recalled: cx.leases.read.recalled(), unused: Vec::new() };
-        let number = request::session(cx, request, SessionPurpose::RecoveryRenew);
+    if cx.recovery.needs_renewal(is_staging) && !cx.session.renewal.awaits_records() {
+        let request = compat::read_renewal_request(cx.leases.last_recall());
+        let number = cx.requester().session_request(request, SessionPurpose::RecoveryRenew);
         cx.recovery.set_renewal(Some(number));
     }
 }
 
 pub(super) fn on_renewed(cx: &mut Context, staging: &Staging, answer: Answer) {
     cx.recovery.set_renewal(None);
-    let is_new_leader = cx.leases.read.follow(answer.term);
+    let is_new_leader = cx.leases.follow(answer.term);
     let mut recalls = answer.result.map(compat::read_recalls).unwrap_or_default();
     cx.sink.expire_recalled(&recalls);
-    cx.leases.read.accept(&mut recalls);
+    cx.leases.accept_recalls(&mut recalls);
     if is_new_leader || !recalls.is_empty() {
         renew(cx, staging)
     } else {
@@ -209,13 +216,13 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
     for (Key(_, inode, _), value) in left.journaled.of(Kind::File) {
         let Ok(FileRecord { base, state }) = value.read() else { continue };
         let mtime = left.journaled.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());
-        snapshot::restore(cache::file(cx, &mut data.files, &base, LogIndex(0)), &state, mtime);
+        snapshot::restore(cache::file(&cx.leases, cx.sink.now(), &mut data.files, &base, LogIndex(0)), &state, mtime);
         if let Some(seq) = state.lease_seq {
             cx.leases.grant(Grant { scope: Scope::Inode(base.inode), rights: Rights::DELEGATION, seq: seq.0 }, now);
         }
     }
     for (attributes, at) in left.named.into_values() {
-        let file = cache::file(cx, &mut data.files, &attributes, at);
+        let file = cache::file(&cx.leases, cx.sink.now(), &mut data.files, &attributes, at);
         file.open.note(Record::Maybe, true);
         file.fresh.distrust();
         if attributes.size_bound > 0 {
@@ -236,7 +243,7 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
     for inode in left.leases.unwrap_or_default() {
         cx.leases.grant(Grant { scope: Scope::Inode(inode), rights: Rights::WRITE, seq: 0 }, now);
         sharing.locks.on_lease_inherited(inode);
-        if !mappings::delay_recall(cx, &data.files, &mut sharing.mappings, inode) {
+        if !mappings::delay_recall(&cx.config, &mut cx.sink, &cx.leases, &data.files, &mut sharing.mappings, inode) {
             lease::give_up(cx, data, inode);
         }
     }

@@ -1,21 +1,29 @@
 //! Unlink, rmdir and rename. The inode that loses a name may be open here, and the one that moves may be dirty.
 
-use super::context::{Context, FileData, Writes};
+use super::context::{FileData, Writes};
 use super::purpose::Purpose;
-use super::{acquire, async_ops, cache, lookup, request};
+use super::requester::Requester;
+use super::{acquire, async_ops, cache, lookup};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
-use crate::file::{File, Record, Space, Then};
+use crate::file::{Buffer, File, Files, Pages, Record, Space, Then};
 use crate::lease::{Leases, State};
-use crate::namespace::{Found, Walk};
+use crate::namespace::{Found, NameCache, Staging, Walk};
 use crate::sink::WaitFor;
-use holdfast_types::{FileName, InodeId, LogIndex};
+use holdfast_types::{FileName, InodeId, Instant, LogIndex};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome, Query, RenameMode};
 
 /// A file that replaces another must be durable first, and so must one that a crash could leave empty.
-pub(super) fn rename(cx: &mut Context, data: &mut FileData, writes: &mut Writes, walk: &Walk, id: CallId, call: Call) {
+pub(super) fn rename(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    writes: &mut Writes,
+    walk: &Walk,
+    id: CallId,
+    call: Call,
+) {
     let Call::Rename { from_parent: parent, from_name: name, mode, .. } = &call else { return };
     // An older server could not decode a whiteout, and a mutation is never given up.
     if matches!(mode, RenameMode::Whiteout { .. }) && !cx.metadata.cluster.has(Feature::Whiteouts) {
@@ -24,13 +32,13 @@ pub(super) fn rename(cx: &mut Context, data: &mut FileData, writes: &mut Writes,
             true => cx.sink.fail(id, NamespaceError::Invalid),
         };
     }
-    let source = leased_entry(cx, *parent, name);
+    let source = leased_entry(&cx.leases, cx.names, cx.sink.now(), *parent, name);
     if source == Found::Unknown
         && (writes.losses.dropped.has_files() || data.files.iter().any(|file| is_unsafe(&cx.leases, file)))
     {
         // After a recovery, or on a shared volume, a dirty file's name may not be cached.
         let query = Query::Lookup { parent: *parent, name: name.clone() };
-        request::query(cx, query, Purpose::RenameSource(id, Box::new(call)));
+        cx.query(query, Purpose::RenameSource(id, Box::new(call)));
     } else {
         on_source(cx, data, writes, walk, id, call, source.inode());
     }
@@ -40,18 +48,17 @@ fn is_unsafe(leases: &Leases, file: &File) -> bool {
     file.has_unsafe_data() && !leases.is_contended(file.inode())
 }
 
-fn leased_entry(cx: &mut Context, parent: InodeId, name: &FileName) -> Found {
-    let is_leased =
-        cx.leases.may(parent, Rights::CACHE_NAMES, cx.now()) && !cx.leases.table.is(parent, State::Releasing);
-    if is_leased || cx.leases.covers(parent, Rights::EXCLUDE_SESSIONS) {
-        cx.names.entry(parent, name)
+fn leased_entry(leases: &Leases, names: &mut NameCache, now: Instant, parent: InodeId, name: &FileName) -> Found {
+    let is_leased = leases.may(parent, Rights::CACHE_NAMES, now) && !leases.is(parent, State::Releasing);
+    if is_leased || leases.covers(parent, Rights::EXCLUDE_SESSIONS) {
+        names.entry(parent, name)
     } else {
         Found::Unknown
     }
 }
 
 pub(super) fn on_source(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     writes: &mut Writes,
     walk: &Walk,
@@ -60,7 +67,7 @@ pub(super) fn on_source(
     source: Option<InodeId>,
 ) {
     let Some((parent, name)) = target_of(&call).filter(|_| cx.sink.calls.is_pending(id)) else { return };
-    let replaces = leased_entry(cx, parent, name) != Found::Absent;
+    let replaces = leased_entry(&cx.leases, cx.names, cx.sink.now(), parent, name) != Found::Absent;
     match source.filter(|inode| replaces || data.files.get(*inode).is_some_and(File::is_being_filled)) {
         Some(inode) if writes.losses.dropped.take_file(inode, &mut cx.sink.journal) => {
             cx.sink.report_loss(id, ClientError::Dropped);
@@ -68,11 +75,19 @@ pub(super) fn on_source(
         Some(inode) if data.files.get(inode).is_some_and(|file| is_unsafe(&cx.leases, file)) => {
             data.files.touch(inode).expect("just seen").await_writes(id, true, Then::Rename(Box::new(call)));
         }
-        _ => remove(cx, data, writes, walk, id, call),
+        _ => remove(cx, data, &mut writes.space, &mut writes.staging, walk, id, call),
     }
 }
 
-pub(super) fn remove(cx: &mut Context, data: &mut FileData, writes: &mut Writes, walk: &Walk, id: CallId, call: Call) {
+pub(super) fn remove(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    space: &mut Space,
+    staging: &mut Staging,
+    walk: &Walk,
+    id: CallId,
+    call: Call,
+) {
     if let Call::Unlink { parent, name }
     | Call::RemoveDirectory { parent, name, .. }
     | Call::Rename { from_parent: parent, from_name: name, .. } = &call
@@ -80,29 +95,30 @@ pub(super) fn remove(cx: &mut Context, data: &mut FileData, writes: &mut Writes,
     {
         return cx.sink.calls.park(WaitFor::Leases, id, call);
     }
-    let Some(call) = cx.changes.lock_names(&mut cx.sink.calls, id, call) else { return };
+    let Some(call) = cx.lock_names(id, call) else { return };
     let Some((parent, name)) = target_of(&call) else { return };
     let is_leased = cx.leases.has(parent, Rights::CHANGE);
     let found = if is_leased { cx.names.entry(parent, name) } else { Found::Unknown };
     // The request must name an inode that is open here. The service may lose its record meanwhile, and would purge it.
     if found == Found::Unknown && (is_leased || data.files.iter().any(|file| file.open.is_open())) {
         let query = Query::Lookup { parent, name: name.clone() };
-        request::query(cx, query, Purpose::RemovalTarget(id, Box::new(call)));
+        cx.query(query, Purpose::RemovalTarget(id, Box::new(call)));
     } else {
-        on_target(cx, data, writes, id, call, found.inode());
+        on_target(cx, data, space, staging, id, call, found.inode());
     }
 }
 
 pub(super) fn on_target(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    space: &mut Space,
+    staging: &mut Staging,
     id: CallId,
     call: Call,
     target: Option<InodeId>,
 ) {
     if !cx.sink.calls.is_pending(id) {
-        return cx.changes.unlock_names(&mut cx.sink.calls, id);
+        return cx.unlock_names(id);
     }
     // The request bypasses the cached target, so no recall comes for it, and opens of it must wait here.
     let target = target.or_else(|| target_of(&call).and_then(|(parent, name)| cx.names.entry(parent, name).inode()));
@@ -123,19 +139,19 @@ pub(super) fn on_target(
         _ => return,
     };
     if let Some(inode) = guarded {
-        cx.changes.begin_removal(inode);
+        cx.begin_removal(inode);
     }
     // An asynchronous answer needs the parent's write lease, under which the target cannot move.
     if (found.is_none() || found == target)
-        && let Some(outcome) = async_ops::try_answer(cx, data, &mut writes.staging, id, &mutation)
+        && let Some(outcome) = async_ops::try_answer(cx, data, staging, id, &mutation)
     {
-        return on_removed(cx, data, &mut writes.space, id, guarded, LogIndex(0), Ok(outcome));
+        return on_removed(cx, data, space, id, guarded, LogIndex(0), Ok(outcome));
     }
     let mutation = match found {
         Some(found) if cx.metadata.cluster.has(Feature::ConditionalRemovals) => unless_moved(mutation, found),
         _ => mutation,
     };
-    request::mutate(cx, mutation, Purpose::Remove(id, guarded));
+    cx.mutate(mutation, Purpose::Remove(id, guarded));
 }
 
 /// The form of a removal that fails if the directory `found` has moved.
@@ -150,7 +166,7 @@ fn unless_moved(mut mutation: Mutation, found: InodeId) -> Mutation {
 }
 
 pub(super) fn on_removed(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     space: &mut Space,
     id: CallId,
@@ -163,43 +179,54 @@ pub(super) fn on_removed(
         &mut result
     {
         // The reply shows the buffered writes, which are about to be dropped.
-        cache::show(&cx.leases, data, attributes);
-        closing = (on_unlinked(cx, data, attributes, *orphan, at) && cx.is_limited()).then_some(attributes.inode);
+        cache::show(&cx.leases, &data.files, &data.atimes, attributes);
+        let is_closing = on_unlinked(cx, &mut data.files, &mut data.pages, &mut data.buffer, attributes, *orphan, at);
+        closing = (is_closing && cx.is_limited()).then_some(attributes.inode);
     }
     match (closing, result) {
         // The caller expects the space to be free when the call returns.
-        (Some(inode), Ok(outcome)) => cx.changes.defer_reply(inode, id, outcome),
-        (_, result) => lookup::reply(cx, data, space, id, result),
+        (Some(inode), Ok(outcome)) => cx.defer_reply(inode, id, outcome),
+        (_, result) => lookup::reply(cx, &data.files, &data.atimes, space, id, result),
     }
     if let Some(inode) = guarded {
-        cx.changes.end_removal(&mut cx.sink.calls, inode);
+        cx.end_removal(inode);
     }
 }
 
 /// An inode has lost a name. Returns whether it is an orphan that a close, which is sent at once, will purge.
-fn on_unlinked(cx: &mut Context, data: &mut FileData, attributes: &Attributes, is_orphan: bool, at: LogIndex) -> bool {
+fn on_unlinked(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    pages: &mut Pages,
+    buffer: &mut Buffer,
+    attributes: &Attributes,
+    is_orphan: bool,
+    at: LogIndex,
+) -> bool {
     let inode = attributes.inode;
     if attributes.links > 0 || attributes.kind == FileKind::Directory {
         return false;
     }
-    let is_opening = data.files.is_opening(inode);
+    let is_opening = files.is_opening(inode);
     let is_wanted = is_opening || !cx.sink.calls.parked(&WaitFor::Removal(inode)).is_empty();
-    match data.files.touch(inode) {
+    match files.touch(inode) {
         Some(file) if is_orphan => {
             // Without a handle, a close may have followed the removal, and another host may be what keeps the orphan.
             file.open.note(if file.open.is_open() { Record::Yes } else { Record::Maybe }, false);
-            if !file.open.is_open() && cx.leases.table.own(inode, Rights::BUFFER_DATA).is_some() && !is_wanted {
+            if !file.open.is_open() && cx.leases.own(inode, Rights::BUFFER_DATA).is_some() && !is_wanted {
                 // No host has it open, so its buffered writes are of no use. A flush in flight may take long.
                 let is_prompt = !file.data.is_flushing();
-                cache::on_gone(&mut cx.names, data, inode);
+                cache::on_gone(cx.names, files, pages, buffer, inode);
                 return is_prompt;
             }
         }
-        Some(_) => cache::on_gone(&mut cx.names, data, inode),
+        Some(_) => cache::on_gone(cx.names, files, pages, buffer, inode),
         // It was closed while the removal was in flight, or an open in flight decides whether it stays in use. The close
         // is sent as any other, so that a later open waits for it: the close would undo the record of one that it follows.
-        None if is_orphan => cache::file(cx, &mut data.files, attributes, at).open.note(Record::Maybe, false),
-        None => data.pages.remove_file(inode),
+        None if is_orphan => {
+            cache::file(&cx.leases, cx.sink.now(), files, attributes, at).open.note(Record::Maybe, false)
+        }
+        None => pages.remove_file(inode),
     }
     false
 }

@@ -1,37 +1,49 @@
 //! Answers calls from what a previous worker or session has left: cached replies, unknown outcomes, dropped changes.
 
-use super::context::{Context, FileData, Writes};
-use super::{lookup, open, remove};
+use super::context::{Context, FileData};
+use super::{lookup, open, remove, write};
 use crate::call::{Call, CallId, Durability, Reply};
+use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::{Files, MountLosses, Space};
+use crate::file::{Files, MountLosses, Space, Then};
+use crate::lease::Leases;
+use crate::recovery::Recovery;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{Outcome, SetAttributes};
 
 /// Returns whether the call is answered or under way by this.
-pub(super) fn answer(cx: &mut Context, data: &mut FileData, writes: &mut Writes, id: CallId, call: &Call) -> bool {
+pub(super) fn answer(
+    cx: &mut Context,
+    data: &mut FileData,
+    space: &mut Space,
+    losses: &mut MountLosses,
+    id: CallId,
+    call: &Call,
+) -> bool {
     let mode = if let Call::Write { handle, .. } = call { data.files.handle(*handle) } else { None };
     let mode = mode.map(|(_, mode)| mode).unwrap_or_default();
     if cx.sink.calls.is_in_doubt(id, mode.append) {
         cx.sink.fail(id, ClientError::OutcomeUnknown);
-    } else if must_report_drop(&mut cx.sink, &mut writes.losses, call, mode.durable) {
+    } else if must_report_drop(&mut cx.sink, losses, call, mode.durable) {
         cx.sink.report_loss(id, ClientError::Dropped);
     } else if let Some(error) = cx.recovery.take_failure(&cx.sink, id) {
         cx.sink.fail(id, error);
-    } else if let Some(inode) = awaits_refresh(cx, &data.files, id, call) {
+    } else if let Some(inode) = awaits_refresh(&cx.sink, &cx.recovery, &data.files, id, call) {
         cx.sink.calls.park(WaitFor::File(inode), id, call.clone());
     } else {
-        return answer_again(cx, data, &mut writes.space, id, call).is_some();
+        return answer_again(cx, data, space, id, call).is_some()
+            || write_again(&cx.config, &mut cx.sink, &cx.leases, &mut cx.recovery, &mut data.files, id, call)
+                .is_some();
     }
     true
 }
 
 /// The file of a repeated truncation, if it still has the size from the journal. The reply would show that size.
-fn awaits_refresh(cx: &Context, files: &Files, id: CallId, call: &Call) -> Option<InodeId> {
+fn awaits_refresh(sink: &Sink, recovery: &Recovery, files: &Files, id: CallId, call: &Call) -> Option<InodeId> {
     let Call::SetAttributes { inode, set: SetAttributes { size: Some(_), .. } } = call else { return None };
     let is_unverified = files.get(*inode).is_some_and(|file| file.fresh.is_unverified());
-    (is_unverified && cx.recovery.has_answer(&cx.sink, id)).then_some(*inode)
+    (is_unverified && recovery.has_answer(sink, id)).then_some(*inode)
 }
 
 fn must_report_drop(sink: &mut Sink, losses: &mut MountLosses, call: &Call, durable: Durability) -> bool {
@@ -67,22 +79,47 @@ fn answer_again(cx: &mut Context, data: &mut FileData, space: &mut Space, id: Ca
         Call::Create { open: Some(_), .. } | Call::CreateUnnamed { .. } => {
             let inode =
                 if let Ok(Outcome::Created { attributes, .. }) = &result { Some(attributes.inode) } else { None };
-            open::on_created(cx, &mut data.files, id, call.clone(), open::Answered { at, cache_epoch: 0 }, result);
+            let answered = open::Answered { at, cache_epoch: 0 };
+            open::on_created(&mut cx.requester(), &mut data.files, id, call.clone(), answered, result);
             if let Some(file) = inode.and_then(|inode| data.files.get_mut(inode)) {
                 file.fresh.distrust();
             }
         }
         Call::Unlink { .. } | Call::RemoveDirectory { .. } | Call::Rename { .. } => {
-            remove::on_removed(cx, data, space, id, None, at, result)
+            remove::on_removed(&mut cx.requester(), data, space, id, None, at, result)
         }
         Call::SetAcl { .. } | Call::Zero { .. } => cx.sink.complete(id, result.map(|_| Reply::Done)),
         Call::SetAttributes { inode, set } if set.mode.is_some() && result.is_ok() => {
             if let Some(file) = data.files.get_mut(*inode) {
                 file.size.on_mode_set();
             }
-            lookup::reply(cx, data, space, id, result);
+            lookup::reply(&mut cx.requester(), &data.files, &data.atimes, space, id, result);
         }
-        _ => lookup::reply(cx, data, space, id, result),
+        _ => lookup::reply(&mut cx.requester(), &data.files, &data.atimes, space, id, result),
+    }
+    Some(())
+}
+
+/// Continues a write that the previous worker has buffered. It only waits until it is as safe as its caller wants.
+fn write_again(
+    config: &Config,
+    sink: &mut Sink,
+    leases: &Leases,
+    recovery: &mut Recovery,
+    files: &mut Files,
+    id: CallId,
+    call: &Call,
+) -> Option<()> {
+    let Call::Write { handle, .. } = call else { return None };
+    let (inode, mode) = files.handle(*handle)?;
+    let (offset, length) = recovery.take_write(sink, id)?;
+    let reply = Reply::Written { offset, length };
+    let is_through = write::is_through(leases, inode);
+    // The journal does not say whether an exclusive mount had space for it.
+    let waits = is_through || mode.durable != Durability::Buffered || config.client.exclusive;
+    match files.touch(inode).filter(|_| waits) {
+        Some(file) => file.await_writes(id, !is_through && mode.durable == Durability::Data, Then::Reply(reply)),
+        None => sink.complete(id, Ok(reply)),
     }
     Some(())
 }

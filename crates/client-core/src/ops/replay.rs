@@ -7,14 +7,15 @@
 //! * The mount replays every acknowledged change or none.
 //! * It never replays a write to a contended file: that was not acknowledged, and could undo another host's write.
 
-use super::context::{Context, FileData};
+use super::context::Context;
 use super::recover;
 use crate::call::Reopened;
 use crate::file::{File, Files, retained};
 use crate::journal::{Counter, FileRecord, FileState, LostFile};
-use crate::namespace::Staging;
+use crate::namespace::{AsyncLog, Staging};
 use crate::recovery::{KeptFile, Recovery, Regrant, Replay, SentBatch};
 use crate::recovery_journal::{Change, JournalRecords, Key, Kind, Value};
+use crate::sink::Sink;
 use bytes::Bytes;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::async_ops::{AsyncOp, STAGED_BYTES_MAX};
@@ -27,19 +28,19 @@ use std::collections::{BTreeMap, BTreeSet};
 /// with unsafe bytes that may be acknowledged. Returns `None` if there are none, or not all of them can be replayed.
 pub(super) fn collect(
     cx: &Context,
-    data: &FileData,
+    files: &Files,
     changed: &BTreeSet<InodeId>,
     written: &BTreeSet<InodeId>,
 ) -> Option<Replay> {
-    let files = || written.iter().filter_map(|inode| data.files.get(*inode)).filter(|file| !file.is_gone());
-    let lacks_bytes = files().any(|file| !file.is_replayable());
+    let written_files = || written.iter().filter_map(|inode| files.get(*inode)).filter(|file| !file.is_gone());
+    let lacks_bytes = written_files().any(|file| !file.is_replayable());
     // The kernel's write-back cache has changes that the mount has never seen.
     if cx.metadata.cluster.lacks(Feature::Replay) || lacks_bytes || cx.config.kernel_write_back {
         return None;
     }
-    let written: BTreeSet<InodeId> = files().map(File::inode).collect();
+    let written: BTreeSet<InodeId> = written_files().map(File::inode).collect();
     let is_leased = |inode: &InodeId| !cx.leases.is_contended(*inode);
-    let uncommitted = data.files.iter().filter(|file| file.needs_commit(false)).map(File::inode);
+    let uncommitted = files.iter().filter(|file| file.needs_commit(false)).map(File::inode);
     let leased = uncommitted.chain(written.iter().copied()).filter(is_leased);
     let inodes: BTreeSet<InodeId> = changed.iter().copied().chain(leased).collect();
     let if_volume_held: BTreeSet<InodeId> = written.difference(&inodes).copied().collect();
@@ -80,11 +81,19 @@ pub(super) struct Remains {
 }
 
 /// Starts the replay under the leases that the leader has granted again. No call begins until its operations are committed.
-pub(super) fn begin(cx: &mut Context, staging: &mut Staging, replay: &Replay, grant: Regrant, remains: Remains) {
+pub(super) fn begin(
+    sink: &mut Sink,
+    recovery: &mut Recovery,
+    log: &mut AsyncLog,
+    staging: &mut Staging,
+    replay: &Replay,
+    grant: Regrant,
+    remains: Remains,
+) {
     let Regrant { regained, at } = grant;
     let mut records: Vec<(Key, Value)> = Vec::new();
     for change in replay.changes(regained) {
-        let number = cx.sink.journal.issue(Counter::AsyncOperation);
+        let number = sink.journal.issue(Counter::AsyncOperation);
         records.push((Key(Kind::AsyncOp, number, 0), Value::of(change, Vec::new())));
     }
     let writers: BTreeSet<InodeId> =
@@ -126,12 +135,12 @@ pub(super) fn begin(cx: &mut Context, staging: &mut Staging, replay: &Replay, gr
     }
     let mut journaled = JournalRecords::default();
     for (key, value) in records {
-        cx.sink.journal.put_value(key, &value);
+        sink.journal.put_value(key, &value);
         journaled.apply(Change::Put(key, value));
     }
-    recover::queue_changes(&mut cx.log, &journaled).expect("this worker has encoded the records");
-    *staging = Staging::restore(&journaled, cx.now()).expect("this worker has encoded the records");
-    cx.recovery = Recovery::of_replay(journaled, remains.handles);
+    recover::queue_changes(log, &journaled).expect("this worker has encoded the records");
+    *staging = Staging::restore(&journaled, sink.now()).expect("this worker has encoded the records");
+    *recovery = Recovery::of_replay(journaled, remains.handles);
 }
 
 /// The bytes of a new or emptied file, if its operation can commit them.

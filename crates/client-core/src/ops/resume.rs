@@ -12,20 +12,21 @@
 //!   succeed.
 //! * No call begins before the last stage, and a new worker repeats all stages from the recovery journal.
 
-use super::context::{Context, FileData, Sharing, Writes};
+use super::context::{Context, FileData, Sharing};
 use super::mount::Mount;
-use super::purpose::{Purpose, SessionPurpose};
-use super::{cache, dispatch, open, recover, replay, request, session, sync};
+use super::purpose::{Purpose, SessionPurpose, Tagged};
+use super::requester::Requester;
+use super::{cache, dispatch, open, recover, replay, session, sync};
 use crate::call::{Call, CallId, Reopened, Reply};
 use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
-use crate::file::{File, Files, MountLosses, Record, Then, WriteAttributes};
+use crate::file::{Buffer, File, Files, MountLosses, Pages, Record, Then, WriteAttributes};
 use crate::journal::{OVER, OverRecord};
 use crate::lock::Locks;
-use crate::namespace::Changed;
+use crate::namespace::{AsyncLog, Changed, Changes, NameCache, Staging};
 use crate::recovery::{Attempt, Finished, HELD, Held, KeptFile, REPLAY};
 use crate::recovery_journal::{Key, Kind};
-use crate::rpc::Tag;
+use crate::rpc::{MetadataRpc, Tag};
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence};
 use holdfast_wire::end_reason::EndReason;
@@ -86,8 +87,8 @@ fn suspend(
     let was_recovering = cx.recovery.is_active();
     let lost_changes = cx.recovery.uncommitted().unwrap_or(cx.log.len());
     recover::restore(cx, data, sharing);
-    mark_doubts(cx, &data.files);
-    let changed = uncommitted(cx);
+    mark_doubts(&mut cx.sink, &cx.metadata, &cx.changes, &data.files);
+    let changed = uncommitted(&cx.metadata, &mut cx.names, &cx.log);
     // A write-through has not been acknowledged, and its call begins again.
     let is_dropped = |file: &File| file.unsafe_bytes() > 0 && (was_recovering || !cx.leases.is_contended(file.inode()));
     let written: BTreeSet<InodeId> = data.files.iter().filter(|file| is_dropped(file)).map(File::inode).collect();
@@ -98,7 +99,7 @@ fn suspend(
     losses.add_dropped(std::iter::empty(), data.buffer.has_failed_sync());
 
     let mut lost = sync::lost_files(&cx.names, &mut data.files, cx.config.kernel_write_back);
-    let replay = replay::collect(cx, data, &changed, &written);
+    let replay = replay::collect(cx, &data.files, &changed, &written);
     if replay.is_some() {
         replay::add_retained(&data.files, &mut lost);
     } else {
@@ -121,7 +122,7 @@ fn suspend(
     let claim = Claim {
         previous: cx.session.id(),
         open,
-        locks: claimed_locks(cx, &mut sharing.locks),
+        locks: claimed_locks(&cx.sink, &cx.metadata, &mut sharing.locks),
         buffered: Vec::from_iter(buffered),
     };
     let lost_bytes = data.files.iter().map(File::unsafe_bytes).sum();
@@ -141,16 +142,16 @@ fn mark_lost_writes(losses: &mut MountLosses, files: &BTreeSet<InodeId>, handles
 }
 
 /// Marks the calls that may have taken effect.
-fn mark_doubts(cx: &mut Context, files: &Files) {
-    let calls = &mut cx.sink.calls;
-    for pending in cx.metadata.requests() {
+fn mark_doubts(sink: &mut Sink, metadata: &MetadataRpc<Tagged>, changes: &Changes, files: &Files) {
+    let calls = &mut sink.calls;
+    for pending in metadata.requests() {
         match (&pending.tag.purpose, pending.tag.caller(), pending.sequence) {
             (Purpose::OpenCreated(id, _), ..) => calls.doubt(*id, Sequence(0)),
             (_, Some(id), Some(sequence)) => calls.doubt(id, sequence),
             _ => {}
         }
     }
-    for id in cx.changes.deferred_replies() {
+    for id in changes.deferred_replies() {
         calls.doubt(id, Sequence(0));
     }
     // An append that has its place may be in the file already.
@@ -165,27 +166,27 @@ fn mark_doubts(cx: &mut Context, files: &Files) {
 }
 
 /// The inodes that asynchronous directory operations have changed without a confirmed commit.
-fn uncommitted(cx: &mut Context) -> BTreeSet<InodeId> {
-    let sent = cx.metadata.requests().flat_map(|pending| match &pending.request {
+fn uncommitted(metadata: &MetadataRpc<Tagged>, names: &mut NameCache, log: &AsyncLog) -> BTreeSet<InodeId> {
+    let sent = metadata.requests().flat_map(|pending| match &pending.request {
         Request::Mutate(Mutation::AsyncOps { changes, .. }) => changes.as_slice(),
         _ => &[],
     });
-    let (queued, known) = cx.log.uncommitted();
+    let (queued, known) = log.uncommitted();
     let mut inodes: BTreeSet<InodeId> = known.collect();
     for change in sent.chain(queued) {
-        inodes.extend(Changed::by(&change.mutation, &mut cx.names).all().chain([change.inode]));
+        inodes.extend(Changed::by(&change.mutation, names).all().chain([change.inode]));
     }
     inodes.remove(&InodeId(0));
     inodes
 }
 
 /// The locks that their owners still count on: an unlock in flight may have been applied.
-fn claimed_locks(cx: &Context, locks: &mut Locks) -> Vec<(InodeId, Lock)> {
-    let sent = cx.metadata.requests().filter_map(|pending| match &pending.tag.purpose {
+fn claimed_locks(sink: &Sink, metadata: &MetadataRpc<Tagged>, locks: &mut Locks) -> Vec<(InodeId, Lock)> {
+    let sent = metadata.requests().filter_map(|pending| match &pending.tag.purpose {
         Purpose::Lock(call) => Some((call.inode, call.lock)),
         _ => None,
     });
-    let parked = cx.sink.calls.parked(&WaitFor::Session).iter().chain(cx.sink.calls.parked(&WaitFor::LockDecider));
+    let parked = sink.calls.parked(&WaitFor::Session).iter().chain(sink.calls.parked(&WaitFor::LockDecider));
     let parked = parked.filter_map(|(_, call)| match call {
         Call::SetLock { inode, lock, .. } => Some((*inode, *lock)),
         _ => None,
@@ -237,17 +238,23 @@ fn start_over(mount: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) 
 }
 
 /// Goes through the stages after the admission.
-pub(super) fn advance(cx: &mut Context, data: &mut FileData, writes: &mut Writes, locks: &mut Locks) {
-    regain(cx, &mut writes.losses);
+pub(super) fn advance(
+    cx: &mut Context,
+    data: &mut FileData,
+    staging: &mut Staging,
+    losses: &mut MountLosses,
+    locks: &mut Locks,
+) {
+    regain(cx, losses);
     let Some(attempt) = &mut cx.resume else { return };
     for inode in attempt.begin_reopening() {
         // Readers may have leased these files' data meanwhile. Only an open recalls that.
         if !cx.leases.covers(inode, Rights::EXCLUDE_SESSIONS) {
-            open::send_open(cx, &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
+            open::send_open(&mut cx.requester(), &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
         }
     }
     if let Some(attempt) = cx.resume.take_if(|attempt| attempt.is_reopening() && !data.files.is_opening_any()) {
-        finish(cx, data, writes, locks, *attempt);
+        finish(cx, data, staging, losses, locks, *attempt);
     }
 }
 
@@ -256,7 +263,7 @@ fn regain(cx: &mut Context, losses: &mut MountLosses) {
     let Some(attempt) = cx.resume.as_mut().filter(|_| cx.metadata.cluster.has_map()) else { return };
     let Some(regain) = attempt.begin_regaining() else { return };
     if cx.metadata.cluster.has(Feature::Replay) && attempt.has_all_bytes() {
-        request::session(cx, Request::Mutate(regain), SessionPurpose::Regain);
+        cx.requester().session_request(Request::Mutate(regain), SessionPurpose::Regain);
     } else {
         give_up_replay(cx, losses);
     }
@@ -284,7 +291,14 @@ fn give_up_replay(cx: &mut Context, losses: &mut MountLosses) {
 }
 
 /// Puts the locks back, and then the open files, at once or through the replay.
-fn finish(cx: &mut Context, data: &mut FileData, writes: &mut Writes, locks: &mut Locks, attempt: Attempt) {
+fn finish(
+    cx: &mut Context,
+    data: &mut FileData,
+    staging: &mut Staging,
+    losses: &mut MountLosses,
+    locks: &mut Locks,
+    attempt: Attempt,
+) {
     let Finished { held, handles, lost, gone, replay } = attempt.finish();
     let changes = replay.iter().flat_map(|(replay, grant)| replay.changes(grant.regained));
     let created: BTreeSet<InodeId> = changes.map(|change| change.inode).collect();
@@ -293,7 +307,7 @@ fn finish(cx: &mut Context, data: &mut FileData, writes: &mut Writes, locks: &mu
         locks.regain(*inode, lock, !created.contains(inode));
     }
     for open in handles.iter().filter(|open| gone.contains(&open.inode)) {
-        writes.losses.dropped.add_handle(open.handle, true);
+        losses.dropped.add_handle(open.handle, true);
     }
     let (dropped, changes) = match &replay {
         Some((replay, grant)) => (replay.exceptions(grant.regained, &gone, &handles), 0),
@@ -305,13 +319,21 @@ fn finish(cx: &mut Context, data: &mut FileData, writes: &mut Writes, locks: &mu
     }
     match replay {
         Some((replay, grant)) => {
-            mark_lost_writes(&mut writes.losses, &dropped, &handles);
+            mark_lost_writes(losses, &dropped, &handles);
             let remains = replay::Remains { kept: held.files, handles, lost: rest, gone };
-            replay::begin(cx, &mut writes.staging, &replay, grant, remains);
+            replay::begin(&mut cx.sink, &mut cx.recovery, &mut cx.log, staging, &replay, grant, remains);
         }
-        None => restore_files(cx, data, held.files, handles, &gone),
+        None => restore_files(
+            &mut cx.requester(),
+            &mut data.files,
+            &mut data.pages,
+            &mut data.buffer,
+            held.files,
+            handles,
+            &gone,
+        ),
     }
-    writes.losses.record(&mut cx.sink.journal);
+    losses.record(&mut cx.sink.journal);
     for key in [HELD, REPLAY, OVER] {
         cx.sink.journal.remove(key);
     }
@@ -327,24 +349,26 @@ fn finish(cx: &mut Context, data: &mut FileData, writes: &mut Writes, locks: &mu
 
 /// Restores the open files as the service has them.
 fn restore_files(
-    cx: &mut Context,
-    data: &mut FileData,
-    files: Vec<KeptFile>,
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    pages: &mut Pages,
+    buffer: &mut Buffer,
+    kept: Vec<KeptFile>,
     handles: Vec<Reopened>,
     gone: &BTreeSet<InodeId>,
 ) {
-    for KeptFile { base, uncommitted } in files {
-        let file = cache::file(cx, &mut data.files, &base, LogIndex(0));
+    for KeptFile { base, uncommitted } in kept {
+        let file = cache::file(&cx.leases, cx.sink.now(), files, &base, LogIndex(0));
         file.open.note(Record::Maybe, false);
         file.fresh.distrust();
         file.size.restore(uncommitted);
     }
     for handle in handles {
-        let Some(file) = data.files.add_handle(handle, cx.sink.now()) else { continue };
+        let Some(file) = files.add_handle(handle, cx.sink.now()) else { continue };
         let tracks_opens = cx.leases.covers(handle.inode, Rights::TRACK_OPENS);
         file.open.note(if tracks_opens { Record::Maybe } else { Record::Yes }, handle.mode.write);
     }
     for inode in gone.iter() {
-        cache::on_gone(&mut cx.names, data, *inode);
+        cache::on_gone(cx.names, files, pages, buffer, *inode);
     }
 }

@@ -1,16 +1,17 @@
 //! `SEEK_DATA` and `SEEK_HOLE`. Without the volume lease, a search is checked against truncates like a read.
 
-use super::context::{Context, FileData};
+use super::context::FileData;
 use super::purpose::{Purpose, StoragePurpose};
-use super::{cache, request};
+use super::requester::Requester;
+use super::{cache, chunks};
 use crate::call::{CallId, Reply};
 use crate::error::ClientError;
-use crate::file::{Allocated, File, Question, SeekCall};
+use crate::file::{Allocated, File, Files, Question, SeekCall, Seeks};
 use crate::sink::Sink;
 use holdfast_wire::lease::{Rights, Scope};
 
 /// Begins once the file's size is current.
-pub(super) fn begin(cx: &mut Context, data: &mut FileData, id: CallId, request: SeekCall) {
+pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, request: SeekCall) {
     let is_leased = cx.leases.may(Scope::Volume, Rights::CACHE_ALL, cx.now());
     let Some((file, ..)) = data.files.by_handle(request.handle) else {
         return cx.sink.fail(id, ClientError::BadHandle);
@@ -22,7 +23,7 @@ pub(super) fn begin(cx: &mut Context, data: &mut FileData, id: CallId, request: 
     advance(cx, data, number);
 }
 
-fn advance(cx: &mut Context, data: &mut FileData, number: u64) {
+fn advance(cx: &mut Requester<'_>, data: &mut FileData, number: u64) {
     let Some(search) = data.seeks.get_mut(number) else { return };
     let inode = search.inode;
     let generation = search.generation;
@@ -33,21 +34,21 @@ fn advance(cx: &mut Context, data: &mut FileData, number: u64) {
         }
     } else if !questions.is_empty() {
         for question in questions {
-            request::allocated(cx, data, inode, generation, question, StoragePurpose::Seek(number, question));
+            chunks::ask_allocated(cx, data, inode, generation, question, StoragePurpose::Seek(number, question));
         }
     } else if !search.needs_check() {
         if let Some(search) = data.seeks.take(number) {
             cx.sink.complete(search.id, search.result());
         }
-    } else if cache::refresh_from_lease(cx, data, inode) {
-        on_checked(&mut cx.sink, data, number, Ok(()));
+    } else if cache::refresh_from_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode) {
+        on_checked(cx.sink, &data.files, &mut data.seeks, number, Ok(()));
     } else {
-        request::attributes(cx, inode, Purpose::SeekCheck(number));
+        cx.attributes(inode, Purpose::SeekCheck(number));
     }
 }
 
 pub(super) fn on_allocated(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     number: u64,
     question: Question,
@@ -58,9 +59,15 @@ pub(super) fn on_allocated(
     }
 }
 
-pub(super) fn on_checked(sink: &mut Sink, data: &mut FileData, number: u64, result: Result<(), ClientError>) {
-    let Some(search) = data.seeks.take(number) else { return };
-    if result.is_ok() && !data.files.get(search.inode).is_some_and(|file| search.is_confirmed_by(file.base())) {
+pub(super) fn on_checked(
+    sink: &mut Sink,
+    files: &Files,
+    seeks: &mut Seeks,
+    number: u64,
+    result: Result<(), ClientError>,
+) {
+    let Some(search) = seeks.take(number) else { return };
+    if result.is_ok() && !files.get(search.inode).is_some_and(|file| search.is_confirmed_by(file.base())) {
         return sink.calls.restart(search.id, search.call());
     }
     sink.complete(search.id, result.and_then(|()| search.result()));

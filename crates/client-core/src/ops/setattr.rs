@@ -1,8 +1,9 @@
 //! Changes of attributes and ACLs. On a file in use they are ordered with its writes.
 
-use super::context::{Context, FileData, Writes};
+use super::context::{FileData, Writes};
 use super::purpose::{FilePurpose, Purpose};
-use super::{async_ops, cache, lookup, open_wait, request, write};
+use super::requester::Requester;
+use super::{async_ops, cache, lookup, open_wait, write};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
 use crate::file::{Change, Content, Files, Space, Then, counting};
@@ -16,7 +17,7 @@ use holdfast_wire::namespace::{
 use holdfast_wire::open::Access;
 
 pub(super) fn start(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     writes: &mut Writes,
     id: CallId,
@@ -36,12 +37,12 @@ pub(super) fn start(
     let is_leased = cx.leases.has(inode, Rights::OPEN) && cx.leases.are_caches_current(cx.now());
     match cx.names.attributes_at(inode).filter(|_| is_leased) {
         Some((attributes, at)) => truncate(cx, data, writes, id, &attributes, at, set),
-        None => request::attributes(cx, inode, Purpose::Truncate(id, Box::new(set))),
+        None => cx.attributes(inode, Purpose::Truncate(id, Box::new(set))),
     }
 }
 
 pub(super) fn truncate(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     writes: &mut Writes,
     id: CallId,
@@ -50,12 +51,19 @@ pub(super) fn truncate(
     set: SetAttributes,
 ) {
     if attributes.kind == FileKind::File {
-        cache::file(cx, &mut data.files, attributes, at);
+        cache::file(&cx.leases, cx.sink.now(), &mut data.files, attributes, at);
     }
     enqueue(cx, data, writes, id, attributes.inode, set);
 }
 
-fn enqueue(cx: &mut Context, data: &mut FileData, writes: &mut Writes, id: CallId, inode: InodeId, set: SetAttributes) {
+fn enqueue(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    writes: &mut Writes,
+    id: CallId,
+    inode: InodeId,
+    set: SetAttributes,
+) {
     // The file's queue waits for its uncommitted asynchronous operations. Another one need not.
     let now = cx.now();
     let delay = cx.config.writeback_delay;
@@ -63,7 +71,8 @@ fn enqueue(cx: &mut Context, data: &mut FileData, writes: &mut Writes, id: CallI
     if set.size.is_none() && is_idle && cx.config.async_ops_max > 0 && cx.leases.may(inode, Rights::CHANGE, now) {
         return run(cx, data, writes, id, inode, set, false);
     }
-    if !write::take_space(&cx.leases, data, &mut writes.space, id, Call::SetAttributes { inode, set: set.clone() }) {
+    let call = Call::SetAttributes { inode, set: set.clone() };
+    if !write::take_space(&cx.leases, &mut data.files, &mut data.buffer, &mut writes.space, id, call) {
         return;
     }
     if let Some(file) = data.files.touch(inode) {
@@ -71,14 +80,14 @@ fn enqueue(cx: &mut Context, data: &mut FileData, writes: &mut Writes, id: CallI
     }
     let mutation = Mutation::SetAttributes { inode, set };
     match async_ops::try_answer(cx, data, &mut writes.staging, id, &mutation) {
-        Some(outcome) => lookup::reply(cx, data, &mut writes.space, id, Ok(outcome)),
-        None => request::mutate(cx, mutation, Purpose::Reply(id)),
+        Some(outcome) => lookup::reply(cx, &data.files, &data.atimes, &mut writes.space, id, Ok(outcome)),
+        None => cx.mutate(mutation, Purpose::Reply(id)),
     }
 }
 
 /// The change has its turn in the file's queue.
 pub(super) fn run(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     writes: &mut Writes,
     id: CallId,
@@ -101,12 +110,12 @@ pub(super) fn run(
     }
     match async_ops::try_answer(cx, data, &mut writes.staging, id, &mutation) {
         Some(outcome) => on_set(cx, data, &mut writes.space, id, inode, is_part, Ok(outcome)),
-        None => request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Set { id, is_part })),
+        None => cx.mutate(mutation, Purpose::File(inode, FilePurpose::Set { id, is_part })),
     }
 }
 
 pub(super) fn on_set(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     space: &mut Space,
     id: CallId,
@@ -127,14 +136,15 @@ pub(super) fn on_set(
         // The host that is in the way of this truncation may be dead, or have just closed the file.
         return open_wait::begin(cx, id, call, inode, Intent::Open(Access::Write));
     }
-    lookup::reply(cx, data, space, id, result.map(|outcome| if is_part { Outcome::Done } else { outcome }));
+    let result = result.map(|outcome| if is_part { Outcome::Done } else { outcome });
+    lookup::reply(cx, &data.files, &data.atimes, space, id, result);
 }
 
-pub(super) fn set_acl(cx: &mut Context, files: &mut Files, id: CallId, call: Call) {
+pub(super) fn set_acl(cx: &mut Requester<'_>, files: &mut Files, id: CallId, call: Call) {
     let Call::SetAcl { inode, default, value, clear_set_group_id } = call.clone() else { return };
     // An ACL changes what the mode means, so earlier writes must clear the set-id bits first.
     match files.touch(inode).filter(|file| file.size.attributes().clear_set_ids) {
         Some(file) => file.await_writes(id, false, Then::Restart(Box::new(call))),
-        None => request::mutate(cx, Mutation::SetAcl { inode, default, value, clear_set_group_id }, Purpose::Done(id)),
+        None => cx.mutate(Mutation::SetAcl { inode, default, value, clear_set_group_id }, Purpose::Done(id)),
     }
 }

@@ -1,16 +1,17 @@
 //! The end of a step: follows up on the ready calls, the touched files and the leases until nothing more is due.
 
-use super::context::{Context, FileData, Writes};
+use super::context::FileData;
 use super::dispatch::{self, drain};
 use super::mount::Mount;
 use super::purpose::Purpose;
+use super::requester::Requester;
 use super::{
-    async_ops, close, growth, guards, lease, lock, mappings, open, pause, prefetch, recover, remove, request, resume,
-    session, size, stage, write,
+    async_ops, close, growth, guards, lease, lock, mappings, open, pause, prefetch, recover, remove, resume, session,
+    size, stage, write,
 };
 use crate::call::Reply;
-use crate::file::{RECORD_AFTER, Space, Sync, Then};
-use crate::namespace::Walk;
+use crate::file::{Buffer, Files, RECORD_AFTER, Space, Sync, Then};
+use crate::namespace::{Staging, Walk};
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InodeId;
 use holdfast_wire::chunk::ByteRange;
@@ -39,7 +40,7 @@ pub(crate) fn run(mount: &mut Mount) {
         mount.writes.space.reclaim.advance(&mut mount.data.files, mount.cx.now());
         // A lease looks drained unless the hand-over of its locks has begun.
         settle_locks(mount);
-        lease::settle(&mut mount.cx, &mut mount.data, &mount.sharing);
+        lease::settle(&mut mount.cx, &mut mount.data.files, &mut mount.data.reads, &mount.sharing);
         // That has restarted the reads of released files, and woken the calls that waited for leases.
         drain(mount);
         send_background(mount);
@@ -53,7 +54,7 @@ pub(crate) fn run(mount: &mut Mount) {
 fn advance_recovery(mount: &mut Mount) {
     let Mount { cx, data, writes, sharing, .. } = mount;
     // A resume may end by starting a recovery.
-    resume::advance(cx, data, writes, &mut sharing.locks);
+    resume::advance(cx, data, &mut writes.staging, &mut writes.losses, &mut sharing.locks);
     recover::advance(cx, data, &writes.staging, sharing);
 }
 
@@ -61,23 +62,31 @@ fn advance_recovery(mount: &mut Mount) {
 fn send_background(mount: &mut Mount) {
     let Mount { cx, data, writes, sharing, walk, .. } = mount;
     // A batch takes every change of the round, and lingers unless a call is still pending.
-    async_ops::send_batch(cx, data, writes);
-    size::send_batch(cx, data, writes);
+    async_ops::send_batch(
+        &mut cx.requester(),
+        &data.files,
+        &data.buffer,
+        &mut writes.staging,
+        &mut writes.log_linger,
+        &writes.pause,
+    );
+    size::send_batch(&mut cx.requester(), &mut data.files, &data.buffer, writes);
     // No call waits for these listings, so they go behind the batches.
-    prefetch::advance(cx, walk);
+    prefetch::advance(&mut cx.requester(), walk);
     // The query counts on the files to show all that was charged.
-    query_space(cx, data, &mut writes.space);
+    query_space(&mut cx.requester(), &data.files, &data.buffer, &mut writes.space);
     // The volume lease and the session end only if nothing above has left work.
-    session::settle(cx, data, sharing);
+    lease::settle_volume(cx, &mut data.files, &mut data.reads, &mut data.atimes, sharing);
+    session::settle(cx, &data.files, &mut data.atimes, sharing);
 }
 
 /// The steps that need a mount at rest. None of them touches a file or wakes a call.
 fn finish(mount: &mut Mount) {
     let Mount { cx, data, writes, sharing, growth, .. } = mount;
     // A snapshot counts on the report that everything is committed.
-    pause::settle(cx, &data.files, writes);
+    pause::settle(&mut cx.requester(), &data.files, &mut data.buffer.snapshot_flush, &mut writes.pause);
     // Only now is it known which files stay in use.
-    growth::watch(cx, &data.files, growth);
+    growth::watch(&mut cx.requester(), &data.files, growth);
     // One record for each change of the whole step. The shell writes them before any other effect.
     data.files.journal(&mut cx.sink.journal, &cx.leases);
     sharing.locks.journal(&mut cx.sink.journal);
@@ -98,19 +107,21 @@ fn admit_writers(mount: &mut Mount) {
 
 fn next_writer_fits(mount: &Mount) -> bool {
     let Mount { cx, data, writes, .. } = mount;
-    data.buffer.next_waiting().is_some_and(|call| write::fits(&cx.leases, data, &writes.space, call))
+    data.buffer
+        .next_waiting()
+        .is_some_and(|call| write::fits(&cx.leases, &data.files, &data.buffer, &writes.space, call))
 }
 
 fn follow_file(mount: &mut Mount, inode: InodeId) {
     let Mount { cx, data, sharing, .. } = mount;
     // A recall that has waited for mapped pages begins first, so that the file is flushed for it at once.
-    if mappings::advance(cx, &data.files, sharing, inode) {
+    if mappings::advance(&cx.config, &cx.metadata.cluster, &cx.leases, cx.sink.now(), &data.files, sharing, inode) {
         lease::give_up(cx, data, inode);
     }
     advance_file(mount, inode);
     let Mount { cx, data, sharing, .. } = mount;
     // A close that was just sent ends the guard, which then needs no request of its own.
-    guards::advance(cx, &mut data.files, &mut sharing.guards, inode);
+    guards::advance(&mut cx.requester(), &mut data.files, &mut sharing.guards, inode);
 }
 
 /// Takes a file as far as it can go: flushes, then its size, then the calls that wait for those, and last its close.
@@ -118,7 +129,14 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     let Mount { cx, data, writes, sharing, walk, .. } = mount;
     let now = cx.now();
     let Some(file) = data.files.get_mut(inode) else {
-        return close::finish_closers(cx, &mut data.files, writes, inode);
+        return close::finish_closers(
+            &mut cx.sink,
+            &cx.leases,
+            &mut data.files,
+            &mut writes.space,
+            &mut writes.losses,
+            inode,
+        );
     };
     if file.is_gone() && !file.data.dirty().is_empty() {
         file.drop_dirty(ByteRange::new(0, u64::MAX));
@@ -128,19 +146,19 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     if file.is_unrecorded()
         && !file.is_recalled()
         && now >= file.open.opened_at() + RECORD_AFTER
-        && !guards::record_with_open(cx, &mut data.files, &mut sharing.guards, inode)
+        && !guards::record_with_open(&mut cx.requester(), &mut data.files, &mut sharing.guards, inode)
     {
-        open::record(cx, &mut data.files, inode);
+        open::record(&mut cx.requester(), &mut data.files, inode);
     }
-    stage::hurry_for(cx, data, &writes.space, inode);
-    let policy = size::policy(cx, &data.buffer, writes, inode);
-    write::flush_due(cx, data, writes, inode, &policy);
-    size::advance(cx, data, writes, inode, &policy);
+    stage::hurry_for(&cx.config, &mut cx.log, &data.files, &data.buffer, &writes.space, inode);
+    let policy = size::policy(&cx.requester(), &data.buffer, &writes.space, &writes.pause, inode);
+    write::flush_due(&mut cx.requester(), data, &writes.space, &writes.pause, inode, &policy);
+    size::advance(&mut cx.requester(), data, writes, inode, &policy);
     let done = data.files.get_mut(inode).map(|file| file.take_finished_syncs(policy.rights.has(Rights::DEFER_SIZE)));
     for sync in done.unwrap_or_default() {
-        finish_sync(cx, data, writes, walk, sync);
+        finish_sync(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, walk, sync);
     }
-    close::finish_closers(cx, &mut data.files, writes, inode);
+    close::finish_closers(&mut cx.sink, &cx.leases, &mut data.files, &mut writes.space, &mut writes.losses, inode);
     if data.files.get(inode).is_some_and(|file| !file.is_blocked() && !file.open.is_closing()) {
         cx.sink.calls.wake(&WaitFor::File(inode));
     }
@@ -156,13 +174,20 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     }
 }
 
-fn finish_sync(cx: &mut Context, data: &mut FileData, writes: &mut Writes, walk: &Walk, Sync { id, then, .. }: Sync) {
+fn finish_sync(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    space: &mut Space,
+    staging: &mut Staging,
+    walk: &Walk,
+    Sync { id, then, .. }: Sync,
+) {
     match then {
         Then::Reply(reply) => cx.sink.complete(id, Ok(reply)),
         Then::Grown => cx.sink.complete(id, Ok(Reply::Done)),
-        Then::SyncAll => data.buffer.on_file_synced(&mut cx.sink, id, None),
-        Then::SnapshotFlush => writes.snapshot_flush.on_synced(),
-        Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, data, writes, walk, id, *call),
+        Then::SyncAll => data.buffer.on_file_synced(cx.sink, id, None),
+        Then::SnapshotFlush => data.buffer.snapshot_flush.on_synced(),
+        Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, data, space, staging, walk, id, *call),
         Then::Link(call) if cx.sink.calls.is_pending(id) => dispatch::link(cx, id, *call),
         Then::Rename(_) | Then::Link(_) => {}
         Then::Restart(call) => cx.sink.calls.restart(id, *call),
@@ -171,7 +196,7 @@ fn finish_sync(cx: &mut Context, data: &mut FileData, writes: &mut Writes, walk:
 
 fn settle_locks(mount: &mut Mount) {
     if mount.cx.session.is_attached() && !mount.cx.is_recovering() {
-        lock::settle(&mut mount.cx, &mut mount.data, &mut mount.sharing);
+        lock::settle(&mut mount.cx, &mut mount.data, &mut mount.sharing.locks, &mut mount.sharing.mappings);
         // Calls that wait for a lock go before those that were parked.
         for (id, call) in mount.cx.sink.calls.unpark(&WaitFor::LockDecider) {
             mount.sharing.locks.wake_waiters(&mut mount.cx.sink, &mut mount.cx.leases);
@@ -181,9 +206,9 @@ fn settle_locks(mount: &mut Mount) {
     }
 }
 
-fn query_space(cx: &mut Context, data: &FileData, space: &mut Space) {
+fn query_space(cx: &mut Requester<'_>, files: &Files, buffer: &Buffer, space: &mut Space) {
     let may_write = cx.session.is_live() && !cx.config.read_only && !cx.is_recovering();
-    if may_write && space.begin_query(&data.files, data.buffer.bytes(), cx.leases.cache_epoch(), cx.sink.now()) {
-        request::query(cx, Query::StatVolume, Purpose::Space);
+    if may_write && space.begin_query(files, buffer.bytes(), cx.leases.cache_epoch(), cx.sink.now()) {
+        cx.query(Query::StatVolume, Purpose::Space);
     }
 }

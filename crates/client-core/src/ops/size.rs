@@ -1,11 +1,17 @@
 //! Runs a file's metadata operations: size commits, size reservations, refreshes and the queued changes.
 
-use super::context::{Context, FileData, Writes};
+use super::batch::SizeBatch;
+use super::context::{FileData, Writes};
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
-use super::{acquire, append, blocks, cache, close, request, setattr, sync, write, zero};
+use super::requester::Requester;
+use super::{acquire, append, blocks, cache, chunks, close, setattr, sync, write, zero};
 use crate::error::ClientError;
-use crate::file::{Buffer, Change, Commit, File, Files, Need, Op, Policy, Space, Step, Then};
+use crate::file::{Buffer, Change, Commit, File, Files, MountLosses, Need, Op, Pages, Policy, Space, Step, Then};
 use crate::journal::CachedReply;
+use crate::lease::Leases;
+use crate::namespace::{AsyncLog, NameCache};
+use crate::pause::Pause;
+use crate::rpc::Cluster;
 use crate::sink::Sink;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId, Sequence};
@@ -16,31 +22,37 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{MTIME_UNCHANGED, Mutation, NamespaceError, Outcome, SizeCommit};
 use std::collections::BTreeMap;
 
-pub(super) fn policy(cx: &Context, buffer: &Buffer, writes: &Writes, inode: InodeId) -> Policy {
+pub(super) fn policy(cx: &Requester<'_>, buffer: &Buffer, space: &Space, pause: &Pause, inode: InodeId) -> Policy {
     Policy {
         now: cx.now(),
         writeback_delay: cx.config.writeback_delay,
         rights: cx.leases.rights(inode),
-        is_delegation: cx.leases.table.rights(inode) == Rights::DELEGATION,
+        is_delegation: cx.leases.unrecalled_rights(inode) == Rights::DELEGATION,
         may_close: close::may_send(&cx.session, &cx.leases),
-        is_reclaiming: writes.space.reclaim.is_active() || writes.pause.holds_calls(),
-        is_refused: writes.space.reclaim.is_refused(inode),
+        is_reclaiming: space.reclaim.is_active() || pause.holds_calls(),
+        is_refused: space.reclaim.is_refused(inode),
         is_limited: cx.is_limited(),
         retains_much: buffer.retains_much(),
-        spare_bytes: writes.space.spare_bytes(&cx.leases),
+        spare_bytes: space.spare_bytes(&cx.leases),
     }
 }
 
 /// Starts a file's next operation, if one is due. The service may not know a file with uncommitted asynchronous ones.
-pub(super) fn advance(cx: &mut Context, data: &mut FileData, writes: &mut Writes, inode: InodeId, policy: &Policy) {
-    let is_batched = is_batched(cx, &data.files, &writes.space, inode);
+pub(super) fn advance(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    writes: &mut Writes,
+    inode: InodeId,
+    policy: &Policy,
+) {
+    let is_batched = is_batched(&cx.metadata.cluster, &cx.leases, &cx.log, &data.files, &writes.space, inode);
     let is_free = |file: &&mut File| file.queue.current().is_none() && !cx.log.changes(inode);
     let Some(file) = data.files.get_mut(inode).filter(is_free) else { return };
     let stored_end = file.stored_end();
     match policy.next_step(file) {
         Some(Step::Refresh) => {
             file.begin_refresh();
-            request::attributes(cx, inode, Purpose::File(inode, FilePurpose::Refresh));
+            cx.attributes(inode, Purpose::File(inode, FilePurpose::Refresh));
         }
         Some(Step::Change(Change::Set { id, set, is_part })) => setattr::run(cx, data, writes, id, inode, set, is_part),
         Some(Step::Change(Change::Zero(zeroing))) => zero::begin(cx, data, inode, zeroing),
@@ -61,16 +73,18 @@ pub(super) fn advance(cx: &mut Context, data: &mut FileData, writes: &mut Writes
             if is_missed {
                 acquire::missed(cx, inode);
             }
-            request::mutate(cx, size.into(), Purpose::File(inode, FilePurpose::Commit(commit)));
+            cx.mutate(size.into(), Purpose::File(inode, FilePurpose::Commit(commit)));
         }
         Some(Step::Reserve { bound, least }) => {
             writes.space.charge(Need { inode, start: None, end: bound, pool_bytes: 0 }, Some(file), &cx.leases);
             let mutation = file.begin_reserve(bound, least);
-            request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Reserve));
+            cx.mutate(mutation, Purpose::File(inode, FilePurpose::Reserve));
         }
         Some(Step::CheckRaced) => check_raced(cx, data, inode),
-        Some(Step::Append) => append::begin(cx, data, &mut writes.space, inode),
-        Some(Step::FailAppends) => append::fail_all(&mut cx.sink, &mut data.files, inode, &ClientError::Stale),
+        Some(Step::Append) => {
+            append::begin(cx, &mut data.files, &mut data.reads, &mut data.buffer, &mut writes.space, inode)
+        }
+        Some(Step::FailAppends) => append::fail_all(cx.sink, &mut data.files, inode, &ClientError::Stale),
         // The policy has extended the file. Dirty bytes that waited for a claim need none now, and may be flushed.
         None if file.stored_end() > stored_end => _ = data.files.touch(inode),
         None => {}
@@ -80,26 +94,33 @@ pub(super) fn advance(cx: &mut Context, data: &mut FileData, writes: &mut Writes
 /// Whether a file's next size commit may join a batch: its writes are over and durable, and a write lease keeps the
 /// commit from waiting for another session, which would hold up the whole batch. A reclaim of space waits only for
 /// the commits that have begun, so none is batched meanwhile.
-fn is_batched(cx: &Context, files: &Files, space: &Space, inode: InodeId) -> bool {
+fn is_batched(
+    cluster: &Cluster,
+    leases: &Leases,
+    log: &AsyncLog,
+    files: &Files,
+    space: &Space,
+    inode: InodeId,
+) -> bool {
     let is_finished = |file: &File| !file.open.has_writers() && file.data.is_clean() && file.queue.is_idle();
     files.get(inode).is_some_and(is_finished)
-        && !cx.log.changes(inode)
+        && !log.changes(inode)
         && !space.reclaim.is_active()
-        && cx.leases.covers(inode, Rights::DEFER_SIZE)
-        && cx.metadata.cluster.has(Feature::SizeCommitBatches)
+        && leases.covers(inode, Rights::DEFER_SIZE)
+        && cluster.has(Feature::SizeCommitBatches)
 }
 
 /// Sends the next batch of size commits, if one is due.
-pub(super) fn send_batch(cx: &mut Context, data: &mut FileData, writes: &mut Writes) {
+pub(super) fn send_batch(cx: &mut Requester<'_>, files: &mut Files, buffer: &Buffer, writes: &mut Writes) {
     let is_urgent = cx.awaits_batches(&writes.pause);
     let runs_ahead = cx.config.bugs.has(InjectedBug::SizeAheadOfBytes);
     let mut sizes = Vec::new();
     let mut commits = Vec::new();
-    for inode in writes.sizes.take(&mut cx.sink, is_urgent) {
+    for inode in writes.sizes.take(cx.sink, is_urgent) {
         // The file may have changed while it waited.
-        let policy = policy(cx, &data.buffer, writes, inode);
-        let is_batched = is_batched(cx, &data.files, &writes.space, inode);
-        if let Some(file) = data.files.touch(inode).filter(|_| is_batched)
+        let policy = policy(cx, buffer, &writes.space, &writes.pause, inode);
+        let is_batched = is_batched(&cx.metadata.cluster, &cx.leases, &cx.log, files, &writes.space, inode);
+        if let Some(file) = files.touch(inode).filter(|_| is_batched)
             && matches!(policy.next_step(file), Some(Step::Commit))
         {
             let (size, commit) = policy.begin_commit(file, false, runs_ahead);
@@ -109,18 +130,20 @@ pub(super) fn send_batch(cx: &mut Context, data: &mut FileData, writes: &mut Wri
     }
     if !sizes.is_empty() {
         writes.sizes.set_in_flight(true);
-        request::mutate(cx, Mutation::CommitSizes { sizes }, Purpose::SizeBatch(commits));
+        cx.mutate(Mutation::CommitSizes { sizes }, Purpose::SizeBatch(commits));
     }
 }
 
 pub(super) fn on_batch_committed(
-    cx: &mut Context,
-    data: &mut FileData,
-    writes: &mut Writes,
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    buffer: &mut Buffer,
+    sizes: &mut SizeBatch,
+    losses: &mut MountLosses,
     commits: &[(InodeId, Commit)],
     result: Result<Outcome, ClientError>,
 ) {
-    writes.sizes.set_in_flight(false);
+    sizes.set_in_flight(false);
     let results = match result {
         Ok(Outcome::SizesCommitted(results)) if results.len() == commits.len() => {
             results.into_iter().map(|result| Ok(Outcome::Attributes { attributes: result? })).collect()
@@ -129,35 +152,36 @@ pub(super) fn on_batch_committed(
         Err(error) => vec![Err(error); commits.len()],
     };
     for ((inode, commit), result) in commits.iter().zip(results) {
-        on_committed(cx, data, writes, *inode, commit, result);
+        on_committed(cx, files, buffer, losses, *inode, commit, result);
     }
 }
 
 pub(super) fn on_committed(
-    cx: &mut Context,
-    data: &mut FileData,
-    writes: &mut Writes,
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    buffer: &mut Buffer,
+    losses: &mut MountLosses,
     inode: InodeId,
     commit: &Commit,
     result: Result<Outcome, ClientError>,
 ) {
-    let is_leased = cx.leases.table.rights(inode).has(Rights::BUFFER_DATA);
-    if let Some(error) =
-        data.files.touch(inode).and_then(|file| file.on_committed(commit, result, is_leased, cx.sink.now()))
+    let is_leased = cx.leases.unrecalled_rights(inode).has(Rights::BUFFER_DATA);
+    if let Some(error) = files.touch(inode).and_then(|file| file.on_committed(commit, result, is_leased, cx.sink.now()))
     {
-        sync::lose(&mut cx.sink, data, writes, inode, 0, error);
+        sync::lose(cx.sink, files, buffer, losses, inode, 0, error);
     }
 }
 
 pub(super) fn on_reserved(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    space: &mut Space,
+    losses: &mut MountLosses,
     inode: InodeId,
     result: Result<(), ClientError>,
 ) {
     let is_contended = cx.leases.is_contended(inode);
-    let is_final = writes.space.reclaim.on_answer(inode);
+    let is_final = space.reclaim.on_answer(inode);
     let Some(file) = data.files.touch(inode) else { return };
     file.queue.finish();
     let is_short = file.base().size_bound < file.size.requested().least;
@@ -166,7 +190,7 @@ pub(super) fn on_reserved(
         Ok(()) => {
             file.hold_reservation();
             let mut extensions = file.syncs().iter().filter(|sync| matches!(sync.then, Then::Grown));
-            if extensions.any(|sync| blocks::is_overtaken(&cx.sink, file, sync.id)) {
+            if extensions.any(|sync| blocks::is_overtaken(cx.sink, file, sync.id)) {
                 file.data.take_surviving_end();
             }
             if !is_short {
@@ -189,19 +213,21 @@ pub(super) fn on_reserved(
     };
     let is_over_limit = error == NamespaceError::Quota.into() && !is_contended;
     match error {
-        ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(&mut cx.names, data, inode),
+        ClientError::Namespace(NamespaceError::NotFound) => {
+            cache::on_gone(cx.names, &mut data.files, &mut data.pages, &mut data.buffer, inode)
+        }
         ClientError::Namespace(NamespaceError::Stale) => file.fresh.invalidate(),
-        _ if is_over_limit && !is_final => writes.space.reclaim.on_refused(&mut cx.sink, &mut data.files, inode),
-        _ if is_over_limit && writes.space.take_broken_promise(file) => {
+        _ if is_over_limit && !is_final => space.reclaim.on_refused(cx.sink, &mut data.files, inode),
+        _ if is_over_limit && space.take_broken_promise(file) => {
             // The limit was lowered after the writes were acknowledged. No limit refuses an asynchronous operation.
             let end = file.block_view().reservable(file.data.dirty().end());
-            let stamp = cx.session.clock.stamp(cx.sink.now());
+            let stamp = cx.stamp();
             let changes = vec![AsyncOp { stamp, inode: InodeId(0), mutation: file.begin_reserve(end, end) }];
-            request::mutate(cx, Mutation::AsyncOps { first: 0, changes }, Purpose::File(inode, FilePurpose::Overdraw));
+            cx.mutate(Mutation::AsyncOps { first: 0, changes }, Purpose::File(inode, FilePurpose::Overdraw));
         }
         error if file.data.dirty().end() > file.limit() => {
-            writes.space.on_refused(inode);
-            write::drop_dirty(&mut cx.sink, data, writes, inode, File::limit, error);
+            space.on_refused(inode);
+            write::drop_dirty(cx.sink, &mut data.files, &mut data.buffer, losses, inode, File::limit, error);
         }
         _ => {}
     }
@@ -216,28 +242,31 @@ pub(super) fn on_overdrawn(files: &mut Files, space: &mut Space, inode: InodeId)
 }
 
 pub(super) fn on_refreshed(
-    cx: &mut Context,
-    data: &mut FileData,
-    writes: &mut Writes,
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    pages: &mut Pages,
+    buffer: &mut Buffer,
+    losses: &mut MountLosses,
     inode: InodeId,
     result: Result<(), ClientError>,
 ) {
-    let Some(file) = data.files.touch(inode) else { return };
+    let Some(file) = files.touch(inode) else { return };
     file.queue.finish();
     match result {
         Ok(()) => file.on_refreshed(cx.leases.is_contended(inode)),
-        Err(ClientError::Namespace(_)) => cache::on_gone(&mut cx.names, data, inode),
+        Err(ClientError::Namespace(_)) => cache::on_gone(cx.names, files, pages, buffer, inode),
         Err(error) => {
             file.fresh.on_refresh_failed();
-            sync::lose(&mut cx.sink, data, writes, inode, 0, error);
+            sync::lose(cx.sink, files, buffer, losses, inode, 0, error);
         }
     }
 }
 
 pub(super) fn on_trimmed(
-    cx: &mut Context,
+    sink: &mut Sink,
+    names: &mut NameCache,
     data: &mut FileData,
-    writes: &mut Writes,
+    losses: &mut MountLosses,
     inode: InodeId,
     result: Result<(), ClientError>,
 ) {
@@ -246,14 +275,14 @@ pub(super) fn on_trimmed(
     match result {
         Ok(()) => {}
         Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) => {
-            cache::on_gone(&mut cx.names, data, inode)
+            cache::on_gone(names, &mut data.files, &mut data.pages, &mut data.buffer, inode)
         }
-        Err(error) => write::drop_dirty(&mut cx.sink, data, writes, inode, File::trim_from, error),
+        Err(error) => write::drop_dirty(sink, &mut data.files, &mut data.buffer, losses, inode, File::trim_from, error),
     }
 }
 
 /// Asks storage on which side of another host's truncate the raced writes were made, once the trim is done.
-fn check_raced(cx: &mut Context, data: &mut FileData, inode: InodeId) {
+fn check_raced(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId) {
     let Some(file) = data.files.get_mut(inode) else { return };
     if file.base().trim_from.is_some() {
         return write::await_trim(cx, &mut data.files, inode);
@@ -264,21 +293,22 @@ fn check_raced(cx: &mut Context, data: &mut FileData, inode: InodeId) {
     file.queue.begin(Op::Check { left: raced.len() });
     for (sequence, chunk) in raced {
         let purpose = StoragePurpose::Check(inode, sequence);
-        request::chunk(cx, data, inode, chunk.index, ChunkOp::Made { chunk, sequence }, Vec::new(), purpose);
+        chunks::request(cx, data, inode, chunk.index, ChunkOp::Made { chunk, sequence }, Vec::new(), purpose);
     }
 }
 
 pub(super) fn on_checked(
     sink: &mut Sink,
-    data: &mut FileData,
-    writes: &mut Writes,
+    files: &mut Files,
+    buffer: &mut Buffer,
+    losses: &mut MountLosses,
     inode: InodeId,
     sequence: Sequence,
     survived: Result<bool, ClientError>,
 ) {
-    let oldest = data.files.touch(inode).and_then(|file| file.on_checked(sequence, survived == Ok(true)));
+    let oldest = files.touch(inode).and_then(|file| file.on_checked(sequence, survived == Ok(true)));
     if let (Some(number), Err(error)) = (oldest, survived) {
-        sync::lose(sink, data, writes, inode, number, error);
+        sync::lose(sink, files, buffer, losses, inode, number, error);
     }
 }
 

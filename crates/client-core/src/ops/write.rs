@@ -3,15 +3,17 @@
 //! With the right to buffer, a write is answered from the buffer. Otherwise it is written through: it takes the same
 //! path, and the call waits until its bytes are durable and its size is committed.
 
-use super::context::{Context, FileData, Writes};
+use super::context::FileData;
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
-use super::{cache, open, request, sync};
+use super::requester::Requester;
+use super::{cache, chunks, open, sync};
 use crate::call::{Call, CallId, Durability, OpenMode, Reply};
 use crate::effect::Expired;
 use crate::error::ClientError;
-use crate::file::{Content, File, Files, Need, Policy, Space, Then, WriteAttributes};
+use crate::file::{Buffer, Content, File, Files, MountLosses, Need, Policy, Reads, Space, Then, WriteAttributes};
 use crate::journal::CachedReply;
 use crate::lease::Leases;
+use crate::pause::Pause;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkIndex, InjectedBug, InodeId};
@@ -25,17 +27,21 @@ pub(super) fn is_through(leases: &Leases, inode: InodeId) -> bool {
     !leases.has(inode, Rights::BUFFER_DATA)
 }
 
-pub(super) fn start(cx: &mut Context, data: &mut FileData, writes: &mut Writes, id: CallId, call: Call) {
+pub(super) fn start(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    space: &mut Space,
+    losses: &mut MountLosses,
+    id: CallId,
+    call: Call,
+) {
     let Call::Write { handle, .. } = call else { return };
     let Some((inode, mode)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
-    if let Some((offset, length)) = cx.recovery.take_write(&cx.sink, id) {
-        return repeat(cx, &mut data.files, id, inode, mode, Reply::Written { offset, length });
-    }
-    let may_go = data.buffer.next_waiting().is_none() && fits(&cx.leases, data, &writes.space, &call);
+    let may_go = data.buffer.next_waiting().is_none() && fits(&cx.leases, &data.files, &data.buffer, space, &call);
     let is_through = is_through(&cx.leases, inode);
     let file = data.files.get_mut(inode).expect("a handle keeps its file");
     if let Some(error) = file.losses.refuse_write() {
-        writes.losses.told(inode, &mut file.losses, &mut cx.sink.journal);
+        losses.told(inode, &mut file.losses, &mut cx.sink.journal);
         cx.sink.fail(id, error);
     } else if cx.config.read_only {
         cx.sink.fail(id, NamespaceError::ReadOnly);
@@ -49,7 +55,7 @@ pub(super) fn start(cx: &mut Context, data: &mut FileData, writes: &mut Writes, 
         file.queue.push_append(id, call);
         data.files.touch(inode);
     } else {
-        buffer(cx, data, &mut writes.space, id, call);
+        buffer(cx, &mut data.files, &mut data.reads, &mut data.buffer, space, id, call);
     }
 }
 
@@ -59,21 +65,10 @@ fn reaches_lost_tail(file: &File, mode: OpenMode, call: &Call) -> bool {
     file.base().lost_from().is_some_and(|from| mode.append || offset.saturating_add(data.len() as u64) > from)
 }
 
-/// The previous worker has buffered this write. It only waits until it is as safe as its caller wants.
-fn repeat(cx: &mut Context, files: &mut Files, id: CallId, inode: InodeId, mode: OpenMode, reply: Reply) {
-    let is_through = is_through(&cx.leases, inode);
-    // The journal does not say whether an exclusive mount had space for it.
-    let waits = is_through || mode.durable != Durability::Buffered || cx.config.client.exclusive;
-    match files.touch(inode).filter(|_| waits) {
-        Some(file) => file.await_writes(id, !is_through && mode.durable == Durability::Data, Then::Reply(reply)),
-        None => cx.sink.complete(id, Ok(reply)),
-    }
-}
-
 /// Whether there is memory and space for a call beside what is buffered.
-pub(super) fn fits(leases: &Leases, data: &FileData, space: &Space, call: &Call) -> bool {
-    let is_covered = |need: Need| space.covers(need, data.files.get(need.inode), leases);
-    data.buffer.bytes() == 0 || (data.buffer.has_memory_for(call) && Need::of(call, &data.files).is_none_or(is_covered))
+pub(super) fn fits(leases: &Leases, files: &Files, buffer: &Buffer, space: &Space, call: &Call) -> bool {
+    let is_covered = |need: Need| space.covers(need, files.get(need.inode), leases);
+    buffer.bytes() == 0 || (buffer.has_memory_for(call) && Need::of(call, files).is_none_or(is_covered))
 }
 
 /// Returns whether a grant covered the need.
@@ -82,11 +77,18 @@ pub(super) fn charge(leases: &Leases, files: &Files, space: &mut Space, need: Ne
 }
 
 /// Charges a call that may extend a file without writing. Returns false if it waits, and will start again.
-pub(super) fn take_space(leases: &Leases, data: &mut FileData, space: &mut Space, id: CallId, call: Call) -> bool {
-    let fits = fits(leases, data, space, &call);
-    match Need::of(&call, &data.files) {
-        Some(need) if fits => _ = charge(leases, &data.files, space, need),
-        Some(_) => data.buffer.enqueue(&mut data.files, id, call),
+pub(super) fn take_space(
+    leases: &Leases,
+    files: &mut Files,
+    buffer: &mut Buffer,
+    space: &mut Space,
+    id: CallId,
+    call: Call,
+) -> bool {
+    let fits = fits(leases, files, buffer, space, &call);
+    match Need::of(&call, files) {
+        Some(need) if fits => _ = charge(leases, files, space, need),
+        Some(_) => buffer.enqueue(files, id, call),
         None => {}
     }
     fits
@@ -117,12 +119,20 @@ impl Acknowledge {
 }
 
 /// Puts a write into the buffer. The end of the step flushes it if that is due ([`flush_due`]).
-pub(super) fn buffer(cx: &mut Context, data: &mut FileData, space: &mut Space, id: CallId, call: Call) {
-    let need = Need::of(&call, &data.files);
+pub(super) fn buffer(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    reads: &mut Reads,
+    buffer: &mut Buffer,
+    space: &mut Space,
+    id: CallId,
+    call: Call,
+) {
+    let need = Need::of(&call, files);
     let stamp = cx.stamp();
     let now = cx.now();
     let Call::Write { handle, offset, data: bytes, clear_set_ids } = call else { return };
-    let Some((file, mode, _)) = data.files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let Some((file, mode, _)) = files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let inode = file.inode();
     let offset = if mode.append { file.length() } else { offset };
     let length = bytes.len() as u32;
@@ -138,10 +148,10 @@ pub(super) fn buffer(cx: &mut Context, data: &mut FileData, space: &mut Space, i
         return cx.sink.fail(id, ClientError::Stale);
     }
 
-    cx.leases.table.used(inode, now);
+    cx.keep_lease(inode);
     let is_through = is_through(&cx.leases, inode);
-    let has_space = need.is_none_or(|need| charge(&cx.leases, &data.files, space, need));
-    let file = data.files.touch(inode).expect("a handle keeps its file");
+    let has_space = need.is_none_or(|need| charge(&cx.leases, files, space, need));
+    let file = files.touch(inode).expect("a handle keeps its file");
     let is_first_under_lease = !is_through && file.size.attributes().mtime.is_none();
     // A write at the end may be an `RWF_APPEND`, which the next worker would repeat at the new end.
     let may_be_append = mode.append || (offset == file.length() && !cx.config.client.exclusive);
@@ -151,7 +161,7 @@ pub(super) fn buffer(cx: &mut Context, data: &mut FileData, space: &mut Space, i
     }
     let by = WriteAttributes { mtime: (!cx.config.kernel_write_back).then_some(stamp), clear_set_ids, sparse: false };
     let number = file.write(offset, bytes.clone(), by, is_through, now);
-    data.buffer.recount(file);
+    buffer.recount(file);
     if is_through && !mode.append {
         // Another host may have truncated the file. An append has just learned the size from its reservation.
         file.fresh.require(number);
@@ -175,27 +185,34 @@ pub(super) fn buffer(cx: &mut Context, data: &mut FileData, space: &mut Space, i
     let asks_for_lease = cx.leases.is_contended(inode) && file.open.is_recorded_writer() && file.poll.take_turn(now);
     let range = ByteRange::new(offset, end);
     let content = Content::Bytes(offset, bytes);
-    cache::on_changed(&cx.leases, &mut data.reads, inode, range, &content, is_through.then_some(number));
+    cache::on_changed(&cx.leases, reads, inode, range, &content, is_through.then_some(number));
     if is_first_under_lease && cx.leases.needs_read_leases() {
         // Only the first write outdates the times in the kernel cache.
         cx.sink.expire(Expired::Inodes(vec![inode]));
     }
     if asks_for_lease {
         // The other hosts may have closed the file.
-        open::send_open(cx, &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
+        open::send_open(cx, files, inode, Access::Write, Purpose::Reopen(inode));
     }
-    data.buffer.signal_pressure(&mut data.files);
+    buffer.signal_pressure(files);
 }
 
 // ---- flushing ----
 
-pub(super) fn flush_due(cx: &mut Context, data: &mut FileData, writes: &Writes, inode: InodeId, policy: &Policy) {
-    while let Some(file) = data.files.get_mut(inode).filter(|_| !writes.pause.is_paused()) {
-        let is_urgent = data.buffer.is_under_pressure() || writes.space.hurries(file);
+pub(super) fn flush_due(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    space: &Space,
+    pause: &Pause,
+    inode: InodeId,
+    policy: &Policy,
+) {
+    while let Some(file) = data.files.get_mut(inode).filter(|_| !pause.is_paused()) {
+        let is_urgent = data.buffer.is_under_pressure() || space.hurries(file);
         // An append must leave before another host's truncate is known, or it would go to its old offset afterwards.
         let may_wait = !cx.leases.is_contended(inode) || file.data.dirty().end() <= file.base().size;
         let (range, awaited) = policy.next_flush(file, cx.config.request_bytes, is_urgent);
-        if awaited.claim || writes.space.has_closers(inode) {
+        if awaited.claim || space.has_closers(inode) {
             file.blocks.request_claim();
         }
         if awaited.trim {
@@ -210,7 +227,7 @@ pub(super) fn flush_due(cx: &mut Context, data: &mut FileData, writes: &Writes, 
     }
 }
 
-fn flush(cx: &mut Context, data: &mut FileData, inode: InodeId, start: u64, end: u64, policy: &Policy) {
+fn flush(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, start: u64, end: u64, policy: &Policy) {
     let file = data.files.get_mut(inode).expect("just seen");
     let mut flush = file.take_flush(start, end, cx.leases.cache_epoch(), policy.rights.has(Rights::DEFER_SIZE));
     if cx.config.bugs.has(InjectedBug::BytesForgottenEarly) {
@@ -219,16 +236,16 @@ fn flush(cx: &mut Context, data: &mut FileData, inode: InodeId, start: u64, end:
     let chunk = cx.session.chunk(file.base(), ChunkIndex(start / CHUNK_BYTES));
     let op = ChunkOp::Write { chunk, offset: (start % CHUNK_BYTES) as u32, sums: Vec::new() };
     let purpose = StoragePurpose::Flush { inode, start, is_last: flush.is_last };
-    flush.sequence = request::chunk(cx, data, inode, chunk.index, op, flush.pieces.clone(), purpose);
+    flush.sequence = chunks::request(cx, data, inode, chunk.index, op, flush.pieces.clone(), purpose);
     let file = data.files.get_mut(inode).expect("just seen");
     file.data.begin_flush(flush);
     data.buffer.recount(file);
 }
 
 pub(super) fn on_flushed(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    losses: &mut MountLosses,
     inode: InodeId,
     start: u64,
     result: Result<(), ClientError>,
@@ -248,29 +265,30 @@ pub(super) fn on_flushed(
     file.data.unjournal(start, end);
     data.buffer.recount(file);
     if let Err(error) = result {
-        sync::lose(&mut cx.sink, data, writes, inode, number, error);
+        sync::lose(cx.sink, &mut data.files, &mut data.buffer, losses, inode, number, error);
     }
 }
 
 /// Waits until storage has removed the bytes of a truncate, before anything is written there.
-pub(super) fn await_trim(cx: &mut Context, files: &mut Files, inode: InodeId) {
+pub(super) fn await_trim(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId) {
     if files.get_mut(inode).is_some_and(|file| file.queue.set_awaits_trim(true)) {
-        request::query(cx, Query::AwaitTrim { inode }, Purpose::File(inode, FilePurpose::AwaitTrim));
+        cx.query(Query::AwaitTrim { inode }, Purpose::File(inode, FilePurpose::AwaitTrim));
     }
 }
 
 /// Dirty bytes from the offset that `from` returns can never be stored.
 pub(super) fn drop_dirty(
     sink: &mut Sink,
-    data: &mut FileData,
-    writes: &mut Writes,
+    files: &mut Files,
+    buffer: &mut Buffer,
+    losses: &mut MountLosses,
     inode: InodeId,
     from: fn(&File) -> u64,
     error: ClientError,
 ) {
-    let Some(file) = data.files.get_mut(inode) else { return };
+    let Some(file) = files.get_mut(inode) else { return };
     let number = file.data.durable_below();
     file.drop_dirty(ByteRange::new(from(file), u64::MAX));
-    data.buffer.recount(file);
-    sync::lose(sink, data, writes, inode, number, error);
+    buffer.recount(file);
+    sync::lose(sink, files, buffer, losses, inode, number, error);
 }

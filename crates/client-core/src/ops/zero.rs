@@ -1,11 +1,14 @@
 //! `fallocate(2)` with the flags that punch holes and zero ranges.
 
-use super::context::{Context, FileData, Writes};
+use super::context::{Context, FileData};
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
-use super::{blocks, cache, request, sync, write};
+use super::requester::Requester;
+use super::{blocks, cache, chunks, sync, write};
 use crate::call::{Call, CallId, Reply, ZeroMode};
 use crate::error::ClientError;
-use crate::file::{Allocated, Change, Content, File, Op, Question, Space, Survey, Then, Zeroing, grow};
+use crate::file::{
+    Allocated, Buffer, Change, Content, File, Files, MountLosses, Op, Question, Space, Survey, Then, Zeroing, grow,
+};
 use crate::journal::CachedReply;
 use crate::sink::Sink;
 use holdfast_types::InodeId;
@@ -19,9 +22,16 @@ use std::collections::BTreeSet;
 /// Up to this length every chunk is zeroed, existing or not. By eye: a few requests cost less than another round trip.
 const UNSURVEYED_BYTES_MAX: u64 = 16 * CHUNK_BYTES;
 
-pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id: CallId, call: Call) {
+pub(super) fn start(
+    cx: &mut Context,
+    files: &mut Files,
+    buffer: &mut Buffer,
+    space: &mut Space,
+    id: CallId,
+    call: Call,
+) {
     let Call::Zero { handle, offset, length, mode } = call else { return };
-    let Some((inode, _)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let Some((inode, _)) = files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     if cx.config.read_only {
         return cx.sink.fail(id, NamespaceError::ReadOnly);
     }
@@ -30,13 +40,13 @@ pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id
     }
     let repeated = cx.recovery.take_zeroing(&cx.sink, id);
     let is_through = write::is_through(&cx.leases, inode);
-    if repeated.is_none() && !write::take_space(&cx.leases, data, space, id, call) {
+    if repeated.is_none() && !write::take_space(&cx.leases, files, buffer, space, id, call) {
         return;
     }
     if let Some(error) = repeated.and_then(|_| cx.recovery.take_zeroing_error(inode)) {
         return cx.sink.report_loss(id, error);
     }
-    let file = data.files.touch(inode).expect("a handle keeps its file");
+    let file = files.touch(inode).expect("a handle keeps its file");
     // If the previous worker has zeroed the range, only the count, the size or the time is left.
     let whole = Zeroing { id, offset, length, mode, needs_end: is_through && mode == ZeroMode::Extend && length > 0 };
     let zeroing = match repeated {
@@ -54,7 +64,7 @@ pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id
 }
 
 /// The call has its turn. A large range is surveyed first.
-pub(super) fn begin(cx: &mut Context, data: &mut FileData, inode: InodeId, zeroing: Zeroing) {
+pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, zeroing: Zeroing) {
     if !cx.sink.calls.is_pending(zeroing.id) {
         // An interrupted call must not zero what is written next.
         data.files.touch(inode);
@@ -66,7 +76,7 @@ pub(super) fn begin(cx: &mut Context, data: &mut FileData, inode: InodeId, zeroi
         // An append between the zeroing and the size commit would stay in the middle of the range.
         file.queue.push_front(Change::Zero(Zeroing { needs_end: false, ..zeroing }));
         let mutation = file.begin_reserve(wanted, 0);
-        return request::mutate(cx, mutation, Purpose::File(inode, FilePurpose::Reserve));
+        return cx.mutate(mutation, Purpose::File(inode, FilePurpose::Reserve));
     }
     let end = (zeroing.offset + zeroing.length).min(file.stored_end());
     let generation = file.base().generation;
@@ -78,12 +88,12 @@ pub(super) fn begin(cx: &mut Context, data: &mut FileData, inode: InodeId, zeroi
     let (survey, questions) = Survey::new(zeroing, generation, first, last, cx.session.volume().groups);
     file.queue.begin_survey(survey);
     for question in questions {
-        request::allocated(cx, data, inode, generation, question, StoragePurpose::Survey(inode, question));
+        chunks::ask_allocated(cx, data, inode, generation, question, StoragePurpose::Survey(inode, question));
     }
 }
 
 pub(super) fn on_allocated(
-    cx: &mut Context,
+    cx: &mut Requester<'_>,
     data: &mut FileData,
     inode: InodeId,
     question: Question,
@@ -93,7 +103,7 @@ pub(super) fn on_allocated(
     let Some(survey) = file.queue.survey() else { return };
     let generation = survey.generation();
     if let Some(next) = survey.on_answer(question, answer) {
-        return request::allocated(cx, data, inode, generation, next, StoragePurpose::Survey(inode, next));
+        return chunks::ask_allocated(cx, data, inode, generation, next, StoragePurpose::Survey(inode, next));
     }
     match file.queue.finish_survey().map(|survey| survey.finish()) {
         // An interrupted call must not zero what its caller writes next.
@@ -106,7 +116,7 @@ pub(super) fn on_allocated(
 }
 
 /// `held`: the chunks that hold data, if the range was surveyed.
-fn run(cx: &mut Context, data: &mut FileData, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u64>>) {
+fn run(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, zeroing: Zeroing, held: Option<BTreeSet<u64>>) {
     let Zeroing { id, offset, length, mode, .. } = zeroing;
     let stamp = cx.stamp();
     let is_through = write::is_through(&cx.leases, inode);
@@ -115,7 +125,7 @@ fn run(cx: &mut Context, data: &mut FileData, inode: InodeId, zeroing: Zeroing, 
     let size = (end > file.length()).then_some(end);
     let is_empty = offset >= end;
     let commits_size = is_through && mode == ZeroMode::Extend;
-    if commits_size && is_empty && blocks::is_overtaken(&cx.sink, file, id) {
+    if commits_size && is_empty && blocks::is_overtaken(cx.sink, file, id) {
         return cx.sink.complete(id, Ok(Reply::Done));
     }
     let sets_attributes = !commits_size && (size.is_some() || is_empty);
@@ -166,7 +176,7 @@ fn run(cx: &mut Context, data: &mut FileData, inode: InodeId, zeroing: Zeroing, 
     cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Zeroed { size });
     for part in parts {
         let op = ChunkOp::Zero { chunk: cx.session.chunk(&base, part.index), offset: part.offset, length: part.length };
-        request::chunk(cx, data, inode, part.index, op, Vec::new(), StoragePurpose::Zero(inode));
+        chunks::request(cx, data, inode, part.index, op, Vec::new(), StoragePurpose::Zero(inode));
     }
 }
 
@@ -180,18 +190,19 @@ fn free_next(file: &mut File, Zeroing { offset, length, mode, .. }: Zeroing) {
 
 pub(super) fn on_zeroed(
     sink: &mut Sink,
-    data: &mut FileData,
-    writes: &mut Writes,
+    files: &mut Files,
+    buffer: &mut Buffer,
+    losses: &mut MountLosses,
     inode: InodeId,
     result: Result<(), ClientError>,
 ) {
-    if let Some(file) = data.files.touch(inode) {
+    if let Some(file) = files.touch(inode) {
         file.queue.finish_part();
         if result.is_err() && file.queue.is_about_to_free() {
             file.queue.pop();
         }
     }
     if let Err(error) = result {
-        sync::lose(sink, data, writes, inode, 0, error);
+        sync::lose(sink, files, buffer, losses, inode, 0, error);
     }
 }

@@ -38,6 +38,8 @@ pub(crate) trait Tag {
     fn caller(&self) -> Option<CallId>;
     /// Whether an aborted mutation need not be submitted again.
     fn is_abandoned(&self, calls: &Calls) -> bool;
+    /// The call for which its request is sent, if that is a single one.
+    fn waiter(&self) -> Option<CallId>;
     /// Why its request is sent.
     fn reason(&self, request: &Request) -> Reason;
     /// [`Envelope::term`] and [`Envelope::bypassed`].
@@ -245,7 +247,7 @@ impl<T: Tag> MetadataRpc<T> {
         };
         let deadline = sink.now() + pending.hold.unwrap_or(if pending.attempts == 0 { ATTEMPT_FIRST } else { ATTEMPT });
         let reason = pending.tag.reason(&pending.request);
-        sink.emit(Effect::SendMetadata { ticket, server, envelope, reason, deadline });
+        sink.emit(Effect::SendMetadata { ticket, server, envelope, reason, call: pending.tag.waiter(), deadline });
     }
 
     /// Returns the request with its answer if that is final, and otherwise arranges a retry.

@@ -23,7 +23,7 @@ fn written(world: &mut World, text: &str) -> (InodeId, HandleId) {
     world.write(handle, 0, vec![1; 100]).unwrap();
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).unwrap();
     world.run_for(PUBLISHED);
-    world.service.now = world.core.mount().cx.stamp();
+    world.service.now = world.core.mount().cx.requester().stamp();
     (inode, handle)
 }
 
@@ -68,7 +68,7 @@ fn a_read_of_buffered_bytes_sets_the_time_and_later_changes_keep_it() {
     world.run_for(Duration::from_millis(10));
     world.write(handle, 0, vec![3; 100]).unwrap();
     assert_eq!(world.stat(inode).atime, read.atime);
-    world.service.now = world.core.mount().cx.stamp();
+    world.service.now = world.core.mount().cx.requester().stamp();
     world.run_for(Duration::from_secs(10));
     assert_eq!(world.service.inodes[&inode].attributes.atime, read.atime);
 }
@@ -83,7 +83,7 @@ fn many_reads_are_told_at_once() {
         world.ask(Call::Release { handle }).unwrap();
     }
     world.run_for(Duration::from_secs(5));
-    world.service.now = world.core.mount().cx.stamp();
+    world.service.now = world.core.mount().cx.requester().stamp();
     let inodes: Vec<InodeId> = world.service.inodes.keys().copied().filter(|inode| *inode != InodeId::ROOT).collect();
     for inode in inodes {
         let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else {
@@ -143,7 +143,7 @@ fn a_time_that_was_set_by_hand_is_not_overruled_by_a_read_from_before() {
     let mut world = world();
     let (inode, handle) = written(&mut world, "f");
     world.read(handle, 0, 10).unwrap();
-    world.service.now = world.core.mount().cx.stamp();
+    world.service.now = world.core.mount().cx.requester().stamp();
     let future = Timestamp { seconds: 4_000_000_000, nanos: 0 };
     let set = SetAttributes { atime: Some(SetTime::At(future)), ..SetAttributes::default() };
     world.ask(Call::SetAttributes { inode, set }).unwrap();
@@ -151,7 +151,7 @@ fn a_time_that_was_set_by_hand_is_not_overruled_by_a_read_from_before() {
     world.run_for(Duration::from_secs(20));
     assert_eq!(world.stat(inode).atime, future);
     let past = Timestamp { seconds: 1_000, nanos: 0 };
-    world.service.now = world.core.mount().cx.stamp();
+    world.service.now = world.core.mount().cx.requester().stamp();
     let set = SetAttributes { atime: Some(SetTime::At(past)), ..SetAttributes::default() };
     world.ask(Call::SetAttributes { inode, set }).unwrap();
     assert_eq!(world.stat(inode).atime, past);

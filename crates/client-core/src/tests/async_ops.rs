@@ -229,7 +229,8 @@ fn an_early_change_is_later_than_what_the_leader_has_stamped_before_it() {
     let mut world = early(1, false);
     let (inode, _) = make(&mut world, "f", NewNode::File, None);
     world.run_for(Duration::from_millis(100));
-    world.service.now = holdfast_types::Timestamp::from_nanos(world.core.mount().cx.stamp().as_nanos() + 300_000_000);
+    world.service.now =
+        holdfast_types::Timestamp::from_nanos(world.core.mount().cx.requester().stamp().as_nanos() + 300_000_000);
     let set = |set| Call::SetAttributes { inode, set };
     world.ask(set(SetAttributes { size: Some(5), ..SetAttributes::default() })).expect("asked for");
     let before = world.stat(inode).ctime;

@@ -23,11 +23,11 @@ fn check(world: &mut World) -> usize {
     world.service.unused = Vec::new();
     let mount = world.core.mount();
     let names = mount.cx.names.records();
-    let leases = mount.cx.leases.table.inode_count();
+    let leases = mount.cx.leases.inode_count();
     // The cache, and the evicted inodes whose leases are not returned yet.
     assert!(names <= 2 * mount.cx.config.metadata_cache_entries + FLOORS, "{names} entries in the name cache");
     assert!(leases <= WRITE_LEASES_MAX + BATCH_MAX, "{leases} write leases");
-    assert!(mount.cx.leases.table.release_count() <= 2 * (WRITE_LEASES_MAX + BATCH_MAX));
+    assert!(mount.cx.leases.release_count() <= 2 * (WRITE_LEASES_MAX + BATCH_MAX));
     assert!(mount.cx.log.len() <= ASYNC_OPS_MAX && mount.data.files.iter().count() <= FILES_PER_DIRECTORY);
     leases
 }
@@ -63,7 +63,7 @@ fn tables_stay_within_their_limits_with_many_leased_files() {
     }
     assert!(most >= (count * FILES_PER_DIRECTORY / 2).min(WRITE_LEASES_MAX * 9 / 10), "only {most} write leases");
     world.run_for(Duration::from_secs(10));
-    assert_eq!((check(&mut world), world.core.mount().cx.leases.table.release_count()), (0, 0), "idle leases end");
+    assert_eq!((check(&mut world), world.core.mount().cx.leases.release_count()), (0, 0), "idle leases end");
     assert_eq!(world.service.write_leases, Some(BTreeSet::new()));
 
     let mut returned = 0;

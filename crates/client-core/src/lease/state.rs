@@ -1,0 +1,72 @@
+//! One lease that the Raft log records: the volume lease, or a write lease or a delegation on an inode.
+//!
+//! ```text
+//! granted, or inherited ──▶ Held ──recalled, or idle──▶ Draining ──all is committed──▶ Releasing ──answer──▶ gone
+//! ```
+
+use holdfast_types::Instant;
+use holdfast_wire::lease::{Rights, Scope};
+
+/// See the diagram above.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum State {
+    Held,
+    /// The mount buffers nothing new, and commits what it has buffered.
+    Draining,
+    /// The release is in flight, so other hosts may already use the scope.
+    Releasing,
+}
+
+/// What a recall has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WhenRecalled {
+    /// The mount was using the lease.
+    InUse,
+    /// The mount did not know of the lease, and has nothing to commit under it.
+    Unknown,
+    /// The lease was recalled before.
+    Ending,
+}
+
+/// What the answer to a release means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Released {
+    /// The lease is gone. `rights`: those that it had.
+    Done { rights: Rights, is_regranted: bool },
+    /// The lease drains again, and another release follows.
+    Refused,
+    /// A newer recall has outdated the release.
+    Outdated,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Lease {
+    pub scope: Scope,
+    /// As granted.
+    pub rights: Rights,
+    /// The number that its release names.
+    pub seq: u64,
+    pub state: State,
+    /// When the mount last used a right that a read lease lacks.
+    pub(super) used: Instant,
+    /// Its release waits until the shell has emptied the kernel cache for the recall with this number.
+    pub(super) invalidating: Option<u64>,
+    /// The service has granted it again, and the answer to its release is still in flight.
+    pub(super) is_regranted: bool,
+}
+
+impl Lease {
+    pub(super) fn new(scope: Scope, rights: Rights, seq: u64, state: State) -> Self {
+        Self { scope, rights, seq, state, used: Instant(0), invalidating: None, is_regranted: false }
+    }
+
+    /// The rights that the mount may use now. While an inode's lease drains, its reads and writes are parked. While the
+    /// volume lease drains, they go to the servers.
+    pub(super) fn usable(&self) -> Rights {
+        match (self.state, self.scope) {
+            (State::Held, _) => self.rights,
+            (State::Draining, Scope::Inode(_)) => self.rights.within(Rights::DELEGATION),
+            (State::Draining, Scope::Volume) | (State::Releasing, _) => Rights::NONE,
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Sends requests to storage nodes, each with what its file's lease allows at that moment.
+
+use super::cache;
+use super::context::FileData;
+use super::purpose::StoragePurpose;
+use super::requester::Requester;
+use crate::file::{Basis, Files, Pages, Question, Reads};
+use crate::rpc::{Due, StorageRequest, StorageRpc};
+use bytes::Bytes;
+use holdfast_types::{ChunkIndex, Generation, InodeId, Sequence, Term};
+use holdfast_wire::chunk::ChunkOp;
+use holdfast_wire::lease::Rights;
+
+/// Sends a file's queued requests, because another host waits for the file.
+pub(super) fn hurry(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    storage: &mut StorageRpc<StoragePurpose>,
+    inode: InodeId,
+) {
+    cx.hurry(inode);
+    storage.hurry(|purpose| purpose.file() == Some(inode));
+    send_due(cx, files, pages, reads, storage);
+}
+
+/// Starts a request to the group of a file's chunk. Returns the sequence of a contended change.
+pub(super) fn request(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    inode: InodeId,
+    index: ChunkIndex,
+    op: ChunkOp,
+    payload: Vec<Bytes>,
+    purpose: StoragePurpose,
+) -> Option<Sequence> {
+    let is_contended = op.is_change() && !cx.leases.has(inode, Rights::BUFFER_DATA);
+    let request = StorageRequest::new(cx.session.group(inode, index), op, payload, is_contended, purpose);
+    let sequence = data.storage.start(&mut cx.sink.journal, request);
+    send_due(cx, &mut data.files, &mut data.pages, &mut data.reads, &mut data.storage);
+    sequence
+}
+
+/// Asks a group where it has data of a file.
+pub(super) fn ask_allocated(
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
+    inode: InodeId,
+    generation: Generation,
+    question: Question,
+    purpose: StoragePurpose,
+) {
+    let Question { name, from, upto } = question;
+    let op = ChunkOp::Allocated { volume: cx.session.volume().family(), inode, generation, from, upto };
+    request(cx, data, inode, name, op, Vec::new(), purpose);
+}
+
+/// Sends the storage requests that are due.
+pub(crate) fn send_due(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    storage: &mut StorageRpc<StoragePurpose>,
+) {
+    while let Some(due) = storage.next_due(cx.sink.now(), cx.metadata.cluster.map()) {
+        let term = read_term(cx, files, pages, reads, &due);
+        let ends = matches!(due.tag, StoragePurpose::Flush { is_last: true, .. });
+        storage.send(cx.sink, cx.session.record(), due, term.unwrap_or(Term(0)), ends);
+    }
+    if storage.take_suspicion() {
+        cx.fetch_map();
+    }
+}
+
+/// The term of the lease under which a member may answer a fetch alone. Otherwise the answer may confirm its view.
+fn read_term(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    pages: &mut Pages,
+    reads: &mut Reads,
+    due: &Due<StoragePurpose>,
+) -> Option<Term> {
+    let StoragePurpose::Fetch(number) = due.tag else { return None };
+    let fetch = reads.fetch_mut(number)?;
+    fetch.confirms = None;
+    let (group, epoch) = due.view?;
+    let inode = fetch.inode;
+    let lease = fetch.view.lease;
+    let holds = if lease.is_some() {
+        cache::data_lease(cx, files, pages, reads, inode) == lease
+    } else {
+        cx.leases.may(inode, Rights::CACHE_ALL, cx.now())
+    };
+    let file = files.get(inode).filter(|_| holds)?;
+    let basis = Basis { version: file.version(), cache_epoch: cx.leases.cache_epoch(), lease };
+    if file.confirmed.covers(basis, group, epoch) {
+        return Some(cx.leases.term());
+    }
+    reads.fetch_mut(number)?.confirms = Some(basis);
+    None
+}
