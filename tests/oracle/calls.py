@@ -294,9 +294,10 @@ class Process:
 
     # ---- locks ----
 
-    def lock(self, fd, kind, start, size, ofd=False):
+    def lock(self, fd, kind, start, size, ofd=False, wait=False):
         request = struct.pack(_FLOCK, getattr(fcntl, "F_" + kind), os.SEEK_SET, start, size, 0)
-        fcntl.fcntl(self.fds[fd], fcntl.F_OFD_SETLK if ofd else fcntl.F_SETLK, request)
+        command = ("F_OFD_SETLK" if ofd else "F_SETLK") + ("W" if wait else "")
+        fcntl.fcntl(self.fds[fd], getattr(fcntl, command), request)
 
     def test_lock(self, fd, kind, start, size, ofd=False):
         """Whether a lock conflicts. POSIX leaves open which of several is reported."""
@@ -304,8 +305,8 @@ class Process:
         answer = fcntl.fcntl(self.fds[fd], fcntl.F_OFD_GETLK if ofd else fcntl.F_GETLK, request)
         return struct.unpack(_FLOCK, answer)[0] != fcntl.F_UNLCK
 
-    def flock(self, fd, kind):
-        fcntl.flock(self.fds[fd], getattr(fcntl, "LOCK_" + kind) | fcntl.LOCK_NB)
+    def flock(self, fd, kind, wait=False):
+        fcntl.flock(self.fds[fd], getattr(fcntl, "LOCK_" + kind) | (0 if wait else fcntl.LOCK_NB))
 
     # ---- names ----
 

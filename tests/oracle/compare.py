@@ -1,6 +1,5 @@
 """Compares a mount's result with ext4's."""
 
-import stat
 import time
 from collections import deque
 from typing import NamedTuple
@@ -64,8 +63,7 @@ def _of_attributes(found, expected, blocks):
             fields.append("mtime")
         if not rules.reads_may_not_set_the_access_time(found, expected):
             fields.append("atime")
-    # ext4 also counts its own structures, and keeps some space that was reserved beyond the end.
-    if blocks and stat.S_ISREG(expected.mode) and found.blocks > expected.blocks:
+    if blocks and not rules.ext4_counts_more_blocks(found, expected):
         fields.append("blocks")
     for name in fields:
         values = [getattr(attributes, name) for attributes in (found, expected)]

@@ -408,6 +408,27 @@ class Drawer:
     def draw_lock(self, process):
         return self._lock(process, "lock", ("RDLCK", "WRLCK", "UNLCK"))
 
+    def contend(self, waiter, holder):
+        """Makes the holder lock a file that both open. Returns the waiter's lock call, and the holder's release."""
+        path, fds = self.path(), {}
+        for process in (holder, waiter):
+            fds[process] = self._free(process)
+            self.emit(call(process, "open", fd=fds[process], path=path, flags="RDWR|CREAT"))
+        if self._chance(0.3):
+            name, unlock, extent = "flock", "UN", {}
+            kinds = self._pick(("EX", "EX"), ("EX", "SH"), ("SH", "EX"))
+        else:
+            name, unlock = "lock", "UNLCK"
+            kinds = self._pick(("WRLCK", "WRLCK"), ("WRLCK", "RDLCK"), ("RDLCK", "WRLCK"))
+            extent = {"start": self._pick(0, 10), "size": self._pick(0, 5), "ofd": self._sometimes(0.4, True)}
+        self.emit(call(holder, name, fd=fds[holder], kind=kinds[0], **extent))
+        release = self._pick(
+            call(holder, name, fd=fds[holder], kind=unlock, **extent),
+            call(holder, "close", fd=fds[holder]),
+            call(holder, "exit"),
+        )
+        return call(waiter, name, fd=fds[waiter], kind=kinds[1], **extent), release
+
     def draw_test_lock(self, process):
         return self._lock(process, "test_lock", ("RDLCK", "WRLCK"))
 

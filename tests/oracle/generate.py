@@ -161,6 +161,7 @@ class _Generator:
         rates = {name: rate for name, rate in rates.items() if self._has(name)}
         rates |= {"audits": self._random.choice([0, 1, 5]), "echoes": 15, "loops": 2, "calls": 80}
         rates |= {"storms": 2} if self._has("times") else {}
+        rates |= {"waits": 5} if self._has("locks") else {}
         freeze_at = self._random.randrange(length) if self._has("freezes") else None
         for number in range(length):
             if number == freeze_at:
@@ -342,6 +343,12 @@ class _Generator:
         for step in (step for lane in lanes for step in lane):
             self._drawer.apply(step)
         self._add("race", *lanes, offsets_us=[self._random.choice([0, 0, 100, 300, 1000]) for _ in lanes])
+
+    def _waits(self):
+        wanted, release = self._drawer.contend(*self._rivals(2))
+        self._drawer.apply(release)
+        self._drawer.apply(wanted)
+        self._add("hand_over", [wanted], [release])
 
     def _watches(self):
         changer, *watchers = self._rivals(self._random.choice([2, 3, 4]))

@@ -127,6 +127,10 @@ def reads_may_not_set_the_access_time(found, expected):
     return max(found.atime, expected.atime) >= CLOCK_NS_MIN
 
 
+def ext4_counts_more_blocks(found, expected):
+    return not stat.S_ISREG(expected.mode) or found.blocks < expected.blocks
+
+
 def pipes_keep_their_times(file):
     return stat.S_ISFIFO(file.mode)
 

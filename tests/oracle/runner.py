@@ -5,6 +5,7 @@ import time
 
 import failures
 import races
+import waits
 from lockstep import Lockstep
 from results import Finding
 
@@ -50,6 +51,8 @@ def _apply(lockstep, step):
             time.sleep(step.get("seconds"))
         case "race":
             races.race(lockstep, step.lanes, **step.arguments)
+        case "hand_over":
+            waits.hand_over(lockstep, *step.lanes)
         case "storm":
             races.storm(lockstep, step.lanes, **step.arguments)
         case "watch":
