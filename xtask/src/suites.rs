@@ -190,7 +190,7 @@ fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
         steps.push(Step::exits("injected bugs are caught", &[&program, "--notes", "--bugs"]));
         let seeds = if context.extent == Extent::Long { "2000" } else { "20" };
         steps.push(Step::exits("swarms", &[&program, "--swarm", "--seeds", seeds, "--from", "1"]));
-        let seeds = if context.extent == Extent::Long { "1000" } else { "10" };
+        let seeds = if context.extent == Extent::Long { "1000" } else { "50" };
         steps.push(Step::exits("whole lives", &[&program, "--life", "--seeds", seeds, "--from", "1"]));
     }
     if context.extent == Extent::Long {

@@ -90,6 +90,10 @@ pub enum InjectedBug {
     QueuedBehindRecall,
     /// The truncated tail of a file is recorded as trimmed but is not removed.
     TrimSkipped,
+    /// A restore takes the snapshots from the backup, although the storage nodes know that some are gone.
+    RestoreTrustsBackup,
+    /// The chunks of a file that was open without a name stay in the snapshots that left it out, and in their clones.
+    LeftoversKept,
     /// The simulated disk ignores syncs of the Raft log.
     SkipLogFsync,
 
@@ -132,6 +136,8 @@ pub enum InjectedBug {
     OlderVersionsSkipped,
     /// A fork of a chunk that a syncing member still lacks is not compared again.
     ForkNotCompared,
+    /// A chunk with a lost block cannot be copied, so its group's resync never ends.
+    LostBlockStopsResync,
     /// An assertion of a group fails now and then, in the middle of a step. The cluster must survive this one.
     AssertionFails,
     // Chunk store

@@ -259,6 +259,11 @@ impl MetadataCore {
         self.cluster.machine.level()
     }
 
+    /// The feature level that shard 1 has applied here. It follows [`Self::level`].
+    pub fn volumes_level(&self) -> Level {
+        self.volumes.machine.level()
+    }
+
     /// What this server waits for before it can vote fully, and what the operator can do. `None` if it is not waiting.
     pub fn waiting(&self) -> Option<String> {
         self.admission.waiting()

@@ -18,7 +18,7 @@ use crate::scrub::Scrubs;
 use crate::shared_limits::{Next, SharedLimits};
 use crate::slice::{Slice, Slices};
 use bytes::Bytes;
-use holdfast_types::{DiskId, GroupId, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId};
+use holdfast_types::{DiskId, GroupId, InjectedBug, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId};
 use holdfast_wire::admin::{AdminRequest, GroupScrub, HeldByNode, HeldGroup};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::credential::{Caller, MapAccess, Operators};
@@ -323,6 +323,9 @@ impl StorageCore {
             }
         }
         self.capabilities = Capabilities::of(self.map.level());
+        if self.config.bugs.has(InjectedBug::LostBlockStopsResync) {
+            self.capabilities = Capabilities { lost_blocks: false, salvage: false, ..self.capabilities };
+        }
         if let Some(access) = &mut access {
             self.node_state.families.update(is_full, std::mem::take(&mut access.families));
         }

@@ -84,4 +84,7 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::SharedBlocksFreed, 1),
     (InjectedBug::OlderVersionsSkipped, 4),
     (InjectedBug::ForkNotCompared, 1),
+    (InjectedBug::LostBlockStopsResync, 1),
+    (InjectedBug::RestoreTrustsBackup, 1),
+    (InjectedBug::LeftoversKept, 1),
 ];

@@ -56,10 +56,14 @@ impl Sim {
             }
         }
         let (none, snapshots) = (BTreeMap::new(), self.snapshots_read());
-        // The final content of a log with a lost block is unknown.
-        for log in self.logs.ready.iter().filter(|log| !self.losses.has_hit(**log)) {
+        for log in &self.logs.ready {
             let reads = reads.get(log).map_or(&[][..], Vec::as_slice);
             let appends = appends.get(log).unwrap_or(&none);
+            if self.losses.has_hit(*log) {
+                let end = self.losses.first_refused(*log).unwrap_or(u64::MAX);
+                check_readable(reads, appends, end).map_err(|what| format!("log {log}: {what}"))?;
+                continue;
+            }
             let content = content(reads).ok_or_else(|| format!("log {log} was made durable and is gone"))?;
             check_records(&content, appends).map_err(|what| format!("log {log}: {what}"))?;
             for (record, offset, length, bytes) in reads.iter().filter(|(record, ..)| !self.may_show_less(record)) {
@@ -93,6 +97,26 @@ fn content(reads: &[(&CallRecord, u64, u64, Bytes)]) -> Option<Vec<u8>> {
         content.extend_from_slice(bytes.get(known..).unwrap_or_default());
     }
     Some(content)
+}
+
+/// Checks the acknowledged appends below `end` against the parts that the auditor could read, of a log with a lost block.
+fn check_readable(
+    reads: &[(&CallRecord, u64, u64, Bytes)],
+    appends: &BTreeMap<u64, Append<'_>>,
+    end: u64,
+) -> Result<(), String> {
+    for (number, append) in appends {
+        let Some((_, start)) = append.acknowledged else { continue };
+        let stop = start + append.data.len() as u64;
+        for (_, offset, length, bytes) in reads.iter().filter(|(record, ..)| record.client == AUDITOR) {
+            let (from, to) = (start.max(*offset), stop.min(offset + length));
+            let within = |base: u64| (from - base) as usize..(to - base) as usize;
+            if from < to && stop <= end && bytes.get(within(*offset)) != Some(&append.data[within(start)]) {
+                return Err(format!("append {number} was acknowledged at {start}, but is not there"));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Checks a log's records from first to last.

@@ -95,6 +95,13 @@ impl Losses {
         self.lost.range((inode, 0)..=(inode, u64::MAX)).next().is_some()
     }
 
+    /// The lowest offset of a file at which a change was refused.
+    pub(super) fn first_refused(&self, inode: InodeId) -> Option<u64> {
+        let extents = self.refused.iter().map(|refused| &refused.extent);
+        let changes = extents.filter(|extent| extent.is_change && extent.chunk.inode == inode);
+        changes.map(|extent| extent.bytes.start).min()
+    }
+
     /// Whether a request was refused for the lost block at this offset of a family's file.
     pub(super) fn has_lost(&self, family: VolumeId, inode: InodeId, offset: u64) -> bool {
         let is_of_file = |chunk: ChunkKey| (chunk.volume, chunk.inode) == (family, inode);
@@ -185,6 +192,15 @@ impl Sim {
             }
             Call::Write { handle, .. } | Call::Zero { handle, .. } | Call::Release { handle } => inode_of(handle),
             Call::Fsync { inode, .. } | Call::SetAttributes { inode, .. } => Some(inode),
+            Call::Mount
+            | Call::Lookup { .. }
+            | Call::ReadLink { .. }
+            | Call::ReadDirectory { .. }
+            | Call::GetXattr { .. }
+            | Call::ListXattrs { .. }
+            | Call::TestLock { .. }
+            | Call::StatVolume => return false,
+            // These may wait for the flush of any file.
             _ => None,
         };
         let mut changes = self.losses.refused.iter().filter(|refused| refused.extent.is_change);

@@ -40,13 +40,10 @@ impl Sim {
 
     fn check_program(&mut self, at: usize, inode: InodeId) {
         self.stats.programs += 1;
-        // Below feature level 3, nothing guards a program.
-        if self.upgrade.is_planned() {
-            return;
-        }
-        // A client whose session has ended may not know that yet.
+        // A client whose session has ended may not know that yet. Below feature level 3, nothing guards a program.
         let is_live = |client: &usize| {
-            let is_attached = self.clients[*client].mount.as_ref().is_some_and(|mount| mount.core.is_attached());
+            let mount = self.clients[*client].mount.as_ref().filter(|mount| self.upgrade.is_new_mount(mount.number));
+            let is_attached = mount.is_some_and(|mount| mount.core.is_attached());
             is_attached && self.session_of(*client).is_some_and(|session| !self.was_ended(session))
         };
         let writes = |other: &usize| *other != at && self.clients[*other].script.handle_of(inode).is_some();

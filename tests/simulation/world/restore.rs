@@ -12,7 +12,7 @@ use holdfast_metadata_core::{HardState, History, LogRecord};
 use holdfast_storage_core::combine;
 use holdfast_storage_core::local::{LocalCommand, LocalOutcome, Version};
 use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
-use holdfast_types::{GroupId, MemberId, ServerId, ShardId, Timestamp};
+use holdfast_types::{GroupId, InjectedBug, MemberId, ServerId, ShardId, Timestamp};
 use holdfast_wire::inventory::Listing;
 
 /// The versions in one listing. Few, so that a group needs several.
@@ -80,6 +80,7 @@ impl Sim {
         let held =
             running().map(|(node, process)| (node.id, combine::held(process.cores.all.iter().map(|core| core.held()))));
         let families = running().map(|(node, _)| &node.families).max_by_key(|known| known.version);
+        let families = families.filter(|_| self.setup.bug != Some(InjectedBug::RestoreTrustsBackup));
         Plan {
             server: self.servers[0].id,
             address: address_of(self.servers[0].id),

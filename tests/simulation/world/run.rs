@@ -110,6 +110,9 @@ fn catch_panics() {
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    if bug.is_some_and(needs_life) {
+        return life::run_life(seed, bug, keep);
+    }
     if bug.map_or(seed % SWARMS_ONE_IN == SWARMS_ONE_IN - 1, needs_swarm) {
         return swarm::run_swarm(seed, bug, keep);
     }
@@ -120,6 +123,10 @@ pub fn run(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, 
         sim.begin_all();
         sim.run_to_the_end()
     })
+}
+
+fn needs_life(bug: InjectedBug) -> bool {
+    matches!(bug, InjectedBug::LostBlockStopsResync | InjectedBug::RestoreTrustsBackup | InjectedBug::LeftoversKept)
 }
 
 fn needs_swarm(bug: InjectedBug) -> bool {

@@ -37,6 +37,8 @@ pub(super) struct Upgrade {
     attempts: u64,
     /// The operator has asked to finalize with every server upgraded, and does no more rollbacks.
     decided: bool,
+    /// The number of the first mount that began after both shards had the newest level.
+    first_new_mount: Option<usize>,
 }
 
 impl Upgrade {
@@ -62,8 +64,9 @@ impl Upgrade {
         self.removed.insert(server);
     }
 
-    pub(super) fn is_planned(&self) -> bool {
-        self.release.is_some()
+    /// Whether a mount has had the newest level from its start.
+    pub(super) fn is_new_mount(&self, number: usize) -> bool {
+        self.release.is_none() || self.first_new_mount.is_some_and(|first| number >= first)
     }
 
     /// Whether no rollback will follow.
@@ -105,7 +108,7 @@ impl Sim {
     /// One step of the operator, who begins once the pool is formed.
     pub(super) fn operate(&mut self) {
         if self.is_finalized() {
-            return;
+            return self.await_shard_1();
         }
         let pause = Duration::from_millis(self.prng.between(200, 1_200));
         self.world.after(self.director, pause, Local::Operate);
@@ -128,6 +131,16 @@ impl Sim {
             // Finalize a fully upgraded cluster only after a rollback, so that every run has one.
             _ if self.upgrade.rollbacks > 0 || !old.is_empty() => self.try_to_finalize(),
             _ => {}
+        }
+    }
+
+    /// Shard 1 follows shard 0 to the new level, and tells the mounts.
+    fn await_shard_1(&mut self) {
+        let mut running = self.servers.iter().filter_map(|server| server.process.as_ref());
+        if running.all(|process| process.core.volumes_level() == Level::NEWEST) {
+            self.upgrade.first_new_mount = Some(self.record.mounts.len());
+        } else {
+            self.world.after(self.director, PATIENCE, Local::Operate);
         }
     }
 

@@ -49,9 +49,9 @@ const fn case(name: &'static str, act: Act, most_ms: f64, others: &'static str) 
 
 const CASES: [Case; 9] = [
     case("storage-kill", Act::One(storage, Fault::Kill), 500.0, "GlusterFS 0.2 s, CephFS 2.2 s, MooseFS 3.4 s"),
-    case("storage-freeze", Act::One(storage, Fault::Freeze), 3000.0, "MooseFS 26 s, GlusterFS 55 s"),
+    case("storage-freeze", Act::One(storage, Fault::Freeze), 1000.0, "MooseFS 26 s, GlusterFS 55 s"),
     case("storage-stop", Act::One(storage, Fault::Stop), 300.0, ""),
-    case("metadata-kill", Act::One(names_leader, Fault::Kill), 1500.0, "MooseFS: until an operator restarts it"),
+    case("metadata-kill", Act::One(names_leader, Fault::Kill), 300.0, "MooseFS: until an operator restarts it"),
     case("metadata-freeze", Act::One(names_leader, Fault::Freeze), 3000.0, ""),
     case("metadata-stop", Act::One(names_leader, Fault::Stop), 300.0, ""),
     case("cluster-leader-kill", Act::One(cluster_leader, Fault::Kill), 1500.0, ""),

@@ -1,13 +1,13 @@
 //! The operator's last tasks, after the faults.
 
 use super::{human, volumes};
-use crate::VOLUME;
 use crate::replicas::rot_key;
 use crate::snapshots::album::{Content, Member};
 use crate::snapshots::hands::{Hands, unexpected};
 use crate::snapshots::plan::{delete, pick};
+use crate::{Sim, VOLUME};
 use holdfast_metadata_core::health::Code;
-use holdfast_types::{ShardId, VolumeId};
+use holdfast_types::{SetId, ShardId, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::health::State;
 use holdfast_wire::metadata::{Request, Response};
@@ -20,13 +20,25 @@ pub(crate) async fn write_everywhere(mut hands: Hands) -> Result<(), String> {
     hands.with(|sim| (0..sim.nodes.len()).for_each(|at| sim.free_disk(at))).await;
     let map = hands.with(|sim| sim.leaders_map()).await.ok_or("shard 0 has no leader")?;
     for set in map.groups().map(|(group, _)| group.set()).collect::<BTreeSet<_>>() {
-        // A set that no volume uses may have more replicas than the pool has nodes.
-        if let Some(volume) = volumes::create(&mut hands, set.replicas()).await? {
-            hands.write_to_all_groups(&volume, map.formed()).await?;
-            hands.visit(&volume, 0).await?;
+        match volumes::create(&mut hands, set.replicas()).await? {
+            Some(volume) => {
+                hands.write_to_all_groups(&volume, map.formed()).await?;
+                hands.visit(&volume, 0).await?;
+            }
+            None if hands.with(move |sim| sim.is_in_use(set)).await => {
+                return Err(format!("{set:?} is in use, but takes no new volume"));
+            }
+            // A set that no volume uses may have more replicas than the pool has nodes.
+            None => {}
         }
     }
     Ok(())
+}
+
+impl Sim {
+    fn is_in_use(&self, set: SetId) -> bool {
+        self.leaders_map().is_some_and(|map| self.groups_in_use(&map).any(|(group, _)| group.set() == set))
+    }
 }
 
 /// Compares every member with its model.
