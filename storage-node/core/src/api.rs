@@ -226,14 +226,14 @@ pub enum Input {
     },
     /// Scrub every group that this node is primary of, one at a time, starting now.
     ScrubNow,
-    /// A disk entered or left [`crate::Room::Grace`].
+    /// A disk entered or left [`crate::Leeway::Grace`].
     Grace {
         /// Which disk.
         disk: DiskId,
         /// The groups that it is primary of refuse `fallocate`, and still take writes.
         is_on: bool,
     },
-    /// A disk entered or left [`crate::Room::Low`].
+    /// A disk entered or left [`crate::Leeway::Low`].
     Space {
         /// Which disk.
         disk: DiskId,

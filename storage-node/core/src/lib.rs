@@ -38,6 +38,6 @@ pub use api::{Awaited, Config, Counters, Effect, Input, Limits, Scrubbed};
 pub use capabilities::Capabilities;
 pub use catch_up::{CatchUp, Moment};
 pub use lineage::Lineage;
-pub use low_mark::{LowMark, Room};
+pub use low_mark::{Leeway, LowMark};
 pub use node::StorageCore;
 pub use slice::{Route, Slices};

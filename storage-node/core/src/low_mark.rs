@@ -17,7 +17,7 @@ const UNTOUCHED_BYTES: u64 = 128 * MIB;
 
 /// What a disk takes of the changes that need more space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Room {
+pub enum Leeway {
     /// All of them.
     Ample,
     /// Writes, which a mount may have acknowledged already. Not `fallocate`, whose caller waits for the answer.
@@ -35,14 +35,14 @@ pub struct LowMark {
 
 impl LowMark {
     /// Takes a measurement of the free space.
-    pub fn measure(&mut self, now: Instant, free_bytes: u64, mark_bytes: u64) -> Room {
+    pub fn measure(&mut self, now: Instant, free_bytes: u64, mark_bytes: u64) -> Leeway {
         if free_bytes >= mark_bytes {
             self.ample_at = Some(now);
-            return Room::Ample;
+            return Leeway::Ample;
         }
         let headroom_bytes = mark_bytes.saturating_sub(UNTOUCHED_BYTES) / 2;
         let is_recent = self.ample_at.is_some_and(|at| now.since(at) < GRACE);
-        if is_recent && mark_bytes - free_bytes <= headroom_bytes { Room::Grace } else { Room::Low }
+        if is_recent && mark_bytes - free_bytes <= headroom_bytes { Leeway::Grace } else { Leeway::Low }
     }
 }
 
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     /// The verdicts on a series of seconds and free MiB.
-    fn verdicts<const N: usize>(mark: u64, series: [(u64, u64); N]) -> [Room; N] {
+    fn verdicts<const N: usize>(mark: u64, series: [(u64, u64); N]) -> [Leeway; N] {
         let mut disk = LowMark::default();
         series.map(|(second, free)| disk.measure(Instant(second * 1_000_000_000), free * MIB, mark * MIB))
     }
@@ -61,18 +61,18 @@ mod tests {
         let series = [(0, 90_000), (1, 1000), (9, 900), (10, 900), (20, 1024), (21, 1023)];
         assert_eq!(
             verdicts(1024, series),
-            [Room::Ample, Room::Grace, Room::Grace, Room::Low, Room::Ample, Room::Grace]
+            [Leeway::Ample, Leeway::Grace, Leeway::Grace, Leeway::Low, Leeway::Ample, Leeway::Grace]
         );
     }
 
     #[test]
     fn the_grace_leaves_more_than_half_of_the_mark_and_all_of_a_small_one() {
-        assert_eq!(verdicts(1024, [(0, 2000), (1, 576), (2, 575)]), [Room::Ample, Room::Grace, Room::Low]);
-        assert_eq!(verdicts(100, [(0, 2000), (1, 99)]), [Room::Ample, Room::Low]);
+        assert_eq!(verdicts(1024, [(0, 2000), (1, 576), (2, 575)]), [Leeway::Ample, Leeway::Grace, Leeway::Low]);
+        assert_eq!(verdicts(100, [(0, 2000), (1, 99)]), [Leeway::Ample, Leeway::Low]);
     }
 
     #[test]
     fn a_restart_gives_a_full_disk_no_new_grace() {
-        assert_eq!(verdicts(1024, [(1, 1000)]), [Room::Low]);
+        assert_eq!(verdicts(1024, [(1, 1000)]), [Leeway::Low]);
     }
 }

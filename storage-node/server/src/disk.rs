@@ -19,7 +19,7 @@ use crate::medium::Medium;
 use crate::metrics::{Metrics, add};
 use crate::status::Vitals;
 use holdfast_storage_core::local::{LocalCommand, LocalError, LocalOp, LocalOutcome, Ticket};
-use holdfast_storage_core::{Input, LowMark, Room};
+use holdfast_storage_core::{Input, Leeway, LowMark};
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, Incarnation, Instant};
@@ -163,7 +163,7 @@ pub(crate) fn start(
             checkpoint_took: Duration::ZERO,
             punches,
             low_mark: LowMark::default(),
-            room: Room::Ample,
+            leeway: Leeway::Ample,
             damage: DamageTotals::default(),
         };
         let thread = std::thread::Builder::new().name(format!("disk-{}", id.0)).spawn(move || writer.run(&queue))?;
@@ -219,7 +219,7 @@ struct Writer {
     punches: Sender<Punch>,
     low_mark: LowMark,
     /// What the core was last told.
-    room: Room,
+    leeway: Leeway,
     /// The damage totals already added to the metrics.
     damage: DamageTotals,
 }
@@ -350,14 +350,14 @@ impl Writer {
                 self.vitals.reserve.store(space.low_bytes, Ordering::Relaxed);
                 self.vitals.stored.store(space.stored, Ordering::Relaxed);
                 self.vitals.failure.look(&space);
-                let room = self.low_mark.measure(now(), space.free, space.low_bytes);
-                if room != self.room {
-                    self.room = room;
-                    tracing::warn!(disk = %self.id, free = space.free, ?room, "free disk space crossed the low-space threshold");
+                let leeway = self.low_mark.measure(now(), space.free, space.low_bytes);
+                if leeway != self.leeway {
+                    self.leeway = leeway;
+                    tracing::warn!(disk = %self.id, free = space.free, ?leeway, "free disk space crossed the low-space threshold");
                     // A volume may have been deleted since the last heartbeat, so writers wait for the next one.
-                    let presumed = (room != Room::Ample).then_some(Input::Reclaimable(true));
-                    let low = Input::Space { disk: self.id, low: room == Room::Low };
-                    let grace = Input::Grace { disk: self.id, is_on: room == Room::Grace };
+                    let presumed = (leeway != Leeway::Ample).then_some(Input::Reclaimable(true));
+                    let low = Input::Space { disk: self.id, low: leeway == Leeway::Low };
+                    let grace = Input::Grace { disk: self.id, is_on: leeway == Leeway::Grace };
                     (self.report)(presumed.into_iter().chain([low, grace]).collect());
                 }
             }

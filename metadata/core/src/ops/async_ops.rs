@@ -39,6 +39,7 @@ impl Op<'_, '_> {
                 rights: Rights::WRITE,
                 stamp: change.stamp,
                 given: Some(change.inode),
+                bugs: self.bugs,
             };
             match op.mutate(&change.mutation, at) {
                 Ok(Outcome::Created { new: true, .. }) if needs_inode_leases => {

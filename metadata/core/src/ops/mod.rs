@@ -37,13 +37,14 @@ pub(crate) use query::answer as query;
 
 use crate::block_pages::BlockMap;
 use crate::error::{Applied, Fail, ensure};
+use crate::machine::Context;
 use crate::tables::entry::{self, CookieRow, EntryRow};
 use crate::tables::inode::{self, Charges, InodeRow, blocks};
 use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{mark, purge};
 use crate::txn::Txn;
 use holdfast_types::limits::{BLOCK_BYTES, LINKS_MAX};
-use holdfast_types::{FileName, InodeId, SessionId, Timestamp, VolumeId};
+use holdfast_types::{FileName, InjectedBugs, InodeId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Attributes, FileKind, Limits, NamespaceError};
@@ -62,9 +63,20 @@ pub(crate) struct Op<'t, 'a> {
     pub(crate) stamp: Timestamp,
     /// For an asynchronous operation, the number of the inode to create. Such an operation skips space checks.
     pub(crate) given: Option<InodeId>,
+    pub(crate) bugs: InjectedBugs,
 }
 
-impl Op<'_, '_> {
+impl<'t, 'a> Op<'t, 'a> {
+    /// An operation of the entry that is being applied, for a session that has no rights.
+    pub(crate) fn new(txn: &'t mut Txn<'a>, volume: VolumeId, session: SessionId, context: &Context<'_>) -> Self {
+        Self { bugs: context.bugs, ..Self::at(txn, volume, session, context.stamp) }
+    }
+
+    /// As [`Self::new`], at a given time.
+    pub(crate) fn at(txn: &'t mut Txn<'a>, volume: VolumeId, session: SessionId, stamp: Timestamp) -> Self {
+        Self { txn, volume, session, rights: Rights::NONE, stamp, given: None, bugs: InjectedBugs::default() }
+    }
+
     /// An inode; `Stale` if there is none.
     pub(crate) fn inode(&self, inode: InodeId) -> Applied<InodeRow> {
         find_inode(self.txn, self.volume, inode)

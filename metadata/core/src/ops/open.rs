@@ -8,7 +8,7 @@ use crate::error::Applied;
 use crate::leftovers;
 use crate::tables::{inode, mark};
 use bytes::Bytes;
-use holdfast_types::{InodeId, LogIndex, SessionId};
+use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{FileKind, Mutation, NamespaceError, Outcome};
@@ -139,7 +139,9 @@ impl Op<'_, '_> {
             let row = self.inode(inode)?;
             self.txn.remove(mark::orphan(self.volume, inode));
             self.delete_inode(inode, &row)?;
-            leftovers::on_orphan_deleted(self.txn, self.volume, inode, &row)?;
+            if !self.bugs.has(InjectedBug::LeftoversKept) {
+                leftovers::on_orphan_deleted(self.txn, self.volume, inode, &row)?;
+            }
         }
         Ok(Outcome::Done)
     }

@@ -28,7 +28,6 @@ use holdfast_store::{Batch, KeyRange, Table};
 use holdfast_types::{ChunkIndex, GroupId, InjectedBugs, InodeId, MemberId, SessionId, Timestamp, VolumeId};
 use holdfast_wire::family::{Family, Readers};
 use holdfast_wire::inventory::StoredVersion;
-use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{FileKind, VolumeRecord};
 use std::collections::{BTreeMap, BTreeSet};
@@ -210,8 +209,7 @@ impl File<'_> {
             Some((*member, row, Contents::new(self.stored, path, row.generation, &is_listed)))
         };
         for (volume, row, contents) in family.volumes().keys().filter_map(of).filter(|(_, row, _)| row.links > 0) {
-            let mut op =
-                Op { txn, volume, session: SessionId::SERVICE, rights: Rights::NONE, stamp: self.stamp, given: None };
+            let mut op = Op::at(txn, volume, SessionId::SERVICE, self.stamp);
             let end = row.trim.map_or(row.size, |(from, _)| from.min(row.size));
             let used_end =
                 if row.allocation().is_mapped() { BlockMap(volume, inode).used_end(op.txn, end)? } else { end };

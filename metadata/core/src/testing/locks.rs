@@ -6,7 +6,6 @@ use crate::api::Caller;
 use crate::report::Cause;
 use holdfast_types::limits::LOCKS_PER_FILE_MAX;
 use holdfast_types::{InodeId, SessionId, ShardId};
-use holdfast_wire::lease::Rights;
 use holdfast_wire::lock::LockKind::{Exclusive, Shared};
 use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace};
 use holdfast_wire::metadata::{Answer, MetadataError, Request, Response};
@@ -240,7 +239,7 @@ fn one_lock_too_many_is_refused_and_changes_nothing() {
     let (table, hot, earlier) = (MemoryTable::default(), Hot::default(), Batch::new());
     let mut txn = Txn::new(&table, &hot, &earlier);
     let (volume, f, session) = (holdfast_types::VolumeId(1), InodeId(9), SessionId(3));
-    let mut op = Op { txn: &mut txn, volume, session, rights: Rights::NONE, stamp: Default::default(), given: None };
+    let mut op = Op::at(&mut txn, volume, session, Default::default());
     op.put_inode(f, &crate::tables::inode::example());
     // All but one of the allowed locks are elsewhere in the file.
     let counted = crate::tables::lock::by_session(session, volume, f);

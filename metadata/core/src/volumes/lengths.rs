@@ -63,7 +63,7 @@ pub(super) fn measured(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Measured]) 
         };
         let before = row.charges();
         let length = file.length.min(row.bound_of(session));
-        let mut op = Op { txn, volume, session, rights: Rights::NONE, stamp, given: None };
+        let mut op = Op::at(txn, volume, session, stamp);
         if length > row.size {
             block_map::grow(&mut op, inode, &mut row, length)?;
             // The time of the write is unknown, but no later than now.

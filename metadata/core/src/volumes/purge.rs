@@ -263,7 +263,7 @@ impl Cleaner {
         let volumes = cx.volumes.machine.dropped().iter().filter(|(_, row)| **row == DroppedRow::Chunks);
         let volumes = volumes.map(|(volume, _)| (Target::Volume(*volume), volume_job(*volume, groups)));
         let surveys = cx.volumes.machine.families().values().filter(|row| self.surveys.is_due(row)).map(|row| {
-            let (survey, ops) = Survey::begin(row, cx.volumes.machine.level(), cx.now);
+            let (survey, ops) = Survey::begin(row, cx.volumes.machine.level(), cx.now, cx.config.bugs);
             let all = GroupRange::of(row.family.id, groups).ids();
             (Target::Family(row.family.id), ask_each(all, &ops, Finding::Surveyed(survey)))
         });

@@ -10,7 +10,6 @@ use crate::tables::volume::{self, VolumeRow};
 use crate::tables::{Key, number_at};
 use crate::txn::{Txn, decode};
 use holdfast_types::{InodeId, SessionId, Timestamp, VolumeId};
-use holdfast_wire::lease::Rights;
 use holdfast_wire::metadata::Response;
 
 /// Starts a search of every volume.
@@ -56,5 +55,5 @@ pub(super) fn recounted(txn: &mut Txn<'_>, stamp: Timestamp, files: &[Recounted]
 }
 
 fn service<'t, 'a>(txn: &'t mut Txn<'a>, volume: VolumeId, stamp: Timestamp) -> Op<'t, 'a> {
-    Op { txn, volume, session: SessionId::SERVICE, rights: Rights::NONE, stamp, given: None }
+    Op::at(txn, volume, SessionId::SERVICE, stamp)
 }

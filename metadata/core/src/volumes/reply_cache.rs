@@ -120,7 +120,7 @@ fn apply(
         return Ok(Err(NamespaceError::ReadOnly));
     }
     let volume = row.volume;
-    let mut op = Op { txn, volume, session, rights: row.lease.rights(), stamp: context.stamp, given: None };
+    let mut op = Op { rights: row.lease.rights(), ..Op::new(txn, volume, session, context) };
     let result = match mutation {
         Mutation::Regain(regain) => replays::regain(&mut op, context.index, regain),
         _ => op.mutate(mutation, context.index),

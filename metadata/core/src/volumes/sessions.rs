@@ -100,7 +100,7 @@ pub(super) fn resume(
     }
     let attached = attach(txn, context, session, record, client, *read_only)?;
     if !is_retry {
-        let mut op = Op { txn, volume, session, rights: Rights::NONE, stamp: context.stamp, given: None };
+        let mut op = Op::new(txn, volume, session, context);
         absences::restore(&mut op, context.index, claim)?;
     }
     absences::answer(txn, volume, claim, attached)
@@ -160,7 +160,7 @@ pub(super) fn step_lease(
 ) -> Applied<Response> {
     let mut row = live(txn, session)?;
     let volume = row.volume;
-    let mut op = Op { txn, volume, session, rights: Rights::NONE, stamp: context.stamp, given: None };
+    let mut op = Op::new(txn, volume, session, context);
     match step {
         // From now on the session reports which file is open when it removes a name. Existing open records stay until
         // it closes them, because an unlink sent before it learned of the lease relies on them.
@@ -219,8 +219,7 @@ pub(super) fn give_too_early(
     for (session, _) in sessions {
         for (key, _) in txn.prefix(mark::opened_by(*session), usize::MAX)? {
             let (volume, inode) = mark::volume_and_inode(&key);
-            Op { txn, volume, session: *session, rights: Rights::NONE, stamp: context.stamp, given: None }
-                .close(inode, false)?;
+            Op::new(txn, volume, *session, context).close(inode, false)?;
         }
     }
     Ok(())
@@ -242,14 +241,14 @@ pub(super) fn end_step(
     while left > 0 {
         let Some((key, _)) = txn.prefix(lock::all_by_session(session), 1)?.into_iter().next() else { break };
         let (volume, inode) = mark::volume_and_inode(&key);
-        let mut op = Op { txn, volume, session, rights: Rights::NONE, stamp: context.stamp, given: None };
+        let mut op = Op::new(txn, volume, session, context);
         let dropped = op.drop_locks(inode, left)?;
         ensure!(dropped > 0, "{volume}: {session} counts locks on {inode} and holds none");
         left -= dropped;
     }
     for (key, _) in txn.prefix(mark::opened_by(session), left)? {
         let (volume, inode) = mark::volume_and_inode(&key);
-        Op { txn, volume, session, rights: Rights::NONE, stamp: context.stamp, given: None }.close(inode, false)?;
+        Op::new(txn, volume, session, context).close(inode, false)?;
         left -= 1;
     }
     for (key, _) in txn.prefix(mark::bounds_of(session), left)? {
@@ -266,8 +265,7 @@ pub(super) fn end_step(
         left -= 1;
     }
     for (key, _) in txn.prefix(mark::staged_by(session), left)? {
-        Op { txn, volume: row.volume, session, rights: Rights::NONE, stamp: context.stamp, given: None }
-            .discard_staged(&key)?;
+        Op::new(txn, row.volume, session, context).discard_staged(&key)?;
         left -= 1;
     }
     for (key, _) in txn.prefix(answer::of(session), left)? {
@@ -304,7 +302,7 @@ fn make_stale(
     let reach = row.unbind(session);
     ensure!(reach > 0, "{volume}: {inode} does not list the size reservation of {session}");
     row.stale_bound = row.stale_bound.max(reach);
-    let mut op = Op { txn, volume, session, rights, stamp: context.stamp, given: None };
+    let mut op = Op { rights, ..Op::new(txn, volume, session, context) };
     lengths::hand_over(&mut op, inode, &mut row, bound);
     settle_bounds(&mut op, inode, &mut row);
     op.charge(before, row.charges(), 0)?;

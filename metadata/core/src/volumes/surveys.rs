@@ -11,7 +11,7 @@ use crate::leftovers::{self, Leftover};
 use crate::tables::purge::Content;
 use crate::tables::versions::{self, FamilyRow};
 use crate::txn::Txn;
-use holdfast_types::{GroupId, Instant, SnapshotNumber as Layer, VolumeId};
+use holdfast_types::{GroupId, InjectedBug, InjectedBugs, Instant, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp};
 use holdfast_wire::family::{Held, Readers};
 use holdfast_wire::group::KeyRange;
@@ -40,13 +40,14 @@ pub(super) struct Survey {
 
 impl Survey {
     /// A new survey, and its first requests to each group.
-    pub(super) fn begin(row: &FamilyRow, level: Level, began: Instant) -> (Self, Vec<ChunkOp>) {
+    pub(super) fn begin(row: &FamilyRow, level: Level, began: Instant, bugs: InjectedBugs) -> (Self, Vec<ChunkOp>) {
         let volume = row.family.id;
         let releases = row.family.releases();
         let range = KeyRange::volume(volume);
+        let sweeps = level.has(Feature::LeftoverPurges) && !bugs.has(InjectedBug::LeftoversKept);
         let ops = if row.family.is_empty() {
             vec![ChunkOp::DeleteVolume { volume }]
-        } else if level.has(Feature::LeftoverPurges) && row.chunks_swept < releases {
+        } else if sweeps && row.chunks_swept < releases {
             vec![ChunkOp::Survey { range }, ChunkOp::List { range }]
         } else {
             vec![ChunkOp::Survey { range }]
