@@ -8,6 +8,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use std::fs::File;
+use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -235,7 +236,11 @@ fn a_closed_file_is_stored_although_the_pool_fills_at_once() {
     })
     .expect("known");
 
-    std::fs::write(at.join("closed"), [7; FILE_BYTES]).expect("written");
+    // A new file would be stored within milliseconds of its close. One append to an old file stays in the buffer.
+    let mut closed = File::options().create(true).append(true).open(at.join("closed")).expect("made");
+    closed.write_all(&[7]).and_then(|()| closed.sync_all()).expect("synced");
+    closed.write_all(&[7; FILE_BYTES - 1]).expect("written");
+    drop(closed);
     let filler = quote(cluster.folder().join("cluster/storage-1/filler"));
     shell(&format!("fallocate -l {} {filler}", free + 48 * MIB), LIMIT).expect("filled");
     let mut probes = 0;

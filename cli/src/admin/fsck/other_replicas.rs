@@ -166,8 +166,8 @@ impl<'a> Node<'a> {
         let request = AdminRequest::ListChunks { member, group, range, limit, verify: false };
         match self.cluster.ask_storage(self.id, &self.address, request, NODE_TIMEOUT).await {
             Some(AdminAnswer::Chunks(list)) => Ok(list),
-            // The disk is out of service.
-            Some(AdminAnswer::Refused(_)) => Ok(Vec::new()),
+            // A node that is starting or stopping refuses both requests. Otherwise the disk is out of service.
+            Some(AdminAnswer::Refused(_)) => Self::ask(self.cluster, self.id).await.map(|_| Vec::new()),
             Some(other) => Err(format!("it sent an unexpected response: {other:?}")),
             None => Err("it does not answer".into()),
         }
@@ -181,7 +181,10 @@ fn not_in_sync(map: &ClusterMap, held: &[HeldGroup]) -> Vec<Replica> {
         if view.is_some_and(|view| view.in_sync.contains(&member)) {
             return None;
         }
-        let is_unwanted = view.is_none() || map.may_discard(group, (member.node, member.disk));
+        // A former member keeps its replica until the primary has released it.
+        let is_dead = |node: NodeId| map.nodes.get(&node).is_some_and(|record| !record.alive);
+        let is_unwanted =
+            view.is_none_or(|view| !is_dead(view.primary.node) && map.may_discard(group, (member.node, member.disk)));
         Some(Replica { group, member, epoch: view.map(|view| view.epoch), is_unwanted })
     };
     held.iter().filter_map(replica).collect()

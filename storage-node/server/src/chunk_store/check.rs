@@ -44,6 +44,8 @@ impl<D: Disk> Reader<D> {
         let stored = stored_sums(self.shared.table.as_ref(), group, &chunk, 0..row.blocks())?;
         let mut found = Checked { length: row.length, ..Checked::default() };
         let mut hash = blake3::Hasher::new();
+        // BLAKE3 hashes in parallel only what it gets in one call, so a run's blocks and their numbers are gathered.
+        let mut unhashed = Vec::new();
         let mut buffer = Buffer::new(RUN_BLOCKS as usize);
         let mut at = 0;
         while at < row.blocks() {
@@ -67,9 +69,12 @@ impl<D: Disk> Reader<D> {
                     }
                 };
                 if block.iter().any(|byte| *byte != 0) {
-                    hash.update(&number.to_le_bytes()).update(block);
+                    unhashed.extend_from_slice(&number.to_le_bytes());
+                    unhashed.extend_from_slice(block);
                 }
             }
+            hash.update(&unhashed);
+            unhashed.clear();
             at += run.max(1);
         }
         found.hash = *hash.finalize().as_bytes();
