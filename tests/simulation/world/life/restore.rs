@@ -74,9 +74,4 @@ impl Sim {
             None => Ok(check.findings),
         }
     }
-
-    /// A metadata server that has no successor yet.
-    pub(crate) fn short_of_servers(&self) -> Option<String> {
-        self.hosts.retired.first().map(|server| format!("{server} has no successor"))
-    }
 }

@@ -78,7 +78,13 @@ impl Sim {
         self.complete(ending::adopt_main)?;
         if self.prng.chance(1, 2) {
             self.complete(restore::lose_and_restore)?;
-            self.until_gone(|sim| sim.degraded().or_else(|| sim.short_of_servers()))?;
+            // The servers are replaced one at a time, and each gets all rows in parts of a few hundred bytes.
+            while let Some(server) = self.hosts.retired.first().copied() {
+                self.until_gone(|sim| {
+                    sim.hosts.retired.contains(&server).then(|| format!("{server} has no successor"))
+                })?;
+            }
+            self.until_gone(Self::degraded)?;
             self.complete(ending::verify_all)?;
         }
         self.complete(volumes::use_schedule)?;
