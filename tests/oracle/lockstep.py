@@ -1,5 +1,6 @@
 """Makes each call on a mount and on ext4, and raises a Finding if the results differ in a way that no rule allows."""
 
+import contextlib
 import os
 import time
 
@@ -13,6 +14,9 @@ from program import call
 from reference import Reference, auditor
 from results import Attributes, Errno, Finding
 from streams import Streams
+
+# The errors of the checks that the kernel makes itself before it asks a mount for a new name.
+_REFUSALS = ("EACCES", "EPERM", "EINVAL", "ENOTDIR", "EISDIR", "ENOTEMPTY", "ENAMETOOLONG")
 
 
 class Lockstep:
@@ -191,6 +195,8 @@ class Lockstep:
             return False
         if rules.removed_inodes_are_stale(step, found, _anchors(step, slots)):
             return True
+        if self._was_shared and found in _REFUSALS and rules.a_removed_directory_may_give_another_error(step, slots):
+            return True
         return rules.shared_memory_stays_on_one_host(step, found, lambda: self._is_shared_memory_elsewhere(step))
 
     def _is_shared_memory_elsewhere(self, step):
@@ -211,6 +217,18 @@ class Lockstep:
 
     def open_for_writing(self, host):
         return {file.inode for file, writable in self.open_files(host) if writable}
+
+    @contextlib.contextmanager
+    def trial(self):
+        """Undoes the calls on ext4 that are made within it. That builds a new tree, with other inode numbers."""
+        mark, before = self.reference.mark(), self._inodes_in_use()
+        yield
+        self.reference.return_to(mark)
+        self._mappings.renumber(dict(zip(before, self._inodes_in_use(), strict=True)))
+        self.streams.lose_track()
+
+    def _inodes_in_use(self):
+        return [file.inode for host in self.hosts for file, _ in self.open_files(host)]
 
     def audit(self, host):
         self.call(call(auditor(host), "audit"))

@@ -54,6 +54,12 @@ class Mappings:
                     key: inode for key, inode in self._unpublished.items() if (key[0], inode) != locked
                 }
 
+    def renumber(self, inodes):
+        """Takes the new number of each inode that is open or mapped."""
+        self._unpublished = {view: inodes[inode] for view, inode in self._unpublished.items()}
+        self._shared_memory = {(host, inodes[inode]) for host, inode in self._shared_memory if inode in inodes}
+        self._section = None
+
     def end_host(self, host):
         self._unpublished = {key: inode for key, inode in self._unpublished.items() if key[0][0] != host}
         self._section = None

@@ -68,6 +68,19 @@ def removed_inodes_are_stale(step, error, anchors):
     )
 
 
+def a_removed_directory_may_give_another_error(step, slots):
+    """Applies to a call that makes a name in a removed directory. ext4 refuses that with ENOENT before other checks."""
+    if step.name in ("rename", "link"):
+        path, at = step.get("new"), step.get("new_at")
+    elif step.name in ("mkdir", "mknod", "symlink", "put") or (step.name == "open" and "CREAT" in step.get("flags")):
+        path, at = step.get("path"), step.get("at")
+    else:
+        return False
+    directory = slots["fds"][at][0] if at in slots["fds"] else slots["cwd"]
+    stays_within = not path.startswith("/") and ".." not in path.split("/")
+    return stays_within and stat.S_ISDIR(directory.mode) and directory.links == 0
+
+
 def shared_memory_stays_on_one_host(step, error, is_shared_memory_elsewhere):
     """Another host has stored through a mapping without `msync`, and still has the file open."""
     refusable = ("open", "reopen", "probe", "put", "direct", "aio", "submit", "truncate", "lock", "flock")
