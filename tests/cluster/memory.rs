@@ -119,15 +119,8 @@ fn metadata_memory_does_not_grow_with_file_count() {
     }
     // Scale the caches down, or a short run would measure them filling.
     let (files, cache) = if holdfast_tests::report::long() { (1_000_000, "64 MiB") } else { (12_000, "2 MiB") };
-    let mut cluster = Cluster::prepare(&Options { storage: 1, replicas: 1, ..Options::default() }).expect("prepared");
-    for n in 1..=3 {
-        let config = cluster.folder().join(format!("cluster/metadata-{n}/config.toml"));
-        let text = std::fs::read_to_string(&config).expect("read");
-        let changed = text.replace("cache = \"64 MiB\"", &format!("cache = \"{cache}\""));
-        assert!(changed.contains(cache), "{text}");
-        std::fs::write(&config, changed).expect("written");
-    }
-    cluster.start_all().expect("healthy");
+    let options = Options { storage: 1, replicas: 1, metadata_cache: Some(cache), ..Options::default() };
+    let mut cluster = Cluster::start(&options).expect("healthy");
     let mount = cluster.mount().expect("mounted");
     let at = cluster.mounted(mount).path().to_path_buf();
     let begun = Instant::now();

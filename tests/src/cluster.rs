@@ -55,6 +55,8 @@ pub struct Options {
     pub disks: u32,
     /// Slices of each storage node; the host's default if not given.
     pub slices: Option<u32>,
+    /// The `cache` of each metadata server; its default if not given.
+    pub metadata_cache: Option<&'static str>,
     /// The parent of the cluster's folder; [`data_folder`] if not given.
     pub folder: Option<PathBuf>,
 }
@@ -75,6 +77,7 @@ impl Default for Options {
             faults: false,
             disks: 1,
             slices: None,
+            metadata_cache: None,
             folder: None,
         }
     }
@@ -183,7 +186,8 @@ impl Cluster {
         let is_storage = name.starts_with("storage-");
         let (skip_sync, slices) = (options.skip_sync && is_storage, options.slices.filter(|_| is_storage));
         let more_disks = 2..=if is_storage { options.disks } else { 1 };
-        if !skip_sync && slices.is_none() && self.network.is_none() && more_disks.is_empty() {
+        let cache = options.metadata_cache.filter(|_| !is_storage);
+        if !skip_sync && slices.is_none() && cache.is_none() && self.network.is_none() && more_disks.is_empty() {
             return Ok(());
         }
         let mut table: toml::Table = std::fs::read_to_string(config)?.parse().context("a server's configuration")?;
@@ -191,6 +195,7 @@ impl Cluster {
             table.insert("test-skip-sync".to_string(), toml::Value::Boolean(true));
         }
         table.extend(slices.map(|count| ("slices".to_string(), toml::Value::Integer(count.into()))));
+        table.extend(cache.map(|size| ("cache".to_string(), toml::Value::String(size.into()))));
         for number in more_disks {
             let disks =
                 table.get_mut("disks").and_then(toml::Value::as_array_mut).context("a storage node has disks")?;

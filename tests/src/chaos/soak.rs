@@ -98,7 +98,10 @@ fn next(round: &mut Vec<Fault>, prng: &mut Prng) -> Fault {
 
 impl Site {
     fn start(seed: u64) -> Result<Self> {
-        let mut cluster = Cluster::start(&Options { namespaces: true, power_loss: true, ..Options::default() })?;
+        // The default cache would still be filling at the end, which looks like a leak and could hide one.
+        let metadata_cache = Some("4 MiB");
+        let options = Options { namespaces: true, power_loss: true, metadata_cache, ..Options::default() };
+        let mut cluster = Cluster::start(&options)?;
         cluster.admin(&["volume", "create", "db"])?;
         let db = cluster.prepare_mount_of(&Wanted { volume: "db", ..Wanted::default() })?;
         cluster.mounted(db).restart()?;
