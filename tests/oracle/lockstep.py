@@ -15,9 +15,6 @@ from reference import Reference, auditor
 from results import Attributes, Errno, Finding
 from streams import Streams
 
-# The errors of the checks that the kernel makes itself before it asks a mount for a new name.
-_REFUSALS = ("EACCES", "EPERM", "EINVAL", "ENOTDIR", "EISDIR", "ENOTEMPTY", "ENAMETOOLONG")
-
 
 class Lockstep:
     def __init__(self, volume, ext4, lag_seconds):
@@ -195,7 +192,7 @@ class Lockstep:
             return False
         if rules.removed_inodes_are_stale(step, found, _anchors(step, slots)):
             return True
-        if self._was_shared and found in _REFUSALS and rules.a_removed_directory_may_give_another_error(step, slots):
+        if self._was_shared and rules.a_removed_directory_may_give_another_error(step, found, slots):
             return True
         return rules.shared_memory_stays_on_one_host(step, found, lambda: self._is_shared_memory_elsewhere(step))
 

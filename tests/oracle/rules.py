@@ -11,6 +11,8 @@ from results import CLOCK_NS_MIN
 
 _REQUEST_PAGES = 256
 _CHUNK_BYTES = 4 << 20
+# The errors of the checks that the kernel makes itself before it asks a mount for a new name.
+_REFUSALS = ("EACCES", "EPERM", "EINVAL", "ENOTDIR", "EISDIR", "ENOTEMPTY", "ENAMETOOLONG")
 
 # ---- calls that the tester leaves out ----
 
@@ -68,7 +70,7 @@ def removed_inodes_are_stale(step, error, anchors):
     )
 
 
-def a_removed_directory_may_give_another_error(step, slots):
+def a_removed_directory_may_give_another_error(step, error, slots):
     """Applies to a call that makes a name in a removed directory. ext4 refuses that with ENOENT before other checks."""
     if step.name in ("rename", "link"):
         path, at = step.get("new"), step.get("new_at")
@@ -78,7 +80,7 @@ def a_removed_directory_may_give_another_error(step, slots):
         return False
     directory = slots["fds"][at][0] if at in slots["fds"] else slots["cwd"]
     stays_within = not path.startswith("/") and ".." not in path.split("/")
-    return stays_within and stat.S_ISDIR(directory.mode) and directory.links == 0
+    return error in _REFUSALS and stays_within and stat.S_ISDIR(directory.mode) and directory.links == 0
 
 
 def shared_memory_stays_on_one_host(step, error, is_shared_memory_elsewhere):
