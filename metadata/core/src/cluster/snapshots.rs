@@ -60,9 +60,8 @@ pub(super) fn follow_purges(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &
 
 /// The record of a volume, deleted or not, or of a snapshot, pending or not.
 pub(crate) fn record(cluster: &Cluster, id: VolumeId) -> Option<VolumeRecord> {
-    let entry = cluster.volumes.get(&id).or_else(|| cluster.deleted.rows().get(&id).map(|row| &row.entry));
     let snapshot = || cluster.families.snapshots().get(&id).map(|row| cluster.record_of(&row.snapshot));
-    entry.map(|entry| entry.record.clone()).or_else(snapshot)
+    cluster.volume_or_deleted(id).cloned().or_else(snapshot)
 }
 
 /// A volume's sessions that can write, ascending.

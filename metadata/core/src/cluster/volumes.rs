@@ -34,6 +34,12 @@ impl Cluster {
         self.named(name).map(|row| &row.record)
     }
 
+    /// The volume with this id, also while it can be undeleted. A replica that lags may have missed the undeletion.
+    pub(crate) fn volume_or_deleted(&self, id: VolumeId) -> Option<&VolumeRecord> {
+        let deleted = || self.deleted.rows().get(&id).map(|row| &row.entry);
+        self.volumes.get(&id).or_else(deleted).map(|entry| &entry.record)
+    }
+
     pub(crate) fn named(&self, name: &str) -> Option<&VolumeEntryRow> {
         self.volumes.values().find(|row| !row.deleting && row.record.name == name)
     }

@@ -416,3 +416,19 @@ fn a_metadata_restore_keeps_snapshots_and_clones() {
     (round..round + 20).for_each(|round| album.change(&mut world, &mut prng, round));
     album.verify(&mut world);
 }
+
+/// The leader of shard 1 has only its own replica of shard 0, which may lack the undeletion.
+#[test]
+fn shard_0_decides_whether_the_volume_of_a_snapshot_is_deleted() {
+    let (mut world, volume) = (World::formed(3, 3), VolumeId(1));
+    super::deleted::fill_and_delete(&mut world, 4096);
+    let new = new_snapshot(&mut world, volume, "refused");
+    assert!(matches!(finish(&mut world, &new, None), Err(MetadataError::NoVolume { .. })));
+
+    let undelete = envelope(ShardId::CLUSTER, SessionId::NONE, Request::UndeleteVolume { volume, name: "main".into() });
+    world.ask_as(world.leader(ShardId::CLUSTER).unwrap(), Caller::Admin, undelete);
+    let replica = &world.core(world.leader(VOLUMES).unwrap()).cluster.machine;
+    assert!(replica.volume_named("main").is_none());
+    take(&mut world, volume, "taken", None);
+    assert_eq!(listed(&mut world), ["main@taken"]);
+}

@@ -125,7 +125,8 @@ impl Snapshotting {
             return attempt.waiters.push(waiter);
         }
         let cluster = &cx.cluster.machine;
-        let Some(family) = cluster.volumes.get(&new.volume).map(|row| row.record.family()) else {
+        // Only shard 0's leader knows whether the volume is still deleted, and then refuses the seal.
+        let Some(family) = cluster.volume_or_deleted(new.volume).map(|record| record.family()) else {
             let error = match new.volume.serial() > cluster.settings.volume_newest {
                 true => MetadataError::Unavailable { reason: "the volume is not known here yet; try again".into() },
                 false => MetadataError::NoVolume { name: format!("of id {}", new.volume.0) },

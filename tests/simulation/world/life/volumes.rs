@@ -213,6 +213,8 @@ impl Keeper {
         let request = Request::UndeleteVolume { volume: volume.id, name: name.clone() };
         match self.hands.ask(ShardId::CLUSTER, request).await {
             Ok(_) => self.hands.album().add(Member { name, ..volume }),
+            // A late duplicate of the volume's creation has taken the name. The next attempt may draw another.
+            Err(MetadataError::VolumeExists { .. }) if name == volume.name => self.deleted.push(volume),
             // A full pool purges early.
             Err(MetadataError::Invalid { .. }) if self.may_expire || self.hands.album().excuses.was_pool_full => {}
             Err(error) => return Err(unexpected(error)),
