@@ -28,6 +28,10 @@ struct Group {
     bytes: usize,
 }
 
+/// The group that has a name's record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Recorded(u64);
+
 /// The journal's records of names. It records nothing until it is opened.
 #[derive(Default)]
 pub struct NameLog {
@@ -59,17 +63,21 @@ impl NameLog {
         self.groups.push_back(Group { number, begun: now, bytes: 0 });
     }
 
-    /// Records a name that is cached for at most a lease period. Returns false if there is no room.
-    pub fn add(&mut self, parent: InodeId, name: &[u8], now: Instant) -> bool {
+    /// Records a name that is cached for at most a lease period, unless its `earlier` record lasts as long. Returns
+    /// `None` if there is no room.
+    pub fn add(&mut self, parent: InodeId, name: &[u8], earlier: Option<Recorded>, now: Instant) -> Option<Recorded> {
         if self.store.is_some() && self.groups.back().is_none_or(|group| now >= group.begun + GROUP_TIME) {
             self.begin_group(now);
         }
-        let (Some(store), Some(group)) = (&self.store, self.groups.back_mut()) else { return true };
-        group.bytes += RECORD_BYTES + name.len();
-        if group.bytes <= GROUP_BYTES_MAX {
-            store.put(Key(Kind::Mount, group.number, group.bytes as u64), &(parent, Bytes::copy_from_slice(name)));
+        let (Some(store), Some(group)) = (&self.store, self.groups.back_mut()) else { return Some(Recorded(0)) };
+        if earlier != Some(Recorded(group.number)) {
+            group.bytes += RECORD_BYTES + name.len();
+            if group.bytes > GROUP_BYTES_MAX {
+                return None;
+            }
+            store.put(Key(Kind::Mount, group.number, group.bytes as u64), &(parent, name));
         }
-        group.bytes <= GROUP_BYTES_MAX
+        Some(Recorded(group.number))
     }
 
     /// Removes the groups whose names have timed out.

@@ -18,7 +18,7 @@
 
 use super::callers::{Delivery, is_past_path_walk};
 use super::invalidate::{Name, TIMEOUT_MARGIN};
-use super::name_log::NameLog;
+use super::name_log::{NameLog, Recorded};
 use super::places::Place;
 use crate::device::KernelCache;
 use crate::journal::Store;
@@ -61,6 +61,14 @@ struct Cached {
     under: Under,
     /// The kernel revalidates a name without the directory's lock, so such a reply could undo an expiry.
     revalidated: Option<Delivery>,
+    /// Its latest record in the recovery journal, if this worker has written one.
+    recorded: Option<Recorded>,
+}
+
+impl Cached {
+    fn new(until: Instant, under: Under) -> Self {
+        Self { until, under, revalidated: None, recorded: None }
+    }
 }
 
 struct Barrier {
@@ -119,6 +127,10 @@ impl Table {
         lifted.flatten().into_iter().flat_map(|barrier| barrier.held).map(|(_, request)| request).collect()
     }
 
+    fn get(&self, parent: InodeId, name: &[u8]) -> Option<Cached> {
+        self.cached.get(&parent)?.get(name).copied()
+    }
+
     fn insert(&mut self, parent: InodeId, name: &[u8], cached: Cached) {
         let entry = self.cached.entry(parent).or_default().entry(name.into()).or_insert(cached);
         *entry = Cached {
@@ -158,7 +170,7 @@ impl Names {
     pub fn remember(&self, store: Arc<Store>) -> Vec<InodeId> {
         let mut table = self.table.lock();
         let now = Instant::now();
-        let cached = Cached { until: now + LEASE_TTL + TIMEOUT_MARGIN, under: Under::Directory, revalidated: None };
+        let cached = Cached::new(now + LEASE_TTL + TIMEOUT_MARGIN, Under::Directory);
         for (parent, name) in table.log.open(store, now) {
             table.insert(parent, &name, cached);
         }
@@ -170,12 +182,23 @@ impl Names {
     pub fn told(&self, parent: InodeId, name: &[u8], valid: Duration, under: Under, to: Option<Delivery>) -> bool {
         let mut table = self.table.lock();
         let now = Instant::now();
-        let may_cache = table.has_room(now)
-            && (under == Under::Volume || (!table.contended.contains_key(&parent) && table.log.add(parent, name, now)));
-        if may_cache {
-            table.insert(parent, name, Cached { until: now + valid + TIMEOUT_MARGIN, under, revalidated: to });
+        if !table.has_room(now) {
+            return false;
         }
-        may_cache
+        let mut cached = Cached { revalidated: to, ..Cached::new(now + valid + TIMEOUT_MARGIN, under) };
+        if under == Under::Directory {
+            if table.contended.contains_key(&parent) {
+                return false;
+            }
+            // A create follows the lookup that has found its name absent.
+            let earlier = table.get(parent, name).and_then(|earlier| earlier.recorded);
+            cached.recorded = table.log.add(parent, name, earlier, now);
+            if cached.recorded.is_none() {
+                return false;
+            }
+        }
+        table.insert(parent, name, cached);
+        true
     }
 
     /// Records that a rename is about to move a cached name, with its timeout, to a name that has a lease or not.
@@ -183,15 +206,16 @@ impl Names {
     pub fn moved(&self, from: &Place, to: &Place, leased: bool) -> bool {
         let mut table = self.table.lock();
         let now = Instant::now();
-        let source = table.cached.get(&from.parent).and_then(|names| names.get(from.name.as_bytes())).copied();
+        let source = table.get(from.parent, from.name.as_bytes());
         let stale = table.barriers.get(&from.parent).filter(|barrier| barrier.expiring || !barrier.stale.is_empty());
-        let stale = stale.map(|barrier| Cached { until: barrier.until, under: Under::Directory, revalidated: None });
+        let stale = stale.map(|barrier| Cached::new(barrier.until, Under::Directory));
         let source = source.into_iter().chain(stale).filter(|source| source.until > now);
         let Some(source) = source.max_by_key(|source| source.until) else { return false };
         table.count += 1;
         let name = to.name.as_bytes();
-        table.insert(to.parent, name, source);
-        if table.log.add(to.parent, name, now) && leased {
+        let recorded = table.log.add(to.parent, name, None, now);
+        table.insert(to.parent, name, Cached { recorded, ..source });
+        if recorded.is_some() && leased {
             return false;
         }
         // Each further rename between the two would raise a barrier while the next one waits for the lock.
@@ -204,11 +228,7 @@ impl Names {
         let mut table = self.table.lock();
         let now = Instant::now();
         table.has_room(now);
-        table.insert(
-            parent,
-            name,
-            Cached { until: now + valid + TIMEOUT_MARGIN, under: Under::Volume, revalidated: None },
-        );
+        table.insert(parent, name, Cached::new(now + valid + TIMEOUT_MARGIN, Under::Volume));
     }
 
     /// Makes one or all names of a directory stale, and holds requests from `from` on. Returns whether the kernel may
@@ -232,7 +252,7 @@ impl Names {
     pub fn begin_change(&self, directory: InodeId, name: &[u8]) -> bool {
         let mut table = self.table.lock();
         let now = Instant::now();
-        let cached = table.cached.get(&directory).and_then(|names| names.get(name)).copied();
+        let cached = table.get(directory, name);
         let Some(cached) = cached.filter(|cached| cached.under == Under::Directory && cached.until > now) else {
             return false;
         };
@@ -415,6 +435,17 @@ mod tests {
         assert!(!names.moved(&place(A, b"x"), &place(B, b"x"), false), "it was not cached");
         assert!(tell(&names, A, b"x") && !names.moved(&place(A, b"x"), &place(B, b"y"), true));
         assert!(names.moved(&place(B, b"y"), &place(A, b"z"), false) && names.has_stale(A));
+    }
+
+    #[test]
+    fn a_name_gets_one_record_in_each_group() {
+        let (store, mut log, now) = (Store::new(1 << 20).expect("memory"), NameLog::default(), Instant::now());
+        log.open(store.clone(), now);
+        let first = log.add(A, b"x", None, now);
+        assert_eq!(log.add(A, b"x", first, now), first);
+        assert_eq!(store.memory().iter().count(), 1);
+        assert_ne!(log.add(A, b"x", first, now + Duration::from_secs(1)), first);
+        assert_eq!(store.memory().iter().count(), 2);
     }
 
     #[test]
