@@ -14,9 +14,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use strum::EnumCount;
 
 /// The type of a record. The order is part of the format: new kinds come last.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, EnumCount)]
 pub enum Kind {
     /// The session.
     Session,
@@ -126,48 +127,53 @@ pub enum Change {
     Clear,
 }
 
-/// All records.
+/// All records, in one map for each kind. Every request changes some, and so must not search through the thousands of
+/// cached names or queued operations.
 #[derive(Clone, Debug, Default)]
-pub struct JournalRecords(BTreeMap<Key, Value>);
+pub struct JournalRecords([BTreeMap<Key, Value>; Kind::COUNT]);
 
 impl JournalRecords {
     /// Makes a change.
     pub fn apply(&mut self, change: Change) {
         match change {
-            Change::Put(key, value) => drop(self.0.insert(key, value)),
-            Change::Remove(key) => drop(self.0.remove(&key)),
+            Change::Put(key, value) => drop(self.0[key.0 as usize].insert(key, value)),
+            Change::Remove(key) => drop(self.0[key.0 as usize].remove(&key)),
             Change::Forget(kind, first) => {
                 let keys: Vec<Key> = self.all_of(kind, first).map(|(key, _)| *key).collect();
                 for key in keys.iter() {
-                    self.0.remove(key);
+                    self.0[kind as usize].remove(key);
                 }
             }
-            Change::Clear => self.0.retain(|key, _| key.belongs_to_shell()),
+            Change::Clear => {
+                for records in &mut self.0 {
+                    records.retain(|key, _| key.belongs_to_shell());
+                }
+            }
         }
     }
 
     /// One record.
     pub fn get(&self, key: Key) -> Option<&Value> {
-        self.0.get(&key)
+        self.0[key.0 as usize].get(&key)
     }
 
     /// All records of a kind, in order.
     pub fn of(&self, kind: Kind) -> impl Iterator<Item = (&Key, &Value)> {
-        self.0.range(Key(kind, 0, 0)..=Key(kind, u64::MAX, u64::MAX))
+        self.0[kind as usize].iter()
     }
 
     /// All records of a kind and a first number, in order.
     pub fn all_of(&self, kind: Kind, first: u64) -> impl Iterator<Item = (&Key, &Value)> {
-        self.0.range(Key(kind, first, 0)..=Key(kind, first, u64::MAX))
+        self.0[kind as usize].range(Key(kind, first, 0)..=Key(kind, first, u64::MAX))
     }
 
     /// Everything, in order.
     pub fn iter(&self) -> impl Iterator<Item = (&Key, &Value)> {
-        self.0.iter()
+        self.0.iter().flatten()
     }
 
     /// Whether there are no records.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.0.iter().all(BTreeMap::is_empty)
     }
 }

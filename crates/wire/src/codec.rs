@@ -33,9 +33,18 @@ pub enum CodecError {
 /// Never for our own message types: they hold no map with unknown length and no unsized sequence.
 pub fn encode<T: Serialize + ?Sized>(message: &T) -> Bytes {
     let mut buffer = Vec::with_capacity(128);
-    buffer.push(VERSION);
-    let buffer = postcard::to_extend(message, buffer).expect("our message types always encode");
+    encode_into(message, &mut buffer);
     Bytes::from(buffer)
+}
+
+/// Replaces the content of `buffer` with a message.
+///
+/// # Panics
+/// As [`encode`].
+pub fn encode_into<T: Serialize + ?Sized>(message: &T, buffer: &mut Vec<u8>) {
+    buffer.clear();
+    buffer.push(VERSION);
+    postcard::to_io(message, buffer).expect("our message types always encode");
 }
 
 /// Decodes a message, and refuses trailing bytes.

@@ -32,6 +32,8 @@ const BUFFERS: usize = 16;
 const GROWTH_MIN: usize = 4 << 20;
 /// The least growth for which an idle log is compacted. Chosen by eye.
 const IDLE_GROWTH_MIN: usize = 256 << 10;
+/// The largest buffer for entries that is kept for the next one. By eye.
+const ENTRY_KEPT_MAX: usize = 64 << 10;
 
 /// Why a recovery journal cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -59,10 +61,10 @@ pub enum LogError {
     Io(#[from] std::io::Error),
 }
 
-/// The stored form of a change.
+/// The stored form of a change. It borrows its bytes while it is written.
 #[derive(Serialize, Deserialize)]
-enum Written {
-    Put(Key, Bytes, Vec<Piece>),
+enum Written<B = Bytes> {
+    Put(Key, B, Vec<Piece<B>>),
     Remove(Key),
     Forget(Kind, u64),
     Clear,
@@ -70,11 +72,11 @@ enum Written {
 
 /// A piece of file data.
 #[derive(Serialize, Deserialize)]
-enum Piece {
+enum Piece<B = Bytes> {
     /// Data in the write buffer's memory.
     Placed(Place),
     /// Inline data, which was too small for the arena or did not fit.
-    Here(Bytes),
+    Here(B),
 }
 
 /// The recovery journal's log.
@@ -93,6 +95,8 @@ pub struct Log {
     /// The value of `at` after the last compaction, and at the last [`Log::trim`].
     compacted: usize,
     trimmed: usize,
+    /// The buffer in which entries are encoded.
+    entry: Vec<u8>,
 }
 
 impl Log {
@@ -109,7 +113,8 @@ impl Log {
     fn over(region: Arc<Region>, arena: Arc<Arena>, buffers: usize) -> Self {
         let start = (PAGE + buffers).next_multiple_of(PAGE);
         let length = (region.len() - start) / 2 / PAGE * PAGE;
-        Self { region, arena, start, length, half: 0, at: 0, limit: GROWTH_MIN, compacted: 0, trimmed: 0 }
+        let entry = Vec::new();
+        Self { region, arena, start, length, half: 0, at: 0, limit: GROWTH_MIN, compacted: 0, trimmed: 0, entry }
     }
 
     /// Creates an empty log.
@@ -196,15 +201,14 @@ impl Log {
         self.start + self.half * self.length + self.at
     }
 
-    fn written(&self, change: &Change) -> Written {
+    fn written_put<'a>(&self, key: Key, value: &'a Value) -> Written<&'a Bytes> {
+        let piece = |bytes: &'a Bytes| self.arena.place_of(bytes).map_or(Piece::Here(bytes), Piece::Placed);
+        Written::Put(key, &value.message, value.data.iter().map(piece).collect())
+    }
+
+    fn written<'a>(&self, change: &'a Change) -> Written<&'a Bytes> {
         match change {
-            Change::Put(key, value) => {
-                let piece = |bytes: &Bytes| match self.arena.place_of(bytes) {
-                    Some(place) => Piece::Placed(place),
-                    None => Piece::Here(bytes.clone()),
-                };
-                Written::Put(*key, value.message.clone(), value.data.iter().map(piece).collect())
-            }
+            Change::Put(key, value) => self.written_put(*key, value),
             Change::Remove(key) => Written::Remove(*key),
             Change::Forget(kind, first) => Written::Forget(*kind, *first),
             Change::Clear => Written::Clear,
@@ -216,12 +220,17 @@ impl Log {
     /// # Errors
     /// If they do not fit. Nothing is written then.
     pub fn append(&mut self, changes: &[Change], memory: &JournalRecords) -> std::io::Result<()> {
-        let written: Vec<Written> = changes.iter().map(|change| self.written(change)).collect();
-        let entry = codec::encode(&written);
+        let written: Vec<Written<&Bytes>> = changes.iter().map(|change| self.written(change)).collect();
+        let mut entry = std::mem::take(&mut self.entry);
+        codec::encode_into(&written, &mut entry);
         if self.at + entry.len() + 16 > self.limit.min(self.length) {
             self.copy(memory)?;
         }
-        self.put(&entry)
+        self.put(&entry)?;
+        if entry.capacity() <= ENTRY_KEPT_MAX {
+            self.entry = entry;
+        }
+        Ok(())
     }
 
     fn put(&mut self, entry: &[u8]) -> std::io::Result<()> {
@@ -260,7 +269,7 @@ impl Log {
         self.at = 0;
         self.region.clear(self.place(), self.length)?;
         for (key, value) in memory.iter() {
-            let written = [self.written(&Change::Put(*key, value.clone()))];
+            let written = [self.written_put(*key, value)];
             if let Err(error) = self.put(&codec::encode(&written[..])) {
                 self.half = old_half;
                 self.at = old_at;
