@@ -56,7 +56,7 @@ impl ClientCore {
     ) -> Result<Self, CodecError> {
         let mut core = Self::new(Config { keeps_journal: true, ..config }, now, seed);
         let Mount { cx, writes, sharing, .. } = &mut core.mount;
-        recover::load(cx, &mut writes.staging, &mut writes.pause, &mut writes.losses, sharing, journaled, handles)?;
+        recover::load(cx, writes, sharing, journaled, handles)?;
         Ok(core)
     }
 
@@ -92,8 +92,7 @@ impl ClientCore {
             }
             Input::MetadataAnswer { ticket, result } => answer::metadata(mount, ticket, result)?,
             Input::ChunkAnswer { ticket, result } => {
-                let Mount { cx, data, writes, .. } = mount;
-                answer::storage(cx, data, &mut writes.space, &mut writes.staging, &mut writes.losses, ticket, result)?;
+                answer::storage(&mut mount.cx, &mut mount.data, &mut mount.writes, ticket, result)?;
             }
             Input::Invalidated { event } => mount.cx.leases.on_invalidated(event),
             Input::WrittenBack { event } => {
@@ -128,11 +127,11 @@ impl ClientCore {
             Timer::ReportPause => writes.pause.repeat_report(),
             Timer::AwaitGrowth => growth.on_timer(),
             Timer::Space => writes.space.request_query(),
-            Timer::Leases => lease::release_idle(cx, data, &sharing.locks, &mut sharing.mappings),
+            Timer::Leases => lease::release_idle(cx, data, sharing),
             // The end of the step sends it.
             Timer::Batch => {}
         }
-        chunks::send_due(&mut cx.requester(), &mut data.files, &mut data.pages, &mut data.reads, &mut data.storage);
+        chunks::send_due(&mut cx.requester(), data);
     }
 
     // ---- the session ----
@@ -167,7 +166,7 @@ impl ClientCore {
 
     /// Evicts the cached file data that has not been used since the last call.
     pub fn trim_read_cache(&mut self) {
-        self.mount.data.pages.trim();
+        self.mount.data.files.uncache_unused();
     }
 
     // ---- the kernel cache ----

@@ -132,13 +132,19 @@ impl Fetch {
     }
 }
 
+/// A new fetch, and the range that it asks for.
+pub(crate) struct UnsentFetch {
+    pub number: u64,
+    pub start: u64,
+    pub end: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct Reads {
     reads: BTreeMap<u64, Read>,
     fetches: BTreeMap<u64, Fetch>,
     by_inode: BTreeMap<InodeId, BTreeSet<u64>>,
-    /// New fetches with their ranges.
-    unsent: Vec<(u64, u64, u64)>,
+    unsent: Vec<UnsentFetch>,
     last_number: u64,
     /// The bytes of read-ahead in flight, and their limit.
     ahead_bytes: u64,
@@ -177,7 +183,7 @@ impl Reads {
         self.fetches.get_mut(&number)
     }
 
-    pub fn take_unsent(&mut self) -> Vec<(u64, u64, u64)> {
+    pub fn take_unsent(&mut self) -> Vec<UnsentFetch> {
         std::mem::take(&mut self.unsent)
     }
 
@@ -332,7 +338,7 @@ impl Reads {
         self.last_number += 1;
         self.fetches.insert(self.last_number, fetch);
         self.by_inode.entry(inode).or_default().insert(self.last_number);
-        self.unsent.push((self.last_number, start, end));
+        self.unsent.push(UnsentFetch { number: self.last_number, start, end });
         self.last_number
     }
 

@@ -1,17 +1,30 @@
-//! The files in use and their handles. A handle keeps its file in the table.
+//! The files in use, their handles, their cached bytes and their reads in flight.
+//!
+//! Invariants:
+//! * A handle keeps its file in the table. Cached bytes may outlive it.
+//! * A new generation of a file drops its cached bytes, and outdates its fetches in flight.
 
+use super::assembly::Content;
+use super::closed::ClosedContent;
 use super::losses::MountLosses;
+use super::pages::Pages;
 use super::queue::{Sync, Then};
-use super::reads::Stream;
+use super::reads::{Fetch, Read, ReadCall, Reads, Stream, UnsentFetch, View};
 use super::snapshot::Snapshots;
 use super::state::File;
-use crate::call::{HandleId, OpenMode, Reopened};
+use super::writeback::Flush;
+use crate::call::{CallId, HandleId, OpenMode, Reopened};
+use crate::config::Config;
 use crate::error::ClientError;
 use crate::journal::{Journal, LostFile};
 use crate::lease::Leases;
-use crate::sink::Sink;
+use crate::sink::{Calls, Sink};
+use bytes::Bytes;
 use holdfast_types::size::KIB;
 use holdfast_types::{InodeId, Instant, LogIndex};
+use holdfast_wire::async_ops::Staged;
+use holdfast_wire::chunk::ByteRange;
+use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::Attributes;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,11 +38,12 @@ struct Handle {
     stream: Stream,
 }
 
-#[derive(Default)]
 pub(crate) struct Files {
     pub snapshots: Snapshots,
     files: BTreeMap<InodeId, File>,
     handles: BTreeMap<HandleId, Handle>,
+    pages: Pages,
+    reads: Reads,
     /// Files that may have work to do before the step ends.
     touched: BTreeSet<InodeId>,
     /// The number of opens in flight, by inode. A close waits for them.
@@ -44,8 +58,20 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    pub fn new(request_bytes: u64) -> Self {
-        Self { request_bytes, ..Self::default() }
+    pub fn new(config: &Config) -> Self {
+        Self {
+            snapshots: Snapshots::default(),
+            files: BTreeMap::new(),
+            handles: BTreeMap::new(),
+            pages: Pages::new(config.read_cache_bytes),
+            reads: Reads::new(config),
+            touched: BTreeSet::new(),
+            opening: BTreeMap::new(),
+            closed_during_create: BTreeSet::new(),
+            versions: 0,
+            request_bytes: config.request_bytes,
+            counts_blocks: false,
+        }
     }
 
     pub fn get(&self, inode: InodeId) -> Option<&File> {
@@ -135,12 +161,147 @@ impl Files {
         self.files.remove(&inode);
     }
 
-    /// Takes the service's attributes. Returns whether the file has a new generation.
-    pub fn update(&mut self, attributes: &Attributes, at: LogIndex) -> bool {
-        let file = self.files.get_mut(&attributes.inode);
-        let is_replaced = file.and_then(|file| file.update(attributes, at, &mut self.versions));
-        self.touched.extend(is_replaced.map(|_| attributes.inode));
-        is_replaced == Some(true)
+    /// Takes the service's attributes.
+    pub fn update(&mut self, attributes: &Attributes, at: LogIndex) {
+        let inode = attributes.inode;
+        let Some(file) = self.files.get_mut(&inode) else { return };
+        let Some(has_new_generation) = file.update(attributes, at, &mut self.versions) else { return };
+        self.touched.insert(inode);
+        if has_new_generation {
+            self.pages.remove_file(inode);
+            self.reads.overwritten(inode, 0, u64::MAX);
+        }
+    }
+
+    /// Updates a file under a write lease from the name cache, which does not follow its reservations and trims on a
+    /// shared volume. An outdated reservation would look like another host's truncate, and drop the uncommitted size.
+    pub fn update_from_cache(&mut self, cached: Attributes, at: LogIndex) {
+        if let Some(&Attributes { size_bound, trim_from, .. }) = self.get(cached.inode).map(File::base) {
+            self.update(&Attributes { size_bound, trim_from, ..cached }, at);
+        }
+    }
+
+    // ---- cached bytes ----
+
+    /// Drops the cached bytes of a file, which need not be in use.
+    pub fn uncache(&mut self, inode: InodeId) {
+        self.pages.remove_file(inode);
+    }
+
+    pub fn uncache_all(&mut self) {
+        self.pages.clear();
+    }
+
+    /// Drops the cached bytes that have not been used since the last call.
+    pub fn uncache_unused(&mut self) {
+        self.pages.trim();
+    }
+
+    /// Keeps the cached bytes of an ended session: an injected bug.
+    pub fn inherit_cache(&mut self, old: Self) {
+        self.pages = old.pages;
+    }
+
+    /// Tells the reads in flight of a write. `number`: the write is acknowledged only once it is durable.
+    pub fn on_written(&mut self, leases: &Leases, inode: InodeId, offset: u64, bytes: Bytes, number: Option<u64>) {
+        let end = offset + bytes.len() as u64;
+        self.reads.overwritten(inode, offset, end);
+        if !leases.is_contended(inode) {
+            self.reads.replace(inode, offset, end, &Content::Bytes(offset, bytes), number);
+        }
+    }
+
+    /// Drops the cached bytes of a zeroed range, and tells the reads in flight. `number` is as for a write.
+    pub fn on_zeroed(&mut self, leases: &Leases, inode: InodeId, range: ByteRange, number: Option<u64>) {
+        self.pages.remove(inode, range.start, range.end);
+        self.reads.overwritten(inode, range.start, range.end);
+        if !leases.is_contended(inode) {
+            self.reads.replace(inode, range.start, range.end, &Content::Zeros, number);
+        }
+    }
+
+    /// Drops the cached bytes above a new size, and tells the reads in flight.
+    pub fn on_truncated(&mut self, leases: &Leases, inode: InodeId, size: u64) {
+        self.pages.remove(inode, size, u64::MAX);
+        self.reads.overwritten(inode, size, u64::MAX);
+        if leases.has(inode, Rights::BUFFER_DATA) {
+            self.reads.replace(inode, size, u64::MAX, &Content::Zeros, None);
+        }
+    }
+
+    /// Storage has the bytes of a flush.
+    pub fn on_flushed(&mut self, inode: InodeId, flush: Flush, is_cacheable: bool) {
+        if let Some(file) = self.files.get_mut(&inode) {
+            file.on_flushed(flush, is_cacheable, &mut self.pages);
+        }
+    }
+
+    /// Storage has refused a flush, of which it may have a part.
+    pub fn on_flush_failed(&mut self, inode: InodeId, flush: &Flush) {
+        self.pages.remove(inode, flush.start, flush.end);
+    }
+
+    /// An asynchronous operation has committed the staged content of a file.
+    pub fn on_adopted(&mut self, inode: InodeId, staged: &Staged, content: &ClosedContent, is_cacheable: bool) {
+        if let Some(file) = self.files.get_mut(&inode) {
+            file.on_adopted(staged, content, is_cacheable.then_some(&mut self.pages));
+        }
+    }
+
+    // ---- reads ----
+
+    /// Begins a read that ends at `end`, and reads ahead of it. Returns it if all its bytes are in memory.
+    pub fn begin_read(&mut self, id: CallId, request: ReadCall, end: u64, view: View) -> Option<Read> {
+        let open = self.handles.get_mut(&request.handle).expect("the caller has checked the handle");
+        let file = self.files.get_mut(&open.inode).expect("a handle keeps its file");
+        let done = self.reads.begin(id, request, end, file, view, &mut self.pages);
+        if view.is_cached {
+            self.reads.read_ahead(file, view, &mut open.stream, &self.pages, request.offset, end);
+        }
+        done
+    }
+
+    /// The reads that wait for storage, and their fetches.
+    pub fn reads(&self) -> &Reads {
+        &self.reads
+    }
+
+    pub fn take_read(&mut self, number: u64) -> Option<Read> {
+        self.reads.take(number)
+    }
+
+    /// Starts the waiting reads of some files again, so that none combines bytes from before and after this moment.
+    pub fn restart_reads(&mut self, calls: &mut Calls, matches: impl Fn(InodeId) -> bool) {
+        for read in self.reads.numbers_of(matches).into_iter().filter_map(|number| self.reads.take(number)) {
+            self.touched.insert(read.inode);
+            calls.restart(read.id, read.call());
+        }
+    }
+
+    /// The fetches that the reads have added since the last call.
+    pub fn take_unsent_fetches(&mut self) -> Vec<UnsentFetch> {
+        self.reads.take_unsent()
+    }
+
+    pub fn fetch_mut(&mut self, number: u64) -> Option<&mut Fetch> {
+        self.reads.fetch_mut(number)
+    }
+
+    /// A fetch has met a damaged block. The reads that want only a part of its range start again.
+    pub fn on_fetch_damaged(&mut self, calls: &mut Calls, number: u64) {
+        for read in self.reads.on_damaged(number) {
+            calls.restart(read.id, read.call());
+        }
+    }
+
+    /// Ends a fetch. Returns it with the reads that are now complete or, without `bytes`, have failed.
+    pub fn end_fetch(&mut self, number: u64, bytes: Option<Bytes>) -> Option<(Fetch, Vec<u64>)> {
+        self.reads.on_fetched(number, bytes)
+    }
+
+    /// Caches the bytes of an ended fetch that no write has outdated.
+    pub fn cache_fetched(&mut self, fetch: Fetch) {
+        fetch.cache(&mut self.pages);
     }
 
     // ---- handles ----
@@ -149,9 +310,9 @@ impl Files {
         self.handles.get(&handle).map(|open| (open.inode, open.mode))
     }
 
-    pub fn by_handle(&mut self, handle: HandleId) -> Option<(&mut File, OpenMode, &mut Stream)> {
-        let open = self.handles.get_mut(&handle)?;
-        Some((self.files.get_mut(&open.inode).expect("a handle keeps its file"), open.mode, &mut open.stream))
+    pub fn by_handle(&mut self, handle: HandleId) -> Option<(&mut File, OpenMode)> {
+        let open = self.handles.get(&handle)?;
+        Some((self.files.get_mut(&open.inode).expect("a handle keeps its file"), open.mode))
     }
 
     pub fn handles(&self) -> impl Iterator<Item = Reopened> {

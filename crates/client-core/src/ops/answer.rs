@@ -1,6 +1,6 @@
 //! Passes each final answer to the caches, and then to the step that its purpose names.
 
-use super::context::{Context, FileData};
+use super::context::{Context, FileData, Writes};
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
@@ -56,16 +56,15 @@ fn of_session(
         SessionPurpose::Open => session::on_opened(cx, &mut sharing.locks, answer.result)?,
         SessionPurpose::Attach => session::on_attached(cx, &mut writes.space, sent_at, answer)?,
         SessionPurpose::Renew { .. } => session::on_renewed(cx, data, writes, sharing, sent_at, answer)?,
-        SessionPurpose::PollRecalls => session::on_polled(cx, data, &mut sharing.guards, &mut sharing.mappings, answer),
+        SessionPurpose::PollRecalls => session::on_polled(cx, data, sharing, answer),
         SessionPurpose::Detach => return Err(End::other("unmounted")),
         SessionPurpose::Map { is_subscription } => {
             let update = if let Ok(Response::Map(update)) = answer.result { Some(update) } else { None };
             if cx.metadata.cluster.on_map(update, is_subscription) {
-                let FileData { files, pages, reads, storage, .. } = data;
-                storage.on_map(cx.metadata.cluster.map());
-                chunks::send_due(&mut cx.requester(), files, pages, reads, storage);
+                data.storage.on_map(cx.metadata.cluster.map());
+                chunks::send_due(&mut cx.requester(), data);
                 if cx.metadata.cluster.has(Feature::BlockCounts) {
-                    files.count_blocks();
+                    data.files.count_blocks();
                 }
                 cx.sink.calls.wake(&WaitFor::Map);
             }
@@ -158,7 +157,7 @@ fn of_namespace(
         // A woken open may keep the delegation from being used.
         dispatch::drain(mount);
         let Mount { cx, data, writes, .. } = mount;
-        lease::on_delegated(cx, &mut data.files, &mut data.pages, &mut data.reads, &mut writes.space, grant, at);
+        lease::on_delegated(cx, &mut data.files, &mut writes.space, grant, at);
     }
     Ok(())
 }
@@ -182,9 +181,7 @@ fn continue_with(
         (Purpose::File(inode, purpose), result) => {
             of_file(cx, data, &mut writes.space, &mut writes.losses, inode, purpose, result)
         }
-        (Purpose::Reply(id), result) => {
-            lookup::reply(&mut cx.requester(), &data.files, &data.atimes, &mut writes.space, id, result)
-        }
+        (Purpose::Reply(id), result) => lookup::reply(&mut cx.requester(), data, &mut writes.space, id, result),
         (Purpose::Done(id), result) => cx.sink.complete(id, result.map(|_| Reply::Done)),
         (Purpose::Create(id, call), result) => {
             open::on_created(&mut cx.requester(), &mut data.files, id, *call, answered, result)
@@ -198,15 +195,7 @@ fn continue_with(
             open::on_opened(&mut cx.requester(), &mut data.files, call, is_mutation, at, result);
         }
         (Purpose::RecordOpen(inode), result) => {
-            open::on_recorded(
-                &mut cx.sink,
-                &mut cx.names,
-                &mut data.files,
-                &mut data.pages,
-                &mut data.buffer,
-                inode,
-                result,
-            );
+            open::on_recorded(&mut cx.requester(), data, inode, result);
             acknowledge_recall(cx, &mut data.files, &mut writes.space, &writes.staging, &mut sharing.guards, inode);
         }
         (Purpose::Guard { inode, guard, caller }, result) => {
@@ -230,9 +219,7 @@ fn continue_with(
             remove::on_removed(&mut cx.requester(), data, &mut writes.space, id, guarded, at, result)
         }
         (Purpose::ReadCheck(number), result) => read::on_checked(&mut cx.requester(), data, number, result.map(drop)),
-        (Purpose::SeekCheck(number), result) => {
-            seek::on_checked(&mut cx.sink, &data.files, &mut data.seeks, number, result.map(drop))
-        }
+        (Purpose::SeekCheck(number), result) => seek::on_checked(&mut cx.sink, data, number, result.map(drop)),
         (Purpose::Lock(call), result) => lock::on_answer(&mut cx.requester(), data, &mut sharing.locks, call, result),
         (Purpose::AwaitLock(call), result) => {
             sharing.locks.cancel(call.id);
@@ -246,7 +233,7 @@ fn continue_with(
         }
         (Purpose::AccessTimes, result) => {
             if let Request::Mutate(Mutation::SetAccessTimes { times }) = request {
-                atime::on_answer(&mut cx.requester(), &mut data.files, &mut data.atimes, times, result.is_ok());
+                atime::on_answer(&mut cx.requester(), data, times, result.is_ok());
             }
         }
         (Purpose::AsyncBatch, result) => {
@@ -257,15 +244,9 @@ fn continue_with(
                 stage::on_announced(&mut cx.requester(), data, &mut writes.staging, inodes, &result);
             }
         }
-        (Purpose::SizeBatch(commits), result) => size::on_batch_committed(
-            &mut cx.requester(),
-            &mut data.files,
-            &mut data.buffer,
-            &mut writes.sizes,
-            &mut writes.losses,
-            &commits,
-            result,
-        ),
+        (Purpose::SizeBatch(commits), result) => {
+            size::on_batch_committed(&mut cx.requester(), data, &mut writes.sizes, &mut writes.losses, &commits, result)
+        }
         (Purpose::InodeNumbers, result) => {
             cx.log.numbers.on_answer(result.ok().filter(|_| tag.cache_epoch == cx.leases.cache_epoch()), cx.sink.now());
         }
@@ -324,9 +305,7 @@ fn of_file(
         FilePurpose::Set { id, is_part } => {
             setattr::on_set(&mut cx.requester(), data, space, id, inode, is_part, result)
         }
-        FilePurpose::Commit(commit) => {
-            size::on_committed(&mut cx.requester(), &mut data.files, &mut data.buffer, losses, inode, &commit, result)
-        }
+        FilePurpose::Commit(commit) => size::on_committed(&mut cx.requester(), data, losses, inode, &commit, result),
         FilePurpose::Reserve => size::on_reserved(&mut cx.requester(), data, space, losses, inode, result.map(drop)),
         FilePurpose::ReserveEnd => append::on_reserved(&mut cx.requester(), data, space, inode, result.map(drop)),
         FilePurpose::Overdraw => size::on_overdrawn(&mut data.files, space, inode),
@@ -334,31 +313,22 @@ fn of_file(
         FilePurpose::Allocate => blocks::on_counted(&mut cx.requester(), data, space, inode, result),
         FilePurpose::Free => blocks::on_freed(&mut data.files, space, inode, result),
         FilePurpose::AwaitTrim => size::on_trimmed(&mut cx.sink, &mut cx.names, data, losses, inode, result.map(drop)),
-        FilePurpose::Refresh => size::on_refreshed(
-            &mut cx.requester(),
-            &mut data.files,
-            &mut data.pages,
-            &mut data.buffer,
-            losses,
-            inode,
-            result.map(drop),
-        ),
-        FilePurpose::Close { .. } => close::on_closed(cx, &mut data.files, &data.atimes, space, inode),
+        FilePurpose::Refresh => size::on_refreshed(&mut cx.requester(), data, losses, inode, result.map(drop)),
+        FilePurpose::Close { .. } => close::on_closed(cx, data, space, inode),
     }
 }
 
 pub(crate) fn storage(
     cx: &mut Context,
     data: &mut FileData,
-    space: &mut Space,
-    staging: &mut Staging,
-    losses: &mut MountLosses,
+    writes: &mut Writes,
     ticket: Ticket,
     result: Result<ChunkReply, Failure>,
 ) -> Result<(), End> {
+    let Writes { space, staging, losses, .. } = writes;
     let is_urgent = |purpose: &StoragePurpose| purpose.is_urgent(&cx.leases);
     let done = data.storage.on_answer(&mut cx.sink, cx.metadata.cluster.map(), ticket, result, is_urgent)?;
-    chunks::send_due(&mut cx.requester(), &mut data.files, &mut data.pages, &mut data.reads, &mut data.storage);
+    chunks::send_due(&mut cx.requester(), data);
     let Some(Done { request: done, result }) = done else { return Ok(()) };
     // A write that an earlier recovery has replayed is still in the journal only if it succeeded.
     let was_stored = matches!((done.tag, &done.op), (StoragePurpose::Replay, ChunkOp::Write { .. }))
@@ -373,9 +343,7 @@ pub(crate) fn storage(
             // After a refusal, the file flushes its bytes once the operation commits, and reports it if that fails.
             staging.on_written(inode, generation, result.is_ok(), &mut cx.sink.journal)
         }
-        StoragePurpose::Zero(inode) => {
-            zero::on_zeroed(&mut cx.sink, &mut data.files, &mut data.buffer, losses, inode, result.map(drop))
-        }
+        StoragePurpose::Zero(inode) => zero::on_zeroed(&mut cx.sink, data, losses, inode, result.map(drop)),
         StoragePurpose::SetAside(inode, index) => {
             blocks::on_set_aside(&mut cx.requester(), data, space, inode, index, result.map(drop))
         }
@@ -390,7 +358,7 @@ pub(crate) fn storage(
         }
         StoragePurpose::Check(inode, sequence) => {
             let survived = result.map(|reply| matches!(reply.answer, ChunkAnswer::Made { stands: true }));
-            size::on_checked(&mut cx.sink, &mut data.files, &mut data.buffer, losses, inode, sequence, survived);
+            size::on_checked(&mut cx.sink, data, losses, inode, sequence, survived);
         }
         StoragePurpose::Replay => cx.recovery.on_chunk_answer(&done, result.err().filter(|_| !was_stored)),
     }

@@ -8,7 +8,7 @@ use super::purpose::{FilePurpose, Purpose};
 use super::requester::Requester;
 use super::{cache, write};
 use crate::error::ClientError;
-use crate::file::{Buffer, Files, Reads, Space};
+use crate::file::{Files, Space};
 use crate::sink::Sink;
 use holdfast_types::limits::FILE_BYTES_MAX;
 use holdfast_types::size::KIB;
@@ -21,18 +21,11 @@ const SLACK_BYTES: u64 = 256 * KIB;
 pub(super) const SHORT_RESERVATION: ClientError =
     ClientError::Protocol { detail: "the size reservation is smaller than requested" };
 
-pub(super) fn begin(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    reads: &mut Reads,
-    buffer: &mut Buffer,
-    space: &mut Space,
-    inode: InodeId,
-) {
+pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, inode: InodeId) {
     if !write::is_through(&cx.leases, inode) || cx.config.bugs.has(InjectedBug::AppendUnreserved) {
-        return write_within(cx, files, reads, buffer, space, inode, u64::MAX);
+        return write_within(cx, data, space, inode, u64::MAX);
     }
-    let Some(file) = files.get_mut(inode) else { return };
+    let Some(file) = data.files.get_mut(inode) else { return };
     let end = file.queue.append_ends(file.length()).fold(file.length(), u64::max);
     let mutation = file.begin_reserve(end.saturating_add(SLACK_BYTES).min(FILE_BYTES_MAX).max(end), end);
     cx.mutate(mutation, Purpose::File(inode, FilePurpose::ReserveEnd));
@@ -50,7 +43,7 @@ pub(super) fn on_reserved(
     match result {
         Ok(()) => file.hold_reservation(),
         Err(ClientError::Namespace(NamespaceError::NotFound)) => {
-            return cache::on_gone(cx.names, &mut data.files, &mut data.pages, &mut data.buffer, inode);
+            return cache::on_gone(cx.names, data, inode);
         }
         Err(ClientError::Namespace(NamespaceError::Stale)) => return file.fresh.invalidate(),
         Err(error) => return fail_all(cx.sink, &mut data.files, inode, &error),
@@ -61,27 +54,20 @@ pub(super) fn on_reserved(
     if file.is_length_unsettled() {
         // A waiting truncate comes first. The reservation is released, and another one follows.
     } else if ends().next().is_none_or(|end| end <= limit) {
-        write_within(cx, &mut data.files, &mut data.reads, &mut data.buffer, space, inode, limit);
+        write_within(cx, data, space, inode, limit);
     } else if ends().any(|end| end > file.size.requested().least) {
         // Another host has appended first. The end stays where it is while this one asks for more.
-        begin(cx, &mut data.files, &mut data.reads, &mut data.buffer, space, inode);
+        begin(cx, data, space, inode);
     } else {
         fail_all(cx.sink, &mut data.files, inode, &SHORT_RESERVATION);
     }
 }
 
-fn write_within(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    reads: &mut Reads,
-    buffer: &mut Buffer,
-    space: &mut Space,
-    inode: InodeId,
-    limit: u64,
-) {
-    while let Some((id, call)) = files.get_mut(inode).and_then(|file| file.queue.pop_append(file.length(), limit)) {
+fn write_within(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, inode: InodeId, limit: u64) {
+    while let Some((id, call)) = data.files.get_mut(inode).and_then(|file| file.queue.pop_append(file.length(), limit))
+    {
         if cx.sink.calls.is_pending(id) {
-            write::buffer(cx, files, reads, buffer, space, id, call);
+            write::buffer(cx, data, space, id, call);
         }
     }
 }

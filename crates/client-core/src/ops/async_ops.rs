@@ -1,17 +1,15 @@
 //! Answers a change of names or attributes locally, under write leases on all that it changes, and commits it later.
 
-use super::batch::Linger;
-use super::context::{Context, FileData};
+use super::context::{Context, FileData, Writes};
 use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{cache, stage, sync};
 use crate::call::CallId;
 use crate::effect::Notice;
 use crate::error::ClientError;
-use crate::file::{Buffer, File, Files, MountLosses, Pages, Reads};
+use crate::file::{File, Files, MountLosses};
 use crate::journal::{CachedReply, Counter, Journal};
 use crate::namespace::{Changed, Create, NameCache, Predictor, Staging, learn, provisional};
-use crate::pause::Pause;
 use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST, created};
@@ -110,14 +108,8 @@ fn enter(
 }
 
 /// Sends the next batch if it is due, or begins the round that stores its files' content.
-pub(super) fn send_batch(
-    cx: &mut Requester<'_>,
-    files: &Files,
-    buffer: &Buffer,
-    staging: &mut Staging,
-    log_linger: &mut Linger,
-    pause: &Pause,
-) {
+pub(super) fn send_batch(cx: &mut Requester<'_>, data: &FileData, writes: &mut Writes) {
+    let Writes { staging, log_linger, pause, .. } = writes;
     if !cx.recovery.may_send_async() || !cx.log.can_send() {
         return;
     }
@@ -125,17 +117,16 @@ pub(super) fn send_batch(
     let is_awaited = cx.awaits_batches(pause) || cx.log.has_requests();
     let is_in_round = staging.is_in_round();
     // What a round has stored has lingered before the round.
-    let has_lingered = !is_in_round && staging.has_stored() && stage::sendable(cx, files, buffer, staging, pause) > 0;
-    let is_full = !is_in_round
-        && cx.log.is_full(cx.config.async_ops_max)
-        && !stage::awaits_close(cx, files, buffer, staging, pause);
+    let has_lingered = !is_in_round && staging.has_stored() && stage::sendable(cx, data, staging, pause) > 0;
+    let is_full =
+        !is_in_round && cx.log.is_full(cx.config.async_ops_max) && !stage::awaits_close(cx, data, staging, pause);
     let is_urgent = is_awaited || has_lingered || is_full;
     if !log_linger.ends(cx.sink, is_urgent) {
         return;
     }
-    let count = stage::sendable(cx, files, buffer, staging, pause);
+    let count = stage::sendable(cx, data, staging, pause);
     // The operations before the round's first file go with the round's batch, unless that would delay something.
-    let has_begun_round = (is_awaited || !has_lingered) && stage::begin_round(cx, files, buffer, staging, pause);
+    let has_begun_round = (is_awaited || !has_lingered) && stage::begin_round(cx, data, staging, pause);
     if has_begun_round && !is_awaited {
         return;
     }
@@ -151,7 +142,7 @@ pub(super) fn send_batch(
             !file.is_gone() && (file.open.has_writers() || !is_flushed)
         };
         if let Mutation::Create { open, .. } = &mut change.mutation {
-            *open = open.filter(|_| !is_limited && files.get(inode).is_some_and(is_written));
+            *open = open.filter(|_| !is_limited && data.files.get(inode).is_some_and(is_written));
         }
     };
     cx.send_changes(count, complete);
@@ -179,7 +170,7 @@ pub(super) fn on_committed(
         stage::on_committed(&cx.leases, &mut cx.names, data, staging, change, at);
     }
     for inode in settled {
-        refresh_file(&mut cx.names, &mut data.files, &mut data.pages, &mut data.reads, inode, at);
+        refresh_file(&mut cx.names, &mut data.files, inode, at);
     }
     let refused: Vec<(usize, ClientError)> = match result {
         Ok(Outcome::AsyncOps { refused, .. }) => {
@@ -196,7 +187,7 @@ pub(super) fn on_committed(
         losses.record(&mut cx.sink.journal);
         cx.names.clear_to(at);
         if change.inode != InodeId(0) {
-            cache::on_gone(&mut cx.names, &mut data.files, &mut data.pages, &mut data.buffer, change.inode);
+            cache::on_gone(&mut cx.names, data, change.inode);
         } else if let Some(file) = change.empties().and_then(|inode| data.files.touch(inode)) {
             // It still has its old content.
             file.fresh.distrust();
@@ -209,23 +200,16 @@ pub(super) fn on_committed(
     while let Some((id, call)) = cx.log.release_sync() {
         // An interrupted call must not consume the report of a lost write.
         if cx.sink.calls.is_pending(id) {
-            sync::sync_data(&mut cx.sink, &mut data.files, &mut data.buffer, losses, id, &call);
+            sync::sync_data(&mut cx.sink, data, losses, id, &call);
         }
     }
 }
 
 /// All operations on an inode are committed.
-fn refresh_file(
-    names: &mut NameCache,
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    inode: InodeId,
-    at: LogIndex,
-) {
+fn refresh_file(names: &mut NameCache, files: &mut Files, inode: InodeId, at: LogIndex) {
     let Some(file) = files.touch(inode) else { return };
     match names.attributes(inode).cloned() {
-        Some(known) => cache::update_leased_file(files, pages, reads, known, at),
+        Some(known) => files.update_from_cache(known, at),
         None if !file.is_gone() => file.fresh.invalidate(),
         None => {}
     }

@@ -1,12 +1,11 @@
 //! Sets access times on reads, and sends them to the service.
 
 use super::cache;
-use super::context::Context;
+use super::context::{Context, FileData};
 use super::purpose::Purpose;
 use super::requester::Requester;
 use crate::call::HandleId;
 use crate::config::Config;
-use crate::file::Files;
 use crate::lease::{Leases, Session};
 use crate::namespace::AccessTimes;
 use holdfast_types::{Instant, Timestamp};
@@ -24,20 +23,21 @@ pub(crate) fn awaits_read(cx: &Context, atimes: &AccessTimes, now: Instant, attr
         && attributes.mtime.max(attributes.ctime) <= now
 }
 
-pub(super) fn on_read(cx: &mut Requester<'_>, files: &Files, atimes: &mut AccessTimes, handle: HandleId) {
-    let open = files
+pub(super) fn on_read(cx: &mut Requester<'_>, data: &mut FileData, handle: HandleId) {
+    let open = data
+        .files
         .handle(handle)
-        .filter(|(_, mode)| !mode.keep_atime && is_recording(cx.config, &cx.session, &cx.leases, atimes));
-    let Some(file) = open.and_then(|(inode, _)| files.get(inode)).filter(|file| !file.is_gone()) else { return };
+        .filter(|(_, mode)| !mode.keep_atime && is_recording(cx.config, &cx.session, &cx.leases, &data.atimes));
+    let Some(file) = open.and_then(|(inode, _)| data.files.get(inode)).filter(|file| !file.is_gone()) else { return };
     let mut shown = file.base().clone();
-    cache::show(&cx.leases, files, atimes, &mut shown);
+    cache::show(&cx.leases, data, &mut shown);
     let stamp = cx.stamp();
     if AccessTimes::is_due(&shown, stamp) {
         // It is later than every change so far, even if the clock has not moved.
         let atime = Timestamp::from_nanos(stamp.as_nanos() + 1);
         cx.stamp_not_before(atime);
-        atimes.add(cx.sink, file.base(), atime);
-        send_if_full(cx, atimes);
+        data.atimes.add(cx.sink, file.base(), atime);
+        send_if_full(cx, &mut data.atimes);
     }
 }
 
@@ -53,17 +53,11 @@ pub(crate) fn send(cx: &mut Requester<'_>, atimes: &mut AccessTimes) {
     }
 }
 
-pub(super) fn on_answer(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    atimes: &mut AccessTimes,
-    times: &[AccessTime],
-    is_ok: bool,
-) {
+pub(super) fn on_answer(cx: &mut Requester<'_>, data: &mut FileData, times: &[AccessTime], is_ok: bool) {
     for time in times {
-        atimes.on_answer(cx.sink, time, is_ok);
-        send_if_full(cx, atimes);
-        if let Some(file) = files.get_mut(time.inode).filter(|_| is_ok) {
+        data.atimes.on_answer(cx.sink, time, is_ok);
+        send_if_full(cx, &mut data.atimes);
+        if let Some(file) = data.files.get_mut(time.inode).filter(|_| is_ok) {
             file.on_accessed(time);
         }
     }

@@ -10,7 +10,7 @@ use super::requester::Requester;
 use super::{cache, chunks, sync, write};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
-use crate::file::{Allocating, Buffer, Change, File, Files, MountLosses, Need, Op, Space, counting};
+use crate::file::{Allocating, Change, File, Files, MountLosses, Need, Op, Space, counting};
 use crate::journal::Origin;
 use crate::rpc::Cluster;
 use crate::sink::Sink;
@@ -53,9 +53,7 @@ pub(super) fn on_claimed(
     let Err(error) = counting::on_counted(file, result) else { return file.fresh.on_answer() };
     let is_over_limit = error == NamespaceError::Quota.into() && !is_contended;
     match error {
-        ClientError::Namespace(NamespaceError::NotFound) => {
-            cache::on_gone(cx.names, &mut data.files, &mut data.pages, &mut data.buffer, inode)
-        }
+        ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(cx.names, data, inode),
         ClientError::Namespace(NamespaceError::Stale) => file.fresh.invalidate(),
         _ if is_over_limit && !is_final => space.reclaim.on_refused(cx.sink, &mut data.files, inode),
         _ if is_over_limit && file.blocks.break_promise() => space.on_limit_lowered(),
@@ -63,7 +61,7 @@ pub(super) fn on_claimed(
             let number = counting::drop_unclaimed(file);
             data.buffer.recount(file);
             space.request_query();
-            sync::lose(cx.sink, &mut data.files, &mut data.buffer, losses, inode, number, error);
+            sync::lose(cx.sink, data, losses, inode, number, error);
         }
     }
 }
@@ -88,16 +86,9 @@ pub(super) fn on_freed(files: &mut Files, space: &mut Space, inode: InodeId, res
 
 // ---- allocating ----
 
-pub(super) fn start(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    buffer: &mut Buffer,
-    space: &mut Space,
-    id: CallId,
-    call: Call,
-) {
+pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, id: CallId, call: Call) {
     let Call::Allocate { handle, offset, length } = call else { return };
-    let Some((inode, _)) = files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let Some((inode, _)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     if cx.config.read_only {
         return cx.sink.fail(id, NamespaceError::ReadOnly);
     }
@@ -108,11 +99,11 @@ pub(super) fn start(
     if length == 0 || !cx.metadata.cluster.has(Feature::BlockCounts) || cx.recovery.has_zeroing(cx.sink, id) {
         return cx.sink.complete(id, Ok(Reply::Done));
     }
-    if !write::take_space(&cx.leases, files, buffer, space, id, call) {
+    if !write::take_space(&cx.leases, data, space, id, call) {
         return;
     }
     let is_through = write::is_through(&cx.leases, inode);
-    let file = files.touch(inode).expect("a handle keeps its file");
+    let file = data.files.touch(inode).expect("a handle keeps its file");
     if is_through {
         file.fresh.require(file.data.next_number());
     }

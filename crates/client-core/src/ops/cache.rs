@@ -4,11 +4,10 @@ use super::context::{Context, FileData};
 use super::purpose::Tagged;
 use super::requester::Requester;
 use crate::error::ClientError;
-use crate::file::{Buffer, Content, File, Files, Pages, Reads};
+use crate::file::{File, Files};
 use crate::lease::{Leases, State};
-use crate::namespace::{AccessTimes, Changes, NameCache, committed, learn};
+use crate::namespace::{Changes, NameCache, committed, learn};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex};
-use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::{Leased, Rights, Scope};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, Outcome};
@@ -18,9 +17,9 @@ use holdfast_wire::open::XATTR_PREFIX;
 const OF_WRITE_LEASE: u64 = 1 << 63;
 
 /// Adds this mount's uncommitted writes and reads to the service's attributes.
-pub(super) fn show(leases: &Leases, files: &Files, atimes: &AccessTimes, attributes: &mut Attributes) {
-    atimes.show(attributes);
-    if let Some(file) = files.get(attributes.inode).filter(|file| !file.is_gone()) {
+pub(super) fn show(leases: &Leases, data: &FileData, attributes: &mut Attributes) {
+    data.atimes.show(attributes);
+    if let Some(file) = data.files.get(attributes.inode).filter(|file| !file.is_gone()) {
         let committed = attributes.size.max(file.base().size);
         file.show(attributes);
         if leases.is_contended(attributes.inode) {
@@ -45,50 +44,24 @@ pub(super) fn leased_attributes(cx: &mut Requester<'_>, inode: InodeId) -> Optio
 }
 
 /// Refreshes a file's attributes from its read lease, if it has one.
-pub(super) fn refresh_from_lease(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    inode: InodeId,
-) -> bool {
+pub(super) fn refresh_from_lease(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId) -> bool {
     let Some((attributes, at)) = leased_attributes(cx, inode) else { return false };
     if cx.leases.has(inode, Rights::BUFFER_DATA) {
-        update_leased_file(files, pages, reads, attributes, at);
+        files.update_from_cache(attributes, at);
     } else {
-        update_file(files, pages, reads, &attributes, at);
+        files.update(&attributes, at);
     }
     true
 }
 
-/// Updates a file under a write lease from the name cache, which does not follow its reservations and trims on a shared
-/// volume. An outdated reservation would look like another host's truncate, and drop the uncommitted size.
-pub(super) fn update_leased_file(
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    cached: Attributes,
-    at: LogIndex,
-) {
-    if let Some(&Attributes { size_bound, trim_from, .. }) = files.get(cached.inode).map(File::base) {
-        update_file(files, pages, reads, &Attributes { size_bound, trim_from, ..cached }, at);
-    }
-}
-
 /// A number that names the inode's lease under which its data may be cached. The file's attributes are then current.
-pub(super) fn data_lease(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    inode: InodeId,
-) -> Option<u64> {
+pub(super) fn data_lease(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId) -> Option<u64> {
     if let Some(lease) = cx.leases.own(inode, Rights::BUFFER_DATA) {
         return (!cx.leases.session_left(cx.now()).is_zero()).then_some(lease.seq | OF_WRITE_LEASE);
     }
     let lease = cx.names.data_lease(inode)?;
     files.get(inode).filter(|file| !file.open.has_writers() && file.is_settled())?;
-    refresh_from_lease(cx, files, pages, reads, inode).then_some(lease)
+    refresh_from_lease(cx, files, inode).then_some(lease)
 }
 
 /// The file of an inode, which is added if it is not in use.
@@ -103,47 +76,13 @@ pub(super) fn file<'a>(
     files.ensure(attributes, committed(at), is_recalled, now)
 }
 
-pub(super) fn update_file(
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    attributes: &Attributes,
-    at: LogIndex,
-) {
-    if files.update(attributes, at) {
-        pages.remove_file(attributes.inode);
-        reads.overwritten(attributes.inode, 0, u64::MAX);
-    }
-}
-
-/// Tells the reads in flight of a local change. `number`: the change is acknowledged only once it is durable.
-pub(super) fn on_changed(
-    leases: &Leases,
-    reads: &mut Reads,
-    inode: InodeId,
-    range: ByteRange,
-    content: &Content,
-    number: Option<u64>,
-) {
-    reads.overwritten(inode, range.start, range.end);
-    if !leases.is_contended(inode) {
-        reads.replace(inode, range.start, range.end, content, number);
-    }
-}
-
 /// The inode no longer exists.
-pub(super) fn on_gone(
-    names: &mut NameCache,
-    files: &mut Files,
-    pages: &mut Pages,
-    buffer: &mut Buffer,
-    inode: InodeId,
-) {
+pub(super) fn on_gone(names: &mut NameCache, data: &mut FileData, inode: InodeId) {
     names.remove(inode);
-    pages.remove_file(inode);
-    if let Some(file) = files.touch(inode) {
+    data.files.uncache(inode);
+    if let Some(file) = data.files.touch(inode) {
         file.on_gone();
-        buffer.recount(file);
+        data.buffer.recount(file);
     }
 }
 
@@ -179,7 +118,7 @@ pub(super) fn learn(
         (Err(_), _) => return,
     };
     for attributes in outcome.attributes() {
-        update_file(&mut data.files, &mut data.pages, &mut data.reads, attributes, at);
+        data.files.update(attributes, at);
         data.atimes.follow(attributes);
         // A later local write must not be stamped earlier.
         cx.session.clock.not_before(attributes.ctime, cx.sink.now());
@@ -206,7 +145,7 @@ pub(super) fn learn(
         file.on_xattr_set();
     }
     if let Some(leased) = leased {
-        learn_data_leases(&mut cx.requester(), &mut data.files, &mut data.pages, leased, outcome, at);
+        learn_data_leases(&mut cx.requester(), &mut data.files, leased, outcome, at);
     }
     if !cx.leases.has(Scope::Volume, Rights::CACHE_ALL) {
         // No recall announces the last close of an orphan.
@@ -216,14 +155,7 @@ pub(super) fn learn(
     }
 }
 
-fn learn_data_leases(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    pages: &mut Pages,
-    leased: &Leased,
-    outcome: &Outcome,
-    at: LogIndex,
-) {
+fn learn_data_leases(cx: &mut Requester<'_>, files: &mut Files, leased: &Leased, outcome: &Outcome, at: LogIndex) {
     let covers_all = leased.data.is_some() && matches!(outcome, Outcome::Directory { .. });
     let shown_files = outcome.attributes().filter(|shown| shown.kind == FileKind::File).map(|shown| shown.inode);
     for inode in shown_files.filter(|inode| leased.data == Some(*inode) || (covers_all && !leased.but.contains(inode)))
@@ -231,7 +163,7 @@ fn learn_data_leases(
         let is_new =
             cx.leases.needs_read_leases() && cx.names.grant_data_lease(inode, at) && cx.leases.is_contended(inode);
         if is_new && !cx.config.bugs.has(InjectedBug::BytesOutliveRecall) {
-            pages.remove_file(inode);
+            files.uncache(inode);
         }
         if let Some(file) = files.get_mut(inode) {
             file.poll.reset();

@@ -4,25 +4,18 @@ use super::cache;
 use super::context::FileData;
 use super::purpose::StoragePurpose;
 use super::requester::Requester;
-use crate::file::{Basis, Files, Pages, Question, Reads};
-use crate::rpc::{Due, StorageRequest, StorageRpc};
+use crate::file::{Basis, Files, Question};
+use crate::rpc::{Due, StorageRequest};
 use bytes::Bytes;
 use holdfast_types::{ChunkIndex, Generation, InodeId, Sequence, Term};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::Rights;
 
 /// Sends a file's queued requests, because another host waits for the file.
-pub(super) fn hurry(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    storage: &mut StorageRpc<StoragePurpose>,
-    inode: InodeId,
-) {
+pub(super) fn hurry(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId) {
     cx.hurry(inode);
-    storage.hurry(|purpose| purpose.file() == Some(inode));
-    send_due(cx, files, pages, reads, storage);
+    data.storage.hurry(|purpose| purpose.file() == Some(inode));
+    send_due(cx, data);
 }
 
 /// Starts a request to the group of a file's chunk. Returns the sequence of a contended change.
@@ -38,7 +31,7 @@ pub(super) fn request(
     let is_contended = op.is_change() && !cx.leases.has(inode, Rights::BUFFER_DATA);
     let request = StorageRequest::new(cx.session.group(inode, index), op, payload, is_contended, purpose);
     let sequence = data.storage.start(&mut cx.sink.journal, request);
-    send_due(cx, &mut data.files, &mut data.pages, &mut data.reads, &mut data.storage);
+    send_due(cx, data);
     sequence
 }
 
@@ -57,39 +50,27 @@ pub(super) fn ask_allocated(
 }
 
 /// Sends the storage requests that are due.
-pub(crate) fn send_due(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    storage: &mut StorageRpc<StoragePurpose>,
-) {
-    while let Some(due) = storage.next_due(cx.sink.now(), cx.metadata.cluster.map()) {
-        let term = read_term(cx, files, pages, reads, &due);
+pub(crate) fn send_due(cx: &mut Requester<'_>, data: &mut FileData) {
+    while let Some(due) = data.storage.next_due(cx.sink.now(), cx.metadata.cluster.map()) {
+        let term = read_term(cx, &mut data.files, &due);
         let ends = matches!(due.tag, StoragePurpose::Flush { is_last: true, .. });
-        storage.send(cx.sink, cx.session.record(), due, term.unwrap_or(Term(0)), ends);
+        data.storage.send(cx.sink, cx.session.record(), due, term.unwrap_or(Term(0)), ends);
     }
-    if storage.take_suspicion() {
+    if data.storage.take_suspicion() {
         cx.fetch_map();
     }
 }
 
 /// The term of the lease under which a member may answer a fetch alone. Otherwise the answer may confirm its view.
-fn read_term(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    due: &Due<StoragePurpose>,
-) -> Option<Term> {
+fn read_term(cx: &mut Requester<'_>, files: &mut Files, due: &Due<StoragePurpose>) -> Option<Term> {
     let StoragePurpose::Fetch(number) = due.tag else { return None };
-    let fetch = reads.fetch_mut(number)?;
+    let fetch = files.fetch_mut(number)?;
     fetch.confirms = None;
     let (group, epoch) = due.view?;
     let inode = fetch.inode;
     let lease = fetch.view.lease;
     let holds = if lease.is_some() {
-        cache::data_lease(cx, files, pages, reads, inode) == lease
+        cache::data_lease(cx, files, inode) == lease
     } else {
         cx.leases.may(inode, Rights::CACHE_ALL, cx.now())
     };
@@ -98,6 +79,6 @@ fn read_term(
     if file.confirmed.covers(basis, group, epoch) {
         return Some(cx.leases.term());
     }
-    reads.fetch_mut(number)?.confirms = Some(basis);
+    files.fetch_mut(number)?.confirms = Some(basis);
     None
 }

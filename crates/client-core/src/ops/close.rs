@@ -10,9 +10,8 @@ use super::{lease, lookup, stage, sync};
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
-use crate::file::{Files, MountLosses, Pages, Record, Space, Then};
+use crate::file::{Files, MountLosses, Record, Space, Then};
 use crate::lease::{Leases, Session, State};
-use crate::namespace::AccessTimes;
 use crate::rpc::Cluster;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
@@ -20,7 +19,7 @@ use holdfast_wire::lease::Scope;
 use holdfast_wire::level::Feature;
 
 pub(super) fn flush(cx: &mut Requester<'_>, files: &mut Files, writes: &mut Writes, id: CallId, handle: HandleId) {
-    let Some((file, mode, _)) = files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let Some((file, mode)) = files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let inode = file.inode();
     if mode.write && cx.config.flush_on_close {
         cx.sink.calls.restart(id, Call::Fsync { inode, handle: Some(handle), data_only: false });
@@ -56,7 +55,7 @@ fn close_writer(
         return file.await_sync(id, file.data.last_number(), true, Some(handle), Then::Reply(Reply::Done));
     }
     writes.space.add_closer(id, handle, files.get(inode).expect("a handle keeps its file"));
-    finish_closers(cx.sink, &cx.leases, files, &mut writes.space, &mut writes.losses, inode);
+    finish_closers(cx, files, writes, inode);
     if writes.space.has_closers(inode) {
         files.touch(inode);
     }
@@ -79,19 +78,12 @@ fn fills_at_once(config: &Config, files: &mut Files, inode: InodeId) -> bool {
 }
 
 /// Answers the closes whose writes the cluster can no longer refuse.
-pub(super) fn finish_closers(
-    sink: &mut Sink,
-    leases: &Leases,
-    files: &mut Files,
-    space: &mut Space,
-    losses: &mut MountLosses,
-    inode: InodeId,
-) {
+pub(super) fn finish_closers(cx: &mut Requester<'_>, files: &mut Files, writes: &mut Writes, inode: InodeId) {
     // Writes to a contended file are acknowledged only when they are stored.
     while let Some((id, handle)) =
-        space.pop_closer(sink, inode, files.get(inode).filter(|_| !leases.is_contended(inode)))
+        writes.space.pop_closer(cx.sink, inode, files.get(inode).filter(|_| !cx.leases.is_contended(inode)))
     {
-        answer(sink, files, losses, id, inode, handle);
+        answer(cx.sink, files, &mut writes.losses, id, inode, handle);
     }
 }
 
@@ -120,7 +112,7 @@ pub(super) fn retire(cx: &mut Context, data: &mut FileData, inode: InodeId) {
         let was_written = record == Record::Yes && file.open.is_recorded_writer() && !file.open.has_writers();
         if was_written && !file.size.is_reserved() && may_send {
             // Another host may be waiting to write.
-            send(cx, &mut data.files, &mut data.pages, inode, true);
+            send(cx, &mut data.files, inode, true);
         }
         return;
     }
@@ -129,7 +121,7 @@ pub(super) fn retire(cx: &mut Context, data: &mut FileData, inode: InodeId) {
     if is_awaited
         || cx.log.changes(inode)
         || data.seeks.any_of(inode)
-        || !data.reads.numbers_of(|of| of == inode).is_empty()
+        || !data.files.reads().numbers_of(|of| of == inode).is_empty()
     {
         return;
     }
@@ -141,16 +133,16 @@ pub(super) fn retire(cx: &mut Context, data: &mut FileData, inode: InodeId) {
         data.buffer.forget(inode);
     } else if record != Record::No && may_send {
         cx.names.set_reservation(inode, 0);
-        send(cx, &mut data.files, &mut data.pages, inode, false);
+        send(cx, &mut data.files, inode, false);
     }
 }
 
-fn send(cx: &mut Context, files: &mut Files, pages: &mut Pages, inode: InodeId, keep_reading: bool) {
+fn send(cx: &mut Context, files: &mut Files, inode: InodeId, keep_reading: bool) {
     let Some(file) = files.get_mut(inode) else { return };
     let releases = file.size.is_reserved();
     let mutation = file.begin_close(keep_reading);
     if cx.leases.closed(inode) {
-        lease::drop_data(&mut cx.sink, pages, vec![inode]);
+        lease::drop_data(&mut cx.sink, files, vec![inode]);
     }
     if cx.metadata.requests().any(|pending| pending.tag.purpose.is_create()) {
         files.on_close_during_create(inode);
@@ -158,14 +150,14 @@ fn send(cx: &mut Context, files: &mut Files, pages: &mut Pages, inode: InodeId, 
     cx.requester().mutate(mutation, Purpose::File(inode, FilePurpose::Close { releases }));
 }
 
-pub(super) fn on_closed(cx: &mut Context, files: &mut Files, atimes: &AccessTimes, space: &mut Space, inode: InodeId) {
+pub(super) fn on_closed(cx: &mut Context, data: &mut FileData, space: &mut Space, inode: InodeId) {
     if let Some((id, outcome)) = cx.changes.take_deferred_reply(inode) {
-        lookup::reply(&mut cx.requester(), files, atimes, space, id, Ok(outcome));
+        lookup::reply(&mut cx.requester(), data, space, id, Ok(outcome));
     }
-    if let Some(file) = files.touch(inode) {
+    if let Some(file) = data.files.touch(inode) {
         file.open.end_close();
     }
-    if !files.is_open(inode) && cx.names.attributes(inode).is_some_and(|attributes| attributes.links == 0) {
+    if !data.files.is_open(inode) && cx.names.attributes(inode).is_some_and(|attributes| attributes.links == 0) {
         cx.names.remove(inode);
     }
 }

@@ -8,12 +8,15 @@
 //! | a [`Requester`](super::requester::Requester) | send requests, and act under the leases that the mount has | the steps of calls |
 //! | the [`Context`] | also change the session, the recovery and the leases themselves | their steps, and the routing |
 //!
-//! Likewise, a step takes [`FileData`], [`Writes`] or [`Sharing`] only if a list of their owners would be too long.
+//! Likewise, a step that needs one owner of [`FileData`] or [`Sharing`] takes that owner, and one that needs more takes
+//! the group. The owners of [`Writes`] have less in common, so a step takes that group only in place of a long list.
+//!
+//! The groups keep no invariant of their own. Their fields are public so that a step can borrow several at once.
 
 use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::config::Config;
-use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Pages, Reads, Seeks, Space};
+use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space};
 use crate::lease::{Demand, Leases, Session};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging};
@@ -65,12 +68,10 @@ impl Context {
     }
 }
 
-/// The files in use, and their bytes in memory or on the way to and from storage. A change of a file outdates its
-/// pages and its reads in flight, and a request to storage depends on the file's lease.
+/// The files in use, and what follows their bytes: searches, the limits of the write buffer, access times, and the
+/// requests to storage.
 pub(crate) struct FileData {
     pub files: Files,
-    pub pages: Pages,
-    pub reads: Reads,
     pub seeks: Seeks,
     pub buffer: Buffer,
     pub atimes: AccessTimes,
@@ -80,9 +81,7 @@ pub(crate) struct FileData {
 impl FileData {
     pub fn new(config: &Config) -> Self {
         Self {
-            files: Files::new(config.request_bytes),
-            pages: Pages::new(config.read_cache_bytes),
-            reads: Reads::new(config),
+            files: Files::new(config),
             seeks: Seeks::default(),
             buffer: Buffer::new(config),
             atimes: AccessTimes::default(),

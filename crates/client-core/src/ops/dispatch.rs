@@ -135,9 +135,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         | Call::ReadDirectory { .. }
         | Call::GetXattr { .. }
         | Call::ListXattrs { .. }
-        | Call::StatVolume => {
-            lookup::start(&mut cx.requester(), &data.files, &data.atimes, &mut writes.space, walk, id, call)
-        }
+        | Call::StatVolume => lookup::start(&mut cx.requester(), data, &mut writes.space, walk, id, call),
         Call::Create { .. } | Call::CreateUnnamed { .. } => {
             open::create(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, id, call)
         }
@@ -166,15 +164,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             guards::execute(&mut cx.requester(), &mut data.files, &mut sharing.guards, id, handle)
         }
         Call::MappedStore { inode, offset, length } => {
-            mappings::on_stored(
-                &mut cx.requester(),
-                &mut data.files,
-                &sharing.guards,
-                &mut sharing.mappings,
-                inode,
-                offset,
-                length,
-            );
+            mappings::on_stored(&mut cx.requester(), &mut data.files, sharing, inode, offset, length);
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::MappingsWrittenBack { inode } => {
@@ -187,7 +177,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         }
         Call::Read { .. } | Call::Seek { .. } => read::start(&mut cx.requester(), data, id, call),
         Call::MarkRead { handle } => {
-            atime::on_read(&mut cx.requester(), &data.files, &mut data.atimes, handle);
+            atime::on_read(&mut cx.requester(), data, handle);
             cx.sink.complete(id, Ok(Reply::Done));
         }
         Call::Write { .. } => write::start(&mut cx.requester(), data, &mut writes.space, &mut writes.losses, id, call),
@@ -197,15 +187,13 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
             }
             cx.sink.complete(id, Ok(Reply::Done));
         }
-        Call::Zero { .. } => zero::start(cx, &mut data.files, &mut data.buffer, &mut writes.space, id, call),
-        Call::Allocate { .. } => {
-            blocks::start(&mut cx.requester(), &mut data.files, &mut data.buffer, &mut writes.space, id, call)
-        }
+        Call::Zero { .. } => zero::start(cx, data, &mut writes.space, id, call),
+        Call::Allocate { .. } => blocks::start(&mut cx.requester(), data, &mut writes.space, id, call),
         Call::Fsync { inode, .. } => {
             mappings::on_sync(&mut data.files, &mut sharing.mappings, inode);
-            sync::start(&cx.config, &mut cx.sink, &mut cx.log, data, &mut writes.losses, id, call);
+            sync::start(&mut cx.requester(), data, &mut writes.losses, id, call);
         }
-        Call::SyncAll => sync::start(&cx.config, &mut cx.sink, &mut cx.log, data, &mut writes.losses, id, call),
+        Call::SyncAll => sync::start(&mut cx.requester(), data, &mut writes.losses, id, call),
         Call::SetLock { inode, lock, .. }
             if mappings::delay_lock(&mut cx.requester(), &mut data.files, sharing, inode, &lock) =>
         {

@@ -113,7 +113,7 @@ pub(crate) fn attribute_timeout(
     let Some(mut shown) = names.peek(inode).cloned() else { return Duration::ZERO };
     // Only local changes that other hosts cannot see without a recall may be cached.
     if leases.has(inode, Rights::BUFFER_DATA) {
-        cache::show(leases, &data.files, &data.atimes, &mut shown)
+        cache::show(leases, data, &mut shown)
     } else {
         data.atimes.show(&mut shown)
     }

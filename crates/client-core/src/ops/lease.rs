@@ -8,16 +8,14 @@
 //! * An idle lease is released, so that other hosts neither wait for a recall nor depend on this host's liveness.
 
 use super::context::{Context, FileData, Sharing};
-use super::purpose::{Purpose, SessionPurpose, Tagged};
+use super::purpose::{Purpose, SessionPurpose};
 use super::{acquire, atime, cache, chunks, mappings};
 use crate::compat;
 use crate::config::Config;
 use crate::effect::{Expired, Notice};
-use crate::file::{File, Files, Mappings, Pages, Reads, Record, Seeks, Space};
-use crate::lease::{Demand, Phase, Released, State, WhenRecalled};
+use crate::file::{File, Files, Record, Space};
+use crate::lease::{Phase, Released, State, WhenRecalled};
 use crate::lock::Locks;
-use crate::namespace::{AccessTimes, AsyncLog, NameCache};
-use crate::rpc::MetadataRpc;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, LogIndex};
 use holdfast_wire::lease::{BATCH_MAX, Grant, Leased, Release, Rights, Scope};
@@ -29,22 +27,14 @@ use std::collections::BTreeSet;
 // ---- grants ----
 
 /// Starts to use a lease that held at `at`. Returns false if it may have ended since, or is of no use.
-pub(super) fn accept(
-    cx: &mut Context,
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    space: &mut Space,
-    grant: Grant,
-    at: LogIndex,
-) -> bool {
+pub(super) fn accept(cx: &mut Context, files: &mut Files, space: &mut Space, grant: Grant, at: LogIndex) -> bool {
     match grant.scope {
         Scope::Volume => {
             if !cx.leases.grant(grant, cx.sink.now()) {
                 return false;
             }
             cx.names.clear_to(LogIndex(0));
-            pages.clear();
+            files.uncache_all();
             for file in files.touch_all() {
                 file.on_volume_granted();
             }
@@ -56,9 +46,9 @@ pub(super) fn accept(
                 return false;
             }
             let is_new = cx.leases.get(inode).is_none();
-            if is_new && cache::data_lease(&mut cx.requester(), files, pages, reads, inode).is_none() {
+            if is_new && cache::data_lease(&mut cx.requester(), files, inode).is_none() {
                 // Cached data may be older than other hosts' writes.
-                pages.remove_file(inode);
+                files.uncache(inode);
             }
             cx.leases.grant(grant, cx.sink.now());
             if let Some(file) = files.touch(inode) {
@@ -70,20 +60,12 @@ pub(super) fn accept(
 }
 
 /// An open that was applied at `at` has brought a delegation.
-pub(super) fn on_delegated(
-    cx: &mut Context,
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    space: &mut Space,
-    grant: Grant,
-    at: LogIndex,
-) {
+pub(super) fn on_delegated(cx: &mut Context, files: &mut Files, space: &mut Space, grant: Grant, at: LogIndex) {
     let Scope::Inode(inode) = grant.scope else { return };
     // A close or another open in flight may end it.
     let is_stable = |file: &File| !file.is_gone() && !file.open.is_closing() && !files.is_opening(inode);
     if cx.leases.get(inode).is_none() && files.get(inode).is_some_and(is_stable) {
-        accept(cx, files, pages, reads, space, grant, at);
+        accept(cx, files, space, grant, at);
     }
 }
 
@@ -100,7 +82,7 @@ pub(super) fn on_acquired(
     cx.demand.answered(asked.iter().copied().filter(|inode| !granted.contains(inode)), cx.sink.now());
     for scope in granted.into_iter().map(Scope::Inode) {
         let grant = Grant { scope, rights: Rights::WRITE, seq: at.0 };
-        if !accept(cx, &mut data.files, &mut data.pages, &mut data.reads, space, grant, at) {
+        if !accept(cx, &mut data.files, space, grant, at) {
             drain(cx, data, scope, at.0);
         }
     }
@@ -115,18 +97,18 @@ pub(super) fn drain(cx: &mut Context, data: &mut FileData, scope: Scope, seq: u6
         (Scope::Inode(inode), WhenRecalled::InUse) => {
             if let Some(file) = data.files.touch(inode) {
                 file.set_recalled(true);
-                let FileData { files, pages, reads, storage, .. } = data;
-                chunks::hurry(&mut cx.requester(), files, pages, reads, storage, inode);
+
+                chunks::hurry(&mut cx.requester(), data, inode);
             }
         }
         (Scope::Inode(_), WhenRecalled::Unknown | WhenRecalled::Ending) => {}
         (Scope::Volume, WhenRecalled::InUse) => {
-            drop_volume_caches(&mut cx.names, &mut cx.log, &mut data.files, &mut data.pages);
+            drop_volume_caches(cx, &mut data.files);
             cx.sink.notify(Notice::VolumeRecalled { event: seq });
-            restart_reads_and_seeks(&mut cx.sink, &mut data.files, &mut data.reads, &mut data.seeks);
+            restart_reads_and_seeks(&mut cx.sink, data);
         }
         (Scope::Volume, WhenRecalled::Unknown) => {
-            drop_volume_caches(&mut cx.names, &mut cx.log, &mut data.files, &mut data.pages);
+            drop_volume_caches(cx, &mut data.files);
             // The kernel may cache what only a superseded write lease covered, which the leader will not recall.
             cx.sink.expire(Expired::All);
         }
@@ -141,23 +123,24 @@ pub(super) fn give_up(cx: &mut Context, data: &mut FileData, inode: InodeId) {
     drain(cx, data, Scope::Inode(inode), 0);
 }
 
-fn drop_volume_caches(names: &mut NameCache, log: &mut AsyncLog, files: &mut Files, pages: &mut Pages) {
+fn drop_volume_caches(cx: &mut Context, files: &mut Files) {
     // The quota behind the numbers was granted to a sole mount.
-    log.numbers.clear();
-    names.clear();
-    pages.clear();
+    cx.log.numbers.clear();
+    cx.names.clear();
+    files.uncache_all();
     for file in files.touch_all() {
         file.set_recalled(false);
     }
 }
 
-pub(crate) fn release_idle(cx: &mut Context, data: &mut FileData, locks: &Locks, mappings: &mut Mappings) {
+pub(crate) fn release_idle(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
     cx.demand.age(cx.sink.now());
     for inode in cx.leases.sweep(cx.sink.now()) {
         // A lock that is held for long is recorded, so that administrators see it.
-        let is_in_use = |file: &File| (file.open.has_writers() && !locks.has_unrecorded(inode)) || !file.is_committed();
+        let is_in_use =
+            |file: &File| (file.open.has_writers() && !sharing.locks.has_unrecorded(inode)) || !file.is_committed();
         if !data.files.get(inode).is_some_and(is_in_use)
-            && !mappings::delay_recall(&cx.config, &mut cx.sink, &cx.leases, &data.files, mappings, inode)
+            && !mappings::delay_recall(&mut cx.requester(), &data.files, &mut sharing.mappings, inode)
         {
             give_up(cx, data, inode);
         }
@@ -203,12 +186,12 @@ fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> b
 }
 
 /// Returns whether the service has everything of the whole volume. The access times and the uses go last.
-pub(super) fn drain_all(cx: &mut Context, files: &Files, atimes: &mut AccessTimes, sharing: &Sharing) -> bool {
-    if cx.is_recovering() || !is_drained(cx, files, sharing, Scope::Volume) {
+pub(super) fn drain_all(cx: &mut Context, data: &mut FileData, sharing: &Sharing) -> bool {
+    if cx.is_recovering() || !is_drained(cx, &data.files, sharing, Scope::Volume) {
         return false;
     }
-    if !atimes.is_empty() {
-        atime::send(&mut cx.requester(), atimes);
+    if !data.atimes.is_empty() {
+        atime::send(&mut cx.requester(), &mut data.atimes);
         return false;
     }
     report_uses(cx)
@@ -230,7 +213,7 @@ fn report_uses(cx: &mut Context) -> bool {
 // ---- releases ----
 
 /// Sends the releases of inodes and the request for leases that are due. The hand-overs of locks must have begun.
-pub(super) fn settle(cx: &mut Context, files: &mut Files, reads: &mut Reads, sharing: &Sharing) {
+pub(super) fn settle(cx: &mut Context, files: &mut Files, sharing: &Sharing) {
     // While the volume lease drains, it covers what was buffered under the leases that it has superseded.
     let is_draining = cx.leases.is_ending(Scope::Volume);
     if !matches!(cx.session.phase(), Phase::Live | Phase::Leaving) || cx.is_recovering() || is_draining {
@@ -239,7 +222,7 @@ pub(super) fn settle(cx: &mut Context, files: &mut Files, reads: &mut Reads, sha
     let draining = cx.leases.draining().map(Scope::Inode);
     let drained: Vec<Scope> = draining.filter(|scope| is_drained(cx, files, sharing, *scope)).collect();
     for scopes in drained.chunks(BATCH_MAX) {
-        release(cx, files, reads, scopes);
+        release(cx, files, scopes);
     }
     let may_acquire = acquire::is_possible(&cx.requester());
     if let Some(inodes) = cx.demand.next_request(|inode| may_acquire && cx.leases.would_gain(*inode)) {
@@ -251,23 +234,14 @@ pub(super) fn settle(cx: &mut Context, files: &mut Files, reads: &mut Reads, sha
 }
 
 /// Releases the volume lease once it is drained. A mount that is leaving detaches instead.
-pub(super) fn settle_volume(
-    cx: &mut Context,
-    files: &mut Files,
-    reads: &mut Reads,
-    atimes: &mut AccessTimes,
-    sharing: &Sharing,
-) {
-    if cx.leases.is_releasable(Scope::Volume)
-        && *cx.session.phase() != Phase::Leaving
-        && drain_all(cx, files, atimes, sharing)
-    {
-        release(cx, files, reads, &[Scope::Volume]);
+pub(super) fn settle_volume(cx: &mut Context, data: &mut FileData, sharing: &Sharing) {
+    if cx.leases.is_releasable(Scope::Volume) && *cx.session.phase() != Phase::Leaving && drain_all(cx, data, sharing) {
+        release(cx, &mut data.files, &[Scope::Volume]);
     }
 }
 
 /// Releases drained leases.
-fn release(cx: &mut Context, files: &mut Files, reads: &mut Reads, scopes: &[Scope]) {
+fn release(cx: &mut Context, files: &mut Files, scopes: &[Scope]) {
     let mut releases = Vec::new();
     let mut expired = Vec::new();
     for scope in scopes.iter().copied() {
@@ -277,7 +251,8 @@ fn release(cx: &mut Context, files: &mut Files, reads: &mut Reads, scopes: &[Sco
             Scope::Volume => open.extend(files.iter_mut().filter_map(|file| Some((file.inode(), file.open.report()?)))),
             Scope::Inode(_) if lease.rights == Rights::NONE => {}
             Scope::Inode(inode) => {
-                restart_reads(&mut cx.sink, files, reads, |of| of == inode);
+                // Other hosts may write from now on.
+                files.restart_reads(&mut cx.sink.calls, |of| of == inode);
                 if let Some(access) = files.touch(inode).and_then(|file| file.on_release(cx.sink.now())) {
                     open.push((inode, access));
                 }
@@ -292,17 +267,10 @@ fn release(cx: &mut Context, files: &mut Files, reads: &mut Reads, scopes: &[Sco
     }
 }
 
-/// Other hosts may write from now on, so a read must not combine bytes from before and after.
-fn restart_reads(sink: &mut Sink, files: &mut Files, reads: &mut Reads, matches: impl Fn(InodeId) -> bool) {
-    for read in reads.numbers_of(matches).into_iter().filter_map(|number| reads.take(number)) {
-        files.touch(read.inode);
-        sink.calls.restart(read.id, read.call());
-    }
-}
-
-fn restart_reads_and_seeks(sink: &mut Sink, files: &mut Files, reads: &mut Reads, seeks: &mut Seeks) {
-    restart_reads(sink, files, reads, |_| true);
-    seeks.restart_all(&mut sink.calls);
+/// Other hosts may write soon, and an answer must not combine what was there before and after.
+fn restart_reads_and_seeks(sink: &mut Sink, data: &mut FileData) {
+    data.files.restart_reads(&mut sink.calls, |_| true);
+    data.seeks.restart_all(&mut sink.calls);
 }
 
 /// The inodes in the answer to a request about leases. A server that does not know the request has granted none.
@@ -337,11 +305,10 @@ pub(super) fn on_released(
             Released::Outdated => continue,
         };
         let Scope::Inode(inode) = release.scope else {
-            let FileData { files, pages, reads, seeks, .. } = data;
-            begin_sharing(&mut cx.sink, &mut cx.metadata, &mut cx.demand, files, reads, seeks);
+            begin_sharing(cx, data);
             if is_regranted {
                 let grant = cx.metadata.adapter.volume_grant();
-                accept(cx, files, pages, reads, space, grant, at);
+                accept(cx, &mut data.files, space, grant, at);
             }
             cx.sink.calls.wake(&WaitFor::VolumeRelease);
             continue;
@@ -368,36 +335,29 @@ pub(super) fn on_released(
             Some(true) | None => uncovered.push(inode),
         }
     }
-    drop_data(&mut cx.sink, &mut data.pages, uncovered);
+    drop_data(&mut cx.sink, &mut data.files, uncovered);
 }
 
 /// The volume lease is released, so other hosts may use every inode.
-fn begin_sharing(
-    sink: &mut Sink,
-    metadata: &mut MetadataRpc<Tagged>,
-    demand: &mut Demand,
-    files: &mut Files,
-    reads: &mut Reads,
-    seeks: &mut Seeks,
-) {
-    metadata.adapter.on_volume_released(sink.now());
-    for tag in metadata.tags_mut() {
+fn begin_sharing(cx: &mut Context, data: &mut FileData) {
+    cx.metadata.adapter.on_volume_released(cx.sink.now());
+    for tag in cx.metadata.tags_mut() {
         tag.bypasses_cache = true;
         tag.is_unannounced = tag.changed.all().next().is_some();
     }
-    restart_reads_and_seeks(sink, files, reads, seeks);
-    for file in files.touch_all() {
+    restart_reads_and_seeks(&mut cx.sink, data);
+    for file in data.files.touch_all() {
         file.open.note(if file.open.is_open() { Record::Yes } else { Record::No }, false);
         file.size.forget_mark();
     }
     // The mount keeps what it is writing to.
-    demand.want(files.iter().filter(|file| file.open.has_writers()).map(File::inode));
+    cx.demand.want(data.files.iter().filter(|file| file.open.has_writers()).map(File::inode));
 }
 
 /// Drops the cached data of files, here and in the kernel, because no lease covers it.
-pub(super) fn drop_data(sink: &mut Sink, pages: &mut Pages, inodes: Vec<InodeId>) {
+pub(super) fn drop_data(sink: &mut Sink, files: &mut Files, inodes: Vec<InodeId>) {
     for inode in inodes.iter() {
-        pages.remove_file(*inode);
+        files.uncache(*inode);
     }
     sink.expire(Expired::Inodes(inodes));
 }

@@ -1,7 +1,7 @@
 //! Lock calls. At the service, a call that waits alternates between `SetLock` and `AwaitLock`. The wait is a query, so
 //! however long it takes, the reply cache need not keep the answers of later mutations.
 
-use super::context::{Context, FileData};
+use super::context::{Context, FileData, Sharing};
 use super::purpose::{Purpose, SessionPurpose};
 use super::requester::Requester;
 use super::{acquire, cache, lease, mappings, open_wait};
@@ -115,56 +115,50 @@ fn follow_removal(
             sink.fail(id, NamespaceError::Stale);
         }
         if exists(&data.files, inode) {
-            cache::on_gone(names, &mut data.files, &mut data.pages, &mut data.buffer, inode);
+            cache::on_gone(names, data, inode);
         }
     }
 }
 
 /// An administrator is listing locks.
-pub(super) fn on_inspection(
-    cx: &mut Context,
-    data: &mut FileData,
-    locks: &mut Locks,
-    mappings: &mut Mappings,
-    number: u64,
-) {
+pub(super) fn on_inspection(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing, number: u64) {
     // Each renewal repeats the request.
     if !cx.is_recovering() {
-        for inode in locks.begin_inspection(number, &cx.leases) {
-            release_lease(cx, data, mappings, inode);
+        for inode in sharing.locks.begin_inspection(number, &cx.leases) {
+            release_lease(cx, data, &mut sharing.mappings, inode);
         }
     }
 }
 
 fn release_lease(cx: &mut Context, data: &mut FileData, mappings: &mut Mappings, inode: InodeId) {
-    if !mappings::delay_recall(&cx.config, &mut cx.sink, &cx.leases, &data.files, mappings, inode) {
+    if !mappings::delay_recall(&mut cx.requester(), &data.files, mappings, inode) {
         lease::give_up(cx, data, inode);
     }
 }
 
 /// Follows the leases: hands locks over, and moves waiting calls to the side that decides.
-pub(super) fn settle(cx: &mut Context, data: &mut FileData, locks: &mut Locks, mappings: &mut Mappings) {
-    for (query, call) in locks.take_waits_from_service(&cx.leases, cx.sink.now()) {
+pub(super) fn settle(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
+    for (query, call) in sharing.locks.take_waits_from_service(&cx.leases, cx.sink.now()) {
         cx.metadata.cancel(&mut cx.sink, query);
         if exists(&data.files, call.inode) {
-            locks.wait_locally(call)
+            sharing.locks.wait_locally(call)
         } else {
-            start(cx, &data.files, locks, call.id, call.call(), None)
+            start(cx, &data.files, &mut sharing.locks, call.id, call.call(), None)
         }
     }
-    for inode in locks.hidden_waits() {
+    for inode in sharing.locks.hidden_waits() {
         if cx.leases.get(inode).is_some() {
-            release_lease(cx, data, mappings, inode);
+            release_lease(cx, data, &mut sharing.mappings, inode);
         }
     }
-    locks.begin_hand_overs(&cx.leases, cx.session.is_draining(&cx.leases));
-    while let Some((inode, lock)) = locks.hand_overs.next_request() {
+    sharing.locks.begin_hand_overs(&cx.leases, cx.session.is_draining(&cx.leases));
+    while let Some((inode, lock)) = sharing.locks.hand_overs.next_request() {
         cx.requester().mutate(Mutation::SetLock { inode, lock }, Purpose::HandOver(inode, lock));
     }
-    for call in locks.take_remote_waits(&cx.leases, cx.sink.now()) {
-        start(cx, &data.files, locks, call.id, call.call(), None);
+    for call in sharing.locks.take_remote_waits(&cx.leases, cx.sink.now()) {
+        start(cx, &data.files, &mut sharing.locks, call.id, call.call(), None);
     }
-    if let Some(number) = locks.finish_inspection(&cx.sink.calls) {
+    if let Some(number) = sharing.locks.finish_inspection(&cx.sink.calls) {
         cx.requester().session_request(Request::Query(Query::LocksRecorded { number }), SessionPurpose::LocksRecorded);
     }
 }

@@ -1,5 +1,6 @@
 //! Calls that read names and attributes, from the cache if a lease allows, and the replies to namespace calls.
 
+use super::context::FileData;
 use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{cache, prefetch};
@@ -7,7 +8,7 @@ use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
 use crate::file::{Files, Space};
 use crate::lease::{Leases, State};
-use crate::namespace::{AccessTimes, Changes, Found, NameCache, Walk};
+use crate::namespace::{Changes, Found, NameCache, Walk};
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
 use holdfast_types::limits::BLOCK_BYTES;
@@ -23,8 +24,7 @@ const LIST_ENTRIES_MAX: u32 = 10_000;
 
 pub(super) fn start(
     cx: &mut Requester<'_>,
-    files: &Files,
-    atimes: &AccessTimes,
+    data: &FileData,
     space: &mut Space,
     walk: &mut Walk,
     id: CallId,
@@ -47,7 +47,7 @@ pub(super) fn start(
         && let Some(result) = from_cache(cx, &query)
     {
         cx.sink.hits.names += u64::from(cx.leases.needs_read_leases());
-        return reply(cx, files, atimes, space, id, result);
+        return reply(cx, data, space, id, result);
     }
     if let Some(directory) = prefetch::listing_for(cx, walk, &query) {
         return cx.sink.calls.park(WaitFor::Listing(directory), id, call);
@@ -114,8 +114,7 @@ fn from_cache(cx: &mut Requester<'_>, query: &Query) -> Option<Result<Outcome, C
 /// Answers a call with an outcome, and frees the names that it has locked.
 pub(super) fn reply(
     cx: &mut Requester<'_>,
-    files: &Files,
-    atimes: &AccessTimes,
+    data: &FileData,
     space: &mut Space,
     id: CallId,
     result: Result<Outcome, ClientError>,
@@ -123,7 +122,7 @@ pub(super) fn reply(
     let reply = result.and_then(|mut outcome| {
         if !matches!(outcome, Outcome::Removed { .. } | Outcome::Renamed { .. }) {
             for attributes in outcome.attributes_mut() {
-                cache::show(&cx.leases, files, atimes, attributes);
+                cache::show(&cx.leases, data, attributes);
             }
         }
         Ok(match outcome {
@@ -137,7 +136,7 @@ pub(super) fn reply(
             Outcome::Names(names) => Reply::Names(names),
             Outcome::Usage(usage) => {
                 space.on_shown(&usage);
-                Reply::Usage(with_uncommitted(files, usage))
+                Reply::Usage(with_uncommitted(&data.files, usage))
             }
             Outcome::Locked { in_the_way, .. } => Reply::Locked { granted: in_the_way.is_none() },
             Outcome::Conflict(conflict) => Reply::Conflict(conflict),

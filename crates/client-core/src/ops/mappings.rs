@@ -14,10 +14,9 @@ use super::requester::Requester;
 use crate::config::Config;
 use crate::effect::Notice;
 use crate::file::{DelayedRecall, File, Files, Guards, Mappings};
-use crate::lease::{Leases, State};
-use crate::lock::Locks;
+use crate::lease::State;
 use crate::rpc::Cluster;
-use crate::sink::{Sink, Timer};
+use crate::sink::Timer;
 use holdfast_types::{InodeId, Instant};
 use holdfast_wire::guard::Guard;
 use holdfast_wire::lock::{Lock, LockKind};
@@ -42,19 +41,18 @@ fn is_suspect(
     config: &Config,
     cluster: &Cluster,
     files: &Files,
-    guards: &Guards,
-    mappings: &Mappings,
+    sharing: &Sharing,
     inode: InodeId,
     held: &[Lock],
 ) -> bool {
     let size = files.get(inode).map_or(0, File::length);
-    is_watched(config, cluster, files, guards, inode) && mappings.is_shared_memory(inode, size, held)
+    is_watched(config, cluster, files, &sharing.guards, inode) && sharing.mappings.is_shared_memory(inode, size, held)
 }
 
 /// Whether a file becomes shared memory unless a sync follows in time.
 fn awaits_sync(config: &Config, cluster: &Cluster, files: &Files, sharing: &Sharing, inode: InodeId) -> bool {
     sharing.mappings.sync_deadline(inode).is_some()
-        && is_suspect(config, cluster, files, &sharing.guards, &sharing.mappings, inode, &sharing.locks.held_on(inode))
+        && is_suspect(config, cluster, files, sharing, inode, &sharing.locks.held_on(inode))
 }
 
 /// Whether any file does. The release of the volume lease waits for that.
@@ -72,18 +70,17 @@ pub(super) fn any_awaits_sync(
 pub(super) fn on_stored(
     cx: &mut Requester<'_>,
     files: &mut Files,
-    guards: &Guards,
-    mappings: &mut Mappings,
+    sharing: &mut Sharing,
     inode: InodeId,
     offset: u64,
     length: u32,
 ) {
-    if !is_watched(cx.config, &cx.metadata.cluster, files, guards, inode) {
+    if !is_watched(cx.config, &cx.metadata.cluster, files, &sharing.guards, inode) {
         return;
     }
     let last = offset.saturating_add(u64::from(length).saturating_sub(1));
-    if mappings.on_stored(inode, offset, last, cx.now())
-        && let Some(deadline) = mappings.sync_deadline(inode)
+    if sharing.mappings.on_stored(inode, offset, last, cx.now())
+        && let Some(deadline) = sharing.mappings.sync_deadline(inode)
     {
         cx.sink.timer_at(deadline, Timer::File(inode));
     }
@@ -106,7 +103,7 @@ pub(super) fn delay_lock(
     lock: &Lock,
 ) -> bool {
     if lock.kind.is_none() {
-        judge_unlock(&sharing.locks, &mut sharing.mappings, inode);
+        judge_unlock(sharing, inode);
         return false;
     }
     if is_watched(cx.config, &cx.metadata.cluster, files, &sharing.guards, inode) {
@@ -121,11 +118,11 @@ pub(super) fn delay_lock(
 }
 
 /// Stores that were made under exclusive locks alone say nothing about the shared locks that follow.
-fn judge_unlock(locks: &Locks, mappings: &mut Mappings, inode: InodeId) {
-    if mappings.sync_deadline(inode).is_some()
-        && locks.held_on(inode).iter().all(|held| held.kind == Some(LockKind::Exclusive))
+fn judge_unlock(sharing: &mut Sharing, inode: InodeId) {
+    if sharing.mappings.sync_deadline(inode).is_some()
+        && sharing.locks.held_on(inode).iter().all(|held| held.kind == Some(LockKind::Exclusive))
     {
-        mappings.clear_stores(inode);
+        sharing.mappings.clear_stores(inode);
     }
 }
 
@@ -142,28 +139,21 @@ fn judge_lock(config: &Config, cluster: &Cluster, files: &Files, sharing: &mut S
     };
     let is_downgrade = lock.kind == Some(LockKind::Shared) && held.extract_if(.., is_replaced).count() > 0;
     held.push(*lock);
-    if is_downgrade && is_suspect(config, cluster, files, &sharing.guards, &sharing.mappings, inode, &held) {
+    if is_downgrade && is_suspect(config, cluster, files, sharing, inode, &held) {
         sharing.guards.set_shared_memory(inode, true);
     }
 }
 
 /// A file's lease is to be released. Returns whether that must wait until [`advance`] says so.
-pub(super) fn delay_recall(
-    config: &Config,
-    sink: &mut Sink,
-    leases: &Leases,
-    files: &Files,
-    mappings: &mut Mappings,
-    inode: InodeId,
-) -> bool {
-    if !config.writes_back_mappings || !leases.is(inode, State::Held) || !has_writers(files, inode) {
+pub(super) fn delay_recall(cx: &mut Requester<'_>, files: &Files, mappings: &mut Mappings, inode: InodeId) -> bool {
+    if !cx.config.writes_back_mappings || !cx.leases.is(inode, State::Held) || !has_writers(files, inode) {
         return false;
     }
     if mappings.delayed_recall(inode).is_none() {
-        let deadline = sink.now() + RECALL_DELAY_MAX;
+        let deadline = cx.sink.now() + RECALL_DELAY_MAX;
         mappings.set_delayed_recall(inode, Some(DelayedRecall { deadline, is_written_back: false }));
-        sink.timer_at(deadline, Timer::File(inode));
-        sink.notify(Notice::WriteBackMappings { inode });
+        cx.sink.timer_at(deadline, Timer::File(inode));
+        cx.sink.notify(Notice::WriteBackMappings { inode });
     }
     true
 }
@@ -176,32 +166,24 @@ pub(super) fn on_written_back(files: &mut Files, mappings: &mut Mappings, inode:
 }
 
 /// Guards a file whose stores no sync has followed in time. Returns whether a delayed recall must begin now.
-pub(super) fn advance(
-    config: &Config,
-    cluster: &Cluster,
-    leases: &Leases,
-    now: Instant,
-    files: &Files,
-    sharing: &mut Sharing,
-    inode: InodeId,
-) -> bool {
+pub(super) fn advance(cx: &Requester<'_>, files: &Files, sharing: &mut Sharing, inode: InodeId) -> bool {
     if !sharing.mappings.has(inode) {
         return false;
     }
     let recall = sharing.mappings.delayed_recall(inode);
-    let is_held = leases.is(inode, State::Held);
+    let is_held = cx.leases.is(inode, State::Held);
     if !has_writers(files, inode) {
         sharing.mappings.forget(inode);
         return recall.is_some() && is_held;
     }
-    if sharing.mappings.sync_deadline(inode).is_some_and(|deadline| now >= deadline)
-        && awaits_sync(config, cluster, files, sharing, inode)
+    if sharing.mappings.sync_deadline(inode).is_some_and(|deadline| cx.now() >= deadline)
+        && awaits_sync(cx.config, &cx.metadata.cluster, files, sharing, inode)
     {
         sharing.guards.set_shared_memory(inode, true);
     }
     let is_due = recall.is_some_and(|recall| {
-        let is_judged = recall.is_written_back && !awaits_sync(config, cluster, files, sharing, inode);
-        is_judged || now >= recall.deadline
+        let is_judged = recall.is_written_back && !awaits_sync(cx.config, &cx.metadata.cluster, files, sharing, inode);
+        is_judged || cx.now() >= recall.deadline
     });
     if is_due {
         sharing.mappings.set_delayed_recall(inode, None);

@@ -6,11 +6,11 @@ use super::requester::Requester;
 use super::{async_ops, cache, lookup, open_wait};
 use crate::call::{Call, CallId, HandleId, OpenMode, Reopened, Reply};
 use crate::error::ClientError;
-use crate::file::{Buffer, File, Files, Pages, RECORD_AFTER, Record, Space};
+use crate::file::{File, Files, RECORD_AFTER, Record, Space};
 use crate::journal::Counter;
 use crate::lease::{Leases, State};
-use crate::namespace::{NameCache, Staging};
-use crate::sink::{Sink, Timer, WaitFor};
+use crate::namespace::Staging;
+use crate::sink::{Timer, WaitFor};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::{Rights, Scope};
@@ -51,7 +51,7 @@ pub(super) fn create(
             let answered = Answered { at: LogIndex(0), cache_epoch: cx.leases.cache_epoch() };
             on_created(cx, &mut data.files, id, call, answered, Ok(outcome));
         }
-        (Some(outcome), None) => lookup::reply(cx, &data.files, &data.atimes, space, id, Ok(outcome)),
+        (Some(outcome), None) => lookup::reply(cx, data, space, id, Ok(outcome)),
         (None, Some(_)) => cx.mutate(mutation, Purpose::Create(id, Box::new(call))),
         (None, None) => cx.mutate(mutation, Purpose::Reply(id)),
     }
@@ -286,24 +286,21 @@ pub(super) fn record(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId) 
 }
 
 pub(super) fn on_recorded(
-    sink: &mut Sink,
-    names: &mut NameCache,
-    files: &mut Files,
-    pages: &mut Pages,
-    buffer: &mut Buffer,
+    cx: &mut Requester<'_>,
+    data: &mut FileData,
     inode: InodeId,
     result: Result<Outcome, ClientError>,
 ) {
-    files.end_open(inode);
-    let Some(file) = files.get_mut(inode) else { return };
+    data.files.end_open(inode);
+    let Some(file) = data.files.get_mut(inode) else { return };
     file.open.end_record();
     match result {
         Ok(Outcome::Attributes { .. }) => file.open.note(Record::Yes, false),
-        Err(ClientError::Namespace(_)) => cache::on_gone(names, files, pages, buffer, inode),
+        Err(ClientError::Namespace(_)) => cache::on_gone(cx.names, data, inode),
         // The open policy has changed, and another host has the file open.
         Ok(_) | Err(_) => {
-            file.open.postpone_record(sink.now());
-            sink.timer_in(RECORD_AFTER, Timer::File(inode));
+            file.open.postpone_record(cx.sink.now());
+            cx.sink.timer_in(RECORD_AFTER, Timer::File(inode));
         }
     }
 }

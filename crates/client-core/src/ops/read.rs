@@ -10,7 +10,7 @@ use super::requester::Requester;
 use super::{atime, cache, chunks, seek};
 use crate::call::{Call, CallId, Data, Reply};
 use crate::error::ClientError;
-use crate::file::{Files, Read, ReadCall, SeekCall, Then, View};
+use crate::file::{Files, Read, ReadCall, SeekCall, Then, UnsentFetch, View};
 use crate::sink::{Sink, WaitFor};
 use bytes::Bytes;
 use holdfast_types::limits::CHUNK_BYTES;
@@ -24,9 +24,9 @@ fn admit(sink: &mut Sink, files: &mut Files, id: CallId, call: Call) -> Option<(
     match files.by_handle(handle) {
         None => sink.fail(id, ClientError::BadHandle),
         // Storage has purged its chunks, and would answer with holes.
-        Some((file, ..)) if file.is_gone() => sink.fail(id, ClientError::Stale),
-        Some((file, ..)) if file.is_blocked() => sink.calls.park(WaitFor::File(file.inode()), id, call),
-        Some((file, ..)) => return Some((file.inode(), call)),
+        Some((file, _)) if file.is_gone() => sink.fail(id, ClientError::Stale),
+        Some((file, _)) if file.is_blocked() => sink.calls.park(WaitFor::File(file.inode()), id, call),
+        Some((file, _)) => return Some((file.inode(), call)),
     }
     None
 }
@@ -37,7 +37,7 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, cal
     let now = cx.now();
     let caches_all = cx.leases.may(inode, Rights::CACHE_ALL, now);
     if let Call::Read { handle, offset, length } = call {
-        let lease = cache::data_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode);
+        let lease = cache::data_lease(cx, &mut data.files, inode);
         if caches_all || lease.is_some() {
             return begin(cx, data, id, ReadCall { handle, offset, length }, lease, false);
         }
@@ -56,7 +56,7 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, cal
             return begin(cx, data, id, ReadCall { handle, offset, length }, None, true);
         }
     }
-    if caches_all || cache::refresh_from_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode) {
+    if caches_all || cache::refresh_from_lease(cx, &mut data.files, inode) {
         on_size(cx, data, id, call);
     } else {
         cx.attributes(inode, Purpose::Size(id, Box::new(call)));
@@ -67,7 +67,7 @@ pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, cal
 pub(super) fn on_size(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, call: Call) {
     match cx.sink.calls.is_pending(id).then(|| admit(cx.sink, &mut data.files, id, call)).flatten() {
         Some((inode, Call::Read { handle, offset, length })) => {
-            let lease = cache::data_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode);
+            let lease = cache::data_lease(cx, &mut data.files, inode);
             begin(cx, data, id, ReadCall { handle, offset, length }, lease, false);
         }
         // Storage would report the lost bytes as a hole, which a copy skips.
@@ -89,7 +89,7 @@ fn begin(
 ) {
     let ReadCall { handle, offset, length } = request;
     let cache_epoch = cx.leases.cache_epoch();
-    let (file, _, stream) = data.files.by_handle(handle).expect("admitted");
+    let (file, _) = data.files.by_handle(handle).expect("admitted");
     let inode = file.inode();
     let is_contended = cx.leases.is_contended(file.inode());
     let is_cached = lease.is_some() || cx.leases.may(inode, Rights::CACHE_ALL, cx.sink.now());
@@ -101,20 +101,17 @@ fn begin(
     if file.base().lost_from().is_some_and(|from| end > from) {
         return cx.sink.fail(id, ClientError::Damaged);
     }
-    let done = data.reads.begin(id, request, end, file, view, &mut data.pages);
-    if is_cached {
-        data.reads.read_ahead(file, view, stream, &data.pages, offset, end);
-    }
-    atime::on_read(cx, &data.files, &mut data.atimes, handle);
+    let done = data.files.begin_read(id, request, end, view);
+    atime::on_read(cx, data, handle);
     if let Some(read) = done {
         cx.sink.hits.reads += u64::from(lease.is_some());
         finish(cx.sink, &mut data.files, read);
     }
-    for (fetch, start, end) in data.reads.take_unsent() {
+    for UnsentFetch { number, start, end } in data.files.take_unsent_fetches() {
         let base = data.files.get(inode).expect("a handle keeps its file").base();
         let chunk = cx.session.chunk(base, ChunkIndex(start / CHUNK_BYTES));
         let op = ChunkOp::Read { chunk, offset: (start % CHUNK_BYTES) as u32, length: (end - start) as u32 };
-        chunks::request(cx, data, inode, chunk.index, op, Vec::new(), StoragePurpose::Fetch(fetch));
+        chunks::request(cx, data, inode, chunk.index, op, Vec::new(), StoragePurpose::Fetch(number));
     }
 }
 
@@ -138,16 +135,14 @@ pub(super) fn on_fetched(
     result: Result<Bytes, ClientError>,
 ) {
     if matches!(result, Err(ClientError::Damaged)) {
-        for read in data.reads.on_damaged(number) {
-            cx.sink.calls.restart(read.id, read.call());
-        }
+        data.files.on_fetch_damaged(&mut cx.sink.calls, number);
     }
-    let Some((fetch, reads)) = data.reads.on_fetched(number, result.as_ref().ok().cloned()) else { return };
+    let Some((fetch, reads)) = data.files.end_fetch(number, result.as_ref().ok().cloned()) else { return };
     let inode = fetch.inode;
     let lease = fetch.view.lease;
     if let Err(error) = result {
         data.files.touch(inode);
-        for read in reads.into_iter().filter_map(|read| data.reads.take(read)) {
+        for read in reads.into_iter().filter_map(|read| data.files.take_read(read)) {
             cx.sink.fail(read.id, error.clone());
         }
         return;
@@ -160,33 +155,31 @@ pub(super) fn on_fetched(
     }
     let is_current = data.files.get(inode).is_some_and(|file| file.base().generation == fetch.generation);
     let is_leased = cx.leases.has(inode, Rights::CACHE_ALL)
-        || (lease.is_some()
-            && cache::data_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode) == lease);
+        || (lease.is_some() && cache::data_lease(cx, &mut data.files, inode) == lease);
     if fetch.view.is_cached && fetch.view.cache_epoch == cx.leases.cache_epoch() && is_leased && is_current {
-        fetch.cache(&mut data.pages);
+        data.files.cache_fetched(fetch);
     }
 }
 
 fn on_filled(cx: &mut Requester<'_>, data: &mut FileData, number: u64) {
-    let Some(read) = data.reads.get(number) else { return };
+    let Some(read) = data.files.reads().get(number) else { return };
     let inode = read.inode;
     let lease = read.lease;
     if read.needs_check() {
-        return match cache::refresh_from_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode) {
+        return match cache::refresh_from_lease(cx, &mut data.files, inode) {
             true => on_checked(cx, data, number, Ok(())),
             false => cx.attributes(inode, Purpose::ReadCheck(number)),
         };
     }
     // After a recall, some bytes may be from before another host's write and some from after it.
-    let holds =
-        lease.is_none() || cache::data_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode) == lease;
-    let Some(read) = data.reads.take(number) else { return };
+    let holds = lease.is_none() || cache::data_lease(cx, &mut data.files, inode) == lease;
+    let Some(read) = data.files.take_read(number) else { return };
     data.files.touch(inode);
     if holds { finish(cx.sink, &mut data.files, read) } else { cx.sink.calls.restart(read.id, read.call()) }
 }
 
 pub(super) fn on_checked(cx: &mut Requester<'_>, data: &mut FileData, number: u64, result: Result<(), ClientError>) {
-    let Some(read) = data.reads.take(number) else { return };
+    let Some(read) = data.files.take_read(number) else { return };
     let is_confirmed = data.files.touch(read.inode).is_some_and(|file| read.is_confirmed_by(file.base()));
     match result {
         Ok(()) if is_confirmed => finish(cx.sink, &mut data.files, read),

@@ -1,30 +1,23 @@
 //! Carries out the leader's recalls. A read lease ends at once, and any other lease begins to drain.
 
-use super::context::{Context, FileData};
+use super::context::{Context, FileData, Sharing};
 use super::{guards, lease, mappings, open};
 use crate::effect::Expired;
-use crate::file::{File, Files, Guards, Mappings, Pages};
+use crate::file::{File, Files, Guards};
 use crate::lease::WhenRecalled;
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::lease::{BATCH_MAX, Recall, Rights, Scope};
 use holdfast_wire::namespace::FileKind;
 
 /// Carries out a recall from an answer that holds at `at`.
-pub(super) fn carry_out(
-    cx: &mut Context,
-    data: &mut FileData,
-    guards: &mut Guards,
-    mappings: &mut Mappings,
-    recall: &Recall,
-    at: LogIndex,
-) {
+pub(super) fn carry_out(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing, recall: &Recall, at: LogIndex) {
     match recall.scope {
-        _ if recall.is_of_read_lease() => drop_read_lease(cx, &mut data.files, &mut data.pages, guards, recall, at),
+        _ if recall.is_of_read_lease() => drop_read_lease(cx, &mut data.files, &mut sharing.guards, recall, at),
         Scope::Volume => _ = lease::drain(cx, data, recall.scope, recall.seq),
         // Each renewal repeats the recall of an inode's lease, so it can wait.
         Scope::Inode(inode)
             if cx.is_recovering()
-                || mappings::delay_recall(&cx.config, &mut cx.sink, &cx.leases, &data.files, mappings, inode) => {}
+                || mappings::delay_recall(&mut cx.requester(), &data.files, &mut sharing.mappings, inode) => {}
         Scope::Inode(inode) => {
             if lease::drain(cx, data, recall.scope, recall.seq) == WhenRecalled::InUse {
                 give_up_tree(cx, data, inode);
@@ -51,17 +44,10 @@ fn give_up_tree(cx: &mut Context, data: &mut FileData, root: InodeId) {
     }
 }
 
-fn drop_read_lease(
-    cx: &mut Context,
-    files: &mut Files,
-    pages: &mut Pages,
-    guards: &mut Guards,
-    recall: &Recall,
-    at: LogIndex,
-) {
+fn drop_read_lease(cx: &mut Context, files: &mut Files, guards: &mut Guards, recall: &Recall, at: LogIndex) {
     match (recall.scope, &recall.entry) {
         (Scope::Volume, _) if cx.leases.has(Scope::Volume, Rights::CACHE_ALL) => {}
-        (Scope::Volume, _) => drop_read_leases(cx, files, pages, guards),
+        (Scope::Volume, _) => drop_read_leases(cx, files, guards),
         (Scope::Inode(directory), Some(name)) => cx.names.forget_entry(directory, name, at.next()),
         (Scope::Inode(inode), None) => {
             record_open(cx, files, guards, inode);
@@ -73,22 +59,22 @@ fn drop_read_lease(
 }
 
 /// The read leases have expired, or are an earlier leader's.
-pub(super) fn on_read_leases_void(cx: &mut Context, files: &mut Files, pages: &mut Pages, guards: &mut Guards) {
+pub(super) fn on_read_leases_void(cx: &mut Context, files: &mut Files, guards: &mut Guards) {
     if !cx.leases.has(Scope::Volume, Rights::CACHE_ALL) {
-        drop_read_leases(cx, files, pages, guards);
+        drop_read_leases(cx, files, guards);
         // The kernel's timeouts do not run while the host sleeps.
         cx.sink.expire(Expired::All);
     }
 }
 
-fn drop_read_leases(cx: &mut Context, files: &mut Files, pages: &mut Pages, guards: &mut Guards) {
+fn drop_read_leases(cx: &mut Context, files: &mut Files, guards: &mut Guards) {
     let open: Vec<InodeId> = files.iter().filter(|file| file.is_unrecorded()).map(File::inode).collect();
     let guarded: Vec<InodeId> = guards.inodes().collect();
     for inode in open.into_iter().chain(guarded) {
         record_open(cx, files, guards, inode);
     }
     cx.names.clear_to(LogIndex(0));
-    pages.clear();
+    files.uncache_all();
     cx.leases.drop_read_leases(cx.sink.now());
 }
 

@@ -8,20 +8,20 @@
 //!   them.
 //! * Files, buffered bytes, locks and handles are then restored. Each file is refreshed before it is used.
 
-use super::context::{Context, FileData, Sharing};
+use super::context::{Context, FileData, Sharing, Writes};
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose};
 use super::{cache, chunks, lease, lock, mappings, open, session, write};
 use crate::call::{Call, CallId, Reopened};
 use crate::compat;
 use crate::effect::{Expired, Notice};
-use crate::file::{Files, Guards, MountLosses, Pages, Reads, Record, snapshot};
+use crate::file::{Guards, MountLosses, Record, snapshot};
 use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
 use crate::lock::{Owner, unlock_all};
 use crate::namespace::{AsyncLog, Staging};
 use crate::pause::Pause;
 use crate::recovery::{Attempt, ChunkChange, Recovery, Stage, Unanswered};
 use crate::recovery_journal::{JournalRecords, Key, Kind};
-use crate::rpc::{StorageRequest, StorageRpc};
+use crate::rpc::StorageRequest;
 use crate::sink::{Calls, Sink, Timer, WaitFor};
 use holdfast_types::{InodeId, Instant, LogIndex, Sequence};
 use holdfast_wire::codec::CodecError;
@@ -39,9 +39,7 @@ const RENEW_PAUSE: Duration = Duration::from_millis(20);
 /// Reads the journal into a new mount.
 pub(crate) fn load(
     cx: &mut Context,
-    staging: &mut Staging,
-    pause: &mut Pause,
-    losses: &mut MountLosses,
+    writes: &mut Writes,
     sharing: &mut Sharing,
     journaled: JournalRecords,
     handles: Vec<Reopened>,
@@ -50,8 +48,8 @@ pub(crate) fn load(
         cx.sink.journal.restore_numbers(numbers.read()?);
     }
     cx.sink.calls = Calls::recover(&journaled)?;
-    *losses = MountLosses::restore(&journaled)?;
-    *pause = Pause::restore(&journaled)?;
+    writes.losses = MountLosses::restore(&journaled)?;
+    writes.pause = Pause::restore(&journaled)?;
     sharing.guards = Guards::restore(&journaled)?;
     let lost = journaled.unquarantined();
     if let Some((held, replay)) = Attempt::recorded(&journaled)? {
@@ -77,7 +75,7 @@ pub(crate) fn load(
             cx.sink.notify(Notice::Dropped { session: cx.session.id(), reason, lost, changes: 0 });
         }
         queue_changes(&mut cx.log, &journaled)?;
-        *staging = Staging::restore(&journaled, cx.now())?;
+        writes.staging = Staging::restore(&journaled, cx.now())?;
         cx.recovery = Recovery::new(journaled, handles)?;
     }
     Ok(())
@@ -96,7 +94,7 @@ pub(super) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, 
     if cx.recovery.stage() == Stage::Begin {
         cx.sink.expire(Expired::All);
         cx.requester().subscribe_map();
-        replay(cx, &mut data.files, &mut data.pages, &mut data.reads, &mut data.storage);
+        replay(cx, data);
         for inode in cx.recovery.unrecorded() {
             cx.session.renewal.await_record(inode);
             open::send_open(&mut cx.requester(), &mut data.files, inode, Access::Read, Purpose::RecordOpen(inode));
@@ -135,13 +133,7 @@ pub(super) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, 
     }
 }
 
-fn replay(
-    cx: &mut Context,
-    files: &mut Files,
-    pages: &mut Pages,
-    reads: &mut Reads,
-    storage: &mut StorageRpc<StoragePurpose>,
-) {
+fn replay(cx: &mut Context, data: &mut FileData) {
     let (requests, changes) = cx.recovery.begin_settling();
     let tag = |Unanswered { sequence, request, origin }| {
         let tag = cx.requester().tag(&request, Purpose::Session(SessionPurpose::Replay(origin)));
@@ -151,9 +143,9 @@ fn replay(
     cx.metadata.replay(&mut cx.sink, requests);
     for ChunkChange { sequence, op, is_contended, payload } in changes {
         let Some(group) = op.chunk().map(|chunk| cx.session.group(chunk.inode, chunk.index)) else { continue };
-        storage.replay(sequence, StorageRequest::new(group, op, payload, is_contended, StoragePurpose::Replay));
+        data.storage.replay(sequence, StorageRequest::new(group, op, payload, is_contended, StoragePurpose::Replay));
     }
-    chunks::send_due(&mut cx.requester(), files, pages, reads, storage);
+    chunks::send_due(&mut cx.requester(), data);
 }
 
 pub(super) fn on_replayed(
@@ -243,7 +235,7 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
     for inode in left.leases.unwrap_or_default() {
         cx.leases.grant(Grant { scope: Scope::Inode(inode), rights: Rights::WRITE, seq: 0 }, now);
         sharing.locks.on_lease_inherited(inode);
-        if !mappings::delay_recall(&cx.config, &mut cx.sink, &cx.leases, &data.files, &mut sharing.mappings, inode) {
+        if !mappings::delay_recall(&mut cx.requester(), &data.files, &mut sharing.mappings, inode) {
             lease::give_up(cx, data, inode);
         }
     }

@@ -6,7 +6,7 @@ use super::requester::Requester;
 use super::{acquire, async_ops, cache, lookup};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
-use crate::file::{Buffer, File, Files, Pages, Record, Space, Then};
+use crate::file::{File, Record, Space, Then};
 use crate::lease::{Leases, State};
 use crate::namespace::{Found, NameCache, Staging, Walk};
 use crate::sink::WaitFor;
@@ -179,14 +179,14 @@ pub(super) fn on_removed(
         &mut result
     {
         // The reply shows the buffered writes, which are about to be dropped.
-        cache::show(&cx.leases, &data.files, &data.atimes, attributes);
-        let is_closing = on_unlinked(cx, &mut data.files, &mut data.pages, &mut data.buffer, attributes, *orphan, at);
+        cache::show(&cx.leases, data, attributes);
+        let is_closing = on_unlinked(cx, data, attributes, *orphan, at);
         closing = (is_closing && cx.is_limited()).then_some(attributes.inode);
     }
     match (closing, result) {
         // The caller expects the space to be free when the call returns.
         (Some(inode), Ok(outcome)) => cx.defer_reply(inode, id, outcome),
-        (_, result) => lookup::reply(cx, &data.files, &data.atimes, space, id, result),
+        (_, result) => lookup::reply(cx, data, space, id, result),
     }
     if let Some(inode) = guarded {
         cx.end_removal(inode);
@@ -196,9 +196,7 @@ pub(super) fn on_removed(
 /// An inode has lost a name. Returns whether it is an orphan that a close, which is sent at once, will purge.
 fn on_unlinked(
     cx: &mut Requester<'_>,
-    files: &mut Files,
-    pages: &mut Pages,
-    buffer: &mut Buffer,
+    data: &mut FileData,
     attributes: &Attributes,
     is_orphan: bool,
     at: LogIndex,
@@ -207,26 +205,26 @@ fn on_unlinked(
     if attributes.links > 0 || attributes.kind == FileKind::Directory {
         return false;
     }
-    let is_opening = files.is_opening(inode);
+    let is_opening = data.files.is_opening(inode);
     let is_wanted = is_opening || !cx.sink.calls.parked(&WaitFor::Removal(inode)).is_empty();
-    match files.touch(inode) {
+    match data.files.touch(inode) {
         Some(file) if is_orphan => {
             // Without a handle, a close may have followed the removal, and another host may be what keeps the orphan.
             file.open.note(if file.open.is_open() { Record::Yes } else { Record::Maybe }, false);
             if !file.open.is_open() && cx.leases.own(inode, Rights::BUFFER_DATA).is_some() && !is_wanted {
                 // No host has it open, so its buffered writes are of no use. A flush in flight may take long.
                 let is_prompt = !file.data.is_flushing();
-                cache::on_gone(cx.names, files, pages, buffer, inode);
+                cache::on_gone(cx.names, data, inode);
                 return is_prompt;
             }
         }
-        Some(_) => cache::on_gone(cx.names, files, pages, buffer, inode),
+        Some(_) => cache::on_gone(cx.names, data, inode),
         // It was closed while the removal was in flight, or an open in flight decides whether it stays in use. The close
         // is sent as any other, so that a later open waits for it: the close would undo the record of one that it follows.
         None if is_orphan => {
-            cache::file(&cx.leases, cx.sink.now(), files, attributes, at).open.note(Record::Maybe, false)
+            cache::file(&cx.leases, cx.sink.now(), &data.files, attributes, at).open.note(Record::Maybe, false)
         }
-        None => pages.remove_file(inode),
+        None => data.files.uncache(inode),
     }
     false
 }

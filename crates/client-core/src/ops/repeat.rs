@@ -93,9 +93,9 @@ fn answer_again(cx: &mut Context, data: &mut FileData, space: &mut Space, id: Ca
             if let Some(file) = data.files.get_mut(*inode) {
                 file.size.on_mode_set();
             }
-            lookup::reply(&mut cx.requester(), &data.files, &data.atimes, space, id, result);
+            lookup::reply(&mut cx.requester(), data, space, id, result);
         }
-        _ => lookup::reply(&mut cx.requester(), &data.files, &data.atimes, space, id, result),
+        _ => lookup::reply(&mut cx.requester(), data, space, id, result),
     }
     Some(())
 }

@@ -256,6 +256,11 @@ impl Requester<'_> {
         self.log.0.push(number, change, inodes);
     }
 
+    /// Makes a sync wait until the operations that are queued now are committed.
+    pub fn hold_sync(&mut self, id: CallId, call: Call) {
+        self.log.0.hold_sync(id, call);
+    }
+
     /// Sends the next `count` queued operations, unless a batch is in flight. `complete` gives each its final form.
     pub fn send_changes(&mut self, count: usize, complete: impl FnMut(&mut AsyncOp, &mut Journal)) {
         if let Some(batch) = self.log.0.next_batch(count, &mut self.sink.journal, complete) {

@@ -20,7 +20,7 @@ use super::{cache, dispatch, open, recover, replay, session, sync};
 use crate::call::{Call, CallId, Reopened, Reply};
 use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
-use crate::file::{Buffer, File, Files, MountLosses, Pages, Record, Then, WriteAttributes};
+use crate::file::{File, Files, MountLosses, Record, Then, WriteAttributes};
 use crate::journal::{OVER, OverRecord};
 use crate::lock::Locks;
 use crate::namespace::{AsyncLog, Changed, Changes, NameCache, Staging};
@@ -201,7 +201,7 @@ fn start_over(mount: &mut Mount, attempt: Box<Attempt>, obstacle: Option<&str>) 
     let old = mount.reset();
     let Mount { cx, data, writes, .. } = mount;
     if cx.config.bugs.has(InjectedBug::PagesOutliveSession) {
-        data.pages = old.data.pages;
+        data.files.inherit_cache(old.data.files);
     }
     let session = held.claim.previous;
     let reason = obstacle.map_or_else(|| held.reason.clone(), |obstacle| format!("{}; {obstacle}", held.reason));
@@ -323,15 +323,7 @@ fn finish(
             let remains = replay::Remains { kept: held.files, handles, lost: rest, gone };
             replay::begin(&mut cx.sink, &mut cx.recovery, &mut cx.log, staging, &replay, grant, remains);
         }
-        None => restore_files(
-            &mut cx.requester(),
-            &mut data.files,
-            &mut data.pages,
-            &mut data.buffer,
-            held.files,
-            handles,
-            &gone,
-        ),
+        None => restore_files(&mut cx.requester(), data, held.files, handles, &gone),
     }
     losses.record(&mut cx.sink.journal);
     for key in [HELD, REPLAY, OVER] {
@@ -350,25 +342,23 @@ fn finish(
 /// Restores the open files as the service has them.
 fn restore_files(
     cx: &mut Requester<'_>,
-    files: &mut Files,
-    pages: &mut Pages,
-    buffer: &mut Buffer,
+    data: &mut FileData,
     kept: Vec<KeptFile>,
     handles: Vec<Reopened>,
     gone: &BTreeSet<InodeId>,
 ) {
     for KeptFile { base, uncommitted } in kept {
-        let file = cache::file(&cx.leases, cx.sink.now(), files, &base, LogIndex(0));
+        let file = cache::file(&cx.leases, cx.sink.now(), &data.files, &base, LogIndex(0));
         file.open.note(Record::Maybe, false);
         file.fresh.distrust();
         file.size.restore(uncommitted);
     }
     for handle in handles {
-        let Some(file) = files.add_handle(handle, cx.sink.now()) else { continue };
+        let Some(file) = data.files.add_handle(handle, cx.sink.now()) else { continue };
         let tracks_opens = cx.leases.covers(handle.inode, Rights::TRACK_OPENS);
         file.open.note(if tracks_opens { Record::Maybe } else { Record::Yes }, handle.mode.write);
     }
     for inode in gone.iter() {
-        cache::on_gone(cx.names, files, pages, buffer, *inode);
+        cache::on_gone(cx.names, data, *inode);
     }
 }

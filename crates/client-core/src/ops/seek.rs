@@ -6,14 +6,14 @@ use super::requester::Requester;
 use super::{cache, chunks};
 use crate::call::{CallId, Reply};
 use crate::error::ClientError;
-use crate::file::{Allocated, File, Files, Question, SeekCall, Seeks};
+use crate::file::{Allocated, File, Question, SeekCall};
 use crate::sink::Sink;
 use holdfast_wire::lease::{Rights, Scope};
 
 /// Begins once the file's size is current.
 pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, id: CallId, request: SeekCall) {
     let is_leased = cx.leases.may(Scope::Volume, Rights::CACHE_ALL, cx.now());
-    let Some((file, ..)) = data.files.by_handle(request.handle) else {
+    let Some((file, _)) = data.files.by_handle(request.handle) else {
         return cx.sink.fail(id, ClientError::BadHandle);
     };
     if request.offset >= file.length() {
@@ -40,8 +40,8 @@ fn advance(cx: &mut Requester<'_>, data: &mut FileData, number: u64) {
         if let Some(search) = data.seeks.take(number) {
             cx.sink.complete(search.id, search.result());
         }
-    } else if cache::refresh_from_lease(cx, &mut data.files, &mut data.pages, &mut data.reads, inode) {
-        on_checked(cx.sink, &data.files, &mut data.seeks, number, Ok(()));
+    } else if cache::refresh_from_lease(cx, &mut data.files, inode) {
+        on_checked(cx.sink, data, number, Ok(()));
     } else {
         cx.attributes(inode, Purpose::SeekCheck(number));
     }
@@ -59,15 +59,9 @@ pub(super) fn on_allocated(
     }
 }
 
-pub(super) fn on_checked(
-    sink: &mut Sink,
-    files: &Files,
-    seeks: &mut Seeks,
-    number: u64,
-    result: Result<(), ClientError>,
-) {
-    let Some(search) = seeks.take(number) else { return };
-    if result.is_ok() && !files.get(search.inode).is_some_and(|file| search.is_confirmed_by(file.base())) {
+pub(super) fn on_checked(sink: &mut Sink, data: &mut FileData, number: u64, result: Result<(), ClientError>) {
+    let Some(search) = data.seeks.take(number) else { return };
+    if result.is_ok() && !data.files.get(search.inode).is_some_and(|file| search.is_confirmed_by(file.base())) {
         return sink.calls.restart(search.id, search.call());
     }
     sink.complete(search.id, result.and_then(|()| search.result()));

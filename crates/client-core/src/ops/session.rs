@@ -5,11 +5,10 @@ use super::purpose::{SessionPurpose, Tagged};
 use super::{lease, lock, pause, recall};
 use crate::compat::{self, Attached, Directive};
 use crate::error::End;
-use crate::file::{Files, Guards, Mappings, Space};
+use crate::file::Space;
 use crate::journal::{SESSION, SessionRecord};
 use crate::lease::{Phase, Session};
 use crate::lock::Locks;
-use crate::namespace::AccessTimes;
 use crate::rpc::{MetadataRpc, backoff};
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::limits::LEASE_RENEWAL;
@@ -141,15 +140,10 @@ pub(super) fn on_renewed(
     for directive in renewal.directives {
         match directive {
             Directive::Grant(grant) => {
-                let FileData { files, pages, reads, .. } = data;
-                lease::accept(cx, files, pages, reads, &mut writes.space, grant, answer.applied);
+                lease::accept(cx, &mut data.files, &mut writes.space, grant, answer.applied);
             }
-            Directive::Recall(recall) => {
-                recall::carry_out(cx, data, &mut sharing.guards, &mut sharing.mappings, &recall, answer.applied)
-            }
-            Directive::RecordLocks(number) => {
-                lock::on_inspection(cx, data, &mut sharing.locks, &mut sharing.mappings, number)
-            }
+            Directive::Recall(recall) => recall::carry_out(cx, data, sharing, &recall, answer.applied),
+            Directive::RecordLocks(number) => lock::on_inspection(cx, data, sharing, number),
             Directive::End(reason) => return Err(End::Ended(reason)),
         }
     }
@@ -175,12 +169,12 @@ fn renew_read_leases(
     let now = cx.now();
     let Some(is_new_leader) = cx.leases.on_term(term) else { return false };
     if is_new_leader || cx.leases.read_ttl(now).is_none() {
-        recall::on_read_leases_void(cx, &mut data.files, &mut data.pages, &mut sharing.guards);
+        recall::on_read_leases_void(cx, &mut data.files, &mut sharing.guards);
     }
     cx.leases.accept_recalls(&mut recalls);
     cx.sink.expire_recalled(&recalls);
     for recall in &recalls {
-        recall::carry_out(cx, data, &mut sharing.guards, &mut sharing.mappings, recall, at);
+        recall::carry_out(cx, data, sharing, recall, at);
     }
     cx.leases.extend_read_leases(sent_at, now);
     is_new_leader || !recalls.is_empty()
@@ -193,15 +187,9 @@ pub(crate) fn poll_recalls(cx: &mut Context) {
     }
 }
 
-pub(super) fn on_polled(
-    cx: &mut Context,
-    data: &mut FileData,
-    guards: &mut Guards,
-    mappings: &mut Mappings,
-    answer: Answer,
-) {
+pub(super) fn on_polled(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing, answer: Answer) {
     for recall in answer.result.map(compat::write_recalls).unwrap_or_default() {
-        recall::carry_out(cx, data, guards, mappings, &recall, answer.applied);
+        recall::carry_out(cx, data, sharing, &recall, answer.applied);
     }
     cx.session.renewal.schedule_poll(&mut cx.sink);
 }
@@ -209,8 +197,8 @@ pub(super) fn on_polled(
 // ---- leaving ----
 
 /// Detaches a mount that is leaving, once the service has everything. That ends all its leases.
-pub(super) fn settle(cx: &mut Context, files: &Files, atimes: &mut AccessTimes, sharing: &Sharing) {
-    if *cx.session.phase() != Phase::Leaving || !lease::drain_all(cx, files, atimes, sharing) {
+pub(super) fn settle(cx: &mut Context, data: &mut FileData, sharing: &Sharing) {
+    if *cx.session.phase() != Phase::Leaving || !lease::drain_all(cx, data, sharing) {
         return;
     }
     // Calls that wait for the end of a pause came first.

@@ -6,7 +6,7 @@ use super::requester::Requester;
 use super::{async_ops, cache, lookup, open_wait, write};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
-use crate::file::{Change, Content, Files, Space, Then, counting};
+use crate::file::{Change, Files, Space, Then, counting};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
 use holdfast_wire::lease::Rights;
@@ -72,7 +72,7 @@ fn enqueue(
         return run(cx, data, writes, id, inode, set, false);
     }
     let call = Call::SetAttributes { inode, set: set.clone() };
-    if !write::take_space(&cx.leases, &mut data.files, &mut data.buffer, &mut writes.space, id, call) {
+    if !write::take_space(&cx.leases, data, &mut writes.space, id, call) {
         return;
     }
     if let Some(file) = data.files.touch(inode) {
@@ -80,7 +80,7 @@ fn enqueue(
     }
     let mutation = Mutation::SetAttributes { inode, set };
     match async_ops::try_answer(cx, data, &mut writes.staging, id, &mutation) {
-        Some(outcome) => lookup::reply(cx, &data.files, &data.atimes, &mut writes.space, id, Ok(outcome)),
+        Some(outcome) => lookup::reply(cx, data, &mut writes.space, id, Ok(outcome)),
         None => cx.mutate(mutation, Purpose::Reply(id)),
     }
 }
@@ -95,18 +95,13 @@ pub(super) fn run(
     set: SetAttributes,
     is_part: bool,
 ) {
-    let buffers = !write::is_through(&cx.leases, inode);
     let Some(file) = data.files.get_mut(inode) else { return };
     let size = set.size;
     let mutation = counting::begin_set(file, set);
     if let Some(size) = size {
         data.buffer.recount(file);
         writes.space.on_truncate(file, size);
-        data.pages.remove(inode, size, u64::MAX);
-        data.reads.overwritten(inode, size, u64::MAX);
-        if buffers {
-            data.reads.replace(inode, size, u64::MAX, &Content::Zeros, None);
-        }
+        data.files.on_truncated(&cx.leases, inode, size);
     }
     match async_ops::try_answer(cx, data, &mut writes.staging, id, &mutation) {
         Some(outcome) => on_set(cx, data, &mut writes.space, id, inode, is_part, Ok(outcome)),
@@ -137,7 +132,7 @@ pub(super) fn on_set(
         return open_wait::begin(cx, id, call, inode, Intent::Open(Access::Write));
     }
     let result = result.map(|outcome| if is_part { Outcome::Done } else { outcome });
-    lookup::reply(cx, &data.files, &data.atimes, space, id, result);
+    lookup::reply(cx, data, space, id, result);
 }
 
 pub(super) fn set_acl(cx: &mut Requester<'_>, files: &mut Files, id: CallId, call: Call) {

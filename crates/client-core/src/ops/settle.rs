@@ -10,7 +10,7 @@ use super::{
     size, stage, write,
 };
 use crate::call::Reply;
-use crate::file::{Buffer, Files, RECORD_AFTER, Space, Sync, Then};
+use crate::file::{RECORD_AFTER, Space, Sync, Then};
 use crate::namespace::{Staging, Walk};
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::InodeId;
@@ -40,7 +40,7 @@ pub(crate) fn run(mount: &mut Mount) {
         mount.writes.space.reclaim.advance(&mut mount.data.files, mount.cx.now());
         // A lease looks drained unless the hand-over of its locks has begun.
         settle_locks(mount);
-        lease::settle(&mut mount.cx, &mut mount.data.files, &mut mount.data.reads, &mount.sharing);
+        lease::settle(&mut mount.cx, &mut mount.data.files, &mount.sharing);
         // That has restarted the reads of released files, and woken the calls that waited for leases.
         drain(mount);
         send_background(mount);
@@ -62,22 +62,15 @@ fn advance_recovery(mount: &mut Mount) {
 fn send_background(mount: &mut Mount) {
     let Mount { cx, data, writes, sharing, walk, .. } = mount;
     // A batch takes every change of the round, and lingers unless a call is still pending.
-    async_ops::send_batch(
-        &mut cx.requester(),
-        &data.files,
-        &data.buffer,
-        &mut writes.staging,
-        &mut writes.log_linger,
-        &writes.pause,
-    );
-    size::send_batch(&mut cx.requester(), &mut data.files, &data.buffer, writes);
+    async_ops::send_batch(&mut cx.requester(), data, writes);
+    size::send_batch(&mut cx.requester(), data, writes);
     // No call waits for these listings, so they go behind the batches.
     prefetch::advance(&mut cx.requester(), walk);
     // The query counts on the files to show all that was charged.
-    query_space(&mut cx.requester(), &data.files, &data.buffer, &mut writes.space);
+    query_space(&mut cx.requester(), data, &mut writes.space);
     // The volume lease and the session end only if nothing above has left work.
-    lease::settle_volume(cx, &mut data.files, &mut data.reads, &mut data.atimes, sharing);
-    session::settle(cx, &data.files, &mut data.atimes, sharing);
+    lease::settle_volume(cx, data, sharing);
+    session::settle(cx, data, sharing);
 }
 
 /// The steps that need a mount at rest. None of them touches a file or wakes a call.
@@ -107,15 +100,13 @@ fn admit_writers(mount: &mut Mount) {
 
 fn next_writer_fits(mount: &Mount) -> bool {
     let Mount { cx, data, writes, .. } = mount;
-    data.buffer
-        .next_waiting()
-        .is_some_and(|call| write::fits(&cx.leases, &data.files, &data.buffer, &writes.space, call))
+    data.buffer.next_waiting().is_some_and(|call| write::fits(&cx.leases, data, &writes.space, call))
 }
 
 fn follow_file(mount: &mut Mount, inode: InodeId) {
     let Mount { cx, data, sharing, .. } = mount;
     // A recall that has waited for mapped pages begins first, so that the file is flushed for it at once.
-    if mappings::advance(&cx.config, &cx.metadata.cluster, &cx.leases, cx.sink.now(), &data.files, sharing, inode) {
+    if mappings::advance(&cx.requester(), &data.files, sharing, inode) {
         lease::give_up(cx, data, inode);
     }
     advance_file(mount, inode);
@@ -129,14 +120,7 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     let Mount { cx, data, writes, sharing, walk, .. } = mount;
     let now = cx.now();
     let Some(file) = data.files.get_mut(inode) else {
-        return close::finish_closers(
-            &mut cx.sink,
-            &cx.leases,
-            &mut data.files,
-            &mut writes.space,
-            &mut writes.losses,
-            inode,
-        );
+        return close::finish_closers(&mut cx.requester(), &mut data.files, writes, inode);
     };
     if file.is_gone() && !file.data.dirty().is_empty() {
         file.drop_dirty(ByteRange::new(0, u64::MAX));
@@ -150,7 +134,7 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     {
         open::record(&mut cx.requester(), &mut data.files, inode);
     }
-    stage::hurry_for(&cx.config, &mut cx.log, &data.files, &data.buffer, &writes.space, inode);
+    stage::hurry_for(&cx.config, &mut cx.log, data, &writes.space, inode);
     let policy = size::policy(&cx.requester(), &data.buffer, &writes.space, &writes.pause, inode);
     write::flush_due(&mut cx.requester(), data, &writes.space, &writes.pause, inode, &policy);
     size::advance(&mut cx.requester(), data, writes, inode, &policy);
@@ -158,7 +142,7 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     for sync in done.unwrap_or_default() {
         finish_sync(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, walk, sync);
     }
-    close::finish_closers(&mut cx.sink, &cx.leases, &mut data.files, &mut writes.space, &mut writes.losses, inode);
+    close::finish_closers(&mut cx.requester(), &mut data.files, writes, inode);
     if data.files.get(inode).is_some_and(|file| !file.is_blocked() && !file.open.is_closing()) {
         cx.sink.calls.wake(&WaitFor::File(inode));
     }
@@ -196,7 +180,7 @@ fn finish_sync(
 
 fn settle_locks(mount: &mut Mount) {
     if mount.cx.session.is_attached() && !mount.cx.is_recovering() {
-        lock::settle(&mut mount.cx, &mut mount.data, &mut mount.sharing.locks, &mut mount.sharing.mappings);
+        lock::settle(&mut mount.cx, &mut mount.data, &mut mount.sharing);
         // Calls that wait for a lock go before those that were parked.
         for (id, call) in mount.cx.sink.calls.unpark(&WaitFor::LockDecider) {
             mount.sharing.locks.wake_waiters(&mut mount.cx.sink, &mut mount.cx.leases);
@@ -206,9 +190,9 @@ fn settle_locks(mount: &mut Mount) {
     }
 }
 
-fn query_space(cx: &mut Requester<'_>, files: &Files, buffer: &Buffer, space: &mut Space) {
+fn query_space(cx: &mut Requester<'_>, data: &FileData, space: &mut Space) {
     let may_write = cx.session.is_live() && !cx.config.read_only && !cx.is_recovering();
-    if may_write && space.begin_query(files, buffer.bytes(), cx.leases.cache_epoch(), cx.sink.now()) {
+    if may_write && space.begin_query(&data.files, data.buffer.bytes(), cx.leases.cache_epoch(), cx.sink.now()) {
         cx.query(Query::StatVolume, Purpose::Space);
     }
 }

@@ -6,7 +6,7 @@ use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::requester::Requester;
 use super::{acquire, append, blocks, cache, chunks, close, setattr, sync, write, zero};
 use crate::error::ClientError;
-use crate::file::{Buffer, Change, Commit, File, Files, MountLosses, Need, Op, Pages, Policy, Space, Step, Then};
+use crate::file::{Buffer, Change, Commit, File, Files, MountLosses, Need, Op, Policy, Space, Step, Then};
 use crate::journal::CachedReply;
 use crate::lease::Leases;
 use crate::namespace::{AsyncLog, NameCache};
@@ -81,9 +81,7 @@ pub(super) fn advance(
             cx.mutate(mutation, Purpose::File(inode, FilePurpose::Reserve));
         }
         Some(Step::CheckRaced) => check_raced(cx, data, inode),
-        Some(Step::Append) => {
-            append::begin(cx, &mut data.files, &mut data.reads, &mut data.buffer, &mut writes.space, inode)
-        }
+        Some(Step::Append) => append::begin(cx, data, &mut writes.space, inode),
         Some(Step::FailAppends) => append::fail_all(cx.sink, &mut data.files, inode, &ClientError::Stale),
         // The policy has extended the file. Dirty bytes that waited for a claim need none now, and may be flushed.
         None if file.stored_end() > stored_end => _ = data.files.touch(inode),
@@ -111,16 +109,16 @@ fn is_batched(
 }
 
 /// Sends the next batch of size commits, if one is due.
-pub(super) fn send_batch(cx: &mut Requester<'_>, files: &mut Files, buffer: &Buffer, writes: &mut Writes) {
+pub(super) fn send_batch(cx: &mut Requester<'_>, data: &mut FileData, writes: &mut Writes) {
     let is_urgent = cx.awaits_batches(&writes.pause);
     let runs_ahead = cx.config.bugs.has(InjectedBug::SizeAheadOfBytes);
     let mut sizes = Vec::new();
     let mut commits = Vec::new();
     for inode in writes.sizes.take(cx.sink, is_urgent) {
         // The file may have changed while it waited.
-        let policy = policy(cx, buffer, &writes.space, &writes.pause, inode);
-        let is_batched = is_batched(&cx.metadata.cluster, &cx.leases, &cx.log, files, &writes.space, inode);
-        if let Some(file) = files.touch(inode).filter(|_| is_batched)
+        let policy = policy(cx, &data.buffer, &writes.space, &writes.pause, inode);
+        let is_batched = is_batched(&cx.metadata.cluster, &cx.leases, &cx.log, &data.files, &writes.space, inode);
+        if let Some(file) = data.files.touch(inode).filter(|_| is_batched)
             && matches!(policy.next_step(file), Some(Step::Commit))
         {
             let (size, commit) = policy.begin_commit(file, false, runs_ahead);
@@ -136,8 +134,7 @@ pub(super) fn send_batch(cx: &mut Requester<'_>, files: &mut Files, buffer: &Buf
 
 pub(super) fn on_batch_committed(
     cx: &mut Requester<'_>,
-    files: &mut Files,
-    buffer: &mut Buffer,
+    data: &mut FileData,
     sizes: &mut SizeBatch,
     losses: &mut MountLosses,
     commits: &[(InodeId, Commit)],
@@ -152,23 +149,23 @@ pub(super) fn on_batch_committed(
         Err(error) => vec![Err(error); commits.len()],
     };
     for ((inode, commit), result) in commits.iter().zip(results) {
-        on_committed(cx, files, buffer, losses, *inode, commit, result);
+        on_committed(cx, data, losses, *inode, commit, result);
     }
 }
 
 pub(super) fn on_committed(
     cx: &mut Requester<'_>,
-    files: &mut Files,
-    buffer: &mut Buffer,
+    data: &mut FileData,
     losses: &mut MountLosses,
     inode: InodeId,
     commit: &Commit,
     result: Result<Outcome, ClientError>,
 ) {
     let is_leased = cx.leases.unrecalled_rights(inode).has(Rights::BUFFER_DATA);
-    if let Some(error) = files.touch(inode).and_then(|file| file.on_committed(commit, result, is_leased, cx.sink.now()))
+    if let Some(error) =
+        data.files.touch(inode).and_then(|file| file.on_committed(commit, result, is_leased, cx.sink.now()))
     {
-        sync::lose(cx.sink, files, buffer, losses, inode, 0, error);
+        sync::lose(cx.sink, data, losses, inode, 0, error);
     }
 }
 
@@ -213,9 +210,7 @@ pub(super) fn on_reserved(
     };
     let is_over_limit = error == NamespaceError::Quota.into() && !is_contended;
     match error {
-        ClientError::Namespace(NamespaceError::NotFound) => {
-            cache::on_gone(cx.names, &mut data.files, &mut data.pages, &mut data.buffer, inode)
-        }
+        ClientError::Namespace(NamespaceError::NotFound) => cache::on_gone(cx.names, data, inode),
         ClientError::Namespace(NamespaceError::Stale) => file.fresh.invalidate(),
         _ if is_over_limit && !is_final => space.reclaim.on_refused(cx.sink, &mut data.files, inode),
         _ if is_over_limit && space.take_broken_promise(file) => {
@@ -227,7 +222,7 @@ pub(super) fn on_reserved(
         }
         error if file.data.dirty().end() > file.limit() => {
             space.on_refused(inode);
-            write::drop_dirty(cx.sink, &mut data.files, &mut data.buffer, losses, inode, File::limit, error);
+            write::drop_dirty(cx.sink, data, losses, inode, File::limit, error);
         }
         _ => {}
     }
@@ -243,21 +238,19 @@ pub(super) fn on_overdrawn(files: &mut Files, space: &mut Space, inode: InodeId)
 
 pub(super) fn on_refreshed(
     cx: &mut Requester<'_>,
-    files: &mut Files,
-    pages: &mut Pages,
-    buffer: &mut Buffer,
+    data: &mut FileData,
     losses: &mut MountLosses,
     inode: InodeId,
     result: Result<(), ClientError>,
 ) {
-    let Some(file) = files.touch(inode) else { return };
+    let Some(file) = data.files.touch(inode) else { return };
     file.queue.finish();
     match result {
         Ok(()) => file.on_refreshed(cx.leases.is_contended(inode)),
-        Err(ClientError::Namespace(_)) => cache::on_gone(cx.names, files, pages, buffer, inode),
+        Err(ClientError::Namespace(_)) => cache::on_gone(cx.names, data, inode),
         Err(error) => {
             file.fresh.on_refresh_failed();
-            sync::lose(cx.sink, files, buffer, losses, inode, 0, error);
+            sync::lose(cx.sink, data, losses, inode, 0, error);
         }
     }
 }
@@ -275,9 +268,9 @@ pub(super) fn on_trimmed(
     match result {
         Ok(()) => {}
         Err(ClientError::Namespace(NamespaceError::NotFound | NamespaceError::Stale)) => {
-            cache::on_gone(names, &mut data.files, &mut data.pages, &mut data.buffer, inode)
+            cache::on_gone(names, data, inode)
         }
-        Err(error) => write::drop_dirty(sink, &mut data.files, &mut data.buffer, losses, inode, File::trim_from, error),
+        Err(error) => write::drop_dirty(sink, data, losses, inode, File::trim_from, error),
     }
 }
 
@@ -299,16 +292,15 @@ fn check_raced(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId) {
 
 pub(super) fn on_checked(
     sink: &mut Sink,
-    files: &mut Files,
-    buffer: &mut Buffer,
+    data: &mut FileData,
     losses: &mut MountLosses,
     inode: InodeId,
     sequence: Sequence,
     survived: Result<bool, ClientError>,
 ) {
-    let oldest = files.touch(inode).and_then(|file| file.on_checked(sequence, survived == Ok(true)));
+    let oldest = data.files.touch(inode).and_then(|file| file.on_checked(sequence, survived == Ok(true)));
     if let (Some(number), Err(error)) = (oldest, survived) {
-        sync::lose(sink, files, buffer, losses, inode, number, error);
+        sync::lose(sink, data, losses, inode, number, error);
     }
 }
 

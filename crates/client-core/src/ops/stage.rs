@@ -67,22 +67,15 @@ pub(super) fn on_close(
 }
 
 /// Ends the wait for open files if this file cannot go on before its asynchronous operations are committed.
-pub(super) fn hurry_for(
-    config: &Config,
-    log: &mut AsyncLog,
-    files: &Files,
-    buffer: &Buffer,
-    space: &Space,
-    inode: InodeId,
-) {
+pub(super) fn hurry_for(config: &Config, log: &mut AsyncLog, data: &FileData, space: &Space, inode: InodeId) {
     let is_held_up = |file: &File| {
         !file.syncs().is_empty()
             || !file.queue.is_idle()
             || file.data.dirty().end() > config.request_bytes
             || space.has_closers(inode)
-            || buffer.is_under_pressure()
+            || data.buffer.is_under_pressure()
     };
-    if log.changes(inode) && files.get(inode).is_some_and(is_held_up) {
+    if log.changes(inode) && data.files.get(inode).is_some_and(is_held_up) {
         log.hurry();
     }
 }
@@ -97,66 +90,41 @@ fn is_log_awaited(cx: &Requester<'_>, buffer: &Buffer, pause: &Pause) -> bool {
         || cx.leases.draining().any(|inode| cx.log.changes(inode))
 }
 
-fn wait_of(
-    cx: &Requester<'_>,
-    files: &Files,
-    buffer: &Buffer,
-    staging: &Staging,
-    pause: &Pause,
-    inode: InodeId,
-) -> Wait {
+fn wait_of(cx: &Requester<'_>, data: &FileData, staging: &Staging, pause: &Pause, inode: InodeId) -> Wait {
     let may_write = || {
-        let is_written = files.get(inode).is_some_and(|file| file.open.has_writers());
-        is_written && !cx.log.is_hurried(staging.number_of(inode)) && !is_log_awaited(cx, buffer, pause)
+        let is_written = data.files.get(inode).is_some_and(|file| file.open.has_writers());
+        is_written && !cx.log.is_hurried(staging.number_of(inode)) && !is_log_awaited(cx, &data.buffer, pause)
     };
     staging.wait_of(inode, cx.now(), may_write)
 }
 
 /// How many of the queued operations may be sent now. A timer causes another look if time alone frees the next one.
-pub(super) fn sendable(
-    cx: &mut Requester<'_>,
-    files: &Files,
-    buffer: &Buffer,
-    staging: &Staging,
-    pause: &Pause,
-) -> usize {
+pub(super) fn sendable(cx: &mut Requester<'_>, data: &FileData, staging: &Staging, pause: &Pause) -> usize {
     let is_ready = |change: &&AsyncOp| {
-        change.empties().is_none_or(|inode| wait_of(cx, files, buffer, staging, pause, inode) == Wait::Nothing)
+        change.empties().is_none_or(|inode| wait_of(cx, data, staging, pause, inode) == Wait::Nothing)
     };
     let count = cx.log.next_changes().take_while(is_ready).count();
     let blocker = cx.log.next_changes().nth(count).and_then(AsyncOp::empties);
-    if let Some(Wait::Close(until)) = blocker.map(|inode| wait_of(cx, files, buffer, staging, pause, inode)) {
+    if let Some(Wait::Close(until)) = blocker.map(|inode| wait_of(cx, data, staging, pause, inode)) {
         cx.sink.timer_at(until, Timer::Batch);
     }
     count
 }
 
 /// Whether the next operation waits for its file's `close`. No later one can be committed before that.
-pub(super) fn awaits_close(
-    cx: &Requester<'_>,
-    files: &Files,
-    buffer: &Buffer,
-    staging: &Staging,
-    pause: &Pause,
-) -> bool {
+pub(super) fn awaits_close(cx: &Requester<'_>, data: &FileData, staging: &Staging, pause: &Pause) -> bool {
     let next = cx.log.next_changes().next().and_then(AsyncOp::empties);
-    next.is_some_and(|inode| matches!(wait_of(cx, files, buffer, staging, pause, inode), Wait::Close(_)))
+    next.is_some_and(|inode| matches!(wait_of(cx, data, staging, pause, inode), Wait::Close(_)))
 }
 
 /// Begins a round, unless one is in flight or too few files wait for one. Returns whether it did.
-pub(super) fn begin_round(
-    cx: &mut Requester<'_>,
-    files: &Files,
-    buffer: &Buffer,
-    staging: &mut Staging,
-    pause: &Pause,
-) -> bool {
+pub(super) fn begin_round(cx: &mut Requester<'_>, data: &FileData, staging: &mut Staging, pause: &Pause) -> bool {
     // Behind an open file, such as git's index during a checkout, a small round costs a commit and gains no time.
-    let least = if awaits_close(cx, files, buffer, staging, pause) { ASYNC_BATCH_MAX } else { 1 };
+    let least = if awaits_close(cx, data, staging, pause) { ASYNC_BATCH_MAX } else { 1 };
     if staging.is_in_round() || staging.closed() < least {
         return false;
     }
-    let due = staging.inodes().filter(|inode| wait_of(cx, files, buffer, staging, pause, *inode) == Wait::Round);
+    let due = staging.inodes().filter(|inode| wait_of(cx, data, staging, pause, *inode) == Wait::Round);
     let inodes: Vec<InodeId> = due.take(ASYNC_BATCH_MAX).collect();
     if inodes.is_empty() {
         return false;
@@ -184,7 +152,7 @@ pub(super) fn on_announced(
             Ok(_) | Err(_) => staging.forget(inode, &mut cx.sink.journal),
         }
     }
-    chunks::send_due(cx, &mut data.files, &mut data.pages, &mut data.reads, &mut data.storage);
+    chunks::send_due(cx, data);
 }
 
 fn write(
@@ -230,7 +198,7 @@ pub(super) fn on_committed(
         file.on_truncation_committed(at, adopted.is_some());
     }
     if let Some((staged, content)) = adopted {
-        file.on_adopted(&staged, &content, is_cacheable.then_some(&mut data.pages));
-        data.buffer.recount(file);
+        data.files.on_adopted(inode, &staged, &content, is_cacheable);
+        data.buffer.recount(data.files.get_mut(inode).expect("just seen"));
     }
 }

@@ -1,58 +1,43 @@
 //! `fsync`, the sync of the mount, and the reports of lost writes.
 
 use super::context::FileData;
+use super::requester::Requester;
 use crate::call::{Call, CallId, HandleId, Reply};
-use crate::config::Config;
 use crate::effect::Notice;
 use crate::error::ClientError;
-use crate::file::{Buffer, Files, MountLosses, Then};
+use crate::file::{Files, MountLosses, Then};
 use crate::journal::LostFile;
-use crate::namespace::{AsyncLog, NameCache};
+use crate::namespace::NameCache;
 use crate::sink::Sink;
 use holdfast_types::{InjectedBug, InodeId};
 
-pub(super) fn start(
-    config: &Config,
-    sink: &mut Sink,
-    log: &mut AsyncLog,
-    data: &mut FileData,
-    losses: &mut MountLosses,
-    id: CallId,
-    call: Call,
-) {
-    if log.is_empty() || config.bugs.has(InjectedBug::AsyncChangesNotAwaited) {
-        sync_data(sink, &mut data.files, &mut data.buffer, losses, id, &call);
+pub(super) fn start(cx: &mut Requester<'_>, data: &mut FileData, losses: &mut MountLosses, id: CallId, call: Call) {
+    if cx.log.is_empty() || cx.config.bugs.has(InjectedBug::AsyncChangesNotAwaited) {
+        sync_data(cx.sink, data, losses, id, &call);
     } else {
-        log.hold_sync(id, call);
+        cx.hold_sync(id, call);
     }
 }
 
 /// Continues once the earlier asynchronous operations are committed.
-pub(super) fn sync_data(
-    sink: &mut Sink,
-    files: &mut Files,
-    buffer: &mut Buffer,
-    losses: &mut MountLosses,
-    id: CallId,
-    call: &Call,
-) {
-    let &Call::Fsync { inode, handle, data_only } = call else { return sync_all(sink, files, buffer, losses, id) };
-    let error =
-        take_loss(sink, files, losses, inode, handle, true).or_else(|| losses.take_untold(inode, &mut sink.journal));
-    files.flush_ahead_of_sync(inode);
-    match (error, files.touch(inode)) {
+pub(super) fn sync_data(sink: &mut Sink, data: &mut FileData, losses: &mut MountLosses, id: CallId, call: &Call) {
+    let &Call::Fsync { inode, handle, data_only } = call else { return sync_all(sink, data, losses, id) };
+    let error = take_loss(sink, &mut data.files, losses, inode, handle, true)
+        .or_else(|| losses.take_untold(inode, &mut sink.journal));
+    data.files.flush_ahead_of_sync(inode);
+    match (error, data.files.touch(inode)) {
         (Some(error), _) => sink.report_loss(id, error),
         (None, Some(file)) => file.await_sync(id, file.data.last_number(), data_only, handle, Then::Reply(Reply::Done)),
         (None, None) => sink.complete(id, Ok(Reply::Done)),
     }
 }
 
-fn sync_all(sink: &mut Sink, files: &mut Files, buffer: &mut Buffer, losses: &mut MountLosses, id: CallId) {
-    files.touch_where(|file| file.is_unsynced());
-    let unsynced = files.iter_mut().filter(|file| file.is_unsynced());
+fn sync_all(sink: &mut Sink, data: &mut FileData, losses: &mut MountLosses, id: CallId) {
+    data.files.touch_where(|file| file.is_unsynced());
+    let unsynced = data.files.iter_mut().filter(|file| file.is_unsynced());
     let count = unsynced.map(|file| file.await_writes(id, false, Then::SyncAll)).count();
     let error = losses.take_for_sync(&mut sink.journal);
-    buffer.begin_sync(sink, id, count, error);
+    data.buffer.begin_sync(sink, id, count, error);
 }
 
 /// The error that a `close` or `fsync` must report. `is_heeded`: the unmount need not report it again.
@@ -75,18 +60,17 @@ pub(super) fn take_loss(
 /// A file's writes from `number` on cannot be stored.
 pub(super) fn lose(
     sink: &mut Sink,
-    files: &mut Files,
-    buffer: &mut Buffer,
+    data: &mut FileData,
     losses: &mut MountLosses,
     inode: InodeId,
     number: u64,
     error: ClientError,
 ) {
-    let Some(failed) = files.lose(inode, number, &error, losses, sink) else { return };
+    let Some(failed) = data.files.lose(inode, number, &error, losses, sink) else { return };
     for sync in failed {
         match sync.then {
-            Then::SyncAll => buffer.on_file_synced(sink, sync.id, Some(error.clone())),
-            Then::SnapshotFlush => buffer.snapshot_flush.on_synced(),
+            Then::SyncAll => data.buffer.on_file_synced(sink, sync.id, Some(error.clone())),
+            Then::SnapshotFlush => data.buffer.snapshot_flush.on_synced(),
             Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Link(_) | Then::Restart(_) => {
                 sink.report_loss(sync.id, error.clone())
             }

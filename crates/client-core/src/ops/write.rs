@@ -6,11 +6,11 @@
 use super::context::FileData;
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::requester::Requester;
-use super::{cache, chunks, open, sync};
+use super::{chunks, open, sync};
 use crate::call::{Call, CallId, Durability, OpenMode, Reply};
 use crate::effect::Expired;
 use crate::error::ClientError;
-use crate::file::{Buffer, Content, File, Files, MountLosses, Need, Policy, Reads, Space, Then, WriteAttributes};
+use crate::file::{File, Files, MountLosses, Need, Policy, Space, Then, WriteAttributes};
 use crate::journal::CachedReply;
 use crate::lease::Leases;
 use crate::pause::Pause;
@@ -37,7 +37,7 @@ pub(super) fn start(
 ) {
     let Call::Write { handle, .. } = call else { return };
     let Some((inode, mode)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
-    let may_go = data.buffer.next_waiting().is_none() && fits(&cx.leases, &data.files, &data.buffer, space, &call);
+    let may_go = data.buffer.next_waiting().is_none() && fits(&cx.leases, data, space, &call);
     let is_through = is_through(&cx.leases, inode);
     let file = data.files.get_mut(inode).expect("a handle keeps its file");
     if let Some(error) = file.losses.refuse_write() {
@@ -55,7 +55,7 @@ pub(super) fn start(
         file.queue.push_append(id, call);
         data.files.touch(inode);
     } else {
-        buffer(cx, &mut data.files, &mut data.reads, &mut data.buffer, space, id, call);
+        buffer(cx, data, space, id, call);
     }
 }
 
@@ -66,9 +66,9 @@ fn reaches_lost_tail(file: &File, mode: OpenMode, call: &Call) -> bool {
 }
 
 /// Whether there is memory and space for a call beside what is buffered.
-pub(super) fn fits(leases: &Leases, files: &Files, buffer: &Buffer, space: &Space, call: &Call) -> bool {
-    let is_covered = |need: Need| space.covers(need, files.get(need.inode), leases);
-    buffer.bytes() == 0 || (buffer.has_memory_for(call) && Need::of(call, files).is_none_or(is_covered))
+pub(super) fn fits(leases: &Leases, data: &FileData, space: &Space, call: &Call) -> bool {
+    let is_covered = |need: Need| space.covers(need, data.files.get(need.inode), leases);
+    data.buffer.bytes() == 0 || (data.buffer.has_memory_for(call) && Need::of(call, &data.files).is_none_or(is_covered))
 }
 
 /// Returns whether a grant covered the need.
@@ -77,18 +77,11 @@ pub(super) fn charge(leases: &Leases, files: &Files, space: &mut Space, need: Ne
 }
 
 /// Charges a call that may extend a file without writing. Returns false if it waits, and will start again.
-pub(super) fn take_space(
-    leases: &Leases,
-    files: &mut Files,
-    buffer: &mut Buffer,
-    space: &mut Space,
-    id: CallId,
-    call: Call,
-) -> bool {
-    let fits = fits(leases, files, buffer, space, &call);
-    match Need::of(&call, files) {
-        Some(need) if fits => _ = charge(leases, files, space, need),
-        Some(_) => buffer.enqueue(files, id, call),
+pub(super) fn take_space(leases: &Leases, data: &mut FileData, space: &mut Space, id: CallId, call: Call) -> bool {
+    let fits = fits(leases, data, space, &call);
+    match Need::of(&call, &data.files) {
+        Some(need) if fits => _ = charge(leases, &data.files, space, need),
+        Some(_) => data.buffer.enqueue(&mut data.files, id, call),
         None => {}
     }
     fits
@@ -119,20 +112,12 @@ impl Acknowledge {
 }
 
 /// Puts a write into the buffer. The end of the step flushes it if that is due ([`flush_due`]).
-pub(super) fn buffer(
-    cx: &mut Requester<'_>,
-    files: &mut Files,
-    reads: &mut Reads,
-    buffer: &mut Buffer,
-    space: &mut Space,
-    id: CallId,
-    call: Call,
-) {
-    let need = Need::of(&call, files);
+pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, id: CallId, call: Call) {
+    let need = Need::of(&call, &data.files);
     let stamp = cx.stamp();
     let now = cx.now();
     let Call::Write { handle, offset, data: bytes, clear_set_ids } = call else { return };
-    let Some((file, mode, _)) = files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let Some((file, mode)) = data.files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let inode = file.inode();
     let offset = if mode.append { file.length() } else { offset };
     let length = bytes.len() as u32;
@@ -150,8 +135,8 @@ pub(super) fn buffer(
 
     cx.keep_lease(inode);
     let is_through = is_through(&cx.leases, inode);
-    let has_space = need.is_none_or(|need| charge(&cx.leases, files, space, need));
-    let file = files.touch(inode).expect("a handle keeps its file");
+    let has_space = need.is_none_or(|need| charge(&cx.leases, &data.files, space, need));
+    let file = data.files.touch(inode).expect("a handle keeps its file");
     let is_first_under_lease = !is_through && file.size.attributes().mtime.is_none();
     // A write at the end may be an `RWF_APPEND`, which the next worker would repeat at the new end.
     let may_be_append = mode.append || (offset == file.length() && !cx.config.client.exclusive);
@@ -161,7 +146,7 @@ pub(super) fn buffer(
     }
     let by = WriteAttributes { mtime: (!cx.config.kernel_write_back).then_some(stamp), clear_set_ids, sparse: false };
     let number = file.write(offset, bytes.clone(), by, is_through, now);
-    buffer.recount(file);
+    data.buffer.recount(file);
     if is_through && !mode.append {
         // Another host may have truncated the file. An append has just learned the size from its reservation.
         file.fresh.require(number);
@@ -183,18 +168,16 @@ pub(super) fn buffer(
     }
 
     let asks_for_lease = cx.leases.is_contended(inode) && file.open.is_recorded_writer() && file.poll.take_turn(now);
-    let range = ByteRange::new(offset, end);
-    let content = Content::Bytes(offset, bytes);
-    cache::on_changed(&cx.leases, reads, inode, range, &content, is_through.then_some(number));
+    data.files.on_written(&cx.leases, inode, offset, bytes, is_through.then_some(number));
     if is_first_under_lease && cx.leases.needs_read_leases() {
         // Only the first write outdates the times in the kernel cache.
         cx.sink.expire(Expired::Inodes(vec![inode]));
     }
     if asks_for_lease {
         // The other hosts may have closed the file.
-        open::send_open(cx, files, inode, Access::Write, Purpose::Reopen(inode));
+        open::send_open(cx, &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
     }
-    buffer.signal_pressure(files);
+    data.buffer.signal_pressure(&mut data.files);
 }
 
 // ---- flushing ----
@@ -259,13 +242,14 @@ pub(super) fn on_flushed(
     data.buffer.end_flush(end - start);
     flush.is_last |= cx.config.bugs.has(InjectedBug::SizeNotCommitted);
     match result {
-        Ok(()) => file.on_flushed(flush, is_cacheable, &mut data.pages),
-        Err(_) => data.pages.remove(inode, start, end),
+        Ok(()) => data.files.on_flushed(inode, flush, is_cacheable),
+        Err(_) => data.files.on_flush_failed(inode, &flush),
     }
+    let file = data.files.get_mut(inode).expect("just seen");
     file.data.unjournal(start, end);
     data.buffer.recount(file);
     if let Err(error) = result {
-        sync::lose(cx.sink, &mut data.files, &mut data.buffer, losses, inode, number, error);
+        sync::lose(cx.sink, data, losses, inode, number, error);
     }
 }
 
@@ -279,16 +263,15 @@ pub(super) fn await_trim(cx: &mut Requester<'_>, files: &mut Files, inode: Inode
 /// Dirty bytes from the offset that `from` returns can never be stored.
 pub(super) fn drop_dirty(
     sink: &mut Sink,
-    files: &mut Files,
-    buffer: &mut Buffer,
+    data: &mut FileData,
     losses: &mut MountLosses,
     inode: InodeId,
     from: fn(&File) -> u64,
     error: ClientError,
 ) {
-    let Some(file) = files.get_mut(inode) else { return };
+    let Some(file) = data.files.get_mut(inode) else { return };
     let number = file.data.durable_below();
     file.drop_dirty(ByteRange::new(from(file), u64::MAX));
-    buffer.recount(file);
-    sync::lose(sink, files, buffer, losses, inode, number, error);
+    data.buffer.recount(file);
+    sync::lose(sink, data, losses, inode, number, error);
 }

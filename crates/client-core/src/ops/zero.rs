@@ -3,12 +3,10 @@
 use super::context::{Context, FileData};
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::requester::Requester;
-use super::{blocks, cache, chunks, sync, write};
+use super::{blocks, chunks, sync, write};
 use crate::call::{Call, CallId, Reply, ZeroMode};
 use crate::error::ClientError;
-use crate::file::{
-    Allocated, Buffer, Change, Content, File, Files, MountLosses, Op, Question, Space, Survey, Then, Zeroing, grow,
-};
+use crate::file::{Allocated, Change, File, MountLosses, Op, Question, Space, Survey, Then, Zeroing, grow};
 use crate::journal::CachedReply;
 use crate::sink::Sink;
 use holdfast_types::InodeId;
@@ -22,16 +20,9 @@ use std::collections::BTreeSet;
 /// Up to this length every chunk is zeroed, existing or not. By eye: a few requests cost less than another round trip.
 const UNSURVEYED_BYTES_MAX: u64 = 16 * CHUNK_BYTES;
 
-pub(super) fn start(
-    cx: &mut Context,
-    files: &mut Files,
-    buffer: &mut Buffer,
-    space: &mut Space,
-    id: CallId,
-    call: Call,
-) {
+pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id: CallId, call: Call) {
     let Call::Zero { handle, offset, length, mode } = call else { return };
-    let Some((inode, _)) = files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
+    let Some((inode, _)) = data.files.handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     if cx.config.read_only {
         return cx.sink.fail(id, NamespaceError::ReadOnly);
     }
@@ -40,13 +31,13 @@ pub(super) fn start(
     }
     let repeated = cx.recovery.take_zeroing(&cx.sink, id);
     let is_through = write::is_through(&cx.leases, inode);
-    if repeated.is_none() && !write::take_space(&cx.leases, files, buffer, space, id, call) {
+    if repeated.is_none() && !write::take_space(&cx.leases, data, space, id, call) {
         return;
     }
     if let Some(error) = repeated.and_then(|_| cx.recovery.take_zeroing_error(inode)) {
         return cx.sink.report_loss(id, error);
     }
-    let file = files.touch(inode).expect("a handle keeps its file");
+    let file = data.files.touch(inode).expect("a handle keeps its file");
     // If the previous worker has zeroed the range, only the count, the size or the time is left.
     let whole = Zeroing { id, offset, length, mode, needs_end: is_through && mode == ZeroMode::Extend && length > 0 };
     let zeroing = match repeated {
@@ -163,15 +154,7 @@ fn run(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId, zeroing: Zer
     }
     data.buffer.recount(file);
     let base = file.base().clone();
-    data.pages.remove(inode, offset, end);
-    cache::on_changed(
-        &cx.leases,
-        &mut data.reads,
-        inode,
-        ByteRange::new(offset, end),
-        &Content::Zeros,
-        is_through.then_some(number),
-    );
+    data.files.on_zeroed(&cx.leases, inode, ByteRange::new(offset, end), is_through.then_some(number));
     // A repetition could erase what other hosts have written since.
     cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Zeroed { size });
     for part in parts {
@@ -190,19 +173,18 @@ fn free_next(file: &mut File, Zeroing { offset, length, mode, .. }: Zeroing) {
 
 pub(super) fn on_zeroed(
     sink: &mut Sink,
-    files: &mut Files,
-    buffer: &mut Buffer,
+    data: &mut FileData,
     losses: &mut MountLosses,
     inode: InodeId,
     result: Result<(), ClientError>,
 ) {
-    if let Some(file) = files.touch(inode) {
+    if let Some(file) = data.files.touch(inode) {
         file.queue.finish_part();
         if result.is_err() && file.queue.is_about_to_free() {
             file.queue.pop();
         }
     }
     if let Err(error) = result {
-        sync::lose(sink, files, buffer, losses, inode, 0, error);
+        sync::lose(sink, data, losses, inode, 0, error);
     }
 }

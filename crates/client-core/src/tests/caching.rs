@@ -180,7 +180,7 @@ fn an_open_file_outlives_its_name() {
     world.ask(Call::Unlink { parent: InodeId::ROOT, name: name("a") }).expect("unlink");
     world.write(handle, 5, &b" there"[..]).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-    world.core.mount().data.pages.clear();
+    world.core.mount().data.files.uncache_all();
     assert_eq!(world.read(handle, 0, 100).expect("read"), b"hello there");
     assert!(world.service.inodes.contains_key(&inode));
     world.ask(Call::Release { handle }).expect("close");

@@ -304,7 +304,7 @@ fn a_stream_is_read_ahead_and_the_rest_comes_from_memory() {
     let data = random_bytes(&mut Prng::new(5), 16 * MIB);
     world.write(handle, 0, data.clone()).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-    world.core.mount().data.pages.clear();
+    world.core.mount().data.files.uncache_all();
     let mut waited = 0;
     for i in 0..128 {
         let id = world.start(Call::Read { handle, offset: i * 128 * KIB, length: 128 * 1024 });
@@ -327,10 +327,10 @@ fn damaged_bytes_are_never_returned() {
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![7; 5000]).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-    world.core.mount().data.pages.clear();
+    world.core.mount().data.files.uncache_all();
     world.service.damaged = 2;
     assert_eq!(world.read(handle, 0, 5000).expect("another copy is good"), [7; 5000]);
-    world.core.mount().data.pages.clear();
+    world.core.mount().data.files.uncache_all();
     world.service.damaged = 100;
     assert_eq!(world.read(handle, 0, 5000), Err(ClientError::Damaged));
 }
@@ -344,7 +344,7 @@ fn a_lost_block_fails_only_the_reads_that_want_it() {
         let (inode, handle) = world.create("a");
         world.write(handle, 0, vec![7; blocks as usize * 4096]).expect("write");
         world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-        world.core.mount().data.pages.clear();
+        world.core.mount().data.files.uncache_all();
         world.service.lost_at = Some(lost as u32 * 4096);
         for block in 0..blocks {
             let expected = if block == lost { Err(ClientError::Damaged) } else { Ok(true) };

@@ -42,7 +42,7 @@ impl Race {
         prng.fill(&mut model);
         world.write(handle, 0, model.clone()).expect("write");
         world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-        world.core.mount().data.pages.clear();
+        world.core.mount().data.files.uncache_all();
         world.loss = 10;
         Self { world, prng, inode, handle, model, reads: Vec::new() }
     }
