@@ -61,7 +61,8 @@ impl Credentials {
     fn parse(status: &str, caller: Caller) -> Option<Self> {
         let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::split_whitespace);
         let file_system_id = |name: &str| field(name)?.nth(3)?.parse::<u32>().ok();
-        let (uid, gid) = (file_system_id("Uid:")?, file_system_id("Gid:")?);
+        let uid = file_system_id("Uid:")?;
+        let gid = file_system_id("Gid:")?;
         let groups = field("Groups:")?.filter_map(|group| group.parse().ok()).chain([gid]).collect();
         let capabilities = u64::from_str_radix(field("CapEff:")?.next()?, 16).ok()?;
         let found = Self { thread: caller.pid, ids: [vec![uid], groups], capabilities, namespace: None };

@@ -121,7 +121,8 @@ impl Arena {
     pub fn find_again(self: &Arc<Self>, places: &[Place]) -> Option<Vec<Bytes>> {
         let mut blocks: BTreeMap<u32, (u8, Bytes)> = BTreeMap::new();
         let find = |place: &Place| {
-            let (page, order) = (place.page as usize, usize::from(place.order));
+            let page = place.page as usize;
+            let order = usize::from(place.order);
             let length = BLOCK_BYTES_MIN.checked_shl(u32::from(place.order)).filter(|_| order <= ORDER_MAX)?;
             if let std::collections::btree_map::Entry::Vacant(vacant) = blocks.entry(place.page) {
                 self.free.lock().take_there(page, order)?;
@@ -129,7 +130,8 @@ impl Arena {
                 vacant.insert((place.order, Bytes::from_owner(block)));
             }
             let (of, whole) = &blocks[&place.page];
-            let (from, to) = (place.offset as usize, place.offset as usize + place.length as usize);
+            let from = place.offset as usize;
+            let to = place.offset as usize + place.length as usize;
             (*of == place.order && to <= whole.len()).then(|| whole.slice(from..to))
         };
         places.iter().map(find).collect()

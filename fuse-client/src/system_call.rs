@@ -187,7 +187,8 @@ fn cut(segments: &[Segment], start: u64, end: u64) -> Vec<Segment> {
     let mut position = 0u64;
     for segment in segments {
         let next = position.saturating_add(segment.length);
-        let (from, to) = (start.max(position), end.min(next));
+        let from = start.max(position);
+        let to = end.min(next);
         if from < to {
             parts.push(Segment { address: segment.address.wrapping_add(from - position), length: to - from });
         }

@@ -287,7 +287,7 @@ pub enum Call {
         /// What becomes of the size.
         mode: ZeroMode,
     },
-    /// Sets space aside for a range, so that neither the volume's limit nor a full pool refuses writes to it. The size
+    /// Preallocates a range, so that neither the volume's limit nor a full pool refuses writes to it. The size
     /// and the content stay. Below feature level 2 it does nothing. Reply: `Done`.
     Allocate {
         /// The handle.

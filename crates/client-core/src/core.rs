@@ -1,21 +1,22 @@
 //! The client state machine: routes each input, timer and question to the module that owns it.
 
-use crate::call::Reopened;
+use crate::call::{CallId, Reopened};
 use crate::config::Config;
-use crate::effect::{Effect, Input};
+use crate::effect::{Effect, Input, Ticket};
 use crate::error::{ClientError, End};
 use crate::journal::LostFile;
 use crate::lease::Phase;
 use crate::ops::kernel::{self, PageLease, Privileges};
 use crate::ops::mount::Mount;
-use crate::ops::{answer, atime, chunks, dispatch, end, lease, pause, recover, session, settle, sync};
+use crate::ops::{answer, atime, chunks, dispatch, end, lease, pause, recover, session, settle, sync, waiter};
 use crate::recovery_journal::JournalRecords;
 use crate::sink::{Service, Timer};
 use holdfast_types::limits::CHUNK_BYTES;
-use holdfast_types::{FileName, InodeId, Instant, SessionId};
+use holdfast_types::{FileName, GroupId, InodeId, Instant, NodeId, SessionId};
 use holdfast_wire::codec::CodecError;
 use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::namespace::Attributes;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// A client of one volume.
@@ -216,6 +217,23 @@ impl ClientCore {
     /// Whether the next read of a file with these attributes moves its access time past its last change.
     pub fn awaits_read(&self, now: Instant, attributes: &Attributes) -> bool {
         atime::awaits_read(&self.mount.cx, &self.mount.data.atimes, now, attributes)
+    }
+
+    // ---- why calls wait ----
+
+    /// The call that a message in flight is sent for, which may have ended, or else the newest call that waits for it.
+    pub fn waiter(&self, ticket: Ticket) -> Option<CallId> {
+        waiter::of(&self.mount, ticket)
+    }
+
+    /// Whether a call was answered as an asynchronous directory operation that a batch has yet to commit.
+    pub fn is_uncommitted(&self, id: CallId) -> bool {
+        self.mount.cx.log.has_call(id)
+    }
+
+    /// The storage nodes that are down, if a group cannot serve without them.
+    pub fn missing_nodes(&self, group: GroupId) -> BTreeSet<NodeId> {
+        self.mount.cx.metadata.cluster.missing_nodes(group)
     }
 
     // ---- for metrics and the simulator's checkers ----

@@ -111,8 +111,6 @@ pub enum Effect {
         envelope: Envelope,
         /// Why it is sent.
         reason: Reason,
-        /// The call that it is sent for. `None` if it serves no call, or any number of them.
-        call: Option<CallId>,
         /// When to give up, on the clock of `step`.
         deadline: Instant,
     },

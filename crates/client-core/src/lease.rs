@@ -9,7 +9,7 @@ mod state;
 mod table;
 mod uses;
 
-pub(crate) use demand::{Demand, Wait};
+pub(crate) use demand::{LeaseDemand, Wait};
 pub(crate) use session::{Phase, Session};
 pub(crate) use state::{Lease, Released, State, WhenRecalled};
 pub(crate) use table::Leases;

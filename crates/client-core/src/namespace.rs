@@ -11,7 +11,7 @@ mod predict;
 mod staging;
 mod walk;
 
-pub(crate) use async_log::AsyncLog;
+pub(crate) use async_log::{AsyncLog, CommittedBatch};
 pub(crate) use atime::AccessTimes;
 pub(crate) use attributes::{committed, provisional};
 pub(crate) use cache::NameCache;

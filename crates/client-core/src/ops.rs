@@ -47,5 +47,6 @@ pub(crate) mod settle;
 mod size;
 mod stage;
 pub(crate) mod sync;
+pub(crate) mod waiter;
 mod write;
 mod zero;

@@ -28,4 +28,5 @@ mod room;
 mod seek;
 mod sharing;
 mod survival;
+mod waiters;
 mod world;

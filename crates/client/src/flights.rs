@@ -1,15 +1,13 @@
 //! Links the messages that the core sends to the calls that wait for them, for traces and the slow-operation log.
 //!
-//! A message belongs to the call that the core names. It names none for a file's flushes, fetches and commits, for
-//! listings and for batches, because any number of calls may wait for those. Such a message belongs to the call whose
-//! step sends it, or else to one that waits for the same inode, or to a waiting sync. The rest, such as write-back,
-//! begin traces of their own. A batch of asynchronous directory operations belongs to the first traced call in it.
+//! The core says which call waits for a message. If none does, the message belongs to the call whose step sends it. The
+//! rest, such as write-back, begin traces of their own. A batch of asynchronous directory operations belongs to the
+//! first traced call in it.
 
 use crate::message::{Cause, Message, Purpose, Trouble};
-use holdfast_client_core::{Call, CallId, HandleId, Reopened, Reply};
+use holdfast_client_core::CallId;
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
-use holdfast_types::InodeId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// A message in flight.
@@ -69,20 +67,7 @@ impl Blame {
     }
 }
 
-/// The messages that a call waits for although it has not sent them.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Interest {
-    None,
-    Inode(InodeId),
-    /// Those of the inode, and the batches of namespace changes.
-    Sync(InodeId),
-    All,
-}
-
 struct Waiter {
-    interest: Interest,
-    /// If it ends in its first step, it is an asynchronous directory operation.
-    may_be_batched: bool,
     trace: TraceContext,
     begun: Instant,
     blame: Blame,
@@ -100,11 +85,8 @@ struct Calling {
 /// The calls that wait, and the step that is running.
 #[derive(Default)]
 pub(crate) struct Flights {
-    handles: BTreeMap<HandleId, InodeId>,
     calls: BTreeMap<CallId, Waiter>,
-    by_inode: BTreeSet<(InodeId, CallId)>,
-    syncs: BTreeSet<CallId>,
-    /// The call of this step. Most calls end in their first step and are never indexed.
+    /// The call of this step. Most calls end in their first step and never enter `calls`.
     calling: Option<Calling>,
     /// The message that ended in this step.
     ended: Option<Ended>,
@@ -114,41 +96,9 @@ pub(crate) struct Flights {
 }
 
 impl Flights {
-    /// Begins with the handles that a previous worker has opened.
-    pub fn new(handles: &[Reopened]) -> Self {
-        Self { handles: handles.iter().map(|open| (open.handle, open.inode)).collect(), ..Self::default() }
-    }
-
     /// The next step starts a call.
-    pub fn calling(&mut self, id: CallId, call: &Call, begun: Instant, trace: TraceContext) {
-        let interest = match call {
-            Call::Fsync { inode, .. } => Interest::Sync(*inode),
-            Call::SyncAll | Call::Unmount => Interest::All,
-            Call::Release { handle } => self.handles.remove(handle).map_or(Interest::None, Interest::Inode),
-            Call::Flush { handle }
-            | Call::Read { handle, .. }
-            | Call::Write { handle, .. }
-            | Call::Zero { handle, .. }
-            | Call::Allocate { handle, .. }
-            | Call::Seek { handle, .. } => self.handles.get(handle).map_or(Interest::None, |of| Interest::Inode(*of)),
-            Call::Lookup { parent: inode, .. }
-            | Call::ReadDirectory { inode, .. }
-            | Call::SetAttributes { inode, .. }
-            | Call::SetAcl { inode, .. }
-            | Call::Open { inode, .. }
-            | Call::SetLock { inode, wait: false, .. } => Interest::Inode(*inode),
-            // The core names the others in their requests. One that waits for a lock must not adopt any writes.
-            _ => Interest::None,
-        };
-        let may_be_batched = matches!(
-            call,
-            Call::Create { .. }
-                | Call::Unlink { .. }
-                | Call::RemoveDirectory { .. }
-                | Call::Rename { .. }
-                | Call::SetAttributes { .. }
-        );
-        let waiter = Waiter { interest, may_be_batched, trace, begun, blame: Blame::default(), charged_in: 0 };
+    pub fn calling(&mut self, id: CallId, begun: Instant, trace: TraceContext) {
+        let waiter = Waiter { trace, begun, blame: Blame::default(), charged_in: 0 };
         self.calling = Some(Calling { id, waiter, is_completed: false });
     }
 
@@ -180,20 +130,19 @@ impl Flights {
         }
     }
 
-    /// The step sends a message.
-    pub fn sending(&mut self, message: Message) -> Flight {
+    /// The step sends a message, for which the core has named `waiter`.
+    pub fn sending(&mut self, message: Message, waiter: Option<CallId>) -> Flight {
         if matches!(message.purpose, Purpose::Upkeep(_) | Purpose::Map | Purpose::Attach) {
             return Flight { message, owner: None, span: Span::default() };
         }
         let batch_trace = self.batch_trace.take_if(|_| message.is_async_batch);
-        let owner = match (message.call, &self.calling) {
-            _ if batch_trace.is_some() => None,
-            (Some(id), _) => self.trace_of(id).map(|trace| (id, trace)),
-            (None, Some(Calling { id, waiter, .. })) => Some((*id, waiter.trace)),
-            (None, None) => self.waiter_for(&message).map(|id| (id, self.calls[&id].trace)),
-        };
+        let caller = self.calling.as_ref().map(|calling| calling.id);
+        let owner = if batch_trace.is_some() { None } else { waiter.or(caller) };
+        // A call may have ended, and its request goes on without it.
+        let owner_trace = owner.and_then(|id| self.trace_of(id));
+        let owner = owner.filter(|_| owner_trace.is_some());
         let name = format_args!("rpc.{}", message.name);
-        let mut span = match batch_trace.or(owner.map(|(_, trace)| trace)) {
+        let mut span = match batch_trace.or(owner_trace) {
             Some(trace) => Span::child(trace, Kind::Client, name),
             None => Span::root(Kind::Client, name),
         };
@@ -201,66 +150,37 @@ impl Flights {
         if let Some(inode) = message.inode {
             span.number("holdfast.inode", inode.0);
         }
-        let owner = owner.map(|(id, _)| id);
         if let Some(owner) = owner {
             self.charge(owner);
         }
         Flight { message, owner, span }
     }
 
-    /// `None`: the call has ended, and its request goes on without it.
+    /// `None`: the call has ended.
     fn trace_of(&self, id: CallId) -> Option<TraceContext> {
         let calling = self.calling.as_ref().filter(|calling| calling.id == id);
         calling.map(|calling| &calling.waiter).or(self.calls.get(&id)).map(|waiter| waiter.trace)
     }
 
-    /// The waiting call that adopts a message which the core has sent for no single one.
-    fn waiter_for(&self, message: &Message) -> Option<CallId> {
-        let previous = self.ended.as_ref().and_then(|ended| ended.owner).filter(|id| self.calls.contains_key(id));
-        let Some(inode) = message.inode else { return previous.or(self.syncs.first().copied()) };
-        let is_about =
-            |id: &CallId| matches!(self.calls[id].interest, Interest::Inode(of) | Interest::Sync(of) if of == inode);
-        let oldest = || self.by_inode.range((inode, CallId(0))..=(inode, CallId(u64::MAX))).next().map(|(_, id)| *id);
-        let syncs_all = || self.syncs.iter().copied().find(|id| self.calls[id].interest == Interest::All);
-        let is_read = matches!(message.purpose, Purpose::Read(_));
-        previous.filter(is_about).or_else(oldest).or_else(|| syncs_all().filter(|_| !is_read))
-    }
-
-    /// The step completes a call. Returns what the call has waited for.
-    pub fn completed(&mut self, id: CallId, reply: Option<&Reply>) -> Blame {
-        if let Some(
-            Reply::Opened { handle, attributes, .. } | Reply::Created { handle: Some(handle), attributes, .. },
-        ) = reply
-        {
-            self.handles.insert(*handle, attributes.inode);
-        }
+    /// The step completes a call. Returns what the call has waited for. `is_uncommitted` is asked only of a traced call.
+    pub fn completed(&mut self, id: CallId, is_uncommitted: impl FnOnce() -> bool) -> Blame {
         if let Some(Calling { waiter, is_completed, .. }) = self.calling.as_mut().filter(|calling| calling.id == id) {
             *is_completed = true;
-            if waiter.may_be_batched && reply.is_some() && waiter.trace != TraceContext::default() {
-                self.batch_trace.get_or_insert(waiter.trace);
+            if self.batch_trace.is_none() && waiter.trace != TraceContext::default() && is_uncommitted() {
+                self.batch_trace = Some(waiter.trace);
             }
             return Blame::default();
         }
         self.charge(id);
-        let Some(waiter) = self.calls.remove(&id) else { return Blame::default() };
-        if let Interest::Inode(inode) | Interest::Sync(inode) = waiter.interest {
-            self.by_inode.remove(&(inode, id));
-        }
-        self.syncs.remove(&id);
-        waiter.blame
+        self.calls.remove(&id).map(|waiter| waiter.blame).unwrap_or_default()
     }
 
     /// The step is over.
     pub fn stepped(&mut self) {
         self.ended = None;
-        let Some(Calling { id, waiter, is_completed: false }) = self.calling.take() else { return };
-        if let Interest::Inode(inode) | Interest::Sync(inode) = waiter.interest {
-            self.by_inode.insert((inode, id));
+        if let Some(Calling { id, waiter, is_completed: false }) = self.calling.take() {
+            self.calls.insert(id, waiter);
         }
-        if matches!(waiter.interest, Interest::Sync(_) | Interest::All) {
-            self.syncs.insert(id);
-        }
-        self.calls.insert(id, waiter);
     }
 }
 
@@ -271,57 +191,55 @@ mod tests {
     use holdfast_types::GroupId;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const FSYNC: CallId = CallId(1);
     const TRACE: TraceContext = TraceContext { trace: 3, span: 4 };
 
     fn node(id: u64) -> PeerIdentity {
         PeerIdentity { role: Role::Storage, id }
     }
 
-    fn write(inode: Option<u64>) -> Message {
+    fn write() -> Message {
         let purpose = Purpose::Change(GroupId(0));
-        let inode = inode.map(InodeId);
         let sent = Instant::now() - 9 * SECOND;
-        Message { to: node(1), name: "write", purpose, call: None, inode, is_held: false, is_async_batch: false, sent }
+        Message { to: node(1), name: "write", purpose, inode: None, is_held: false, is_async_batch: false, sent }
     }
 
     fn begin_fsync(flights: &mut Flights) {
-        let fsync = Call::Fsync { inode: InodeId(7), handle: None, data_only: false };
-        flights.calling(CallId(1), &fsync, Instant::now() - 9 * SECOND, TRACE);
+        flights.calling(FSYNC, Instant::now() - 9 * SECOND, TRACE);
         flights.stepped();
     }
 
     #[test]
-    fn a_waiting_fsync_adopts_only_the_messages_that_it_needs() {
+    fn a_message_joins_the_trace_of_its_waiter_until_that_ends() {
         let mut flights = Flights::default();
         begin_fsync(&mut flights);
-        let traced = [Some(7), Some(8), None].map(|inode| flights.sending(write(inode)).trace() == TRACE);
-        assert_eq!(traced, [true, false, true]);
-        flights.completed(CallId(1), None);
-        assert!(!flights.sending(write(Some(7))).span.is_sampled());
-        assert!(flights.calls.is_empty() && flights.by_inode.is_empty() && flights.syncs.is_empty());
+        let traced = [Some(FSYNC), None].map(|waiter| flights.sending(write(), waiter).trace() == TRACE);
+        assert_eq!(traced, [true, false]);
+        flights.completed(FSYNC, || false);
+        assert!(!flights.sending(write(), Some(FSYNC)).span.is_sampled());
+        assert!(flights.calls.is_empty());
     }
 
     #[test]
-    fn a_message_for_one_call_is_not_adopted_by_another() {
+    fn only_a_message_without_a_waiter_belongs_to_the_call_of_its_step() {
         let mut flights = Flights::default();
         begin_fsync(&mut flights);
-        flights.calling(CallId(2), &Call::GetAttributes { inode: InodeId(7) }, Instant::now(), TraceContext::default());
-        flights.stepped();
-        let owners = [2, 3].map(|id| flights.sending(Message { call: Some(CallId(id)), ..write(Some(7)) }).owner);
-        assert_eq!(owners, [Some(CallId(2)), None]);
+        flights.calling(CallId(2), Instant::now(), TraceContext::default());
+        let owners = [Some(FSYNC), Some(CallId(3)), None].map(|waiter| flights.sending(write(), waiter).owner);
+        assert_eq!(owners, [Some(FSYNC), None, Some(CallId(2))]);
     }
 
     #[test]
     fn a_call_is_charged_for_write_back_that_began_before_it() {
         let mut flights = Flights::default();
-        let earlier = flights.sending(write(Some(7)));
+        let earlier = flights.sending(write(), None);
         begin_fsync(&mut flights);
         let slow = Cause { server: node(3), stage: "disk", took: 8 * SECOND };
         flights.answered(earlier.end(slow, None));
-        let publish = flights.sending(write(Some(7)));
+        let commit = flights.sending(write(), Some(FSYNC));
         flights.stepped();
-        flights.answered(publish.end(Cause { server: node(1), stage: "log", took: SECOND }, None));
-        assert_eq!(flights.completed(CallId(1), None).verdict(9 * SECOND), Some(slow));
+        flights.answered(commit.end(Cause { server: node(1), stage: "log", took: SECOND }, None));
+        assert_eq!(flights.completed(FSYNC, || false).verdict(9 * SECOND), Some(slow));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! What the shell remembers of a request to a server, and what it concludes from the outcome: who caused the delay, and
 //! in which stage.
 
-use holdfast_client_core::{CallId, ChunkCall, Failure, Reason};
+use holdfast_client_core::{ChunkCall, Failure, Reason};
 use holdfast_rpc::{Delay, PeerIdentity, Role, Stage};
 use holdfast_types::{GroupId, InodeId, ServerId, ShardId};
 use holdfast_wire::chunk::ChunkOp;
@@ -28,14 +28,19 @@ pub(crate) enum Purpose {
     Change(GroupId),
 }
 
+impl Purpose {
+    /// The group that a request to a storage node goes to.
+    pub fn group(self) -> Option<GroupId> {
+        if let Self::Read(group) | Self::Change(group) = self { Some(group) } else { None }
+    }
+}
+
 /// A request that has been sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Message {
     pub to: PeerIdentity,
     pub name: &'static str,
     pub purpose: Purpose,
-    /// The call that the core has sent it for.
-    pub call: Option<CallId>,
     /// The file, or the directory of a name. `None` for a request about several, or about none.
     pub inode: Option<InodeId>,
     /// The server holds it by design, so it is never slow.
@@ -46,7 +51,7 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    pub fn to_metadata(server: ServerId, envelope: &Envelope, reason: Reason, call: Option<CallId>) -> Self {
+    pub fn to_metadata(server: ServerId, envelope: &Envelope, reason: Reason) -> Self {
         let request = &envelope.request;
         let (name, inode) = match request {
             Request::Query(query) => (query.into(), inode_of_query(query)),
@@ -67,7 +72,6 @@ impl Message {
             name,
             is_async_batch: reason == Reason::AsyncBatch,
             purpose,
-            call,
             inode,
             is_held,
             sent: Instant::now(),
@@ -86,16 +90,7 @@ impl Message {
         };
         let purpose = if op.is_change() { Purpose::Change(group) } else { Purpose::Read(group) };
         let to = PeerIdentity { role: Role::Storage, id: call.node.0 };
-        Self {
-            to,
-            name: op.into(),
-            purpose,
-            call: None,
-            inode,
-            is_async_batch: false,
-            is_held: false,
-            sent: Instant::now(),
-        }
+        Self { to, name: op.into(), purpose, inode, is_async_batch: false, is_held: false, sent: Instant::now() }
     }
 
     /// The server and stage that account for most of the time until `now`.

@@ -160,7 +160,6 @@ mod tests {
         let to = PeerIdentity { role: Role::Storage, id: 2 };
         let purpose = Purpose::Read(GroupId(0));
         let message = Message {
-            call: None,
             to,
             name: "read",
             purpose,

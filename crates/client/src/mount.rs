@@ -12,7 +12,7 @@ mod timer;
 
 use crate::clock::now;
 use crate::cluster_file::ClusterFile;
-use crate::flights::{Flight, Flights};
+use crate::flights::{Blame, Flight, Flights};
 use crate::message::{Cause, Message, Trouble};
 use crate::metrics::{Begun, Metrics};
 use crate::options::{CacheInvalidator, MountError, MountOptions, RecoveryJournal};
@@ -58,6 +58,7 @@ struct Shared {
     transport: Box<dyn Transport>,
     metrics: Arc<Metrics>,
     traces: Arc<RequestTraces>,
+    /// It locks `state` to ask the core, so a thread that holds `state` must not use it.
     waits: Arc<Waits>,
     runtime: tokio::runtime::Handle,
     /// Wakes the task that serves `State::timer`.
@@ -70,7 +71,7 @@ struct Shared {
 
 struct State {
     core: ClientCore,
-    waiting: HashMap<CallId, (Done, Begun)>,
+    waiting: HashMap<CallId, Waiting>,
     flights: Flights,
     call_next: u64,
     timer: Timer,
@@ -78,6 +79,19 @@ struct State {
     effects: Vec<Effect>,
     /// Long-polling requests, which are aborted when the core no longer needs the answer.
     held: HashMap<Ticket, AbortHandle>,
+}
+
+/// A call that the core has not completed.
+struct Waiting {
+    done: Done,
+    begun: Begun,
+}
+
+impl State {
+    /// Links a message of this step to the call that waits for it.
+    fn sending(&mut self, ticket: Ticket, message: Message) -> Flight {
+        self.flights.sending(message, self.core.waiter(ticket))
+    }
 }
 
 impl Client {
@@ -90,7 +104,7 @@ impl Client {
     pub async fn connect(cluster: &ClusterFile, options: MountOptions) -> Result<(Self, Notices), MountError> {
         let (config, transport) = prepare(cluster, &options)?;
         let core = ClientCore::new(config, now(), random_u128() as u64);
-        let (client, notices) = Self::begin(core, Flights::default(), transport, options);
+        let (client, notices) = Self::begin(core, transport, options);
         client.ask(Call::Mount).await?;
         Ok((client, notices))
     }
@@ -109,9 +123,8 @@ impl Client {
     ) -> Result<(Self, Notices), MountError> {
         let (mut config, transport) = prepare(cluster, &options)?;
         servers::restore(&journaled, &mut config, &*transport)?;
-        let flights = Flights::new(&handles);
         let core = ClientCore::successor(config, journaled, handles, now(), random_u128() as u64)?;
-        Ok(Self::begin(core, flights, transport, options))
+        Ok(Self::begin(core, transport, options))
     }
 
     /// After [`Client::resume`], signals that every in-flight call has been replayed.
@@ -126,22 +139,17 @@ impl Client {
     ) -> Result<(Self, Notices), MountError> {
         let options = MountOptions::new(config.volume.clone(), config.client.clone());
         let core = ClientCore::new(config, now(), random_u128() as u64);
-        let (client, notices) = Self::begin(core, Flights::default(), transport, options);
+        let (client, notices) = Self::begin(core, transport, options);
         client.ask(Call::Mount).await?;
         Ok((client, notices))
     }
 
-    fn begin(
-        core: ClientCore,
-        flights: Flights,
-        transport: Box<dyn Transport>,
-        options: MountOptions,
-    ) -> (Self, Notices) {
+    fn begin(core: ClientCore, transport: Box<dyn Transport>, options: MountOptions) -> (Self, Notices) {
         let (sender, notices) = mpsc::unbounded_channel();
         let state = State {
             core,
             waiting: HashMap::new(),
-            flights,
+            flights: Flights::default(),
             call_next: 1,
             timer: Timer::default(),
             notices: sender,
@@ -162,7 +170,10 @@ impl Client {
             servers: RecordedServers::default(),
         });
         tokio::spawn(tick(Arc::downgrade(&shared)));
-        tokio::spawn(waits::report(Arc::downgrade(&shared.waits), options.waits));
+        let weak = Arc::downgrade(&shared);
+        let missing_nodes =
+            move |group| weak.upgrade().map(|shared| shared.lock().core.missing_nodes(group)).unwrap_or_default();
+        tokio::spawn(waits::report(Arc::downgrade(&shared.waits), missing_nodes, options.waits));
         (Self { shared }, notices)
     }
 
@@ -183,8 +194,8 @@ impl Client {
         let mut state = self.shared.lock();
         let id = CallId(state.call_next);
         state.call_next += 1;
-        state.waiting.insert(id, (Box::new(done), begun));
-        state.flights.calling(id, &call, begun.at, begun.trace);
+        state.waiting.insert(id, Waiting { done: Box::new(done), begun });
+        state.flights.calling(id, begun.at, begun.trace);
         let input = if request == 0 { Input::Call { id, call } } else { Input::Request { request, id, call } };
         self.shared.step(state, input);
         id
@@ -353,6 +364,13 @@ impl Drop for CancelOnDrop<'_> {
     }
 }
 
+/// A call that a step has completed. Its callback runs once the lock is released.
+struct Completed {
+    call: Waiting,
+    blame: Blame,
+    result: Result<Reply, ClientError>,
+}
+
 /// A message of a step. The send takes `unsent`, and leaves what is needed to fail the message after a panic.
 struct Sending {
     ticket: Ticket,
@@ -382,9 +400,9 @@ impl Shared {
                     }
                 }
                 Effect::Complete { id, result } => {
-                    let blame = state_ref.flights.completed(id, result.as_ref().ok());
-                    if let Some((done, begun)) = state_ref.waiting.remove(&id) {
-                        completed.push((done, begun, blame, result));
+                    let blame = state_ref.flights.completed(id, || state_ref.core.is_uncommitted(id));
+                    if let Some(call) = state_ref.waiting.remove(&id) {
+                        completed.push(Completed { call, blame, result });
                     }
                 }
                 Effect::SetTimer { at } => {
@@ -396,25 +414,18 @@ impl Shared {
                     // The receiver is gone only while the mount shuts down.
                     let _ = state_ref.notices.send(notice);
                 }
-                Effect::SendMetadata {
-                    ticket,
-                    server,
-                    envelope,
-                    reason: reason @ Reason::AwaitProgram,
-                    call,
-                    deadline,
-                } => {
+                Effect::SendMetadata { ticket, server, envelope, reason: reason @ Reason::AwaitProgram, deadline } => {
                     // Under the lock, so that the abort handle is stored before a cancellation or an answer.
-                    let flight = state_ref.flights.sending(Message::to_metadata(server, &envelope, reason, call));
+                    let flight = state_ref.sending(ticket, Message::to_metadata(server, &envelope, reason));
                     let answer = self.transport.metadata(server, envelope, deadline.since(now()));
                     state_ref.held.insert(ticket, self.hold(ticket, flight, answer));
                 }
-                Effect::SendMetadata { ticket, server, ref envelope, reason, call, .. } => {
-                    let flight = state_ref.flights.sending(Message::to_metadata(server, envelope, reason, call));
+                Effect::SendMetadata { ticket, server, ref envelope, reason, .. } => {
+                    let flight = state_ref.sending(ticket, Message::to_metadata(server, envelope, reason));
                     sends.push(Sending { ticket, message: flight.message, unsent: Some((flight, effect)) });
                 }
                 Effect::SendChunk { ticket, ref call, .. } => {
-                    let flight = state_ref.flights.sending(Message::to_storage(call));
+                    let flight = state_ref.sending(ticket, Message::to_storage(call));
                     sends.push(Sending { ticket, message: flight.message, unsent: Some((flight, effect)) });
                 }
                 // Only long polls need aborting. Other unwanted requests end at their deadlines.
@@ -447,17 +458,16 @@ impl Shared {
             // Even under a connection's cork: this thread may block next, on a kernel that waits for these requests.
             Cork::flush();
         }
-        for (done, begun, blame, result) in completed {
-            self.metrics.ended(begun, &blame, result.as_ref().err());
+        for Completed { call, blame, result } in completed {
+            self.metrics.ended(call.begun, &blame, result.as_ref().err());
             // Unwinding drops the callback's reply handle, which tells the caller that the call failed.
-            contained("completing a call", || done(result));
+            contained("completing a call", || (call.done)(result));
         }
     }
 
     /// Takes the addresses from a map, before the core sends anything to them.
     fn learn(&self, update: &MapUpdate) {
         self.transport.learn_nodes(update);
-        self.waits.learn(update);
         if let MapUpdate::Full(map) = update {
             self.transport.learn(&map.servers);
             if let Some(journal) = &self.journal {
@@ -538,8 +548,12 @@ impl Shared {
         let trouble = trouble.as_ref();
         let at = std::time::Instant::now();
         let mut cause = message.cause(at, delay, trouble);
-        if let Some(server) = self.waits.ended(ticket, &message, trouble, at) {
-            cause = Cause { server, stage: Cause::DOWN, took: at - message.sent };
+        self.waits.ended(ticket, &message, trouble, at);
+        if trouble.is_some()
+            && let Some(group) = message.purpose.group()
+            && let Some(node) = self.lock().core.missing_nodes(group).pop_first()
+        {
+            cause = Cause { server: waits::storage(node), stage: Cause::DOWN, took: at - message.sent };
         }
         self.metrics.message(&message, at - message.sent, cause, result.is_err());
         let ended = flight.end(cause, trouble);

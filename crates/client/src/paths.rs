@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 /// Other nodes probed for each suspect. The leader believes only a mount that reaches at least half of all it probes.
 const CONTROLS: usize = 2;
 /// Rounds of failed probes before the warning. A dead node has left the map by then.
-const ROUNDS_QUIET: u32 = 3;
+const ROUNDS_UNTIL_WARNING: u32 = 3;
 
 /// Sends a report to the metadata servers. Must not block.
 type Tell = Box<dyn Fn(PathReport) + Send + Sync>;
@@ -91,7 +91,7 @@ async fn probe(watch: Weak<PathWatch>, mut prober: Prober) {
         watch.state().suspects.retain(|node| !report.reached.contains(node));
         if !report.failed.is_empty() {
             failures += 1;
-            if failures == ROUNDS_QUIET {
+            if failures == ROUNDS_UNTIL_WARNING {
                 let nodes = &report.failed;
                 tracing::warn!(?nodes, "cannot exchange data with live storage nodes; check the MTU and the firewall");
             }

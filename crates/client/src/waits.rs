@@ -1,4 +1,4 @@
-//! Works out what a mount is waiting for, from the outcomes of its messages and from the cluster map, and says so.
+//! Works out what a mount is waiting for, from the outcomes of its messages and the nodes that the core misses.
 //!
 //! The server that does not answer is often not the cause. A primary waits for replicas that are down, and a leader for
 //! another mount.
@@ -6,8 +6,7 @@
 use crate::message::{Message, Purpose, Trouble};
 use holdfast_client_core::Ticket;
 use holdfast_rpc::{PeerIdentity, Role};
-use holdfast_types::{InodeId, NodeId, ShardId};
-use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_types::{GroupId, InodeId, NodeId, ShardId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -63,7 +62,6 @@ struct Subject {
 
 #[derive(Default)]
 struct State {
-    map: ClusterMap,
     in_flight: BTreeMap<Ticket, Message>,
     shards: BTreeMap<ShardId, Shard>,
     /// Bounded by the requests that failed within [`STALE`].
@@ -78,31 +76,14 @@ pub(crate) struct Waits {
 }
 
 impl Waits {
-    pub fn learn(&self, update: &MapUpdate) {
-        let map = &mut self.state.lock().map;
-        match update {
-            MapUpdate::Full(full) if full.version > map.version => map.clone_from(full),
-            MapUpdate::Delta(delta) if !map.views.is_empty() => {
-                map.apply(delta);
-            }
-            MapUpdate::Full(_) | MapUpdate::Delta(_) | MapUpdate::Unchanged => {}
-        }
-    }
-
     pub fn sent(&self, ticket: Ticket, message: Message) {
         if !matches!(message.purpose, Purpose::Upkeep(_) | Purpose::Map | Purpose::Await) {
             self.state.lock().in_flight.insert(ticket, message);
         }
     }
 
-    /// Records a message's outcome. If it has failed because a node of its group is down, returns that node.
-    pub fn ended(
-        &self,
-        ticket: Ticket,
-        message: &Message,
-        trouble: Option<&Trouble>,
-        now: Instant,
-    ) -> Option<PeerIdentity> {
+    /// Records a message's outcome.
+    pub fn ended(&self, ticket: Ticket, message: &Message, trouble: Option<&Trouble>, now: Instant) {
         let mut state = self.state.lock();
         state.in_flight.remove(&ticket);
         let subject = Subject { purpose: message.purpose, name: message.name, inode: message.inode };
@@ -118,9 +99,7 @@ impl Waits {
             }
         }
         match (message.purpose, trouble) {
-            (Purpose::Read(_) | Purpose::Change(_), _) => {
-                return trouble.and_then(|_| state.down(message.purpose).first().copied().map(storage));
-            }
+            (Purpose::Read(_) | Purpose::Change(_), _) => {}
             // A leader holds a request for the map for seconds, so silence says nothing. No call needs the answer.
             (Purpose::Map, _) => {}
             (Purpose::Upkeep(shard), _) => state.heard(shard, message.to, trouble, now),
@@ -130,17 +109,16 @@ impl Waits {
                 state.heard(ShardId::VOLUMES, message.to, trouble.filter(|trouble| **trouble != Trouble::Aborted), now);
             }
         }
-        None
     }
 
-    fn list(&self, now: Instant) -> Vec<Wait> {
+    fn list(&self, now: Instant, missing_nodes: &impl Fn(GroupId) -> BTreeSet<NodeId>) -> Vec<Wait> {
         let mut state = self.state.lock();
         state.stalls.retain(|_, stall| now.saturating_duration_since(stall.last) < STALE);
-        state.list(now)
+        state.list(now, missing_nodes)
     }
 }
 
-fn storage(node: NodeId) -> PeerIdentity {
+pub(crate) fn storage(node: NodeId) -> PeerIdentity {
     PeerIdentity { role: Role::Storage, id: node.0 }
 }
 
@@ -159,20 +137,7 @@ impl State {
         }
     }
 
-    /// The nodes that are down, if the group of a request cannot serve without them.
-    fn down(&self, purpose: Purpose) -> BTreeSet<NodeId> {
-        let (Purpose::Read(group) | Purpose::Change(group)) = purpose else { return BTreeSet::new() };
-        let Some(view) = self.map.view(group) else { return BTreeSet::new() };
-        let is_down = |node: &NodeId| self.map.nodes.get(node).is_some_and(|node| !node.alive);
-        let serving = view.in_sync.iter().filter(|member| !is_down(&member.node)).count();
-        if serving >= self.map.min_in_sync_of(group) && !is_down(&view.primary.node) {
-            return BTreeSet::new();
-        }
-        let homes = self.map.homes_of(group).iter().map(|(node, _)| *node);
-        homes.chain(view.members().map(|member| member.node)).filter(is_down).collect()
-    }
-
-    fn list(&self, now: Instant) -> Vec<Wait> {
+    fn list(&self, now: Instant, missing_nodes: &impl Fn(GroupId) -> BTreeSet<NodeId>) -> Vec<Wait> {
         let age = |since: Instant| now.saturating_duration_since(since);
         // A failure is listed after the attempt in flight, so that its reason replaces "does not answer".
         let in_flight = self.in_flight.values().map(|message| (message, &Trouble::Timeout));
@@ -192,7 +157,7 @@ impl State {
         let mut down = BTreeSet::new();
         let mut down_since = now;
         for (message, trouble) in in_flight.chain(stalls).filter(|(message, _)| age(message.sent) >= PATIENCE) {
-            let nodes = self.down(message.purpose);
+            let nodes = message.purpose.group().map(missing_nodes).unwrap_or_default();
             if !nodes.is_empty() {
                 down.extend(nodes);
                 down_since = down_since.min(message.sent);
@@ -244,14 +209,18 @@ impl Shard {
     }
 }
 
-/// Publishes and logs the waits until the client is dropped.
-pub(crate) async fn report(waits: Weak<Waits>, published: watch::Sender<Vec<Wait>>) {
+/// Publishes and logs the waits until the client is dropped. `missing_nodes` asks the core about a group.
+pub(crate) async fn report(
+    waits: Weak<Waits>,
+    missing_nodes: impl Fn(GroupId) -> BTreeSet<NodeId>,
+    published: watch::Sender<Vec<Wait>>,
+) {
     let mut logged: Option<(String, Instant)> = None;
     loop {
         tokio::time::sleep_until(holdfast_rpc::next_beat(LOOK)).await;
         let Some(waits) = waits.upgrade() else { return };
         let now = Instant::now();
-        let list = waits.list(now);
+        let list = waits.list(now, &missing_nodes);
         let what = list.iter().map(|wait| wait.what.as_str()).collect::<Vec<_>>().join("; and ");
         let is_due =
             |(said, at): &(String, Instant)| now - *at >= if *said == what { REPEAT.end } else { REPEAT.start };
@@ -275,36 +244,31 @@ pub(crate) async fn report(waits: Weak<Waits>, published: watch::Sender<Vec<Wait
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_types::{DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId};
-    use holdfast_wire::map::{NodeRecord, View};
 
     /// Feeds outcomes to the waits, on a clock of whole seconds.
-    struct World(Waits, Instant);
+    struct World {
+        waits: Waits,
+        start: Instant,
+        missing_nodes: BTreeSet<NodeId>,
+    }
 
     impl World {
         fn new() -> Self {
-            Self(Waits::default(), Instant::now())
+            Self { waits: Waits::default(), start: Instant::now(), missing_nodes: BTreeSet::new() }
         }
 
-        fn end(&self, second: u64, role: Role, id: u64, purpose: Purpose, trouble: Option<Trouble>) -> Option<u64> {
+        fn end(&self, second: u64, role: Role, id: u64, purpose: Purpose, trouble: Option<Trouble>) {
             let to = PeerIdentity { role, id };
-            let sent = self.1 + Duration::from_secs(second);
-            let message = Message {
-                to,
-                name: "request",
-                purpose,
-                call: None,
-                inode: None,
-                is_held: false,
-                is_async_batch: false,
-                sent,
-            };
-            self.0.sent(Ticket(1), message);
-            self.0.ended(Ticket(1), &message, trouble.as_ref(), sent).map(|node| node.id)
+            let sent = self.start + Duration::from_secs(second);
+            let message =
+                Message { to, name: "request", purpose, inode: None, is_held: false, is_async_batch: false, sent };
+            self.waits.sent(Ticket(1), message);
+            self.waits.ended(Ticket(1), &message, trouble.as_ref(), sent);
         }
 
         fn said(&self, second: u64) -> String {
-            self.0.list(self.1 + Duration::from_secs(second)).into_iter().map(|wait| wait.what).collect()
+            let now = self.start + Duration::from_secs(second);
+            self.waits.list(now, &|_| self.missing_nodes.clone()).into_iter().map(|wait| wait.what).collect()
         }
     }
 
@@ -339,31 +303,13 @@ mod tests {
 
     #[test]
     fn the_nodes_that_are_down_are_named_instead_of_the_survivor() {
-        let map = |version, alive: u64| {
-            let member = MemberId { node: NodeId(1), disk: DiskId(1), incarnation: Incarnation(1) };
-            let node = |id| NodeRecord {
-                id: NodeId(id),
-                address: String::new(),
-                labels: vec![],
-                disks: vec![],
-                alive: id <= alive,
-            };
-            MapUpdate::Full(Box::new(ClusterMap {
-                version: MapVersion(version),
-                min_in_sync: 2,
-                nodes: (1..=4).map(|id| (NodeId(id), node(id))).collect(),
-                views: vec![View { epoch: Epoch(1), primary: member, in_sync: vec![member], syncing: vec![] }],
-                homes: vec![(1..=3).map(|id| (NodeId(id), DiskId(1))).collect()],
-                ..ClusterMap::default()
-            }))
-        };
-        let world = World::new();
+        let mut world = World::new();
         let change = Purpose::Change(GroupId(0));
-        world.0.learn(&map(1, 1));
-        assert_eq!(world.end(0, Role::Storage, 1, change, Some(Trouble::Refused("too few".into()))), Some(2));
+        world.missing_nodes = [NodeId(2), NodeId(3)].into();
+        world.end(0, Role::Storage, 1, change, Some(Trouble::Refused("too few".into())));
         world.end(1, Role::Storage, 1, Purpose::Read(GroupId(0)), None);
         assert!(world.said(3).starts_with("storage-2, storage-3, which are down"), "{}", world.said(3));
-        world.0.learn(&map(2, 4));
+        world.missing_nodes.clear();
         assert_eq!(world.said(3), "storage-1, which cannot serve now (too few)");
         world.end(4, Role::Storage, 1, change, None);
         assert_eq!(world.said(4), "");

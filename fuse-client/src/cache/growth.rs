@@ -32,16 +32,23 @@ struct File {
     /// The last reply that changed those, until it is known to be applied.
     new_permissions: Option<Delivery>,
     /// The size in the last attribute reply, and when that was sent.
-    replied: Option<(u64, Instant)>,
+    replied: Option<SentSize>,
     /// The size of the last notification, and when the last one was sent that no reply caused.
-    raised: Option<(u64, Instant)>,
+    raised: Option<SentSize>,
     /// When the last reply to `SETATTR` was sent.
     resized: Option<Instant>,
 }
 
+/// A size that the kernel was told, and when.
+#[derive(Clone, Copy)]
+struct SentSize {
+    size: u64,
+    at: Instant,
+}
+
 /// A size that was sent so lately that its message and another may overtake each other.
-fn if_recent(sent: Option<(u64, Instant)>) -> Option<u64> {
-    sent.filter(|(_, at)| at.elapsed() < APPLY_TIME_MAX).map(|(size, _)| size)
+fn if_recent(sent: Option<SentSize>) -> Option<u64> {
+    sent.filter(|sent| sent.at.elapsed() < APPLY_TIME_MAX).map(|sent| sent.size)
 }
 
 /// Why the mount raises a size.
@@ -101,7 +108,7 @@ impl Growth {
             table.postponed.remove(&attributes.inode);
         }
         let Some(file) = table.files.get_mut(&attributes.inode) else { return false };
-        file.replied = Some((attributes.size, Instant::now()));
+        file.replied = Some(SentSize { size: attributes.size, at: Instant::now() });
         if file.permissions.replace(permissions(attributes)) != file.permissions {
             file.new_permissions = Some(Delivery::to(thread));
             return false;
@@ -147,9 +154,9 @@ impl Growth {
         }
         let size = size.max(if_recent(file.replied).unwrap_or(0));
         file.raised = match cause {
-            Cause::Growth => Some((size, Instant::now())),
+            Cause::Growth => Some(SentSize { size, at: Instant::now() }),
             // Otherwise a program that writes and calls `fstat` by turns would cause notifications for ever.
-            Cause::Reply => file.raised.map(|(_, at)| (size, at)),
+            Cause::Reply => file.raised.map(|raised| SentSize { size, ..raised }),
         };
         Some(size)
     }
@@ -318,7 +325,7 @@ mod tests {
         let growth = Growth::default();
         growth.opened(1, A, Some(&file(0, 0o644)));
         let long_ago = Instant::now().checked_sub(APPLY_TIME_MAX).expect("the clock has run that long");
-        growth.0.lock().files.get_mut(&A).expect("open").raised = Some((10, long_ago));
+        growth.0.lock().files.get_mut(&A).expect("open").raised = Some(SentSize { size: 10, at: long_ago });
         assert_eq!(growth.raises(A, 20, Instant::now(), Cause::Reply), Some(20));
         assert!(!growth.replies(&file(30, 0o644), 0));
     }

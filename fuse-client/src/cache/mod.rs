@@ -83,7 +83,7 @@ pub struct Pass<'a> {
     volume: &'a dyn Volume,
     _stopped: RwLockReadGuard<'a, bool>,
     /// What is left of the volume lease.
-    alone: Duration,
+    volume_lease_left: Duration,
 }
 
 /// Guard for an in-flight request, which defers background drops of the file's pages.
@@ -169,8 +169,8 @@ impl Cache {
     /// Begins a reply.
     pub fn pass<'a>(self: &'a Arc<Self>, volume: &'a dyn Volume) -> Pass<'a> {
         let stopped = self.stopped.read();
-        let alone = if *stopped { Duration::ZERO } else { volume.cache_ttl().min(TIMEOUT_MAX) };
-        Pass { cache: self, volume, _stopped: stopped, alone }
+        let volume_lease_left = if *stopped { Duration::ZERO } else { volume.cache_ttl().min(TIMEOUT_MAX) };
+        Pass { cache: self, volume, _stopped: stopped, volume_lease_left }
     }
 
     /// Subtracts lookups that the kernel has forgotten.
@@ -629,14 +629,14 @@ impl Cache {
 
 impl Pass<'_> {
     /// Whether the mount has the volume lease.
-    fn is_alone(&self) -> bool {
-        !self.alone.is_zero()
+    fn has_volume_lease(&self) -> bool {
+        !self.volume_lease_left.is_zero()
     }
 
     /// How long a lease covers these attributes.
     fn leased_for(&self, attributes: &Attributes) -> Duration {
         match self.cache.kernel() {
-            _ if self.is_alone() => self.alone,
+            _ if self.has_volume_lease() => self.volume_lease_left,
             Some(_) => self.volume.leased_for(attributes).min(TIMEOUT_MAX),
             None => Duration::ZERO,
         }
@@ -671,9 +671,9 @@ impl Pass<'_> {
     /// Records a name that is about to be sent for `inode`, or as absent, and returns its timeout. `revalidated_by` is
     /// the caller of a lookup that may not hold the directory's lock.
     pub fn name(&self, place: &Place, inode: Option<InodeId>, revalidated_by: Option<u32>) -> Duration {
-        let (valid, under) = match (self.is_alone(), self.cache.kernel().map(|kernel| kernel.expires_names())) {
-            (true, Some(false)) => (self.alone.min(UNEXPIRABLE_NAME_TIMEOUT), Under::Volume),
-            (true, _) => (self.alone, Under::Volume),
+        let (valid, under) = match (self.has_volume_lease(), self.cache.kernel().map(|kernel| kernel.expires_names())) {
+            (true, Some(false)) => (self.volume_lease_left.min(UNEXPIRABLE_NAME_TIMEOUT), Under::Volume),
+            (true, _) => (self.volume_lease_left, Under::Volume),
             (false, Some(true)) => match self.volume.leased_name(place.parent, &place.name) {
                 Some((known, left)) if known == inode => {
                     let most = if self.cache.callers.are_visible() { LEASE_TTL } else { BLIND_TIMEOUT };
@@ -694,8 +694,8 @@ impl Pass<'_> {
         if from.parent != to.parent {
             self.cache.directories.renames_across();
         }
-        if self.is_alone() {
-            return self.cache.names.moved_alone(to.parent, to.name.as_bytes(), TIMEOUT_MAX);
+        if self.has_volume_lease() {
+            return self.cache.names.moved_under_volume_lease(to.parent, to.name.as_bytes(), TIMEOUT_MAX);
         }
         let leased = self.volume.leased_name(to.parent, &to.name).is_some();
         if self.cache.names.moved(from, to, leased) {
@@ -724,7 +724,7 @@ impl Pass<'_> {
             access == libc::O_WRONLY || self.cache.kernel().is_none_or(|kernel| kernel.maps_direct_files());
         // Otherwise the kernel sends the pieces of such a call at once, and no signal ends its wait for them.
         let wants_direct = flags.cast_signed() & libc::O_DIRECT != 0 && may_bypass;
-        let hints = if writes_back || self.is_alone() {
+        let hints = if writes_back || self.has_volume_lease() {
             let direct = (appends || wants_direct) && !writes_back && !self.volume.is_exclusive();
             let keep_pages = (pages.opened(file.inode) && keep) || writes_back;
             OpenHints { direct, keep_pages, cache_listing: false }

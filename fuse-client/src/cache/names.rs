@@ -224,7 +224,7 @@ impl Names {
     }
 
     /// Records a name that the kernel may cache under the volume lease, whether or not the table is full.
-    pub fn moved_alone(&self, parent: InodeId, name: &[u8], valid: Duration) {
+    pub fn moved_under_volume_lease(&self, parent: InodeId, name: &[u8], valid: Duration) {
         let mut table = self.table.lock();
         let now = Instant::now();
         table.has_room(now);

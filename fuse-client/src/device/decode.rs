@@ -52,6 +52,13 @@ impl<'a> Cursor<'a> {
         Some(u32::from_ne_bytes(self.take(4)?.try_into().ok()?))
     }
 
+    /// Reads a `u32`, and skips the padding after it.
+    fn padded_u32(&mut self) -> Option<u32> {
+        let value = self.u32()?;
+        self.take(4)?;
+        Some(value)
+    }
+
     fn u64(&mut self) -> Option<u64> {
         Some(u64::from_ne_bytes(self.take(8)?.try_into().ok()?))
     }
@@ -93,8 +100,10 @@ pub struct Init {
 /// Reads the body of an INIT request.
 pub fn init(bytes: &[u8]) -> Option<Init> {
     let mut cursor = Cursor(bytes.get(abi::IN_HEADER_BYTES..)?);
-    let (major, minor) = (cursor.u32()?, cursor.u32()?);
-    let (readahead, low) = (cursor.u32()?, cursor.u32()?);
+    let major = cursor.u32()?;
+    let minor = cursor.u32()?;
+    let readahead = cursor.u32()?;
+    let low = cursor.u32()?;
     let high = if u64::from(low) & abi::init::INIT_EXT != 0 { cursor.u32()? } else { 0 };
     Some(Init { major, minor, readahead, offered: u64::from(high) << 32 | u64::from(low) })
 }
@@ -125,18 +134,22 @@ fn operation<'a>(opcode: u32, body: &mut Cursor<'a>, payload: &mut dyn FnMut(&[u
         op::FORGET => Operation::Forget { count: body.u64()? },
         op::BATCH_FORGET => batch_forget(body)?,
         op::GETATTR => {
-            let (flags, _, handle) = (body.u32()?, body.u32()?, body.u64()?);
+            let flags = body.padded_u32()?;
+            let handle = body.u64()?;
             Operation::GetAttributes { handle: (flags & abi::GETATTR_HANDLE != 0).then_some(handle) }
         }
         op::SETATTR => Operation::SetAttributes(new_attributes(body)?),
         op::READLINK => Operation::ReadLink,
         op::SYMLINK => Operation::Symlink { name: body.name()?, target: body.name()? },
         op::MKNOD => {
-            let (mode, rdev, umask, _) = (body.u32()?, body.u32()?, body.u32()?, body.u32()?);
+            let mode = body.u32()?;
+            let rdev = body.u32()?;
+            let umask = body.padded_u32()?;
             Operation::MakeNode { name: body.name()?, mode, umask, rdev }
         }
         op::MKDIR => {
-            let (mode, umask) = (body.u32()?, body.u32()?);
+            let mode = body.u32()?;
+            let umask = body.u32()?;
             Operation::MakeDirectory { name: body.name()?, mode, umask }
         }
         op::UNLINK => Operation::Unlink { name: body.name()? },
@@ -149,7 +162,7 @@ fn operation<'a>(opcode: u32, body: &mut Cursor<'a>, payload: &mut dyn FnMut(&[u
         op::ACCESS => Operation::Access { mask: body.u32()? },
         op::INTERRUPT => Operation::Interrupt { unique: body.u64()? },
         op::GETXATTR => {
-            let (size, _) = (body.u32()?, body.u32()?);
+            let size = body.padded_u32()?;
             Operation::GetXattr { name: body.name()?, size }
         }
         op::LISTXATTR => Operation::ListXattrs { size: body.u32()? },
@@ -166,24 +179,38 @@ fn file_operation<'a>(
 ) -> Option<Operation<'a>> {
     Some(match opcode {
         op::OPEN => {
-            let (flags, _how) = (body.u32()?, body.u32()?);
+            let flags = body.u32()?;
+            let _how = body.u32()?;
             Operation::Open { flags }
         }
         op::CREATE => {
-            let (flags, mode, umask, _how) = (body.u32()?, body.u32()?, body.u32()?, body.u32()?);
+            let flags = body.u32()?;
+            let mode = body.u32()?;
+            let umask = body.u32()?;
+            let _how = body.u32()?;
             Operation::Create { name: body.name()?, mode, umask, flags }
         }
         op::TMPFILE => {
-            let (flags, mode, umask, _how) = (body.u32()?, body.u32()?, body.u32()?, body.u32()?);
+            let flags = body.u32()?;
+            let mode = body.u32()?;
+            let umask = body.u32()?;
+            let _how = body.u32()?;
             Operation::CreateUnnamed { mode, umask, flags }
         }
         op::STATX => {
-            let (_how, _, _handle, _flags, _mask) = (body.u32()?, body.u32()?, body.u64()?, body.u32()?, body.u32()?);
+            let _how = body.padded_u32()?;
+            let _handle = body.u64()?;
+            let _flags = body.u32()?;
+            let _mask = body.u32()?;
             Operation::GetAllAttributes
         }
         op::READ | op::READDIR | op::READDIRPLUS => {
-            let (handle, offset, size, how) = (body.u64()?, body.u64()?, body.u32()?, body.u32()?);
-            let (_owner, flags) = (body.u64()?, body.u32()?);
+            let handle = body.u64()?;
+            let offset = body.u64()?;
+            let size = body.u32()?;
+            let how = body.u32()?;
+            let _owner = body.u64()?;
+            let flags = body.u32()?;
             match opcode {
                 op::READ => Operation::Read { handle, offset, size, flags, fills: how & abi::IO_LOCK_OWNER == 0 },
                 _ => Operation::ReadDirectory { handle, offset, size, plus: opcode == op::READDIRPLUS },
@@ -193,12 +220,15 @@ fn file_operation<'a>(
         op::RELEASE => Operation::Release { handle: body.u64()? },
         op::RELEASEDIR => Operation::ReleaseDirectory { handle: body.u64()? },
         op::FLUSH => {
-            let (handle, _, owner) = (body.u64()?, body.u64()?, body.u64()?);
+            let handle = body.u64()?;
+            let _unused = body.u64()?;
+            let owner = body.u64()?;
             Operation::Flush { handle, owner }
         }
         op::GETLK | op::SETLK | op::SETLKW => lock(opcode, body)?,
         op::FSYNC | op::FSYNCDIR => {
-            let (handle, how) = (body.u64()?, body.u32()?);
+            let handle = body.u64()?;
+            let how = body.u32()?;
             let data_only = how & abi::FSYNC_DATA_ONLY != 0;
             match opcode {
                 op::FSYNC => Operation::Fsync { handle, data_only },
@@ -207,7 +237,9 @@ fn file_operation<'a>(
         }
         op::OPENDIR => Operation::OpenDirectory { flags: body.u32()? },
         op::FALLOCATE => {
-            let (handle, offset, length) = (body.u64()?, body.u64()?, body.u64()?);
+            let handle = body.u64()?;
+            let offset = body.u64()?;
+            let length = body.u64()?;
             Operation::Allocate { handle, offset, length, mode: body.u32()? }
         }
         op::LSEEK => Operation::Seek { handle: body.u64()?, offset: body.u64()?, whence: body.u32()? },
@@ -227,8 +259,12 @@ fn write_operation<'a>(
     body: &mut Cursor<'a>,
     data: impl FnOnce(&mut Cursor<'a>, usize) -> Option<Bytes>,
 ) -> Option<Operation<'static>> {
-    let (handle, offset, size, how) = (body.u64()?, body.u64()?, body.u32()?, body.u32()?);
-    let (_owner, flags, _) = (body.u64()?, body.u32()?, body.u32()?);
+    let handle = body.u64()?;
+    let offset = body.u64()?;
+    let size = body.u32()?;
+    let how = body.u32()?;
+    let _owner = body.u64()?;
+    let flags = body.padded_u32()?;
     let data = data(body, size as usize)?;
     let from_cache = how & abi::WRITE_FROM_CACHE != 0;
     let kill_set_ids = how & abi::WRITE_KILL_SET_IDS != 0;
@@ -237,15 +273,20 @@ fn write_operation<'a>(
 }
 
 fn set_xattr<'a>(body: &mut Cursor<'a>, long: bool) -> Option<Operation<'a>> {
-    let (size, flags) = (body.u32()?, body.u32()?);
-    let how = if long { (body.u32()?, body.u32()?).0 } else { 0 };
+    let size = body.u32()?;
+    let flags = body.u32()?;
+    let how = if long { body.padded_u32()? } else { 0 };
     let clear_set_group_id = how & abi::SETXATTR_KILL_SET_GROUP_ID != 0;
     Some(Operation::SetXattr { name: body.name()?, value: body.take(size as usize)?, flags, clear_set_group_id })
 }
 
 fn lock<'a>(opcode: u32, body: &mut Cursor<'a>) -> Option<Operation<'a>> {
-    let (handle, owner) = (body.u64()?, body.u64()?);
-    let (start, end, kind, pid) = (body.u64()?, body.u64()?, body.u32()?, body.u32()?);
+    let handle = body.u64()?;
+    let owner = body.u64()?;
+    let start = body.u64()?;
+    let end = body.u64()?;
+    let kind = body.u32()?;
+    let pid = body.u32()?;
     let space = if body.u32()? & abi::LOCK_IS_FLOCK != 0 { LockSpace::Whole } else { LockSpace::Range };
     let kind = match i32::try_from(kind).ok()? {
         libc::F_RDLCK => Some(LockKind::Shared),
@@ -261,7 +302,7 @@ fn lock<'a>(opcode: u32, body: &mut Cursor<'a>) -> Option<Operation<'a>> {
 }
 
 fn batch_forget<'a>(body: &mut Cursor<'a>) -> Option<Operation<'a>> {
-    let (count, _) = (body.u32()?, body.u32()?);
+    let count = body.padded_u32()?;
     let mut forgotten = Vec::with_capacity(count.min(4096) as usize);
     for _ in 0..count {
         forgotten.push((InodeId(body.u64()?), body.u64()?));
@@ -271,16 +312,24 @@ fn batch_forget<'a>(body: &mut Cursor<'a>) -> Option<Operation<'a>> {
 
 fn rename<'a>(opcode: u32, body: &mut Cursor<'a>) -> Option<Operation<'a>> {
     let to_parent = InodeId(body.u64()?);
-    let flags = if opcode == op::RENAME2 { (body.u32()?, body.u32()?).0 } else { 0 };
+    let flags = if opcode == op::RENAME2 { body.padded_u32()? } else { 0 };
     Some(Operation::Rename { name: body.name()?, to_parent, to_name: body.name()?, flags })
 }
 
 fn new_attributes(body: &mut Cursor<'_>) -> Option<NewAttributes> {
-    let (valid, _) = (body.u32()?, body.u32()?);
-    let (handle, size, _owner) = (body.u64()?, body.u64()?, body.u64()?);
-    let (atime, mtime, ctime) = (body.u64()?, body.u64()?, body.u64()?);
-    let (atime_nanos, mtime_nanos, ctime_nanos) = (body.u32()?, body.u32()?, body.u32()?);
-    let (mode, _, uid, gid) = (body.u32()?, body.u32()?, body.u32()?, body.u32()?);
+    let valid = body.padded_u32()?;
+    let handle = body.u64()?;
+    let size = body.u64()?;
+    let _owner = body.u64()?;
+    let atime = body.u64()?;
+    let mtime = body.u64()?;
+    let ctime = body.u64()?;
+    let atime_nanos = body.u32()?;
+    let mtime_nanos = body.u32()?;
+    let ctime_nanos = body.u32()?;
+    let mode = body.padded_u32()?;
+    let uid = body.u32()?;
+    let gid = body.u32()?;
     let has = |bit: u32| valid & bit != 0;
     let time = |present: u32, now: u32, seconds: u64, nanos: u32| {
         has(present).then(|| if has(now) { SetTime::Now } else { SetTime::At(timestamp(seconds, nanos)) })

@@ -41,7 +41,8 @@ pub trait Transport: Debug + Send + Sync + Sized + 'static {
     fn send_message(&self, unique: u64, error: i32, body: &[u8], data: &[bytes::Bytes]) -> Result<(), Errno> {
         let data_bytes: usize = data.iter().map(bytes::Bytes::len).sum();
         let header = encode::header(unique, error, body.len() + data_bytes);
-        let (header, body) = (IoSlice::new(&header), IoSlice::new(body));
+        let header = IoSlice::new(&header);
+        let body = IoSlice::new(body);
         if data.is_empty() {
             return self.send(&[header, body]);
         }

@@ -1,4 +1,4 @@
-//! `fallocate(2)`. Except when it punches a hole, it first checks the free space and sets it aside. So a refusal
+//! `fallocate(2)`. Except when it punches a hole, it first checks the free space and preallocates it. So a refusal
 //! changes no byte.
 
 use super::calls::{Calls, unexpected};
@@ -30,7 +30,7 @@ pub(super) struct Allocate {
     pub mode: u32,
 }
 
-/// A valid request, and the call that changes the file, unless the request only sets space aside.
+/// A valid request, and the call that changes the file, unless the request only preallocates.
 struct Plan {
     request: Allocate,
     change: Option<Call>,
@@ -94,7 +94,7 @@ impl Allocations {
             _ => (offset + length).saturating_sub(offset.max(file.size.next_multiple_of(BLOCK_BYTES))),
         };
         if new == 0 && !file.awaits_recount() {
-            return self.set_aside(reply, plan);
+            return self.preallocate(reply, plan);
         }
         let this = self.clone();
         self.calls.ask(reply, Call::StatVolume, move |reply, answered| {
@@ -107,7 +107,7 @@ impl Allocations {
                         HoleSearch { at: offset, end: offset + length - new, room: usage.bytes_available - new };
                     this.check_holes(reply, plan, search);
                 }
-                None => this.set_aside(reply, plan),
+                None => this.preallocate(reply, plan),
             }
         });
     }
@@ -117,7 +117,7 @@ impl Allocations {
     fn check_holes(self: &Arc<Self>, reply: Reply, plan: Plan, search: HoleSearch) {
         let HoleSearch { at, end, room } = search;
         if end.saturating_sub(at) <= room {
-            return self.set_aside(reply, plan);
+            return self.preallocate(reply, plan);
         }
         let call = Call::Seek { handle: plan.request.handle, offset: at, seek: Seek::Data };
         let this = self.clone();
@@ -145,7 +145,7 @@ impl Allocations {
         });
     }
 
-    fn set_aside(self: &Arc<Self>, reply: Reply, plan: Plan) {
+    fn preallocate(self: &Arc<Self>, reply: Reply, plan: Plan) {
         let Allocate { handle, offset, length, .. } = plan.request;
         let this = self.clone();
         self.calls

@@ -223,7 +223,9 @@ fn surely_may_open(open: &OpenOrCreate, parent: &Attributes, file: &Attributes) 
     let reads = flags & libc::O_ACCMODE != libc::O_WRONLY;
     let writes = open.mode.write || flags & libc::O_TRUNC != 0;
     let needed = if reads { READ } else { 0 } | if writes { WRITE } else { 0 };
-    let (owner, group, others) = (file.mode >> 6, file.mode >> 3, file.mode);
+    let owner = file.mode >> 6;
+    let group = file.mode >> 3;
+    let others = file.mode;
     let granted = if open.caller.uid == file.uid {
         owner
     } else if parent.mode & STICKY != 0 || flags & libc::O_NOATIME != 0 || file.xattrs {

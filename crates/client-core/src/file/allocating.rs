@@ -1,4 +1,4 @@
-//! The progress of one call that sets space aside. Storage is asked for a few chunks at a time, in order.
+//! The progress of one call that preallocates space. Storage is asked for a few chunks at a time, in order.
 
 use crate::call::CallId;
 use crate::error::ClientError;
@@ -73,7 +73,7 @@ impl Allocating {
         self.in_flight > 0
     }
 
-    /// The blocks that were counted for this call, from the first that storage has not set aside.
+    /// The blocks that were counted for this call, from the first that storage has not preallocated.
     pub fn unused(&self) -> Vec<ByteRange> {
         let from = self.failure.as_ref().map_or(self.next, |(first, _)| *first);
         let rest = ByteRange::new(from, u64::MAX).inner();

@@ -115,6 +115,11 @@ impl Buffer {
         self.queue.front().map(|(_, call)| call)
     }
 
+    /// The calls that wait for memory or space, oldest first.
+    pub fn waiting(&self) -> impl DoubleEndedIterator<Item = CallId> {
+        self.queue.iter().map(|(id, _)| *id)
+    }
+
     pub fn enqueue(&mut self, files: &mut Files, id: CallId, call: Call) {
         self.queue.push_back((id, call));
         self.signal_pressure(files);

@@ -44,11 +44,19 @@ pub(crate) enum Change {
     },
     Zero(Zeroing),
     Allocate(Allocating),
-    /// The second half of a call that has punched a hole, or has failed to set space aside.
+    /// The second half of a call that has punched a hole, or has failed to preallocate.
     Free(Vec<ByteRange>),
 }
 
 impl Change {
+    fn call(&self) -> Option<CallId> {
+        match self {
+            Self::Set { id, .. } | Self::Zero(Zeroing { id, .. }) => Some(*id),
+            Self::Allocate(allocating) => Some(allocating.id()),
+            Self::Free(_) => None,
+        }
+    }
+
     pub fn touches_data(&self) -> bool {
         !matches!(self, Self::Set { set: SetAttributes { size: None, .. }, .. })
     }
@@ -198,11 +206,19 @@ impl OpQueue {
         self.allocating.take_if(|allocating| !allocating.is_waiting()).inspect(|_| self.current = None)
     }
 
-    /// The bytes that unfinished calls may set aside.
+    /// The bytes that unfinished calls may preallocate.
     pub fn allocating_bytes(&self) -> u64 {
         let waiting =
             self.changes.iter().filter_map(|change| if let Change::Allocate(of) = change { Some(of) } else { None });
         waiting.chain(self.allocating.as_deref()).fold(0, |sum, of| of.range().outer().bytes().saturating_add(sum))
+    }
+
+    /// The calls whose changes are being made or wait for their turn, and then the waiting appends.
+    pub fn calls(&self) -> impl DoubleEndedIterator<Item = CallId> {
+        let surveying = self.survey.iter().map(|survey| survey.id());
+        let allocating = self.allocating.iter().map(|allocating| allocating.id());
+        let appends = self.appends.iter().map(|(id, _)| *id);
+        surveying.chain(allocating).chain(self.changes.iter().filter_map(Change::call)).chain(appends)
     }
 
     pub fn is_about_to_free(&self) -> bool {

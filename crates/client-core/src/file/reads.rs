@@ -179,6 +179,12 @@ impl Reads {
         self.reads.iter().filter(|(_, read)| matches(read.inode)).map(|(number, _)| *number).collect()
     }
 
+    /// The calls that wait for a fetch, oldest first.
+    pub fn waiting_for(&self, fetch: u64) -> impl DoubleEndedIterator<Item = CallId> {
+        let waiting = self.fetches.get(&fetch).into_iter().flat_map(|fetch| &fetch.waiting);
+        waiting.filter_map(|(read, ..)| self.reads.get(read)).map(|read| read.id)
+    }
+
     pub fn fetch_mut(&mut self, number: u64) -> Option<&mut Fetch> {
         self.fetches.get_mut(&number)
     }

@@ -216,6 +216,10 @@ impl Seeks {
         self.last_number
     }
 
+    pub fn get(&self, number: u64) -> Option<&Search> {
+        self.searches.get(&number)
+    }
+
     pub fn get_mut(&mut self, number: u64) -> Option<&mut Search> {
         self.searches.get_mut(&number)
     }

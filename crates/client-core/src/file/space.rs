@@ -96,14 +96,14 @@ impl Need {
 
 /// Running totals of bytes.
 #[derive(Default)]
-struct Grant {
+struct SpaceGrant {
     charged: u128,
     granted: u128,
     /// Beyond this, the mount asks again.
     low: u128,
 }
 
-impl Grant {
+impl SpaceGrant {
     fn left(&self) -> u64 {
         u64::try_from(self.granted.saturating_sub(self.charged)).unwrap_or(u64::MAX)
     }
@@ -135,12 +135,12 @@ struct Query {
 pub(crate) struct Space {
     pub reclaim: Reclaim,
     is_exclusive: bool,
-    volume: Grant,
+    volume: SpaceGrant,
     /// The cache epoch for which `volume` holds.
     volume_epoch: u64,
     /// The last answer showed a limit.
     is_limited: bool,
-    pool: Grant,
+    pool: SpaceGrant,
     is_pool_low: bool,
     filling: Filling,
     /// The end of each file's writes that were acknowledged on the strength of `volume`.
@@ -285,6 +285,11 @@ impl Space {
 
     pub fn has_closers(&self, inode: InodeId) -> bool {
         self.closers.contains_key(&inode)
+    }
+
+    /// The closes of a file that wait, oldest first.
+    pub fn closers(&self, inode: InodeId) -> impl DoubleEndedIterator<Item = CallId> {
+        self.closers.get(&inode).into_iter().flatten().map(|closer| closer.id)
     }
 
     pub fn add_closer(&mut self, id: CallId, handle: HandleId, file: &File) {

@@ -56,6 +56,11 @@ impl Survey {
         (Self { zeroing, generation, open: questions.len(), found: Ok(BTreeSet::new()) }, questions)
     }
 
+    /// The call that waits for it.
+    pub fn id(&self) -> CallId {
+        self.zeroing.id
+    }
+
     /// The generation that is surveyed.
     pub fn generation(&self) -> Generation {
         self.generation

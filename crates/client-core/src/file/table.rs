@@ -22,10 +22,9 @@ use crate::sink::{Calls, Sink};
 use bytes::Bytes;
 use holdfast_types::size::KIB;
 use holdfast_types::{InodeId, Instant, LogIndex};
-use holdfast_wire::async_ops::Staged;
 use holdfast_wire::chunk::ByteRange;
 use holdfast_wire::lease::Rights;
-use holdfast_wire::namespace::Attributes;
+use holdfast_wire::namespace::{Attributes, Staged};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most files that one `fsync` flushes ahead, and the most dirty bytes of each. By eye.

@@ -35,7 +35,7 @@ struct Streak {
 
 /// Recent waits, and the leases to ask for.
 #[derive(Debug, Default)]
-pub(crate) struct Demand {
+pub(crate) struct LeaseDemand {
     streaks: BTreeMap<(InodeId, Wait), Streak>,
     wanted: BTreeSet<InodeId>,
     /// The order in which they were wanted. Some may have been refused since.
@@ -43,7 +43,7 @@ pub(crate) struct Demand {
     in_flight: BTreeSet<InodeId>,
 }
 
-impl Demand {
+impl LeaseDemand {
     /// Counts a wait. Returns how many there were in a row, or 0 during a pause.
     pub fn waited(&mut self, inode: InodeId, wait: Wait, now: Instant) -> u32 {
         let streak = self.streaks.entry((inode, wait)).or_default();
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn a_streak_ends_after_a_gap_and_pauses_after_a_refusal() {
         let inode = InodeId(5);
-        let mut demand = Demand::default();
+        let mut demand = LeaseDemand::default();
         let at = |ms| Instant(0) + Duration::from_millis(ms);
         let counts = [0, 900, 2000, 2100].map(|ms| demand.waited(inode, Wait::Unleased, at(ms)));
         assert_eq!(counts, [1, 2, 1, 2]);
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn a_lease_that_does_not_fit_the_next_request_stays_wanted() {
         let late = InodeId(2);
-        let mut demand = Demand::default();
+        let mut demand = LeaseDemand::default();
         demand.want((10..).map(InodeId).take(BATCH_MAX));
         demand.want([late]);
         assert_eq!(demand.next_request(|_| true).map(|inodes| inodes.len()), Some(BATCH_MAX));

@@ -1,6 +1,7 @@
-//! The table of the mount's leases, which alone says what the mount may do without a message.
+//! The table of the leases that the log records, and the expiry of the read leases. Which inodes have a read lease is
+//! not in the table: the name cache has exactly those.
 //!
-//! A caller names the rights that it needs, and never the kind of lease that gives them. It asks in one of three ways:
+//! The step of a call names the rights that it needs, whichever lease gives them. It asks in one of three ways:
 //!
 //! | question | true | needed to |
 //! | --- | --- | --- |
@@ -10,13 +11,15 @@
 //!
 //! Expiry guards only reads from the caches. Fences guard writes.
 //!
+//! A step that must not race with the end of a lease also asks how far that is, as with [`Leases::is_releasing`].
+//!
 //! Invariants:
 //! * The leader's record covers every right in this table. It may list more: the leader recalls those like any other,
 //!   and they pass through here without rights.
 //! * A grant on an inode counts only if the log has it after the inode's last release, and no release is pending.
 //! * While the table has the volume lease, no lease on an inode has rights.
 
-use super::demand::Demand;
+use super::demand::LeaseDemand;
 use super::read::ReadLeases;
 use super::state::{Lease, Released, State, WhenRecalled};
 use super::uses::Uses;
@@ -91,6 +94,11 @@ impl Leases {
         self.covering(scope).is_some_and(|lease| {
             lease.rights.has(rights) && (lease.state != State::Releasing || lease.scope == Scope::Volume)
         })
+    }
+
+    /// Whether a release in flight returns `rights` on all inodes at once.
+    pub fn is_returning(&self, rights: Rights) -> bool {
+        self.volume.is_some_and(|lease| lease.state == State::Releasing && lease.rights.has(rights))
     }
 
     /// Whether other sessions may be writing to a file.
@@ -187,8 +195,23 @@ impl Leases {
         self.get(inode).filter(|lease| lease.rights.has(rights) && lease.state != State::Releasing)
     }
 
+    /// Whether an inode has a lease of its own that is neither recalled nor given up.
+    pub fn is_held(&self, inode: InodeId) -> bool {
+        self.is(inode, State::Held)
+    }
+
+    /// Whether the mount is committing what it has buffered under an inode's own lease.
+    pub fn is_draining(&self, inode: InodeId) -> bool {
+        self.is(inode, State::Draining)
+    }
+
+    /// Whether the release of an inode's own lease is in flight, so that other hosts may already change the inode.
+    pub fn is_releasing(&self, inode: InodeId) -> bool {
+        self.is(inode, State::Releasing)
+    }
+
     /// Whether exactly this scope has a lease with rights in this state.
-    pub fn is(&self, scope: impl Into<Scope>, state: State) -> bool {
+    fn is(&self, scope: impl Into<Scope>, state: State) -> bool {
         self.get(scope).is_some_and(|lease| lease.state == state && lease.rights != Rights::NONE)
     }
 
@@ -455,6 +478,11 @@ impl Leases {
         self.covers(Scope::Volume, Rights::CHANGE) || self.inode_count() < WRITE_LEASES_MAX
     }
 
+    /// Gives a new inode the write lease of its directory.
+    pub fn inherit(&mut self, inode: InodeId, now: Instant) {
+        self.grant(Grant { scope: Scope::Inode(inode), rights: Rights::WRITE, seq: 0 }, now);
+    }
+
     /// Whether an inode's write lease would add rights, and the table has space for it.
     pub fn would_gain(&self, inode: InodeId) -> bool {
         let is_weaker = |lease: Lease| lease.state == State::Held && lease.rights != Rights::WRITE;
@@ -472,7 +500,7 @@ impl Leases {
         lease.is_some_and(|lease| lease.state == State::Held && (!is_directory || now.since(lease.used) >= SWEEP))
     }
 
-    pub fn schedule_sweep(&mut self, sink: &mut Sink, demand: &Demand) {
+    pub fn schedule_sweep(&mut self, sink: &mut Sink, demand: &LeaseDemand) {
         if !(self.is_sweep_set || (self.is_at_rest() && demand.is_at_rest())) {
             self.is_sweep_set = true;
             sink.timer_in(SWEEP, Timer::Leases);

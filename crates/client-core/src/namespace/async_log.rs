@@ -27,9 +27,20 @@ const NUMBERS_PAUSE: Duration = Duration::from_secs(1);
 
 struct Entry {
     number: u64,
+    /// `None`: a previous worker or session has answered it.
+    call: Option<CallId>,
     change: AsyncOp,
     /// What it changes.
     inodes: Vec<InodeId>,
+}
+
+/// What the commit of a batch has ended.
+pub(crate) struct CommittedBatch {
+    pub batch: Vec<AsyncOp>,
+    /// The inodes that now have no uncommitted operation.
+    pub settled: Vec<InodeId>,
+    /// The index at which the cache's view of them holds.
+    pub at: LogIndex,
 }
 
 /// Inode numbers that are reserved for asynchronous creates. Each stands for quota for one inode.
@@ -109,6 +120,11 @@ impl AsyncLog {
         self.queue.back().is_some_and(|entry| entry.change.inode == inode)
     }
 
+    /// Whether a call has become an operation that is not committed yet.
+    pub fn has_call(&self, id: CallId) -> bool {
+        self.batch.iter().chain(&self.queue).rev().any(|entry| entry.call == Some(id))
+    }
+
     pub fn found_limit(&self) -> bool {
         self.found_limit
     }
@@ -123,12 +139,12 @@ impl AsyncLog {
         *self = Self { newest: self.newest, ..Self::default() };
     }
 
-    pub fn push(&mut self, number: u64, change: AsyncOp, inodes: Vec<InodeId>) {
+    pub fn push(&mut self, number: u64, call: Option<CallId>, change: AsyncOp, inodes: Vec<InodeId>) {
         self.newest = number;
         for inode in inodes.iter() {
             self.inodes.add(*inode);
         }
-        self.queue.push_back(Entry { number, change, inodes });
+        self.queue.push_back(Entry { number, call, change, inodes });
     }
 
     // ---- ordering ----
@@ -234,6 +250,11 @@ impl AsyncLog {
         !self.syncs.is_empty()
     }
 
+    /// The syncs that wait for a batch, oldest first.
+    pub fn syncs(&self) -> impl DoubleEndedIterator<Item = CallId> {
+        self.syncs.iter().map(|(_, id, _)| *id)
+    }
+
     /// Whether a request waits for a batch.
     pub fn has_requests(&self) -> bool {
         !self.requests.is_empty()
@@ -265,14 +286,8 @@ impl AsyncLog {
         Some(Mutation::AsyncOps { first, changes: self.batch.iter().map(|entry| entry.change.clone()).collect() })
     }
 
-    /// The batch was applied at `at`. Returns its operations, the inodes that now have none uncommitted, and the index
-    /// at which the cache's view of them holds.
-    pub fn on_commit(
-        &mut self,
-        at: LogIndex,
-        found_limit: Option<bool>,
-        names: &mut NameCache,
-    ) -> (Vec<AsyncOp>, Vec<InodeId>, LogIndex) {
+    /// The batch was applied at `at`.
+    pub fn on_commit(&mut self, at: LogIndex, found_limit: Option<bool>, names: &mut NameCache) -> CommittedBatch {
         self.committed_at = at;
         self.found_limit = found_limit.unwrap_or(self.found_limit);
         let batch = std::mem::take(&mut self.batch);
@@ -289,6 +304,6 @@ impl AsyncLog {
                 settled.extend(self.inodes.remove(inode).then_some(inode));
             }
         }
-        (batch.into_iter().map(|entry| entry.change).collect(), settled, commit.at)
+        CommittedBatch { batch: batch.into_iter().map(|entry| entry.change).collect(), settled, at: commit.at }
     }
 }

@@ -1,6 +1,6 @@
 //! Passes each final answer to the caches, and then to the step that its purpose names.
 
-use super::context::{Context, FileData, Writes};
+use super::context::{Context, FileData, PendingWrites};
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
@@ -321,11 +321,11 @@ fn of_file(
 pub(crate) fn storage(
     cx: &mut Context,
     data: &mut FileData,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     ticket: Ticket,
     result: Result<ChunkReply, Failure>,
 ) -> Result<(), End> {
-    let Writes { space, staging, losses, .. } = writes;
+    let PendingWrites { space, staging, losses, .. } = writes;
     let is_urgent = |purpose: &StoragePurpose| purpose.is_urgent(&cx.leases);
     let done = data.storage.on_answer(&mut cx.sink, cx.metadata.cluster.map(), ticket, result, is_urgent)?;
     chunks::send_due(&mut cx.requester(), data);
@@ -344,8 +344,8 @@ pub(crate) fn storage(
             staging.on_written(inode, generation, result.is_ok(), &mut cx.sink.journal)
         }
         StoragePurpose::Zero(inode) => zero::on_zeroed(&mut cx.sink, data, losses, inode, result.map(drop)),
-        StoragePurpose::SetAside(inode, index) => {
-            blocks::on_set_aside(&mut cx.requester(), data, space, inode, index, result.map(drop))
+        StoragePurpose::Preallocate(inode, index) => {
+            blocks::on_preallocated(&mut cx.requester(), data, space, inode, index, result.map(drop))
         }
         StoragePurpose::Survey(inode, question) => {
             zero::on_allocated(&mut cx.requester(), data, inode, question, result.and_then(allocated))

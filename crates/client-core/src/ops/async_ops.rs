@@ -1,6 +1,6 @@
 //! Answers a change of names or attributes locally, under write leases on all that it changes, and commits it later.
 
-use super::context::{Context, FileData, Writes};
+use super::context::{Context, FileData, PendingWrites};
 use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{cache, stage, sync};
@@ -9,7 +9,7 @@ use crate::effect::Notice;
 use crate::error::ClientError;
 use crate::file::{File, Files, MountLosses};
 use crate::journal::{CachedReply, Counter, Journal};
-use crate::namespace::{Changed, Create, NameCache, Predictor, Staging, learn, provisional};
+use crate::namespace::{Changed, CommittedBatch, Create, NameCache, Predictor, Staging, learn, provisional};
 use crate::recovery_journal::{Key, Kind};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST, created};
@@ -104,12 +104,12 @@ fn enter(
     // At index 0, any later answer of the service about the file is newer.
     let reply = |call| CachedReply::Answered { call, at: LogIndex(0), result: Ok(outcome.clone()) };
     cx.sink.cache_reply(id, provisional(number).0, reply);
-    cx.queue_change(number, change, inodes);
+    cx.queue_change(id, number, change, inodes);
 }
 
 /// Sends the next batch if it is due, or begins the round that stores its files' content.
-pub(super) fn send_batch(cx: &mut Requester<'_>, data: &FileData, writes: &mut Writes) {
-    let Writes { staging, log_linger, pause, .. } = writes;
+pub(super) fn send_batch(cx: &mut Requester<'_>, data: &FileData, writes: &mut PendingWrites) {
+    let PendingWrites { staging, log_linger, pause, .. } = writes;
     if !cx.recovery.may_send_async() || !cx.log.can_send() {
         return;
     }
@@ -157,7 +157,7 @@ pub(super) fn on_committed(
     result: Result<Outcome, ClientError>,
 ) {
     let found_limit = if let Ok(Outcome::AsyncOps { limited, .. }) = result { Some(limited) } else { None };
-    let (batch, settled, at) = cx.log.on_commit(at, found_limit, &mut cx.names);
+    let CommittedBatch { batch, settled, at } = cx.log.on_commit(at, found_limit, &mut cx.names);
     for change in batch.iter().filter(|change| matches!(change.mutation, Mutation::Create { open: Some(_), .. })) {
         if !cx.log.found_limit() {
             cx.names.set_reservation(change.inode, BOUND_FIRST);

@@ -1,7 +1,7 @@
-//! Has a file's blocks counted and freed, and sets space aside for `fallocate(2)`.
+//! Has a file's blocks counted and freed, and preallocates space for `fallocate(2)`.
 //!
 //! ```text
-//! fallocate ──▶ counted against the limit ──▶ set aside chunk by chunk ──storage refuses──▶ the rest is freed again
+//! fallocate ──▶ counted against the limit ──▶ preallocated chunk by chunk ──storage refuses──▶ the rest is freed again
 //! ```
 
 use super::context::FileData;
@@ -122,7 +122,7 @@ pub(super) fn begin(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId, a
     if !cx.sink.calls.is_pending(allocating.id()) {
         files.touch(inode);
     } else if file.base().trim_from.is_some() && !file.is_gone() {
-        // The trim would remove what is set aside.
+        // The trim would remove what is preallocated.
         file.queue.push_front(Change::Allocate(allocating));
         write::await_trim(cx, files, inode);
     } else if file.block_view().has_free_holes() {
@@ -166,10 +166,10 @@ pub(super) fn on_counted(
             file.blocks.on_allocated(request, generation, cuts);
         }
     }
-    set_aside(cx, data, space, inode);
+    preallocate(cx, data, space, inode);
 }
 
-pub(super) fn on_set_aside(
+pub(super) fn on_preallocated(
     cx: &mut Requester<'_>,
     data: &mut FileData,
     space: &mut Space,
@@ -179,18 +179,18 @@ pub(super) fn on_set_aside(
 ) {
     if let Some(allocating) = data.files.touch(inode).and_then(|file| file.queue.allocating()) {
         allocating.on_answer(index, result);
-        set_aside(cx, data, space, inode);
+        preallocate(cx, data, space, inode);
     }
 }
 
 /// Sends the next requests to storage, or answers the call.
-fn set_aside(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, inode: InodeId) {
+fn preallocate(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Space, inode: InodeId) {
     while let Some(file) = data.files.get_mut(inode)
         && let Some(part) = file.queue.allocating().and_then(|allocating| allocating.next_part(&cx.sink.calls))
     {
         let chunk = cx.session.chunk(file.base(), part.index);
         let op = ChunkOp::Allocate { chunk, offset: part.offset, length: part.length };
-        chunks::request(cx, data, inode, part.index, op, Vec::new(), StoragePurpose::SetAside(inode, part.index));
+        chunks::request(cx, data, inode, part.index, op, Vec::new(), StoragePurpose::Preallocate(inode, part.index));
     }
     let Some(file) = data.files.get_mut(inode) else { return };
     let Some(allocating) = file.queue.finish_allocating() else { return };

@@ -5,7 +5,7 @@ use super::purpose::Tagged;
 use super::requester::Requester;
 use crate::error::ClientError;
 use crate::file::{File, Files};
-use crate::lease::{Leases, State};
+use crate::lease::Leases;
 use crate::namespace::{Changes, NameCache, committed, learn};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex};
 use holdfast_wire::lease::{Leased, Rights, Scope};
@@ -31,7 +31,7 @@ pub(super) fn show(leases: &Leases, data: &FileData, attributes: &mut Attributes
 
 /// Whether a request in flight may have outdated what is cached of an inode on a shared volume.
 pub(super) fn is_unsettled(leases: &Leases, changes: &Changes, inode: InodeId) -> bool {
-    changes.touches(inode) || leases.is(inode, State::Releasing)
+    changes.touches(inode) || leases.is_releasing(inode)
 }
 
 /// What the service would say of an inode now, if a read lease tells. No recall announces the end of a trim.

@@ -3,7 +3,7 @@
 //! Invariant, from feature level 3: once `close` has returned, a crash leaves the file as it was at some `close`. It
 //! leaves a new file whole or absent. So `close` waits for the writes, unless one commit or one write brings them all.
 
-use super::context::{Context, FileData, Writes};
+use super::context::{Context, FileData, PendingWrites};
 use super::purpose::{FilePurpose, Purpose};
 use super::requester::Requester;
 use super::{lease, lookup, stage, sync};
@@ -11,14 +11,20 @@ use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
 use crate::file::{Files, MountLosses, Record, Space, Then};
-use crate::lease::{Leases, Session, State};
+use crate::lease::{Leases, Session};
 use crate::rpc::Cluster;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
-use holdfast_wire::lease::Scope;
+use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 
-pub(super) fn flush(cx: &mut Requester<'_>, files: &mut Files, writes: &mut Writes, id: CallId, handle: HandleId) {
+pub(super) fn flush(
+    cx: &mut Requester<'_>,
+    files: &mut Files,
+    writes: &mut PendingWrites,
+    id: CallId,
+    handle: HandleId,
+) {
     let Some((file, mode)) = files.by_handle(handle) else { return cx.sink.fail(id, ClientError::BadHandle) };
     let inode = file.inode();
     if mode.write && cx.config.flush_on_close {
@@ -36,7 +42,7 @@ pub(super) fn flush(cx: &mut Requester<'_>, files: &mut Files, writes: &mut Writ
 fn close_writer(
     cx: &mut Requester<'_>,
     files: &mut Files,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     id: CallId,
     inode: InodeId,
     handle: HandleId,
@@ -78,7 +84,7 @@ fn fills_at_once(config: &Config, files: &mut Files, inode: InodeId) -> bool {
 }
 
 /// Answers the closes whose writes the cluster can no longer refuse.
-pub(super) fn finish_closers(cx: &mut Requester<'_>, files: &mut Files, writes: &mut Writes, inode: InodeId) {
+pub(super) fn finish_closers(cx: &mut Requester<'_>, files: &mut Files, writes: &mut PendingWrites, inode: InodeId) {
     // Writes to a contended file are acknowledged only when they are stored.
     while let Some((id, handle)) =
         writes.space.pop_closer(cx.sink, inode, files.get(inode).filter(|_| !cx.leases.is_contended(inode)))
@@ -96,9 +102,9 @@ fn answer(sink: &mut Sink, files: &mut Files, losses: &mut MountLosses, id: Call
     }
 }
 
-/// A close must not overtake the release of the volume lease, which may list the file as open.
+/// A close must not overtake the release that ends the tracking of opens, which may list the file as open.
 pub(super) fn may_send(session: &Session, leases: &Leases) -> bool {
-    session.is_live() && !leases.is(Scope::Volume, State::Releasing)
+    session.is_live() && !leases.is_returning(Rights::TRACK_OPENS)
 }
 
 /// Tells the service when a file's last writer or last handle is gone, and then forgets the file.

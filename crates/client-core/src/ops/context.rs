@@ -9,7 +9,8 @@
 //! | the [`Context`] | also change the session, the recovery and the leases themselves | their steps, and the routing |
 //!
 //! Likewise, a step that needs one owner of [`FileData`] or [`Sharing`] takes that owner, and one that needs more takes
-//! the group. The owners of [`Writes`] have less in common, so a step takes that group only in place of a long list.
+//! the group. The owners of [`PendingWrites`] have less in common, so a step takes that group only in place of a
+//! long list.
 //!
 //! The groups keep no invariant of their own. Their fields are public so that a step can borrow several at once.
 
@@ -17,7 +18,7 @@ use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::config::Config;
 use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space};
-use crate::lease::{Demand, Leases, Session};
+use crate::lease::{LeaseDemand, Leases, Session};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging};
 use crate::pause::Pause;
@@ -33,7 +34,7 @@ pub(crate) struct Context {
     pub metadata: MetadataRpc<Tagged>,
     pub session: Session,
     pub leases: Leases,
-    pub demand: Demand,
+    pub demand: LeaseDemand,
     pub recovery: Recovery,
     pub resume: Option<Box<Attempt>>,
     pub names: NameCache,
@@ -48,7 +49,7 @@ impl Context {
             metadata: MetadataRpc::new(&config),
             session: Session::default(),
             leases: Leases::new(config.bugs),
-            demand: Demand::default(),
+            demand: LeaseDemand::default(),
             recovery: Recovery::default(),
             resume: None,
             names: NameCache::new(config.metadata_cache_entries),
@@ -92,7 +93,7 @@ impl FileData {
 
 /// What follows from answering a change before it is committed: the space that it needs, the batch that commits it,
 /// the pause that waits for it, and the report if it is lost.
-pub(crate) struct Writes {
+pub(crate) struct PendingWrites {
     pub space: Space,
     pub staging: Staging,
     pub log_linger: Linger,
@@ -101,7 +102,7 @@ pub(crate) struct Writes {
     pub losses: MountLosses,
 }
 
-impl Writes {
+impl PendingWrites {
     pub fn new(config: &Config) -> Self {
         Self {
             space: Space::new(config.client.exclusive),

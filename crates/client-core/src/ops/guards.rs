@@ -6,7 +6,7 @@
 //!   the guard is recorded in place of the open, so a program that ends within a second costs no commit.
 
 use super::context::Sharing;
-use super::purpose::Purpose;
+use super::purpose::{ExecuteCall, Purpose};
 use super::requester::Requester;
 use super::{cache, open_wait};
 use crate::call::{Call, CallId, HandleId, Reply};
@@ -45,7 +45,7 @@ pub(super) fn execute(cx: &mut Requester<'_>, files: &mut Files, guards: &mut Gu
     if cx.leases.may(inode, Rights::OPEN, cx.now()) || has_no_writers(cx, inode) {
         start_program(cx.sink, files, guards, id, inode, handle);
     } else {
-        send(cx, files, guards, inode, Some(Guard::Program), Some((id, handle)));
+        send(cx, files, guards, inode, Some(Guard::Program), Some(ExecuteCall { id, handle }));
     }
 }
 
@@ -74,7 +74,7 @@ fn send(
     guards: &mut Guards,
     inode: InodeId,
     guard: Option<Guard>,
-    caller: Option<(CallId, HandleId)>,
+    caller: Option<ExecuteCall>,
 ) {
     guards.begin_change(inode);
     // A guard opens the file at the service. The last close must be sent, and must not overtake it.
@@ -109,7 +109,7 @@ pub(super) fn on_answer(
     sharing: &mut Sharing,
     inode: InodeId,
     guard: Option<Guard>,
-    caller: Option<(CallId, HandleId)>,
+    caller: Option<ExecuteCall>,
     result: Result<Outcome, ClientError>,
 ) {
     files.end_open(inode);
@@ -122,7 +122,7 @@ pub(super) fn on_answer(
                 sharing.mappings.clear_stores(inode);
             }
             sharing.guards.on_refused(inode);
-            if let Some((id, handle)) = caller {
+            if let Some(ExecuteCall { id, handle }) = caller {
                 open_wait::begin(cx, id, Call::Execute { handle }, inode, Intent::Execute);
             }
         }
@@ -131,12 +131,12 @@ pub(super) fn on_answer(
             if let Some(file) = files.get_mut(inode).filter(|_| is_recorded) {
                 file.open.note(Record::Yes, false);
             }
-            if let Some((id, handle)) = caller.filter(|(id, _)| cx.sink.calls.is_pending(*id)) {
+            if let Some(ExecuteCall { id, handle }) = caller.filter(|caller| cx.sink.calls.is_pending(caller.id)) {
                 start_program(cx.sink, files, &mut sharing.guards, id, inode, handle);
             }
             sharing.guards.set_recorded(inode, guard);
         }
-        (Err(error), Some((id, _))) => {
+        (Err(error), Some(ExecuteCall { id, .. })) => {
             sharing.guards.on_refused(inode);
             cx.sink.fail(id, error);
         }

@@ -6,7 +6,7 @@ use super::cache;
 use super::context::FileData;
 use crate::config::Config;
 use crate::file::{Files, Mappings};
-use crate::lease::{Leases, State};
+use crate::lease::Leases;
 use crate::namespace::{Changes, Found, NameCache};
 use bytes::Bytes;
 use holdfast_types::{FileName, InodeId, Instant};
@@ -81,7 +81,7 @@ pub(crate) fn page_lease(
     inode: InodeId,
 ) -> PageLease {
     // The answer to a release decides on the pages of a closed file, which nothing can read until then.
-    let is_pending = leases.is(inode, State::Releasing) && !files.is_open(inode);
+    let is_pending = leases.is_releasing(inode) && !files.is_open(inode);
     if mappings.delayed_recall(inode).is_some() {
         // Pages that a mapping fills now must be written back when a lock is released.
         return PageLease::None;
@@ -129,7 +129,7 @@ pub(crate) fn name(
     parent: InodeId,
     name: &FileName,
 ) -> Option<(Option<InodeId>, Duration)> {
-    let is_settled = !leases.is(parent, State::Releasing) && !changes.is_locked(parent, name);
+    let is_settled = !leases.is_releasing(parent) && !changes.is_locked(parent, name);
     let ttl = leases.read_ttl(now).filter(|_| config.expires_kernel_cache && is_settled)?;
     let found = names.entry(parent, name);
     (found != Found::Unknown).then(|| (found.inode(), ttl))

@@ -14,7 +14,7 @@ use crate::compat;
 use crate::config::Config;
 use crate::effect::{Expired, Notice};
 use crate::file::{File, Files, Record, Space};
-use crate::lease::{Phase, Released, State, WhenRecalled};
+use crate::lease::{Phase, Released, WhenRecalled};
 use crate::lock::Locks;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::{InjectedBug, InodeId, LogIndex};
@@ -97,7 +97,6 @@ pub(super) fn drain(cx: &mut Context, data: &mut FileData, scope: Scope, seq: u6
         (Scope::Inode(inode), WhenRecalled::InUse) => {
             if let Some(file) = data.files.touch(inode) {
                 file.set_recalled(true);
-
                 chunks::hurry(&mut cx.requester(), data, inode);
             }
         }
@@ -158,7 +157,7 @@ fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> b
     let bugs = cx.config.bugs;
     match scope {
         // Nothing was buffered under a lease without rights.
-        Scope::Inode(inode) if !cx.leases.is(inode, State::Draining) => true,
+        Scope::Inode(inode) if !cx.leases.is_draining(inode) => true,
         Scope::Inode(inode) => {
             let is_stored = files.get(inode).is_none_or(|file| is_flushed(&cx.config, file));
             (is_stored || bugs.has(InjectedBug::ReturnedBeforeFlush))

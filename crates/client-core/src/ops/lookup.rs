@@ -7,7 +7,7 @@ use super::{cache, prefetch};
 use crate::call::{Call, CallId, Reply};
 use crate::error::ClientError;
 use crate::file::{Files, Space};
-use crate::lease::{Leases, State};
+use crate::lease::Leases;
 use crate::namespace::{Changes, Found, NameCache, Walk};
 use crate::sink::WaitFor;
 use holdfast_types::InodeId;
@@ -80,7 +80,7 @@ fn from_cache(cx: &mut Requester<'_>, query: &Query) -> Option<Result<Outcome, C
     let outcome = match query {
         Query::Lookup { parent, name } => {
             let is_locked = !cx.changes.is_empty() && cx.changes.is_locked(*parent, name);
-            let is_unsettled = is_locked || cx.leases.is(*parent, State::Releasing);
+            let is_unsettled = is_locked || cx.leases.is_releasing(*parent);
             if is_unsettled && !cx.leases.covers(*parent, Rights::EXCLUDE_SESSIONS) {
                 return None;
             }

@@ -14,7 +14,6 @@ use super::requester::Requester;
 use crate::config::Config;
 use crate::effect::Notice;
 use crate::file::{DelayedRecall, File, Files, Guards, Mappings};
-use crate::lease::State;
 use crate::rpc::Cluster;
 use crate::sink::Timer;
 use holdfast_types::{InodeId, Instant};
@@ -146,7 +145,7 @@ fn judge_lock(config: &Config, cluster: &Cluster, files: &Files, sharing: &mut S
 
 /// A file's lease is to be released. Returns whether that must wait until [`advance`] says so.
 pub(super) fn delay_recall(cx: &mut Requester<'_>, files: &Files, mappings: &mut Mappings, inode: InodeId) -> bool {
-    if !cx.config.writes_back_mappings || !cx.leases.is(inode, State::Held) || !has_writers(files, inode) {
+    if !cx.config.writes_back_mappings || !cx.leases.is_held(inode) || !has_writers(files, inode) {
         return false;
     }
     if mappings.delayed_recall(inode).is_none() {
@@ -171,7 +170,7 @@ pub(super) fn advance(cx: &Requester<'_>, files: &Files, sharing: &mut Sharing, 
         return false;
     }
     let recall = sharing.mappings.delayed_recall(inode);
-    let is_held = cx.leases.is(inode, State::Held);
+    let is_held = cx.leases.is_held(inode);
     if !has_writers(files, inode) {
         sharing.mappings.forget(inode);
         return recall.is_some() && is_held;

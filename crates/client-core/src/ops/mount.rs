@@ -1,6 +1,6 @@
 //! The whole state of a mount, which the routing hands out in parts.
 
-use super::context::{Context, FileData, Sharing, Writes};
+use super::context::{Context, FileData, PendingWrites, Sharing};
 use crate::config::Config;
 use crate::file::GrowthWatch;
 use crate::namespace::Walk;
@@ -9,7 +9,7 @@ use holdfast_types::Instant;
 pub(crate) struct Mount {
     pub cx: Context,
     pub data: FileData,
-    pub writes: Writes,
+    pub writes: PendingWrites,
     pub sharing: Sharing,
     pub walk: Walk,
     pub growth: GrowthWatch,
@@ -19,7 +19,7 @@ impl Mount {
     pub fn new(config: Config, now: Instant, seed: u64) -> Self {
         Self {
             data: FileData::new(&config),
-            writes: Writes::new(&config),
+            writes: PendingWrites::new(&config),
             sharing: Sharing::new(&config),
             walk: Walk::default(),
             growth: GrowthWatch::default(),

@@ -8,12 +8,12 @@ use crate::call::{Call, CallId, HandleId, OpenMode, Reopened, Reply};
 use crate::error::ClientError;
 use crate::file::{File, Files, RECORD_AFTER, Record, Space};
 use crate::journal::Counter;
-use crate::lease::{Leases, State};
+use crate::lease::Leases;
 use crate::namespace::Staging;
 use crate::sink::{Timer, WaitFor};
 use holdfast_types::{InodeId, LogIndex};
 use holdfast_wire::guard::Intent;
-use holdfast_wire::lease::{Rights, Scope};
+use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 
@@ -38,7 +38,7 @@ pub(super) fn create(
         let mutation = Mutation::CreateUnnamed { parent, mode, umask, uid, gid };
         return cx.mutate(mutation, Purpose::Create(id, Box::new(call)));
     }
-    if cx.leases.is(Scope::Volume, State::Releasing) && matches!(call, Call::Create { open: Some(_), .. }) {
+    if cx.leases.is_returning(Rights::TRACK_OPENS) && matches!(call, Call::Create { open: Some(_), .. }) {
         // The release does not list the file, and a create that overtook it would not be recorded either.
         return cx.sink.calls.park(WaitFor::VolumeRelease, id, call);
     }

@@ -4,7 +4,7 @@
 
 use super::purpose::Purpose;
 use super::requester::Requester;
-use crate::lease::{Demand, Leases, Wait};
+use crate::lease::{LeaseDemand, Leases, Wait};
 use crate::namespace::{NameCache, Walk};
 use crate::sink::WaitFor;
 use holdfast_types::{InodeId, Instant};
@@ -56,7 +56,7 @@ pub(super) fn listing_for(cx: &mut Requester<'_>, walk: &mut Walk, query: &Query
 /// Whether enough lookups in a row have missed, or are about to, to outweigh a listing.
 fn saves_lookups(
     leases: &Leases,
-    demand: &Demand,
+    demand: &LeaseDemand,
     names: &NameCache,
     now: Instant,
     walk: &Walk,

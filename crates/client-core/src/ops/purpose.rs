@@ -4,7 +4,7 @@ use crate::call::{Call, CallId, HandleId, OpenMode};
 use crate::effect::Reason;
 use crate::file::{Commit, Question};
 use crate::journal::Origin;
-use crate::lease::{Leases, State};
+use crate::lease::Leases;
 use crate::lock::LockCall;
 use crate::namespace::Changed;
 use crate::rpc::Tag;
@@ -27,6 +27,13 @@ pub(crate) struct OpenCall {
     pub id: CallId,
     pub inode: InodeId,
     pub mode: OpenMode,
+}
+
+/// A `Call::Execute`.
+#[derive(Clone, Copy)]
+pub(crate) struct ExecuteCall {
+    pub id: CallId,
+    pub handle: HandleId,
 }
 
 /// Of a request to the metadata service.
@@ -54,7 +61,7 @@ pub(crate) enum Purpose {
     Guard {
         inode: InodeId,
         guard: Option<Guard>,
-        caller: Option<(CallId, HandleId)>,
+        caller: Option<ExecuteCall>,
     },
     /// A file that is open for writing is opened again, which may bring a delegation.
     Reopen(InodeId),
@@ -200,34 +207,11 @@ impl Purpose {
                 | Self::File(_, FilePurpose::AwaitTrim)
         ) || is_recalled(leases, self.file())
     }
-
-    /// The one call that waits for the answer, if the request is made for a single call.
-    fn call(&self) -> Option<CallId> {
-        match *self {
-            Self::Reply(id)
-            | Self::Done(id)
-            | Self::Create(id, _)
-            | Self::OpenCreated(id, _)
-            | Self::Open(OpenCall { id, .. })
-            | Self::AwaitOpen(id, _)
-            | Self::Guard { caller: Some((id, _)), .. }
-            | Self::RenameSource(id, _)
-            | Self::RemovalTarget(id, _)
-            | Self::Remove(id, _)
-            | Self::Truncate(id, _)
-            | Self::Size(id, _)
-            | Self::LockTarget(id, _)
-            | Self::Lock(LockCall { id, .. })
-            | Self::AwaitLock(LockCall { id, .. })
-            | Self::File(_, FilePurpose::Set { id, .. }) => Some(id),
-            _ => None,
-        }
-    }
 }
 
 /// Whether other hosts may be waiting for a file.
 fn is_recalled(leases: &Leases, file: Option<InodeId>) -> bool {
-    file.is_some_and(|inode| leases.is(inode, State::Draining))
+    file.is_some_and(|inode| leases.is_draining(inode))
 }
 
 /// A purpose, and the circumstances in which its request began.
@@ -261,10 +245,6 @@ impl Tag for Tagged {
         }
     }
 
-    fn waiter(&self) -> Option<CallId> {
-        self.purpose.call()
-    }
-
     fn reason(&self, request: &Request) -> Reason {
         match &self.purpose {
             Purpose::Session(purpose) => purpose.reason(request),
@@ -292,7 +272,7 @@ pub(crate) enum StoragePurpose {
     /// A file's content, before its create or truncation is committed.
     Stage(InodeId, Generation),
     Zero(InodeId),
-    SetAside(InodeId, ChunkIndex),
+    Preallocate(InodeId, ChunkIndex),
     Survey(InodeId, Question),
     /// Whether a write has survived a concurrent truncate.
     Check(InodeId, Sequence),
@@ -313,7 +293,7 @@ impl StoragePurpose {
             Self::Flush { inode, .. }
             | Self::Stage(inode, _)
             | Self::Zero(inode)
-            | Self::SetAside(inode, _)
+            | Self::Preallocate(inode, _)
             | Self::Survey(inode, _)
             | Self::Check(inode, _) => Some(inode),
             Self::Fetch(_) | Self::Seek(..) | Self::Replay => None,

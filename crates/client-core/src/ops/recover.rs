@@ -8,7 +8,7 @@
 //!   them.
 //! * Files, buffered bytes, locks and handles are then restored. Each file is refreshed before it is used.
 
-use super::context::{Context, FileData, Sharing, Writes};
+use super::context::{Context, FileData, PendingWrites, Sharing};
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose};
 use super::{cache, chunks, lease, lock, mappings, open, session, write};
 use crate::call::{Call, CallId, Reopened};
@@ -39,7 +39,7 @@ const RENEW_PAUSE: Duration = Duration::from_millis(20);
 /// Reads the journal into a new mount.
 pub(crate) fn load(
     cx: &mut Context,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     sharing: &mut Sharing,
     journaled: JournalRecords,
     handles: Vec<Reopened>,
@@ -84,7 +84,7 @@ pub(crate) fn load(
 /// Queues the asynchronous operations that were not sent.
 pub(super) fn queue_changes(log: &mut AsyncLog, journaled: &JournalRecords) -> Result<(), CodecError> {
     for (Key(_, number, _), value) in journaled.of(Kind::AsyncOp) {
-        log.push(*number, value.read()?, Vec::new());
+        log.push(*number, None, value.read()?, Vec::new());
     }
     Ok(())
 }

@@ -1,13 +1,13 @@
 //! Unlink, rmdir and rename. The inode that loses a name may be open here, and the one that moves may be dirty.
 
-use super::context::{FileData, Writes};
+use super::context::{FileData, PendingWrites};
 use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{acquire, async_ops, cache, lookup};
 use crate::call::{Call, CallId};
 use crate::error::ClientError;
 use crate::file::{File, Record, Space, Then};
-use crate::lease::{Leases, State};
+use crate::lease::Leases;
 use crate::namespace::{Found, NameCache, Staging, Walk};
 use crate::sink::WaitFor;
 use holdfast_types::{FileName, InodeId, Instant, LogIndex};
@@ -19,7 +19,7 @@ use holdfast_wire::namespace::{Attributes, FileKind, Mutation, NamespaceError, O
 pub(super) fn rename(
     cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     walk: &Walk,
     id: CallId,
     call: Call,
@@ -49,7 +49,7 @@ fn is_unsafe(leases: &Leases, file: &File) -> bool {
 }
 
 fn leased_entry(leases: &Leases, names: &mut NameCache, now: Instant, parent: InodeId, name: &FileName) -> Found {
-    let is_leased = leases.may(parent, Rights::CACHE_NAMES, now) && !leases.is(parent, State::Releasing);
+    let is_leased = leases.may(parent, Rights::CACHE_NAMES, now) && !leases.is_releasing(parent);
     if is_leased || leases.covers(parent, Rights::EXCLUDE_SESSIONS) {
         names.entry(parent, name)
     } else {
@@ -60,7 +60,7 @@ fn leased_entry(leases: &Leases, names: &mut NameCache, now: Instant, parent: In
 pub(super) fn on_source(
     cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     walk: &Walk,
     id: CallId,
     call: Call,
@@ -222,7 +222,7 @@ fn on_unlinked(
         // It was closed while the removal was in flight, or an open in flight decides whether it stays in use. The close
         // is sent as any other, so that a later open waits for it: the close would undo the record of one that it follows.
         None if is_orphan => {
-            cache::file(&cx.leases, cx.sink.now(), &data.files, attributes, at).open.note(Record::Maybe, false)
+            cache::file(&cx.leases, cx.sink.now(), &mut data.files, attributes, at).open.note(Record::Maybe, false)
         }
         None => data.files.uncache(inode),
     }

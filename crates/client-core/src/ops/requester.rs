@@ -1,9 +1,10 @@
 //! The way of a call to the metadata service: it sends a request, or acts in the service's stead under a lease.
 //!
 //! Invariants:
-//! * Every request is tagged with the leases under which it began, and waits for the asynchronous operations that it
-//!   depends on.
-//! * A step that has only a [`Requester`] can neither end the session nor accept, drain or release a lease.
+//! * Every request is tagged with the leases under which it began. One that is not a previous worker's also waits for
+//!   the asynchronous operations that it depends on.
+//! * A step that has only a [`Requester`] cannot end the session, nor drain or release a lease. The only lease that it
+//!   can add to the table is the one that a new inode inherits.
 
 use super::context::Context;
 use super::purpose::{Purpose, SessionPurpose, Tagged};
@@ -11,7 +12,7 @@ use crate::call::{Call, CallId};
 use crate::config::Config;
 use crate::effect::Expired;
 use crate::journal::Journal;
-use crate::lease::{Demand, Leases, Session};
+use crate::lease::{LeaseDemand, Leases, Session};
 use crate::namespace::{AsyncLog, Changed, Changes, NameCache};
 use crate::pause::Pause;
 use crate::recovery::Recovery;
@@ -19,7 +20,7 @@ use crate::rpc::MetadataRpc;
 use crate::sink::Sink;
 use holdfast_types::{InjectedBug, InodeId, Instant, Term, Timestamp};
 use holdfast_wire::async_ops::AsyncOp;
-use holdfast_wire::lease::{Grant, Rights, Scope};
+use holdfast_wire::lease::{Rights, Scope};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::{Mutation, Outcome, Query, SetAttributes};
 use holdfast_wire::resume::Use;
@@ -40,7 +41,7 @@ impl<T> Deref for ReadOnly<'_, T> {
 pub(crate) struct Requester<'a> {
     pub sink: &'a mut Sink,
     pub names: &'a mut NameCache,
-    pub demand: &'a mut Demand,
+    pub demand: &'a mut LeaseDemand,
     pub config: &'a Config,
     pub recovery: &'a Recovery,
     pub session: ReadOnly<'a, Session>,
@@ -245,15 +246,14 @@ impl Requester<'_> {
     }
 
     /// Queues an asynchronous operation that changes `inodes`. A new inode inherits the write lease of its directory.
-    pub fn queue_change(&mut self, number: u64, change: AsyncOp, inodes: Vec<InodeId>) {
+    pub fn queue_change(&mut self, id: CallId, number: u64, change: AsyncOp, inodes: Vec<InodeId>) {
         for inode in inodes.iter() {
             self.keep_lease(*inode);
         }
         if change.inode != InodeId(0) {
-            let grant = Grant { scope: Scope::Inode(change.inode), rights: Rights::WRITE, seq: 0 };
-            self.leases.0.grant(grant, self.sink.now());
+            self.leases.0.inherit(change.inode, self.sink.now());
         }
-        self.log.0.push(number, change, inodes);
+        self.log.0.push(number, Some(id), change, inodes);
     }
 
     /// Makes a sync wait until the operations that are queued now are committed.

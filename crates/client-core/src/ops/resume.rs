@@ -348,7 +348,7 @@ fn restore_files(
     gone: &BTreeSet<InodeId>,
 ) {
     for KeptFile { base, uncommitted } in kept {
-        let file = cache::file(&cx.leases, cx.sink.now(), &data.files, &base, LogIndex(0));
+        let file = cache::file(&cx.leases, cx.sink.now(), &mut data.files, &base, LogIndex(0));
         file.open.note(Record::Maybe, false);
         file.fresh.distrust();
         file.size.restore(uncommitted);

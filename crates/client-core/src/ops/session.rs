@@ -1,6 +1,6 @@
 //! Opens, renews and leaves the session, and follows the grants and recalls that renewals bring.
 
-use super::context::{Context, FileData, Sharing, Writes};
+use super::context::{Context, FileData, PendingWrites, Sharing};
 use super::purpose::{SessionPurpose, Tagged};
 use super::{lease, lock, pause, recall};
 use crate::compat::{self, Attached, Directive};
@@ -112,7 +112,7 @@ pub(crate) fn renew(cx: &mut Context, space: &mut Space) {
 pub(super) fn on_renewed(
     cx: &mut Context,
     data: &mut FileData,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     sharing: &mut Sharing,
     sent_at: Instant,
     answer: Answer,

@@ -1,6 +1,6 @@
 //! Changes of attributes and ACLs. On a file in use they are ordered with its writes.
 
-use super::context::{FileData, Writes};
+use super::context::{FileData, PendingWrites};
 use super::purpose::{FilePurpose, Purpose};
 use super::requester::Requester;
 use super::{async_ops, cache, lookup, open_wait, write};
@@ -19,7 +19,7 @@ use holdfast_wire::open::Access;
 pub(super) fn start(
     cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     id: CallId,
     inode: InodeId,
     mut set: SetAttributes,
@@ -44,7 +44,7 @@ pub(super) fn start(
 pub(super) fn truncate(
     cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     id: CallId,
     attributes: &Attributes,
     at: LogIndex,
@@ -59,7 +59,7 @@ pub(super) fn truncate(
 fn enqueue(
     cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     id: CallId,
     inode: InodeId,
     set: SetAttributes,
@@ -89,7 +89,7 @@ fn enqueue(
 pub(super) fn run(
     cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     id: CallId,
     inode: InodeId,
     set: SetAttributes,

@@ -1,7 +1,7 @@
 //! Runs a file's metadata operations: size commits, size reservations, refreshes and the queued changes.
 
 use super::batch::SizeBatch;
-use super::context::{FileData, Writes};
+use super::context::{FileData, PendingWrites};
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::requester::Requester;
 use super::{acquire, append, blocks, cache, chunks, close, setattr, sync, write, zero};
@@ -41,7 +41,7 @@ pub(super) fn policy(cx: &Requester<'_>, buffer: &Buffer, space: &Space, pause: 
 pub(super) fn advance(
     cx: &mut Requester<'_>,
     data: &mut FileData,
-    writes: &mut Writes,
+    writes: &mut PendingWrites,
     inode: InodeId,
     policy: &Policy,
 ) {
@@ -109,7 +109,7 @@ fn is_batched(
 }
 
 /// Sends the next batch of size commits, if one is due.
-pub(super) fn send_batch(cx: &mut Requester<'_>, data: &mut FileData, writes: &mut Writes) {
+pub(super) fn send_batch(cx: &mut Requester<'_>, data: &mut FileData, writes: &mut PendingWrites) {
     let is_urgent = cx.awaits_batches(&writes.pause);
     let runs_ahead = cx.config.bugs.has(InjectedBug::SizeAheadOfBytes);
     let mut sizes = Vec::new();
@@ -299,7 +299,9 @@ pub(super) fn on_checked(
     survived: Result<bool, ClientError>,
 ) {
     let oldest = data.files.touch(inode).and_then(|file| file.on_checked(sequence, survived == Ok(true)));
-    if let (Some(number), Err(error)) = (oldest, survived) {
+    if let Some(number) = oldest
+        && let Err(error) = survived
+    {
         sync::lose(sink, data, losses, inode, number, error);
     }
 }

@@ -1,9 +1,10 @@
 //! The cluster map, and the presumed leader of each shard.
 
-use holdfast_types::{MapVersion, ServerId, ShardId};
+use holdfast_types::{GroupId, MapVersion, NodeId, ServerId, ShardId};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::Request;
+use std::collections::BTreeSet;
 
 pub(crate) struct Cluster {
     map: ClusterMap,
@@ -45,6 +46,18 @@ impl Cluster {
     /// Whether the cluster is known to lack a feature.
     pub fn lacks(&self, feature: Feature) -> bool {
         self.has_map() && !self.has(feature)
+    }
+
+    /// The nodes that are down, if a group cannot serve without them.
+    pub fn missing_nodes(&self, group: GroupId) -> BTreeSet<NodeId> {
+        let Some(view) = self.map.view(group) else { return BTreeSet::new() };
+        let is_down = |node: &NodeId| self.map.nodes.get(node).is_some_and(|node| !node.alive);
+        let serving = view.in_sync.iter().filter(|member| !is_down(&member.node)).count();
+        if serving >= self.map.min_in_sync_of(group) && !is_down(&view.primary.node) {
+            return BTreeSet::new();
+        }
+        let homes = self.map.homes_of(group).iter().map(|(node, _)| *node);
+        homes.chain(view.members().map(|member| member.node)).filter(is_down).collect()
     }
 
     pub fn servers(&self) -> &[ServerId] {

@@ -38,8 +38,6 @@ pub(crate) trait Tag {
     fn caller(&self) -> Option<CallId>;
     /// Whether an aborted mutation need not be submitted again.
     fn is_abandoned(&self, calls: &Calls) -> bool;
-    /// The call for which its request is sent, if that is a single one.
-    fn waiter(&self) -> Option<CallId>;
     /// Why its request is sent.
     fn reason(&self, request: &Request) -> Reason;
     /// [`Envelope::term`] and [`Envelope::bypassed`].
@@ -114,6 +112,11 @@ impl<T: Tag> MetadataRpc<T> {
     /// The requests without a final answer.
     pub fn requests(&self) -> impl Iterator<Item = &MetadataRequest<T>> {
         self.requests.values()
+    }
+
+    /// The tag of the request that has this attempt in flight.
+    pub fn tag_of(&self, ticket: Ticket) -> Option<&T> {
+        self.requests.get(self.by_ticket.get(&ticket)?).map(|pending| &pending.tag)
     }
 
     pub fn tags_mut(&mut self) -> impl Iterator<Item = &mut T> {
@@ -247,7 +250,7 @@ impl<T: Tag> MetadataRpc<T> {
         };
         let deadline = sink.now() + pending.hold.unwrap_or(if pending.attempts == 0 { ATTEMPT_FIRST } else { ATTEMPT });
         let reason = pending.tag.reason(&pending.request);
-        sink.emit(Effect::SendMetadata { ticket, server, envelope, reason, call: pending.tag.waiter(), deadline });
+        sink.emit(Effect::SendMetadata { ticket, server, envelope, reason, deadline });
     }
 
     /// Returns the request with its answer if that is final, and otherwise arranges a retry.

@@ -264,6 +264,11 @@ impl<T: Copy> StorageRpc<T> {
         sink.emit(Effect::SendChunk { ticket, call, deadline: sink.now() + timeout });
     }
 
+    /// The tag of the request that has this attempt in flight.
+    pub fn tag_of(&self, ticket: Ticket) -> Option<T> {
+        self.requests.get(self.by_ticket.get(&ticket)?).map(|request| request.tag)
+    }
+
     /// Whether anything since the last call suggests that the map is outdated.
     pub fn take_suspicion(&mut self) -> bool {
         std::mem::take(&mut self.suspects_map)

@@ -235,21 +235,21 @@ fn one_read_of_a_file_confirms_the_view_for_those_that_follow() {
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 4 << 20]).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-    assert_eq!(world.reads_alone(handle, &[900, 500, 100]), [false, true, true]);
+    assert_eq!(world.unconfirmed_reads(handle, &[900, 500, 100]), [false, true, true]);
     // The next view's primary may be the one that never heard of it.
     world.service.publish_map(2);
-    assert_eq!(world.reads_alone(handle, &[800, 400]), [false, true]);
+    assert_eq!(world.unconfirmed_reads(handle, &[800, 400]), [false, true]);
     // Bytes are removed above a cut, by the service: a member that has missed that still has them.
     let set = SetAttributes { size: Some(3 << 20), ..SetAttributes::default() };
     world.ask(Call::SetAttributes { inode, set }).expect("cut");
-    assert_eq!(world.reads_alone(handle, &[700, 300]), [false, true]);
+    assert_eq!(world.unconfirmed_reads(handle, &[700, 300]), [false, true]);
     // On a shared volume, the same holds once no other host writes to it.
     world.service.events.push((1, Event::RecallVolume));
     world.run_until("news", |w| w.notices.contains(&Notice::VolumeRecalled { event: 1 }));
     world.step(Input::Invalidated { event: 1 });
     world.run_until("it shares", |w| w.service.stopped.is_some());
     world.run_for(Duration::from_millis(100));
-    assert_eq!(world.reads_alone(handle, &[600, 200]), [false, false], "any host may write");
+    assert_eq!(world.unconfirmed_reads(handle, &[600, 200]), [false, false], "any host may write");
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn an_answer_from_before_a_file_was_opened_again_confirms_nothing() {
         world.hold_reads = false;
         world.release_reads();
         world.run_for(Duration::from_millis(100));
-        assert_eq!(world.reads_alone(handle, &[1000, 900]), [false, true], "seed {seed}");
+        assert_eq!(world.unconfirmed_reads(handle, &[1000, 900]), [false, true], "seed {seed}");
     }
     assert!(late > 0, "no answer came late");
 }

@@ -111,8 +111,8 @@ pub struct Service {
     /// The volume's limit, and bytes that storage takes yet.
     pub bytes_max: u64,
     pub pool: u64,
-    /// Bytes that storage has set aside.
-    pub set_aside: u64,
+    /// Bytes that storage has preallocated.
+    pub preallocated: u64,
     /// Size commits of files with a block map whose writes were not counted.
     pub recounts: u64,
     /// Reads answered with a wrong byte.
@@ -151,7 +151,7 @@ pub struct Service {
     /// The early change that is being made.
     making: Option<AsyncOp>,
     /// Of each read, whether it asked for no round to the other members.
-    pub reads_alone: Vec<bool>,
+    pub unconfirmed_reads: Vec<bool>,
 }
 
 impl Service {
@@ -166,7 +166,7 @@ impl Service {
             answers: BTreeMap::new(),
             floor: Sequence(0),
             aborts: 0,
-            reads_alone: Vec::new(),
+            unconfirmed_reads: Vec::new(),
             holds_volume: true,
             events: Vec::new(),
             stopped: None,
@@ -224,7 +224,7 @@ impl Service {
             staged: BTreeSet::new(),
             stall_early: false,
             making: None,
-            set_aside: 0,
+            preallocated: 0,
             recounts: 0,
         };
         service.make(FileKind::Directory, InodeId(1));
@@ -1000,7 +1000,7 @@ impl Service {
         }
         let is_read = matches!(request.op, ChunkOp::Read { .. });
         if is_read {
-            self.reads_alone.push(request.term > Term(0));
+            self.unconfirmed_reads.push(request.term > Term(0));
         }
         if view.primary.node != node && (!is_read || self.members_refuse) {
             return (ChunkAnswer::Refused(Refusal::NotPrimary), Bytes::new());
@@ -1042,7 +1042,7 @@ impl Service {
             }
             ChunkOp::Allocate { .. } if self.full => (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new()),
             ChunkOp::Allocate { length, .. } => {
-                self.set_aside += u64::from(*length);
+                self.preallocated += u64::from(*length);
                 (done, Bytes::new())
             }
             ChunkOp::Zero { .. } if self.refuses_zeroing => (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new()),

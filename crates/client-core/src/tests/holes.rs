@@ -79,7 +79,7 @@ impl Image {
     }
 }
 
-/// One random call, and its effect on the blocks that must count. Nothing is set aside beyond the end.
+/// One random call, and its effect on the blocks that must count. Nothing is preallocated beyond the end.
 fn change(image: &mut Image, prng: &mut Prng, used: &mut RangeSet, size: &mut u64) {
     let offset = if prng.chance(1, 3) { *size } else { prng.below(200 * BLOCK) };
     let length = prng.between(1, 6 * BLOCK);
@@ -98,7 +98,7 @@ fn change(image: &mut Image, prng: &mut Prng, used: &mut RangeSet, size: &mut u6
             used.remove(blocks);
         }
         5 if range.end <= *size => {
-            image.allocate(offset, length).expect("set aside");
+            image.allocate(offset, length).expect("preallocated");
             used.insert(range.outer());
         }
         6 => image.world.killed_at = Some(image.world.effects + prng.between(1, 30)),
@@ -170,12 +170,12 @@ fn holes_filled_before_a_limit_was_lowered_are_kept() {
 }
 
 #[test]
-fn what_was_set_aside_can_be_written_on_a_full_volume() {
+fn what_was_preallocated_can_be_written_on_a_full_volume() {
     for kind in KINDS {
         let mut image = Image::new(3, kind, MIB);
         assert_eq!(image.allocate(0, MIB + 1), FULL, "{kind:?}");
         assert_eq!((image.allocate(1 << 30, MIB), image.shown()), (Ok(Reply::Done), MIB), "{kind:?}");
-        assert_eq!((image.world.stat(image.inode).size, image.world.service.set_aside), (0, MIB));
+        assert_eq!((image.world.stat(image.inode).size, image.world.service.preallocated), (0, MIB));
         for part in 0..16 {
             image.write((1 << 30) + part * MIB / 16, MIB / 16).expect("reserved");
         }
@@ -184,7 +184,7 @@ fn what_was_set_aside_can_be_written_on_a_full_volume() {
 }
 
 #[test]
-fn what_a_full_pool_refuses_to_set_aside_does_not_count() {
+fn what_a_full_pool_refuses_to_preallocate_does_not_count() {
     let mut image = Image::new(4, Kind::Sole, u64::MAX);
     image.write(0, 10).expect("written");
     image.fsync().expect("synced");

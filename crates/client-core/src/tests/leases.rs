@@ -333,20 +333,20 @@ fn a_read_asks_storage_alone_while_the_file_is_unchanged() {
 }
 
 #[test]
-fn a_quiet_files_views_are_confirmed_anew_each_time_that_it_falls_quiet() {
+fn views_are_confirmed_anew_with_each_data_lease() {
     let (mut world, inode) = shared(9);
     world.service.append(inode, &vec![1; 4 << 20]);
     world.service.recalls.push(ReadRecall { number: 5, what: Recalled::Inode(inode) });
     world.run_until("the answer", |world| world.service.recalled == 5);
     world.service.index += 1;
     let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else { panic!() };
-    assert_eq!(world.reads_alone(handle, &[900, 500]), [false, true]);
+    assert_eq!(world.unconfirmed_reads(handle, &[900, 500]), [false, true]);
     world.service.recalls.push(ReadRecall { number: 6, what: Recalled::Inode(inode) });
     world.run_until("the answer", |world| world.service.recalled == 6);
     world.service.index += 1;
-    // It is not asked all the time whether a file has fallen quiet.
+    // It is not asked all the time whether the writers have closed a file.
     world.run_for(Duration::from_secs(2));
-    assert_eq!(world.reads_alone(handle, &[800, 400]), [false, true], "another host may have written meanwhile");
+    assert_eq!(world.unconfirmed_reads(handle, &[800, 400]), [false, true], "another host may have written meanwhile");
 }
 
 #[test]

@@ -132,7 +132,7 @@ fn what_an_owner_asks_for_does_not_overtake_what_it_gives_back() {
 // ---- alone on the volume ----
 
 /// A mounted world that caches, with a file that is open.
-fn alone() -> (World, InodeId) {
+fn sole_mount() -> (World, InodeId) {
     let mut world = World::with(2, config(), Service::new());
     world.mount();
     let (inode, _) = world.create("f");
@@ -149,7 +149,7 @@ const ALL: (u64, u64) = (0, i64::MAX as u64);
 
 #[test]
 fn alone_locks_are_granted_and_waited_for_without_a_message() {
-    let (mut world, inode) = alone();
+    let (mut world, inode) = sole_mount();
     let sent = world.sent_metadata;
     let yes = Ok(Reply::Locked { granted: true });
     assert_eq!(world.at_once(ask(inode, 1, (0, 9), EXCLUSIVE, false)), yes);
@@ -249,7 +249,7 @@ fn before_another_host_comes_the_service_has_every_lock_on_record() {
 /// Found by the simulator: the session ended, with all that it had not flushed.
 #[test]
 fn a_lock_on_a_removed_file_does_not_end_the_session() {
-    let (mut world, _) = alone();
+    let (mut world, _) = sole_mount();
     let (inode, handle) = world.create("g");
     assert_eq!(world.at_once(ask(inode, 1, (0, 9), EXCLUSIVE, false)), Ok(Reply::Locked { granted: true }));
     world.ask(Call::Release { handle }).expect("closed");
@@ -264,7 +264,7 @@ fn a_lock_on_a_removed_file_does_not_end_the_session() {
 
 #[test]
 fn nothing_is_granted_without_a_lease_and_everything_may_be_given_back() {
-    let (mut world, inode) = alone();
+    let (mut world, inode) = sole_mount();
     let yes = Ok(Reply::Locked { granted: true });
     assert_eq!(world.at_once(ask(inode, 1, ALL, EXCLUSIVE, false)), yes);
     let waiting = world.start(ask(inode, 2, ALL, EXCLUSIVE, true));
@@ -282,7 +282,7 @@ fn nothing_is_granted_without_a_lease_and_everything_may_be_given_back() {
 
 #[test]
 fn a_circle_that_closes_while_one_waits_is_found_when_something_is_given_back() {
-    let (mut world, inode) = alone();
+    let (mut world, inode) = sole_mount();
     let (other, _) = world.create("g");
     let yes = Ok(Reply::Locked { granted: true });
     assert_eq!(world.at_once(ask(inode, 1, (0, 0), EXCLUSIVE, false)), yes);

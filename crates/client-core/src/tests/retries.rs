@@ -59,9 +59,9 @@ fn a_read_that_the_local_member_does_not_serve_goes_to_the_primary_at_once() {
     let (inode, handle) = world.create("a");
     world.write(handle, 0, vec![1; 4 << 20]).expect("write");
     world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
-    assert_eq!(world.reads_alone(handle, &[900]).len(), 1, "the member serves it");
+    assert_eq!(world.unconfirmed_reads(handle, &[900]).len(), 1, "the member serves it");
     world.service.members_refuse = true;
-    assert_eq!(world.reads_alone(handle, &[700]).len(), 2, "the member, then the primary");
+    assert_eq!(world.unconfirmed_reads(handle, &[700]).len(), 2, "the member, then the primary");
 
     let begun = world.now;
     let sent = world.sent_chunks;
@@ -71,7 +71,7 @@ fn a_read_that_the_local_member_does_not_serve_goes_to_the_primary_at_once() {
     world.cut = false;
     world.wait(read).expect("read");
     assert!(world.now.since(begun) < Duration::from_secs(1), "a silent member costs a short timeout");
-    assert_eq!(world.reads_alone(handle, &[300]).len(), 1, "and is then avoided");
+    assert_eq!(world.unconfirmed_reads(handle, &[300]).len(), 1, "and is then avoided");
 }
 
 #[test]

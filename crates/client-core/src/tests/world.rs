@@ -473,12 +473,12 @@ impl World {
     }
 
     /// Whether reads of a block each, in the same chunk, asked for no round.
-    pub fn reads_alone(&mut self, handle: HandleId, blocks: &[u64]) -> Vec<bool> {
-        self.service.reads_alone.clear();
+    pub fn unconfirmed_reads(&mut self, handle: HandleId, blocks: &[u64]) -> Vec<bool> {
+        self.service.unconfirmed_reads.clear();
         for block in blocks {
             self.read(handle, block * BLOCK_BYTES, BLOCK_BYTES as u32).expect("read");
         }
-        std::mem::take(&mut self.service.reads_alone)
+        std::mem::take(&mut self.service.unconfirmed_reads)
     }
 
     pub fn stat(&mut self, inode: InodeId) -> Attributes {
