@@ -162,7 +162,7 @@ impl Flights {
         calling.map(|calling| &calling.waiter).or(self.calls.get(&id)).map(|waiter| waiter.trace)
     }
 
-    /// The step completes a call. Returns what the call has waited for. `is_uncommitted` is asked only of a traced call.
+    /// The step completes a call. Returns what the call has waited for. Only a traced call costs `is_uncommitted`.
     pub fn completed(&mut self, id: CallId, is_uncommitted: impl FnOnce() -> bool) -> Blame {
         if let Some(Calling { waiter, is_completed, .. }) = self.calling.as_mut().filter(|calling| calling.id == id) {
             *is_completed = true;
