@@ -21,7 +21,7 @@ use super::reclaim::Reclaim;
 use super::state::File;
 use super::table::Files;
 use crate::call::{Call, CallId, HandleId, ZeroMode};
-use crate::lease::{Leases, State};
+use crate::lease::Leases;
 use crate::sink::{Sink, Timer};
 use holdfast_types::limits::{BLOCK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::size::MIB;
@@ -230,7 +230,7 @@ impl Space {
         let is_unlimited = !self.is_limited && !is_limited;
         let may = match self.counts_volume(leases) {
             true => is_unlimited || may_overdraw,
-            false => is_unlimited && leases.is(inode, State::Held) && leases.covers(inode, Rights::CHANGE),
+            false => is_unlimited && leases.is_held(inode) && leases.covers(inode, Rights::CHANGE),
         };
         if may {
             let promised = self.promised.entry(inode).or_default();
