@@ -1,7 +1,7 @@
 //! Leases: a session's rights to answer calls without the metadata service. `docs/leases.md` explains the model.
 //!
-//! Both cores work with one [`Grant`], one [`Recall`] and one [`Release`]. The frozen messages have a form of each for
-//! each kind of lease, and the module `compat` of each core translates:
+//! A [`Grant`], a [`Recall`] and a [`Release`] each name a [`Scope`] and [`Rights`], whatever the kind of lease. They are
+//! never sent. The frozen messages have a form of each for each kind, and the module `compat` of each core translates:
 //!
 //! | lease | grant | recall | release |
 //! | --- | --- | --- | --- |
@@ -9,6 +9,9 @@
 //! | delegation | `Answer::delegated` | `Renewed::wanted` | `Release`; at level 1 `ReturnDelegation` |
 //! | write | the answer to `Acquire` | `Renewed::wanted` | `Release` |
 //! | volume | `holds_volume`, `Event::GrantVolume` | `Event::RecallVolume` | `ReleaseVolume` |
+//!
+//! One form is not translated. An answer may grant a read lease on every inode that it shows, so both cores describe
+//! those grants together, as a [`Leased`].
 //!
 //! * A read lease is in the leader's memory. It is valid for [`holdfast_types::limits::LEASE_TTL`] from when the
 //!   session sent its last answered renewal, and only within the leader's term.
@@ -106,7 +109,7 @@ pub struct Grant {
     pub scope: Scope,
     /// What it allows.
     pub rights: Rights,
-    /// Tells it from other grants of the scope. 0 if the holder cannot know it, as for an inherited lease.
+    /// Tells it from other grants of the scope. 0 if it has no number or that is unknown, as for an inherited lease.
     pub seq: u64,
 }
 
@@ -131,10 +134,10 @@ impl Recall {
     }
 }
 
-/// A session gives up a lease that the log records, after it has committed all that it buffered under it.
+/// A session gives up a lease, after it has committed all that it buffered under it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Release {
-    /// What the lease covered.
+    /// What the lease covered. With the rights of a read lease, the volume stands for all that are recalled up to `seq`.
     pub scope: Scope,
     /// The rights that are given up.
     pub rights: Rights,

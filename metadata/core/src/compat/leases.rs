@@ -120,6 +120,11 @@ pub(crate) fn release_in(request: &Request) -> Option<Release> {
     Some(volume_release(*event, open))
 }
 
+/// The release in a renewal that acknowledges the recalls of read leases up to `recalled`.
+pub(crate) fn release_in_renewal(recalled: u64) -> Release {
+    Release { scope: Scope::Volume, rights: Rights::READ, seq: recalled, open: Vec::new() }
+}
+
 fn volume_release(event: u64, open: &[(InodeId, Access)]) -> Release {
     Release { scope: Scope::Volume, rights: Rights::VOLUME, seq: event, open: open.to_vec() }
 }

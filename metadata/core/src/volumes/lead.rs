@@ -9,7 +9,7 @@ use super::generations::Superseded;
 use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
-use super::leases::{LeaseManager, MutationId, MutationRequest, Visibility};
+use super::leases::{LeaseManager, MutationId, MutationRequest, RenewalRequest, Visibility};
 use super::leasing::{Leasing, view};
 use super::liveness::Liveness;
 use super::locks::LockWaits;
@@ -22,7 +22,7 @@ use super::reply_cache::live;
 use super::snapshotting::Snapshotting;
 use super::waiting::Waiting;
 use crate::api::ChunkFailure;
-use crate::command::{LeaseStep, VolumesCommand};
+use crate::command::VolumesCommand;
 use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::replica::{Event, Outcome, describe};
@@ -88,8 +88,7 @@ impl VolumesLead {
         self.waiting.heard_session(cx, session);
         self.open_waits.heard_of_opener(cx, session);
         if let Some(release) = compat::leases::release_in(&request) {
-            let command = compat::leases::command_for(session, LeaseStep::Release(release));
-            return cx.propose_volumes(Purpose::Answer(waiter.asker), command);
+            return self.leasing.with_leases(cx, |leases, _, out| leases.release(session, release, waiter, out));
         }
         match request {
             Request::Mutate(mutation) => {
@@ -102,8 +101,11 @@ impl VolumesLead {
             Request::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
             Request::Query(query) => cx.volumes_read(ReadFor::Query(waiter, session, query)),
             Request::Renew { seen, wait, recalled, unused } => {
+                let release = compat::leases::release_in_renewal(recalled);
+                let renewal = RenewalRequest { waiter, session, release, unused };
+                let knows_leader = self.leasing.renew_leases(cx, &self.lock_waits, term, renewal);
                 // Answer at once if the session does not know this leader yet: other sessions may be waiting for that.
-                let wait = self.leasing.renew_leases(cx, &self.lock_waits, session, term, recalled, &unused) && wait;
+                let wait = wait && knows_leader;
                 let parked = cx.volumes.machine.sessions().get(&session).is_some_and(|row| row.parked.is_some());
                 if parked {
                     let command = VolumesCommand::Park { sessions: vec![(session, false)] };
@@ -217,7 +219,7 @@ impl VolumesLead {
                 self.lock_waits.wake_lock_waits(cx, changed.locks);
                 if changed.openers || changed.sessions {
                     self.open_waits.decide_open_waits(cx);
-                    self.leasing.with_leases(cx, LeaseManager::on_release);
+                    self.leasing.with_leases(cx, LeaseManager::on_release_applied);
                     self.leasing.advance_mutations(cx, &self.lock_waits);
                 }
                 if changed.sessions {

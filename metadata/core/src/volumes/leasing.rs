@@ -6,10 +6,11 @@ use super::absences;
 use super::context::VolumesContext;
 use super::inspections::{Inspection, Inspections};
 use super::leases::{
-    Change, Decision, Decisions, LeaseManager, LeaseTable, MutationRequest, Place, View, Visibility, WaitingQuery,
+    Change, Decision, Decisions, LeaseManager, LeaseTable, MutationRequest, Place, RenewalRequest, View, Visibility,
+    WaitingQuery,
 };
 use super::locks::LockWaits;
-use super::pending::{ReadFor, Work};
+use super::pending::{Purpose, ReadFor, Work};
 use crate::api::Effect;
 use crate::command::LeaseStep;
 use crate::compat::leases::{Renewal, command_for, has_unseen_event};
@@ -30,14 +31,22 @@ struct Renewing {
     seen: u64,
 }
 
+/// What a snapshot asks of a session.
+#[derive(Debug)]
+struct SnapshotEvent {
+    /// The event and its number, as they are sent.
+    numbered: (u64, Event),
+    /// Whether the answer to a renewal has carried it.
+    is_sent: bool,
+}
+
 /// The lease manager, and the pending renewals whose answers deliver its recalls and the requests of inspections.
 #[derive(Debug, Default)]
 pub(super) struct Leasing {
     leases: LeaseManager,
     renewing: Vec<Renewing>,
     inspections: Inspections,
-    /// What a snapshot asks of each session, and whether the answer to a renewal has carried it.
-    requests: BTreeMap<SessionId, ((u64, Event), bool)>,
+    requests: BTreeMap<SessionId, SnapshotEvent>,
 }
 
 impl Leasing {
@@ -79,15 +88,17 @@ impl Leasing {
     /// Replaces the events of snapshots, which every answer to a renewal repeats, and tells the sessions of each change.
     pub(super) fn set_requests(&mut self, cx: &mut VolumesContext<'_>, events: BTreeMap<SessionId, (u64, Event)>) {
         let mut changed: Vec<SessionId> = Vec::new();
-        self.requests.retain(|session, (old, _)| {
-            let stays = events.get(session) == Some(old);
-            changed.extend((!stays).then_some(*session));
+        self.requests.retain(|session, old| {
+            let stays = events.get(session) == Some(&old.numbered);
+            if !stays {
+                changed.push(*session);
+            }
             stays
         });
         for (session, event) in events {
             self.requests.entry(session).or_insert_with(|| {
                 changed.push(session);
-                (event, false)
+                SnapshotEvent { numbered: event, is_sent: false }
             });
         }
         self.ask_for_a_sign(cx, &changed);
@@ -109,11 +120,9 @@ impl Leasing {
         cx: &mut VolumesContext<'_>,
         call: impl FnOnce(&mut LeaseManager, &View<'_>, &mut Decisions<'_>) -> T,
     ) -> T {
-        let config = cx.config;
-        let replica = &*cx.volumes;
-        let now = cx.now;
-        let ticks = cx.ticks;
-        let view = View { config, replica, now, ticks, is_leading: cx.liveness.is_leading() };
+        // `view(cx)` would borrow the counters too.
+        let is_leading = cx.liveness.is_leading();
+        let view = View { config: cx.config, replica: cx.volumes, now: cx.now, ticks: cx.ticks, is_leading };
         let mut decisions = Decisions { list: Vec::new(), counters: cx.counters };
         let result = call(&mut self.leases, &view, &mut decisions);
         for decision in decisions.list {
@@ -135,6 +144,9 @@ impl Leasing {
             Decision::LogGrant(session) => cx.propose_own(Work::Grant(session), command_for(session, LeaseStep::Grant)),
             Decision::LogRecall(session) => {
                 cx.propose_own(Work::Recall(session), command_for(session, LeaseStep::Recall));
+            }
+            Decision::LogRelease(waiter, session, release) => {
+                cx.propose_volumes(Purpose::Answer(waiter.asker), command_for(session, LeaseStep::Release(release)));
             }
             Decision::Answer(waiter, session, query) => {
                 cx.replies.end_hold(waiter.asker, cx.now);
@@ -204,15 +216,13 @@ impl Leasing {
         &mut self,
         cx: &mut VolumesContext<'_>,
         locks: &LockWaits,
-        session: SessionId,
         term: Term,
-        recalled: u64,
-        unused: &[InodeId],
+        renewal: RenewalRequest,
     ) -> bool {
         if term != cx.volumes.term() || !cx.liveness.is_leading() {
             return false;
         }
-        self.with_leases(cx, |leases, view, _| leases.renew(view, session, recalled, unused));
+        self.with_leases(cx, |leases, view, out| leases.renew(view, renewal, out));
         self.advance_mutations(cx, locks);
         true
     }
@@ -263,7 +273,7 @@ impl Leasing {
         let hold = wait
             && !self.table().has_recalls_to_send(&view(cx), session)
             && !self.inspections.has_unsent(session)
-            && self.requests.get(&session).is_none_or(|(_, is_sent)| *is_sent);
+            && self.requests.get(&session).is_none_or(|event| event.is_sent);
         if hold && !has_unseen_event(row, seen) && !waiter.is_due(cx.now) {
             self.renewing.push(Renewing { waiter, session, seen });
         } else {
@@ -279,9 +289,9 @@ impl Leasing {
         let recalls = self.with_leases(cx, |leases, view, _| leases.send_recalls(view, renewing.session));
         let grant = self.table().grant_to_send(&view(cx), renewing.session);
         let mut requests = Vec::from_iter(self.inspections.send(renewing.session));
-        if let Some((event, is_sent)) = self.requests.get_mut(&renewing.session) {
-            requests.push(event.clone());
-            *is_sent = true;
+        if let Some(event) = self.requests.get_mut(&renewing.session) {
+            requests.push(event.numbered.clone());
+            event.is_sent = true;
         }
         let renewal = Renewal { grant, recalls, requests, now: cx.stamp() };
         cx.answer(asker, None, Ok(renewal.into_response(renewing.seen)));
@@ -299,7 +309,7 @@ impl Leasing {
         }
     }
 
-    /// Probes sessions for liveness by answering their pending renewals, so that they renew.
+    /// Answers the pending renewals of sessions. That delivers their recalls, and a live session renews again.
     pub(super) fn ask_for_a_sign(&mut self, cx: &mut VolumesContext<'_>, sessions: &[SessionId]) {
         self.answer_renewals(cx, |_, renewing| sessions.contains(&renewing.session));
     }

@@ -8,6 +8,7 @@ use crate::command::VolumesCommand;
 use crate::replies::Waiter;
 use crate::report::Report;
 use holdfast_types::{LogIndex, SessionId};
+use holdfast_wire::lease::Release;
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::Query;
 
@@ -24,6 +25,8 @@ pub(crate) enum Decision {
     LogGrant(SessionId),
     /// Log the recall of that lease.
     LogRecall(SessionId),
+    /// Log its release, and answer the request that carried it.
+    LogRelease(Waiter, SessionId, Release),
     /// Run a query again, and answer it.
     Answer(Waiter, SessionId, Query),
     /// Refuse a query.

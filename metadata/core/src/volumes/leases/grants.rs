@@ -1,28 +1,28 @@
 //! Decides which read leases come with an answer.
 
 use super::changes::{Change, Changes};
+use super::decision::Decisions;
 use super::table::LeaseTable;
 use super::view::{Place, View};
-use crate::api::Counters;
 use crate::machine::Output;
 use crate::ops::{find_inode, policy};
 use crate::tables::session::Phase;
 use holdfast_types::{InjectedBug, InodeId, SessionId};
-use holdfast_wire::lease::{Leased, Rights};
+use holdfast_wire::lease::{Grant, Leased, Rights};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome, Query};
 use holdfast_wire::open::OpenRule;
 use std::collections::BTreeSet;
 
-/// Grants the read leases of one answer.
-pub(crate) struct Grants<'a> {
+/// Chooses the read leases of one answer, and has the table grant them.
+pub(crate) struct Grants<'a, 'd> {
     pub(super) table: &'a mut LeaseTable,
     pub(super) changes: &'a Changes,
     pub(super) view: &'a View<'a>,
-    pub(super) counters: &'a mut Counters,
+    pub(super) out: &'a mut Decisions<'d>,
 }
 
-impl Grants<'_> {
+impl Grants<'_, '_> {
     /// The leases for the answer to an applied mutation.
     pub(crate) fn for_change(&mut self, change: &Change, output: &Output) -> Option<Leased> {
         let Ok(Response::Outcome(outcome)) = &output.result else { return None };
@@ -43,7 +43,7 @@ impl Grants<'_> {
             _ => None,
         };
         // All or nothing: a part of a change is a state that never existed.
-        self.grant(change.by, all, opened).filter(|leased| leased.but.is_empty())
+        self.for_inodes(change.by, all, opened).filter(|leased| leased.but.is_empty())
     }
 
     /// The leases for the answer to a query.
@@ -71,9 +71,9 @@ impl Grants<'_> {
         let mut files =
             shown().filter(|attributes| attributes.kind == FileKind::File).map(|attributes| attributes.inode);
         if !matches!(outcome, Some(Outcome::Directory { .. })) {
-            return self.grant(session, inodes, files.next());
+            return self.for_inodes(session, inodes, files.next());
         }
-        let mut leased = self.grant(session, inodes, None)?;
+        let mut leased = self.for_inodes(session, inodes, None)?;
         let volume = self.view.volume_of(session)?;
         let files = files.filter(|inode| !leased.but.contains(inode));
         let (cacheable, written): (Vec<_>, Vec<_>) =
@@ -81,9 +81,9 @@ impl Grants<'_> {
         // An answer grants the data of all its leased files or of none.
         if cacheable.len() > written.len() {
             for inode in &cacheable {
-                self.table.grant_data(session, Place { volume, inode: *inode });
+                self.grant(session, Place { volume, inode: *inode }, Rights::CACHE_DATA);
             }
-            self.counters.leased_bytes += cacheable.len() as u64;
+            self.out.counters.leased_bytes += cacheable.len() as u64;
             leased.but.extend(written);
             leased.data = Some(queried);
         }
@@ -100,42 +100,49 @@ impl Grants<'_> {
         let volume = self.view.volume_of(session)?;
         let (changing, free): (Vec<_>, Vec<_>) =
             inodes.iter().partition(|inode| awaited.contains(&Place { volume, inode: **inode }));
-        let mut leased = self.grant(session, free, None)?;
+        let mut leased = self.for_inodes(session, free, None)?;
         leased.but.extend(changing);
         Some(leased)
     }
 
     /// Grants read leases on `inodes`, and on the data of `file` if no other session writes it.
-    fn grant(&mut self, session: SessionId, inodes: Vec<InodeId>, file: Option<InodeId>) -> Option<Leased> {
+    fn for_inodes(&mut self, session: SessionId, inodes: Vec<InodeId>, file: Option<InodeId>) -> Option<Leased> {
         let row = self.view.machine().sessions().get(&session)?;
         if row.lease.rights().has(Rights::CACHE_ALL) || row.phase != Phase::Attached {
             return None;
         }
         let volume = row.volume;
         let all = inodes.len();
-        let but: Vec<InodeId> =
-            inodes.into_iter().filter(|inode| !self.grant_names(session, Place { volume, inode: *inode })).collect();
+        let mut but = Vec::new();
+        for inode in inodes {
+            let place = Place { volume, inode };
+            let is_granted = self.is_stable(session, place) && self.grant(session, place, Rights::CACHE_NAMES);
+            if !is_granted {
+                but.push(inode);
+            }
+        }
         let data =
             file.filter(|inode| !but.contains(inode) && self.may_cache_data(session, Place { volume, inode: *inode }));
         if let Some(inode) = data {
-            self.table.grant_data(session, Place { volume, inode });
-            self.counters.leased_bytes += 1;
+            self.grant(session, Place { volume, inode }, Rights::CACHE_DATA);
+            self.out.counters.leased_bytes += 1;
         }
         let any = but.len() < all;
-        self.counters.leased += u64::from(any);
+        self.out.counters.leased += u64::from(any);
         any.then_some(Leased { but, data })
     }
 
-    /// Grants a read lease without the data, unless the inode is changing or has just changed.
-    fn grant_names(&mut self, session: SessionId, place: Place) -> bool {
+    fn grant(&mut self, session: SessionId, place: Place, rights: Rights) -> bool {
+        let grant = Grant { scope: place.inode.into(), rights, seq: 0 };
+        self.table.grant(self.view, session, place.volume, grant, self.out)
+    }
+
+    /// Whether a session may cache an inode: it is not changing, and has not just changed.
+    fn is_stable(&self, session: SessionId, place: Place) -> bool {
         if self.changes.is_cooling_for(session, place, self.view.ticks) {
             return false;
         }
-        let ignores_changes = self.view.config.bugs.has(InjectedBug::GrantedWhileChanging);
-        if self.changes.is_changing_for(session, place) && !ignores_changes {
-            return false;
-        }
-        self.table.grant_names(self.view, session, place)
+        !self.changes.is_changing_for(session, place) || self.view.config.bugs.has(InjectedBug::GrantedWhileChanging)
     }
 
     /// Whether no other session has a file open for writing, and its open policy excludes no reader. An open for

@@ -16,7 +16,7 @@ use super::conflicts::{ANY_WRITER, FromReaders, FromWriter, Target, Use, conflic
 use super::decision::{Decision, Decisions, Visibility};
 use super::grants::Grants;
 use super::queue::{MutationId, MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
-use super::table::{Demand, Lease, LeaseTable};
+use super::table::{Lease, LeaseTable, RecallRequest};
 use super::view::{Place, View};
 use crate::api::ticks;
 use crate::command::VolumesCommand;
@@ -27,13 +27,23 @@ use crate::tables::session::Phase;
 use holdfast_types::{InjectedBug, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
 use holdfast_wire::admin::Holding;
 use holdfast_wire::guard::Intent;
-use holdfast_wire::lease::{Leased, Recall, Rights, Scope};
+use holdfast_wire::lease::{Grant, Leased, Recall, Release, Rights, Scope};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{Mutation, Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Whether something other than a lease forbids giving a session the write lease of an inode.
 type Withheld<'a> = &'a dyn Fn(SessionId, Place) -> bool;
+
+/// What a renewal says about its session's leases.
+pub(crate) struct RenewalRequest {
+    pub(crate) waiter: Waiter,
+    pub(crate) session: SessionId,
+    /// Of the read leases whose recall the session has received.
+    pub(crate) release: Release,
+    /// The inodes whose read lease the session no longer uses.
+    pub(crate) unused: Vec<InodeId>,
+}
 
 /// The leader's state of all leases, and of the requests that wait for them.
 #[derive(Debug, Default)]
@@ -209,8 +219,8 @@ impl LeaseManager {
 
     /// Recalls an inode's write lease or delegation, if it has one.
     fn recall_inode(&mut self, view: &View<'_>, place: Place, required_by: Option<SessionId>, out: &mut Decisions<'_>) {
-        let demand = self.table.holder(view, place, ANY_WRITER).map(Demand::all_of);
-        self.table.recall(view, demand, required_by, out);
+        let recall = self.table.holder(view, place, ANY_WRITER).map(RecallRequest::all_of);
+        self.table.recall(view, recall, required_by, out);
     }
 
     /// What a mutation changes that read leases may cover. `None` if there is nothing, or no other session.
@@ -259,7 +269,7 @@ impl LeaseManager {
         self.changes.begin(change);
         let now = view.ticks;
         let cooldown_end = now + ticks(view.config.limits.cooldown);
-        let mut demands = Vec::new();
+        let mut recalls = Vec::new();
         for (place, exempt) in change.places() {
             let leases = self.table.conflicts(view, exempt, place.volume, place.inode.into(), Rights::CACHE_NAMES);
             let readers: Vec<Lease> = leases.filter(|lease| !lease.rights.has(ANY_WRITER)).collect();
@@ -269,11 +279,15 @@ impl LeaseManager {
             }
             // A directory that changes again during its cooldown is recalled whole.
             let entry = change.only_entry_of(place.inode).filter(|_| !self.changes.is_cooling(place, now));
-            demands.extend(readers.into_iter().map(|lease| Demand { entry: entry.cloned(), ..Demand::all_of(lease) }));
+            recalls.extend(
+                readers
+                    .into_iter()
+                    .map(|lease| RecallRequest { entry: entry.cloned(), ..RecallRequest::all_of(lease) }),
+            );
             self.changes.start_cooldown(place, change.by, cooldown_end);
         }
-        out.counters.recalls += u64::from(!demands.is_empty());
-        let mut awaited = self.table.recall(view, demands, Some(change.by), out);
+        out.counters.recalls += u64::from(!recalls.is_empty());
+        let mut awaited = self.table.recall(view, recalls, Some(change.by), out);
         let unrenewed = self.table.unrenewed().filter(|session| change.may_concern(*session));
         awaited.extend(unrenewed.map(|session| (session, 0)));
         awaited
@@ -303,8 +317,8 @@ impl LeaseManager {
     // ---- grants ----
 
     /// Grants read leases with an answer.
-    pub(crate) fn grants<'a>(&'a mut self, view: &'a View<'a>, out: &'a mut Decisions<'_>) -> Grants<'a> {
-        Grants { table: &mut self.table, changes: &self.changes, view, counters: out.counters }
+    pub(crate) fn grants<'a, 'd>(&'a mut self, view: &'a View<'a>, out: &'a mut Decisions<'d>) -> Grants<'a, 'd> {
+        Grants { table: &mut self.table, changes: &self.changes, view, out }
     }
 
     /// Turns the write leases that a session has just released into read leases, unless a mutation waits for them.
@@ -319,11 +333,26 @@ impl LeaseManager {
         self.grants(view, out).for_release(session, inodes, &awaited)
     }
 
-    /// Grants a session the lease of its volume, unless it has it. The caller has checked that the session is alone.
-    pub(crate) fn grant_volume(&self, view: &View<'_>, session: SessionId, out: &mut Decisions<'_>) {
-        if view.shared_volume_of(session).is_some() {
-            out.push(Decision::LogGrant(session));
+    /// Grants a volume's only session the lease of the volume, unless it has it.
+    pub(crate) fn grant_volume(&mut self, view: &View<'_>, session: SessionId, out: &mut Decisions<'_>) {
+        if let Some(volume) = view.shared_volume_of(session) {
+            let grant = Grant { scope: Scope::Volume, rights: Rights::VOLUME, seq: 0 };
+            self.table.grant(view, session, volume, grant, out);
         }
+    }
+
+    // ---- releases ----
+
+    /// Handles a release that a request of its own carries.
+    pub(crate) fn release(&mut self, session: SessionId, release: Release, waiter: Waiter, out: &mut Decisions<'_>) {
+        self.table.release(session, release, waiter, out);
+    }
+
+    /// Ends the recalls of released write leases and delegations, and answers the queries that waited for them.
+    pub(crate) fn on_release_applied(&mut self, view: &View<'_>, out: &mut Decisions<'_>) {
+        self.table.end_released(view, out);
+        let free = self.queue.take_queries(|one| !self.table.has_conflict(view, one.session, one.place, ANY_WRITER));
+        out.list.extend(free.into_iter().map(|one| Decision::Answer(one.waiter, one.session, one.query)));
     }
 
     // ---- queries ----
@@ -408,13 +437,6 @@ impl LeaseManager {
         }
     }
 
-    /// Ends the recalls of released write leases and delegations, and answers the queries that waited for them.
-    pub(crate) fn on_release(&mut self, view: &View<'_>, out: &mut Decisions<'_>) {
-        self.table.end_released(view, out);
-        let free = self.queue.take_queries(|one| !self.table.has_conflict(view, one.session, one.place, ANY_WRITER));
-        out.list.extend(free.into_iter().map(|one| Decision::Answer(one.waiter, one.session, one.query)));
-    }
-
     // ---- sessions ----
 
     /// Begins a term as leader.
@@ -423,9 +445,14 @@ impl LeaseManager {
         self.changes = Changes::in_term(view.replica.term().0);
     }
 
-    /// Handles a renewal in this term, which acknowledges the recalls up to `recalled` and gives up `unused` leases.
-    pub(crate) fn renew(&mut self, view: &View<'_>, session: SessionId, recalled: u64, unused: &[InodeId]) {
-        self.table.renew(view, session, recalled, unused);
+    /// Handles a renewal in this term.
+    pub(crate) fn renew(&mut self, view: &View<'_>, renewal: RenewalRequest, out: &mut Decisions<'_>) {
+        let RenewalRequest { waiter, session, release, unused } = renewal;
+        // A zombie must not become a holder again: it would own the records of its former leases without a count.
+        let Some(volume) = view.volume_of(session) else { return };
+        self.table.renew(view, session);
+        self.table.release(session, release, waiter, out);
+        self.table.recall_unused(view, session, volume, &unused);
     }
 
     /// The recalls for the answer to a session's renewal.
@@ -442,8 +469,8 @@ impl LeaseManager {
         out: &mut Decisions<'_>,
     ) {
         let leases = self.table.conflicts(view, session, volume, Scope::Volume, Rights::EXCLUDE_SESSIONS);
-        let demands: Vec<Demand> = leases.map(Demand::all_of).collect();
-        self.table.recall(view, demands, Some(session), out);
+        let recalls: Vec<RecallRequest> = leases.map(RecallRequest::all_of).collect();
+        self.table.recall(view, recalls, Some(session), out);
     }
 
     /// Recalls all read leases in a volume, whose open policy no longer allows the local opens that they permit.

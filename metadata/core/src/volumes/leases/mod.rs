@@ -2,7 +2,7 @@
 //!
 //! [`LeaseManager`] reads the replicated state through a [`View`] and returns [`Decision`]s. It neither proposes nor
 //! replies: `leasing.rs` does that. `conflicts.rs` says which rights a request conflicts with. [`LeaseTable`] says who
-//! holds them, and recalls them.
+//! holds them, and has the one `grant`, `recall` and `release` for leases of every kind.
 //!
 //! Invariants:
 //! * The leader recalls conflicting leases before it proposes a change, so no client serves stale data afterwards.
@@ -25,7 +25,7 @@ mod view;
 
 pub(super) use changes::Change;
 pub(super) use decision::{Decision, Decisions, Visibility};
-pub(super) use manager::LeaseManager;
+pub(super) use manager::{LeaseManager, RenewalRequest};
 pub(super) use queue::{MutationId, MutationRequest, WaitingQuery};
 pub(super) use table::{LeaseTable, Lifetime};
 pub(super) use view::{Place, View};

@@ -1,27 +1,46 @@
-//! The leader's table of leases: who holds which rights on a scope, and the recalls of those rights.
+//! The leader's table of leases: who holds which rights on a scope, and their grant, recall and release.
 //!
-//! | lease | recorded in | its recall is recorded in | its release |
-//! | --- | --- | --- | --- |
-//! | read | memory: `read_leases.rs` | the same | a renewal, or expiry |
-//! | write, delegation | the log: `logged_leases.rs` | memory: `write_recalls.rs` | is in the log |
-//! | volume | the log: `logged_leases.rs` | the log, because a session that waits to attach depends on it | is in the log |
+//! Callers name rights and scopes. The rights determine where a lease is recorded, and nothing else sets leases apart:
 //!
-//! Callers name rights and scopes, and need not know where a lease is recorded. Every recall reaches its holder in the
-//! answer to a renewal.
+//! | | in memory | in the log |
+//! | --- | --- | --- |
+//! | rights | at most [`Rights::READ`] | any more |
+//! | the leases | `read_leases.rs` | `logged_leases.rs` |
+//! | [`LeaseTable::grant`], [`LeaseTable::release`] | take effect at once | take effect when `ops/lease.rs` applies them |
+//! | [`LeaseTable::recall`] | ends with the release, or with expiry | ends with the release, or with a fence |
+//!
+//! A mutation carries its own grants and releases of leases on inodes into the log, so the table only reads those.
+//! Every recall reaches its holder in the answer to a renewal.
 
+mod logged_recalls;
 mod read_leases;
-mod write_recalls;
 
 use super::decision::{Decision, Decisions};
 use super::view::{Place, View};
+use crate::replies::Waiter;
 use crate::tables::session::SessionRow;
 use crate::volumes::logged_leases::LoggedLease;
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
 use holdfast_types::{FileName, InjectedBug, InodeId, Instant, SessionId, Timestamp, VolumeId};
-use holdfast_wire::lease::{Grant, Recall, Rights, Scope};
+use holdfast_wire::lease::{Grant, Recall, Release, Rights, Scope};
+use logged_recalls::LoggedRecalls;
 use read_leases::{ReadLeases, Reader};
 use std::collections::{BTreeMap, BTreeSet};
-use write_recalls::WriteRecalls;
+
+/// Where a lease is recorded.
+#[derive(Clone, Copy, Debug)]
+enum Record {
+    /// In the leader's memory. The holder defers nothing, so the lease may simply expire.
+    Memory,
+    /// In the Raft log. The holder may defer changes, so every later leader must know the lease.
+    Log,
+}
+
+impl Record {
+    fn of(rights: Rights) -> Self {
+        if Rights::READ.has(rights) { Self::Memory } else { Self::Log }
+    }
+}
 
 /// A lease of any kind, and its holder.
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +76,7 @@ impl Lease {
 
 /// What a request takes from one holder. The fields are those of the [`Recall`].
 #[derive(Clone, Debug)]
-pub(super) struct Demand {
+pub(super) struct RecallRequest {
     pub(super) holder: SessionId,
     pub(super) volume: VolumeId,
     pub(super) scope: Scope,
@@ -65,7 +84,7 @@ pub(super) struct Demand {
     pub(super) entry: Option<FileName>,
 }
 
-impl Demand {
+impl RecallRequest {
     /// Takes a whole lease.
     pub(super) fn all_of(lease: Lease) -> Self {
         let Lease { session, volume, scope, rights, .. } = lease;
@@ -77,7 +96,7 @@ impl Demand {
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTable {
     read_leases: ReadLeases,
-    write_recalls: WriteRecalls,
+    logged_recalls: LoggedRecalls,
 }
 
 impl LeaseTable {
@@ -92,11 +111,11 @@ impl LeaseTable {
         rights: Rights,
     ) -> impl Iterator<Item = Lease> + use<'_> {
         let logged = view.machine().logged_leases().get(volume, scope);
-        let readers = match scope {
-            Scope::Inode(inode) if Rights::READ.has(rights) => {
+        let readers = match (Record::of(rights), scope) {
+            (Record::Memory, Scope::Inode(inode)) => {
                 Some(self.read_leases.holders(Place { volume, inode }, view.ticks))
             }
-            Scope::Inode(_) | Scope::Volume => None,
+            (Record::Memory, Scope::Volume) | (Record::Log, _) => None,
         };
         let logged = logged.into_iter().map(move |lease| Lease::logged(volume, scope, lease));
         let read = readers.into_iter().flatten().map(move |reader| Lease::read(volume, scope, reader));
@@ -160,22 +179,33 @@ impl LeaseTable {
     }
 
     /// Takes all read leases in a volume.
-    pub(super) fn all_read_leases(view: &View<'_>, volume: VolumeId) -> Vec<Demand> {
+    pub(super) fn all_read_leases(view: &View<'_>, volume: VolumeId) -> Vec<RecallRequest> {
         let rows = view.machine().sessions().iter().filter(|(_, row)| row.volume == volume && uses_read_leases(row));
-        let demand = |holder| Demand { holder, volume, scope: Scope::Volume, rights: Rights::READ, entry: None };
-        rows.map(|(session, _)| demand(*session)).collect()
+        let request =
+            |holder| RecallRequest { holder, volume, scope: Scope::Volume, rights: Rights::READ, entry: None };
+        rows.map(|(session, _)| request(*session)).collect()
     }
 
     // ---- grants ----
 
-    /// Grants a read lease without the right to cache data. Returns false if a limit or a pending recall forbids it.
-    pub(super) fn grant_names(&mut self, view: &View<'_>, session: SessionId, place: Place) -> bool {
-        self.read_leases.grant(session, place, view.ticks, &view.config.limits)
-    }
-
-    /// Adds the right to cache data to a read lease that was just granted.
-    pub(super) fn grant_data(&mut self, session: SessionId, place: Place) {
-        self.read_leases.grant_data(session, place);
+    /// Gives a session rights on a scope, in addition to those that it has there. The caller has checked that they
+    /// conflict with no lease and no change. Returns false if a limit or a pending recall forbids the grant.
+    pub(super) fn grant(
+        &mut self,
+        view: &View<'_>,
+        session: SessionId,
+        volume: VolumeId,
+        grant: Grant,
+        out: &mut Decisions<'_>,
+    ) -> bool {
+        match Record::of(grant.rights) {
+            Record::Memory => self.read_leases.grant(session, volume, grant, view.ticks, &view.config.limits),
+            Record::Log => {
+                assert_eq!(grant.scope, Scope::Volume, "only a mutation logs the grant of a lease on an inode");
+                out.push(Decision::LogGrant(session));
+                true
+            }
+        }
     }
 
     /// The grant for the answer to a session's renewal. Grants on inodes come with other answers.
@@ -185,7 +215,7 @@ impl LeaseTable {
 
     /// Whether an inode's write lease or delegation was recalled so recently that it gets no write lease.
     pub(super) fn is_contended(&self, place: Place) -> bool {
-        self.write_recalls.is_contended(place)
+        self.logged_recalls.is_contended(place)
     }
 
     // ---- recalls ----
@@ -197,30 +227,28 @@ impl LeaseTable {
     pub(super) fn recall(
         &mut self,
         view: &View<'_>,
-        demands: impl IntoIterator<Item = Demand>,
+        requests: impl IntoIterator<Item = RecallRequest>,
         required_by: Option<SessionId>,
         out: &mut Decisions<'_>,
     ) -> BTreeMap<SessionId, u64> {
         let mut awaited = BTreeMap::new();
         let mut to_tell = Vec::new();
-        for Demand { holder, volume, scope, rights, entry } in demands {
-            match scope {
-                _ if Rights::READ.has(rights) => {
+        for request in requests {
+            let holder = request.holder;
+            let must_tell = match Record::of(request.rights) {
+                Record::Memory => {
+                    let RecallRequest { volume, scope, entry, .. } = request;
                     if let Some(number) = self.read_leases.recall(holder, volume, scope, entry, view.ticks) {
                         awaited.insert(holder, number);
                     }
-                    to_tell.push(holder);
+                    true
                 }
-                Scope::Inode(inode) => {
-                    if self.write_recalls.recall(view, holder, Place { volume, inode }, required_by, out) {
-                        to_tell.push(holder);
-                    }
+                Record::Log => {
+                    self.logged_recalls.recall(view, holder, request.volume, request.scope, required_by, out)
                 }
-                // The holder is told when the command is applied.
-                Scope::Volume if logged_recall(view, holder).is_none() => {
-                    out.push(Decision::LogRecall(holder));
-                }
-                Scope::Volume => {}
+            };
+            if must_tell {
+                to_tell.push(holder);
             }
         }
         if !to_tell.is_empty() {
@@ -229,22 +257,27 @@ impl LeaseTable {
         awaited
     }
 
+    /// Recalls the read leases that a session no longer uses. It cannot just release them, because a new grant could
+    /// cross the release in flight.
+    pub(super) fn recall_unused(&mut self, view: &View<'_>, session: SessionId, volume: VolumeId, unused: &[InodeId]) {
+        self.read_leases.recall_unused(session, volume, unused, view.ticks);
+    }
+
     /// Whether a session's renewal must be answered at once, to deliver a recall that is only in memory.
     pub(crate) fn has_recalls_to_send(&self, view: &View<'_>, session: SessionId) -> bool {
-        self.read_leases.has_recalls(session) || self.write_recalls.has_unsent(view, session)
+        self.read_leases.has_recalls(session) || self.logged_recalls.has_unsent(view, session)
     }
 
     /// The recalls for the answer to a session's renewal.
     pub(super) fn send_recalls(&mut self, view: &View<'_>, session: SessionId) -> Vec<Recall> {
         let mut recalls = self.read_leases.recalls_of(session);
-        recalls.extend(self.write_recalls.send(view, session));
-        recalls.extend(logged_recall(view, session));
+        recalls.extend(self.logged_recalls.send(view, session));
         recalls
     }
 
     /// Whether any of a session's leases on inodes is recalled.
     pub(super) fn has_recalls(&self, view: &View<'_>, session: SessionId) -> bool {
-        self.write_recalls.has_any(view, session) || self.read_leases.has_recalls(session)
+        self.logged_recalls.has_any(view, session) || self.read_leases.has_recalls(session)
     }
 
     /// Whether a session has yet to acknowledge a recall or, for 0, to renew with this leader. Expiry ends both waits.
@@ -254,28 +287,33 @@ impl LeaseTable {
 
     /// Whether the recall of an inode's write lease or delegation has taken longer than a query waits.
     pub(super) fn is_overdue(&self, view: &View<'_>, place: Place) -> bool {
-        self.write_recalls.is_overdue(place, view.ticks)
+        self.logged_recalls.is_overdue(place, view.ticks)
     }
 
     /// The holders whose release another session requires, each with that session and the start of the recall.
     pub(crate) fn blocking_holders(&self, view: &View<'_>) -> BTreeMap<SessionId, (SessionId, Instant)> {
-        self.write_recalls.blocking_holders(view)
+        self.logged_recalls.blocking_holders(view)
     }
 
     // ---- releases and expiry ----
 
-    /// Handles a renewal in this term, which acknowledges the recalls up to `recalled` and gives up `unused` leases.
-    pub(super) fn renew(&mut self, view: &View<'_>, session: SessionId, recalled: u64, unused: &[InodeId]) {
-        // A zombie must not become a holder again: it would own the records of its former leases without a count.
-        if let Some(volume) = view.volume_of(session) {
-            self.read_leases.renew(session, recalled, view.ticks);
-            self.read_leases.recall_unused(session, volume, unused, view.ticks);
+    /// Ends a session's lease. `waiter` is the request that carries the release. If the log records the lease, that
+    /// request is answered when the release is applied.
+    pub(super) fn release(&mut self, session: SessionId, release: Release, waiter: Waiter, out: &mut Decisions<'_>) {
+        match Record::of(release.rights) {
+            Record::Memory => self.read_leases.release(session, release.seq),
+            Record::Log => out.push(Decision::LogRelease(waiter, session, release)),
         }
+    }
+
+    /// Extends the leases of a session that would expire.
+    pub(super) fn renew(&mut self, view: &View<'_>, session: SessionId) {
+        self.read_leases.renew(session, view.ticks);
     }
 
     /// Ends the recalls of the leases whose release was applied.
     pub(super) fn end_released(&mut self, view: &View<'_>, out: &mut Decisions<'_>) {
-        self.write_recalls.end_released(view, out);
+        self.logged_recalls.end_released(view, out);
     }
 
     /// Drops the leases on a removed inode.
@@ -307,21 +345,16 @@ impl LeaseTable {
 
     /// Expires contention, and the recalls that no request waits for any more.
     pub(super) fn expire_recalls(&mut self, now: u64) {
-        self.write_recalls.tick(now);
+        self.logged_recalls.tick(now);
     }
 
     /// The number of entries in memory.
     #[cfg(test)]
     pub(super) fn records(&self) -> usize {
-        self.read_leases.records() + self.write_recalls.records()
+        self.read_leases.records() + self.logged_recalls.records()
     }
 }
 
 fn uses_read_leases(row: &SessionRow) -> bool {
     !row.lease.rights().has(Rights::CACHE_ALL)
-}
-
-/// The recall of a session's lease that the log records.
-fn logged_recall(view: &View<'_>, session: SessionId) -> Option<Recall> {
-    view.machine().sessions().get(&session)?.lease.current_recall()
 }

@@ -9,7 +9,7 @@ use crate::api::{Limits, ticks};
 use crate::volumes::leases::view::Place;
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL};
 use holdfast_types::{FileName, InodeId, SessionId, VolumeId};
-use holdfast_wire::lease::{Recall, Rights, Scope, UNUSED_MAX};
+use holdfast_wire::lease::{Grant, Recall, Rights, Scope, UNUSED_MAX};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
@@ -174,12 +174,16 @@ impl ReadLeases {
 
     // ---- sessions ----
 
-    /// Records a renewal with this leader, which acknowledges the recalls up to a number.
-    pub(super) fn renew(&mut self, session: SessionId, recalled: u64, now: u64) {
+    /// Records a renewal with this leader.
+    pub(super) fn renew(&mut self, session: SessionId, now: u64) {
         self.unrenewed.remove(&session);
         let holder = self.sessions.entry(session).or_default();
         holder.renewed = now;
         holder.expired = false;
+    }
+
+    /// Ends the leases that a session was asked for in its recalls up to a number.
+    pub(super) fn release(&mut self, session: SessionId, recalled: u64) {
         self.acknowledge(session, recalled.min(self.recall_last));
     }
 
@@ -279,8 +283,26 @@ impl ReadLeases {
 
     // ---- granting ----
 
-    /// Grants a read lease, if possible.
-    pub(super) fn grant(&mut self, session: SessionId, place: Place, now: u64, limits: &Limits) -> bool {
+    /// Adds rights to a session's lease on an inode, if possible. Every lease begins with the right to cache names.
+    pub(super) fn grant(
+        &mut self,
+        session: SessionId,
+        volume: VolumeId,
+        grant: Grant,
+        now: u64,
+        limits: &Limits,
+    ) -> bool {
+        let Scope::Inode(inode) = grant.scope else { return false };
+        if grant.rights.has(Rights::CACHE_NAMES) && !self.admit(session, Place { volume, inode }, now, limits) {
+            return false;
+        }
+        let Some(lease) = self.held.get_mut(&(volume, inode, session)) else { return false };
+        lease.rights = lease.rights.with(grant.rights);
+        true
+    }
+
+    /// Records a lease, unless the session has it. Returns false if a limit or a pending recall forbids that.
+    fn admit(&mut self, session: SessionId, place: Place, now: u64, limits: &Limits) -> bool {
         let key = (place.volume, place.inode, session);
         let known = self.held.get(&key).copied();
         if known.is_none() && self.held.len() >= limits.leases {
@@ -306,13 +328,6 @@ impl ReadLeases {
         holder.count += 1;
         self.held.insert(key, ReadLease { epoch: holder.epoch, rights: Rights::CACHE_NAMES, since: now as u32 });
         true
-    }
-
-    /// Adds the right to cache data to a lease that was just granted.
-    pub(super) fn grant_data(&mut self, session: SessionId, place: Place) {
-        if let Some(grant) = self.held.get_mut(&(place.volume, place.inode, session)) {
-            grant.rights = Rights::READ;
-        }
     }
 
     /// The valid leases on an inode.

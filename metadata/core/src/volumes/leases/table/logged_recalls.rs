@@ -1,10 +1,11 @@
-//! The outstanding recalls of write leases and delegations, and the inodes that are contended after one.
+//! The outstanding recalls of the leases that the log records, and the inodes that are contended after one.
 //!
 //! ```text
 //! another session asks ──recall──▶ the holder commits what it has buffered, and releases ──▶ answered, or proposed
 //!                         └──silent for its TTL and the margin──▶ ended and fenced; its leases are removed
 //! ```
-//! * A recall lasts until the lease is released, or no request has asked for it for a while.
+//! * An inode's recall is in memory. It lasts until the lease is released, or no request has asked for it for a while.
+//! * A volume's recall is in the log, because a session that waits to attach depends on it.
 //! * After a recall the inode is contended, and gets no write lease for a while.
 
 use crate::api::ticks;
@@ -12,7 +13,7 @@ use crate::report::{Recalled, Report};
 use crate::volumes::leases::decision::{Decision, Decisions};
 use crate::volumes::leases::view::{Place, View};
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
-use holdfast_types::{Instant, SessionId};
+use holdfast_types::{Instant, SessionId, VolumeId};
 use holdfast_wire::lease::{Recall, Scope};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +25,7 @@ const QUERY_WAIT_TICKS: u64 = ticks(SESSION_TTL) + ticks(DRIFT_MARGIN);
 /// The most recalls in one answer to a renewal.
 const SENT_MAX: usize = 1000;
 
-/// The recall of one lease.
+/// The recall of an inode's lease.
 #[derive(Debug)]
 struct Outstanding {
     /// When it began, in ticks.
@@ -33,31 +34,47 @@ struct Outstanding {
     begun: Instant,
     /// The tick at which a request last waited for it.
     requested: u64,
-    /// The last session that could not go on without the release, and the tick of its request.
-    required_by: Option<(SessionId, u64)>,
+    /// The last session that could not go on without the release.
+    required_by: Option<Requester>,
     /// An answer to a renewal has named it. That answer may be lost, so each later one repeats it.
     sent: bool,
 }
 
-/// The recalls of write leases and delegations.
+/// A session, and the tick of its request.
+#[derive(Clone, Copy, Debug)]
+struct Requester {
+    session: SessionId,
+    tick: u64,
+}
+
+/// The recalls of the leases that the log records.
 #[derive(Debug, Default)]
-pub(super) struct WriteRecalls {
+pub(super) struct LoggedRecalls {
     outstanding: BTreeMap<Place, Outstanding>,
     /// The tick until which each recalled inode is contended.
     contended: BTreeMap<Place, u64>,
 }
 
-impl WriteRecalls {
-    /// Recalls an inode's lease. `required_by` is the requester, unless the committed state would do. Returns whether
-    /// the holder has yet to be told.
+impl LoggedRecalls {
+    /// Recalls a lease. `required_by` is the requester, unless the committed state would do. Returns whether the holder
+    /// must be told now.
     pub(super) fn recall(
         &mut self,
         view: &View<'_>,
         holder: SessionId,
-        place: Place,
+        volume: VolumeId,
+        scope: Scope,
         required_by: Option<SessionId>,
         out: &mut Decisions<'_>,
     ) -> bool {
+        let Scope::Inode(inode) = scope else {
+            if volume_recall(view, holder).is_none() {
+                out.push(Decision::LogRecall(holder));
+            }
+            // The holder is told when the command is applied.
+            return false;
+        };
+        let place = Place { volume, inode };
         let now = view.ticks;
         if required_by != Some(holder) {
             self.contended.insert(place, now + ticks(view.config.limits.contended));
@@ -67,7 +84,9 @@ impl WriteRecalls {
             Outstanding { since: now, begun: view.now, requested: now, required_by: None, sent: false }
         });
         recall.requested = now;
-        recall.required_by = required_by.filter(|by| *by != holder).map(|by| (by, now)).or(recall.required_by);
+        if let Some(session) = required_by.filter(|by| *by != holder) {
+            recall.required_by = Some(Requester { session, tick: now });
+        }
         !recall.sent
     }
 
@@ -89,13 +108,13 @@ impl WriteRecalls {
     /// The holders whose release another session requires, each with that session and the start of the recall.
     pub(super) fn blocking_holders(&self, view: &View<'_>) -> BTreeMap<SessionId, (SessionId, Instant)> {
         let blocking = |(place, recall): (&Place, &Outstanding)| {
-            let (by, _) = recall.required_by.filter(|(_, requested)| view.ticks <= requested + UNREQUESTED_TICKS)?;
-            Some((holder_of(view, *place)?, (by, recall.begun)))
+            let by = recall.required_by.filter(|by| view.ticks <= by.tick + UNREQUESTED_TICKS)?;
+            Some((holder_of(view, *place)?, (by.session, recall.begun)))
         };
         self.outstanding.iter().filter_map(blocking).collect()
     }
 
-    /// Whether any of a session's leases is recalled.
+    /// Whether any of a session's leases on inodes is recalled.
     pub(super) fn has_any(&self, view: &View<'_>, session: SessionId) -> bool {
         self.outstanding.keys().any(|place| holder_of(view, *place) == Some(session))
     }
@@ -124,7 +143,7 @@ impl WriteRecalls {
             outstanding.sent = true;
             recall
         });
-        sent.collect()
+        sent.chain(volume_recall(view, session)).collect()
     }
 
     /// Ends the recalls whose lease is gone.
@@ -144,6 +163,11 @@ impl WriteRecalls {
         self.outstanding.retain(|_, recall| now <= recall.requested + UNREQUESTED_TICKS);
         self.contended.retain(|_, until| now < *until);
     }
+}
+
+/// The recall of a session's lease on its volume.
+fn volume_recall(view: &View<'_>, session: SessionId) -> Option<Recall> {
+    view.machine().sessions().get(&session)?.lease.current_recall()
 }
 
 /// The session that holds an inode's write lease or delegation.
