@@ -7,7 +7,8 @@ use holdfast_wire::metadata::create_volume;
 use holdfast_wire::peer::{PeerMessage, PoolSpace};
 
 pub fn check(fixtures: &mut Fixtures) {
-    let create = create_volume("v".into(), Default::default(), [("a".into(), "b".into())].into(), Some(2));
+    let create =
+        create_volume("v".into(), Default::default(), Default::default(), [("a".into(), "b".into())].into(), Some(2));
     fixtures.check("envelope.create-replicated", &samples::envelope(create));
     let map = samples::map();
     let set = GroupSet { views: map.views.clone(), homes: map.homes.clone() };

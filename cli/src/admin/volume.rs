@@ -128,7 +128,7 @@ async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> {
             .clone_volume(origin.id, &new.name, limits, open, labels)
             .await?);
     }
-    let request = create_volume(new.name.clone(), (limits, open), labels, new.replicas);
+    let request = create_volume(new.name.clone(), limits, open, labels, new.replicas);
     match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
         Response::Volume(record) => Ok(record),
         other => unexpected_response(&other),

@@ -72,8 +72,8 @@ impl Acl {
         let entries: Vec<Entry> = entries
             .chunks_exact(ENTRY_BYTES)
             .map(|entry| {
-                let (tag, permissions) =
-                    (u16::from_le_bytes([entry[0], entry[1]]), u16::from_le_bytes([entry[2], entry[3]]));
+                let tag = u16::from_le_bytes([entry[0], entry[1]]);
+                let permissions = u16::from_le_bytes([entry[2], entry[3]]);
                 let id = u32::from_le_bytes([entry[4], entry[5], entry[6], entry[7]]);
                 let (_, tag) = Tag::ALL.into_iter().find(|(number, _)| *number == tag)?;
                 (permissions <= 7).then_some(Entry { tag, permissions, id })

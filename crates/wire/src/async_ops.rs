@@ -91,13 +91,25 @@ impl AsyncOp {
     }
 }
 
-/// The mode and group of a new inode, given its directory's and those requested. A set-group-id directory passes on its
-/// group, and passes the bit to subdirectories. The umask is applied separately.
-pub fn of_directory((mode, gid): (u16, u32), kind: FileKind, asked: (u16, u32)) -> (u16, u32) {
-    let inherits = mode & SET_GROUP_ID != 0;
-    let bit = if inherits && kind == FileKind::Directory { SET_GROUP_ID } else { 0 };
-    let own = if kind == FileKind::Symlink { PERMISSIONS } else { asked.0 & 0o7777 };
-    (own | bit, if inherits { gid } else { asked.1 })
+/// The attributes of a new inode that depend on those of its directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ModeAndGroup {
+    /// The permission bits, the set-id bits and the sticky bit.
+    pub mode: u16,
+    /// The owning group.
+    pub gid: u32,
+}
+
+impl ModeAndGroup {
+    /// What a new inode gets that requests these in a directory. A set-group-id directory passes on its group, and
+    /// passes the bit to subdirectories. The umask is applied separately.
+    #[must_use]
+    pub fn inside(self, directory: Self, kind: FileKind) -> Self {
+        let inherits = directory.mode & SET_GROUP_ID != 0;
+        let bit = if inherits && kind == FileKind::Directory { SET_GROUP_ID } else { 0 };
+        let own = if kind == FileKind::Symlink { PERMISSIONS } else { self.mode & 0o7777 };
+        Self { mode: own | bit, gid: if inherits { directory.gid } else { self.gid } }
+    }
 }
 
 /// Applies the umask, for an inode created in a directory without a default ACL.
@@ -105,32 +117,23 @@ pub fn masked(kind: FileKind, mode: u16, umask: u16) -> u16 {
     if kind == FileKind::Symlink { mode } else { mode & !(umask & PERMISSIONS) }
 }
 
-/// A new inode's kind, device number and size.
-pub fn kind_of(node: &NewNode) -> (FileKind, u32, u64) {
-    match node {
-        NewNode::File | NewNode::Written(_) => (FileKind::File, 0, 0),
-        NewNode::Directory => (FileKind::Directory, 0, 0),
-        NewNode::Symlink(target) => (FileKind::Symlink, 0, target.len() as u64),
-        NewNode::Fifo => (FileKind::Fifo, 0, 0),
-        NewNode::Socket => (FileKind::Socket, 0, 0),
-        NewNode::CharDevice(rdev) => (FileKind::CharDevice, *rdev, 0),
-        NewNode::BlockDevice(rdev) => (FileKind::BlockDevice, *rdev, 0),
-    }
-}
-
 /// Shows a truncation to zero in a file's attributes, except in its times and its generation.
 pub fn empty(file: &mut Attributes) {
     file.cuts += u64::from(file.size > 0);
-    (file.size, file.size_bound, file.trim_from) = (0, 0, None);
-    (file.sparse, file.parent) = (false, Allocation::Plain.encode());
+    file.size = 0;
+    file.size_bound = 0;
+    file.trim_from = None;
+    file.sparse = false;
+    file.parent = Allocation::Plain.encode();
     file.rdev = 0;
 }
 
 /// The attributes of the inode that an asynchronous `Create` makes, before any write. `None` for any other change.
 pub fn created(directory: &Attributes, change: &AsyncOp) -> Option<Attributes> {
     let Mutation::Create { node, mode, umask, uid, gid, .. } = &change.mutation else { return None };
-    let (kind, rdev, size) = kind_of(node);
-    let (mode, gid) = of_directory((directory.mode, directory.gid), kind, (*mode, *gid));
+    let kind = node.kind();
+    let requested = ModeAndGroup { mode: *mode, gid: *gid };
+    let ModeAndGroup { mode, gid } = requested.inside(ModeAndGroup { mode: directory.mode, gid: directory.gid }, kind);
     let is_directory = kind == FileKind::Directory;
     Some(Attributes {
         inode: change.inode,
@@ -139,8 +142,8 @@ pub fn created(directory: &Attributes, change: &AsyncOp) -> Option<Attributes> {
         links: if is_directory { 2 } else { 1 },
         uid: *uid,
         gid,
-        rdev,
-        size,
+        rdev: node.rdev(),
+        size: node.size(),
         atime: change.stamp,
         mtime: change.stamp,
         ctime: change.stamp,

@@ -161,7 +161,9 @@ impl RangeSet {
 
 impl Extend<ByteRange> for RangeSet {
     fn extend<T: IntoIterator<Item = ByteRange>>(&mut self, ranges: T) {
-        ranges.into_iter().for_each(|range| self.insert(range));
+        for range in ranges {
+            self.insert(range);
+        }
     }
 }
 

@@ -145,7 +145,9 @@ impl Commit {
     /// Takes the first 16 bytes of `text`.
     pub fn new(text: &str) -> Self {
         let mut bytes = [0; 16];
-        bytes.iter_mut().zip(text.bytes()).for_each(|(to, from)| *to = from);
+        for (to, from) in bytes.iter_mut().zip(text.bytes()) {
+            *to = from;
+        }
         Self(bytes)
     }
 

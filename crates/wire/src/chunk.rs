@@ -147,7 +147,7 @@ pub enum ChunkOp {
         session: SessionId,
     },
     // ---- feature level 2 ----
-    /// Sets disk space aside for a range, so that a full pool does not refuse writes to it. Answer: `Done`.
+    /// Preallocates disk space for a range, so that a full pool does not refuse writes to it. Answer: `Done`.
     Allocate {
         /// Which chunk.
         chunk: ChunkKey,

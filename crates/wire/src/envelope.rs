@@ -96,7 +96,8 @@ pub fn pack<T, K: Ord>(items: Vec<T>, describe: impl Fn(&T) -> (K, &Enclosed)) -
     let mut open = BTreeMap::new();
     for item in items {
         let (key, enclosed) = describe(&item);
-        let (key, bytes) = ((key, enclosed.request.group), enclosed.payload_bytes());
+        let key = (key, enclosed.request.group);
+        let bytes = enclosed.payload_bytes();
         if enclosed.fits() {
             if let Some((at, total)) = open.get_mut(&key)
                 && let Some(call) = calls.get_mut::<usize>(*at)

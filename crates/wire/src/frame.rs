@@ -238,7 +238,8 @@ impl Header {
         if raw.version.get() != PROTOCOL_VERSION {
             return Err(FrameError::Version { theirs: raw.version.get() });
         }
-        let (found, expected) = (crc32(&bytes[..SUMMED_BYTES]), raw.header_sum.get());
+        let found = crc32(&bytes[..SUMMED_BYTES]);
+        let expected = raw.header_sum.get();
         if found != expected {
             return Err(FrameError::HeaderSum { found, expected });
         }

@@ -122,7 +122,8 @@ pub struct Health {
 impl Health {
     /// The findings that a volume's users notice, worst first: its own, and those that make the cluster unhealthy.
     pub fn affecting(&self, volume: &str) -> impl Iterator<Item = &Finding> {
-        let (subject, is_blocked) = (volume_subject(volume), self.blocks(Some(volume)));
+        let subject = volume_subject(volume);
+        let is_blocked = self.blocks(Some(volume));
         self.findings.iter().filter(move |finding| match finding.code.as_str() {
             VOLUME_BLOCKED => finding.subject == subject,
             GROUPS_NEED_RECOVERY => is_blocked,

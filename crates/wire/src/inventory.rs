@@ -14,7 +14,7 @@ pub struct StoredVersion {
     pub chunk: ChunkKey,
     /// The offset just past its last written byte.
     pub length: u32,
-    /// The offset just past the last block that is set aside for it.
+    /// The offset just past the last block that is allocated to it.
     pub reserved_end: u32,
     /// Whether its contender list has entries, which outlast a truncation.
     pub has_contenders: bool,

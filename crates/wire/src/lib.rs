@@ -61,3 +61,4 @@ pub mod standby;
 mod status;
 pub mod traffic;
 pub mod upgrade;
+mod volume;

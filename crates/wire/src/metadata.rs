@@ -438,12 +438,7 @@ pub enum Request {
 }
 
 /// The request that creates a volume. Without `replicas`, the volume has the cluster's number.
-pub fn create_volume(
-    name: String,
-    (limits, open): (Limits, OpenPolicy),
-    labels: Labels,
-    replicas: Option<u32>,
-) -> Request {
+pub fn create_volume(name: String, limits: Limits, open: OpenPolicy, labels: Labels, replicas: Option<u32>) -> Request {
     match replicas {
         Some(replicas) => Request::CreateReplicated { name, limits, open, labels, replicas },
         None => Request::CreateVolume { name, limits, open, labels },

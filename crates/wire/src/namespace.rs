@@ -8,10 +8,13 @@ use crate::growth::Growth;
 use crate::guard::{Guard, Intent};
 use crate::level::Feature;
 use crate::lock::{HeldLock, Lock};
-use crate::open::{Access, OpenPolicy};
+use crate::open::Access;
+pub use crate::volume::{
+    LABEL_NAME_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_BYTES_MAX, Labels, Limits, VolumeFacts, VolumeRecord,
+    check_labels, check_new_volume_name, check_volume_name, labels_bytes,
+};
 use bytes::Bytes;
-use holdfast_types::limits::VOLUME_NAME_BYTES_MAX;
-use holdfast_types::{FileName, Generation, InodeId, LogIndex, SessionId, Timestamp, VolumeId};
+use holdfast_types::{FileName, Generation, InodeId, LogIndex, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// An inode's type.
@@ -102,6 +105,31 @@ pub enum NewNode {
     Written(Staged),
 }
 
+impl NewNode {
+    /// The new inode's type.
+    pub fn kind(&self) -> FileKind {
+        match self {
+            Self::File | Self::Written(_) => FileKind::File,
+            Self::Directory => FileKind::Directory,
+            Self::Symlink(_) => FileKind::Symlink,
+            Self::Fifo => FileKind::Fifo,
+            Self::Socket => FileKind::Socket,
+            Self::CharDevice(_) => FileKind::CharDevice,
+            Self::BlockDevice(_) => FileKind::BlockDevice,
+        }
+    }
+
+    /// Its device number, or 0 if it is no device.
+    pub fn rdev(&self) -> u32 {
+        if let Self::CharDevice(rdev) | Self::BlockDevice(rdev) = self { *rdev } else { 0 }
+    }
+
+    /// Its size, without any staged content.
+    pub fn size(&self) -> u64 {
+        if let Self::Symlink(target) = self { target.len() as u64 } else { 0 }
+    }
+}
+
 /// A file's content that its session has stored before committing it. See [`crate::async_ops`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Staged {
@@ -116,9 +144,11 @@ pub struct Staged {
 impl Staged {
     /// Adds the content to the attributes of an empty file.
     pub fn show(&self, file: &mut Attributes) {
-        (file.generation, file.size) = (self.generation, self.size);
+        file.generation = self.generation;
+        file.size = self.size;
         if let Some(mtime) = self.mtime {
-            (file.mtime, file.ctime) = (mtime, file.ctime.max(mtime));
+            file.mtime = mtime;
+            file.ctime = file.ctime.max(mtime);
         }
     }
 }
@@ -1020,129 +1050,4 @@ pub enum NamespaceError {
     /// ESTALE: the directory that a removal has found now has another name.
     #[error("moved meanwhile")]
     Moved,
-}
-
-/// A volume.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeRecord {
-    /// Its id, never reused.
-    pub id: VolumeId,
-    /// Its name.
-    pub name: String,
-    /// Number of groups its chunks are spread over, fixed at creation.
-    pub groups: u32,
-    /// Version of the placement function.
-    pub placement_version: u32,
-    /// Always 0. Storage nodes take a volume's layer from the map.
-    pub snapshot: holdfast_types::SnapshotNumber,
-    /// For a clone or a snapshot: its [`crate::family::Family`], and the layer that it started from.
-    pub origin: Option<(VolumeId, holdfast_types::SnapshotNumber)>,
-    /// Maximum bytes; `None`: limited only by the pool.
-    pub bytes_max: Option<u64>,
-    /// Maximum number of inodes.
-    pub inodes_max: Option<u64>,
-    /// The default open policy.
-    pub open: OpenPolicy,
-    /// The number of changes to the limits and the policy.
-    pub limits_version: u64,
-    /// Shard of its namespace.
-    pub shard: holdfast_types::ShardId,
-}
-
-/// Name-value pairs that a volume's manager, such as a plugin, stores on it. The service does not interpret them. Names
-/// have 1 to 63 bytes, values up to [`LABEL_VALUE_BYTES_MAX`], and all together up to [`LABELS_BYTES_MAX`].
-pub type Labels = std::collections::BTreeMap<String, String>;
-
-/// Maximum bytes of a label's name, as in Kubernetes.
-pub const LABEL_NAME_BYTES_MAX: usize = 63;
-/// Maximum bytes of a label's value.
-pub const LABEL_VALUE_BYTES_MAX: usize = 8 * 1024;
-/// Maximum bytes of all labels of a volume. Every metadata server keeps them in memory.
-pub const LABELS_BYTES_MAX: usize = 16 * 1024;
-
-/// Bytes of labels, as they count against [`LABELS_BYTES_MAX`].
-pub fn labels_bytes(labels: &Labels) -> usize {
-    labels.iter().map(|(name, value)| name.len() + value.len()).sum()
-}
-
-/// Checks labels against the size limits.
-///
-/// # Errors
-/// A message that names the violated limit.
-pub fn check_labels(labels: &Labels) -> Result<(), String> {
-    if let Some(name) = labels.keys().find(|name| name.is_empty() || name.len() > LABEL_NAME_BYTES_MAX) {
-        let bytes = name.len();
-        return Err(format!("the label {name:?} has a name of {bytes} bytes; 1 to {LABEL_NAME_BYTES_MAX} are allowed"));
-    }
-    if let Some((name, value)) = labels.iter().find(|(_, value)| value.len() > LABEL_VALUE_BYTES_MAX) {
-        return Err(format!("the label {name:?} has {} bytes; the limit is {LABEL_VALUE_BYTES_MAX}", value.len()));
-    }
-    match labels_bytes(labels) {
-        bytes if bytes > LABELS_BYTES_MAX => {
-            Err(format!("the labels have {bytes} bytes; the limit is {LABELS_BYTES_MAX} in total"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Checks the name of any volume. Replicas run this check when they apply the log, so it must never change.
-///
-/// # Errors
-/// A message that states the rules for names.
-pub fn check_volume_name(name: &str) -> Result<(), String> {
-    if name.is_empty() || name.len() > VOLUME_NAME_BYTES_MAX || name.contains(['/', '\0']) {
-        return Err(format!("a volume's name has 1 to {VOLUME_NAME_BYTES_MAX} bytes, no '/' and no NUL"));
-    }
-    Ok(())
-}
-
-/// Checks the name of a volume that is about to be created. Existing volumes may have other names.
-///
-/// # Errors
-/// A message that states the rules for names.
-pub fn check_new_volume_name(name: &str) -> Result<(), String> {
-    check_volume_name(name)?;
-    if matches!(name, "." | "..") || name.contains(char::is_control) || name.trim() != name {
-        return Err(format!(
-            "cannot name a volume {name:?}: choose a name without control characters and outer spaces, and not '.' or '..'"
-        ));
-    }
-    Ok(())
-}
-
-/// A volume with its labels.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VolumeFacts {
-    /// The volume.
-    pub record: VolumeRecord,
-    /// The number of changes to its labels.
-    pub labels_version: u64,
-    /// Its labels.
-    pub labels: Labels,
-}
-
-/// A volume's limits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limits {
-    /// Limit on the files' used blocks plus their size reservations. `None`: limited only by the pool.
-    pub bytes: Option<u64>,
-    /// Inodes. `None`: any number.
-    pub inodes: Option<u64>,
-}
-
-impl VolumeRecord {
-    /// The id that stands in the keys of its chunks, and places them.
-    pub fn family(&self) -> VolumeId {
-        self.origin.map_or(self.id, |(family, _)| family)
-    }
-
-    /// Its number of replicas; `None` if that is the cluster's.
-    pub fn replicas(&self) -> Option<u32> {
-        holdfast_types::SetId::of(self.family()).replicas()
-    }
-
-    /// Its limits.
-    pub fn limits(&self) -> Limits {
-        Limits { bytes: self.bytes_max, inodes: self.inodes_max }
-    }
 }

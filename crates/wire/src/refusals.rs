@@ -31,7 +31,8 @@ pub struct Refusals(BTreeMap<Caller, Offender>);
 impl Refusals {
     /// Takes a refusal, and returns whether it is to be reported now.
     pub fn admit(&mut self, now: Instant, caller: Caller, reason: &str) -> bool {
-        let (summary_at, last) = (now + INTERVAL, String::new());
+        let summary_at = now + INTERVAL;
+        let last = String::new();
         let new = Offender { full_at: now, last, omitted: 0, summary_at, summary_pause: INTERVAL };
         let offender = self.0.entry(caller).or_insert(new);
         let is_admitted = offender.last != reason && offender.full_at < now + INTERVAL * BURST;

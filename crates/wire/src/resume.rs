@@ -70,7 +70,8 @@ pub struct Claim {
 impl Claim {
     /// Every claimed inode, some more than once.
     pub fn inodes(&self) -> impl Iterator<Item = InodeId> + '_ {
-        let (open, locked) = (self.open.iter().map(|open| open.0), self.locks.iter().map(|lock| lock.0));
+        let open = self.open.iter().map(|open| open.0);
+        let locked = self.locks.iter().map(|lock| lock.0);
         open.chain(locked).chain(self.buffered.iter().copied())
     }
 

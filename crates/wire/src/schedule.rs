@@ -105,7 +105,9 @@ impl Rules {
                 When::At(cron) => seen.insert(cron.next(results[*at].1)),
             };
             let firsts: Vec<usize> = (0..results.len()).filter(is_first).collect();
-            firsts.into_iter().rev().take(*count as usize).for_each(|at| kept[at] = true);
+            for at in firsts.into_iter().rev().take(*count as usize) {
+                kept[at] = true;
+            }
         }
         if let Some(newest) = kept.last_mut() {
             *newest = true;
@@ -134,7 +136,8 @@ fn interval_seconds(text: &str) -> Option<u64> {
     if let Some((_, seconds)) = NAMED.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)) {
         return Some(*seconds);
     }
-    let (mut rest, mut seconds) = (text, 0_u64);
+    let mut rest = text;
+    let mut seconds = 0_u64;
     while !rest.is_empty() {
         let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
         let (unit, next) = after.split_at(after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len()));
@@ -179,7 +182,8 @@ impl fmt::Display for When {
 
 /// Splits at the first comma after each count. Those before it belong to a time of day.
 fn split_rules(text: &str) -> Vec<&str> {
-    let (mut rules, mut start) = (Vec::new(), 0);
+    let mut rules = Vec::new();
+    let mut start = 0;
     for (comma, _) in text.match_indices(',') {
         if split_zone(&text[start..comma]).1.contains('=') {
             rules.push(&text[start..comma]);
@@ -198,7 +202,8 @@ impl FromStr for Rules {
         for rule in split_rules(text) {
             let (zone, rest) = split_zone(rule);
             let (interval, count) = rest.split_once('=').ok_or_else(|| format!("{rule:?} is not a rule: {GRAMMAR}"))?;
-            let (interval, count) = (interval.trim(), count.trim());
+            let interval = interval.trim();
+            let count = count.trim();
             let when: When = format!("{interval} {zone}").trim_end().parse()?;
             let count = count.parse().ok().filter(|count| (1..=KEPT_MAX).contains(count)).ok_or_else(|| {
                 format!("{rule:?} does not say how many to keep: use a count from 1 to {KEPT_MAX}, or omit the rule")

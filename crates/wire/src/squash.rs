@@ -38,7 +38,8 @@ impl Owned {
     /// Whether any user but root may make this change.
     pub fn may_set(self, set: &SetAttributes) -> bool {
         let changes = |new: Option<u32>, old: u32| new.filter(|new| *new != old);
-        let (uid, gid) = (changes(set.uid, self.uid), changes(set.gid, self.gid));
+        let uid = changes(set.uid, self.uid);
+        let gid = changes(set.gid, self.gid);
         // A write clears set-id bits, whoever owns the file.
         let keeps_mode =
             set.mode_from(self.mode).is_none_or(|mode| mode & !self.mode == 0 && (mode ^ self.mode) & 0o1777 == 0);

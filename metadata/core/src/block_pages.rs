@@ -104,7 +104,7 @@ impl BlockMap {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tables::blocks::PageSum;
+    use crate::tables::blocks::{MapTotals, PageSum};
     use crate::txn::Hot;
     use holdfast_store::{Batch, MemoryTable};
     use holdfast_types::limits::BLOCK_BYTES;
@@ -133,7 +133,8 @@ mod tests {
                 sum.add(key, &page);
                 found.extend(page.0);
             }
-            assert_eq!((&found, sum.fault((model.bytes(), u64::MAX))), (&model, None), "round {round}");
+            let recorded = MapTotals { bytes: model.bytes(), tail: u64::MAX };
+            assert_eq!((&found, sum.fault(recorded)), (&model, None), "round {round}");
             most = most.max(pages.len());
         }
         assert!(most > 3, "{most} pages");

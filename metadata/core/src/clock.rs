@@ -7,13 +7,15 @@ use holdfast_types::{Instant, Timestamp};
 pub(crate) struct Clock {
     now: Instant,
     ticks: u64,
-    /// The last reading of the wall clock, and when it was taken.
-    wall: (Instant, Timestamp),
+    /// The last reading of the wall clock.
+    wall: Timestamp,
+    /// When it was taken.
+    wall_read_at: Instant,
 }
 
 impl Clock {
     pub(crate) fn new(now: Instant, wall: Timestamp) -> Self {
-        Self { now, ticks: 0, wall: (now, wall) }
+        Self { now, ticks: 0, wall, wall_read_at: now }
     }
 
     /// Starts a step.
@@ -23,7 +25,8 @@ impl Clock {
 
     /// Counts a tick, which brings a reading of the wall clock.
     pub(crate) fn tick(&mut self, wall: Timestamp) {
-        self.wall = (self.now, wall);
+        self.wall = wall;
+        self.wall_read_at = self.now;
         self.ticks += 1;
     }
 
@@ -39,7 +42,6 @@ impl Clock {
 
     /// The wall-clock time.
     pub(crate) fn stamp(&self) -> Timestamp {
-        let (at, wall) = self.wall;
-        Timestamp::from_nanos(wall.as_nanos() + self.now.since(at).as_nanos() as i128)
+        Timestamp::from_nanos(self.wall.as_nanos() + self.now.since(self.wall_read_at).as_nanos() as i128)
     }
 }

@@ -324,7 +324,12 @@ pub(crate) enum AccessCommand {
     Age { uptime_ms: u64 },
     /// Replaces or removes a publication, and fences the sessions that lose their right. An inline volume that is
     /// published to its own node becomes that node's.
-    Publish { volume: VolumeId, node: String, publication: Option<Publication>, if_label: Option<(String, String)> },
+    SetPublication {
+        volume: VolumeId,
+        node: String,
+        publication: Option<Publication>,
+        if_label: Option<(String, String)>,
+    },
     /// Records the owner of a session that has none.
     Bind { session: SessionId, credential: CredentialId },
 }

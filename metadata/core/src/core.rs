@@ -346,7 +346,7 @@ impl MetadataCore {
     fn drive(&mut self) -> bool {
         let before = self.progress();
         self.on_cluster(ClusterLead::drive);
-        self.on_volumes(VolumesLead::drive_volumes);
+        self.on_volumes(VolumesLead::drive);
         self.monitor.expired(self.cluster_lead.take_expired(), self.clock, &mut self.out);
         self.monitor.follow(&self.cluster, self.clock, &mut self.out);
         if self.cluster_lead.can_record(&self.cluster)
@@ -371,7 +371,7 @@ impl MetadataCore {
         self.cluster.tick(&mut self.out);
         self.volumes.tick(&mut self.out);
         self.on_cluster(ClusterLead::tick);
-        self.on_volumes(VolumesLead::tick_volumes);
+        self.on_volumes(VolumesLead::tick);
         peers::drive_membership(
             &self.config,
             &mut self.cluster,
@@ -474,7 +474,7 @@ impl MetadataCore {
                 &mut self.out,
             );
         }
-        self.on_volumes(|lead, cx| lead.volumes_request(cx, waiter, envelope));
+        self.on_volumes(|lead, cx| lead.request(cx, waiter, envelope));
     }
 
     /// Checks that the caller may make a request, and that this server can take it.
@@ -574,7 +574,7 @@ impl MetadataCore {
 
     fn volumes_events(&mut self, events: Vec<Event>) {
         for event in events {
-            self.on_volumes(|lead, cx| lead.volumes_event(cx, event));
+            self.on_volumes(|lead, cx| lead.event(cx, event));
         }
     }
 

@@ -329,7 +329,7 @@ impl Namespace {
             maps.entry((VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)))).or_default().add(key, page);
         }
         for ((volume, number), pages) in maps {
-            let fault = pages.fault(self.inodes.get(&(volume, number)).map_or((0, 0), InodeRow::mapped));
+            let fault = pages.fault(self.inodes.get(&(volume, number)).map(InodeRow::mapped).unwrap_or_default());
             self.wrong.extend(fault.map(|fault| format!("{volume}/{number}: {fault}")));
         }
         Ok(())

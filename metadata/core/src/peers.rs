@@ -33,8 +33,10 @@ pub(crate) struct Addressing {
 pub(crate) struct Peers {
     /// Whether the core has told the shell to stop this server.
     stopped: bool,
-    /// The server list last computed for the shell, keyed by the local map version and the peer's index that it used.
-    told: ((MapVersion, LogIndex), BTreeMap<ServerId, String>),
+    /// The server list last computed for the shell.
+    told: BTreeMap<ServerId, String>,
+    /// The local map version and the peer's index that it was computed from.
+    told_version: (MapVersion, LogIndex),
 }
 
 impl Peers {
@@ -112,18 +114,19 @@ impl Peers {
     ) {
         let (known_at, known) = admission.addresses_beyond(cluster.applied_index());
         let version = (cluster.machine.version(), known_at);
-        if version == self.told.0 {
+        if version == self.told_version {
             return;
         }
         let mut addresses = cluster.machine.addresses();
         addresses.extend(known.iter().cloned());
-        if !addresses.is_empty() && addresses != self.told.1 {
+        if !addresses.is_empty() && addresses != self.told {
             let gone = cluster.machine.servers.iter().filter(|(_, row)| is_gone(row));
             let gone = gone.map(|(id, row)| (*id, row.address.clone())).collect();
             // Insert first: this step may have answered a server that the shell does not know yet.
             out.insert(0, Effect::Servers { servers: addresses.clone().into_iter().collect(), gone });
         }
-        self.told = (version, addresses);
+        self.told = addresses;
+        self.told_version = version;
     }
 }
 

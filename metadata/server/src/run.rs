@@ -231,7 +231,7 @@ async fn run_once(
     let endpoint = http::serve(&config.telemetry_address, registry, metrics.clone()).await?;
     let checks = Checks::new(shards.each_ref().map(|shard| Arc::clone(&shard.table)));
     let snapshots = Snapshots::new(shards.each_ref().map(|shard| Arc::clone(&shard.table)));
-    let (node, inlet, threads) = assemble(&config, &identity, &birth, shards, &metrics)?;
+    let Assembled { node, inlet, threads } = assemble(&config, &identity, &birth, shards, &metrics)?;
     let address: Address = config.listens_on().parse()?;
     tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), inlet.clone()));
     let keeper = Keeper::new(&config, &renewal, &node);
@@ -323,8 +323,12 @@ fn certificate(config: &Config) -> Result<Renewal, Error> {
     Ok(renewal)
 }
 
-/// The node, its inlet and its worker threads.
-type Assembled = (Arc<Node>, Inlet, Vec<JoinHandle<()>>);
+/// A node whose worker threads are running.
+struct Assembled {
+    node: Arc<Node>,
+    inlet: Inlet,
+    threads: Vec<JoinHandle<()>>,
+}
 
 fn assemble(
     config: &Config,
@@ -372,7 +376,7 @@ fn assemble(
     let (history, thread_4) = history::start_writer(config.data.clone(), confirm())?;
     let workers = Workers { logs: [log_0, log_1], tables: [persist_0, persist_1], history, peers };
     let node = Node::new(core, workers, timer, Arc::clone(metrics), &inlet);
-    Ok((node, inlet, vec![thread_0, thread_1, thread_2, thread_3, thread_4]))
+    Ok(Assembled { node, inlet, threads: vec![thread_0, thread_1, thread_2, thread_3, thread_4] })
 }
 
 fn core_config(config: &Config, birth: &Birth) -> CoreConfig {

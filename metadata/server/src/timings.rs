@@ -45,9 +45,19 @@ struct InFlight {
     waits_by_design: bool,
     arrived: Instant,
     taken: Instant,
-    /// The peer whose message let the core reply, its own report, and when that step began.
-    released_by: Option<(ServerId, Option<Delay>, Instant)>,
+    /// The message that let the core reply.
+    released_by: Option<PeerMessage>,
     span: Span,
+}
+
+/// A message from another metadata server.
+#[derive(Clone, Copy, Debug)]
+struct PeerMessage {
+    peer: ServerId,
+    /// The delay that the peer reports of itself.
+    reported: Option<Delay>,
+    /// When the core's step for it began.
+    at: Instant,
 }
 
 /// Whether the server holds a request until some event, so that a long wait is no fault.
@@ -163,7 +173,8 @@ impl RequestTimings {
                 }
                 (Effect::Answer { request, .. }, Trigger::Peer(from, reported)) => {
                     if let Some(request) = self.requests.get_mut(request) {
-                        request.released_by = Some((from, Delay::decode(reported), begun));
+                        request.released_by =
+                            Some(PeerMessage { peer: from, reported: Delay::decode(reported), at: begun });
                     }
                 }
                 _ => {}
@@ -259,7 +270,7 @@ impl Answered {
             _ if stage != Stage::Commit => delay,
             _ if self.request.waits_by_design => Delay { stage: Stage::Held, ..delay },
             // The time after the peer's message went into applying, here.
-            Some((peer, reported, at)) if length(&(at..self.commit.end)) * 2 < took => {
+            Some(PeerMessage { peer, reported, at }) if length(&(at..self.commit.end)) * 2 < took => {
                 delay.caused_by(identity(peer), reported)
             }
             Some(_) | None => delay,

@@ -76,13 +76,16 @@ impl<'a> Staging<'a> {
     async fn open(&mut self, replicas: Option<u32>) -> Result<Arc<dyn Sink>> {
         let name = self.temporary.clone();
         let labels = Labels::from([(STAGING_LABEL.into(), self.wanted.into())]);
-        let id = match ask(&self.cluster, create_volume(name, Default::default(), labels, replicas)).await {
-            Ok(Response::Volume(record)) => record.id,
-            Ok(other) => return Err(unexpected(&other).into()),
-            // The answer to an earlier attempt was lost.
-            Err(RequestError::Refused(MetadataError::VolumeExists { .. })) => self.describe().await?.record.id,
-            Err(error) => return Err(error.into()),
-        };
+        let id =
+            match ask(&self.cluster, create_volume(name, Limits::default(), OpenPolicy::default(), labels, replicas))
+                .await
+            {
+                Ok(Response::Volume(record)) => record.id,
+                Ok(other) => return Err(unexpected(&other).into()),
+                // The answer to an earlier attempt was lost.
+                Err(RequestError::Refused(MetadataError::VolumeExists { .. })) => self.describe().await?.record.id,
+                Err(error) => return Err(error.into()),
+            };
         let session = self.session.insert(Session::open(self.file, &self.temporary, id, false).await?);
         Ok(Arc::new(VolumeSink::new(session)))
     }

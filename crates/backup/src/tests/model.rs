@@ -8,7 +8,6 @@ use holdfast_client::ClientError;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::{FileName, InodeId, Timestamp};
-use holdfast_wire::async_ops::kind_of;
 use holdfast_wire::namespace::NewNode;
 use holdfast_wire::open::{OpenPolicy, OpenRule};
 use parking_lot::Mutex;
@@ -241,7 +240,9 @@ impl Volume {
 
     fn stat(&self, inode: InodeId) -> Stat {
         let (node, changes) = &self.nodes[&inode];
-        let ((kind, rdev, _), (mode, uid, gid)) = (kind_of(&node.node), node.owner);
+        let kind = node.node.kind();
+        let rdev = node.node.rdev();
+        let (mode, uid, gid) = node.owner;
         Stat {
             inode,
             kind,

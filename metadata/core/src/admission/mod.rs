@@ -107,11 +107,14 @@ struct Peer {
 /// One server's progress from its start to its admission to Raft. Also sends the reports that its peers need.
 #[derive(Debug)]
 pub(crate) struct ServerAdmission {
-    me: (ServerId, u64),
+    me: ServerId,
+    incarnation: u64,
     nonce: u64,
     phase: Phase,
-    /// What the directory held at the start: its last run, and the last index of each log.
-    found: (Run, [LogIndex; 2]),
+    /// The last run that the directory held at the start.
+    found_run: Run,
+    /// The last index of each log at the start.
+    found_last: [LogIndex; 2],
     /// The trust level until the server has caught up.
     trust: Trust,
     recorder: Recorder,
@@ -153,10 +156,12 @@ impl ServerAdmission {
             shards.1.admit(Term(0), 0);
         }
         Ok(Self {
-            me: (config.id, config.incarnation),
+            me: config.id,
+            incarnation: config.incarnation,
             nonce: prng::mix(config.seed ^ prng::mix(now.0 ^ history.own.run.nonce)).max(1),
             phase: if trusting { Phase::Admitted } else { Phase::Comparing },
-            found: (history.own.run, last),
+            found_run: history.own.run,
+            found_last: last,
             trust: if behind.is_some() { Trust::RolledBack } else { history.trust },
             recorder: Recorder::new(history),
             roster,
@@ -191,7 +196,7 @@ impl ServerAdmission {
         if self.phase == Phase::Comparing {
             members.extend(self.peers.keys());
         }
-        for to in members.into_iter().filter(|id| *id != self.me.0) {
+        for to in members.into_iter().filter(|id| *id != self.me) {
             if periodic || self.phase == Phase::Comparing && self.witness(to) == Witness::Silent {
                 self.send(to, &shards, out);
             }
@@ -221,7 +226,7 @@ impl ServerAdmission {
             for id in silent.iter() {
                 self.peers.entry(*id).or_default().waived = true;
             }
-            out.push(Effect::Report(Report::Admission(notice::resuming(self.me.0, &silent))));
+            out.push(Effect::Report(Report::Admission(notice::resuming(self.me, &silent))));
         }
     }
 
@@ -232,14 +237,14 @@ impl ServerAdmission {
             let peer = self.peers.get(&id).filter(|peer| self.ticks < peer.heard + PRESENT_TICKS)?;
             Some((id, Survivor { trust: peer.trust?, logs: peer.logs }))
         });
-        present.chain([(self.me.0, own)]).collect()
+        present.chain([(self.me, own)]).collect()
     }
 
     /// The voters whose reports or entries this server lacks.
     fn waits_for(&self) -> BTreeSet<ServerId> {
         match self.phase {
             Phase::Comparing => {
-                let is_silent = |id: &ServerId| *id != self.me.0 && self.witness(*id) == Witness::Silent;
+                let is_silent = |id: &ServerId| *id != self.me && self.witness(*id) == Witness::Silent;
                 self.roster.voters().into_iter().filter(is_silent).collect()
             }
             Phase::Recording => BTreeSet::new(),
@@ -276,7 +281,7 @@ impl ServerAdmission {
         mut shards: Shards<'_>,
         out: &mut Vec<Effect>,
     ) {
-        if self.trusting || from == self.me.0 {
+        if self.trusting || from == self.me {
             return;
         }
         if self.is_forked(from, report, &shards) {
@@ -348,16 +353,15 @@ impl ServerAdmission {
 
     /// Whether a peer has seen progress of this server that its directory lacked at the start.
     fn is_exposed_by(&self, seen: &Mark) -> bool {
-        let (run, last) = self.found;
-        let other_run = seen.run.number >= run.number && seen.run != run;
-        seen.run.nonce != self.nonce && (other_run || (0..2).any(|shard| seen.applied[shard] > last[shard]))
+        let other_run = seen.run.number >= self.found_run.number && seen.run != self.found_run;
+        seen.run.nonce != self.nonce && (other_run || (0..2).any(|shard| seen.applied[shard] > self.found_last[shard]))
     }
 
     /// Whether the directory is older than the report's set of voters, and this server may have used it to lead alone.
     /// The same term and index could then name different entries here and on the peers, which Raft cannot repair.
     fn is_forked(&self, from: ServerId, report: &HistoryReport, shards: &Shards<'_>) -> bool {
-        let has_grown = |at: &usize| report.shards[*at].voters.iter().flatten().any(|id| *id != self.me.0);
-        if !self.is_sole_voter() || report.to_incarnation != self.me.1 || !(0..2).any(|at| has_grown(&at)) {
+        let has_grown = |at: &usize| report.shards[*at].voters.iter().flatten().any(|id| *id != self.me);
+        if !self.is_sole_voter() || report.to_incarnation != self.incarnation || !(0..2).any(|at| has_grown(&at)) {
             return false;
         }
         let servers = &shards.0.machine.servers;
@@ -366,7 +370,7 @@ impl ServerAdmission {
         let predates = is_unrecorded || !self.peers.contains_key(&from) && self.is_exposed_by(&report.seen);
         // Becoming leader begins a new run, and clears the directory's mark as a copy.
         let is_behind = (0..2).filter(has_grown).all(|at| logs[at].last < report.shards[at].last);
-        let is_unused = report.seen.run == self.found.0 || self.is_copy() && is_behind;
+        let is_unused = report.seen.run == self.found_run || self.is_copy() && is_behind;
         predates && (self.phase == Phase::Admitted || !is_unused)
     }
 
@@ -396,7 +400,7 @@ impl ServerAdmission {
         } else {
             "It compares its history with the other metadata servers and catches up before it votes"
         };
-        let text = format!("metadata server {}: {}. {then}", self.me.0.0, notice::cause(self.trust));
+        let text = format!("metadata server {}: {}. {then}", self.me.0, notice::cause(self.trust));
         out.push(Effect::Report(Report::Admission(text)));
     }
 
@@ -411,7 +415,7 @@ impl ServerAdmission {
     pub(crate) fn connected(&mut self, from: Caller, build: Build, level: Level) {
         let Caller::Server(from) = from else { return };
         let released = !build.knows(Feature::Witnesses) && !level.has(Feature::Witnesses);
-        if from != self.me.0 && (released || self.peers.contains_key(&from)) {
+        if from != self.me && (released || self.peers.contains_key(&from)) {
             self.peers.entry(from).or_default().released = released;
         }
     }
@@ -423,7 +427,7 @@ impl ServerAdmission {
             return;
         }
         for id in
-            self.roster.voters().into_iter().chain(self.awaited()).filter(|id| lost.contains(id) && *id != self.me.0)
+            self.roster.voters().into_iter().chain(self.awaited()).filter(|id| lost.contains(id) && *id != self.me)
         {
             self.peers.entry(id).or_default().waived = true;
             let text = format!("the operator has declared metadata server {} lost: it is not waited for", id.0);
@@ -478,17 +482,17 @@ impl ServerAdmission {
         if self.roster.sets().next().is_none() {
             return self.peers.values().any(|peer| peer.released);
         }
-        let listens = self.found.0.number > 0 && self.ticks < SOLE_VOTER_TICKS
+        let listens = self.found_run.number > 0 && self.ticks < SOLE_VOTER_TICKS
             || self.is_copy() && self.ticks < SOLE_COPY_TICKS
             || !self.awaited().is_empty();
         if self.is_sole_voter() && listens {
             return false;
         }
-        self.roster.sets().all(|set| rule::is_met(set, self.me.0, self.trust, |id| self.witness(id)))
+        self.roster.sets().all(|set| rule::is_met(set, self.me, self.trust, |id| self.witness(id)))
     }
 
     fn is_sole_voter(&self) -> bool {
-        self.roster.voters() == [self.me.0].into()
+        self.roster.voters() == [self.me].into()
     }
 
     /// The silent servers that may have joined after the only voter's directory was copied.
@@ -523,7 +527,7 @@ impl ServerAdmission {
             return;
         }
         let report = HistoryReport {
-            from_incarnation: self.me.1,
+            from_incarnation: self.incarnation,
             to_incarnation: shards.0.machine.servers.get(&to).map_or(0, |row| row.incarnation),
             nonce: self.nonce,
             echo: peer.map_or(0, |peer| peer.nonce),
@@ -540,7 +544,7 @@ impl ServerAdmission {
 
     /// What the server waits for and what the operator can do. `None` once it is admitted and has caught up.
     pub(crate) fn waiting(&self) -> Option<String> {
-        let me = self.me.0;
+        let me = self.me;
         let awaited = self.awaited();
         match self.phase {
             Phase::Comparing if !awaited.is_empty() => Some(notice::predates(me, self.trust, &awaited)),

@@ -133,8 +133,8 @@ fn first_unsettled(live: Liveness<'_>, version: MapVersion, volume: Option<Volum
                 continue;
             }
             // A primary that may acknowledge alone stops by itself once it loses contact, so wait out its timeout.
-            let alone = machine.min_in_sync(group) == 1;
-            if alone && live.silent_for(node) > ticks(NODE_TTL) + ticks(DRIFT_MARGIN) {
+            let needs_no_peer = machine.min_in_sync(group) == 1;
+            if needs_no_peer && live.silent_for(node) > ticks(NODE_TTL) + ticks(DRIFT_MARGIN) {
                 continue;
             }
             return Some(node);

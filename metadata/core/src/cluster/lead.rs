@@ -11,6 +11,7 @@ use super::membership::{Membership, are_servers_on_record, may_leave, may_replac
 use super::nodes::Nodes;
 use super::parameters::NewVolume;
 use super::retention::Retention;
+use super::runs::Now;
 use super::scheduling;
 use super::status::with_sessions;
 use super::steps::blocked_groups;
@@ -172,7 +173,7 @@ impl ClusterLead {
             }
             Request::RevokeCredential { name } => self.propose_access(cx, waiter, AccessCommand::Revoke { by, name }),
             Request::PublishVolume { volume, node, publication, if_label } => {
-                self.propose_access(cx, waiter, AccessCommand::Publish { volume, node, publication, if_label });
+                self.propose_access(cx, waiter, AccessCommand::SetPublication { volume, node, publication, if_label });
             }
             Request::BindSession { session, credential } => {
                 self.propose_access(cx, waiter, AccessCommand::Bind { session, credential });
@@ -479,10 +480,12 @@ impl ClusterLead {
                 .refuse(waiter.asker, if is_known { error.into() } else { MetadataError::Unavailable { reason } });
         }
         let takes_rights = match &command {
-            AccessCommand::Publish { publication, .. } => publication.as_ref().is_none_or(|given| given.read_only),
+            AccessCommand::SetPublication { publication, .. } => {
+                publication.as_ref().is_none_or(|given| given.read_only)
+            }
             other => matches!(other, AccessCommand::Revoke { .. }),
         };
-        let volume = if let AccessCommand::Publish { volume, .. } = &command { Some(*volume) } else { None };
+        let volume = if let AccessCommand::SetPublication { volume, .. } = &command { Some(*volume) } else { None };
         let purpose = if takes_rights { Purpose::Enforce(waiter, volume) } else { Purpose::Answer(waiter.asker) };
         self.propose(cx, purpose, ClusterCommand::Access(command));
     }
@@ -641,7 +644,7 @@ impl ClusterLead {
             }
             ReadFor::Schedules(_, request) => {
                 let uptime_ms = self.uptime.read(&machine.credentials, cx.clock.now());
-                scheduling::answer(machine, &request, (uptime_ms, cx.clock.stamp()))
+                scheduling::answer(machine, &request, Now { uptime_ms, wall: cx.clock.stamp() })
             }
             ReadFor::Status(_) => Response::Status(Box::new(self.nodes.status(cx))),
         };
@@ -662,7 +665,7 @@ impl ClusterLead {
     /// What the health model needs to know from this leader.
     pub(crate) fn observe(&self, cx: &ClusterContext<'_>) -> Observation {
         let machine = &cx.replica.machine;
-        let now = (self.uptime.peek(&machine.credentials, cx.clock.now()), cx.clock.stamp());
+        let now = Now { uptime_ms: self.uptime.peek(&machine.credentials, cx.clock.now()), wall: cx.clock.stamp() };
         let tasks = scheduling::all_statuses(machine, now);
         let standbys = scheduling::standby_statuses(machine, VolumeId(0), now).filter(|one| !one.is_deleted).collect();
         Observation { tasks, standbys, scheduler: scheduling::busy_scheduler(cx.replica), ..self.nodes.observe(cx) }

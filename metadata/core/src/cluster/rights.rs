@@ -141,7 +141,7 @@ impl Cluster {
                 }
                 return Ok(Response::Credentials(self.describe(|id, _| expired.contains(&id), *uptime_ms)));
             }
-            AccessCommand::Publish { volume, node, publication, if_label } => {
+            AccessCommand::SetPublication { volume, node, publication, if_label } => {
                 if publication.is_some() {
                     self.require_volume(*volume)?;
                 }

@@ -29,8 +29,12 @@ const FUTURE_MS_MAX: u64 = 3_600_000;
 /// The most characters of an error that are stored.
 const ERROR_CHARS_MAX: usize = 600;
 
-/// The uptime in milliseconds, and the wall clock.
-pub(super) type Now = (u64, Timestamp);
+/// The time by both clocks.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Now {
+    pub(super) uptime_ms: u64,
+    pub(super) wall: Timestamp,
+}
 
 /// The milliseconds by the wall clock since `then`, or 0 if it has gone back.
 pub(super) fn wall_ms_since(then: Timestamp, wall: Timestamp) -> u64 {
@@ -57,16 +61,16 @@ fn next_time(row: &ProgressRow, rules: &Rules, wall: Timestamp) -> Option<Timest
 }
 
 /// The time until the next run, unless one is open.
-pub(super) fn next_ms(row: &ProgressRow, rules: &Rules, (now_ms, wall): Now) -> Option<u64> {
-    let by_time_ms = next_time(row, rules, wall).map_or(u64::MAX, |time| wall_ms_since(wall, time));
-    row.open.is_none().then(|| row.begin_ms.saturating_sub(now_ms).min(by_time_ms))
+pub(super) fn next_ms(row: &ProgressRow, rules: &Rules, now: Now) -> Option<u64> {
+    let by_time_ms = next_time(row, rules, now.wall).map_or(u64::MAX, |time| wall_ms_since(now.wall, time));
+    row.open.is_none().then(|| row.begin_ms.saturating_sub(now.uptime_ms).min(by_time_ms))
 }
 
 /// The progress that follows, if something is due. `wanted` has the task's rules, and all its settings as text.
-pub(super) fn step(row: &ProgressRow, wanted: Option<(&Rules, &str)>, (now_ms, began): Now) -> Option<ProgressRow> {
+pub(super) fn step(row: &ProgressRow, wanted: Option<(&Rules, &str)>, now: Now) -> Option<ProgressRow> {
     let is_changed = row.setting.as_deref() != wanted.map(|(_, setting)| setting);
-    let missed_ms = wanted.and_then(|(rules, _)| missed_ms(row, rules, began));
-    let is_due = wanted.is_some() && row.open.is_none() && (now_ms >= row.begin_ms || missed_ms.is_some());
+    let missed_ms = wanted.and_then(|(rules, _)| missed_ms(row, rules, now.wall));
+    let is_due = wanted.is_some() && row.open.is_none() && (now.uptime_ms >= row.begin_ms || missed_ms.is_some());
     if !is_changed && !is_due {
         return None;
     }
@@ -74,18 +78,18 @@ pub(super) fn step(row: &ProgressRow, wanted: Option<(&Rules, &str)>, (now_ms, b
     if is_changed {
         next.setting = wanted.map(|(_, setting)| setting.to_owned());
         next.open = None;
-        next.due_ms = now_ms;
+        next.due_ms = now.uptime_ms;
         next.failures = 0;
         next.error = None;
     } else if let Some(missed_ms) = missed_ms {
-        next.due_ms = row.due_ms.min(now_ms.saturating_sub(missed_ms));
+        next.due_ms = row.due_ms.min(now.uptime_ms.saturating_sub(missed_ms));
     }
     if let Some((rules, _)) = wanted {
-        next.origin_ms = if row.runs == 0 { now_ms } else { row.origin_ms };
+        next.origin_ms = if row.runs == 0 { now.uptime_ms } else { row.origin_ms };
         next.runs += 1;
-        let offset_ms = now_ms.saturating_sub(next.origin_ms);
+        let offset_ms = now.uptime_ms.saturating_sub(next.origin_ms);
         let then_ms = next.origin_ms.saturating_add(rules.next_ms(offset_ms));
-        next.open = Some((Run { number: next.runs, offset_ms, began }, then_ms));
+        next.open = Some((Run { number: next.runs, offset_ms, began: now.wall }, then_ms));
     }
     Some(next)
 }
@@ -117,22 +121,22 @@ pub(super) fn finish(
 }
 
 /// The time since the last successful run began, or else the first run.
-pub(super) fn age_ms(row: &ProgressRow, (now_ms, wall): Now) -> u64 {
+pub(super) fn age_ms(row: &ProgressRow, now: Now) -> u64 {
     match row.success {
-        Some((at_ms, began)) => now_ms.saturating_sub(at_ms).max(wall_ms_since(began, wall)),
-        None => now_ms.saturating_sub(row.origin_ms),
+        Some((at_ms, began)) => now.uptime_ms.saturating_sub(at_ms).max(wall_ms_since(began, now.wall)),
+        None => now.uptime_ms.saturating_sub(row.origin_ms),
     }
 }
 
 /// How long ago a result was due, if that is more than a run should take.
-pub(super) fn overdue_ms(row: &ProgressRow, task: Task, rules: &Rules, (now_ms, wall): Now) -> Option<u64> {
+pub(super) fn overdue_ms(row: &ProgressRow, task: Task, rules: &Rules, now: Now) -> Option<u64> {
     let longest_ms = if task == Task::Snapshot { SNAPSHOT_GRACE_MS_MAX } else { u64::MAX };
     let grace_ms = (rules.shortest_ms() / 2).clamp(GRACE_MS_MIN, longest_ms);
-    let open_ms = row.open.map_or(0, |(run, _)| wall_ms_since(run.began, wall));
+    let open_ms = row.open.map_or(0, |(run, _)| wall_ms_since(run.began, now.wall));
     // The run for a new setting was due when it began, however old the last result is.
     let began_late = row.open.is_some_and(|(run, _)| row.due_ms < row.origin_ms + run.offset_ms);
-    let missed_ms = missed_ms(row, rules, wall).filter(|_| began_late).unwrap_or(0);
-    let late_ms = now_ms.saturating_sub(row.due_ms).max(open_ms).max(missed_ms);
+    let missed_ms = missed_ms(row, rules, now.wall).filter(|_| began_late).unwrap_or(0);
+    let late_ms = now.uptime_ms.saturating_sub(row.due_ms).max(open_ms).max(missed_ms);
     (row.setting.is_some() && late_ms > grace_ms).then_some(late_ms)
 }
 
@@ -143,12 +147,16 @@ mod tests {
     const HOUR: u64 = 3_600_000;
     const WALL: Timestamp = Timestamp { seconds: 5, nanos: 0 };
 
+    fn at(uptime_ms: u64, wall: Timestamp) -> Now {
+        Now { uptime_ms, wall }
+    }
+
     fn hourly() -> Rules {
         "hourly=2".parse().unwrap()
     }
 
     fn stepped(row: &ProgressRow, now_ms: u64) -> Option<ProgressRow> {
-        step(row, Some((&hourly(), "a")), (now_ms, WALL))
+        step(row, Some((&hourly(), "a")), at(now_ms, WALL))
     }
 
     fn ended(row: &ProgressRow, outcome: &Outcome, now_ms: u64) -> ProgressRow {
@@ -162,12 +170,12 @@ mod tests {
             // An election loses the uptime since the last record.
             now_ms = if look % 97 == 96 { now_ms - 30_000 } else { now_ms + 7_001 };
             let wall = Timestamp { seconds: -look * 1_000_000, nanos: 0 };
-            row = step(&row, Some((&hourly(), "a")), (now_ms, wall)).unwrap_or(row);
+            row = step(&row, Some((&hourly(), "a")), at(now_ms, wall)).unwrap_or(row);
             if let Some((run, _)) = row.open.filter(|_| look % 5 == 0) {
                 intervals.push(run.offset_ms / HOUR);
                 row = ended(&row, &Outcome::Done, now_ms);
             }
-            assert_eq!(overdue_ms(&row, Task::Snapshot, &hourly(), (now_ms, wall)), None);
+            assert_eq!(overdue_ms(&row, Task::Snapshot, &hourly(), at(now_ms, wall)), None);
         }
         assert_eq!(intervals, (0..=now_ms / HOUR).collect::<Vec<_>>());
     }
@@ -177,7 +185,7 @@ mod tests {
         let (mut row, mut offsets_ms) = (ProgressRow::default(), Vec::new());
         for minute in 0..90 {
             let (now_ms, wall) = (minute * 60_000, Timestamp { seconds: minute as i64 % 2 * 1_000_000_000, nanos: 0 });
-            if let Some(open) = step(&row, Some((&hourly(), "a")), (now_ms, wall)) {
+            if let Some(open) = step(&row, Some((&hourly(), "a")), at(now_ms, wall)) {
                 offsets_ms.push(open.open.unwrap().0.offset_ms);
                 row = ended(&open, &Outcome::Done, now_ms);
             }
@@ -196,7 +204,7 @@ mod tests {
         let looks = [(0, true), (119, false), (120, true), (119, false), (121, false), (5000, true), (5001, false)];
         let wrong = [(9_000_000, true), (5002, true), (5879, false), (5880, true)];
         for (now_ms, (minutes, is_due)) in (0..).zip(looks.into_iter().chain(wrong)) {
-            let now = (now_ms, Timestamp { seconds: minutes * 60, nanos: 0 });
+            let now = at(now_ms, Timestamp { seconds: minutes * 60, nanos: 0 });
             let open = step(&row, Some((&rules, "a")), now);
             assert_eq!((open.is_some(), next_ms(&row, &rules, now) == Some(0)), (is_due, is_due), "{minutes}");
             row = open.and_then(|open| finish(&open, &rules, open.runs, &Outcome::Done, now_ms)).unwrap_or(row);
@@ -207,7 +215,7 @@ mod tests {
     #[test]
     fn an_outage_during_a_run_makes_it_overdue() {
         let (row, later) = (stepped(&ProgressRow::default(), 0).unwrap(), Timestamp { seconds: 3605, nanos: 0 });
-        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), (1000, later)), Some(HOUR));
+        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), at(1000, later)), Some(HOUR));
     }
 
     #[test]
@@ -221,8 +229,8 @@ mod tests {
         }
         assert_eq!(pauses, [10, 20, 40, 80, 160, 320, 600, 600, 600]);
         assert_eq!((row.failures, row.success, row.error.as_ref().unwrap().len()), (9, None, ERROR_CHARS_MAX));
-        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), (now_ms, WALL)), Some(now_ms));
-        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), (HOUR / 2, WALL)), None);
+        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), at(now_ms, WALL)), Some(now_ms));
+        assert_eq!(overdue_ms(&row, Task::Backup, &hourly(), at(HOUR / 2, WALL)), None);
         row = ended(&stepped(&row, now_ms).unwrap(), &Outcome::Unpruned("why".into()), now_ms);
         assert_eq!((row.failures, row.error.as_deref(), row.begin_ms), (0, Some("why"), HOUR));
     }
@@ -230,12 +238,15 @@ mod tests {
     #[test]
     fn a_new_setting_runs_at_once_and_outdates_the_open_run() {
         let first = stepped(&ProgressRow::default(), 10).unwrap();
-        let second = step(&first, Some((&hourly(), "b")), (20, WALL)).unwrap();
+        let second = step(&first, Some((&hourly(), "b")), at(20, WALL)).unwrap();
         assert_eq!(second.open, Some((Run { number: 2, offset_ms: 10, began: WALL }, HOUR + 10)));
         assert_eq!(finish(&second, &hourly(), 1, &Outcome::Done, 30), None);
-        let cleared = step(&second, None, (30, WALL)).unwrap();
-        assert_eq!((cleared.open, step(&cleared, None, (9 * HOUR, WALL))), (None, None));
-        assert_eq!(overdue_ms(&cleared, Task::Backup, &hourly(), (9 * HOUR, WALL)), None);
-        assert_eq!(overdue_ms(&stepped(&cleared, 9 * HOUR).unwrap(), Task::Backup, &hourly(), (9 * HOUR, WALL)), None);
+        let cleared = step(&second, None, at(30, WALL)).unwrap();
+        assert_eq!((cleared.open, step(&cleared, None, at(9 * HOUR, WALL))), (None, None));
+        assert_eq!(overdue_ms(&cleared, Task::Backup, &hourly(), at(9 * HOUR, WALL)), None);
+        assert_eq!(
+            overdue_ms(&stepped(&cleared, 9 * HOUR).unwrap(), Task::Backup, &hourly(), at(9 * HOUR, WALL)),
+            None
+        );
     }
 }

@@ -115,13 +115,14 @@ fn all_tasks(machine: &Cluster) -> impl Iterator<Item = Wanted<'_>> {
 }
 
 fn task_of(machine: &Cluster, key: (VolumeId, Task)) -> Option<Wanted<'_>> {
-    if key.1.is_targets() {
-        return of_target(machine.schedules.target_tasks().get(&key.0)?);
+    let (volume, task) = key;
+    if task.is_targets() {
+        return of_target(machine.schedules.target_tasks().get(&volume)?);
     }
-    if key.1 == Task::Follow {
-        return follower(machine, key.0);
+    if task == Task::Follow {
+        return follower(machine, volume);
     }
-    tasks(machine, machine.volumes.get(&key.0)?).find(|wanted| wanted.key() == key)
+    tasks(machine, machine.volumes.get(&volume)?).find(|wanted| wanted.key() == key)
 }
 
 fn is_purged(machine: &Cluster, volume: VolumeId) -> bool {
@@ -157,7 +158,7 @@ pub(super) fn is_due(cx: &ClusterContext<'_>) -> bool {
 pub(super) fn look(cx: &ClusterContext<'_>, uptime: &mut Uptime) -> Option<ScheduleCommand> {
     let machine = &cx.replica.machine;
     let uptime_ms = uptime.read(&machine.credentials, cx.clock.now());
-    let now = (uptime_ms, cx.clock.stamp());
+    let now = Now { uptime_ms, wall: cx.clock.stamp() };
     let none = ProgressRow::default();
     let progress = machine.schedules.progress();
     if !progress.is_empty() && scheduler(cx.replica).is_none() {
@@ -262,7 +263,7 @@ pub(super) fn standby_statuses(machine: &Cluster, after: VolumeId, now: Now) -> 
             is_deleted: !machine.volumes.contains_key(id),
             standby: standby.clone(),
             has_point: taken.is_some(),
-            lag_ms: runs::wall_ms_since(taken.unwrap_or(standby.since), now.1),
+            lag_ms: runs::wall_ms_since(taken.unwrap_or(standby.since), now.wall),
             task: statuses(machine, follower(machine, *id).into_iter(), now).pop(),
         })
     };
@@ -270,7 +271,7 @@ pub(super) fn standby_statuses(machine: &Cluster, after: VolumeId, now: Now) -> 
 }
 
 fn statuses<'a>(machine: &Cluster, tasks: impl Iterator<Item = Wanted<'a>>, now: Now) -> Vec<TaskStatus> {
-    let (uptime_ms, _) = now;
+    let uptime_ms = now.uptime_ms;
     let none = ProgressRow { origin_ms: uptime_ms, ..ProgressRow::default() };
     let status = |wanted: Wanted<'_>| {
         let row = machine.schedules.progress().get(&wanted.key()).unwrap_or(&none);

@@ -71,7 +71,7 @@ impl Cluster {
         if let Some((id, row)) = others().find(|(_, row)| row.address == address) {
             return Err(invalid(format!("{address} is the address of metadata server {id} ({:?})", row.place)));
         }
-        self.is_quiet()?;
+        self.require_no_change()?;
         if replaces.is_some_and(|old| self.servers.get(&old).is_none_or(|row| row.place != ServerPlace::Voter)) {
             return Err(invalid("the server to replace is not a metadata server of this cluster; check its id".into()));
         }
@@ -98,7 +98,7 @@ impl Cluster {
         match row.place {
             ServerPlace::Leaving | ServerPlace::Gone => return Ok(Response::Done),
             ServerPlace::Joining { .. } => {}
-            ServerPlace::Voter => self.is_quiet()?,
+            ServerPlace::Voter => self.require_no_change()?,
         }
         if self.servers.values().filter(|row| row.place == ServerPlace::Voter).count() <= 1
             && row.place == ServerPlace::Voter
@@ -126,7 +126,7 @@ impl Cluster {
         self.publish_servers(txn, context);
     }
 
-    fn is_quiet(&self) -> Applied<()> {
+    fn require_no_change(&self) -> Applied<()> {
         let moving = |row: &&ServerRow| matches!(row.place, ServerPlace::Joining { .. } | ServerPlace::Leaving);
         if self.servers.values().any(|row| moving(&row)) {
             let reason = "another metadata server is joining or leaving; change them one at a time".into();

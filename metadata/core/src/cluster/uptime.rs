@@ -14,21 +14,28 @@ const RECORD_MS: (u64, u64) = (1_000, 30_000);
 /// The most that a new leader adds for the time before its election. Beyond that, nothing was being recorded.
 const BRIDGED_MS_MAX: u64 = 2 * RECORD_MS.1;
 
-/// Uptimes in milliseconds, each with the time at which it held.
+/// An uptime, and the time at which it held.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    uptime_ms: u64,
+    at: Instant,
+}
+
+/// What this server knows of the uptime.
 #[derive(Debug, Default)]
 pub(super) struct Uptime {
     /// The last record, and when this server first saw it.
-    seen: Option<(u64, Instant)>,
+    seen: Option<Reading>,
     /// The leader's first reading.
-    counting: Option<(u64, Instant)>,
+    counting: Option<Reading>,
 }
 
 impl Uptime {
     /// Follows the records, on every server. `is_recorded` tells whether a leader has a reason to make them.
     pub(super) fn watch(&mut self, credentials: &Credentials, is_recorded: bool, now: Instant) {
         let recorded_ms = credentials.uptime_ms();
-        if !is_recorded || self.seen.is_none_or(|(seen_ms, _)| seen_ms != recorded_ms) {
-            self.seen = Some((recorded_ms, now));
+        if !is_recorded || self.seen.is_none_or(|seen| seen.uptime_ms != recorded_ms) {
+            self.seen = Some(Reading { uptime_ms: recorded_ms, at: now });
         }
     }
 
@@ -41,7 +48,7 @@ impl Uptime {
     pub(super) fn read(&mut self, credentials: &Credentials, now: Instant) -> u64 {
         self.counted(credentials, now).unwrap_or_else(|| {
             let uptime_ms = self.bridged(credentials, now);
-            self.counting = Some((uptime_ms, now));
+            self.counting = Some(Reading { uptime_ms, at: now });
             uptime_ms
         })
     }
@@ -52,19 +59,19 @@ impl Uptime {
     }
 
     fn counted(&self, credentials: &Credentials, now: Instant) -> Option<u64> {
-        let counted = self.counting.map(|(then_ms, then)| then_ms + millis_between(then, now));
+        let counted = self.counting.map(|first| first.uptime_ms + millis_between(first.at, now));
         counted.filter(|counted| *counted >= credentials.uptime_ms())
     }
 
     /// The last record, plus the time since this server saw it.
     fn bridged(&self, credentials: &Credentials, now: Instant) -> u64 {
-        let seen = self.seen.filter(|(seen_ms, _)| *seen_ms == credentials.uptime_ms());
-        credentials.uptime_ms() + seen.map_or(0, |(_, then)| millis_between(then, now).min(BRIDGED_MS_MAX))
+        let seen = self.seen.filter(|seen| seen.uptime_ms == credentials.uptime_ms());
+        credentials.uptime_ms() + seen.map_or(0, |seen| millis_between(seen.at, now).min(BRIDGED_MS_MAX))
     }
 
     /// Whether it is time for another record.
     pub(super) fn is_unrecorded(&self, credentials: &Credentials, now: Instant) -> bool {
-        let counted_ms = self.counting.map_or(0, |(_, then)| millis_between(then, now));
+        let counted_ms = self.counting.map_or(0, |first| millis_between(first.at, now));
         self.peek(credentials, now) >= credentials.uptime_ms() + (counted_ms / 4).clamp(RECORD_MS.0, RECORD_MS.1)
     }
 

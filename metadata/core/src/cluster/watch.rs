@@ -46,8 +46,9 @@ struct DiskSummary {
     incarnation: Incarnation,
     failed: bool,
     hangs: bool,
-    /// The results of `is_slow`, `is_out_for_slowness` and `is_late`.
-    slow: (bool, bool, bool),
+    is_slow: bool,
+    is_out_for_slowness: bool,
+    is_late: bool,
 }
 
 /// The leader's record of what it has examined.
@@ -197,7 +198,9 @@ fn node_health(live: Liveness<'_>, slow: &Slow, node: NodeId) -> NodeHealth {
             incarnation: disk.incarnation,
             failed: disk.failed,
             hangs: disk.oldest_operation_ms > DISK_HANGS_MS,
-            slow: (slow.is_slow(place), slow.is_out_for_slowness(place), slow.is_late(live, place)),
+            is_slow: slow.is_slow(place),
+            is_out_for_slowness: slow.is_out_for_slowness(place),
+            is_late: slow.is_late(live, place),
         }
     };
     let heard = live.heard().get(&node);

@@ -29,6 +29,13 @@ pub(super) fn get<R: Row>(view: &dyn View, key: &[u8]) -> Applied<Option<R>> {
 /// Which inode a row of the namespace belongs to.
 pub(super) type At = (VolumeId, InodeId);
 
+/// Counts of checked rows.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Progress {
+    pub(super) inodes: u64,
+    pub(super) entries: u64,
+}
+
 /// A running check.
 pub(super) struct Check<'a> {
     pub(super) view: &'a dyn View,
@@ -36,7 +43,7 @@ pub(super) struct Check<'a> {
     /// Volumes being deleted, whose rows are removed in any order.
     pub(super) dropped: BTreeSet<VolumeId>,
     pub(super) volumes: BTreeMap<VolumeId, volume::VolumeRow>,
-    pub(super) looked_at: (u64, u64),
+    pub(super) looked_at: Progress,
     /// The number of findings about lost files.
     pub(super) lost_reported: usize,
     pub(super) stopped: bool,
@@ -50,7 +57,7 @@ impl<'a> Check<'a> {
             watch,
             dropped,
             volumes: BTreeMap::new(),
-            looked_at: (0, 0),
+            looked_at: Progress::default(),
             lost_reported: 0,
             stopped: false,
         };
@@ -87,10 +94,10 @@ impl<'a> Check<'a> {
 
     /// Records progress. Returns false once the check is cancelled.
     pub(super) fn goes_on(&mut self, inodes: u64, entries: u64) -> bool {
-        self.looked_at.0 += inodes;
-        self.looked_at.1 += entries;
-        if self.looked_at.0 + self.looked_at.1 >= ROWS_BETWEEN {
-            let (inodes, entries) = std::mem::take(&mut self.looked_at);
+        self.looked_at.inodes += inodes;
+        self.looked_at.entries += entries;
+        if self.looked_at.inodes + self.looked_at.entries >= ROWS_BETWEEN {
+            let Progress { inodes, entries } = std::mem::take(&mut self.looked_at);
             self.stopped |= !self.watch.looked_at(inodes, entries);
         }
         !self.stopped

@@ -181,7 +181,8 @@ fn place(name: &[u8], inode: InodeId, kind: FileKind, cookie: u64) -> u64 {
 }
 
 /// Reports the differences between a directory's two listings.
-fn compare_listings(check: &mut Check<'_>, (volume, parent): At) -> Applied<()> {
+fn compare_listings(check: &mut Check<'_>, at: At) -> Applied<()> {
+    let (volume, parent) = at;
     let view = check.view;
     let prefix = |table| KeyRange::prefix(crate::tables::Key::of(table).number(volume.0).number(parent.0).done());
     for pair in view.range(prefix(entry::ENTRY)) {

@@ -68,8 +68,7 @@ pub fn check_volumes(view: &dyn View, watch: &mut dyn Watch) -> Result<bool, Str
         };
         names::find(&mut check, &names)?;
         merge::by_session(&mut check)?;
-        let (inodes, entries) = check.looked_at;
-        check.watch.looked_at(inodes, entries);
+        check.watch.looked_at(check.looked_at.inodes, check.looked_at.entries);
         Ok(!check.stopped)
     };
     run().map_err(|fail| describe(&fail))

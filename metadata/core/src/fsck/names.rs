@@ -25,12 +25,14 @@ pub(super) struct Names {
     inodes: u64,
 }
 
-fn bucket((volume, inode): At) -> usize {
+fn bucket(at: At) -> usize {
+    let (volume, inode) = at;
     (mix(mix(volume.0) ^ inode.0) % BUCKETS as u64) as usize
 }
 
 /// The hash that one name of an inode contributes.
-fn number((volume, inode): At, kind: FileKind, parent: InodeId) -> u64 {
+fn number(at: At, kind: FileKind, parent: InodeId) -> u64 {
+    let (volume, inode) = at;
     // Only a directory records its parent.
     let parent = if kind == FileKind::Directory { parent.0 } else { 0 };
     mix(mix(mix(mix(volume.0) ^ inode.0) ^ kind as u64) ^ parent)

@@ -20,7 +20,8 @@ struct Known {
     reports: DiskReports,
     /// The repaired blocks that events have counted; `None` if an earlier leader may have counted them.
     counted: Option<u64>,
-    quiet_until: u64,
+    /// The first tick at which the node may get another event.
+    next_event_tick: u64,
 }
 
 /// Each storage node's last report.
@@ -34,13 +35,13 @@ impl Disks {
     pub(super) fn hear(&mut self, node: NodeId, reports: DiskReports, cluster: &Cluster, tick: u64) -> Option<Draft> {
         let incarnations: Vec<_> = cluster.nodes.get(&node)?.record.incarnations().collect();
         let repaired = reports.damage.iter().fold(0, |sum: u64, damage| sum.saturating_add(damage.repaired));
-        let (counted, quiet_until) = match self.known.get(&node) {
-            Some(old) if old.incarnations == incarnations => (old.counted, old.quiet_until),
+        let (counted, mut next_event_tick) = match self.known.get(&node) {
+            Some(old) if old.incarnations == incarnations => (old.counted, old.next_event_tick),
             Some(old) => (old.counted.map(|_| 0), 0),
             None => (None, 0),
         };
-        let counted = counted.unwrap_or(repaired);
-        let event = (repaired > counted && tick >= quiet_until).then(|| {
+        let mut counted = counted.unwrap_or(repaired);
+        let event = (repaired > counted && tick >= next_event_tick).then(|| {
             let disks = reports.damage.iter().filter(|damage| damage.repaired > 0);
             let disks: Vec<String> = disks.map(|damage| format!("disk {}", damage.disk.0)).collect();
             let subject = node_subject(node);
@@ -50,9 +51,11 @@ impl Disks {
                 Draft::new("blocks_repaired", subject, message, "they failed their checksum or were unreadable");
             Draft { severity: Severity::Warning, ..draft.by(Caller::Storage(node), cluster) }
         });
-        let (counted, quiet_until) =
-            if event.is_some() { (repaired, tick + REPAIRS_TICKS) } else { (counted, quiet_until) };
-        self.known.insert(node, Known { incarnations, reports, counted: Some(counted), quiet_until });
+        if event.is_some() {
+            counted = repaired;
+            next_event_tick = tick + REPAIRS_TICKS;
+        }
+        self.known.insert(node, Known { incarnations, reports, counted: Some(counted), next_event_tick });
         event
     }
 

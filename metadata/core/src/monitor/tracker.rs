@@ -30,8 +30,8 @@ struct Tracked {
     summary: String,
     /// The tick at which its `Started` event is due; `None` once that exists.
     due: Option<u64>,
-    /// The tick and time of the first assessment without it.
-    absent: Option<(u64, Timestamp)>,
+    /// The time of the first assessment without it.
+    absent: Option<Clock>,
 }
 
 /// The findings of one leadership.
@@ -70,7 +70,7 @@ impl Tracker {
         let now = clock.stamp();
         let mut drafts = Vec::new();
         for tracked in self.tracked.values_mut() {
-            tracked.absent.get_or_insert((tick, now));
+            tracked.absent.get_or_insert(clock);
         }
         // A cause such as a dead node comes before its consequences, which are worse and so listed first.
         for finding in findings.iter().rev() {
@@ -89,9 +89,9 @@ impl Tracker {
                 && [Code::DiskSlow, Code::NodeRefused].iter().any(|slow| slow.name() == code)
         };
         self.tracked.retain(|key, tracked| {
-            let is_over = |(since, _): &(u64, Timestamp)| tick >= since + ABSENT_TICKS && !may_be_overlooked(&key.0);
-            let Some((_, at)) = tracked.absent.filter(is_over) else { return true };
-            drafts.extend(tracked.due.is_none().then(|| ended(key, tracked, seen, at)));
+            let is_over = |since: &Clock| tick >= since.ticks() + ABSENT_TICKS && !may_be_overlooked(&key.0);
+            let Some(since) = tracked.absent.filter(is_over) else { return true };
+            drafts.extend(tracked.due.is_none().then(|| ended(key, tracked, seen, since.stamp())));
             false
         });
         drafts
@@ -99,9 +99,14 @@ impl Tracker {
 }
 
 fn started(finding: &Finding, seen: &Observation, at: Timestamp) -> Draft {
-    let absence = || seen.absences.iter().find(|(node, _)| node_subject(**node) == finding.subject);
-    let cause = match Code::named(&finding.code) {
-        Some(Code::NodeDown) => absence().map_or(Absence::Silent, |(_, absence)| *absence).cause(),
+    let absence = || {
+        let found = seen.absences.iter().find(|(node, _)| node_subject(**node) == finding.subject);
+        found.map_or(Absence::Silent, |(_, absence)| *absence)
+    };
+    let code = Code::named(&finding.code);
+    let is_planned = matches!(code, Some(Code::NodeDown)) && matches!(absence(), Absence::Stopped);
+    let cause = match code {
+        Some(Code::NodeDown) => absence().cause(),
         Some(Code::MetadataServerDown | Code::NoSpareMetadataServer) => "a server does not answer the leader",
         Some(Code::GroupsDegraded | Code::GroupsBlocked | Code::GroupsNeedRecovery) => "replicas are down or behind",
         Some(Code::DiskFailed | Code::DiskEmpty | Code::BlocksDamaged) => "reported by the node",
@@ -113,11 +118,12 @@ fn started(finding: &Finding, seen: &Observation, at: Timestamp) -> Draft {
     let message =
         finding.summary.strip_suffix(cause).map_or(finding.summary.as_str(), |rest| rest.trim_end_matches(": "));
     let draft = Draft::new(&finding.code, &finding.subject, message, cause);
-    let severity = if cause == Absence::Stopped.cause() { Severity::Notice } else { finding.severity };
+    let severity = if is_planned { Severity::Notice } else { finding.severity };
     Draft { phase: Phase::Started, severity, at: Some(at), ..draft }
 }
 
-fn ended((code, subject): &FindingKey, tracked: &Tracked, seen: &Observation, at: Timestamp) -> Draft {
+fn ended(key: &FindingKey, tracked: &Tracked, seen: &Observation, at: Timestamp) -> Draft {
+    let (code, subject) = key;
     let lasted = readable::seconds(u64::try_from(at.seconds - tracked.since.seconds).unwrap_or(0));
     let is_back = seen.status.storage.iter().any(|node| node.alive && node_subject(node.id) == *subject);
     let (message, cause) = if code == Code::NodeDown.name() && is_back {

@@ -37,7 +37,7 @@ impl Op<'_, '_> {
             return Err(NamespaceError::NoAttribute.into());
         }
         if acl.is_some() {
-            self.needs_room()?;
+            self.require_space()?;
         }
         if let Some(acl) = acl.as_ref().filter(|_| !default) {
             row.mode = row.mode & !PERMISSIONS | acl.mode();

@@ -26,10 +26,10 @@ impl Op<'_, '_> {
             return Err(NamespaceError::Invalid.into());
         }
         let mut refused = Vec::new();
-        for (place, change) in (0..).zip(changes) {
+        for (position, change) in (0..).zip(changes) {
             self.txn.settle();
             if needs_inode_leases && !self.is_covered(&change.mutation)? {
-                refused.push((place, NamespaceError::Invalid));
+                refused.push((position, NamespaceError::Invalid));
                 continue;
             }
             let mut op = Op {
@@ -48,12 +48,12 @@ impl Op<'_, '_> {
                 Ok(_) => {}
                 Err(Fail::Refused(MetadataError::Namespace(error))) => {
                     self.txn.undo();
-                    refused.push((place, error));
+                    refused.push((position, error));
                 }
                 // A size reservation would have to wait for a trim, but asynchronous operations never wait.
                 Err(Fail::Wait) => {
                     self.txn.undo();
-                    refused.push((place, NamespaceError::Busy));
+                    refused.push((position, NamespaceError::Busy));
                 }
                 Err(other) => return Err(other),
             }
@@ -82,17 +82,17 @@ impl Op<'_, '_> {
     }
 
     /// Allocates a range of inode numbers to the session. The range is empty if space or quota might not suffice.
-    pub(super) fn give_numbers(&mut self, count: u32) -> Applied<Outcome> {
+    pub(super) fn allocate_numbers(&mut self, count: u32) -> Applied<Outcome> {
         let mut row = self.volume_row()?;
-        let room = match self.needs_room() {
+        let has_space = match self.require_space() {
             Ok(()) => row.record.inodes_max.is_none_or(|max| row.inodes_used + NUMBERS_MARGIN <= max),
             Err(Fail::Refused(_)) => false,
             Err(other) => return Err(other),
         };
         // Several sessions cannot count down one limit.
-        let is_sure = self.rights.has(Rights::COUNT_QUOTA)
+        let can_promise = self.rights.has(Rights::COUNT_QUOTA)
             || (row.record.inodes_max.is_none() && self.txn.level()?.has(Feature::WriteLeases));
-        let count = if is_sure && room { count.min(NUMBERS_MAX) } else { 0 };
+        let count = if can_promise && has_space { count.min(NUMBERS_MAX) } else { 0 };
         let first = row.inode_next;
         if count > 0 {
             row.inode_next = InodeId(first.0 + u64::from(count));

@@ -117,7 +117,7 @@ pub(crate) fn request_recount(op: &mut Op<'_, '_>, inode: InodeId) -> Applied<()
 }
 
 /// Applies what storage has reported of a file. Only a file from feature level 1 loses blocks by this, because storage
-/// does not report those that were set aside or are about to be written.
+/// does not report those that were preallocated or are about to be written.
 pub(crate) fn recounted(op: &mut Op<'_, '_>, found: &Recounted) -> Applied<()> {
     let inode = found.inode;
     let key = table::recount(found.volume, found.inode);

@@ -8,7 +8,7 @@ use crate::tables::{mark, volume};
 use bytes::Bytes;
 use holdfast_types::limits::PATH_BYTES_MAX;
 use holdfast_types::{FileName, Generation, InodeId};
-use holdfast_wire::async_ops::{self, BOUND_FIRST};
+use holdfast_wire::async_ops::{BOUND_FIRST, ModeAndGroup};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::namespace::{FileKind, NamespaceError, NewNode, Outcome};
 use holdfast_wire::open::Access;
@@ -24,6 +24,7 @@ pub(super) struct New<'m> {
 }
 
 impl Op<'_, '_> {
+    /// Creates an inode under a name. If the name exists, opens that inode instead, or fails if `exclusive`.
     pub(super) fn create(
         &mut self,
         parent: InodeId,
@@ -47,23 +48,23 @@ impl Op<'_, '_> {
             return Ok(Outcome::Created { attributes, new: false, inherited: false });
         }
         let mut row = self.new_row(parent, &directory, new)?;
-        let lists = self.inherit(parent, &mut row, new.umask)?;
+        let acls = self.inherit(parent, &mut row, new.umask)?;
         if row.kind == FileKind::Directory {
             link_possible(&directory)?;
         }
         if let NewNode::Written(content) = new.node {
             self.adopt_staged(self.given.ok_or(NamespaceError::Invalid)?, &mut row, content)?;
         }
-        self.needs_room()?;
+        self.require_space()?;
         self.charge(Charges::default(), row.charges(), 1)?;
         let inode = self.take_number()?;
-        let inherited = self.put_lists(inode, lists);
+        let inherited = self.put_acls(inode, acls);
         row.xattrs = inherited;
         if let NewNode::Symlink(target) = new.node {
             self.txn.put_raw(mark::symlink(self.volume, inode), target.clone());
         }
         if let Some(access) = new.open.filter(|_| row.kind == FileKind::File) {
-            self.bind_first(inode, &mut row)?;
+            self.reserve_first(inode, &mut row)?;
             if !self.rights.has(Rights::OPEN) {
                 self.add_opener(inode, access)?;
             }
@@ -81,14 +82,14 @@ impl Op<'_, '_> {
     pub(super) fn create_unnamed(&mut self, parent: InodeId, new: &New<'_>) -> Applied<Outcome> {
         let directory = self.directory(parent)?;
         let mut row = self.new_row(parent, &directory, new)?;
-        let lists = self.inherit(parent, &mut row, new.umask)?;
-        self.needs_room()?;
+        let acls = self.inherit(parent, &mut row, new.umask)?;
+        self.require_space()?;
         self.charge(Charges::default(), Charges::default(), 1)?;
         let inode = self.take_number()?;
-        let inherited = self.put_lists(inode, lists);
+        let inherited = self.put_acls(inode, acls);
         row.xattrs = inherited;
         row.links = 0;
-        self.bind_first(inode, &mut row)?;
+        self.reserve_first(inode, &mut row)?;
         self.add_opener(inode, Access::Write)?;
         self.txn.put_raw(mark::orphan(self.volume, inode), Bytes::from_static(mark::MAY_BE_NAMED));
         self.put_inode(inode, &row);
@@ -97,7 +98,7 @@ impl Op<'_, '_> {
 
     /// Reserves space for a new file's first writes. Skipped if the volume has a byte limit, because one second of
     /// small files would reserve all remaining space.
-    fn bind_first(&mut self, inode: InodeId, row: &mut InodeRow) -> Applied<()> {
+    fn reserve_first(&mut self, inode: InodeId, row: &mut InodeRow) -> Applied<()> {
         if self.volume_row()?.record.bytes_max.is_none() {
             let before = row.charges();
             self.bind(inode, row, BOUND_FIRST);
@@ -107,9 +108,9 @@ impl Op<'_, '_> {
     }
 
     /// Stores the inherited ACLs. Returns whether there were any.
-    fn put_lists(&mut self, inode: InodeId, lists: Vec<(&'static [u8], Bytes)>) -> bool {
-        let inherited = !lists.is_empty();
-        for (name, value) in lists {
+    fn put_acls(&mut self, inode: InodeId, acls: Vec<(&'static [u8], Bytes)>) -> bool {
+        let inherited = !acls.is_empty();
+        for (name, value) in acls {
             self.txn.put_raw(mark::xattr(self.volume, inode, name), value);
         }
         inherited
@@ -119,17 +120,19 @@ impl Op<'_, '_> {
         if let NewNode::Symlink(target) = new.node {
             check_target(target)?;
         }
-        let (kind, rdev, size) = async_ops::kind_of(new.node);
+        let kind = new.node.kind();
         let is_directory = kind == FileKind::Directory;
-        let (mode, gid) = async_ops::of_directory((directory.mode, directory.gid), kind, (new.mode, new.gid));
+        let requested = ModeAndGroup { mode: new.mode, gid: new.gid };
+        let ModeAndGroup { mode, gid } =
+            requested.inside(ModeAndGroup { mode: directory.mode, gid: directory.gid }, kind);
         Ok(InodeRow {
             kind,
             mode,
             links: if is_directory { 2 } else { 1 },
             uid: new.uid,
             gid,
-            rdev,
-            size,
+            rdev: new.node.rdev(),
+            size: new.node.size(),
             atime: self.stamp,
             mtime: self.stamp,
             ctime: self.stamp,
@@ -149,6 +152,7 @@ impl Op<'_, '_> {
         })
     }
 
+    /// The new inode's number: the one that an asynchronous create has chosen, or else the volume's next.
     fn take_number(&mut self) -> Applied<InodeId> {
         let mut row = self.volume_row()?;
         if let Some(given) = self.given {

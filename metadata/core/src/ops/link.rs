@@ -21,7 +21,7 @@ impl Op<'_, '_> {
             return Err(NamespaceError::Exists.into());
         }
         link_possible(&row)?;
-        self.needs_room()?;
+        self.require_space()?;
         if row.links == 0 {
             // An unnamed file gets its first link.
             self.txn.remove(orphan);

@@ -7,7 +7,7 @@
 
 use super::{Op, find_inode};
 use crate::error::{Applied, ensure};
-use crate::tables::lock::{self, LockRow, LocksRow, Place};
+use crate::tables::lock::{self, LockRow, LockScope, LocksRow};
 use crate::tables::number_at;
 use crate::txn::{Txn, decode};
 use holdfast_store::KeyRange;
@@ -20,7 +20,11 @@ use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 const ROWS_AT_ONCE: usize = 16;
 
 /// Who owns a lock, cluster-wide.
-pub(crate) type Owner = (SessionId, u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Owner {
+    pub(crate) session: SessionId,
+    pub(crate) number: u64,
+}
 
 impl Op<'_, '_> {
     pub(super) fn set_lock(&mut self, inode: InodeId, lock: &Lock) -> Applied<Outcome> {
@@ -30,8 +34,8 @@ impl Op<'_, '_> {
         if lock.kind.is_some() {
             self.may_lock(inode)?;
         }
-        let place = (self.volume, inode, lock.space);
-        let mine = (self.session, lock.owner);
+        let place = LockScope { volume: self.volume, inode, space: lock.space };
+        let mine = Owner { session: self.session, number: lock.owner };
         let mut own = touching(self.txn, place, mine, lock)?;
         let overlapping = own.iter().any(|held| held.overlaps(lock));
         let conflict = first_conflict(self.txn, place, mine, lock)?;
@@ -49,12 +53,12 @@ impl Op<'_, '_> {
     }
 
     /// Removes the session's locks in `gone`, writes those in `there`, and updates its count.
-    fn write_locks(&mut self, place: Place, gone: &[HeldLock], there: &[HeldLock]) -> Applied<()> {
-        let counted = lock::by_session(self.session, place.0, place.1);
+    fn write_locks(&mut self, place: LockScope, gone: &[HeldLock], there: &[HeldLock]) -> Applied<()> {
+        let counted = lock::by_session(self.session, place.volume, place.inode);
         let mut count = self.txn.get::<LocksRow>(&counted)?.unwrap_or_default().count;
         for held in gone {
             self.txn.remove(lock::key(place, held.session, held.owner, held.end));
-            ensure!(count > 0, "{}: {} holds more locks on {} than it counts", place.0, self.session, place.1);
+            ensure!(count > 0, "{}: {} holds more locks on {} than it counts", place.volume, self.session, place.inode);
             count -= 1;
         }
         for held in there {
@@ -80,7 +84,7 @@ impl Op<'_, '_> {
     pub(crate) fn drop_locks(&mut self, inode: InodeId, limit: usize) -> Applied<usize> {
         let mut dropped = 0;
         for space in [LockSpace::Range, LockSpace::Whole] {
-            let place = (self.volume, inode, space);
+            let place = LockScope { volume: self.volume, inode, space };
             let rows = self.txn.prefix(lock::of_session(place, self.session), limit - dropped)?;
             let gone: Vec<HeldLock> =
                 rows.iter().map(|(key, row)| Ok(lock::held(key, &decode(key, row)?))).collect::<Applied<_>>()?;
@@ -101,12 +105,12 @@ impl Op<'_, '_> {
 }
 
 /// An owner's locks that overlap a range or touch it.
-fn touching(txn: &Txn<'_>, place: Place, owner: Owner, lock: &Lock) -> Applied<Vec<HeldLock>> {
+fn touching(txn: &Txn<'_>, place: LockScope, owner: Owner, lock: &Lock) -> Applied<Vec<HeldLock>> {
     let mut found = Vec::new();
     let mut from = lock.start.saturating_sub(1);
-    let end = KeyRange::prefix(lock::of_owner(place, owner.0, owner.1)).end;
+    let end = KeyRange::prefix(lock::of_owner(place, owner.session, owner.number)).end;
     loop {
-        let start = std::ops::Bound::Included(lock::key(place, owner.0, owner.1, from).into());
+        let start = std::ops::Bound::Included(lock::key(place, owner.session, owner.number, from).into());
         let rows = txn.range(KeyRange { start, end: end.clone() }, ROWS_AT_ONCE)?;
         for (key, row) in &rows {
             let held = lock::held(key, &decode(key, row)?);
@@ -123,7 +127,7 @@ fn touching(txn: &Txn<'_>, place: Place, owner: Owner, lock: &Lock) -> Applied<V
 }
 
 /// The first conflicting lock of another owner.
-pub(crate) fn first_conflict(txn: &Txn<'_>, place: Place, asker: Owner, lock: &Lock) -> Applied<Option<HeldLock>> {
+pub(crate) fn first_conflict(txn: &Txn<'_>, place: LockScope, asker: Owner, lock: &Lock) -> Applied<Option<HeldLock>> {
     let mut first = None;
     each_conflict(txn, place, asker, lock, |held| {
         first = Some(held);
@@ -133,10 +137,10 @@ pub(crate) fn first_conflict(txn: &Txn<'_>, place: Place, asker: Owner, lock: &L
 }
 
 /// The owners of all conflicting locks.
-pub(crate) fn owners_in_the_way(txn: &Txn<'_>, place: Place, asker: Owner, lock: &Lock) -> Applied<Vec<Owner>> {
+pub(crate) fn owners_in_the_way(txn: &Txn<'_>, place: LockScope, asker: Owner, lock: &Lock) -> Applied<Vec<Owner>> {
     let mut owners = Vec::new();
     each_conflict(txn, place, asker, lock, |held| {
-        owners.push((held.session, held.owner));
+        owners.push(Owner { session: held.session, number: held.owner });
         true
     })?;
     Ok(owners)
@@ -145,7 +149,7 @@ pub(crate) fn owners_in_the_way(txn: &Txn<'_>, place: Place, asker: Owner, lock:
 /// Calls `wanted` with one conflicting lock per owner, until it returns false.
 fn each_conflict(
     txn: &Txn<'_>,
-    place: Place,
+    place: LockScope,
     asker: Owner,
     lock: &Lock,
     mut wanted: impl FnMut(HeldLock) -> bool,
@@ -157,16 +161,17 @@ fn each_conflict(
         let start = std::ops::Bound::Included(from.into());
         let rows = txn.range(KeyRange { start, end: end.clone() }, 1)?;
         let Some((key, _)) = rows.first() else { return Ok(()) };
-        let owner = (SessionId(number_at(key, 3)), number_at(key, 4));
+        let owner = Owner { session: SessionId(number_at(key, 3)), number: number_at(key, 4) };
         if owner != asker
             && let Some(held) = touching(txn, place, owner, lock)?.into_iter().find(|held| held.excludes(lock))
             && !wanted(held)
         {
             return Ok(());
         }
-        let next = owner.1.checked_add(1).map(|next| (owner.0, next));
-        let (session, owner) = next.unwrap_or((owner.0.next(), 0));
-        from = lock::of_owner(place, session, owner);
+        from = match owner.number.checked_add(1) {
+            Some(next) => lock::of_owner(place, owner.session, next),
+            None => lock::of_owner(place, owner.session.next(), 0),
+        };
     }
 }
 
@@ -179,6 +184,7 @@ pub(super) fn test(
     lock: &Lock,
 ) -> Applied<Outcome> {
     find_inode(txn, volume, inode)?;
-    let conflict = first_conflict(txn, (volume, inode, lock.space), (session, lock.owner), lock)?;
+    let place = LockScope { volume, inode, space: lock.space };
+    let conflict = first_conflict(txn, place, Owner { session, number: lock.owner }, lock)?;
     Ok(Outcome::Conflict(conflict))
 }

@@ -173,7 +173,7 @@ impl<'t, 'a> Op<'t, 'a> {
     }
 
     /// Refuses to grow the tables while too few servers have disk space. See `disk_space.rs`.
-    pub(crate) fn needs_room(&self) -> Applied<()> {
+    pub(crate) fn require_space(&self) -> Applied<()> {
         match self.txn.get_raw(&crate::tables::mark::short_of_room())? {
             Some(_) if self.given.is_none() => Err(NamespaceError::NoSpace.into()),
             _ => Ok(()),

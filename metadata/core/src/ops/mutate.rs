@@ -66,7 +66,7 @@ impl Op<'_, '_> {
             }
             Mutation::Stage { inodes } => self.stage(inodes),
             Mutation::Rewrite { inode, set, content } => self.rewrite(*inode, set, content),
-            Mutation::TakeNumbers { count } => self.give_numbers(*count),
+            Mutation::TakeNumbers { count } => self.allocate_numbers(*count),
             // It concerns sessions, so `volumes` applies it.
             Mutation::Regain(_) => Err(NamespaceError::Invalid.into()),
         }

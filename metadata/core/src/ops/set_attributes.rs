@@ -94,7 +94,7 @@ impl Op<'_, '_> {
         let end = row.end();
         let extent = row.extent();
         let is_cut = resize.is_cut || size <= row.size;
-        let frees_set_aside = is_cut && row.tail() > blocks(size.max(row.size));
+        let frees_preallocated = is_cut && row.tail() > blocks(size.max(row.size));
         if size > 0 {
             block_map::before_resize(self, inode, row, size, resize.written, is_cut)?;
         }
@@ -115,7 +115,9 @@ impl Op<'_, '_> {
             if own > 0 {
                 self.bind(inode, row, own);
             }
-        } else if frees_set_aside || size < end && !(size >= row.size && row.bounds.is_empty() && row.late.is_empty()) {
+        } else if frees_preallocated
+            || size < end && !(size >= row.size && row.bounds.is_empty() && row.late.is_empty())
+        {
             // Without reservations, everything above `size` is empty or already being trimmed. When the file grows, a
             // live session's writes below the new size stay, but an ended session's leftovers are trimmed from the old
             // size. The truncating session has no writes in flight.
@@ -124,7 +126,7 @@ impl Op<'_, '_> {
             self.release(inode, row);
             self.start_trim(inode, row, from, extent);
         }
-        row.cuts += u64::from(size < row.size || (frees_set_aside && self.txn.level()?.has(Feature::ExactResizes)));
+        row.cuts += u64::from(size < row.size || (frees_preallocated && self.txn.level()?.has(Feature::ExactResizes)));
         if size == 0 {
             row.sparse = false;
             row.set_allocation(Allocation::Plain);

@@ -52,7 +52,7 @@ impl Op<'_, '_> {
             (XattrMode::Replace, false) => return Err(NamespaceError::NoAttribute.into()),
             (XattrMode::Set, _) | (XattrMode::Create, false) | (XattrMode::Replace, true) => {}
         }
-        self.needs_room()?;
+        self.require_space()?;
         self.txn.put_raw(key, value.clone());
         row.xattrs = true;
         row.ctime = self.ctime_after(row.ctime, self.stamp)?;

@@ -128,7 +128,7 @@ impl<M: Machine> Replica<M> {
 
     /// The result that a command would have if it were applied now; changes nothing. Used by the injected bug "answer
     /// before commit".
-    pub(crate) fn foresee(&mut self, command: &Command, counters: &mut Counters) -> Option<Output> {
+    pub(crate) fn predict(&mut self, command: &Command, counters: &mut Counters) -> Option<Output> {
         let run = Batch::new();
         let mut txn = Txn::new(&*self.table, &self.hot, &run);
         let index = LogIndex(self.applied.index.0 + 1);

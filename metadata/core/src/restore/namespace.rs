@@ -139,8 +139,8 @@ impl<'a> Namespace<'a> {
         outcome: &mut Outcome,
     ) -> Result<(), RestoreError> {
         let mut inventory = Inventory::new(list, &decided.sources)?;
-        let alone = decided.volumes.iter().map(|record| (record.family(), Family::of(record.id)));
-        let families: BTreeMap<_, _> = alone.chain(decided.families.clone()).collect();
+        let single_volumes = decided.volumes.iter().map(|record| (record.family(), Family::of(record.id)));
+        let families: BTreeMap<_, _> = single_volumes.chain(decided.families.clone()).collect();
         let families: BTreeMap<_, _> = families.into_iter().map(|(id, family)| (id, Readers::new(family))).collect();
         let mut inodes = self.inodes_after(None)?;
         while let Some(file) = inodes.first().copied().into_iter().chain(inventory.next_file()).min() {
@@ -213,7 +213,7 @@ impl File<'_> {
             let end = row.trim.map_or(row.size, |(from, _)| from.min(row.size));
             let used_end =
                 if row.allocation().is_mapped() { BlockMap(volume, inode).used_end(op.txn, end)? } else { end };
-            // Space that was set aside stays with one volume, so its clones may lack used blocks.
+            // Preallocated space stays with one volume, so its clones may lack used blocks.
             let is_unchanged = || {
                 // An earlier restore raises `emptied_end` in the volume's row alone.
                 let is_same = |other: &InodeRow| InodeRow { emptied_end: row.emptied_end, ..other.clone() } == *row;

@@ -55,6 +55,15 @@ pub(crate) fn search(volume: VolumeId) -> Vec<u8> {
     Key::of(SEARCH).number(volume.0).done()
 }
 
+/// What an inode records about its block map. Both are 0 if it has none.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct MapTotals {
+    /// The bytes that the map holds.
+    pub(crate) bytes: u64,
+    /// The offset that they lie below.
+    pub(crate) tail: u64,
+}
+
 /// Adds up the pages of one file, in the order of their keys, and checks their form.
 #[derive(Default)]
 pub(crate) struct PageSum {
@@ -65,7 +74,8 @@ pub(crate) struct PageSum {
 }
 
 impl PageSum {
-    pub(crate) fn add(&mut self, key: &[u8], PageRow(ranges): &PageRow) {
+    pub(crate) fn add(&mut self, key: &[u8], page: &PageRow) {
+        let PageRow(ranges) = page;
         for range in ranges {
             self.is_malformed |= range.is_empty() || range.outer() != *range || range.start < self.end.max(self.limit);
             self.bytes = self.bytes.saturating_add(range.bytes());
@@ -75,8 +85,9 @@ impl PageSum {
         self.is_malformed |= ranges.is_empty() || self.end > self.limit;
     }
 
-    /// What is wrong, given the bytes and the tail that the inode records. Both are 0 if it has no map.
-    pub(crate) fn fault(&self, (bytes, tail): (u64, u64)) -> Option<String> {
+    /// What is wrong, given what the inode records.
+    pub(crate) fn fault(&self, recorded: MapTotals) -> Option<String> {
+        let MapTotals { bytes, tail } = recorded;
         let Self { bytes: found, end, is_malformed, .. } = *self;
         let form = if is_malformed { "a malformed" } else { "its" };
         (is_malformed || found != bytes || end > tail)

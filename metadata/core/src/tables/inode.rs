@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::blocks::MapTotals;
 use super::{Key, Row, RowError};
 use bytes::Bytes;
 use holdfast_types::limits::CHUNK_BYTES;
@@ -133,7 +134,7 @@ impl InodeRow {
         self.size.max(bounds).max(trim).max(self.stale_bound)
     }
 
-    /// The end of everything that storage may hold under this generation, including space that was set aside.
+    /// The end of everything that storage may hold under this generation, including preallocated space.
     pub(crate) fn extent(&self) -> u64 {
         if self.tail() > blocks(self.size) { self.end().max(self.tail()) } else { self.end() }
     }
@@ -175,9 +176,10 @@ impl InodeRow {
         self.cookie_next = tail;
     }
 
-    /// The bytes that its block map must hold, and the offset that they lie below.
-    pub(crate) fn mapped(&self) -> (u64, u64) {
-        if let Allocation::Mapped(bytes) = self.allocation() { (bytes, self.tail()) } else { (0, 0) }
+    /// What its block map must add up to.
+    pub(crate) fn mapped(&self) -> MapTotals {
+        let Allocation::Mapped(bytes) = self.allocation() else { return MapTotals::default() };
+        MapTotals { bytes, tail: self.tail() }
     }
 
     /// See [`Attributes::awaits_recount`].

@@ -14,7 +14,12 @@ pub(crate) const LOCK: u8 = 0x18;
 pub(crate) const LOCK_BY_SESSION: u8 = 0x19;
 
 /// The scope within which locks can conflict.
-pub(crate) type Place = (VolumeId, InodeId, LockSpace);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LockScope {
+    pub(crate) volume: VolumeId,
+    pub(crate) inode: InodeId,
+    pub(crate) space: LockSpace,
+}
 
 /// The fields of a lock that are not in its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,34 +58,34 @@ pub(crate) fn of_inode(volume: VolumeId, inode: InodeId) -> Vec<u8> {
     Key::of(LOCK).number(volume.0).number(inode.0).done()
 }
 
-fn in_space((volume, inode, space): Place) -> Key {
-    Key::of(LOCK).number(volume.0).number(inode.0).number(space_number(space))
+fn in_space(place: LockScope) -> Key {
+    Key::of(LOCK).number(place.volume.0).number(place.inode.0).number(space_number(place.space))
 }
 
 /// Key prefix of an inode's locks in one space.
-pub(crate) fn of_space(place: Place) -> Vec<u8> {
+pub(crate) fn of_space(place: LockScope) -> Vec<u8> {
     in_space(place).done()
 }
 
 /// Key prefix of a session's locks in one space of an inode.
-pub(crate) fn of_session(place: Place, session: SessionId) -> Vec<u8> {
+pub(crate) fn of_session(place: LockScope, session: SessionId) -> Vec<u8> {
     in_space(place).number(session.0).done()
 }
 
 /// Key prefix of an owner's locks.
-pub(crate) fn of_owner(place: Place, session: SessionId, owner: u64) -> Vec<u8> {
+pub(crate) fn of_owner(place: LockScope, session: SessionId, owner: u64) -> Vec<u8> {
     in_space(place).number(session.0).number(owner).done()
 }
 
 /// Key of a lock that ends at `end`.
-pub(crate) fn key(place: Place, session: SessionId, owner: u64, end: u64) -> Vec<u8> {
+pub(crate) fn key(place: LockScope, session: SessionId, owner: u64, end: u64) -> Vec<u8> {
     in_space(place).number(session.0).number(owner).number(end).done()
 }
 
 /// The scope in a lock's key.
-pub(crate) fn place(key: &[u8]) -> Place {
+pub(crate) fn place(key: &[u8]) -> LockScope {
     let space = if number_at(key, 2) == space_number(LockSpace::Range) { LockSpace::Range } else { LockSpace::Whole };
-    (VolumeId(number_at(key, 0)), InodeId(number_at(key, 1)), space)
+    LockScope { volume: VolumeId(number_at(key, 0)), inode: InodeId(number_at(key, 1)), space }
 }
 
 /// A lock from its key and its row.
@@ -112,13 +117,15 @@ mod tests {
 
     #[test]
     fn lock_round_trips_through_key_and_row() {
-        let place = (VolumeId(1), InodeId(2), LockSpace::Whole);
+        let place = LockScope { volume: VolumeId(1), inode: InodeId(2), space: LockSpace::Whole };
         let key = key(place, SessionId(3), 4, 5);
         let row = LockRow { start: 1, exclusive: true, pid: 9, since: Timestamp::default() };
         let kind = LockKind::Exclusive;
         assert_eq!(held(&key, &row), HeldLock { session: SessionId(3), owner: 4, pid: 9, start: 1, end: 5, kind });
         assert_eq!(super::place(&key), place);
-        assert!(key.starts_with(&of_owner(place, SessionId(3), 4)) && key.starts_with(&of_inode(place.0, place.1)));
+        assert!(
+            key.starts_with(&of_owner(place, SessionId(3), 4)) && key.starts_with(&of_inode(place.volume, place.inode))
+        );
         let counted = by_session(SessionId(3), VolumeId(1), InodeId(2));
         assert_eq!(mark::volume_and_inode(&counted), (VolumeId(1), InodeId(2)));
         assert_round_trip(row);

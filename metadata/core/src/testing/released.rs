@@ -39,7 +39,8 @@ const LIMITS: Limits = Limits { bytes: Some(1 << 40), inodes: None };
 const DISK: DiskRecord = DiskRecord { id: DiskId(2), incarnation: Incarnation(3), capacity: 1 << 41 };
 
 /// The commands that had another name at their release.
-const RENAMED: [(&str, &str); 4] = [
+const RENAMED: [(&str, &str); 5] = [
+    ("SetPublication", "Publish"),
     ("Incarnations", "Lives"),
     ("GrantVolume", "StartCaching"),
     ("RecallVolume", "Recall"),
@@ -221,7 +222,8 @@ fn namespace_rows(lines: &mut Lines) {
     lines.row("purge", purge::purge(VOLUME, INODE, GENERATION), purge::PurgeRow { end: 11 });
     lines.row("trim", purge::trim(VOLUME, INODE), purge::TrimRow { generation: GENERATION, from: 11, to: 12 });
     let row = lock::LockRow { start: 11, exclusive: true, pid: 77, since: time(2) };
-    lines.row("lock", lock::key((VOLUME, INODE, LockSpace::Range), SESSION, 12, 13), row);
+    let scope = lock::LockScope { volume: VOLUME, inode: INODE, space: LockSpace::Range };
+    lines.row("lock", lock::key(scope, SESSION, 12, 13), row);
     lines.row("locks", lock::by_session(SESSION, VOLUME, INODE), lock::LocksRow { count: 11 });
 }
 
@@ -364,7 +366,7 @@ fn credentials(lines: &mut Lines) {
         A::Create { by, new, uptime_ms },
         A::Revoke { by, name: name() },
         A::Age { uptime_ms },
-        A::Publish {
+        A::SetPublication {
             volume: VOLUME,
             node: name(),
             publication: Some(publication.clone()),

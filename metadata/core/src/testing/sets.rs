@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 const REMOVED: StoragePlace = StoragePlace::Leaving { successor: None };
 
 fn create(world: &mut World, name: &str, replicas: Option<u32>) -> Result<VolumeRecord, MetadataError> {
-    match admin(world, create_volume(name.into(), Default::default(), Labels::new(), replicas))? {
+    match admin(world, create_volume(name.into(), Default::default(), Default::default(), Labels::new(), replicas))? {
         Response::Volume(record) => Ok(record),
         other => panic!("no volume: {other:?}"),
     }

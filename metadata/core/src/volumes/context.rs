@@ -114,13 +114,13 @@ impl VolumesContext<'_> {
         self.forwards.ask(ShardRequest::Lead(term), self.cluster, self.ticks, self.out);
     }
 
-    pub(super) fn volumes_read(&mut self, read: ReadFor) {
+    pub(super) fn read(&mut self, read: ReadFor) {
         let token = self.token();
         self.pending.begin_read(token, read);
         self.volumes.read(token);
     }
 
-    pub(super) fn propose_volumes(&mut self, purpose: Purpose, command: VolumesCommand) {
+    pub(super) fn propose(&mut self, purpose: Purpose, command: VolumesCommand) {
         let token = self.token();
         self.pending.begin_command(token, purpose);
         self.volumes.propose(token, Command::Volumes(command));
@@ -129,7 +129,7 @@ impl VolumesContext<'_> {
     /// Proposes the leader's own work, unless a command of this kind is in flight.
     pub(crate) fn propose_own(&mut self, work: Work, command: VolumesCommand) {
         if !self.pending.is_busy(work) {
-            self.propose_volumes(Purpose::Own(work), command);
+            self.propose(Purpose::Own(work), command);
         }
     }
 
@@ -143,7 +143,7 @@ impl VolumesContext<'_> {
         }
         let change = change.map(Box::new);
         let may_resize = matches!(&command, VolumesCommand::Mutate { mutation, .. } if may_resize(mutation));
-        self.propose_volumes(Purpose::Mutation { session, sequence, again, change, may_resize }, command);
+        self.propose(Purpose::Mutation { session, sequence, again, change, may_resize }, command);
     }
 
     /// Records that the requests for a mutation wait for other sessions no longer.
@@ -155,7 +155,7 @@ impl VolumesContext<'_> {
 
     /// Injected bug: answers with the predicted result.
     fn answer_too_early(&mut self, key: MutationId, command: &VolumesCommand) {
-        if let Some(output) = self.volumes.foresee(&Command::Volumes(command.clone()), self.counters) {
+        if let Some(output) = self.volumes.predict(&Command::Volumes(command.clone()), self.counters) {
             for waiter in self.pending.waiters(key).to_vec() {
                 self.answer(waiter.asker, Some(output.at), output.result.clone());
             }
@@ -170,7 +170,7 @@ impl VolumesContext<'_> {
         self.counters.aborts += 1;
         self.end_hold(MutationId { session, sequence });
         let purpose = Purpose::Mutation { session, sequence, again: None, change: None, may_resize: false };
-        self.propose_volumes(purpose, VolumesCommand::Abort { session, sequence, answered_below });
+        self.propose(purpose, VolumesCommand::Abort { session, sequence, answered_below });
     }
 
     /// Whether a mutation has no waiter left, or one whose deadline is due.

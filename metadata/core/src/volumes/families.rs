@@ -112,7 +112,7 @@ fn remove_all(txn: &mut Txn<'_>, prefix: Vec<u8>) -> Applied<()> {
 }
 
 /// Whether storage holds no bytes of a volume that the service has yet to remove or to count.
-pub(super) fn is_quiet(txn: &Txn<'_>, volume: VolumeId, writers: &[SessionId]) -> Applied<bool> {
+pub(super) fn is_storage_settled(txn: &Txn<'_>, volume: VolumeId, writers: &[SessionId]) -> Applied<bool> {
     for prefix in [Key::of(purge::TRIM).number(volume.0).done(), mark::bounds_in(SessionId::SERVICE, volume)] {
         if !txn.prefix(prefix, 1)?.is_empty() {
             return Ok(false);
@@ -147,7 +147,7 @@ pub(super) fn take_snapshot(txn: &mut Txn<'_>, context: &Context<'_>, take: &Tak
         && family.layer(id).is_some_and(|layer| family.layer(volume) == Some(layer.next()))
         && writing.clone().map(|(session, _)| session).eq(writers)
         && writing.all(|(_, row)| row.phase == Phase::Attached)
-        && is_quiet(txn, volume, writers)?;
+        && is_storage_settled(txn, volume, writers)?;
     if !is_unchanged {
         let reason = "the volume's mounts or the leader changed meanwhile".into();
         return Err(Fail::Unkept(MetadataError::SnapshotFailed { reason }));

@@ -188,8 +188,8 @@ impl Announcements {
         let Some(volume) = cx.volumes.machine.sessions().get(&resized.by).map(|row| row.volume) else { return awaited };
         let openers = self.watching_openers(cx, leases, resized, volume);
         let version = (file.generation, file.cuts, file.size);
-        let is_alone = openers.iter().all(|(session, _)| *session == resized.by);
-        let has_grown = !is_alone
+        let is_only_opener = openers.iter().all(|(session, _)| *session == resized.by);
+        let has_grown = !is_only_opener
             && self.announced.insert((volume, file.inode), version) != Some(version)
             && !resized.is_truncation();
         for (session, access) in openers {

@@ -12,7 +12,7 @@ use crate::ops::{find_inode, policy};
 use crate::tables::entry::{self, EntryRow};
 use crate::tables::inode;
 use crate::tables::lease::{self, LeaseRow};
-use crate::tables::lock::{self, LockRow};
+use crate::tables::lock::{self, LockRow, LockScope};
 use crate::tables::mark;
 use crate::txn::{Txn, decode};
 use holdfast_types::{FileName, InodeId, SessionId, Timestamp, VolumeId};
@@ -108,7 +108,7 @@ impl Inspector<'_> {
                 let from = lock::of_inode(volume, InodeId(after.0.saturating_add(1)));
                 let next = txn.prefix_after(lock::of_volume(volume), from, 1)?;
                 let Some((key, _)) = next.first() else { break };
-                after = lock::place(key).1;
+                after = lock::place(key).inode;
                 found.push(self.lockers(txn, volume, after)?);
             }
             Ok(found)
@@ -165,7 +165,7 @@ impl Inspector<'_> {
         let row = find_inode(txn, volume, inode)?;
         let mut held = Vec::new();
         for space in [LockSpace::Range, LockSpace::Whole] {
-            for (key, value) in txn.prefix(lock::of_space((volume, inode, space)), HOLDERS_MAX)? {
+            for (key, value) in txn.prefix(lock::of_space(LockScope { volume, inode, space }), HOLDERS_MAX)? {
                 let row: LockRow = decode(&key, &value)?;
                 let lock = lock::held(&key, &row);
                 held.push(self.held(lock.session, locked(space, &lock), Some(row.since)));

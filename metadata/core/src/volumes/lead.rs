@@ -9,7 +9,7 @@ use super::generations::Superseded;
 use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
-use super::leases::{LeaseManager, MutationId, MutationRequest, RenewalRequest, Visibility};
+use super::leases::{Change, LeaseManager, MutationId, MutationRequest, RenewalRequest, Visibility};
 use super::leasing::{Leasing, view};
 use super::liveness::Liveness;
 use super::locks::LockWaits;
@@ -25,6 +25,7 @@ use crate::api::ChunkFailure;
 use crate::command::VolumesCommand;
 use crate::compat;
 use crate::error::{Applied, Fail};
+use crate::machine::Output;
 use crate::replica::{Event, Outcome, describe};
 use crate::replies::{self, Waiter};
 use crate::tables::volume::{self, VolumeRow};
@@ -36,7 +37,7 @@ use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Outcome as Output, Query};
+use holdfast_wire::namespace::{self, Query};
 use holdfast_wire::open::OpenRule;
 use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -61,16 +62,11 @@ pub(crate) struct VolumesLead {
 }
 
 impl VolumesLead {
-    pub(crate) fn volumes_request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, envelope: Envelope) {
+    /// Routes a request that the core has admitted.
+    pub(crate) fn request(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, envelope: Envelope) {
         let Envelope { session, sequence, answered_below, term, request, bypassed, .. } = envelope;
-        let lists = matches!(request, Request::ListHolders { .. } | Request::ListLocks { .. } | Request::ListResumable);
-        if lists
-            || matches!(
-                request,
-                Request::InspectInodes { .. } | Request::InspectVersions { .. } | Request::AwaitRevocation { .. }
-            )
-        {
-            return cx.volumes_read(ReadFor::Inspection(waiter, request));
+        if is_inspection(&request) {
+            return cx.read(ReadFor::Inspection(waiter, request));
         }
         if let Request::Snapshot(request) = request {
             return self.snapshot_request(cx, waiter, *request);
@@ -99,7 +95,7 @@ impl VolumesLead {
                 self.mutate(cx, waiter, MutationRequest { session, sequence, command, bypassed });
             }
             Request::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
-            Request::Query(query) => cx.volumes_read(ReadFor::Query(waiter, session, query)),
+            Request::Query(query) => cx.read(ReadFor::Query(waiter, session, query)),
             Request::Renew { seen, wait, recalled, unused } => {
                 let release = compat::leases::release_in_renewal(recalled);
                 let renewal = RenewalRequest { waiter, session, release, unused };
@@ -109,9 +105,9 @@ impl VolumesLead {
                 let parked = cx.volumes.machine.sessions().get(&session).is_some_and(|row| row.parked.is_some());
                 if parked {
                     let command = VolumesCommand::Park { sessions: vec![(session, false)] };
-                    cx.propose_volumes(Purpose::Revive(waiter, session, seen, wait), command);
+                    cx.propose(Purpose::Revive { waiter, session, seen, wait }, command);
                 } else {
-                    cx.volumes_read(ReadFor::Renewal { waiter, session, seen, wait });
+                    cx.read(ReadFor::Renewal { waiter, session, seen, wait });
                 }
             }
             Request::Attach { volume, client, read_only } => {
@@ -119,12 +115,12 @@ impl VolumesLead {
             }
             Request::Resume(resume) => self.waiting.resume(cx, waiter, session, resume),
             Request::ReportUses(report) if is_watched(cx, session) => {
-                cx.propose_volumes(Purpose::Answer(waiter.asker), VolumesCommand::ReportUses { session, report });
+                cx.propose(Purpose::Answer(waiter.asker), VolumesCommand::ReportUses { session, report });
             }
             Request::ReportUses(_) => cx.answer(waiter.asker, None, Ok(Response::Done)),
             Request::Detach => {
                 let command = VolumesCommand::End { sessions: vec![(session, EndReason::Detached)] };
-                cx.propose_volumes(Purpose::End(Leaving { waiter, session, forced: false }), command);
+                cx.propose(Purpose::End(Leaving { waiter, session, forced: false }), command);
             }
             _ => unreachable!("already answered, or never routed to shard 1"),
         }
@@ -160,7 +156,7 @@ impl VolumesLead {
         let session = cx.look(|txn| absences::latest(txn, session)).unwrap_or(session);
         self.waiting.request_end(cx, session);
         let command = VolumesCommand::End { sessions: vec![(session, EndReason::Fenced)] };
-        cx.propose_volumes(Purpose::End(Leaving { waiter, session, forced: true }), command);
+        cx.propose(Purpose::End(Leaving { waiter, session, forced: true }), command);
     }
 
     fn raise_generation(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, by: Superseded) {
@@ -173,9 +169,10 @@ impl VolumesLead {
         }
         let Superseded { volume, instance, generation } = by.clone();
         let command = VolumesCommand::RaiseGeneration { volume, instance, generation };
-        cx.propose_volumes(Purpose::Raise(waiter, by), command);
+        cx.propose(Purpose::Raise(waiter, by), command);
     }
 
+    /// Passes a mutation to the lease manager, which proposes it once no lease conflicts. A retry joins the original.
     fn mutate(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, request: MutationRequest) {
         if request.sequence.0 == 0 {
             let reason = "a mutation needs a sequence number".into();
@@ -188,16 +185,17 @@ impl VolumesLead {
         self.leasing.submit(cx, &self.lock_waits, request);
     }
 
-    pub(crate) fn volumes_event(&mut self, cx: &mut VolumesContext<'_>, event: Event) {
+    /// Handles an event of this shard's replica.
+    pub(crate) fn event(&mut self, cx: &mut VolumesContext<'_>, event: Event) {
         match event {
             Event::Proposed(token, outcome) => {
                 if let Some(purpose) = cx.pending.end_command(token) {
-                    self.volumes_proposed(cx, purpose, outcome);
+                    self.proposed(cx, purpose, outcome);
                 }
             }
             Event::Read(token, leads) => {
                 if let Some(read) = cx.pending.end_read(token) {
-                    self.volumes_read_ready(cx, read, leads);
+                    self.read_ready(cx, read, leads);
                 }
             }
             Event::Leading => {
@@ -209,7 +207,7 @@ impl VolumesLead {
                 self.waiting.begin();
                 self.cleaner.rescan();
             }
-            Event::Deposed => self.volumes_deposed(cx),
+            Event::Deposed => self.deposed(cx),
             Event::Changed => {
                 let changed = cx.volumes.machine.take_changed();
                 self.snapshotting.look_again();
@@ -234,40 +232,11 @@ impl VolumesLead {
         }
     }
 
-    fn volumes_proposed(&mut self, cx: &mut VolumesContext<'_>, purpose: Purpose, outcome: Outcome) {
+    /// Handles the outcome of a command that this server has proposed.
+    fn proposed(&mut self, cx: &mut VolumesContext<'_>, purpose: Purpose, outcome: Outcome) {
         match (purpose, outcome) {
             (Purpose::Mutation { session, sequence, change, may_resize, .. }, Outcome::Applied(output)) => {
-                let leased = match &output.result {
-                    // Of the two mutations with this outcome, only `Acquire` conflicts with read leases.
-                    Ok(Response::Outcome(Output::Leases(released))) if change.is_none() && !output.repeated => {
-                        self.leasing.with_leases(cx, |leases, view, out| leases.downgrade(view, session, released, out))
-                    }
-                    _ => self.leasing.end_change(cx, &self.lock_waits, change.as_deref(), Some(&output)),
-                };
-                let delegation = self.leasing.delegation_in(cx, session, &output);
-                cx.counters.delegations += u64::from(delegation.is_some_and(|grant| grant.seq == output.at.0));
-                if let Ok(Response::Outcome(Output::Locked { in_the_way: Some(holder), .. })) = &output.result
-                    && *holder != session
-                {
-                    self.lock_waits.refused(session, *holder, cx.ticks);
-                }
-                let waiters = cx.pending.end_mutation(MutationId { session, sequence });
-                for waiter in &waiters {
-                    cx.replies.set_entry(waiter.asker, output.at);
-                }
-                let answer = replies::answer(cx.volumes, Some(output.at), output.result.clone());
-                let answer = compat::leases::with_grants(answer, leased, delegation);
-                match &output.result {
-                    Ok(Response::Outcome(Output::Attributes { attributes: file }))
-                        if may_resize && !output.repeated =>
-                    {
-                        let is_end_awaited = self.cleaner.is_end_awaited(cx, session, file.inode);
-                        let resized = Resized { by: session, at: output.at, file, is_end_awaited };
-                        self.announcements.answer_resized(cx, self.leasing.table(), &resized, waiters, answer);
-                    }
-                    _ => cx.answer_all(&waiters, &answer),
-                }
-                self.cleaner.mutation_applied();
+                self.mutation_applied(cx, MutationId { session, sequence }, change.as_deref(), may_resize, &output);
             }
             (Purpose::Mutation { again: Some(request), change, .. }, Outcome::Wait) => {
                 self.cleaner.hold(*request, cx.now);
@@ -293,11 +262,11 @@ impl VolumesLead {
                 self.waiting.raise_applied(waiter, by);
                 self.tell_sessions(cx);
             }
-            (Purpose::Revive(waiter, session, seen, wait), Outcome::Applied(_)) => {
-                cx.volumes_read(ReadFor::Renewal { waiter, session, seen, wait });
+            (Purpose::Revive { waiter, session, seen, wait }, Outcome::Applied(_)) => {
+                cx.read(ReadFor::Renewal { waiter, session, seen, wait });
             }
             (
-                Purpose::End(Leaving { waiter, .. }) | Purpose::Revive(waiter, ..) | Purpose::Raise(waiter, _),
+                Purpose::End(Leaving { waiter, .. }) | Purpose::Revive { waiter, .. } | Purpose::Raise(waiter, _),
                 Outcome::Lost | Outcome::Wait,
             ) => {
                 cx.refuse(waiter.asker, lost());
@@ -309,7 +278,51 @@ impl VolumesLead {
         }
     }
 
-    fn volumes_read_ready(&mut self, cx: &mut VolumesContext<'_>, read: ReadFor, leads: bool) {
+    /// Answers the requests for an applied mutation, with the leases that come with the answer.
+    fn mutation_applied(
+        &mut self,
+        cx: &mut VolumesContext<'_>,
+        id: MutationId,
+        change: Option<&Change>,
+        may_resize: bool,
+        output: &Output,
+    ) {
+        let session = id.session;
+        let leased = match &output.result {
+            // A release. `Acquire` has the same outcome, but it has a change, as it conflicts with read leases.
+            Ok(Response::Outcome(namespace::Outcome::Leases(released))) if change.is_none() && !output.repeated => {
+                self.leasing.with_leases(cx, |leases, view, out| leases.downgrade(view, session, released, out))
+            }
+            _ => self.leasing.end_change(cx, &self.lock_waits, change, Some(output)),
+        };
+        let delegation = self.leasing.delegation_in(cx, session, output);
+        cx.counters.delegations += u64::from(delegation.is_some_and(|grant| grant.seq == output.at.0));
+        if let Ok(Response::Outcome(namespace::Outcome::Locked { in_the_way: Some(holder), .. })) = &output.result
+            && *holder != session
+        {
+            self.lock_waits.refused(session, *holder, cx.ticks);
+        }
+        let waiters = cx.pending.end_mutation(id);
+        for waiter in &waiters {
+            cx.replies.set_entry(waiter.asker, output.at);
+        }
+        let answer = replies::answer(cx.volumes, Some(output.at), output.result.clone());
+        let answer = compat::leases::with_grants(answer, leased, delegation);
+        match &output.result {
+            Ok(Response::Outcome(namespace::Outcome::Attributes { attributes: file }))
+                if may_resize && !output.repeated =>
+            {
+                let is_end_awaited = self.cleaner.is_end_awaited(cx, session, file.inode);
+                let resized = Resized { by: session, at: output.at, file, is_end_awaited };
+                self.announcements.answer_resized(cx, self.leasing.table(), &resized, waiters, answer);
+            }
+            _ => cx.answer_all(&waiters, &answer),
+        }
+        self.cleaner.mutation_applied();
+    }
+
+    /// Runs a read, once Raft has found out whether this server still `leads`.
+    fn read_ready(&mut self, cx: &mut VolumesContext<'_>, read: ReadFor, leads: bool) {
         let (waiter, session) = match &read {
             ReadFor::Query(waiter, session, _) | ReadFor::Renewal { waiter, session, .. } => (*waiter, *session),
             ReadFor::Inspection(waiter, _) => (*waiter, SessionId::NONE),
@@ -351,7 +364,7 @@ impl VolumesLead {
                     Query::AwaitLock { inode, lock } => self.lock_waits.await_lock(cx, waiter, session, inode, lock),
                     Query::AwaitOpen { .. } | Query::AwaitAccess { .. } => {
                         let holders = self.open_waits.await_open(cx, waiter, session, &query);
-                        self.leasing.ask_for_a_sign(cx, &holders);
+                        self.leasing.wake_renewals(cx, &holders);
                     }
                     _ => unreachable!("no other query waits"),
                 },
@@ -433,7 +446,7 @@ impl VolumesLead {
         Ok(Response::Outcome(outcome))
     }
 
-    fn volumes_deposed(&mut self, cx: &mut VolumesContext<'_>) {
+    fn deposed(&mut self, cx: &mut VolumesContext<'_>) {
         let hint = cx.volumes.leader();
         let lead = std::mem::take(self);
         *cx.liveness = Liveness::default();
@@ -451,7 +464,7 @@ impl VolumesLead {
         cx.forwards.clear();
     }
 
-    pub(crate) fn tick_volumes(&mut self, cx: &mut VolumesContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &mut VolumesContext<'_>) {
         if !cx.liveness.is_leading() {
             return;
         }
@@ -511,7 +524,7 @@ impl VolumesLead {
     }
 
     /// Follows shard 0's feature level, and advances session changes and chunk removal.
-    pub(crate) fn drive_volumes(&mut self, cx: &mut VolumesContext<'_>) {
+    pub(crate) fn drive(&mut self, cx: &mut VolumesContext<'_>) {
         if cx.volumes.machine.level() < cx.level() && cx.volumes.is_ready_to_lead() {
             cx.propose_own(Work::Level, VolumesCommand::RaiseLevel { to: cx.level() });
         }
@@ -562,6 +575,19 @@ impl VolumesLead {
     pub(crate) fn session_fenced(&mut self, cx: &VolumesContext<'_>, session: SessionId) {
         self.waiting.session_fenced(cx, session);
     }
+}
+
+/// Whether a request reads the tables for an administrator, outside any session.
+fn is_inspection(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::ListHolders { .. }
+            | Request::ListLocks { .. }
+            | Request::ListResumable
+            | Request::InspectInodes { .. }
+            | Request::InspectVersions { .. }
+            | Request::AwaitRevocation { .. }
+    )
 }
 
 fn lost() -> MetadataError {

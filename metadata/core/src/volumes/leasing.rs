@@ -82,7 +82,7 @@ impl Leasing {
         };
         let awaited: Vec<SessionId> = unreported.iter().copied().filter(is_heard).collect();
         self.inspections.push(Inspection { waiter, request, unreported }, &awaited, cx.volumes.term(), cx.ticks);
-        self.ask_for_a_sign(cx, &awaited);
+        self.wake_renewals(cx, &awaited);
     }
 
     /// Replaces the events of snapshots, which every answer to a renewal repeats, and tells the sessions of each change.
@@ -101,7 +101,7 @@ impl Leasing {
                 SnapshotEvent { numbered: event, is_sent: false }
             });
         }
-        self.ask_for_a_sign(cx, &changed);
+        self.wake_renewals(cx, &changed);
     }
 
     /// A session has recorded its locks for the inspections up to a number.
@@ -146,17 +146,17 @@ impl Leasing {
                 cx.propose_own(Work::Recall(session), command_for(session, LeaseStep::Recall));
             }
             Decision::LogRelease(waiter, session, release) => {
-                cx.propose_volumes(Purpose::Answer(waiter.asker), command_for(session, LeaseStep::Release(release)));
+                cx.propose(Purpose::Answer(waiter.asker), command_for(session, LeaseStep::Release(release)));
             }
             Decision::Answer(waiter, session, query) => {
                 cx.replies.end_hold(waiter.asker, cx.now);
-                cx.volumes_read(ReadFor::Query(waiter, session, query));
+                cx.read(ReadFor::Query(waiter, session, query));
             }
             Decision::RefuseQuery(waiter, error) => {
                 cx.replies.end_hold(waiter.asker, cx.now);
                 cx.refuse(waiter.asker, error);
             }
-            Decision::WakeRenewals(sessions) => self.ask_for_a_sign(cx, &sessions),
+            Decision::WakeRenewals(sessions) => self.wake_renewals(cx, &sessions),
             Decision::Report(report) => cx.out.push(Effect::Report(report)),
         }
     }
@@ -310,7 +310,7 @@ impl Leasing {
     }
 
     /// Answers the pending renewals of sessions. That delivers their recalls, and a live session renews again.
-    pub(super) fn ask_for_a_sign(&mut self, cx: &mut VolumesContext<'_>, sessions: &[SessionId]) {
+    pub(super) fn wake_renewals(&mut self, cx: &mut VolumesContext<'_>, sessions: &[SessionId]) {
         self.answer_renewals(cx, |_, renewing| sessions.contains(&renewing.session));
     }
 

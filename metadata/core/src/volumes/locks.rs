@@ -12,7 +12,7 @@ use crate::api::ticks;
 use crate::error::Applied;
 use crate::ops::lock::{Owner, first_conflict, owners_in_the_way};
 use crate::replies::Waiter;
-use crate::tables::lock::Place;
+use crate::tables::lock::LockScope;
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::{DRIFT_MARGIN, SESSION_TTL};
@@ -43,10 +43,10 @@ struct LockWait {
 /// The waiting requests, by lock scope and in arrival order.
 #[derive(Debug, Default)]
 pub(super) struct LockWaits {
-    waits: BTreeMap<Place, Vec<LockWait>>,
+    waits: BTreeMap<LockScope, Vec<LockWait>>,
     /// Scopes in which unblocked waiters are queued behind a woken one. The value is the tick at which to wake them if
     /// the woken one has not taken the lock.
-    look_again: BTreeMap<Place, u64>,
+    look_again: BTreeMap<LockScope, u64>,
     /// For each lock holder that caused a refusal: the refused session, and the tick of the last refusal.
     locks_wanted: BTreeMap<SessionId, (SessionId, u64)>,
 }
@@ -58,11 +58,11 @@ impl LockWait {
     }
 
     fn owner(&self) -> Owner {
-        (self.session, self.lock.owner)
+        Owner { session: self.session, number: self.lock.owner }
     }
 
-    fn place(&self) -> Place {
-        (self.volume, self.inode, self.lock.space)
+    fn place(&self) -> LockScope {
+        LockScope { volume: self.volume, inode: self.inode, space: self.lock.space }
     }
 }
 
@@ -84,7 +84,7 @@ impl LockWaits {
     /// The waits for an inode's locks.
     pub(super) fn of(&self, volume: VolumeId, inode: InodeId) -> impl Iterator<Item = (SessionId, Lock)> + '_ {
         let spaces = [LockSpace::Range, LockSpace::Whole].into_iter();
-        let waits = spaces.filter_map(move |space| self.waits.get(&(volume, inode, space))).flatten();
+        let waits = spaces.filter_map(move |space| self.waits.get(&LockScope { volume, inode, space })).flatten();
         waits.map(|wait| (wait.session, wait.lock))
     }
 
@@ -131,7 +131,7 @@ impl LockWaits {
 
     /// Wakes the waiters that a lock change in `places` has unblocked. Their reads are repeated, because the first ones
     /// are stale. Among conflicting waiters only the first is woken, since only one could succeed.
-    pub(super) fn wake_lock_waits(&mut self, cx: &mut VolumesContext<'_>, places: BTreeSet<Place>) {
+    pub(super) fn wake_lock_waits(&mut self, cx: &mut VolumesContext<'_>, places: BTreeSet<LockScope>) {
         let mut ready: Vec<LockWait> = Vec::new();
         for place in places {
             let Some(waits) = self.waits.remove(&place) else { continue };
@@ -150,7 +150,7 @@ impl LockWaits {
         }
         for wait in ready {
             let query = Query::AwaitLock { inode: wait.inode, lock: wait.lock };
-            cx.volumes_read(ReadFor::Query(wait.waiter, wait.session, query));
+            cx.read(ReadFor::Query(wait.waiter, wait.session, query));
         }
     }
 
@@ -166,7 +166,7 @@ impl LockWaits {
             let claim = (wait.session, wait.since);
             owners
                 .into_iter()
-                .map(|(session, _)| session)
+                .map(|owner| owner.session)
                 .filter(move |session| *session != claim.0)
                 .map(move |h| (h, claim))
         };

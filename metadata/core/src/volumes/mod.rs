@@ -93,7 +93,7 @@ pub(crate) struct Changed {
     /// Open records or write leases.
     pub(crate) openers: bool,
     /// The scopes in which locks were set or released.
-    pub(crate) locks: BTreeSet<lock::Place>,
+    pub(crate) locks: BTreeSet<lock::LockScope>,
 }
 
 impl Volumes {

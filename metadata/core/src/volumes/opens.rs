@@ -174,7 +174,7 @@ impl OpenWaits {
             cx.refuse(waiter.asker, error.into());
         }
         for wait in free {
-            cx.volumes_read(ReadFor::Query(wait.waiter, wait.session, wait.query()));
+            cx.read(ReadFor::Query(wait.waiter, wait.session, wait.query()));
         }
     }
 

@@ -33,7 +33,7 @@ pub(super) enum Purpose {
     /// The end of a session. The caller waits until its resources are released.
     End(Leaving),
     /// Unparks a session that is renewing.
-    Revive(Waiter, SessionId, u64, bool),
+    Revive { waiter: Waiter, session: SessionId, seen: u64, wait: bool },
     /// Commits the snapshot of the pause with this number.
     Snapshot(u64),
     /// The leader's own work.

@@ -420,7 +420,7 @@ impl Cleaner {
         self.held_reads = kept_reads;
         self.woken.extend(ready.into_iter().map(|held| held.request));
         for (waiter, session, inode) in reads {
-            cx.volumes_read(ReadFor::Query(waiter, session, Query::AwaitTrim { inode }));
+            cx.read(ReadFor::Query(waiter, session, Query::AwaitTrim { inode }));
         }
     }
 

@@ -283,7 +283,7 @@ impl Snapshotting {
             Stage::Committing(id) => match attempt.command(cx, *id) {
                 Some(take) => {
                     let command = VolumesCommand::Family(Box::new(FamilyCommand::Take(take)));
-                    cx.propose_volumes(Purpose::Snapshot(attempt.number), command);
+                    cx.propose(Purpose::Snapshot(attempt.number), command);
                 }
                 None => {
                     attempt.refusal = Some(MetadataError::NoVolume { name: format!("of id {}", attempt.new.volume.0) })
@@ -449,7 +449,7 @@ impl Attempt {
         if self.stage == Stage::Flushing {
             return Next::Enter(Stage::Pausing);
         }
-        match cx.look(|txn| families::is_quiet(txn, self.new.volume, &writers)) {
+        match cx.look(|txn| families::is_storage_settled(txn, self.new.volume, &writers)) {
             Ok(true) => Next::Enter(Stage::Sealing(writers)),
             Ok(false) | Err(_) if !is_late => Next::Wait,
             Ok(false) | Err(_) => Next::Finish(Err(failed(

@@ -37,7 +37,7 @@ use std::time::Duration;
 const PARKED_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a volume's only active session waits before the parked ones are ended. No other host has replaced the
 /// silent ones, so the wait is long enough for an operator on duty to repair a network outage.
-const ALONE_TICKS: u64 = ticks(Duration::from_secs(5 * 60));
+const ONE_ACTIVE_TICKS: u64 = ticks(Duration::from_secs(5 * 60));
 /// A session that was opened but has not attached within this time is ended.
 const UNATTACHED_TICKS_MAX: u64 = ticks(Duration::from_secs(60));
 /// Ticks between scans for silent and unattached sessions.
@@ -60,7 +60,7 @@ pub(super) struct Waiting {
     /// Sessions that are live in shard 0 but not attached here, with the tick at which that was first seen.
     unattached: BTreeMap<SessionId, u64>,
     /// Volumes with all sessions but one parked, with the tick at which that began.
-    alone: BTreeMap<VolumeId, u64>,
+    one_active_since: BTreeMap<VolumeId, u64>,
     endings: Endings,
     takeovers: Takeovers,
     to_park: Vec<(SessionId, bool)>,
@@ -69,7 +69,7 @@ pub(super) struct Waiting {
 impl Waiting {
     /// Restarts every timer when this server becomes leader.
     pub(super) fn begin(&mut self) {
-        self.alone.clear();
+        self.one_active_since.clear();
         self.look = true;
     }
 
@@ -289,7 +289,7 @@ impl Waiting {
         for (session, row) in cx.volumes.machine.sessions() {
             volumes.entry(row.volume).or_default().push((*session, row.clone()));
         }
-        self.alone.retain(|volume, _| volumes.contains_key(volume));
+        self.one_active_since.retain(|volume, _| volumes.contains_key(volume));
         let wanted: BTreeSet<VolumeId> = self.newcomers.all().map(|(_, volume)| volume).collect();
         for (volume, rows) in &volumes {
             if let [(session, row)] = rows.as_slice()
@@ -316,13 +316,13 @@ impl Waiting {
     fn end_parked(&mut self, cx: &VolumesContext<'_>, volume: VolumeId, rows: &[(SessionId, SessionRow)]) {
         let (parked, heard): (Vec<_>, Vec<_>) =
             rows.iter().filter(|(_, row)| row.phase == Phase::Attached).partition(|(_, row)| row.parked.is_some());
-        let alone = matches!(heard.as_slice(), [(session, row)] if !cx.is_session_silent(*session, row));
-        if !alone || parked.is_empty() {
-            self.alone.remove(&volume);
+        let has_one_active = matches!(heard.as_slice(), [(session, row)] if !cx.is_session_silent(*session, row));
+        if !has_one_active || parked.is_empty() {
+            self.one_active_since.remove(&volume);
             return;
         }
-        let since = *self.alone.entry(volume).or_insert(cx.ticks);
-        if cx.ticks < since + ALONE_TICKS {
+        let since = *self.one_active_since.entry(volume).or_insert(cx.ticks);
+        if cx.ticks < since + ONE_ACTIVE_TICKS {
             return;
         }
         let by = heard.first().map(|(session, _)| *session);

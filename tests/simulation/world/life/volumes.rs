@@ -125,7 +125,7 @@ pub(super) async fn work_after_backup(hands: Hands) -> Result<Hands, String> {
 /// Creates an empty volume. Returns `None` if the pool has too few nodes for its replicas.
 pub(super) async fn create(hands: &mut Hands, replicas: Option<u32>) -> Result<Option<Member>, String> {
     let name = hands.draw_name();
-    let request = create_volume(name.clone(), Default::default(), Labels::new(), replicas);
+    let request = create_volume(name.clone(), Default::default(), Default::default(), Labels::new(), replicas);
     let id = match hands.ask(ShardId::CLUSTER, request).await {
         Ok(Response::Volume(record)) => record.id,
         // An earlier attempt has succeeded.

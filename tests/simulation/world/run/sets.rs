@@ -21,7 +21,8 @@ pub fn run_with_replicas(seed: u64, replicas: u32) -> Result<Outcome, Failure> {
             if sim.world.now() > WorldTime::after_start(PROGRESS_WITHIN) {
                 return Err("the volume cannot be created".into());
             }
-            let request = create_volume(VOLUME.into(), Default::default(), Labels::new(), Some(replicas));
+            let request =
+                create_volume(VOLUME.into(), Default::default(), Default::default(), Labels::new(), Some(replicas));
             sim.ask_as_admin(ShardId::CLUSTER, request);
             sim.advance(4 * SLICE)?;
         }

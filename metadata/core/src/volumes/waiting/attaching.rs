@@ -239,7 +239,7 @@ impl Newcomers {
             if cx.cluster.machine.credentials.owner(session).is_some_and(|owner| owner.credential.squashes_root()) {
                 command = VolumesCommand::Squashed { session, attach: Box::new(command) };
             }
-            cx.propose_volumes(Purpose::Attach(session), command);
+            cx.propose(Purpose::Attach(session), command);
         }
     }
 }
