@@ -1,7 +1,7 @@
 //! Leases: a session's rights to answer calls without the metadata service. `docs/leases.md` explains the model.
 //!
-//! A [`Grant`], a [`Recall`] and a [`Release`] each name a [`Scope`] and [`Rights`], whatever the kind of lease. They are
-//! never sent. The frozen messages have a form of each for each kind, and the module `compat` of each core translates:
+//! A [`Grant`], a [`Recall`] and a [`Release`] each name a [`Scope`] and [`Rights`], whatever the kind of lease. They
+//! are never sent. The frozen messages have a form of each for each kind, and each core's module `compat` translates:
 //!
 //! | lease | grant | recall | release |
 //! | --- | --- | --- | --- |
@@ -137,7 +137,7 @@ impl Recall {
 /// A session gives up a lease, after it has committed all that it buffered under it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Release {
-    /// What the lease covered. With the rights of a read lease, the volume stands for all that are recalled up to `seq`.
+    /// What the lease covered. With the rights of a read lease, the volume stands for all recalls up to `seq`.
     pub scope: Scope,
     /// The rights that are given up.
     pub rights: Rights,

@@ -6,7 +6,7 @@
 //! | --- | --- | --- |
 //! | rights | at most [`Rights::READ`] | any more |
 //! | the leases | `read_leases.rs` | `logged_leases.rs` |
-//! | [`LeaseTable::grant`], [`LeaseTable::release`] | take effect at once | take effect when `ops/lease.rs` applies them |
+//! | [`LeaseTable::grant`], [`LeaseTable::release`] | hold at once | hold when `ops/lease.rs` applies them |
 //! | [`LeaseTable::recall`] | ends with the release, or with expiry | ends with the release, or with a fence |
 //!
 //! A mutation carries its own grants and releases of leases on inodes into the log, so the table only reads those.
