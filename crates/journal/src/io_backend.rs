@@ -5,6 +5,7 @@
 
 pub use crate::refusal::Refusal;
 use crate::uring::Ring;
+use holdfast_types::fault::FaultKind;
 use serde::{Deserialize, Serialize};
 
 /// The configured I/O backend.
@@ -53,6 +54,16 @@ impl IoBackend {
 #[derive(Debug, thiserror::Error)]
 #[error("io = \"io_uring\" is not available: {0}; or set io = \"auto\" to fall back to threads")]
 pub struct IoUnavailable(Refusal);
+
+impl IoUnavailable {
+    /// The system call that failed. A lack of memory does not count: it means a limit that only the operator can raise.
+    pub fn fault_kind(&self) -> FaultKind {
+        match &self.0 {
+            Refusal::Setup(error) if error.kind() != std::io::ErrorKind::OutOfMemory => FaultKind::of(error),
+            Refusal::Setup(_) | Refusal::Missing(_) => FaultKind::Other,
+        }
+    }
+}
 
 /// The result of [`choose`].
 #[derive(Debug)]

@@ -8,9 +8,8 @@
 //! * A table does not rewrite what it recovers, so its failed sync lasts, whatever the error.
 //! * A durable append and a write of fresh extents include a sync, but report as writes and are judged as writes. No
 //!   operation was acknowledged on the strength of that sync.
-//!
-//! A fault arrives as text, because that is all that passes through the tables and the pure cores.
 
+use holdfast_types::fault::FaultKind;
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -41,71 +40,29 @@ pub enum Shortage {
 }
 
 impl Shortage {
-    /// The shortage that an error names, given its text with all causes.
-    pub fn named_by(error: &str) -> Option<Self> {
-        Fault::parse(error).shortage()
+    /// The shortage that a fault names, if the fault can pass.
+    pub fn of(fault: FaultKind) -> Option<Self> {
+        match errno(fault)? {
+            Errno::MFILE | Errno::NFILE => Some(Self::Process),
+            _ if is_lasting(fault) => None,
+            Errno::NOMEM | Errno::NOBUFS | Errno::AGAIN => Some(Self::Process),
+            Errno::NOSPC | Errno::DQUOT => Some(Self::Space),
+            _ => None,
+        }
     }
 }
 
-/// What failed, and why.
-#[derive(Clone, Copy, Debug)]
-struct Fault {
-    /// Whether it was a sync, and of what.
-    sync: Option<Synced>,
-    lacks_descriptors: bool,
-    lacks_memory: bool,
-    lacks_space: bool,
-    is_device_error: bool,
-    /// A table refuses all work because of an earlier error.
-    is_poisoned: bool,
+fn errno(fault: FaultKind) -> Option<Errno> {
+    fault.errno().map(Errno::from_raw_os_error)
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Synced {
-    /// A journal or an extent file, which recovery rewrites.
-    File,
-    Table,
-}
-
-impl Fault {
-    /// The only function that reads a fault's text.
-    fn parse(text: &str) -> Self {
-        // The `Display` and the `Debug` form of `io::Error`.
-        let names = |errno: Errno| {
-            let code = errno.raw_os_error();
-            text.contains(&format!("(os error {code})")) || text.contains(&format!("code: {code},"))
-        };
-        let is_sync = text.split(' ').any(|word| word == "sync");
-        let synced = if text.contains("sync the table") { Synced::Table } else { Synced::File };
-        Self {
-            sync: is_sync.then_some(synced),
-            lacks_descriptors: names(Errno::MFILE) || names(Errno::NFILE),
-            lacks_memory: names(Errno::NOMEM) || names(Errno::NOBUFS) || names(Errno::AGAIN),
-            lacks_space: names(Errno::NOSPC) || names(Errno::DQUOT),
-            is_device_error: names(Errno::IO) || names(Errno::ROFS),
-            is_poisoned: text.contains("Poisoned"),
-        }
-    }
-
-    fn is_lasting(self) -> bool {
-        match self.sync {
-            _ if self.is_device_error => true,
-            Some(Synced::Table) => true,
-            Some(Synced::File) => !self.lacks_space,
-            None => false,
-        }
-    }
-
-    fn shortage(self) -> Option<Shortage> {
-        if self.lacks_descriptors {
-            Some(Shortage::Process)
-        } else if self.is_lasting() {
-            None
-        } else if self.lacks_memory {
-            Some(Shortage::Process)
-        } else {
-            self.lacks_space.then_some(Shortage::Space)
-        }
+/// Whether reopening cannot repair a fault, even if a shortage has caused it.
+fn is_lasting(fault: FaultKind) -> bool {
+    match fault {
+        FaultKind::Call(_) => matches!(errno(fault), Some(Errno::IO | Errno::ROFS)),
+        FaultKind::FileSync(_) => !matches!(errno(fault), Some(Errno::NOSPC | Errno::DQUOT)),
+        FaultKind::TableSync(_) => true,
+        FaultKind::Poisoned | FaultKind::Other => false,
     }
 }
 
@@ -156,8 +113,37 @@ impl RestartBackoff {
     }
 }
 
-/// The last error that a table has logged. fjall gives the cause of a background failure only to the `log` crate.
-struct TableErrors(Mutex<Option<Fault>>);
+/// An error that a table has logged. fjall gives the cause of a background failure only to the `log` crate, as text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Logged {
+    /// It only follows from an earlier error.
+    Poisoned,
+    DeviceError,
+    NoDescriptors,
+    Other,
+}
+
+impl Logged {
+    fn parse(line: &str) -> Self {
+        // The `Display` and the `Debug` form of `io::Error`.
+        let names = |errno: Errno| {
+            let code = errno.raw_os_error();
+            line.contains(&format!("(os error {code})")) || line.contains(&format!("code: {code},"))
+        };
+        if line.contains("Poisoned") {
+            Self::Poisoned
+        } else if names(Errno::IO) || names(Errno::ROFS) {
+            Self::DeviceError
+        } else if names(Errno::MFILE) || names(Errno::NFILE) {
+            Self::NoDescriptors
+        } else {
+            Self::Other
+        }
+    }
+}
+
+/// The last error that a table has logged.
+struct TableErrors(Mutex<Option<Logged>>);
 
 static TABLE_ERRORS: TableErrors = TableErrors(Mutex::new(None));
 
@@ -170,11 +156,11 @@ impl log::Log for TableErrors {
         if !self.enabled(record.metadata()) {
             return;
         }
-        let fault = Fault::parse(&record.args().to_string());
+        let logged = Logged::parse(&record.args().to_string());
         let mut last = self.0.lock();
-        // Poison only follows from an earlier error, and one table's shortage must not hide another's broken disk.
-        if !fault.is_poisoned && !last.is_some_and(|last| last.is_device_error) {
-            *last = Some(fault);
+        // One table's shortage must not hide another's broken disk.
+        if logged != Logged::Poisoned && *last != Some(Logged::DeviceError) {
+            *last = Some(logged);
         }
     }
 
@@ -203,20 +189,19 @@ impl ShortageWatch {
 
     /// The shortage that explains a fault, or `None` if the fault cannot pass. `is_full` describes the file system: a
     /// full one causes many different errors.
-    pub fn explain(&self, fault: &str, is_full: bool) -> Option<Shortage> {
+    pub fn explain(&self, fault: FaultKind, is_full: bool) -> Option<Shortage> {
         self.look();
-        let fault = Fault::parse(fault);
-        match fault.shortage() {
-            None if fault.is_lasting() => None,
+        match Shortage::of(fault) {
+            None if is_lasting(fault) => None,
             _ if is_full => Some(Shortage::Space),
-            None if fault.is_poisoned => self.explain_poison(),
+            None if fault == FaultKind::Poisoned => self.explain_poison(),
             named => named,
         }
     }
 
     fn explain_poison(&self) -> Option<Shortage> {
         // Other logged errors may come from a sync, which fjall does not say.
-        let is_logged = TABLE_ERRORS.0.lock().is_some_and(|fault| fault.lacks_descriptors);
+        let is_logged = *TABLE_ERRORS.0.lock() == Some(Logged::NoDescriptors);
         (is_logged || self.seen.load(Ordering::Relaxed)).then_some(Shortage::Process)
     }
 }
@@ -258,23 +243,23 @@ mod tests {
         let calm = ShortageWatch::default();
         let short = ShortageWatch { seen: AtomicBool::new(true) };
         let error = io::Error::from;
-        assert_eq!(calm.explain(&format!("extents: {}", error(Errno::MFILE)), false), Some(Shortage::Process));
-        assert_eq!(calm.explain(&format!("index: {:?}", error(Errno::NFILE)), false), Some(Shortage::Process));
-        assert_eq!(calm.explain(&format!("index: {:?}", error(Errno::DQUOT)), false), Some(Shortage::Space));
+        let call = |errno: Errno| FaultKind::of(&io::Error::from(errno));
+        let journal_sync = |errno: Errno| FaultKind::of(&crate::JournalError::sync("journal.000001", &errno.into()));
+        assert_eq!(calm.explain(call(Errno::MFILE), false), Some(Shortage::Process));
+        assert_eq!(calm.explain(call(Errno::NFILE), false), Some(Shortage::Process));
+        assert_eq!(calm.explain(call(Errno::DQUOT), false), Some(Shortage::Space));
         for (errno, is_full) in [(Errno::NOSPC, true), (Errno::NOSPC, false), (Errno::DQUOT, false)] {
-            let explain = |what: &str| calm.explain(&format!("{what}: {}", error(errno)), is_full);
-            assert_eq!(explain("cannot sync journal.000001"), Some(Shortage::Space));
-            assert_eq!(explain("sync of an extent file"), Some(Shortage::Space));
-            assert_eq!(explain("index: cannot sync the table's journal"), None);
+            assert_eq!(calm.explain(journal_sync(errno), is_full), Some(Shortage::Space));
+            assert_eq!(calm.explain(FaultKind::TableSync(Some(errno.raw_os_error())), is_full), None);
         }
         for errno in [Errno::IO, Errno::NOMEM] {
-            assert_eq!(short.explain(&format!("cannot sync journal.000001: {}", error(errno)), true), None);
+            assert_eq!(short.explain(journal_sync(errno), true), None);
         }
-        assert_eq!(short.explain(&format!("cannot write: {}", error(Errno::IO)), true), None);
-        assert_eq!(short.explain("the table is damaged", false), None);
-        assert_eq!(calm.explain("FjallError: Poisoned", false), None);
-        assert_eq!(calm.explain("FjallError: Poisoned", true), Some(Shortage::Space));
-        assert_eq!(short.explain("FjallError: Poisoned", false), Some(Shortage::Process));
+        assert_eq!(short.explain(call(Errno::IO), true), None);
+        assert_eq!(short.explain(FaultKind::Other, false), None);
+        assert_eq!(calm.explain(FaultKind::Poisoned, false), None);
+        assert_eq!(calm.explain(FaultKind::Poisoned, true), Some(Shortage::Space));
+        assert_eq!(short.explain(FaultKind::Poisoned, false), Some(Shortage::Process));
 
         // A shortage that no sample saw. This is part of the same test, because the record is global.
         record_table_errors();
@@ -283,7 +268,7 @@ mod tests {
         {
             log::error!(target: "fjall::worker_pool", "Worker #0 crashed: Io({:?})", error(errno));
             log::error!(target: "fjall::worker_pool", "Worker #1 crashed: Poisoned");
-            assert_eq!(calm.explain("FjallError: Poisoned", false), shortage);
+            assert_eq!(calm.explain(FaultKind::Poisoned, false), shortage);
         }
     }
 }

@@ -21,7 +21,7 @@ mod journals;
 use crate::scan_cache::ScanCache;
 use crate::table::{Batch, KeyRange, Pair, Pairs, Replacement, StoreError, Table, View};
 use bytes::Bytes;
-use errors::{damaged, failed};
+use errors::{damaged, failed, sync_failed};
 use fjall::compaction::Leveled;
 use fjall::config::{PartitioningPolicy, PinningPolicy};
 use fjall::{AbstractTree, Database, Keyspace, KeyspaceCreateOptions, PersistMode, Readable, UserKey};
@@ -341,11 +341,7 @@ impl Table for FjallTable {
     }
 
     fn persist(&self) -> Result<(), StoreError> {
-        self.shared.live_for_change()?.parts().database.persist(PersistMode::SyncAll).map_err(|error| match error {
-            // `holdfast_journal::shortage` recognizes this fault by the words "sync the table".
-            fjall::Error::Io(io) => failed(io::Error::new(io.kind(), format!("cannot sync the table's journal: {io}"))),
-            other => other.into(),
-        })
+        self.shared.live_for_change()?.parts().database.persist(PersistMode::SyncAll).map_err(sync_failed)
     }
 
     fn replace(&self) -> Result<Box<dyn Replacement>, StoreError> {

@@ -4,6 +4,7 @@
 
 pub mod checksum;
 pub mod escape;
+pub mod fault;
 pub mod id;
 pub mod injected;
 pub mod limits;

@@ -12,6 +12,7 @@ use crate::history::History;
 use crate::report::Report;
 use bytes::Bytes;
 use holdfast_store::Table;
+use holdfast_types::fault::{DiskFault, FaultKind};
 use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 use holdfast_types::{
     ClusterId, GroupId, InjectedBugs, Instant, LogIndex, MemberId, NodeId, ServerId, ShardId, Term, Timestamp,
@@ -266,6 +267,8 @@ pub enum StartError {
         shard: ShardId,
         /// The mismatch.
         reason: String,
+        /// What failed on the disk, if anything did.
+        kind: FaultKind,
     },
     /// A log was rolled back without the rest of the directory, and no peer has what it lacks.
     #[error("the log of {shard} is older than the rest of the directory: it ends at {last}, but once reached {held}")]
@@ -358,8 +361,8 @@ pub enum Input {
     PersistFailed {
         /// The shard.
         shard: ShardId,
-        /// The error text.
-        reason: String,
+        /// Why.
+        fault: DiskFault,
     },
     /// A `PersistTables` effect is done.
     TablesPersisted {
@@ -524,7 +527,7 @@ pub struct Waits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HaltCause {
     /// A bug, or a failure of the disk.
-    Fault,
+    Fault(FaultKind),
     /// The leader contradicts entries that are committed here. The operator may want to back them up.
     Diverged,
 }

@@ -12,6 +12,7 @@ use crate::cluster::lead::ClusterLead;
 use crate::cluster::space::Space;
 use crate::command::VolumesCommand;
 use crate::disk_space::DiskSpace;
+use crate::error::Fail;
 use crate::forwards::{Forwards, ShardRequest};
 use crate::handover::Handover;
 use crate::health::Overview;
@@ -170,11 +171,11 @@ impl MetadataCore {
                     self.volumes.persisted(ticket, &mut self.out);
                 }
             }
-            Input::PersistFailed { shard, reason } => {
+            Input::PersistFailed { shard, fault } => {
                 if shard == ShardId::CLUSTER {
-                    self.cluster.halt(self.cluster.applied_index(), reason);
+                    self.cluster.halt(self.cluster.applied_index(), &Fail::Disk(fault));
                 } else {
-                    self.volumes.halt(self.volumes.applied_index(), reason);
+                    self.volumes.halt(self.volumes.applied_index(), &Fail::Disk(fault));
                 }
             }
             Input::TablesPersisted { shard, applied } => {

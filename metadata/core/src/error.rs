@@ -1,6 +1,7 @@
 //! Errors from applying a command.
 
 use holdfast_store::StoreError;
+use holdfast_types::fault::{DiskFault, FaultKind};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::namespace::NamespaceError;
 
@@ -15,10 +16,22 @@ pub(crate) enum Fail {
     Wait,
     /// A bug or a corrupt table: this server must halt.
     Broken(String),
+    /// The table or the log cannot be read or written: this server must halt.
+    Disk(DiskFault),
 }
 
 /// The result of applying a command.
 pub(crate) type Applied<T> = Result<T, Fail>;
+
+impl Fail {
+    /// What failed on the disk, if anything did.
+    pub(crate) fn fault_kind(&self) -> FaultKind {
+        match self {
+            Self::Disk(fault) => fault.kind,
+            Self::Refused(_) | Self::Unkept(_) | Self::Wait | Self::Broken(_) => FaultKind::Other,
+        }
+    }
+}
 
 impl From<NamespaceError> for Fail {
     fn from(error: NamespaceError) -> Self {
@@ -29,7 +42,7 @@ impl From<NamespaceError> for Fail {
 impl From<StoreError> for Fail {
     fn from(error: StoreError) -> Self {
         let source = std::error::Error::source(&error).map(|s| format!(": {s}")).unwrap_or_default();
-        Self::Broken(format!("{error}{source}"))
+        Self::Disk(DiskFault::caused_by(&error, format!("{error}{source}")))
     }
 }
 

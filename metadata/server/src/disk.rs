@@ -29,6 +29,7 @@ use holdfast_journal::{JournalConfig, JournalError, Syncing};
 use holdfast_metadata_core::History;
 use holdfast_store::{FjallConfig, FjallTable, KeyRange, StoreError, Table};
 use holdfast_types::checksum::crc32;
+use holdfast_types::fault::DiskFault;
 use holdfast_types::size::MIB;
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::history::Trust;
@@ -420,6 +421,11 @@ pub(crate) fn open_shard(config: &Config, shard: ShardId, syncing: Syncing) -> R
         StoreError::Full(_) | StoreError::Failed(_) | StoreError::InUse => DiskError::Table { shard, path, source },
     })?;
     Ok(Shard { log, recovered, table: Arc::new(table) })
+}
+
+/// The fault for which a shard halts.
+pub(crate) fn fault_of(error: &(dyn std::error::Error + 'static)) -> DiskFault {
+    DiskFault::caused_by(error, with_causes(error))
 }
 
 /// An error and all its causes, each once.

@@ -8,6 +8,7 @@
 
 use holdfast_journal::shortage::{RestartBackoff, Shortage, ShortageWatch, has_descriptors};
 use holdfast_metadata_core::api::HaltCause;
+use holdfast_types::fault::FaultKind;
 use std::time::{Duration, Instant};
 
 /// How long a shortage must have been over before the server restarts.
@@ -19,7 +20,7 @@ const EXIT_AFTER: Duration = Duration::from_secs(15);
 #[derive(Clone, Debug)]
 pub(crate) struct Halt {
     pub cause: HaltCause,
-    /// The error text. Only [`ShortageWatch`] reads it, because the tables' library reports its faults as text.
+    /// The text for the operator.
     pub reason: String,
 }
 
@@ -63,8 +64,12 @@ impl Failures {
     /// Takes all halts so far, and whether disk space is low. Called periodically.
     pub fn look(&mut self, now: Instant, halts: &[Halt], is_full: bool) -> Option<Verdict> {
         self.watch.look();
-        let new = &halts[self.causes.len()..];
-        self.causes.extend(new.iter().map(|halt| self.watch.explain(&halt.reason, is_full)));
+        for halt in &halts[self.causes.len()..] {
+            self.causes.push(match halt.cause {
+                HaltCause::Fault(kind) => self.watch.explain(kind, is_full),
+                HaltCause::Diverged => self.watch.explain(FaultKind::Other, is_full),
+            });
+        }
         if halts.is_empty() || halts.iter().any(|halt| halt.cause == HaltCause::Diverged) {
             return None;
         }
@@ -82,8 +87,13 @@ impl Failures {
 mod tests {
     use super::*;
 
-    fn fault(reason: &str) -> Halt {
-        Halt { cause: HaltCause::Fault, reason: reason.into() }
+    const EIO: i32 = 5;
+    const EMFILE: i32 = 24;
+    const ENOSPC: i32 = 28;
+    const EDQUOT: i32 = 122;
+
+    fn fault(kind: FaultKind) -> Halt {
+        Halt { cause: HaltCause::Fault(kind), reason: format!("{kind:?}") }
     }
 
     fn verdict(halts: &[Halt], is_full: bool) -> Option<Verdict> {
@@ -99,7 +109,7 @@ mod tests {
         let start = Instant::now();
         backoff.restarted(start);
         let mut failures = Failures::new(backoff);
-        let halts = [fault("over quota (os error 122)")];
+        let halts = [fault(FaultKind::Call(EDQUOT))];
         let at = |failures: &mut Failures, waits: u32| failures.look(start + RESOURCES_LAST * waits, &halts, false);
         assert_eq!([0, 1, 2].map(|waits| at(&mut failures, waits)), [None, None, Some(Verdict::Restart)]);
         assert!(failures.lacked_space());
@@ -109,13 +119,13 @@ mod tests {
 
     #[test]
     fn a_server_restarts_only_if_every_halt_was_a_shortage_that_has_ended() {
-        let descriptors = "cannot create raft.000002 (os error 24)";
-        let space = "no room (os error 28)";
-        let sync = "cannot sync raft.000001 (os error 5)";
+        let descriptors = FaultKind::Call(EMFILE);
+        let space = FaultKind::Call(ENOSPC);
+        let sync = FaultKind::FileSync(Some(EIO));
         assert_eq!(verdict(&[], false), None);
         assert_eq!(verdict(&[fault(descriptors), fault(space)], false), Some(Verdict::Restart));
         assert_eq!(verdict(&[fault(space)], true), None);
-        assert_eq!(verdict(&[fault(descriptors), fault(sync)], false), Some(Verdict::Exit(sync.into())));
-        assert_eq!(verdict(&[Halt { cause: HaltCause::Diverged, reason: sync.into() }], false), None);
+        assert_eq!(verdict(&[fault(descriptors), fault(sync)], false), Some(Verdict::Exit(fault(sync).reason)));
+        assert_eq!(verdict(&[Halt { cause: HaltCause::Diverged, ..fault(sync) }], false), None);
     }
 }

@@ -87,5 +87,5 @@ fn write<D: Disk>(
 
 fn fail(shard: ShardId, error: &LogError, confirm: &impl Fn(Input, Option<Range<Instant>>)) {
     tracing::error!(%shard, %error, "cannot write the log; this shard stops on this server");
-    confirm(Input::PersistFailed { shard, reason: crate::disk::with_causes(error) }, None);
+    confirm(Input::PersistFailed { shard, fault: crate::disk::fault_of(error) }, None);
 }

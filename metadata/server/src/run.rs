@@ -24,6 +24,7 @@ use holdfast_rpc::{Address, ConnectError, Identity, IdentityError, Server, Serve
 use holdfast_store::Table;
 use holdfast_telemetry::http::{self, ListenError};
 use holdfast_telemetry::metrics::Registry;
+use holdfast_types::fault::FaultKind;
 use holdfast_types::{LogIndex, ServerId, ShardId, prng};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -69,6 +70,8 @@ pub enum Error {
     Start {
         /// What does not fit, with its causes.
         reason: String,
+        /// What failed on the disk, if anything did.
+        kind: FaultKind,
         /// This server's id.
         id: u64,
     },
@@ -196,8 +199,8 @@ async fn run_lives(
 
 /// Whether a restart should be retried. A backup or a check may still hold the previous run's tables open.
 fn may_pass(error: &Error, since: Instant) -> bool {
-    let lacks_resources =
-        Shortage::named_by(&disk::with_causes(error)) == Some(Shortage::Process) || !has_descriptors();
+    let fault = if let Error::Start { kind, .. } = error { *kind } else { FaultKind::of(error) };
+    let lacks_resources = Shortage::of(fault) == Some(Shortage::Process) || !has_descriptors();
     match error {
         Error::Halted { .. } | Error::Expelled { .. } | Error::Superseded(_) | Error::Died => false,
         Error::Disk(_) => lacks_resources || since.elapsed() < OPEN_AGAIN,
@@ -350,8 +353,9 @@ fn assemble(
     let history = history::read(&config.data).map_err(|source| DiskError::Io { path: config.data.clone(), source })?;
     let recovered = Recovered { cluster: recovered(&cluster), volumes: recovered(&volumes), history };
     let core = MetadataCore::new(core_config(config, birth), recovered, now()).map_err(|error| match &error {
-        StartError::Damaged { .. } | StartError::Store(_) => {
-            Error::Start { reason: disk::with_causes(&error), id: config.id }
+        StartError::Damaged { kind, .. } => Error::Start { reason: error.to_string(), kind: *kind, id: config.id },
+        StartError::Store(source) => {
+            Error::Start { reason: disk::with_causes(&error), kind: FaultKind::of(source), id: config.id }
         }
         StartError::RolledBack { .. } => Error::RolledBack { path: config.data.clone(), reason: error.to_string() },
         StartError::Config(_) | StartError::Raft(_) => Error::Core(error),
@@ -416,7 +420,7 @@ fn table_persister(
             metrics.stage("table_persist", begun.elapsed());
             if let Err(error) = result {
                 tracing::error!(%shard, %error, "cannot persist the table; this shard stops on this server");
-                return confirm(Input::PersistFailed { shard, reason: disk::with_causes(&error) });
+                return confirm(Input::PersistFailed { shard, fault: disk::fault_of(&error) });
             }
             for applied in waiting {
                 confirm(Input::TablesPersisted { shard, applied });

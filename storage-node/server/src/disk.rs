@@ -455,7 +455,7 @@ impl Writer {
         if self.store.fault().is_none()
             && let Err(error) = self.store.close()
         {
-            let reason = format!("{error}{}", crate::chunk_store::cause(&error));
+            let reason = error.to_fault().reason;
             tracing::error!(disk = self.id.0, reason, "the disk could not be closed cleanly");
         }
     }

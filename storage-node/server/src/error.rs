@@ -3,6 +3,7 @@
 use holdfast_journal::IoUnavailable;
 use holdfast_rpc::{ConnectError, IdentityError};
 use holdfast_telemetry::http::ListenError;
+use holdfast_types::fault::FaultKind;
 use std::path::PathBuf;
 
 /// Why a storage node does not start, or ended.
@@ -30,6 +31,8 @@ pub enum Error {
         path: PathBuf,
         /// Why, with all causes.
         reason: String,
+        /// What failed.
+        kind: FaultKind,
     },
     /// A disk is configured for io_uring, which is unavailable.
     #[error("disk {id}: {source}")]
@@ -57,4 +60,15 @@ pub enum Error {
     /// The loop ended by itself: a bug, and the log says where.
     #[error("the node's loop ended unexpectedly")]
     Died,
+}
+
+impl Error {
+    /// What failed.
+    pub(crate) fn fault_kind(&self) -> FaultKind {
+        match self {
+            Self::Disk { kind, .. } => *kind,
+            Self::Io { source, .. } => source.fault_kind(),
+            other => FaultKind::of(other),
+        }
+    }
 }

@@ -8,6 +8,7 @@
 use crate::chunk_store::StoreSpace;
 use holdfast_journal::shortage::{Shortage, ShortageWatch, has_descriptors};
 use holdfast_types::DiskId;
+use holdfast_types::fault::DiskFault;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -31,10 +32,11 @@ pub(crate) struct Failure {
 
 impl Failure {
     /// Records and logs the disk's first fault. Later calls do nothing.
-    pub fn record(&self, disk: DiskId, reason: String, space: Option<StoreSpace>) {
+    pub fn record(&self, disk: DiskId, fault: DiskFault, space: Option<StoreSpace>) {
+        let DiskFault { reason, kind } = fault;
         self.cause.get_or_init(|| {
             let is_full = space.is_some_and(|space| space.reserve_percent < STARVED_PERCENT);
-            let shortage = self.watch.explain(&reason, is_full);
+            let shortage = self.watch.explain(kind, is_full);
             let what = match shortage {
                 Some(Shortage::Space) => {
                     "disk is completely full and leaves its views; free some space and it will rejoin"

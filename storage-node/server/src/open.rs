@@ -1,7 +1,7 @@
 //! Opens the stores of a node's disks. A disk that cannot be opened is left out, as long as another one can.
 
 use crate::blank;
-use crate::chunk_store::{Ballast, DiskIdentity, OpenError, StoreOptions, cause};
+use crate::chunk_store::{Ballast, DiskIdentity, OpenError, StoreOptions};
 use crate::config::{Config, DiskConfig};
 use crate::disk::Store;
 use crate::error::Error;
@@ -11,6 +11,7 @@ use holdfast_journal::io_backend::{self, Chosen};
 use holdfast_journal::{DirectoryDisk, Disk as _, IoBackend, Syncing};
 use holdfast_store::{FjallConfig, FjallTable};
 use holdfast_types::DiskId;
+use holdfast_types::fault::DiskFault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -33,17 +34,17 @@ pub(crate) fn open_disks(
     for disk in &config.disks {
         let backend = choose_backend(disk)?;
         let opened = match refused.get(&disk.disk_id()) {
-            Some(reason) => Err(reason.clone()),
-            None => open_disk(config, disk, backend).map_err(|error| format!("{error}{}", cause(&error))),
+            Some(reason) => Err(DiskFault::other(reason.clone())),
+            None => open_disk(config, disk, backend).map_err(|error| error.to_fault()),
         };
         match opened {
             Ok(store) => {
                 metrics.disk_uses(backend);
                 stores.push((disk.disk_id(), store));
             }
-            Err(reason) => {
+            Err(DiskFault { reason, kind }) => {
                 tracing::error!(disk = disk.id, path = %disk.path.display(), reason, "cannot open the disk");
-                let error = Error::Disk { id: disk.id, path: disk.path.clone(), reason };
+                let error = Error::Disk { id: disk.id, path: disk.path.clone(), reason, kind };
                 if needed.contains(&disk.disk_id()) {
                     return Err(error);
                 }

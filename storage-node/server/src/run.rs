@@ -160,7 +160,7 @@ fn may_pass(error: &Error, is_patient: bool) -> bool {
 }
 
 fn lacks_resources(error: &Error) -> bool {
-    let is_named = || Shortage::named_by(&error.to_string()) == Some(Shortage::Process);
+    let is_named = || Shortage::of(error.fault_kind()) == Some(Shortage::Process);
     !matches!(error, Error::DisksFailed(_) | Error::Refused(_) | Error::Died) && (is_named() || !has_descriptors())
 }
 

@@ -1,6 +1,7 @@
 //! Journal errors, and which of them are fatal.
 
 use super::{Position, Usage};
+use holdfast_types::fault::{DiskFault, FaultKind};
 use std::io;
 
 /// An error from the caller's replay function, returned in [`JournalError::Replay`].
@@ -9,15 +10,23 @@ pub type ReplayError = Box<dyn std::error::Error + Send + Sync>;
 /// Errors of a journal.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
-    /// A call to the disk failed. The journal is poisoned: a failed sync is never retried.
+    /// A call to the disk other than a sync failed. The journal is poisoned.
     #[error("cannot {doing} {file}")]
     Io {
-        /// The operation, such as "write" or "sync".
+        /// The operation, such as "write" or "read".
         doing: &'static str,
         /// The file's name.
         file: String,
         /// The I/O error.
         source: io::Error,
+    },
+    /// A sync failed. The journal is poisoned: a failed sync is never retried.
+    #[error("cannot sync {what}")]
+    Sync {
+        /// The file or the directory.
+        what: String,
+        /// The I/O error, as a [`FaultKind::FileSync`].
+        source: DiskFault,
     },
     /// Durable data is corrupt or missing. Nothing was changed.
     #[error("{file} is damaged at byte {offset} (position {position}): {what}")]
@@ -81,11 +90,16 @@ impl JournalError {
         Self::Io { doing, file: file.to_owned(), source }
     }
 
+    pub(crate) fn sync(what: &str, error: &io::Error) -> Self {
+        let source = DiskFault { reason: error.to_string(), kind: FaultKind::FileSync(error.raw_os_error()) };
+        Self::Sync { what: what.to_owned(), source }
+    }
+
     /// Whether the journal refuses all records after this error.
     pub fn is_fatal(&self) -> bool {
         match self {
             Self::Io { .. } | Self::Damaged { .. } | Self::Foreign { .. } | Self::UnknownFormat { .. } => true,
-            Self::Poisoned | Self::Replay { .. } => true,
+            Self::Sync { .. } | Self::Poisoned | Self::Replay { .. } => true,
             Self::Full(_) | Self::NoSpace(_) | Self::TooLong { .. } => false,
         }
     }

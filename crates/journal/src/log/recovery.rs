@@ -65,7 +65,7 @@ pub(super) fn recover<D: Disk>(
     segments.write_super(|facts| (facts.incarnation, facts.durable) = (incarnation, walk.end))?;
     // Sync the directory now. The superblock's file name must be durable before any segment's name, and all names must
     // be durable before any record counts as logged.
-    segments.disk.sync_directory().map_err(|error| JournalError::io("sync directory of", &name, error))?;
+    segments.disk.sync_directory().map_err(|error| JournalError::sync(&format!("directory of {name}"), &error))?;
     if facts.generation == 0 {
         for _ in 0..config.segments_min {
             let slot = segments.make_slot()?;

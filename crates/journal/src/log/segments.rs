@@ -105,7 +105,7 @@ impl<D: Disk> Segments<D> {
         let offset = facts.generation % 2 * BLOCK_BYTES;
         let bytes = Superblock::encode(&facts);
         self.super_file.write_at(&bytes, offset).map_err(|error| JournalError::io("write", &name, error))?;
-        self.super_file.sync_data().map_err(|error| JournalError::io("sync", &name, error))?;
+        self.super_file.sync_data().map_err(|error| JournalError::sync(&name, &error))?;
         self.facts = facts;
         self.free_released();
         Ok(())
@@ -129,7 +129,7 @@ impl<D: Disk> Segments<D> {
             None => self.make_slot()?,
         };
         self.write_header(&slot, sequence, previous_end)?;
-        slot.file.sync_data().map_err(|error| JournalError::io("sync", &slot.name, error))?;
+        slot.file.sync_data().map_err(|error| JournalError::sync(&slot.name, &error))?;
         self.live.insert(sequence, slot);
         Ok(())
     }
@@ -208,7 +208,7 @@ impl<D: Disk> Segments<D> {
 
     pub(super) fn sync_newest(&self) -> Result<(), JournalError> {
         let Some((_, slot)) = self.newest() else { return Ok(()) };
-        slot.file.sync_data().map_err(|error| JournalError::io("sync", &slot.name, error))
+        slot.file.sync_data().map_err(|error| JournalError::sync(&slot.name, &error))
     }
 
     /// Reads the payload of the record at `position`. Returns `None` if no complete record is there.

@@ -2,7 +2,7 @@
 
 use super::log::position;
 use super::members::is_member;
-use super::{Event, Outcome, Replica, describe};
+use super::{Event, Outcome, Replica};
 use crate::api::Counters;
 use crate::command::{Command, Proposal};
 use crate::error::{Applied, Fail, ensure};
@@ -34,7 +34,7 @@ impl<M: Machine> Replica<M> {
                     outcomes.push((entry.index, entry.term, outcome));
                 }
                 Err(fail) => {
-                    self.halt(LogIndex(entry.index), describe(&fail));
+                    self.halt(LogIndex(entry.index), &fail);
                     break;
                 }
             }
@@ -90,7 +90,7 @@ impl<M: Machine> Replica<M> {
                 Outcome::Applied(Box::new(Output { at: index, result: Err(error), repeated: false }))
             }
             Err(Fail::Wait) => Outcome::Wait,
-            Err(broken @ Fail::Broken(_)) => return Err(broken),
+            Err(broken @ (Fail::Broken(_) | Fail::Disk(_))) => return Err(broken),
         };
         Ok((Some(outcome), Batch::new()))
     }
@@ -119,10 +119,10 @@ impl<M: Machine> Replica<M> {
         run.put(applied::key(), self.applied.encode());
         self.hot.follow(&run);
         if let Err(fail) = self.machine.follow(&run) {
-            return self.halt(self.applied.index, describe(&fail));
+            return self.halt(self.applied.index, &fail);
         }
         if let Err(error) = self.table.commit(run) {
-            self.halt(self.applied.index, describe(&Fail::from(error)));
+            self.halt(self.applied.index, &Fail::from(error));
         }
     }
 

@@ -28,6 +28,7 @@ use crate::txn::Hot;
 pub(crate) use event::{Event, Outcome, Token};
 use gate::{Gate, LogEnd, Verdict};
 use holdfast_store::Table;
+use holdfast_types::fault::FaultKind;
 use holdfast_types::prng::Prng;
 use holdfast_types::{LogIndex, ServerId, ShardId, Term, Timestamp};
 use holdfast_wire::admin::ShardStatus;
@@ -123,7 +124,11 @@ impl<M: Machine> Replica<M> {
     /// Creates the replica from its recovered log and table.
     pub(crate) fn new(shard: ShardId, config: &Config, recovered: RecoveredShard) -> Result<Self, StartError> {
         let Recovery { log, applied, first_records, table } = recover(shard, config, recovered)?;
-        let machine = M::load(&*table).map_err(|fail| StartError::Damaged { shard, reason: describe(&fail) })?;
+        let machine = M::load(&*table).map_err(|fail| StartError::Damaged {
+            shard,
+            reason: describe(&fail),
+            kind: fail.fault_kind(),
+        })?;
         let hot = Hot::load(&*table)?;
         let node = RawNode::new(&raft_config(shard, config, applied.index), log, &Logger::root(Discard, o!()))?;
         let label = u64::from(shard.0) + 1;
@@ -161,7 +166,7 @@ impl<M: Machine> Replica<M> {
             ticks: 0,
             heard: BTreeMap::new(),
             halted: None,
-            halt_cause: HaltCause::Fault,
+            halt_cause: HaltCause::Fault(FaultKind::Other),
             halt_told: false,
         };
         replica.draw_election();
@@ -311,8 +316,8 @@ impl<M: Machine> Replica<M> {
             Verdict::Deliver => drop(self.node.step(message)),
             Verdict::Drop => {}
             Verdict::Diverged(index) => {
+                self.halt(index, &Fail::Broken(gate::diverged(self.config.id, from)));
                 self.halt_cause = HaltCause::Diverged;
-                self.halt(index, gate::diverged(self.config.id, from));
             }
         }
         self.draw_election();
@@ -357,9 +362,10 @@ impl<M: Machine> Replica<M> {
     }
 
     /// Stops permanently.
-    pub(crate) fn halt(&mut self, index: LogIndex, reason: String) {
+    pub(crate) fn halt(&mut self, index: LogIndex, fail: &Fail) {
         if self.halted.is_none() {
-            self.halted = Some((index, reason));
+            self.halted = Some((index, describe(fail)));
+            self.halt_cause = HaltCause::Fault(fail.fault_kind());
         }
     }
 
@@ -460,7 +466,7 @@ struct Recovery {
 
 /// Checks the recovered log against the table, and restarts the log if it does not contain the applied entry.
 fn recover(shard: ShardId, config: &Config, recovered: RecoveredShard) -> Result<Recovery, StartError> {
-    let damaged = |reason: String| StartError::Damaged { shard, reason };
+    let damaged = |reason: String| StartError::Damaged { shard, reason, kind: FaultKind::Other };
     let RecoveredShard { mut hard_state, base, entries, table } = recovered;
     let applied = match table.get(&applied::key())? {
         Some(bytes) => {
@@ -551,6 +557,7 @@ fn raft_config(shard: ShardId, config: &Config, applied: LogIndex) -> raft::Conf
 pub(crate) fn describe(fail: &Fail) -> String {
     match fail {
         Fail::Broken(reason) => reason.clone(),
+        Fail::Disk(fault) => fault.reason.clone(),
         Fail::Refused(error) | Fail::Unkept(error) => error.to_string(),
         Fail::Wait => "waits".into(),
     }

@@ -11,7 +11,7 @@
 //! * The leader keeps the entries after a snapshot until the follower has caught up.
 
 use super::transfer::{Receiving, Sending};
-use super::{Event, Replica, describe, members_of};
+use super::{Event, Replica, members_of};
 use crate::api::{Counters, Effect, LogPosition};
 use crate::error::Fail;
 use crate::machine::Machine;
@@ -45,7 +45,7 @@ impl<M: Machine> Replica<M> {
             match sending.next_part(self.shard, term, &self.config.limits, self.ticks) {
                 Ok(Some(part)) => effects.push(Effect::Send { to, message: PeerMessage::Snapshot(part) }),
                 Ok(None) => return,
-                Err(error) => return self.halt(self.applied.index, describe(&Fail::from(error))),
+                Err(error) => return self.halt(self.applied.index, &Fail::from(error)),
             }
         }
     }
@@ -127,7 +127,7 @@ impl<M: Machine> Replica<M> {
                 Ok(replacement) => {
                     self.receiving = Some(Receiving { from, transfer, at, next: 0, replacement });
                 }
-                Err(error) => return self.halt(self.applied.index, describe(&Fail::from(error))),
+                Err(error) => return self.halt(self.applied.index, &Fail::from(error)),
             }
         }
         let Some(receiving) = self.receiving.as_mut() else { return };
@@ -139,7 +139,7 @@ impl<M: Machine> Replica<M> {
             batch.put(key.clone(), value.clone());
         }
         if let Err(error) = receiving.replacement.commit(batch) {
-            return self.halt(self.applied.index, describe(&Fail::from(error)));
+            return self.halt(self.applied.index, &Fail::from(error));
         }
         receiving.next += 1;
         if !part.last {
@@ -158,15 +158,15 @@ impl<M: Machine> Replica<M> {
     /// After the last part, replaces the table's content and notifies Raft.
     fn install(&mut self, term: Term, counters: &mut Counters, events: &mut Vec<Event>) {
         let Some(Receiving { from, at, replacement, .. }) = self.receiving.take() else { return };
-        if let Err(reason) = self.replace_table(at, replacement) {
-            return self.halt(at.index, reason);
+        if let Err(fail) = self.replace_table(at, replacement) {
+            return self.halt(at.index, &fail);
         }
         let mut snapshot = Snapshot::default();
         snapshot.mut_metadata().index = at.index.0;
         snapshot.mut_metadata().term = at.term.0;
         let conf_state = match members_of(&*self.table, &self.config) {
             Ok(members) => members,
-            Err(error) => return self.halt(at.index, error.to_string()),
+            Err(error) => return self.halt(at.index, &Fail::Broken(error.to_string())),
         };
         // Raft updates its progress tracker but not its store, which later snapshots and restarts read.
         self.node.mut_store().set_members(conf_state.clone());
@@ -177,23 +177,25 @@ impl<M: Machine> Replica<M> {
         let stepped = self.node.step(message);
         self.draw_election();
         if stepped.is_err() || self.node.snap().map(|snapshot| snapshot.get_metadata().index) != Some(at.index.0) {
-            return self.halt(at.index, "raft rejected the snapshot that the table holds".into());
+            return self.halt(at.index, &Fail::Broken("raft rejected the snapshot that the table holds".into()));
         }
         counters.snapshots_installed += 1;
         events.push(Event::Changed);
     }
 
-    fn replace_table(&mut self, at: LogPosition, replacement: Box<dyn Replacement>) -> Result<(), String> {
-        replacement.finish().map_err(|error| describe(&Fail::from(error)))?;
-        let bytes = self.table.get(&applied::key()).map_err(|error| describe(&Fail::from(error)))?;
-        let row = bytes.as_deref().map(AppliedRow::decode).transpose().map_err(|error| error.to_string())?;
+    fn replace_table(&mut self, at: LogPosition, replacement: Box<dyn Replacement>) -> Result<(), Fail> {
+        replacement.finish()?;
+        let bytes = self.table.get(&applied::key())?;
         let row =
-            row.filter(|row| row.at() == at).ok_or("the snapshot's rows do not match its declared log position")?;
+            bytes.as_deref().map(AppliedRow::decode).transpose().map_err(|error| Fail::Broken(error.to_string()))?;
+        let row = row
+            .filter(|row| row.at() == at)
+            .ok_or_else(|| Fail::Broken("the snapshot's rows do not match its declared log position".into()))?;
         self.applied = row;
         self.tables_persisted = at.index;
         self.applied_bytes = 0;
-        self.hot = Hot::load(&*self.table).map_err(|error| describe(&Fail::from(error)))?;
-        self.machine = M::load(&*self.table).map_err(|fail| describe(&fail))?;
+        self.hot = Hot::load(&*self.table)?;
+        self.machine = M::load(&*self.table)?;
         self.node.mut_store().set_applied(at);
         Ok(())
     }

@@ -4,6 +4,7 @@ use super::{World, envelope};
 use crate::api::{Caller, Input, ticks};
 use crate::cluster::events::EVENTS_MAX;
 use crate::report::Report;
+use holdfast_types::fault::DiskFault;
 use holdfast_types::{InstanceGeneration, SessionId, ShardId};
 use holdfast_wire::build::Build;
 use holdfast_wire::events::{ClusterEvent, Phase};
@@ -101,7 +102,7 @@ fn a_halted_server_says_so_and_the_leader_records_it_once() {
     let mut world = World::formed(3, 3);
     world.run(2 * SECOND);
     let leader = world.leader(CLUSTER).unwrap();
-    world.step(leader, Input::PersistFailed { shard: CLUSTER, reason: "cannot sync".into() });
+    world.step(leader, Input::PersistFailed { shard: CLUSTER, fault: DiskFault::other("cannot sync".into()) });
     world.run(7 * SECOND);
     let [finding] = &world.core(leader).own_findings()[..] else { panic!("not one finding") };
     assert!(finding.code == "metadata_server_halted" && finding.since.is_some(), "{finding:?}");

@@ -337,7 +337,7 @@ fn server_halted_on_one_shard_hands_over_the_other() {
     let volumes = world.leader(ShardId::VOLUMES).unwrap();
     // Shard 0 halts on the server that leads shard 1, whether it is a follower or the leader of shard 0.
     let core = world.servers.get_mut(&volumes).unwrap().core.as_mut().unwrap();
-    core.cluster.halt(holdfast_types::LogIndex(1), "its disk is full".into());
+    core.cluster.halt(holdfast_types::LogIndex(1), &crate::error::Fail::Broken("its disk is full".into()));
     world.until("another leads the volumes", |world| {
         world.leader(ShardId::VOLUMES).is_some_and(|other| other != volumes)
             && world.leader(ShardId::CLUSTER).is_some_and(|other| other != volumes)

@@ -368,10 +368,9 @@ impl VolumesLead {
                     }
                     _ => unreachable!("no other query waits"),
                 },
-                Err(fail @ Fail::Broken(_)) => {
-                    let reason = describe(&fail);
-                    cx.volumes.halt(cx.volumes.applied_index(), reason.clone());
-                    cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
+                Err(fail @ (Fail::Broken(_) | Fail::Disk(_))) => {
+                    cx.volumes.halt(cx.volumes.applied_index(), &fail);
+                    cx.refuse(waiter.asker, MetadataError::Unavailable { reason: describe(&fail) });
                 }
             },
             ReadFor::Renewal { seen, wait, .. } => {

@@ -2,12 +2,14 @@
 //!
 //! The slow part runs on any thread, without the store. Writes continue meanwhile, after the checkpoint's position.
 
+use super::error::fault_of;
 use super::record::encode_checkpoint;
 use super::rows::{CHECKPOINT_KEY, encode_position};
-use super::{ChunkStore, Shared, cause};
+use super::{ChunkStore, Shared};
 use holdfast_journal::{Disk, Position};
 use holdfast_storage_core::local::LocalError;
 use holdfast_store::{Batch, Table};
+use holdfast_types::fault::{DiskFault, FaultKind};
 use std::sync::Arc;
 
 /// 1 MiB, by eye. Less waits for the next regular checkpoint.
@@ -32,13 +34,15 @@ impl<D: Disk> CheckpointJob<D> {
         self.shared.check()?;
         let files: Vec<&D::File> = self.files.iter().map(Arc::as_ref).collect();
         let synced = self.shared.disk.sync_many(&files);
-        synced.map_err(|error| self.shared.fail(format!("sync of an extent file: {error}")))?;
+        if let Err(error) = synced {
+            let reason = format!("sync of an extent file: {error}");
+            return Err(self.shared.fail(DiskFault { reason, kind: FaultKind::FileSync(error.raw_os_error()) }));
+        }
         if self.position > *last {
             let mut batch = Batch::new();
             batch.put(CHECKPOINT_KEY, encode_position(self.position));
-            let failed = |error: holdfast_store::StoreError| format!("index: {error}{}", cause(&error));
-            self.shared.table.commit(batch).map_err(|error| self.shared.fail(failed(error)))?;
-            self.shared.table.persist().map_err(|error| self.shared.fail(failed(error)))?;
+            self.shared.table.commit(batch).map_err(|error| self.shared.fail(fault_of("index", &error)))?;
+            self.shared.table.persist().map_err(|error| self.shared.fail(fault_of("index", &error)))?;
             *last = self.position;
         }
         Ok(())

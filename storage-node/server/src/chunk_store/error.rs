@@ -1,6 +1,7 @@
-//! Errors from opening a store. A running store returns `storage_core::local::LocalError`.
+//! Errors from opening a store. A running store returns `storage_core::local::LocalError`, and keeps its fault.
 
 use holdfast_store::StoreError;
+use holdfast_types::fault::{DiskFault, FaultKind};
 use std::io;
 
 /// Why a disk's store could not be opened. A failed open never modifies data that belongs to another owner.
@@ -29,6 +30,9 @@ pub enum OpenError {
         "the disk is damaged: {0}. If `holdfast admin status` shows no group waiting for it, empty its directory and create the file `new-disk` there"
     )]
     Damaged(String),
+    /// The checkpoint that ends an opening or a closing failed. The operator gets the same advice as for damage.
+    #[error("{}", OpenError::Damaged(.0.reason.clone()))]
+    Checkpoint(DiskFault),
     /// The index could not be read or written.
     #[error("the index failed")]
     Index(#[from] StoreError),
@@ -40,8 +44,21 @@ pub enum OpenError {
     Journal(#[from] holdfast_journal::JournalError),
 }
 
+impl OpenError {
+    /// Its text with all causes, and what failed.
+    pub(crate) fn to_fault(&self) -> DiskFault {
+        let kind = if let Self::Checkpoint(fault) = self { fault.kind } else { FaultKind::of(self) };
+        DiskFault { reason: format!("{self}{}", cause(self)), kind }
+    }
+}
+
+/// The fault of a running store. `what` names the part or the operation that has failed.
+pub(super) fn fault_of(what: &str, error: &(dyn std::error::Error + 'static)) -> DiskFault {
+    DiskFault::caused_by(error, format!("{what}: {error}{}", cause(error)))
+}
+
 /// Formats an error's causes for the log, each after a colon.
-pub(crate) fn cause(error: &(dyn std::error::Error + 'static)) -> String {
+fn cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = String::new();
     let mut source = error.source();
     while let Some(inner) = source {

@@ -1,8 +1,10 @@
 //! Reads one chunk's rows from the index.
 
+use super::error::fault_of;
+use super::keys;
 use super::rows::{BadRow, CHUNK_ROWS, ChunkRow, ROW_BLOCKS, SumsRow};
-use super::{cause, keys};
 use holdfast_store::{StoreError, View};
+use holdfast_types::fault::DiskFault;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkKey, GroupId};
 
@@ -11,18 +13,18 @@ pub(super) enum Miss {
     /// A block fails its checksum or cannot be read.
     Block(u32),
     /// The index failed or is corrupt, or the disk is dead.
-    Index(String),
+    Fatal(DiskFault),
 }
 
 impl From<StoreError> for Miss {
     fn from(error: StoreError) -> Self {
-        Self::Index(format!("index: {error}{}", cause(&error)))
+        Self::Fatal(fault_of("index", &error))
     }
 }
 
 impl From<BadRow> for Miss {
     fn from(error: BadRow) -> Self {
-        Self::Index(error.to_string())
+        Self::Fatal(DiskFault::other(error.to_string()))
     }
 }
 
@@ -31,7 +33,9 @@ pub(super) fn chunk_row(view: &dyn View, group: GroupId, chunk: &ChunkKey) -> Re
     let key = keys::chunk(group, chunk);
     let row = view.get(&key)?.map(|value| ChunkRow::decode(&key, &value)).transpose()?;
     match row {
-        Some(row) if u64::from(row.length) > CHUNK_BYTES => Err(Miss::Index(format!("{chunk} is too long"))),
+        Some(row) if u64::from(row.length) > CHUNK_BYTES => {
+            Err(Miss::Fatal(DiskFault::other(format!("{chunk} is too long"))))
+        }
         row => Ok(row),
     }
 }

@@ -72,10 +72,11 @@ pub(crate) use identity::NAME as IDENTITY_FILE;
 pub use options::StoreOptions;
 pub use read::{Attempt, Later, Reader};
 
-pub(crate) use error::cause;
+use error::fault_of;
 use history::History;
 use holdfast_journal::{Disk, Journal};
 use holdfast_storage_core::local::{GroupState, LocalError, LocalOp};
+use holdfast_types::fault::DiskFault;
 use holdfast_types::{ChunkKey, GroupId, Incarnation, InjectedBug};
 use holdfast_wire::evidence::IncarnationRecord;
 use probe::is_of_device;
@@ -166,7 +167,7 @@ impl<D: Disk> ChunkStore<D> {
     }
 
     /// Why the store failed, if it did.
-    pub fn fault(&self) -> Option<String> {
+    pub fn fault(&self) -> Option<DiskFault> {
         self.shared.fault.lock().clone()
     }
 
@@ -180,7 +181,7 @@ impl<D: Disk> ChunkStore<D> {
         match written {
             Ok(()) => Ok(true),
             Err(error) if is_of_device(&error) || error.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
-                Err(self.shared.fail(format!("probe of the disk: {error}")))
+                Err(self.fail_with("probe of the disk", &error))
             }
             Err(_) => Ok(false),
         }
@@ -198,7 +199,7 @@ impl<D: Disk> ChunkStore<D> {
 
     /// Fails the store because the disk has disappeared.
     pub fn give_up(&self, reason: String) {
-        self.shared.fail(reason);
+        self.shared.fail(DiskFault::other(reason));
     }
 
     /// How much room is left.
@@ -295,7 +296,7 @@ impl<D: Disk> ChunkStore<D> {
                 Err(LocalError::BadBlock)
             }
             Err(StageError::OtherBase) => Err(LocalError::BadBlock),
-            Err(StageError::Fatal(reason)) => Err(self.shared.fail(reason)),
+            Err(StageError::Fatal(fault)) => Err(self.shared.fail(fault)),
         }
     }
 
@@ -348,7 +349,7 @@ impl<D: Disk> ChunkStore<D> {
         }
         let staged = std::mem::take(&mut self.writer.staged);
         let fresh = self.writer.extents.write_fresh(&staged.fresh);
-        fresh.map_err(|error| self.shared.fail(format!("write of fresh extents: {error}")))?;
+        fresh.map_err(|error| self.fail_with("write of fresh extents", &error))?;
         if self.options.bugs.has(InjectedBug::OverwriteBeforeDurable) {
             self.put_in_place(&staged)?;
         }
@@ -383,7 +384,7 @@ impl<D: Disk> ChunkStore<D> {
 
     fn put_in_place(&mut self, staged: &Staged) -> Result<(), LocalError> {
         let written = self.writer.extents.write(staged.records.iter().flat_map(|record| &record.places));
-        written.map_err(|error| self.shared.fail(format!("write to an extent file: {error}")))
+        written.map_err(|error| self.fail_with("write to an extent file", &error))
     }
 
     fn journal_room(&self) -> u64 {
@@ -392,6 +393,6 @@ impl<D: Disk> ChunkStore<D> {
     }
 
     fn fail_with(&self, what: &str, error: &(dyn std::error::Error + 'static)) -> LocalError {
-        self.shared.fail(format!("{what}: {error}{}", cause(error)))
+        self.shared.fail(fault_of(what, error))
     }
 }

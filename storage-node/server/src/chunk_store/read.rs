@@ -226,7 +226,7 @@ impl<D: Disk> Reader<D> {
 
     pub(super) fn or_fail<T>(&self, result: Result<T, Miss>) -> Result<T, LocalError> {
         result.map_err(|miss| match miss {
-            Miss::Index(reason) => self.shared.fail(reason),
+            Miss::Fatal(fault) => self.shared.fail(fault),
             Miss::Block(_) => LocalError::BadBlock,
         })
     }
@@ -320,7 +320,7 @@ impl<D: Disk> Reader<D> {
             let block = plan.first_block(piece);
             let read = piece.file.read_at(&mut buffer[piece.within.clone()], piece.offset);
             let failed = |error| self.shared.read_failed(wanted.group, wanted.chunk, block, &error);
-            read.map_err(|error| failed(error).map_or(Miss::Block(block), Miss::Index))?;
+            read.map_err(|error| failed(error).map_or(Miss::Block(block), Miss::Fatal))?;
         }
         self.shared.read_well();
         plan.finish(buffer)

@@ -127,7 +127,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
             checkpoint: 0,
             begun: 0,
         };
-        store.checkpoint().map_err(|_| OpenError::Damaged(store.fault().unwrap_or_default()))?;
+        store.checkpoint().map_err(|_| OpenError::Checkpoint(store.fault().unwrap_or_default()))?;
         store.history.begin(&store.shared.disk, incarnation, store.journal.durable().0)?;
         identity::write(&store.shared.disk, &IdentityFile { identity: owner, incarnation, ready: true })?;
         Ok(store)
@@ -138,7 +138,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
     /// # Errors
     /// [`OpenError`]; the next opening then recovers as after a crash.
     pub fn close(mut self) -> Result<(), OpenError> {
-        self.checkpoint().map_err(|_| OpenError::Damaged(self.fault().unwrap_or_default()))?;
+        self.checkpoint().map_err(|_| OpenError::Checkpoint(self.fault().unwrap_or_default()))?;
         self.history.close(&self.shared.disk, self.journal.durable().0)
     }
 }

@@ -6,8 +6,10 @@ use super::probe::{self, is_of_device};
 use super::row_cache::RowCache;
 use holdfast_journal::{Buffers, Disk};
 use holdfast_storage_core::local::LocalError;
+use holdfast_types::fault::DiskFault;
 use holdfast_types::{ChunkKey, GroupId};
 use parking_lot::{Mutex, RwLock};
+use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -37,7 +39,7 @@ pub(crate) struct Shared<D: Disk> {
     /// The file of the probe block, which holds no data.
     pub(super) probe: OnceLock<D::File>,
     pub(super) failed: AtomicBool,
-    pub(super) fault: Mutex<Option<String>>,
+    pub(super) fault: Mutex<Option<DiskFault>>,
 }
 
 /// A bit that stands for a group, and for a few others.
@@ -56,15 +58,16 @@ impl<D: Disk> Shared<D> {
         if !self.is_placed(group_bits) {
             let _held_off = self.placing.read();
             if !self.is_placed(group_bits) {
-                return Err(self.fail("the writer ended before it had applied a durable change".into()));
+                let reason = "the writer ended before it had applied a durable change".into();
+                return Err(self.fail(DiskFault::other(reason)));
             }
         }
         self.check()
     }
 
-    /// Fails the store permanently. The first reason is kept.
-    pub(super) fn fail(&self, reason: String) -> LocalError {
-        self.fault.lock().get_or_insert(reason);
+    /// Fails the store permanently. The first fault is kept.
+    pub(super) fn fail(&self, fault: DiskFault) -> LocalError {
+        self.fault.lock().get_or_insert(fault);
         self.failed.store(true, Ordering::Release);
         LocalError::Failed
     }
@@ -77,14 +80,14 @@ impl<D: Disk> Shared<D> {
     }
 
     /// Records a read error. A few errors, even adjacent ones, are bad blocks. If the probe block is unreadable too,
-    /// the disk is dead and the reason is returned.
+    /// the disk is dead and its fault is returned.
     pub(super) fn read_failed(
         &self,
         group: GroupId,
         chunk: ChunkKey,
         block: u32,
         error: &std::io::Error,
-    ) -> Option<String> {
+    ) -> Option<DiskFault> {
         if !is_of_device(error) {
             return None;
         }
@@ -97,8 +100,11 @@ impl<D: Disk> Shared<D> {
             }
             refused.clear();
         }
-        let elsewhere = self.read_probe().err().filter(is_of_device);
-        elsewhere.map(|elsewhere| format!("the disk is unreadable; the last errors were: {error}; {elsewhere}"))
+        let elsewhere = self.read_probe().err().filter(is_of_device)?;
+        let reason = format!("the disk is unreadable; the last errors were: {error}; {elsewhere}");
+        // With `EIO` from either read, the fault lasts even if the disk is also full.
+        let worse = if Errno::from_io_error(error) == Some(Errno::IO) { error } else { &elsewhere };
+        Some(DiskFault::caused_by(worse, reason))
     }
 
     pub(super) fn check(&self) -> Result<(), LocalError> {

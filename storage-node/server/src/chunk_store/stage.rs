@@ -495,7 +495,7 @@ impl<D: Disk> Writer<D> {
         for (key, value) in self.merged(&chunks)? {
             let row = ChunkRow::decode(&key, &value)?;
             let Some((group, chunk)) = keys::parse_chunk(&key) else {
-                return Err(StageError::Fatal(format!("index key {key:02x?} is malformed")));
+                return Err(StageError::corrupt(format!("index key {key:02x?} is malformed")));
             };
             draft.freed.extend(row.extents.iter().map(|e| Run { file: e.file, start: e.start, blocks: e.blocks }));
             let blocks = row.extents.last().map_or(0, Extent::end);

@@ -1,12 +1,13 @@
 //! A batch of operations that are not durable yet, and why an operation can fail to join one.
 
-use super::error::cause;
+use super::error::fault_of;
 use super::record::{Placed, Record};
 use super::rows::BadRow;
 use super::space::Run;
 use bytes::Bytes;
 use holdfast_store::{Batch, StoreError, Table};
 use holdfast_types::ChunkKey;
+use holdfast_types::fault::DiskFault;
 
 /// Why an operation was not staged.
 #[derive(Debug)]
@@ -18,24 +19,28 @@ pub(crate) enum StageError {
     /// The version was to share blocks that the older version does not have here.
     OtherBase,
     /// The index or the disk failed or is corrupt, which fails the store.
-    Fatal(String),
+    Fatal(DiskFault),
 }
 
 impl StageError {
     pub fn of_extents(error: std::io::Error) -> Self {
-        Self::Fatal(format!("extents: {error}"))
+        Self::Fatal(fault_of("extents", &error))
+    }
+
+    pub fn corrupt(reason: String) -> Self {
+        Self::Fatal(DiskFault::other(reason))
     }
 }
 
 impl From<StoreError> for StageError {
     fn from(error: StoreError) -> Self {
-        Self::Fatal(format!("index: {error}: {}", cause(&error)))
+        Self::Fatal(fault_of("index", &error))
     }
 }
 
 impl From<BadRow> for StageError {
     fn from(error: BadRow) -> Self {
-        Self::Fatal(error.to_string())
+        Self::corrupt(error.to_string())
     }
 }
 

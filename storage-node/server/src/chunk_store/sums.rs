@@ -153,7 +153,7 @@ impl<'a, F: DiskFile> Sums<'a, F> {
         let mut buffer = vec![0; BLOCK];
         let Some(sum) = self.get(at)? else { return Ok(buffer) };
         let Some(extent) = row.extent_of(at) else {
-            return Err(StageError::Fatal(format!("{}: block {at} was written but has no extent", self.chunk)));
+            return Err(StageError::corrupt(format!("{}: block {at} was written but has no extent", self.chunk)));
         };
         let start = extent.start + (at - extent.at);
         // Search the records first: they can change a fresh extent only after it was placed, so they are newer.

@@ -8,6 +8,7 @@ use super::space::Run;
 use holdfast_storage_core::local::{Composition, Cover, KeyRange, LocalOutcome, Version};
 use holdfast_store::View;
 use holdfast_types::checksum::crc32;
+use holdfast_types::fault::DiskFault;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, GroupId, SnapshotNumber as Layer};
 use holdfast_wire::family::Ancestry;
@@ -36,7 +37,8 @@ pub(super) fn rows<'a>(
 ) -> impl DoubleEndedIterator<Item = Result<Found, Miss>> + use<'a> {
     let decode = move |pair: Result<holdfast_store::Pair, holdfast_store::StoreError>| -> Result<Option<Found>, Miss> {
         let (key, value) = pair?;
-        let (_, chunk) = keys::parse_chunk(&key).ok_or_else(|| Miss::Index(format!("index key {key:02x?}")))?;
+        let (_, chunk) =
+            keys::parse_chunk(&key).ok_or_else(|| Miss::Fatal(DiskFault::other(format!("index key {key:02x?}"))))?;
         if path.is_some_and(|path| !path.contains(chunk.born)) {
             return Ok(None);
         }

@@ -46,7 +46,7 @@ fn a_failed_sync_fails_the_store() {
     assert_eq!(store.apply(&batch), [Err(LocalError::Failed), Err(LocalError::Failed)]);
     assert_eq!(store.apply(&[op(0, 4, Change::Mark)]), [Err(LocalError::Failed)]);
     assert_eq!(read(&store, 0, chunk(2, 0), 0, 1), Err(LocalError::Failed));
-    assert!(store.fault().expect("a reason").contains("journal"));
+    assert!(store.fault().expect("a fault").reason.contains("journal"));
     drop(store);
     let store = open(&disk, &table).expect("the next incarnation opens");
     assert!(matches!(read(&store, 0, chunk(2, 0), 0, 1).unwrap()[0], 1 | 2));
@@ -213,7 +213,7 @@ fn an_unreadable_disk_fails_but_one_bad_block_does_not_fail_it() {
     }
     assert_eq!(store.fault(), None);
     assert_eq!(read(&store, 0, chunk(8, 0), 0, 10), Err(LocalError::Failed));
-    assert!(store.fault().expect("a reason").contains("the disk is unreadable"));
+    assert!(store.fault().expect("a fault").reason.contains("the disk is unreadable"));
     assert_eq!(store.apply(&[op(0, 10, Change::Mark)]), [Err(LocalError::Failed)]);
 }
 
@@ -269,7 +269,7 @@ fn a_probe_is_durable_and_its_failure_fails_the_disk() {
     assert_eq!((store.probe_write(), store.probe_read()), (Ok(true), Ok(true)), "that is written again");
     disk.fail_sync(1);
     assert_eq!(store.probe_write(), Err(LocalError::Failed));
-    assert!(store.fault().expect("a reason").contains("probe"));
+    assert!(store.fault().expect("a fault").reason.contains("probe"));
 }
 
 #[test]
