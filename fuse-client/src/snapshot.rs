@@ -6,14 +6,14 @@
 use crate::journal::Store;
 use holdfast_client::recovery_journal::{Key, Kind};
 use holdfast_client::{ClientError, MountError};
-use holdfast_wire::snapshot::READ_ONLY;
+use holdfast_wire::snapshot;
 
 /// Present if the mount shows a snapshot. A release that does not know this record cannot mount one.
 const SNAPSHOT: Key = Key(Kind::Mount, 8, 0);
 
-/// Whether a writable session was refused because its name is a snapshot's. Release 0.2.0 says so only in the text.
+/// Whether a writable session was refused because its name is a snapshot's.
 pub(crate) fn is_read_only_refusal(error: &MountError) -> bool {
-    matches!(error, MountError::Client(ClientError::Refused { reason }) if reason.ends_with(READ_ONLY))
+    matches!(error, MountError::Client(ClientError::Refused { reason }) if snapshot::is_read_only_refusal(reason))
 }
 
 /// Records for later workers that the mount shows a snapshot.

@@ -11,7 +11,7 @@ use holdfast_client::{Cluster, ClusterFile, RequestError, Schedules, Snapshots};
 use holdfast_wire::namespace::Labels;
 use holdfast_wire::schedule::{Began, Rules};
 use holdfast_wire::scheduler::{
-    BEGAN_LABEL, Job, Outcome, REPOSITORY_MISSING, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began,
+    BEGAN_LABEL, Job, Outcome, RUN_LABEL, SCHEDULED_LABEL, Target, Task, began, repository_missing,
 };
 use std::path::Path;
 use std::time::Duration;
@@ -68,10 +68,10 @@ async fn open(schedules: Schedules<'_>, job: &Job) -> Result<Repository> {
     let remembered = schedules.repositories().await?;
     options.expected = remembered.as_ref().and_then(|all| all.get(&name).cloned());
     let repository = match Repository::open(&url, &options).await {
-        Err(error @ Error::OtherRepository { .. }) => bail!(
-            "{REPOSITORY_MISSING}: {error}. Mount its disk on every metadata server, or give that repository up: \
+        Err(error @ Error::OtherRepository { .. }) => bail!(repository_missing(&format!(
+            "{error}. Mount its disk on every metadata server, or give that repository up: \
              repeat `holdfast admin schedule target set` for {name:?} with --new-repository"
-        ),
+        ))),
         repository => repository?,
     };
     if remembered.is_some() && options.expected.is_none() {

@@ -7,7 +7,7 @@
 //! * Any text decodes, and encodes to the same text again.
 //! * A released text never changes, because `apply` acts on the reasons in old logs.
 
-use crate::roles::DENIED;
+use crate::roles::is_denial;
 use holdfast_types::InstanceGeneration;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -29,7 +29,7 @@ pub enum EndReason {
     Expired,
     /// It was silent while another session wanted something that it held.
     Displaced(Wanted),
-    /// Its credential is not valid, or not the one that opened it. The text begins with [`DENIED`].
+    /// Its credential is not valid, or not the one that opened it. The text is a [`crate::permission::denial`].
     Denied(String),
     /// Any reason on which nothing depends.
     Other(String),
@@ -95,7 +95,7 @@ impl From<EndReason> for String {
 impl From<String> for EndReason {
     /// Decodes a reason: finds the variant that encodes to this text.
     fn from(text: String) -> Self {
-        if text.starts_with(DENIED) {
+        if is_denial(&text) {
             return Self::Denied(text);
         }
         let last_number = text.rsplit(|c: char| !c.is_ascii_digit()).next().and_then(|digits| digits.parse().ok());

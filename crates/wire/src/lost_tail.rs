@@ -13,9 +13,36 @@ const COUNT_MAX: u32 = (1 << COUNT_BITS) - 1;
 /// Each unit is 4,096 times the one before, so an offset below 1 GiB is exact, and one below 4 TiB is a whole block.
 const UNIT_BITS: u32 = 12;
 
-/// What a finding says about such a file, or `None` for another finding. Released messages carry findings only as text.
-pub fn reported_by(finding: &str) -> Option<&str> {
-    finding.strip_prefix(FINDING_PREFIX)
+/// A table check's finding about such a file. Released messages carry findings only as text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostFile {
+    /// `VOLUME:PATH`.
+    pub place: String,
+    /// What is lost, and the remedy.
+    pub what: String,
+}
+
+impl LostFile {
+    /// The finding about a file of `size` bytes that is lost from the offset `from` on.
+    pub fn new(volume: &str, path: &str, from: u64, size: u64) -> Self {
+        let what = format!(
+            "bytes {from} to {size} were gone when the metadata was restored, and read as EIO; \
+             replace or remove the file, or truncate it to {from} bytes"
+        );
+        Self { place: format!("{volume}:{path}"), what }
+    }
+
+    /// Its text among a check's findings.
+    pub fn to_finding(&self) -> String {
+        format!("{FINDING_PREFIX}{}: {}", self.place, self.what)
+    }
+
+    /// Reads the text of [`Self::to_finding`]. `None` for another finding.
+    pub fn from_finding(finding: &str) -> Option<Self> {
+        let text = finding.strip_prefix(FINDING_PREFIX)?;
+        let (place, what) = text.rsplit_once(": ").unwrap_or(("", text));
+        Some(Self { place: place.into(), what: what.into() })
+    }
 }
 
 /// The device number of a file that is lost from `offset` on. A large offset is rounded down.
@@ -48,6 +75,13 @@ impl Attributes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_finding_is_read_back_whatever_its_path() {
+        let file = LostFile::new("db", "/a: b", 4096, 9000);
+        assert_eq!(LostFile::from_finding(&file.to_finding()), Some(file));
+        assert_eq!(LostFile::from_finding("inode 7 has no name"), None);
+    }
 
     #[test]
     fn an_offset_is_never_rounded_up() {

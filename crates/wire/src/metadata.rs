@@ -712,7 +712,7 @@ pub enum MetadataError {
     /// The credential does not allow this.
     #[error("{reason}")]
     Denied {
-        /// Begins with [`crate::permission::DENIED`], and says what is needed.
+        /// A [`crate::permission::denial`] that says what is needed.
         reason: String,
     },
     /// No such snapshot.

@@ -7,18 +7,13 @@ use crate::admin::AdminRequest;
 use crate::authority::AuthorityRequest;
 use crate::credential::Role;
 use crate::metadata::Request;
-pub use crate::roles::{DENIED, Roles};
+pub use crate::roles::{Roles, denial, is_denial};
 use crate::scheduler::ScheduleRequest;
 use crate::snapshot::SnapshotRequest;
 
-/// Whether a refusal that has only a text, such as that of an admin request, is for lack of permission.
-pub fn is_denial(reason: &str) -> bool {
-    reason.starts_with(DENIED)
-}
-
 /// The refusal of a caller that lacks a role. `action` is a command, or the type of a request.
 pub fn lacks_role(action: &str, needed: Roles) -> String {
-    format!("{DENIED}: {action} needs the role {needed}")
+    denial(format_args!("{action} needs the role {needed}"))
 }
 
 impl Request {
@@ -150,6 +145,12 @@ impl AdminRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_denial_is_recognized() {
+        assert!(is_denial(&denial("why")));
+        assert!(!is_denial("no such volume"));
+    }
 
     #[test]
     fn a_refusal_names_the_roles_that_can_be_issued() {

@@ -1,11 +1,21 @@
-//! Sets of roles, in which [`crate::permission`] states its rules.
+//! Sets of roles, in which [`crate::permission`] states its rules, and the text of a refusal.
 
 use crate::credential::Role;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// How every refusal begins.
-pub const DENIED: &str = "permission denied";
+/// How every refusal for lack of permission begins. Released peers look for it.
+const DENIED: &str = "permission denied";
+
+/// The text of a refusal for lack of permission.
+pub fn denial(why: impl fmt::Display) -> String {
+    format!("{DENIED}: {why}")
+}
+
+/// Whether a refusal that has only a text, such as that of an admin request, is a [`denial`].
+pub fn is_denial(reason: &str) -> bool {
+    reason.starts_with(DENIED)
+}
 
 /// A set of roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

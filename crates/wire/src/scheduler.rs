@@ -26,7 +26,7 @@ pub const RUN_LABEL: &str = "holdfast.io/run";
 pub const BEGAN_LABEL: &str = "holdfast.io/began";
 /// Begins the error of a run whose target no longer holds the repository that it remembers. A run's stored outcome is
 /// only text, so this must not change.
-pub const REPOSITORY_MISSING: &str = "the target's repository is missing";
+const REPOSITORY_MISSING: &str = "the target's repository is missing";
 /// The most backup targets. All fit in one answer.
 pub const TARGETS_MAX: usize = 256;
 /// The most backups to one target that are made at once.
@@ -165,8 +165,17 @@ pub struct TaskStatus {
 impl TaskStatus {
     /// Whether the last run found its target without the repository. The frozen row keeps an error only as text.
     pub fn is_repository_missing(&self) -> bool {
-        self.error.as_ref().is_some_and(|error| error.starts_with(REPOSITORY_MISSING))
+        self.error.as_deref().is_some_and(says_repository_missing)
     }
+}
+
+/// The error of a run whose target no longer holds the repository that it remembers.
+pub fn repository_missing(details: &str) -> String {
+    format!("{REPOSITORY_MISSING}: {details}")
+}
+
+fn says_repository_missing(error: &str) -> bool {
+    error.starts_with(REPOSITORY_MISSING)
 }
 
 /// A standby, and how it fares.
@@ -354,4 +363,16 @@ pub enum ScheduleAnswer {
     Turn(Turn),
     /// The point at which a standby was promoted. `None` if an earlier request has promoted it. Level 3.
     Promoted(Option<Point>),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_error_says_that_the_repository_is_missing() {
+        assert_eq!(repository_missing("why"), "the target's repository is missing: why");
+        assert!(says_repository_missing(&repository_missing("why")));
+        assert!(!says_repository_missing("the target is full"));
+    }
 }

@@ -33,8 +33,18 @@ pub const FENCE_SILENT_LABEL: &str = "holdfast.io/fence-silent";
 /// The label that the service gives a snapshot for [`Snapshot::lacks_writes_of`].
 pub const LACKS_WRITES_LABEL: &str = "holdfast.io/lacks-writes-of";
 
-/// How the refusal of a writable session on a snapshot ends. A mount then asks again for a read-only one.
-pub const READ_ONLY: &str = "is a snapshot, which can only be mounted read-only";
+/// How the refusal of a writable session on a snapshot ends. Released mounts look for it.
+const READ_ONLY: &str = "is a snapshot, which can only be mounted read-only";
+
+/// The reason for which a writable session on a snapshot is refused. A mount then asks again for a read-only one.
+pub fn read_only_refusal(name: &str) -> String {
+    format!("{name:?} {READ_ONLY}")
+}
+
+/// Whether a reason is that of [`read_only_refusal`]. The frozen error has no variant for it.
+pub fn is_read_only_refusal(reason: &str) -> bool {
+    reason.ends_with(READ_ONLY)
+}
 
 /// A snapshot. It outlives its volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -191,5 +201,16 @@ impl SnapshotRequest {
                 ShardId::CLUSTER
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_only_refusal_is_recognized() {
+        assert!(is_read_only_refusal(&read_only_refusal("db@one")));
+        assert!(!is_read_only_refusal("there is no volume \"db@one\""));
     }
 }

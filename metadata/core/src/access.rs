@@ -21,7 +21,7 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, Envelope, MetadataError, Request};
 use holdfast_wire::namespace::{Labels, Mutation, NamespaceError, VolumeRecord};
 use holdfast_wire::open::Access;
-use holdfast_wire::permission::{DENIED, Roles, lacks_role};
+use holdfast_wire::permission::{Roles, denial, lacks_role};
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -109,7 +109,7 @@ pub(crate) fn check_admin(
 pub(crate) fn as_understood(cluster: &Cluster, from: Caller, envelope: &Envelope, reason: String) -> MetadataError {
     match (from, from.credential()) {
         (Caller::Storage(node), _) if is_removed(cluster, from) => MetadataError::Invalid {
-            reason: format!("{DENIED}: storage node {node} was removed from the cluster; use a new id"),
+            reason: denial(format_args!("storage node {node} was removed from the cluster; use a new id")),
         },
         (_, Some(id)) if envelope.session != SessionId::NONE && cluster.valid_credential(id).is_err() => {
             MetadataError::SessionEnded { reason: EndReason::Denied(reason) }
@@ -123,7 +123,7 @@ pub(crate) fn read_only_refusal(cluster: &Cluster, from: Caller, envelope: &Enve
     let Caller::Issued(_) = from else { return None };
     let Request::Mutate(mutation) = &envelope.request else { return None };
     let is_refused = !mutation.is_harmless() && cluster.credentials.owner(envelope.session)?.read_only;
-    is_refused.then(|| format!("{DENIED}: a change needs the role mount with write access"))
+    is_refused.then(|| denial("a change needs the role mount with write access"))
 }
 
 fn not_yet(what: &str) -> MetadataError {

@@ -6,7 +6,7 @@ use holdfast_types::{MapVersion, SessionId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::credential::{Caller, CredentialId, MapAccess, Operators, Role};
 use holdfast_wire::map::ClusterMap;
-use holdfast_wire::permission::{DENIED, lacks_role};
+use holdfast_wire::permission::{denial, lacks_role};
 use std::collections::BTreeMap;
 
 /// Why a caller may not make a request about the node.
@@ -57,7 +57,7 @@ impl Access {
     pub(crate) fn permit(&self, from: Caller, request: &AdminRequest, version: MapVersion) -> Result<(), NotPermitted> {
         let role = match from {
             _ if self.is_revoked(from) => {
-                let reason = format!("{DENIED}: credential {:?} was revoked", from.certificate_name());
+                let reason = denial(format_args!("credential {:?} was revoked", from.certificate_name()));
                 return Err(NotPermitted::Denied(reason));
             }
             Caller::Admin => Some(Role::Administrator),

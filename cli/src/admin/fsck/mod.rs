@@ -27,10 +27,10 @@ use end_sums::EndSums;
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
 use holdfast_types::ServerId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, TableCheck};
-use holdfast_wire::lost_tail;
+use holdfast_wire::lost_tail::LostFile;
 use holdfast_wire::map::ClusterMap;
 use report::Report;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -106,7 +106,7 @@ async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
     let progress = Progress::new("names and attributes");
     let mut servers = JoinSet::new();
     // Every server reports the same files.
-    let mut lost = BTreeSet::new();
+    let mut lost = BTreeMap::new();
     for id in ids {
         let cluster = cluster.clone();
         let progress = progress.clone();
@@ -121,8 +121,8 @@ async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
                 report.metadata_servers += 1;
                 let more = check.findings_total - check.findings.len() as u64;
                 for what in check.findings {
-                    match lost_tail::reported_by(&what) {
-                        Some(file) => _ = lost.insert(file.to_owned()),
+                    match LostFile::from_finding(&what) {
+                        Some(file) => _ = lost.insert(what, file),
                         None => report.found("namespace", format!("metadata server {}", id.0), what),
                     }
                 }
@@ -137,9 +137,8 @@ async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
         }
     }
     progress.end();
-    for file in lost {
-        let (place, what) = file.rsplit_once(": ").unwrap_or(("", &file));
-        report.found("lost", place.into(), what.into());
+    for LostFile { place, what } in lost.into_values() {
+        report.found("lost", place, what);
     }
 }
 

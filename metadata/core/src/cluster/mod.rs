@@ -173,7 +173,7 @@ impl Cluster {
             }));
         };
         if !read_only && self.families.listed(record.id).is_some() {
-            let reason = format!("{volume:?} {}", holdfast_wire::snapshot::READ_ONLY);
+            let reason = holdfast_wire::snapshot::read_only_refusal(volume);
             return Err(Fail::Refused(MetadataError::Invalid { reason }));
         }
         let opened =

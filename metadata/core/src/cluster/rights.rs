@@ -19,7 +19,7 @@ use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::level::Feature;
 use holdfast_wire::map::{MapUpdate, SessionGrant};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
-use holdfast_wire::permission::DENIED;
+use holdfast_wire::permission::denial;
 use std::collections::BTreeMap;
 
 /// The most credentials in one answer.
@@ -27,7 +27,7 @@ const LISTED_MAX: usize = 1000;
 
 /// A refusal for lack of a right.
 pub(crate) fn denied(why: impl std::fmt::Display) -> MetadataError {
-    MetadataError::Denied { reason: format!("{DENIED}: {why}") }
+    MetadataError::Denied { reason: denial(why) }
 }
 
 impl Cluster {

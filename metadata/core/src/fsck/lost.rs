@@ -5,7 +5,7 @@ use super::paths;
 use crate::error::Applied;
 use crate::tables::inode::InodeRow;
 use holdfast_wire::admin::FoundPaths;
-use holdfast_wire::lost_tail::FINDING_PREFIX;
+use holdfast_wire::lost_tail::LostFile;
 use std::collections::BTreeMap;
 
 /// The files that are reported with a path. A check keeps no more findings than this.
@@ -40,11 +40,8 @@ impl Lost {
             let name = check.volumes.get(&volume).map_or_else(|| volume.to_string(), |row| row.record.name.clone());
             for ((_, inode), (from, size)) in of_volume {
                 check.lost_reported += 1;
-                check.found(format!(
-                    "{FINDING_PREFIX}{name}:{}: bytes {from} to {size} were gone when the metadata was restored, and read as EIO; \
-                     replace or remove the file, or truncate it to {from} bytes",
-                    paths.get(inode).cloned().unwrap_or_else(|| inode.to_string())
-                ));
+                let path = paths.get(inode).cloned().unwrap_or_else(|| inode.to_string());
+                check.found(LostFile::new(&name, &path, *from, *size).to_finding());
             }
         }
         Ok(())
