@@ -68,6 +68,8 @@ pub enum Feature {
     Whiteouts,
     /// A mount goes on under a new session after its old one was ended for silence.
     Resume,
+    /// Chunks may have reserved blocks.
+    ReservedBlocks,
     /// Any in-sync member serves reads.
     MemberReads,
     /// Several chunk requests in one frame.
@@ -140,6 +142,14 @@ pub enum Feature {
     FinalRevocations,
     /// Storage nodes record the blocks that no member can supply.
     LostBlocks,
+    /// A former member offers its blocks to the primary before it discards them.
+    Salvage,
+    /// Storage nodes report the members that answer no probe.
+    UnresponsiveReports,
+    /// Heartbeats name the volumes whose fences are open.
+    OpenFences,
+    /// Heartbeats carry the round-trip times to other nodes.
+    PathTimes,
     /// A listing of chunks gives the number of the last operation on each.
     NumberedChunks,
     /// Storage nodes list their families and chunks for a metadata restore.
@@ -161,6 +171,7 @@ impl Feature {
             Self::Overdrafts => (Level::V2, "a reservation beyond a limit"),
             Self::Whiteouts => (Level::V2, "RENAME_WHITEOUT"),
             Self::Resume => (Level::V2, "resuming a mount"),
+            Self::ReservedBlocks => (Level::V2, "reserving blocks"),
             Self::MemberReads => (Level::V2, "reading from any member"),
             Self::Envelopes => (Level::V2, "an envelope"),
             Self::PurgeBatches => (Level::V2, "a batch of purges"),
@@ -196,6 +207,10 @@ impl Feature {
             Self::Watermarks => (Level::V3, "a watermark"),
             Self::FinalRevocations => (Level::V3, "refusing a spent nonce"),
             Self::LostBlocks => (Level::V3, "recording lost blocks"),
+            Self::Salvage => (Level::V3, "salvaging a former member's blocks"),
+            Self::UnresponsiveReports => (Level::V3, "a report of an unresponsive member"),
+            Self::OpenFences => (Level::V3, "a report of open fences"),
+            Self::PathTimes => (Level::V3, "a report of round-trip times"),
             Self::NumberedChunks => (Level::V3, "a listing of numbered chunks"),
             Self::Inventories => (Level::V3, "an inventory of stored data"),
         }

@@ -7,7 +7,6 @@
 mod access;
 pub mod api;
 pub mod blocks;
-mod capabilities;
 mod catch_up;
 mod change;
 pub mod combine;
@@ -35,7 +34,6 @@ mod tests;
 
 pub use access::NotPermitted;
 pub use api::{Awaited, Config, Counters, Effect, Input, Limits, Scrubbed};
-pub use capabilities::Capabilities;
 pub use catch_up::{CatchUp, Moment};
 pub use lineage::Lineage;
 pub use low_mark::{Leeway, LowMark};

@@ -7,7 +7,6 @@
 
 use crate::access::NotPermitted;
 use crate::api::{Config, Counters, Effect, Input};
-use crate::capabilities::Capabilities;
 use crate::catch_up::CatchUp;
 use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
@@ -18,13 +17,14 @@ use crate::scrub::Scrubs;
 use crate::shared_limits::{Next, SharedLimits};
 use crate::slice::{Slice, Slices};
 use bytes::Bytes;
-use holdfast_types::{DiskId, GroupId, InjectedBug, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId};
+use holdfast_types::{DiskId, GroupId, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId};
 use holdfast_wire::admin::{AdminRequest, GroupScrub, HeldByNode, HeldGroup};
 use holdfast_wire::chunk::{ChunkRequest, Refusal};
 use holdfast_wire::credential::{Caller, MapAccess, Operators};
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
 use holdfast_wire::group::{GroupBody, GroupMessage};
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::{ClusterMap, MapUpdate, View};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use std::collections::BTreeMap;
@@ -38,7 +38,6 @@ const SLEPT: Duration = Duration::from_secs(1);
 pub struct StorageCore {
     pub(crate) config: Config,
     pub(crate) map: ClusterMap,
-    capabilities: Capabilities,
     pub(crate) replicas: Replicas,
     pub(crate) node_state: NodeState,
     acknowledged: MapVersion,
@@ -75,7 +74,6 @@ impl StorageCore {
         Self {
             config,
             map: ClusterMap::default(),
-            capabilities: Capabilities::default(),
             replicas: Replicas::new(groups),
             node_state: NodeState::new(slice, shared, scrubs),
             acknowledged: MapVersion(0),
@@ -91,11 +89,6 @@ impl StorageCore {
     /// The current map.
     pub fn map(&self) -> &ClusterMap {
         &self.map
-    }
-
-    /// What the current map's feature level allows.
-    pub fn capabilities(&self) -> Capabilities {
-        self.capabilities
     }
 
     /// Starts from the operators that the node stored in an earlier run. The first map replaces them.
@@ -125,7 +118,7 @@ impl StorageCore {
     /// understand it.
     pub fn open_fences(&self) -> Option<OpenFences> {
         let volumes = self.node_state.fences.keys().map(|fence| fence.volume).collect();
-        let is_known = self.capabilities.open_fences && self.node_state.halted.is_empty();
+        let is_known = self.map.level().has(Feature::OpenFences) && self.node_state.halted.is_empty();
         is_known.then_some(OpenFences { map: self.map.version, volumes })
     }
 
@@ -255,14 +248,7 @@ impl StorageCore {
     }
 
     fn split<'a>(&'a mut self, now: Instant, effects: &'a mut Vec<Effect>) -> (&'a mut Replicas, Ctx<'a>) {
-        let ctx = Ctx {
-            now,
-            config: &self.config,
-            map: &self.map,
-            capabilities: self.capabilities,
-            node_state: &mut self.node_state,
-            effects,
-        };
+        let ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
         (&mut self.replicas, ctx)
     }
 
@@ -321,10 +307,6 @@ impl StorageCore {
                     return ctx.want_map(delta.to);
                 }
             }
-        }
-        self.capabilities = Capabilities::of(self.map.level());
-        if self.config.bugs.has(InjectedBug::LostBlockStopsResync) {
-            self.capabilities = Capabilities { lost_blocks: false, salvage: false, ..self.capabilities };
         }
         if let Some(access) = &mut access {
             self.node_state.families.update(is_full, std::mem::take(&mut access.families));

@@ -2,16 +2,16 @@
 
 use crate::access::Access;
 use crate::api::{Awaited, Config, Counters, Effect};
-use crate::capabilities::Capabilities;
 use crate::families::Families;
 use crate::local::{LocalCommand, Ticket};
 use crate::scrub::Scrubs;
 use crate::shared_limits::SharedLimits;
 use crate::slice::Slice;
 use bytes::Bytes;
-use holdfast_types::{DiskId, GroupId, Instant, MapVersion, NodeId, VolumeId};
+use holdfast_types::{DiskId, GroupId, InjectedBug, Instant, MapVersion, NodeId, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::group::GroupMessage;
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -118,12 +118,18 @@ pub(crate) struct Ctx<'a> {
     pub(crate) now: Instant,
     pub(crate) config: &'a Config,
     pub(crate) map: &'a ClusterMap,
-    pub(crate) capabilities: Capabilities,
     pub(crate) node_state: &'a mut NodeState,
     pub(crate) effects: &'a mut Vec<Effect>,
 }
 
 impl Ctx<'_> {
+    /// Whether the cluster's feature level allows a feature.
+    pub(crate) fn has(&self, feature: Feature) -> bool {
+        let is_withheld = self.config.bugs.has(InjectedBug::LostBlockStopsResync)
+            && matches!(feature, Feature::LostBlocks | Feature::Salvage);
+        self.map.level().has(feature) && !is_withheld
+    }
+
     /// Gives a command to a disk.
     pub(crate) fn local(
         &mut self,

@@ -1,5 +1,5 @@
 //! The node's adapter for metadata servers of older releases. The rest of the shell uses only current messages, and
-//! asks the core for the [capabilities](holdfast_storage_core::Capabilities) of the cluster.
+//! asks the map's level for a [feature](holdfast_wire::level::Feature).
 
 use holdfast_rpc::Peer;
 use holdfast_wire::build::Build;

@@ -26,6 +26,7 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{ChunkKey, Instant, MemberId};
 use holdfast_wire::chunk::Refusal;
 use holdfast_wire::group::{Difference, FETCH_BLOCKS_MAX, GroupBody};
+use holdfast_wire::level::Feature;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Adoption state. One chunk is adopted at a time.
@@ -84,7 +85,7 @@ impl Adoptions {
         let accepts_loss = self.refused.contains(&(chunk, from));
         if accepts_loss {
             self.refused.retain(|(refused, _)| *refused != chunk);
-            if !ctx.capabilities.lost_blocks {
+            if !ctx.has(Feature::LostBlocks) {
                 return false;
             }
             // Their silence may last, and another primary may do better.

@@ -4,11 +4,11 @@
 //! primary. A lost block is not read: only its checksum travels.
 
 use crate::blocks::ZERO_SUM;
-use crate::capabilities::Capabilities;
 use crate::local::{BadBlock, BlockSet, Change, ChunkSums, Composition, Run};
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::group::Difference;
+use holdfast_wire::level::{Feature, Level};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -53,7 +53,7 @@ impl Source {
         runs: &BTreeMap<u32, Read>,
         theirs: &Difference,
         lost: &[BadBlock],
-        capabilities: Capabilities,
+        level: Level,
     ) -> Vec<Change> {
         let chunk = theirs.chunk;
         let run =
@@ -81,7 +81,7 @@ impl Source {
             Self::Chunk(ours) => (patch(ours, runs, lost, theirs), &ours.reserved, is_present(theirs)),
         };
         // A difference does not show the member's reservation.
-        if !reserved.is_empty() || (keeps_theirs && capabilities.reservations) {
+        if !reserved.is_empty() || (keeps_theirs && level.has(Feature::ReservedBlocks)) {
             changes.push(Change::Reserve { chunk, blocks: reserved.clone() });
         }
         changes
@@ -153,7 +153,6 @@ mod tests {
     use holdfast_types::checksum::crc32;
     use holdfast_types::{Sequence, SessionId};
     use holdfast_wire::group::Contender;
-    use holdfast_wire::level::Level;
 
     /// In the checksums of the local replica.
     const HOLE: u32 = 0;
@@ -182,7 +181,7 @@ mod tests {
             Change::DeleteChunk { .. } => "delete".into(),
             other => panic!("{other:?}"),
         };
-        source.changes(&runs, theirs, &[], Capabilities::of(level)).into_iter().map(describe).collect()
+        source.changes(&runs, theirs, &[], level).into_iter().map(describe).collect()
     }
 
     fn sent(ours: ChunkSums, theirs: &Difference) -> Vec<String> {

@@ -4,7 +4,6 @@
 //! The primary therefore remembers the lost blocks that it has met. That is only a hint: its disk decides, by reading the
 //! block. A write or a punch is then refused. A cut goes on, because the truncation that it completes is committed.
 
-use crate::capabilities::Capabilities;
 use crate::group::asker::Asker;
 use crate::group::base::{Base, Tag};
 use crate::group::verification::Verified;
@@ -13,6 +12,7 @@ use crate::node_state::Ctx;
 use holdfast_types::ChunkKey;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_wire::chunk::Refusal;
+use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -120,7 +120,7 @@ impl Edges {
     pub(crate) fn on_read(
         &mut self,
         lost: &LostBlocks,
-        capabilities: Capabilities,
+        ctx: &Ctx<'_>,
         change: &Change,
         block: u32,
         result: &Result<LocalOutcome, LocalError>,
@@ -134,7 +134,7 @@ impl Edges {
             (Err(LocalError::BadBlock), Some((chunk, ..))) => chunk,
             _ => return,
         };
-        let may_cut = matches!(change, Change::Cut { .. }) && capabilities.lost_blocks;
+        let may_cut = matches!(change, Change::Cut { .. }) && ctx.has(Feature::LostBlocks);
         *self = match lost.0.get(&version).filter(|loss| loss.blocks.contains(block)) {
             // The hint came from a longer version.
             Some(loss) if split_blocks(change, loss.length).all(|split| split != block) => Self::SoundThrough(block),

@@ -19,6 +19,7 @@ use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, MapVersion, MemberId, OpNumber, SessionId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::level::Feature;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -83,7 +84,7 @@ impl MemberReads {
     }
 
     fn may_serve(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
-        ctx.capabilities.member_reads
+        ctx.has(Feature::MemberReads)
             && base.view.in_sync.contains(&base.me)
             // Only the primary knows whether a view that takes no writes may answer reads yet.
             && base.view.in_sync.len() >= ctx.map.min_in_sync_of(base.group)

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use holdfast_types::limits::{NODE_SUSPECT_AFTER, NODE_TTL};
 use holdfast_types::{Instant, MemberId};
 use holdfast_wire::group::GroupBody;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,7 +45,7 @@ impl Probes {
     }
 
     fn report(&self, base: &Base, ctx: &mut Ctx<'_>) {
-        if !ctx.capabilities.unresponsive_reports {
+        if !ctx.has(Feature::UnresponsiveReports) {
             return;
         }
         for member in base.view.in_sync.iter().copied() {

@@ -20,6 +20,7 @@ use crate::span::Span;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::level::Feature;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
@@ -131,7 +132,7 @@ impl RequestQueue {
             return Err(Refusal::StaleSequence);
         }
         let mut change = change::from_client(&request.op, payload)?;
-        if matches!(change, Change::Allocate { .. }) && !ctx.capabilities.reservations {
+        if matches!(change, Change::Allocate { .. }) && !ctx.has(Feature::ReservedBlocks) {
             change = Change::Mark;
         }
         if self.joins(pipeline, ctx, id, origin, &change) {
@@ -327,7 +328,7 @@ impl RequestQueue {
     ) {
         for waiting in self.waiting.iter_mut().filter(|waiting| waiting.is_from(session, sequence)) {
             if let Wanted::Change(change, _) = &waiting.wanted {
-                waiting.edges.on_read(&self.lost, ctx.capabilities, change, block, result);
+                waiting.edges.on_read(&self.lost, ctx, change, block, result);
             }
         }
     }

@@ -456,7 +456,7 @@ impl Repairs {
         let mut copies = if dropped || is_older {
             Vec::new()
         } else {
-            source.changes(runs, &copying.theirs, &copying.lost, ctx.capabilities)
+            source.changes(runs, &copying.theirs, &copying.lost, ctx.map.level())
         };
         let deletes = |change: &Change| matches!(change, Change::DeleteChunk { .. });
         if ctx.config.bugs.has(InjectedBug::DeletedKept) {

@@ -13,6 +13,7 @@ use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::{ChunkKey, Instant, MemberId};
 use holdfast_wire::group::GroupBody;
+use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 
 /// The former member's side, in one epoch.
@@ -27,7 +28,7 @@ pub(crate) enum Release {
 impl Release {
     /// Whether the replica may be discarded. Asks the primary if not.
     pub(crate) fn is_granted(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
-        if !ctx.capabilities.salvage {
+        if !ctx.has(Feature::Salvage) {
             return true;
         }
         match *self {
