@@ -2,6 +2,7 @@
 
 use crate::lineage::Lineage;
 use crate::local::{LocalCommand, LocalError, LocalOutcome, Ticket};
+use crate::low_mark::Leeway;
 use bytes::Bytes;
 use holdfast_types::limits;
 use holdfast_types::{DiskId, GroupId, Incarnation, InjectedBugs, Instant, MapVersion, NodeId, SessionId};
@@ -226,19 +227,12 @@ pub enum Input {
     },
     /// Scrub every group that this node is primary of, one at a time, starting now.
     ScrubNow,
-    /// A disk entered or left [`crate::Leeway::Grace`].
-    Grace {
-        /// Which disk.
-        disk: DiskId,
-        /// The groups that it is primary of refuse `fallocate`, and still take writes.
-        is_on: bool,
-    },
-    /// A disk entered or left [`crate::Leeway::Low`].
+    /// A disk's leeway has changed. It is [`Leeway::Ample`] until the first such input.
     Space {
         /// Which disk.
         disk: DiskId,
-        /// The disk is nearly full, so writes are refused.
-        low: bool,
+        /// What it takes from now on.
+        leeway: Leeway,
     },
     /// Whether the metadata leader can free space by purging deleted volumes. Writes to a nearly full disk then wait.
     Reclaimable(bool),

@@ -12,7 +12,7 @@
 //! * A `LocalOp` may have the *same* number as its predecessor (repairs for one member do), but never a smaller one.
 //! * A failed `Apply` (`NoSpace`, `BadBlock`) changed nothing. Later `Apply`s that were already submitted may still
 //!   succeed. The core stops using the member or repairs it, so the store need not stop.
-//! * The shell reports `Input::Space { low: true }` while there is still room for everything in flight
+//! * The shell reports [`crate::Leeway::Low`] while there is still room for everything in flight
 //!   ([`crate::LowMark`]). The core then numbers no change that needs more space. `NoSpace` means that this reserve is
 //!   used up too.
 //!

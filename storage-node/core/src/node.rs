@@ -10,6 +10,7 @@ use crate::api::{Config, Counters, Effect, Input};
 use crate::catch_up::CatchUp;
 use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
+use crate::low_mark::Leeway;
 use crate::node_state::{Ctx, NodeState};
 use crate::replicas::Replicas;
 use crate::request;
@@ -227,15 +228,7 @@ impl StorageCore {
             // The copy begins below.
             Input::CopyDue { .. } => {}
             Input::ScrubNow => self.node_state.scrubs.all_due(now),
-            Input::Grace { disk, is_on: true } => _ = self.node_state.in_grace.insert(disk),
-            Input::Grace { disk, is_on: false } => _ = self.node_state.in_grace.remove(&disk),
-            Input::Space { disk, low } => {
-                let news = if low { self.node_state.low.insert(disk) } else { self.node_state.low.remove(&disk) };
-                if news {
-                    let (replicas, mut ctx) = self.split(now, effects);
-                    replicas.with_each(&mut ctx, |group, ctx| group.space_changed(ctx, disk));
-                }
-            }
+            Input::Space { disk, leeway } => self.space_changed(now, disk, leeway, effects),
         }
         while let Some((message, payload)) = self.node_state.between_disks.pop_front() {
             self.peer(now, self.config.node, message, payload, effects);
@@ -377,6 +370,17 @@ impl StorageCore {
         }
         if let Some(group) = replicas.of(id).find(|group| group.base.me.disk == disk) {
             group.guard(&mut ctx, |group, ctx| group.local_done(ctx, ticket, result));
+        }
+    }
+
+    /// Records a disk's leeway. Its members tell their primaries only whether it is low.
+    fn space_changed(&mut self, now: Instant, disk: DiskId, leeway: Leeway, effects: &mut Vec<Effect>) {
+        let was_low = self.node_state.leeway(disk) == Leeway::Low;
+        let is_low = leeway == Leeway::Low;
+        self.node_state.leeways.insert(disk, leeway);
+        if is_low != was_low {
+            let (replicas, mut ctx) = self.split(now, effects);
+            replicas.with_each(&mut ctx, |group, ctx| group.space_changed(ctx, disk));
         }
     }
 

@@ -4,6 +4,7 @@ use crate::access::Access;
 use crate::api::{Awaited, Config, Counters, Effect};
 use crate::families::Families;
 use crate::local::{LocalCommand, Ticket};
+use crate::low_mark::Leeway;
 use crate::scrub::Scrubs;
 use crate::shared_limits::SharedLimits;
 use crate::slice::Slice;
@@ -48,11 +49,9 @@ pub(crate) struct NodeState {
     pub(crate) discarded: u64,
     /// Scrub schedule.
     pub(crate) scrubs: Scrubs,
-    /// Disks that have just fallen below their low mark, and still take writes.
-    pub(crate) in_grace: BTreeSet<DiskId>,
-    /// Disks that are nearly full.
-    pub(crate) low: BTreeSet<DiskId>,
-    /// Whether the leader will make room on them.
+    /// The leeway that each disk has last reported.
+    pub(crate) leeways: BTreeMap<DiskId, Leeway>,
+    /// Whether the leader will make room on the disks that are nearly full.
     pub(crate) reclaimable: bool,
     /// Nodes whose stream is gone, and since when.
     pub(crate) lost: BTreeMap<NodeId, Instant>,
@@ -78,6 +77,11 @@ pub(crate) struct NodeState {
 impl NodeState {
     pub(crate) fn new(slice: Slice, shared: SharedLimits, scrubs: Scrubs) -> Self {
         Self { slice, shared, scrubs, ..Self::default() }
+    }
+
+    /// What a disk takes of the changes that need more space.
+    pub(crate) fn leeway(&self, disk: DiskId) -> Leeway {
+        self.leeways.get(&disk).copied().unwrap_or(Leeway::Ample)
     }
 
     /// Whether a node with this map waits for a newer one.

@@ -78,7 +78,6 @@ impl Slices {
             | Input::PeerLost { .. }
             | Input::LeaderHeard { .. }
             | Input::ScrubNow
-            | Input::Grace { .. }
             | Input::Space { .. }
             | Input::Reclaimable(_)
             | Input::DiskFailed { .. } => Route::All,

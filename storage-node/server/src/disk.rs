@@ -356,9 +356,7 @@ impl Writer {
                     tracing::warn!(disk = %self.id, free = space.free, ?leeway, "free disk space crossed the low-space threshold");
                     // A volume may have been deleted since the last heartbeat, so writers wait for the next one.
                     let presumed = (leeway != Leeway::Ample).then_some(Input::Reclaimable(true));
-                    let low = Input::Space { disk: self.id, low: leeway == Leeway::Low };
-                    let grace = Input::Grace { disk: self.id, is_on: leeway == Leeway::Grace };
-                    (self.report)(presumed.into_iter().chain([low, grace]).collect());
+                    (self.report)(presumed.into_iter().chain([Input::Space { disk: self.id, leeway }]).collect());
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.store.give_up(error.to_string()),

@@ -12,6 +12,7 @@ use crate::group::member_read::MemberReads;
 use crate::group::probes::{PROBE_AFTER, PROBE_ROUND, Probes};
 use crate::group::verification::Verified;
 use crate::local::{Change, KeyRange, LocalCommand, LocalError, LocalOp, LocalOutcome};
+use crate::low_mark::Leeway;
 use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::BLOCK_BYTES;
@@ -330,7 +331,7 @@ impl Member {
         let stream = self.stream;
         let received = self.received;
         let stuck = self.stuck;
-        let low = ctx.node_state.low.contains(&base.me.disk);
+        let low = ctx.node_state.leeway(base.me.disk) == Leeway::Low;
         let body = GroupBody::Persisted { stream, durable, received, gap, low, stuck };
         base.send(ctx, base.view.primary, body, Bytes::new());
     }

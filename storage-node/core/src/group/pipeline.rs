@@ -25,6 +25,7 @@ use crate::group::base::{Base, Tag};
 use crate::group::query::Query;
 use crate::group::stream::{Ack, StreamOut};
 use crate::local::{Change, KeyRange, LocalError, LocalOp, Origin};
+use crate::low_mark::Leeway;
 use crate::node_state::{Ctx, Fence, NodeState};
 use crate::pace::Permit;
 use crate::span::Span;
@@ -634,7 +635,7 @@ impl Pipeline {
     /// Whether this disk or a counted member is low on space.
     pub(crate) fn is_low(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
         let low = |member: &MemberId| self.streams.get(member).is_some_and(|stream| stream.low);
-        ctx.node_state.low.contains(&base.me.disk) || self.counted(base, ctx.config.bugs).iter().any(low)
+        ctx.node_state.leeway(base.me.disk) == Leeway::Low || self.counted(base, ctx.config.bugs).iter().any(low)
     }
 
     /// Asks the members that last reported low space whether that is still so.

@@ -15,6 +15,7 @@ use crate::group::rounds::skips_round;
 use crate::group::space_check::SpaceCheck;
 use crate::group::versions::{Goal, Intent, Planning, Step, Versions};
 use crate::local::{Change, LocalCommand, LocalError, LocalOutcome, Made, Origin};
+use crate::low_mark::Leeway;
 use crate::node_state::Ctx;
 use crate::span::Span;
 use bytes::Bytes;
@@ -383,7 +384,7 @@ impl RequestQueue {
         }
         // An `fallocate` spreads over its volume's groups, so it stops soon even if only some of them refuse it.
         let takes_headroom =
-            matches!(change, Change::Allocate { .. }) && ctx.node_state.in_grace.contains(&base.me.disk);
+            matches!(change, Change::Allocate { .. }) && ctx.node_state.leeway(base.me.disk) == Leeway::Grace;
         if takes_headroom || (change.needs().is_some() && pipeline.is_low(base, ctx)) {
             pipeline.poll_low_members(base, ctx);
             if !space.admits(base, ctx, *asker, change)? {

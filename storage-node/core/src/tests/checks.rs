@@ -4,6 +4,7 @@ use super::authority::{DISK, VOLUME};
 use crate::access::NotPermitted;
 use crate::api::{Config, Effect, Input, Limits};
 use crate::local::{Cover, LocalCommand, LocalError, LocalOutcome};
+use crate::low_mark::Leeway;
 use crate::node::StorageCore;
 use bytes::Bytes;
 use holdfast_types::checksum::piece_sums;
@@ -330,7 +331,7 @@ fn a_queued_duplicate_is_dropped_when_a_later_change_arrives() {
 #[test]
 fn a_nearly_full_disk_refuses_growth_but_overwrites_and_truncates() {
     let mut core = serving(Limits::default());
-    step(&mut core, Input::Space { disk: DISK, low: true });
+    step(&mut core, Input::Space { disk: DISK, leeway: Leeway::Low });
     let write_with = |core: &mut StorageCore, id, cover| {
         let (op, payload) = write(0, b"x");
         let effects = ask(core, id, request(op), payload);
@@ -366,7 +367,7 @@ fn a_disk_in_its_grace_refuses_fallocate_and_takes_writes() {
         effects.iter().any(|effect| matches!(effect, Effect::Local { command: LocalCommand::Apply(_), .. }))
     };
 
-    step(&mut core, Input::Grace { disk: DISK, is_on: true });
+    step(&mut core, Input::Space { disk: DISK, leeway: Leeway::Grace });
     let effects = change(&mut core, 1, allocate());
     let [Effect::Local { ticket, command: LocalCommand::Cover { .. }, .. }] = effects[..] else {
         panic!("{effects:?}")
@@ -374,7 +375,7 @@ fn a_disk_in_its_grace_refuses_fallocate_and_takes_writes() {
     let result = Ok(LocalOutcome::Cover { cover: Cover::Lacking, versions: Vec::new() });
     assert_eq!(refusal(&step(&mut core, Input::LocalDone { ticket, result })), Refusal::NoSpace);
     assert!(is_applied(change(&mut core, 2, write(0, b"x"))));
-    step(&mut core, Input::Grace { disk: DISK, is_on: false });
+    step(&mut core, Input::Space { disk: DISK, leeway: Leeway::Ample });
     assert!(is_applied(change(&mut core, 3, allocate())));
 }
 

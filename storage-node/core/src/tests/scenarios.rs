@@ -4,6 +4,7 @@ use super::client::Outgoing;
 use super::world::World;
 use crate::api::Input;
 use crate::local::KeyRange;
+use crate::low_mark::Leeway;
 use holdfast_types::{ChunkIndex, ChunkKey, Epoch, Generation, GroupId, MapVersion, Sequence, SnapshotNumber, Term};
 use holdfast_types::{InjectedBug, InjectedBugs};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
@@ -279,17 +280,21 @@ fn growth_is_refused_only_while_a_backup_is_nearly_full() {
         let disk = world.authority.map.views[0].primary.disk;
         written(&mut world, 0, 0, 4000);
         // The backup reports it without any write.
-        world.step(backup, Input::Space { disk, low: true });
+        world.step(backup, Input::Space { disk, leeway: Leeway::Low });
         world.run(2_000);
         write(&mut world, 0, 0, 9000);
         world.until("the write is refused", 1_000, |w| w.clients[0].is_idle());
         assert_eq!(world.clients[0].refused, 1);
         if lost {
             let core = world.nodes[backup].core.as_mut().expect("runs");
-            core.step(holdfast_types::Instant(world.now), Input::Space { disk, low: false }, &mut Vec::new());
+            core.step(
+                holdfast_types::Instant(world.now),
+                Input::Space { disk, leeway: Leeway::Ample },
+                &mut Vec::new(),
+            );
             world.run(2_000);
         } else {
-            world.step(backup, Input::Space { disk, low: false });
+            world.step(backup, Input::Space { disk, leeway: Leeway::Ample });
             world.run(50);
         }
         written(&mut world, 0, 0, 9000);

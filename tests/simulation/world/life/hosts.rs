@@ -8,7 +8,7 @@ use holdfast_journal::MemoryDisk;
 use holdfast_journal::memory::Loss;
 use holdfast_metadata_core::Config;
 use holdfast_sim::{Actor, Fault};
-use holdfast_storage_core::Input;
+use holdfast_storage_core::{Input, Leeway};
 use holdfast_store::MemoryTable;
 use holdfast_types::{Incarnation, MemberId, ServerId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -128,14 +128,14 @@ impl Sim {
     pub(crate) fn watch_space(&mut self, at: usize) {
         let running = self.nodes[at].process.as_ref().map(|process| process.incarnation);
         if self.hosts.full.get_mut(&at).is_some_and(|told| std::mem::replace(told, running) != running) {
-            self.node_input(at, Input::Space { disk: crate::node::DISK, low: true });
+            self.node_input(at, Input::Space { disk: crate::node::DISK, leeway: Leeway::Low });
         }
     }
 
     /// Frees a disk of the other data.
     pub(super) fn free_disk(&mut self, at: usize) {
         if self.hosts.full.remove(&at).is_some() {
-            self.node_input(at, Input::Space { disk: crate::node::DISK, low: false });
+            self.node_input(at, Input::Space { disk: crate::node::DISK, leeway: Leeway::Ample });
         }
     }
 }
