@@ -2,6 +2,7 @@
 
 use super::end_sums::EndSums;
 use super::observation::{File, Observation, Replicas};
+use super::retry::retry;
 use crate::admin::common::{SERVER_TIMEOUT, ask_map};
 use holdfast_client::Cluster;
 use holdfast_types::limits::CHUNK_BYTES;
@@ -23,10 +24,6 @@ const LIST: u32 = 256;
 const LIST_VERIFIED: u32 = 16;
 /// How long a node may take to list them.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Attempts to check a group, whose view may change during the check.
-const ATTEMPTS: u32 = 10;
-/// Pause between attempts.
-const PAUSE: Duration = Duration::from_secs(1);
 
 /// A group to check.
 #[derive(Clone)]
@@ -67,17 +64,7 @@ pub(super) struct Suspect {
 impl Chunks {
     /// Makes the first pass over all chunks of the group.
     pub async fn suspects(&self, verify: bool) -> Result<Scan, String> {
-        let mut reason = String::new();
-        for attempt in 0..ATTEMPTS {
-            if attempt > 0 {
-                tokio::time::sleep(PAUSE).await;
-            }
-            match self.scan_once(verify).await {
-                Ok(scan) => return Ok(scan),
-                Err(error) => reason = error,
-            }
-        }
-        Err(reason)
+        retry(|| self.scan_once(verify)).await
     }
 
     async fn scan_once(&self, verify: bool) -> Result<Scan, String> {

@@ -17,6 +17,7 @@ mod ends;
 mod observation;
 mod other_replicas;
 mod report;
+mod retry;
 
 use super::common::{SERVER_TIMEOUT, ask_map};
 use super::lost;

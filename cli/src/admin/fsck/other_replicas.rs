@@ -7,6 +7,7 @@
 //! * Dead nodes and failed disks cannot be listed. `admin status` reports them.
 
 use super::report::Report;
+use super::retry::retry;
 use crate::admin::common::{SERVER_TIMEOUT, ask_map};
 use crate::admin::lost;
 use holdfast_client::Cluster;
@@ -23,9 +24,7 @@ use tokio::time::Instant;
 const LIST: u32 = 1000;
 /// How long a node may take to answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Attempts to check a node, which may be restarting or about to be counted as dead.
-const ATTEMPTS: u32 = 10;
-/// Pause between attempts, and between looks at a node's progress.
+/// Pause between looks at a node's progress.
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long a node may remove nothing: enough to fetch the map and to ask the primary several times.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -61,7 +60,7 @@ struct Node<'a> {
 
 /// Checks all storage nodes concurrently.
 pub(super) async fn check(cluster: &Cluster, map: &ClusterMap, report: &mut Report) {
-    let check_node = |id: NodeId, cluster: Cluster| async move { (id, account(&cluster, id).await) };
+    let check_node = |id: NodeId, cluster: Cluster| async move { (id, retry(|| account(&cluster, id)).await) };
     let running: JoinSet<_> = map.nodes.keys().map(|id| check_node(*id, cluster.clone())).collect();
     let mut leftovers = Vec::new();
     for (id, result) in running.join_all().await {
@@ -87,18 +86,6 @@ pub(super) async fn check(cluster: &Cluster, map: &ClusterMap, report: &mut Repo
 }
 
 async fn account(cluster: &Cluster, id: NodeId) -> Result<Account, String> {
-    let mut result = account_once(cluster, id).await;
-    for _ in 1..ATTEMPTS {
-        if result.is_ok() {
-            break;
-        }
-        tokio::time::sleep(PAUSE).await;
-        result = account_once(cluster, id).await;
-    }
-    result
-}
-
-async fn account_once(cluster: &Cluster, id: NodeId) -> Result<Account, String> {
     let mut account = Account::default();
     let Some(node) = Node::ask(cluster, id).await? else { return Ok(account) };
     let fronts = node.fronts().await?;
