@@ -38,7 +38,7 @@ pub(crate) struct PodGroup {
 }
 
 /// What one walk gives.
-struct Grant {
+struct Ownership {
     /// The files' new group.
     gid: u32,
     /// The groups that get ACL entries. Empty while the volume has only one.
@@ -62,7 +62,7 @@ pub(crate) fn give(root: &Path, PodGroup { gid, shared }: PodGroup) -> io::Resul
     }
     loop {
         let named = if groups.len() > 1 { groups.clone() } else { BTreeSet::new() };
-        give_below(&root, &fstat(&root)?, &Grant { gid, named })?;
+        give_below(&root, &fstat(&root)?, &Ownership { gid, named })?;
         if !shared {
             return Ok(());
         }
@@ -108,14 +108,14 @@ fn acl_of(file: BorrowedFd<'_>, which: &[u8]) -> io::Result<Option<Acl>> {
 }
 
 /// Gives the named groups the group bits of `mode` in one of a file's ACLs. A new ACL starts from `mode`.
-fn name_groups(file: BorrowedFd<'_>, which: &[u8], mode: u32, grant: &Grant) -> io::Result<()> {
-    if grant.named.is_empty() {
+fn name_groups(file: BorrowedFd<'_>, which: &[u8], mode: u32, ownership: &Ownership) -> io::Result<()> {
+    if ownership.named.is_empty() {
         return Ok(());
     }
     let mode = (mode & 0o777) as u16;
     let before = acl_of(file, which)?;
     let base = before.clone().unwrap_or_else(|| Acl::of_mode(mode));
-    let after = grant.named.iter().fold(base, |list, gid| list.granting(*gid, mode >> 3 & 7));
+    let after = ownership.named.iter().fold(base, |list, gid| list.granting(*gid, mode >> 3 & 7));
     if before.as_ref() != Some(&after) {
         rustix::fs::setxattr(link_to(file), which, &after.bytes(), XattrFlags::empty())?;
     }
@@ -130,14 +130,14 @@ fn is_given(directory: &Stat, group: u32) -> bool {
     directory.st_gid == group && directory.st_mode & OF_DIRECTORY == OF_DIRECTORY
 }
 
-fn give_below(directory: &OwnedFd, known: &Stat, grant: &Grant) -> io::Result<()> {
+fn give_below(directory: &OwnedFd, known: &Stat, ownership: &Ownership) -> io::Result<()> {
     // First, so that files that running pods create meanwhile inherit it. It replaces their umask, which may be
     // 077, so it gives others nothing.
-    name_groups(directory.as_fd(), acl::DEFAULT, 0o770, grant)?;
+    name_groups(directory.as_fd(), acl::DEFAULT, 0o770, ownership)?;
     for entry in Dir::read_from(directory)? {
         let entry = entry?;
         if !matches!(entry.file_name().to_bytes(), b"." | b"..") {
-            match give_entry(directory, entry.file_name(), known, grant) {
+            match give_entry(directory, entry.file_name(), known, ownership) {
                 // A running pod removed it meanwhile.
                 Err(error)
                     if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle) => {}
@@ -145,36 +145,36 @@ fn give_below(directory: &OwnedFd, known: &Stat, grant: &Grant) -> io::Result<()
             }
         }
     }
-    give_one(directory.as_fd(), known, grant, OF_DIRECTORY)
+    give_one(directory.as_fd(), known, ownership, OF_DIRECTORY)
 }
 
 /// Changes one entry through a descriptor, which keeps naming the same file if the entry is replaced.
-fn give_entry(parent: &OwnedFd, name: &CStr, of: &Stat, grant: &Grant) -> io::Result<()> {
+fn give_entry(parent: &OwnedFd, name: &CStr, of: &Stat, ownership: &Ownership) -> io::Result<()> {
     let there = openat(parent, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
     let known = fstat(&there)?;
     if known.st_dev != of.st_dev {
         return Ok(());
     }
     if FileType::from_raw_mode(known.st_mode) != FileType::Directory {
-        return give_one(there.as_fd(), &known, grant, OF_FILE);
+        return give_one(there.as_fd(), &known, ownership, OF_FILE);
     }
     let below = openat(&there, c".", directory(), Mode::empty())?;
-    give_below(&below, &known, grant)
+    give_below(&below, &known, ownership)
 }
 
-fn give_one(file: BorrowedFd<'_>, known: &Stat, grant: &Grant, mode: u32) -> io::Result<()> {
+fn give_one(file: BorrowedFd<'_>, known: &Stat, ownership: &Ownership, mode: u32) -> io::Result<()> {
     let wanted = (known.st_mode | mode) & 0o7777;
     // A symbolic link has no mode.
     let is_link = FileType::from_raw_mode(known.st_mode) == FileType::Symlink;
     if !is_link {
         // Before the group changes, so that the previous one never loses its access.
-        name_groups(file, acl::ACCESS, wanted, grant)?;
+        name_groups(file, acl::ACCESS, wanted, ownership)?;
     }
-    if known.st_gid != grant.gid {
-        chownat(file, c"", None, Some(Gid::from_raw(grant.gid)), AtFlags::EMPTY_PATH)?;
+    if known.st_gid != ownership.gid {
+        chownat(file, c"", None, Some(Gid::from_raw(ownership.gid)), AtFlags::EMPTY_PATH)?;
     }
     // Changing the group may have cleared set-id bits.
-    if !is_link && (wanted != known.st_mode & 0o7777 || known.st_gid != grant.gid) {
+    if !is_link && (wanted != known.st_mode & 0o7777 || known.st_gid != ownership.gid) {
         std::fs::set_permissions(link_to(file), Permissions::from_mode(wanted))?;
     }
     Ok(())

@@ -174,12 +174,12 @@ impl<C: Cluster> NodeService<C> {
         let staging = params::path("staging_target_path", &request.staging_target_path)?;
         let (facts, attached) = self.granted(name, &request.publish_context, &wanted, target).await?;
         self.mounts.find(name, staging).await.map_err(status)?;
-        let alone = attached.access.is_single_place();
+        let is_single_place = attached.access.is_single_place();
         // Replaces a staged mount whose process was killed. Earlier binds keep pointing to the dead one.
         self.mount(&facts, &attached, staging, false, wanted.options).await?;
         let other = self.mounts.published_beside(name, staging, target).await.map_err(status)?;
         let shared = other.is_some() || !attached.access.is_single_node();
-        if let Some(other) = other.filter(|_| alone) {
+        if let Some(other) = other.filter(|_| is_single_place) {
             let by = format!("it is published on {}, and its access mode allows only one target", other.display());
             return Err(status(VolumeError::InUse { name: name.into(), by }));
         }

@@ -32,7 +32,7 @@ pub struct Outgoing<C> {
 /// Takes the outcome of one request. Its methods run where the callback of [`Peer::call_then`] does, and must not block.
 pub trait Caller: Sized + Send + 'static {
     /// The timeout of a request that is sent alone after its envelope, which had `timeout`, was refused after `elapsed`.
-    fn timeout_alone(timeout: Duration, elapsed: Duration) -> Duration {
+    fn timeout_single(timeout: Duration, elapsed: Duration) -> Duration {
         timeout.saturating_sub(elapsed)
     }
 
@@ -51,12 +51,12 @@ pub fn send<C: Caller>(peer: &Peer, requests: impl IntoIterator<Item = Outgoing<
     let mut requests = requests.into_iter();
     let Some(first) = requests.next() else { return };
     match requests.next() {
-        None => send_alone(peer, first),
+        None => send_single(peer, first),
         Some(second) => send_together(peer, [first, second].into_iter().chain(requests).collect()),
     }
 }
 
-fn send_alone<C: Caller>(peer: &Peer, Outgoing { enclosed, pieces, timeout, caller }: Outgoing<C>) {
+fn send_single<C: Caller>(peer: &Peer, Outgoing { enclosed, pieces, timeout, caller }: Outgoing<C>) {
     let trace = enclosed.trace();
     let request = enclosed.request;
     let kind = Kind::Chunk as u16;
@@ -95,9 +95,9 @@ fn send_together<C: Caller>(peer: &Peer, call: Vec<Outgoing<C>>) {
         },
         // The callers would fail the requests, although the node may well take each alone.
         Err(RpcError::Refused { refusal: Refusal::Unsupported, .. }) => {
-            let timeout = C::timeout_alone(deadline, sent.elapsed());
+            let timeout = C::timeout_single(deadline, sent.elapsed());
             for one in call {
-                send_alone(&again, Outgoing { timeout, ..one });
+                send_single(&again, Outgoing { timeout, ..one });
             }
         }
         Err(error) => C::failed(call.into_iter().map(|one| one.caller).collect(), error),

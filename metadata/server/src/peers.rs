@@ -217,7 +217,7 @@ impl JobCaller {
 
 impl Caller for JobCaller {
     /// Each call has the whole of [`CHUNK_DEADLINE`].
-    fn timeout_alone(timeout: Duration, _elapsed: Duration) -> Duration {
+    fn timeout_single(timeout: Duration, _elapsed: Duration) -> Duration {
         timeout
     }
 

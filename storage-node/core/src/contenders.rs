@@ -174,15 +174,15 @@ mod tests {
 
     #[test]
     fn a_chunk_tracks_a_sessions_uncontended_progress() {
-        let alone = |session, sequence| Origin { contended: false, ends: true, ..origin(session, sequence) };
+        let uncontended = |session, sequence| Origin { contended: false, ends: true, ..origin(session, sequence) };
         let all: [&dyn Fn(&mut Contenders); 8] = [
             &|chunk| chunk.note(origin(1, 4), 950),
-            &|chunk| chunk.note(alone(1, 5), 900),
-            &|chunk| chunk.note(alone(1, 6), 100),
+            &|chunk| chunk.note(uncontended(1, 5), 900),
+            &|chunk| chunk.note(uncontended(1, 6), 100),
             &|chunk| chunk.cut(500),
-            &|chunk| chunk.note(alone(1, 8), 700),
-            &|chunk| chunk.note(alone(2, 1), 800),
-            &|chunk| chunk.note(alone(3, 1), 750),
+            &|chunk| chunk.note(uncontended(1, 8), 700),
+            &|chunk| chunk.note(uncontended(2, 1), 800),
+            &|chunk| chunk.note(uncontended(3, 1), 750),
             &|chunk| chunk.note(origin(3, 2), 50),
         ];
         let mut chunk = Contenders::default();
@@ -200,7 +200,7 @@ mod tests {
             }
             assert_eq!(chunk.summed().collect::<Vec<_>>(), once.summed().collect::<Vec<_>>(), "made again from {from}");
         }
-        chunk.note(alone(4, 1), 9);
+        chunk.note(uncontended(4, 1), 9);
         chunk.cut(0);
         assert!(chunk.list().iter().all(|known| known.last.0 > 0), "nor of what was cut");
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 /// Answers one request.
 pub(crate) enum Reply {
-    Alone(Responder),
+    Single(Responder),
     /// With the request's position in the envelope.
     Enclosed(Arc<Collector>, usize),
 }
@@ -41,7 +41,7 @@ impl Reply {
     /// The connection that the request came over.
     pub fn link(&self) -> Link {
         match self {
-            Self::Alone(respond) => respond.link(),
+            Self::Single(respond) => respond.link(),
             Self::Enclosed(collector, _) => collector.link.clone(),
         }
     }
@@ -49,7 +49,7 @@ impl Reply {
     /// Whether the caller has cancelled the call or the connection has closed.
     pub fn cancelled(&self) -> bool {
         match self {
-            Self::Alone(respond) => respond.cancelled(),
+            Self::Single(respond) => respond.cancelled(),
             Self::Enclosed(collector, _) => collector.state.lock().respond.as_ref().is_none_or(Responder::cancelled),
         }
     }
@@ -57,7 +57,7 @@ impl Reply {
     /// Answers without blocking. An envelope holds only changes, whose answers have no payload.
     pub fn send(self, answer: &ChunkAnswer, payload: Bytes, delay: Option<Delay>) {
         match self {
-            Self::Alone(respond) => respond.send_timed(codec::encode(answer), payload, delay),
+            Self::Single(respond) => respond.send_timed(codec::encode(answer), payload, delay),
             Self::Enclosed(collector, position) => {
                 if let Some((respond, all)) = collector.add(position, answer) {
                     // The caller has waited for the last request, so that one explains the delay.

@@ -72,7 +72,7 @@ impl Handler for Service {
             }
         };
         let deadline = from_runtime(incoming.deadline);
-        let id = self.requests.enter(request.session, Instant::now(), Reply::Alone(respond));
+        let id = self.requests.enter(request.session, Instant::now(), Reply::Single(respond));
         self.owner.receive(
             Input::Request { id, from: from.caller(), request, payload: incoming.payload, deadline },
             incoming.trace,

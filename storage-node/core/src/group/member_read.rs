@@ -68,8 +68,8 @@ impl MemberReads {
         }
         let span = Span::bytes(chunk, offset, length);
         // The primary's confirmation also brings its settled number, which may cover the overlapping operations.
-        let is_alone = skips_round(ctx, request) && self.newest_overlap(base, ctx, &span) <= base.settled;
-        let skips = is_alone || ctx.config.bugs.has(InjectedBug::MemberReadUnconfirmed);
+        let is_current = skips_round(ctx, request) && self.newest_overlap(base, ctx, &span) <= base.settled;
+        let skips = is_current || ctx.config.bugs.has(InjectedBug::MemberReadUnconfirmed);
         let round = if skips { 0 } else { self.rounds.want() };
         let session = request.session;
         let map = ctx.map.version;

@@ -83,11 +83,11 @@ impl Known {
 #[derive(Debug)]
 pub(crate) enum Wanted {
     Change(Change, Span),
-    /// A read-only operation. `alone` means that no other session can have changed the data since a round confirmed
-    /// this epoch.
+    /// A read-only operation.
     Read {
         op: ChunkOp,
-        alone: bool,
+        /// False if no other session can have changed the data since a round confirmed this epoch.
+        needs_round: bool,
     },
 }
 
@@ -121,8 +121,8 @@ impl RequestQueue {
         known.raise_floor(request.floor);
         let expires = deadline.min(ctx.now + ctx.config.limits.request_wait);
         if !request.op.is_change() {
-            let alone = skips_round(ctx, &request);
-            let wanted = Wanted::Read { op: request.op, alone };
+            let needs_round = !skips_round(ctx, &request);
+            let wanted = Wanted::Read { op: request.op, needs_round };
             return Ok(Some(Waiting::new(asker, wanted, Lookup::Done, expires)));
         }
         if request.session != SessionId::SERVICE && request.sequence == Sequence(0) {

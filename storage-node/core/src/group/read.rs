@@ -71,7 +71,7 @@ pub(crate) struct Reads {
 impl Reads {
     /// Starts the disk read of a request, and a round if it needs one.
     pub(crate) fn start(&mut self, pipeline: &Pipeline, base: &mut Base, ctx: &mut Ctx<'_>, waiting: Waiting) {
-        let Wanted::Read { op, alone } = waiting.wanted else { return };
+        let Wanted::Read { op, needs_round } = waiting.wanted else { return };
         let group = base.group;
         let family = op.volume();
         let (command, span) = match op {
@@ -120,7 +120,7 @@ impl Reads {
         self.next += 1;
         let key = self.next;
         // A session with exclusive access knows what it wrote, and in which epoch.
-        let round = if alone { 0 } else { self.rounds.want() };
+        let round = if needs_round { self.rounds.want() } else { 0 };
         let read = ReadOp {
             id: waiting.asker.id,
             session: waiting.asker.origin.session,
@@ -134,7 +134,7 @@ impl Reads {
         };
         self.open.insert(key, read);
         base.local_for(ctx, Some(waiting.asker.id), command, Tag::Read(key));
-        if !alone {
+        if needs_round {
             self.start_due_round(pipeline, base, ctx);
         }
     }

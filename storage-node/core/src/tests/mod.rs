@@ -1,11 +1,11 @@
 //! Tests the replication rules of docs/design-storage.md in a small simulated cluster.
 
-mod alone;
 mod authority;
 mod brake;
 mod checks;
 mod client;
 mod discard;
+mod exclusive;
 mod halts;
 mod lost;
 mod member;

@@ -42,7 +42,7 @@ fn map(version: u64, views: Vec<View>) -> ClusterMap {
 }
 
 /// A map in which node 1 has every group to itself.
-fn alone(version: u64) -> ClusterMap {
+fn one_member(version: u64) -> ClusterMap {
     map(version, vec![view(2, &[1], &[]); GROUPS as usize])
 }
 
@@ -88,7 +88,7 @@ impl Node {
 
     /// Three slices that serve all groups, at map 1.
     fn serving() -> Self {
-        Self::serving_with(3, Limits::default(), alone(1))
+        Self::serving_with(3, Limits::default(), one_member(1))
     }
 
     fn serving_with(count: u32, limits: Limits, map: ClusterMap) -> Self {
@@ -213,14 +213,14 @@ fn volumes_and_periodic_primaries_spread_over_all_slices() {
 fn a_map_is_acknowledged_only_when_every_slice_has_passed_its_fences() {
     let mut node = Node::serving();
     for slice in 0..2 {
-        node.step(slice, full(alone(2)));
+        node.step(slice, full(one_member(2)));
     }
     assert_eq!(node.acknowledged, MapVersion(1), "the third slice lags");
-    node.step(2, full(alone(2)));
+    node.step(2, full(one_member(2)));
     assert_eq!(node.acknowledged, MapVersion(2));
 
     node.write();
-    let mut ended = alone(3);
+    let mut ended = one_member(3);
     ended.sessions.clear();
     node.submit(full(ended));
     assert_eq!(node.acknowledged, MapVersion(2), "one slice still writes for the session");
@@ -232,8 +232,9 @@ fn a_map_is_acknowledged_only_when_every_slice_has_passed_its_fences() {
 #[test]
 fn a_node_names_the_volumes_whose_fences_keep_it_from_acknowledging() {
     let open = |node: &Node| combine::open_fences(node.cores.iter().map(StorageCore::open_fences));
-    let ended =
-        |version, feature_level| full(ClusterMap { sessions: Default::default(), feature_level, ..alone(version) });
+    let ended = |version, feature_level| {
+        full(ClusterMap { sessions: Default::default(), feature_level, ..one_member(version) })
+    };
     let at = |version| Some(OpenFences { map: MapVersion(version), volumes: [VOLUME].into() });
     let mut node = Node::serving();
     node.write();
@@ -295,7 +296,7 @@ fn slices_report_the_evidence_and_groups_of_an_undivided_node() {
 
 #[test]
 fn one_slice_may_hold_all_request_bytes_of_the_node_and_no_more() {
-    let mut node = Node::serving_with(3, Limits { node_bytes: 3, ..Limits::default() }, alone(1));
+    let mut node = Node::serving_with(3, Limits { node_bytes: 3, ..Limits::default() }, one_member(1));
     let stuck = node.groups_of(0)[0];
     let neighbour = node.groups_of(0)[1];
     let other = node.groups_of(1)[0];
@@ -342,7 +343,7 @@ fn any_slice_may_take_any_resync_slot_of_the_node() {
 
 /// Scrubs four blocks of every group at one block per second. Returns the groups in order, and the time taken in ms.
 fn scrub_all(count: u32) -> (Vec<GroupId>, u64) {
-    let mut node = Node::serving_with(count, Limits { scrub_rate: BLOCK as u64, ..Limits::default() }, alone(1));
+    let mut node = Node::serving_with(count, Limits { scrub_rate: BLOCK as u64, ..Limits::default() }, one_member(1));
     for group in (0..GROUPS).map(GroupId) {
         let chunks = chunks_of(group).take(4).map(|chunk| (chunk, vec![7; BLOCK]));
         node.store.groups.entry(group).or_default().chunks.extend(chunks);
