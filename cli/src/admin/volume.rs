@@ -117,8 +117,8 @@ async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> {
         }
         None => None,
     };
-    let (limits, open) =
-        origin.as_ref().map_or((Limits::default(), OpenPolicy::default()), |origin| (origin.limits, origin.open));
+    let limits = origin.as_ref().map_or_else(Limits::default, |origin| origin.limits);
+    let open = origin.as_ref().map_or_else(OpenPolicy::default, |origin| origin.open);
     let limits = limits_after(limits, new.limits);
     let open = new.open.after(open);
     let mut labels = Labels::new();

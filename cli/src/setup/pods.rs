@@ -82,8 +82,9 @@ impl Pods {
     /// The release and namespace in a pod's address. `None` for any other address.
     pub fn of_address(address: &str) -> Option<Self> {
         let (host, _) = address.rsplit_once(':')?;
-        let mut labels = host.split('.');
-        let (_, service, namespace) = (labels.next()?, labels.next()?, labels.next()?);
+        let mut labels = host.split('.').skip(1);
+        let service = labels.next()?;
+        let namespace = labels.next()?;
         let release = ["-metadata", "-storage"].into_iter().find_map(|kind| service.strip_suffix(kind))?;
         (labels.next() == Some("svc")).then(|| Self { release: release.into(), namespace: namespace.into() })
     }

@@ -10,8 +10,8 @@ use crate::control::{Control, Phase, Progress, compute};
 use crate::cursor::malformed;
 use crate::error::{Error, FileError, Result};
 use crate::format::{
-    Backup, BackupId, Blocks, Folder, Id, Manifest, Origin, Record, Root, RunId, SEGMENT_BYTES, Segment, Stamp, Trail,
-    TreeBuilder, random,
+    Backup, BackupId, Blocks, Folder, Id, Manifest, NewBlob, Origin, Record, Root, RunId, SEGMENT_BYTES, Segment,
+    Stamp, Trail, TreeBuilder, random,
 };
 use crate::index::Index;
 use crate::inode::{self, Unread};
@@ -271,7 +271,7 @@ impl Pass {
         self.used.insert(id) && !self.index.is_stored(id)
     }
 
-    fn seal_if_new(&self, kind: Kind, (id, plain): (Id, Bytes)) -> Option<(Kind, Id, Bytes)> {
+    fn seal_if_new(&self, kind: Kind, NewBlob { id, plain }: NewBlob) -> Option<(Kind, Id, Bytes)> {
         self.claim(&id).then(|| (kind, id, self.reader.keys().seal_blob(&plain)))
     }
 

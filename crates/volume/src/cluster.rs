@@ -164,14 +164,15 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         generation: u64,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Sets or removes a node's right to mount a volume, if the volume still has `label`. Does nothing before the
-    /// upgrade is finalized, when no node has a credential of its own.
+    /// Sets or removes a node's right to mount a volume, if the volume still has the label `key` with `text`. Does
+    /// nothing before the upgrade is finalized, when no node has a credential of its own.
     fn publish(
         &self,
         volume: VolumeId,
         node: &str,
         publication: Option<Publication>,
-        label: (String, String),
+        key: String,
+        text: String,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Whether the upgrade from release 0.1.0 is finalized.
@@ -361,9 +362,10 @@ impl Cluster for holdfast_client::Cluster {
         volume: VolumeId,
         node: &str,
         publication: Option<Publication>,
-        label: (String, String),
+        key: String,
+        text: String,
     ) -> Result<(), Refusal> {
-        let request = Request::PublishVolume { volume, node: node.into(), publication, if_label: Some(label) };
+        let request = Request::PublishVolume { volume, node: node.into(), publication, if_label: Some((key, text)) };
         let publish = async || self.request(ShardId::CLUSTER, request.clone(), FENCE_PATIENCE).await.map(drop);
         match publish().await {
             Err(RequestError::Unsupported { .. } | RequestError::Refused(MetadataError::Invalid { .. })) => {

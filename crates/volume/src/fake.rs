@@ -333,7 +333,8 @@ impl Cluster for FakeCluster {
         volume: VolumeId,
         node: &str,
         publication: Option<Publication>,
-        (key, text): (String, String),
+        key: String,
+        text: String,
     ) -> Result<(), Refusal> {
         self.ask(|state| {
             if state.volumes.values().any(|facts| facts.record.id == volume && facts.labels.get(&key) == Some(&text)) {

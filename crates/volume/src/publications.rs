@@ -20,9 +20,8 @@ pub(crate) async fn follow_attachment(
     node: &str,
 ) -> Result<(), VolumeError> {
     let ledger = Ledger::of(facts);
-    let Some((attachment, label)) = ledger.attachment(driver, node)?.zip(ledger.label_of(driver, node)) else {
-        return Ok(());
-    };
+    let Some(attachment) = ledger.attachment(driver, node)? else { return Ok(()) };
+    let Some((key, text)) = ledger.label_of(driver, node) else { return Ok(()) };
     if ledger.ephemeral_on() == Some(node) {
         return Ok(());
     }
@@ -31,13 +30,13 @@ pub(crate) async fn follow_attachment(
         instance: attachment.instance,
         generation: InstanceGeneration(attachment.generation),
     });
-    let done = cluster.publish(facts.record.id, node, publication, label).await;
+    let done = cluster.publish(facts.record.id, node, publication, key, text).await;
     done.map_err(|refusal| refusal.about(&facts.record.name))
 }
 
 /// Makes a node the owner of its inline volume, which it may have created with an administrator's certificate.
 pub(crate) async fn hand_over(cluster: &impl Cluster, facts: &VolumeFacts, node: &str) -> Result<(), VolumeError> {
     let any = Publication { read_only: false, instance: String::new(), generation: InstanceGeneration(0) };
-    let done = cluster.publish(facts.record.id, node, Some(any), (INLINE_LABEL.into(), node.into())).await;
+    let done = cluster.publish(facts.record.id, node, Some(any), INLINE_LABEL.into(), node.into()).await;
     done.map_err(|refusal| refusal.about(&facts.record.name))
 }

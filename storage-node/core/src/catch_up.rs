@@ -43,8 +43,10 @@ pub struct CatchUp {
     pub groups_left: u64,
     /// Time since the first copy. In the final report, time until no group was left.
     pub took: Duration,
-    /// Estimated bytes and time remaining, extrapolated from the completed groups. `None` until one has completed.
-    pub left: Option<(u64, Duration)>,
+    /// The bytes that remain, extrapolated from the completed groups. `None` until one has completed.
+    pub bytes_left: Option<u64>,
+    /// The same estimate of the time that remains.
+    pub time_left: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -113,11 +115,10 @@ impl ResyncProgress {
         let bytes = self.bytes;
         let groups = self.groups;
         let took = self.seen.since(self.began);
-        let left = (groups > 0).then(|| {
-            let part = groups_left as f64 / groups as f64;
-            ((bytes as f64 * part) as u64, took.mul_f64(part))
-        });
-        CatchUp { node, moment, bytes, groups, groups_left, took, left }
+        let part = (groups > 0).then(|| groups_left as f64 / groups as f64);
+        let bytes_left = part.map(|part| (bytes as f64 * part) as u64);
+        let time_left = part.map(|part| took.mul_f64(part));
+        CatchUp { node, moment, bytes, groups, groups_left, took, bytes_left, time_left }
     }
 }
 
@@ -151,8 +152,9 @@ mod tests {
         let on = Moment::GoesOn;
         let ended = Moment::Ended;
         assert_eq!(moments, [(13, begun), (73, on), (133, on), (170, ended)]);
-        assert_eq!(news[0].1.left, None, "no group is done yet");
-        let (bytes, time) = news[2].1.left.expect("six are done");
+        assert_eq!(news[0].1.bytes_left, None, "no group is done yet");
+        let bytes = news[2].1.bytes_left.expect("six are done");
+        let time = news[2].1.time_left.expect("six are done");
         assert_eq!((news[2].1.groups, news[2].1.groups_left), (6, 2));
         assert!((200 << 20..240 << 20).contains(&bytes) && (40..50).contains(&time.as_secs()), "{bytes} {time:?}");
         let last = news[3].1;

@@ -424,7 +424,7 @@ impl StorageCore {
         let one = |(id, group): (&GroupId, &Group)| {
             let (last, due) = self.node_state.scrubs.of(*id, now);
             let last = last.map(|(age, result)| (age.as_secs(), result));
-            GroupScrub { group: *id, last, running: group.scrub().1, due: due.as_secs_f64().ceil() as u64 }
+            GroupScrub { group: *id, last, running: group.running_scrub(), due: due.as_secs_f64().ceil() as u64 }
         };
         led.map(one).collect()
     }
@@ -466,11 +466,11 @@ fn scrub_next(replicas: &mut Replicas, ctx: &mut Ctx<'_>) {
     let now = ctx.now;
     let rate = ctx.config.limits.scrub_rate;
     ctx.node_state.shared.scrub_budgets(|budgets| budgets.refill(now, rate));
-    let runs = |group: &GroupId| groups.get(group).is_some_and(|group| group.scrub().1.is_some());
+    let runs = |group: &GroupId| groups.get(group).is_some_and(|group| group.running_scrub().is_some());
     if ctx.node_state.scrubs.running().as_ref().is_some_and(runs) {
         return;
     }
-    let may = |group: GroupId| groups.get(&group).is_some_and(|group| group.scrub().0);
+    let may = |group: GroupId| groups.get(&group).is_some_and(Group::may_scrub);
     let due = ctx.node_state.scrubs.next(now, may);
     let next = ctx.node_state.shared.take_scrub_turn(ctx.node_state.slice, due);
     ctx.node_state.scrubs.begins(next, now);

@@ -128,8 +128,13 @@ fn first_window(limits: &Limits) -> usize {
     (limits.copy_bytes / 4).max(CHUNK).min(limits.copy_bytes)
 }
 
-/// Identifies a queue: the target node, and whether its copies are urgent.
-type QueueKey = (NodeId, bool);
+/// Identifies a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueKey {
+    /// The target of its copies.
+    node: NodeId,
+    urgent: bool,
+}
 
 /// A node's copy pacer.
 #[derive(Debug, Default)]
@@ -174,12 +179,14 @@ impl Pace {
     /// Queues a turn. One that is already queued keeps its place.
     pub(crate) fn want(&mut self, turn: Turn) {
         let node = turn.member.node;
-        let known = self.leave((node, false), turn).or_else(|| self.leave((node, true), turn));
+        let known = self
+            .leave(QueueKey { node, urgent: false }, turn)
+            .or_else(|| self.leave(QueueKey { node, urgent: true }, turn));
         let place = known.unwrap_or_else(|| {
             self.last_place += 1;
             self.last_place
         });
-        let queue = self.queues.entry((node, turn.urgent)).or_default();
+        let queue = self.queues.entry(QueueKey { node, urgent: turn.urgent }).or_default();
         queue.insert(queue.partition_point(|(other, _)| *other < place), (place, turn));
     }
 
@@ -230,10 +237,11 @@ impl Pace {
     pub(crate) fn next_if(&mut self, limits: &Limits, takes: impl FnOnce(Turn) -> bool) -> Option<Turn> {
         let first = |(key, queue): (&QueueKey, &VecDeque<(u64, Turn)>)| {
             let at = queue.iter().position(|(_, turn)| self.can_go(turn))?;
-            Some((!key.1, queue[at].0, *key, at))
+            Some((*key, at))
         };
-        let (_, _, key, at) =
-            self.queues.iter().filter(|(key, _)| self.has_room(**key, limits)).filter_map(first).min()?;
+        let firsts = self.queues.iter().filter(|(key, _)| self.has_room(**key, limits)).filter_map(first);
+        // Urgent turns go first, and otherwise the oldest.
+        let (key, at) = firsts.min_by_key(|(key, at)| (!key.urgent, self.queues[key][*at].0))?;
         let (_, turn) = self.queues[&key][at];
         if takes(turn) {
             self.take(key, at);
@@ -247,9 +255,9 @@ impl Pace {
     }
 
     /// Whether the limits allow another copy from this queue.
-    fn has_room(&self, (node, urgent): QueueKey, limits: &Limits) -> bool {
-        let target = self.targets.get(&node);
-        if urgent {
+    fn has_room(&self, key: QueueKey, limits: &Limits) -> bool {
+        let target = self.targets.get(&key.node);
+        if key.urgent {
             return target.is_none_or(|target| value(&target.urgent) < target.window);
         }
         let in_time = target.is_none_or(|target| {

@@ -44,8 +44,14 @@ struct FileCopy {
 
 struct State {
     known: KnownFamilies,
-    /// The last version that had to be saved, and until when maps wait for that.
-    due: (MapVersion, Instant),
+    due: Due,
+}
+
+/// The last version that had to be saved, and until when maps wait for that.
+#[derive(Clone, Copy)]
+struct Due {
+    version: MapVersion,
+    deadline: Instant,
 }
 
 impl FamiliesFile {
@@ -56,7 +62,7 @@ impl FamiliesFile {
         Self {
             copies: directories.into_iter().map(copy).collect(),
             saved: watch::Sender::new(known.version),
-            state: Mutex::new(State { known, due: (MapVersion(0), Instant::now()) }),
+            state: Mutex::new(State { known, due: Due { version: MapVersion(0), deadline: Instant::now() } }),
         }
     }
 
@@ -67,10 +73,10 @@ impl FamiliesFile {
 
     /// Follows an update of the map. Returns when the cores may act on it.
     pub async fn take(self: &Arc<Self>, update: &MapUpdate, changed: &[Family]) {
-        let (version, deadline) = {
+        let Due { version, deadline } = {
             let mut state = self.state.lock();
             if state.known.follow(update, changed) {
-                state.due = (state.known.version, Instant::now() + PATIENCE);
+                state.due = Due { version: state.known.version, deadline: Instant::now() + PATIENCE };
                 for at in (0..self.copies.len()).filter(|at| !self.copies[*at].is_queued.swap(true, Ordering::AcqRel)) {
                     let file = Arc::clone(self);
                     tokio::task::spawn_blocking(move || file.write(&file.copies[at]));

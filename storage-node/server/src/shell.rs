@@ -194,12 +194,11 @@ fn say_scrubbed(noted: &Scrubbed, result: &ScrubResult) {
 
 /// Logs resync progress: at the start of a large resync, every minute, and at its end.
 pub(crate) fn say_catching_up(news: &CatchUp) {
-    let CatchUp { node, moment, bytes, groups, groups_left, took, left } = *news;
+    let CatchUp { node, moment, bytes, groups, groups_left, took, bytes_left, time_left } = *news;
     let seconds = took.as_secs_f64().ceil() as u64;
     match moment {
         Moment::Begun | Moment::GoesOn => {
-            let bytes_left = left.map(|left| left.0);
-            let seconds_left = left.map(|left| left.1.as_secs());
+            let seconds_left = time_left.map(|left| left.as_secs());
             let what = if moment == Moment::Begun { "catching up a node" } else { "still catching up a node" };
             tracing::info!(%node, bytes, groups, groups_left, bytes_left, seconds_left, seconds, "{what}");
         }

@@ -19,5 +19,5 @@ pub use manifest::{Backup, Manifest, Origin, VolumeKey};
 pub use names::{BackupId, CONFIGS, Folder, PACK_BYTES_MAX, PackName, RunId, RunName};
 pub use pack::{PackBuilder, Slot, read_table};
 pub use record::{Entry, Record, Trail, Version};
-pub use segment::{Blocks, SEGMENT_BYTES, Segment, Stamp};
+pub use segment::{Blocks, NewBlob, SEGMENT_BYTES, Segment, Stamp};
 pub use tree::{LEAF_HEADER_BYTES, Root, TreeBuilder, children};

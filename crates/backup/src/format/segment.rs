@@ -13,8 +13,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::ops::Range;
 
-/// A blob to store, with its id.
-pub(crate) type NewBlob = (Id, Bytes);
+/// A blob to store.
+pub struct NewBlob {
+    pub id: Id,
+    /// Its bytes, not yet sealed.
+    pub plain: Bytes,
+}
 
 const BLOCK_BYTES: u64 = 4096;
 pub const SEGMENT_BYTES: u64 = BLOCKS as u64 * BLOCK_BYTES;
@@ -179,7 +183,7 @@ impl Segment {
         base: Option<(&Self, &[u8])>,
         is_stored: impl Fn(&Id) -> bool,
     ) -> (Option<NewBlob>, Option<NewBlob>) {
-        let whole = Some((self.content, data.clone()));
+        let whole = Some(NewBlob { id: self.content, plain: data.clone() });
         if self.blocks.count() < SUMMED_BLOCKS_MIN {
             return (None, whole);
         }
@@ -189,8 +193,8 @@ impl Segment {
         }
         let (parts, reused) =
             base.map(|(base, base_sums)| self.reusable(&sums, base, base_sums, is_stored)).unwrap_or_default();
-        let sums = (keys.id(&sums), Bytes::from(sums));
-        self.sums = Some(sums.0);
+        let sums = NewBlob { id: keys.id(&sums), plain: sums.into() };
+        self.sums = Some(sums.id);
         if parts.is_empty() {
             return (Some(sums), whole);
         }
@@ -204,7 +208,7 @@ impl Segment {
         let patch = blocks.gather(&by_block);
         let blob = keys.id(&patch);
         self.parts.push(Part { blob, blocks });
-        (Some(sums), Some((blob, patch)))
+        (Some(sums), Some(NewBlob { id: blob, plain: patch }))
     }
 
     /// The base's parts that are worth keeping, and the unchanged blocks that they provide.

@@ -4,7 +4,7 @@
 //! A leaf begins with the key of its first value, so no two leaves of a tree are equal.
 
 use super::keys::{Id, Keys};
-use bytes::Bytes;
+use super::segment::NewBlob;
 use holdfast_types::prng::mix;
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ impl TreeBuilder {
     }
 
     /// Appends a value, whose key stays the same from backup to backup. Returns the leaf that it completes.
-    pub fn push(&mut self, key: u64, value: &impl Serialize) -> Option<(Id, Bytes)> {
+    pub fn push(&mut self, key: u64, value: &impl Serialize) -> Option<NewBlob> {
         if self.leaf.is_empty() {
             self.leaf.extend_from_slice(&key.to_le_bytes());
         }
@@ -45,14 +45,14 @@ impl TreeBuilder {
         (mix(key).is_multiple_of(self.values) || self.leaf.len() >= LEAF_BYTES).then(|| self.end_leaf())
     }
 
-    fn end_leaf(&mut self) -> (Id, Bytes) {
+    fn end_leaf(&mut self) -> NewBlob {
         let id = self.keys.id(&self.leaf);
         self.leaves.push(id);
-        (id, std::mem::take(&mut self.leaf).into())
+        NewBlob { id, plain: std::mem::take(&mut self.leaf).into() }
     }
 
     /// Returns the root, and the blobs that [`Self::push`] has not returned. The tree must have a value.
-    pub fn finish(mut self) -> (Root, Vec<(Id, Bytes)>) {
+    pub fn finish(mut self) -> (Root, Vec<NewBlob>) {
         let mut blobs = if self.leaf.is_empty() { Vec::new() } else { vec![self.end_leaf()] };
         let mut level = self.leaves;
         let mut height = 0;
@@ -66,7 +66,7 @@ impl TreeBuilder {
                 if ends || count == CHILDREN_MAX || at + 1 == level.len() {
                     let id = self.keys.id(&node);
                     above.push(id);
-                    blobs.push((id, std::mem::take(&mut node).into()));
+                    blobs.push(NewBlob { id, plain: std::mem::take(&mut node).into() });
                 }
             }
             level = above;

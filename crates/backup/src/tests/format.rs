@@ -2,7 +2,9 @@
 
 use super::model::{ROOT, Volume, name, noise};
 use super::world::{Process, World};
-use crate::format::{Blocks, CONFIGS, Entry, Folder, Id, PackBuilder, Record, Root, RunId, Segment, TreeBuilder};
+use crate::format::{
+    Blocks, CONFIGS, Entry, Folder, Id, NewBlob, PackBuilder, Record, Root, RunId, Segment, TreeBuilder,
+};
 use crate::{BackupId, Error, Options, Repository};
 use bytes::Bytes;
 use holdfast_types::{InodeId, Timestamp};
@@ -114,13 +116,13 @@ async fn a_later_format_is_refused() {
 }
 
 /// Replaces the records of a sound backup with a tree of these blobs.
-async fn forge(process: &Process, records: Root, blobs: Vec<(Id, Bytes)>) -> BackupId {
+async fn forge(process: &Process, records: Root, blobs: Vec<NewBlob>) -> BackupId {
     let bucket = &process.bucket;
     let mut volume = Volume::new();
     let mut pack = PackBuilder::default();
     volume.file("a", b"data");
     let id = process.back_up(&volume).await.unwrap().backup.id;
-    for (id, plain) in blobs {
+    for NewBlob { id, plain } in blobs {
         pack.add(id, &bucket.keys().seal_blob(&plain));
     }
     let (name, bytes) = pack.finish(bucket.keys(), RunId(0));
@@ -170,12 +172,12 @@ async fn forged_records_are_refused() {
 async fn a_few_forged_blobs_cannot_unfold_into_many() {
     let process = World::new(1 << 20).open().await;
     let keys = process.bucket.keys();
-    let mut blobs = vec![(Id([0; 32]), Bytes::from("leaf"))];
+    let mut blobs = vec![NewBlob { id: Id([0; 32]), plain: Bytes::from("leaf") }];
     for height in 0..9 {
-        let node = Bytes::from(blobs[height].0.0.repeat(256));
-        blobs.push((keys.id(&node), node));
+        let node = Bytes::from(blobs[height].id.0.repeat(256));
+        blobs.push(NewBlob { id: keys.id(&node), plain: node });
     }
-    let id = forge(&process, Root { id: blobs[9].0, height: 9 }, blobs).await;
+    let id = forge(&process, Root { id: blobs[9].id, height: 9 }, blobs).await;
     assert!(process.restore(id, false).await.map(drop).unwrap_err().to_string().contains("more parts"));
     let bomb = [&[1, 255, 255, 255, 255][..], &zstd::bulk::compress(&[0; 99], 1).unwrap()[..]].concat();
     assert_eq!(keys.open_blob(&keys.id(&[0; 99]), &bomb), None);

@@ -77,7 +77,9 @@ impl Adoptions {
             let blocks = u64::from(theirs.length).div_ceil(BLOCK_BYTES);
             within_chunk(0, u64::from(theirs.length)) && (theirs.sums.len() as u64 == blocks || blocks == 0)
         };
-        let helps = |theirs: &Difference| !verified.is_lost || verified.left.iter().any(|lost| replaces(theirs, *lost));
+        let helps = |theirs: &Difference| {
+            !verified.is_lost || verified.left.iter().any(|&(block, sum)| replaces(theirs, block, sum))
+        };
         let offers = offers.filter(|(_, theirs)| sound(theirs) && helps(theirs));
         let Some((from, theirs)) = offers.min_by_key(|(member, _)| self.refused.contains(&(chunk, *member))) else {
             return false;
@@ -200,7 +202,7 @@ impl Adoptions {
 }
 
 /// Whether a member has other content in place of a lost block.
-fn replaces(theirs: &Difference, (block, sum): BadBlock) -> bool {
+fn replaces(theirs: &Difference, block: u32, sum: u32) -> bool {
     theirs.sums.get(block as usize).is_none_or(|reported| ![sum, !sum].contains(reported))
 }
 

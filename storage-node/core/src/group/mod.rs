@@ -365,11 +365,16 @@ impl Group {
         }
     }
 
-    /// Returns whether a scrub could start, and the result so far of a running one.
-    pub(crate) fn scrub(&self) -> (bool, Option<ScrubResult>) {
+    /// Whether a scrub could start.
+    pub(crate) fn may_scrub(&self) -> bool {
+        matches!(&self.role, Role::Primary(primary) if primary.is_serving())
+    }
+
+    /// The result so far of a running scrub.
+    pub(crate) fn running_scrub(&self) -> Option<ScrubResult> {
         match &self.role {
-            Role::Primary(primary) => (primary.is_serving(), primary.scrub.result()),
-            Role::Outside | Role::Member(_) | Role::Failed => (false, None),
+            Role::Primary(primary) => primary.scrub.result(),
+            Role::Outside | Role::Member(_) | Role::Failed => None,
         }
     }
 

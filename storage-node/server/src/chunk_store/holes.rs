@@ -31,8 +31,10 @@ pub(crate) struct Holes {
     runs: FreeSpace,
     /// Files whose holes may have space after all.
     doubtful: BTreeSet<u32>,
-    /// The blocks of the running job: those that were free, and those that were holes already.
-    punching: (u64, u64),
+    /// The blocks of the running job that were free.
+    punching_free: u64,
+    /// Those that counted as holes already.
+    punching_doubtful: u64,
     /// Blocks taken during each of the last ticks, newest first.
     demand: VecDeque<u64>,
     step_blocks: u32,
@@ -75,7 +77,8 @@ impl Holes {
         Self {
             runs: FreeSpace::default(),
             doubtful: BTreeSet::new(),
-            punching: (0, 0),
+            punching_free: 0,
+            punching_doubtful: 0,
             demand,
             step_blocks,
             is_supported: true,
@@ -85,12 +88,12 @@ impl Holes {
 
     /// The blocks that are holes.
     pub fn blocks(&self) -> u64 {
-        self.runs.blocks() + self.punching.1
+        self.runs.blocks() + self.punching_doubtful
     }
 
     /// The free blocks that the running job took.
     pub fn blocks_leaving(&self) -> u64 {
-        self.punching.0
+        self.punching_free
     }
 
     /// Adds blocks that may or may not have space.
@@ -140,19 +143,19 @@ impl Holes {
 
     /// Chooses the runs of the next job. There are none while a job runs.
     pub fn begin_punch(&mut self, free: &mut FreeSpace) -> Vec<Run> {
-        if self.pause > 0 || self.punching != (0, 0) {
+        if self.pause > 0 || self.punching_free > 0 || self.punching_doubtful > 0 {
             return Vec::new();
         }
         let total = |runs: &[Run]| runs.iter().map(|run| u64::from(run.blocks)).sum();
         let runs = if self.is_supported { self.take_surplus(free) } else { Vec::new() };
         if !runs.is_empty() {
-            self.punching.0 = total(&runs);
+            self.punching_free = total(&runs);
             return runs;
         }
         while let Some(file) = self.doubtful.pop_first() {
             let runs = self.runs.take_file(file);
             if !runs.is_empty() {
-                self.punching.1 = total(&runs);
+                self.punching_doubtful = total(&runs);
                 return runs;
             }
         }
@@ -176,7 +179,8 @@ impl Holes {
 
     /// Takes back the runs of a job, given its result.
     pub fn end_punch(&mut self, free: &mut FreeSpace, runs: impl Iterator<Item = Run>, result: &io::Result<()>) {
-        self.punching = (0, 0);
+        self.punching_free = 0;
+        self.punching_doubtful = 0;
         match result {
             Ok(()) => self.runs.give_back(runs),
             Err(error) if error.kind() == ErrorKind::Unsupported => {

@@ -291,8 +291,8 @@ impl<D: Disk> ChunkStore<D> {
         match staged {
             Ok(()) => Ok(()),
             Err(StageError::NoSpace) => Err(LocalError::NoSpace),
-            Err(StageError::BadBlock(found)) => {
-                self.shared.damage.lock().add(op.group, found.0, found.1);
+            Err(StageError::BadBlock { chunk, block }) => {
+                self.shared.damage.lock().add(op.group, chunk, block);
                 Err(LocalError::BadBlock)
             }
             Err(StageError::OtherBase) => Err(LocalError::BadBlock),

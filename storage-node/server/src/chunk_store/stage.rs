@@ -463,7 +463,7 @@ impl<D: Disk> Writer<D> {
         let mut sums = self.sums(op.group, chunk);
         let zeroed = if from < to.min(row.length) { sums.zero(&row, from, to) } else { Ok(Vec::new()) };
         let pieces = match (zeroed, &op.change) {
-            (Err(StageError::BadBlock((_, at))), Change::CutLost { .. }) => {
+            (Err(StageError::BadBlock { block: at, .. }), Change::CutLost { .. }) => {
                 sums.clear(at + 1..row.blocks())?;
                 sums.lose(&[(at, UNKNOWN_SUM)], &[])?
             }

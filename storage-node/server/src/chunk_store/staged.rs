@@ -15,7 +15,7 @@ pub(crate) enum StageError {
     /// No space; a checkpoint may make some.
     NoSpace,
     /// This block was to be changed in part, but fails verification.
-    BadBlock((ChunkKey, u32)),
+    BadBlock { chunk: ChunkKey, block: u32 },
     /// The version was to share blocks that the older version does not have here.
     OtherBase,
     /// The index or the disk failed or is corrupt, which fails the store.

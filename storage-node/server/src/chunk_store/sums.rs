@@ -167,10 +167,12 @@ impl<'a, F: DiskFile> Sums<'a, F> {
             }
             // An unreadable block is treated, and repaired, like a corrupt one.
             None => {
-                self.files.read(extent.file, start, &mut buffer).map_err(|_| StageError::BadBlock((self.chunk, at)))?;
+                self.files
+                    .read(extent.file, start, &mut buffer)
+                    .map_err(|_| StageError::BadBlock { chunk: self.chunk, block: at })?;
             }
         }
-        if crc32(&buffer) == sum { Ok(buffer) } else { Err(StageError::BadBlock((self.chunk, at))) }
+        if crc32(&buffer) == sum { Ok(buffer) } else { Err(StageError::BadBlock { chunk: self.chunk, block: at }) }
     }
 
     /// Zeroes a range: drops the checksums of whole blocks, and returns the new contents of up to two partial ones.

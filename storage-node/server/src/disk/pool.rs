@@ -18,7 +18,10 @@ use std::thread::JoinHandle;
 const THREADS: usize = 4;
 
 /// A job, with its plan if it was tried already.
-type Queued = (ReadJob, Option<Later<Medium>>);
+struct Queued {
+    job: ReadJob,
+    later: Option<Later<Medium>>,
+}
 
 /// The threads end once this is dropped and their queue is empty.
 pub(super) struct ReadPool(Arc<Queue>);
@@ -50,7 +53,7 @@ impl ReadPool {
 
     /// Queues a job, and wakes at most one thread.
     pub fn give(&self, job: ReadJob, later: Option<Later<Medium>>) {
-        self.0.state.lock().jobs.push_back((job, later));
+        self.0.state.lock().jobs.push_back(Queued { job, later });
         self.0.changed.notify_one();
     }
 }
@@ -91,7 +94,7 @@ struct ReadRound {
 }
 
 impl ReadRound {
-    fn take(&mut self, (job, later): Queued, context: &ReadContext) {
+    fn take(&mut self, Queued { job, later }: Queued, context: &ReadContext) {
         self.taken += 1;
         match later.map_or_else(|| context.reader.attempt(&job.command), Attempt::Later) {
             Attempt::Done(result) => context.end(&job, result),
