@@ -151,7 +151,7 @@ pub(crate) fn start(
         let puncher = std::thread::Builder::new().name(format!("punch-{}", id.0));
         let results = changes.clone();
         threads.readers.push(puncher.spawn(move || serve_punches(punch_queue, &results))?);
-        let writer = Writer {
+        let writer = WriterThread {
             id,
             store,
             vitals,
@@ -204,8 +204,33 @@ fn serve_punches(queue: Receiver<Punch>, results: &Sender<Job>) {
     }
 }
 
+/// The changes that share one journal sync.
+#[derive(Default)]
+struct WriteBatch {
+    ops: Vec<LocalOp>,
+    /// The ticket and the trace of each operation.
+    tickets: Vec<(Ticket, TraceContext)>,
+    /// The bytes that the operations carry.
+    bytes: usize,
+    /// The disk space that they may take, in bytes.
+    space: usize,
+}
+
+impl WriteBatch {
+    fn push(&mut self, ticket: Ticket, op: LocalOp, trace: TraceContext) {
+        self.bytes += op.change.bytes();
+        self.space += op.change.space();
+        self.tickets.push((ticket, trace));
+        self.ops.push(op);
+    }
+
+    fn is_full(&self) -> bool {
+        self.ops.len() >= BATCH_OPS_MAX || self.space >= BATCH_BYTES_MAX
+    }
+}
+
 /// A disk's writer thread.
-struct Writer {
+struct WriterThread {
     id: DiskId,
     store: Store,
     vitals: Arc<Vitals>,
@@ -224,16 +249,13 @@ struct Writer {
     damage: DamageTotals,
 }
 
-impl Writer {
+impl WriterThread {
     fn run(mut self, queue: &Receiver<Job>) {
         let mut chores_at = now();
         let mut unmeasured = 0;
         loop {
             let mut stop = false;
-            let mut tickets = Vec::new();
-            let mut ops = Vec::new();
-            let mut bytes = 0;
-            let mut space = 0;
+            let mut batch = WriteBatch::default();
             let mut next = match queue.recv_timeout(CHORES) {
                 Ok(job) => Some(job),
                 Err(RecvTimeoutError::Timeout) => None,
@@ -241,28 +263,22 @@ impl Writer {
             };
             while let Some(job) = next {
                 match job {
-                    Job::Apply(ticket, op, trace) => {
-                        bytes += op.change.bytes();
-                        space += op.change.space();
-                        tickets.push((ticket, trace));
-                        ops.push(op);
-                    }
+                    Job::Apply(ticket, op, trace) => batch.push(ticket, op, trace),
                     Job::CheckpointRan(job, result) => self.checkpoint_ran(&job, result),
                     Job::Punched(job, result) => self.punched(job, &result),
                     Job::Stop => stop = true,
                 }
-                let full = ops.len() >= BATCH_OPS_MAX || space >= BATCH_BYTES_MAX;
-                next = if full || stop { None } else { queue.try_recv().ok() };
+                next = if batch.is_full() || stop { None } else { queue.try_recv().ok() };
             }
-            if !ops.is_empty() {
-                self.apply(&tickets, &ops, bytes);
+            if !batch.ops.is_empty() {
+                self.apply(&batch);
             }
             if stop {
                 return self.stop();
             }
             let due = now() >= chores_at;
             // A fast writer could use up a small disk's reserve between two rounds of chores.
-            unmeasured += space as u64;
+            unmeasured += batch.space as u64;
             if due || unmeasured > self.vitals.reserve.load(Ordering::Relaxed) / 8 {
                 unmeasured = 0;
                 self.look_at_space();
@@ -280,14 +296,17 @@ impl Writer {
         }
     }
 
-    fn apply(&mut self, tickets: &[(Ticket, TraceContext)], ops: &[LocalOp], bytes: usize) {
+    /// Makes a batch durable, and reports each operation's result to the core once: before the store has placed the batch
+    /// if it can, and otherwise afterwards.
+    fn apply(&mut self, batch: &WriteBatch) {
+        let WriteBatch { ref ops, ref tickets, bytes, .. } = *batch;
         self.vitals.busy_since.store(now().0, Ordering::Relaxed);
         let begun = std::time::Instant::now();
         let id = self.id;
         let vitals = self.vitals.clone();
         let metrics = self.metrics.clone();
         let report = self.report.clone();
-        let end = |results: Vec<Result<(), LocalError>>| {
+        let report_results = |results: Vec<Result<(), LocalError>>| {
             let took = begun.elapsed();
             metrics.stage("batch", took);
             for (_, trace) in tickets {
@@ -309,7 +328,7 @@ impl Writer {
         let mut is_reported = false;
         let results = self.store.apply_reporting(ops, &mut || {
             is_reported = true;
-            end(vec![Ok(()); ops.len()]);
+            report_results(vec![Ok(()); ops.len()]);
         });
         if results.contains(&Err(LocalError::NoSpace)) {
             self.look_at_space();
@@ -319,7 +338,7 @@ impl Writer {
             self.tell_fault();
         }
         if !is_reported {
-            end(results);
+            report_results(results);
         }
     }
 

@@ -15,7 +15,7 @@
 
 use crate::clock::now;
 use crate::inlet::Inlet;
-use crate::shell::{Shell, say_catching_up};
+use crate::shell::{Shell, log_catching_up};
 use holdfast_rpc::{Cork, TraceContext};
 use holdfast_storage_core::{Effect, Input, Route, Slices, StorageCore, combine};
 use holdfast_wire::admin::{GroupScrub, HeldByNode};
@@ -307,7 +307,7 @@ impl Machine {
             }
             if ticks {
                 for news in self.core.catching_up(now()) {
-                    say_catching_up(&news);
+                    log_catching_up(&news);
                 }
             }
         }

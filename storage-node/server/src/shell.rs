@@ -113,7 +113,7 @@ impl Shell {
                 self.scrubs.note(&noted);
                 if let Some(result) = noted.result {
                     self.totals.scrubbed(&result);
-                    say_scrubbed(&noted, &result);
+                    log_scrubbed(&noted, &result);
                 }
             }
             Effect::SessionEnded(session) => self.requests.end_session(session),
@@ -180,7 +180,7 @@ impl Shell {
 }
 
 /// Logs a finished scrub. Every in-sync member's node does so.
-fn say_scrubbed(noted: &Scrubbed, result: &ScrubResult) {
+fn log_scrubbed(noted: &Scrubbed, result: &ScrubResult) {
     let group = noted.group.0;
     let disk = noted.disk.0;
     let ScrubResult { chunks, bytes, bad, repaired, different, equalized } = *result;
@@ -193,7 +193,7 @@ fn say_scrubbed(noted: &Scrubbed, result: &ScrubResult) {
 }
 
 /// Logs resync progress: at the start of a large resync, every minute, and at its end.
-pub(crate) fn say_catching_up(news: &CatchUp) {
+pub(crate) fn log_catching_up(news: &CatchUp) {
     let CatchUp { node, moment, bytes, groups, groups_left, took, bytes_left, time_left } = *news;
     let seconds = took.as_secs_f64().ceil() as u64;
     match moment {

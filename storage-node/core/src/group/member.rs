@@ -1,5 +1,7 @@
 //! A member other than the primary: applies the stream in order and acknowledges what is durable.
 //!
+//! The primary sends each member a *stream* of *items* (`stream.rs`), whose positions count from 1.
+//!
 //! * Items go to the disk in position order, without gaps. Items after a gap wait in a bounded buffer.
 //! * `durable` in its acknowledgements covers only what the disk reported durable.
 //! * It reports to a new primary only after its disk has finished all changes from earlier eras.
@@ -22,16 +24,17 @@ use holdfast_wire::group::{CHANGED_RANGES_MAX, ChunkDigest, GroupBody, Origin};
 use holdfast_wire::metadata::Request;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+/// An intact item of the stream: an operation, or a part of a copy.
 #[derive(Debug)]
-struct Held {
+struct Item {
     number: OpNumber,
     origin: Origin,
     change: Change,
 }
 
-/// An item that was given to the disk.
+/// An item that was submitted to the disk.
 #[derive(Debug)]
-struct Given {
+struct Submitted {
     position: u64,
     is_durable: bool,
     /// The chunk that it changes.
@@ -44,6 +47,7 @@ pub(crate) struct Arrived {
     pub(crate) position: u64,
     pub(crate) number: OpNumber,
     pub(crate) origin: Origin,
+    /// `None` if it was damaged in transit.
     pub(crate) change: Option<Change>,
 }
 
@@ -64,13 +68,14 @@ pub(crate) struct Member {
     probes: Probes,
     /// The current stream, or 0 if there is none yet.
     stream: u64,
-    /// Every position up to here was given to the disk.
+    /// Every position up to here was submitted to the disk.
     received: u64,
     /// Every position up to here is durable.
     durable: u64,
     /// Items submitted but not counted in `durable`.
-    given: VecDeque<Given>,
-    held: BTreeMap<u64, Held>,
+    submitted: VecDeque<Submitted>,
+    /// Items beyond a gap, by position.
+    held: BTreeMap<u64, Item>,
     /// The disk refused a change: this member cannot go on in this epoch.
     stuck: bool,
     /// A query that is to be answered.
@@ -104,7 +109,7 @@ impl Member {
         };
         let pause = if self.told_to_wait { limits.ask_again } else { limits.resend };
         if lost && self.here_at.is_none_or(|at| ctx.now.since(at) >= pause) {
-            self.say_here(base, ctx);
+            self.announce(base, ctx);
         }
         let cut_off = self.report_primary(base, ctx);
         let waits = self.probe_primary(base, ctx);
@@ -144,7 +149,7 @@ impl Member {
         true
     }
 
-    pub(crate) fn say_here(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
+    pub(crate) fn announce(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         self.here_at = Some(ctx.now);
         base.send(ctx, base.view.primary, GroupBody::Here, Bytes::new());
     }
@@ -171,7 +176,7 @@ impl Member {
             self.stream = stream;
             self.received = 0;
             self.durable = 0;
-            self.given.clear();
+            self.submitted.clear();
             self.held.clear();
             self.stuck = false;
             self.comparison = None;
@@ -207,7 +212,7 @@ impl Member {
     }
 
     /// Handles an item of the stream.
-    pub(crate) fn operation(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, item: Arrived) {
+    pub(crate) fn on_item(&mut self, base: &mut Base, checks: &mut Checks, ctx: &mut Ctx<'_>, item: Arrived) {
         self.join(base, checks, ctx, item.stream);
         if item.stream < self.stream {
             return;
@@ -219,45 +224,45 @@ impl Member {
         }
         let Some(change) = item.change else {
             // Damaged in transit: treat it as lost.
-            return self.say_persisted(base, ctx, true);
+            return self.acknowledge(base, ctx, true);
         };
         let next = self.received + 1;
         if item.position < next {
-            return self.say_persisted(base, ctx, false);
+            return self.acknowledge(base, ctx, false);
         }
         if item.position > next {
             let first_of_gap = self.held.is_empty();
             if self.held.len() < ctx.config.limits.held_items {
                 let Arrived { number, origin, .. } = item;
-                self.held.insert(item.position, Held { number, origin, change });
+                self.held.insert(item.position, Item { number, origin, change });
             }
             if first_of_gap {
-                self.say_persisted(base, ctx, true);
+                self.acknowledge(base, ctx, true);
             }
             return;
         }
-        self.take(base, ctx, Held { number: item.number, origin: item.origin, change });
+        self.submit(base, ctx, Item { number: item.number, origin: item.origin, change });
         while let Some(held) = self.held.remove(&(self.received + 1)) {
-            self.take(base, ctx, held);
+            self.submit(base, ctx, held);
         }
         if ctx.config.bugs.has(InjectedBug::AcknowledgeBeforeDurable) {
-            self.say_persisted(base, ctx, false);
+            self.acknowledge(base, ctx, false);
         }
     }
 
-    /// Gives the next item to the disk.
-    fn take(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, item: Held) {
+    /// Submits the next item to the disk.
+    fn submit(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, item: Item) {
         self.received += 1;
         let position = self.received;
-        let Held { number, origin, change } = item;
+        let Item { number, origin, change } = item;
         let bugs = ctx.config.bugs;
         if bugs.has(InjectedBug::CountsReused) && origin.session != SessionId::NONE && number.count <= base.last.count {
             // Injected bug: skip it as a duplicate, although that count belonged to another epoch.
-            self.given.push_back(Given { position, is_durable: true, chunk: None });
+            self.submitted.push_back(Submitted { position, is_durable: true, chunk: None });
             return self.count_durable(base, ctx);
         }
         let chunk = change.keys().map(|keys| keys.first);
-        self.given.push_back(Given { position, is_durable: false, chunk });
+        self.submitted.push_back(Submitted { position, is_durable: false, chunk });
         self.reads.on_change(base, number, &change);
         let op = LocalOp { group: base.group, number, settled: base.settled, origin, change };
         base.apply(ctx, op, Tag::Item(position));
@@ -274,13 +279,13 @@ impl Member {
     ) {
         if let Err(error) = result {
             self.stuck = true;
-            let item = self.given.iter().find(|item| item.position == position);
+            let item = self.submitted.iter().find(|item| item.position == position);
             if let (LocalError::BadBlock, Some(chunk)) = (error, item.and_then(|item| item.chunk)) {
                 checks.verifications.check(base, ctx, chunk);
             }
-            return self.say_persisted(base, ctx, false);
+            return self.acknowledge(base, ctx, false);
         }
-        if let Some(item) = self.given.iter_mut().find(|item| item.position == position) {
+        if let Some(item) = self.submitted.iter_mut().find(|item| item.position == position) {
             item.is_durable = true;
         }
         self.count_durable(base, ctx);
@@ -295,14 +300,15 @@ impl Member {
         }
     }
 
+    /// Advances `durable` over the items that the disk has finished, and acknowledges them.
     fn count_durable(&mut self, base: &Base, ctx: &mut Ctx<'_>) {
         let before = self.durable;
-        while let Some(Given { position, is_durable: true, .. }) = self.given.front() {
+        while let Some(Submitted { position, is_durable: true, .. }) = self.submitted.front() {
             self.durable = *position;
-            self.given.pop_front();
+            self.submitted.pop_front();
         }
         if self.durable > before {
-            self.say_persisted(base, ctx, false);
+            self.acknowledge(base, ctx, false);
         }
     }
 
@@ -313,18 +319,19 @@ impl Member {
         }
         self.join(base, checks, ctx, stream);
         if stream == self.stream {
-            self.say_persisted(base, ctx, position > self.received);
+            self.acknowledge(base, ctx, position > self.received);
         }
     }
 
     /// Tells the primary that the disk crossed the low-space threshold.
-    pub(crate) fn say_space(&self, base: &Base, ctx: &mut Ctx<'_>) {
+    pub(crate) fn report_space(&self, base: &Base, ctx: &mut Ctx<'_>) {
         if self.stream != 0 {
-            self.say_persisted(base, ctx, false);
+            self.acknowledge(base, ctx, false);
         }
     }
 
-    fn say_persisted(&self, base: &Base, ctx: &mut Ctx<'_>, gap: bool) {
+    /// Tells the primary how far this member has come. `gap` asks it to resend the items after `received`.
+    fn acknowledge(&self, base: &Base, ctx: &mut Ctx<'_>, gap: bool) {
         let early = ctx.config.bugs.has(InjectedBug::AcknowledgeBeforeDurable);
         let durable = if early { self.received } else { self.durable };
         assert!(durable <= self.received, "{} durable before {} was received", durable, self.received);
@@ -414,9 +421,10 @@ impl Member {
 
     /// Invariant: submitted items lie between `durable` and `received`, and buffered items lie beyond a gap.
     pub(crate) fn in_order(&self) -> bool {
-        let given = self.given.iter().all(|item| item.position > self.durable && item.position <= self.received);
+        let submitted =
+            self.submitted.iter().all(|item| item.position > self.durable && item.position <= self.received);
         let held = self.held.keys().all(|at| *at > self.received + 1);
-        self.durable <= self.received && given && held
+        self.durable <= self.received && submitted && held
     }
 
     /// Injected bug: applies and acknowledges an operation from an old epoch.

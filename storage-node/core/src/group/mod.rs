@@ -166,7 +166,7 @@ impl Group {
             return Role::Outside;
         }
         let mut member = Box::new(Member::new(ctx.now));
-        member.say_here(&self.base, ctx);
+        member.announce(&self.base, ctx);
         Role::Member(member)
     }
 
@@ -412,7 +412,7 @@ impl Group {
             Role::Outside | Role::Failed => {}
             Role::Member(member) => {
                 if self.base.view.primary.node == node {
-                    member.say_here(&self.base, ctx);
+                    member.announce(&self.base, ctx);
                 }
             }
             Role::Primary(primary) => primary.pipeline.poll_node(&self.base, ctx, node),
@@ -424,7 +424,7 @@ impl Group {
         if let Role::Member(member) = &self.role
             && self.base.me.disk == disk
         {
-            member.say_space(&self.base, ctx);
+            member.report_space(&self.base, ctx);
         }
     }
 
@@ -458,7 +458,7 @@ fn to_member(
     match body {
         GroupBody::Operation { .. } => {
             if let Some(item) = member::arrived(body, payload) {
-                member.operation(base, checks, ctx, item);
+                member.on_item(base, checks, ctx, item);
             }
         }
         GroupBody::Idle { stream, position } => member.idle(base, checks, ctx, stream, position),
@@ -507,7 +507,7 @@ fn to_primary(
             }
         }
         GroupBody::Persisted { stream, durable, received, gap, low, stuck } => {
-            primary.persisted(base, ctx, from, stream, Ack { durable, received, gap, low, stuck });
+            primary.on_ack(base, ctx, from, stream, Ack { durable, received, gap, low, stuck });
         }
         GroupBody::Report { stream, last, settled, changed } => {
             primary.report(base, ctx, from, stream, Report { last, settled, changed });

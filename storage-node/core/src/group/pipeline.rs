@@ -1,10 +1,11 @@
 //! The primary's replication state: the numbered operations, and the streams that carry them to the members.
 //!
 //! ```text
-//! sequence ──▶ pending ──record_local_result, record_ack from each counted member──▶ commit ──▶ acknowledged
+//! append ──▶ pending ──record_local_result, record_ack from each counted member──▶ commit ──▶ acknowledged
 //! ```
 //!
 //! *Counted* members are the in-sync ones, and each syncing one from its promotion request until a map decides.
+//! An operation's *number* is its epoch and its *count*. An *era* lasts as long as one set of streams (`base.rs`).
 //!
 //! Durability rests on these invariants. Only this file changes the state that they describe, and [`Pipeline::check`]
 //! asserts them after each step of a simulation.
@@ -76,7 +77,7 @@ struct PendingOp {
     /// A counted member lacked it when this disk had finished.
     awaits_members: bool,
     /// It was numbered in an older epoch as well, so it may be on the disk already.
-    again: bool,
+    is_renumbered: bool,
     /// The local disk refused it. The refusal is sent only after reconciliation has undone it on the other members.
     failed: Option<Refusal>,
 }
@@ -86,11 +87,13 @@ struct PendingOp {
 pub(crate) struct Pipeline {
     phase: Phase,
     next_count: OpCount,
+    /// Every operation up to this count is durable here and on every counted member.
     committed: OpCount,
     /// `settled` does not advance until this count is committed.
     hold: OpCount,
     /// The mark that began this era, if one did.
     era_mark: Option<OpCount>,
+    /// The pending operations.
     ops: BTreeMap<OpCount, PendingOp>,
     /// Pending operations by session and sequence, for matching retries.
     index: BTreeMap<(SessionId, Sequence), OpCount>,
@@ -211,10 +214,10 @@ impl Pipeline {
             self.mark_era(base, ctx);
         }
         for PendingOp { origin, change, request, .. } in open.into_values() {
-            self.sequence(base, ctx, NewOp { origin, change, request, reshapes: true });
+            self.append(base, ctx, NewOp { origin, change, request, reshapes: true });
         }
         for op in self.ops.values_mut() {
-            op.again = true;
+            op.is_renumbered = true;
         }
         self.hold = self.last_count();
         for (_, count) in &mut self.fences {
@@ -291,7 +294,7 @@ impl Pipeline {
 // The operations, from their numbers to their replies.
 impl Pipeline {
     /// Numbers a change, and submits it to the disk and to every stream.
-    pub(crate) fn sequence(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, new: NewOp) {
+    pub(crate) fn append(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, new: NewOp) {
         let NewOp { origin, change, request, reshapes } = new;
         let count = self.next_count;
         self.next_count = count.next();
@@ -321,7 +324,7 @@ impl Pipeline {
             reshapes,
             local_done: false,
             awaits_members: false,
-            again: false,
+            is_renumbered: false,
             failed: None,
         };
         self.ops.insert(count, pending);
@@ -332,7 +335,7 @@ impl Pipeline {
     pub(crate) fn mark(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) -> OpCount {
         if self.next_count > OpCount(1) || self.too_few(base, ctx).is_some() {
             let mark = NewOp { origin: Origin::MEMBERS, change: Change::Mark, request: None, reshapes: true };
-            self.sequence(base, ctx, mark);
+            self.append(base, ctx, mark);
         }
         self.last_count()
     }
@@ -369,7 +372,7 @@ impl Pipeline {
                 let uncertain = || Refusal::NotServing { reason: format!("outcome unknown: {error}") };
                 // Reservations in flight can overshoot the low mark of a small disk. A purge will make room.
                 let may_pass = error == LocalError::NoSpace && ctx.node_state.reclaimable;
-                op.failed = Some(if op.again || may_pass { uncertain() } else { refusal(error) });
+                op.failed = Some(if op.is_renumbered || may_pass { uncertain() } else { refusal(error) });
             }
         }
         true

@@ -6,6 +6,9 @@
 //!     └─────────────────────────────────own disk refused a change──────────────────────────────────┘
 //! ```
 //!
+//! A change passes [`Primary::request`], which queues it, and [`Primary::start_queued`], which numbers it. Then
+//! [`Primary::on_own_result`] and [`Primary::on_ack`] each call [`Primary::advance`], which commits and answers it.
+//!
 //! The primary only orders the work of its parts, each of which owns its state. `pipeline.rs` has the invariants.
 
 use crate::group::adopt::Adoptions;
@@ -92,7 +95,7 @@ impl Primary {
         };
         match queued {
             Ok(()) => {
-                self.pump(base, ctx);
+                self.start_queued(base, ctx);
                 self.queue.begin_wait(id);
             }
             Err(refusal) => ctx.refuse(id, refusal),
@@ -100,12 +103,14 @@ impl Primary {
     }
 
     /// Starts the queued requests that can proceed.
-    pub(crate) fn pump(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
+    pub(crate) fn start_queued(&mut self, base: &mut Base, ctx: &mut Ctx<'_>) {
         let pipeline = &mut self.pipeline;
         if !pipeline.is_serving() || self.queue.is_empty() {
             return;
         }
-        if pipeline.solo_stopped(base, ctx) || (pipeline.is_unmarked() && pipeline.too_few(base, ctx).is_some()) {
+        // A view that takes no writes answers no read either, until its mark is durable.
+        let awaits_mark = pipeline.is_unmarked() && pipeline.too_few(base, ctx).is_some();
+        if pipeline.solo_stopped(base, ctx) || awaits_mark {
             return;
         }
         while let Some(waiting) = self.queue.next_read() {
@@ -151,7 +156,7 @@ impl Primary {
     }
 
     /// This disk finished one of its own operations.
-    pub(crate) fn own_done(
+    pub(crate) fn on_own_result(
         &mut self,
         base: &mut Base,
         checks: &mut Checks,
@@ -171,7 +176,7 @@ impl Primary {
     }
 
     /// Handles a member's acknowledgement.
-    pub(crate) fn persisted(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, stream: u64, ack: Ack) {
+    pub(crate) fn on_ack(&mut self, base: &mut Base, ctx: &mut Ctx<'_>, from: MemberId, stream: u64, ack: Ack) {
         if self.pipeline.record_ack(base, ctx, from, stream, ack) {
             self.advance(base, ctx);
             self.step_repair(base, ctx, from);
@@ -186,7 +191,7 @@ impl Primary {
         let limit = self.repairs.commit_limit(&self.pipeline, base, ctx);
         self.pipeline.commit(base, ctx, limit, |origin| self.queue.acknowledged(origin));
         self.reads.poll(&self.pipeline, base, ctx);
-        self.pump(base, ctx);
+        self.start_queued(base, ctx);
     }
 
     /// Steps down. The next primary decides the pending operations, and clients retry there.
@@ -275,7 +280,7 @@ impl Primary {
         if self.repairs.of.is_empty() {
             ctx.node_state.shared.release_resync_slot(base.group);
         }
-        self.pump(base, ctx);
+        self.start_queued(base, ctx);
     }
 
     /// Routes the result of a disk command to the part that gave it.
@@ -289,24 +294,24 @@ impl Primary {
     ) {
         let pipeline = &mut self.pipeline;
         match tag {
-            Tag::Own(count) => self.own_done(base, checks, ctx, count, result.map(drop)),
+            Tag::Own(count) => self.on_own_result(base, checks, ctx, count, result.map(drop)),
             Tag::Read(key) => self.reads.done(pipeline, base, checks, ctx, key, result),
             Tag::Contended(session, sequence) => {
                 if self.queue.looked_up(ctx, session, sequence, result) {
-                    self.pump(base, ctx);
+                    self.start_queued(base, ctx);
                 }
             }
             Tag::Cover(session, sequence) => {
                 self.queue.covered(ctx, session, sequence, &result);
-                self.pump(base, ctx);
+                self.start_queued(base, ctx);
             }
             Tag::Edge(session, sequence, block) => {
                 self.queue.edge_read(ctx, session, sequence, block, &result);
-                self.pump(base, ctx);
+                self.start_queued(base, ctx);
             }
             Tag::Versions(number) => {
                 self.queue.versions_listed(number, result);
-                self.pump(base, ctx);
+                self.start_queued(base, ctx);
             }
             Tag::OwnChanges => self.own_changes(base, ctx, result),
             Tag::Adopt(chunk) => {
@@ -347,13 +352,13 @@ impl Primary {
         match progress {
             CopyProgress::Waiting => {}
             CopyProgress::Streamed => {
-                self.pump(base, ctx);
+                self.start_queued(base, ctx);
                 self.step_repair(base, ctx, member);
             }
             CopyProgress::Unreadable => {
                 checks.verifications.check(base, ctx, chunk);
                 self.repairs.requeue(ctx, member, chunk);
-                self.pump(base, ctx);
+                self.start_queued(base, ctx);
             }
         }
     }
@@ -378,7 +383,7 @@ impl Primary {
         self.salvage.on_verified(base, &mut checks.verifications, ctx, verified);
         self.tick_repairs(base, ctx);
         if was_held {
-            self.pump(base, ctx);
+            self.start_queued(base, ctx);
         }
     }
 

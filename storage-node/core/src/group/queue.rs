@@ -2,6 +2,9 @@
 //!
 //! * A change waits while fewer than `min_in_sync` members are in sync, the window is full, its chunk is being copied,
 //!   or a primary without peers has not heard from the metadata leader.
+//! * It may then need answers from the disk, in this order: whether an earlier primary has applied it ([`Lookup`]),
+//!   whether it would keep a part of a lost block (`edges.rs`), whether it has space on a nearly full disk
+//!   (`space_check.rs`), and which versions its chunk has (`versions.rs`). Most changes need none of them.
 //! * The queues are bounded. A request that waits too long is refused with the reason.
 
 use crate::change;
@@ -55,7 +58,7 @@ const RECENT_MAX: usize = holdfast_types::limits::ANSWERS_PER_SESSION_MAX;
 
 /// What a group remembers of a session in an epoch.
 #[derive(Debug, Default)]
-struct Known {
+struct SessionHistory {
     /// The highest floor that the session sent to this group.
     floor: Sequence,
     /// Its changes at or above the floor.
@@ -70,7 +73,7 @@ struct Recent {
     committed: bool,
 }
 
-impl Known {
+impl SessionHistory {
     fn raise_floor(&mut self, floor: Sequence) {
         if floor > self.floor {
             self.floor = floor;
@@ -94,10 +97,11 @@ pub(crate) enum Wanted {
 /// The requests without a number, and what the primary remembers of their sessions.
 #[derive(Debug, Default)]
 pub(crate) struct RequestQueue {
+    /// The changes, in the order of arrival.
     waiting: VecDeque<Waiting>,
     waiting_reads: VecDeque<Waiting>,
     /// The floor and recent changes of each session.
-    sessions: BTreeMap<SessionId, Known>,
+    sessions: BTreeMap<SessionId, SessionHistory>,
     versions: Versions,
     pub(crate) lost: LostBlocks,
 }
@@ -117,8 +121,8 @@ impl RequestQueue {
         let ChunkRequest { session, sequence, contended, ends, .. } = request;
         let origin = Origin { session, sequence, contended, ends };
         let asker = Asker { id, origin, requester: Requester { session, layer: request.snapshot }, awaits_turn: false };
-        let known = self.sessions.entry(request.session).or_default();
-        known.raise_floor(request.floor);
+        let history = self.sessions.entry(request.session).or_default();
+        history.raise_floor(request.floor);
         let expires = deadline.min(ctx.now + ctx.config.limits.request_wait);
         if !request.op.is_change() {
             let needs_round = !skips_round(ctx, &request);
@@ -129,7 +133,7 @@ impl RequestQueue {
             return Err(Refusal::Malformed);
         }
         // This applies to the metadata service too: a delayed duplicate of a cut would remove later writes.
-        if request.sequence < known.floor && !ctx.config.bugs.has(InjectedBug::FloorIgnored) {
+        if request.sequence < history.floor && !ctx.config.bugs.has(InjectedBug::FloorIgnored) {
             return Err(Refusal::StaleSequence);
         }
         let mut change = change::from_client(&request.op, payload)?;
@@ -140,7 +144,7 @@ impl RequestQueue {
             return Ok(None);
         }
         let mut span = if let ChunkOp::Collect { range } = request.op { Span::Keys(range) } else { Span::of(&change) };
-        let recent = self.sessions.get(&origin.session).and_then(|known| known.recent.get(&origin.sequence));
+        let recent = self.sessions.get(&origin.session).and_then(|history| history.recent.get(&origin.sequence));
         let seen = recent.is_some();
         let committed = recent.is_some_and(|recent| recent.committed);
         if request.session == SessionId::SERVICE {
@@ -265,15 +269,15 @@ impl RequestQueue {
     /// Remembering only this epoch suffices, because a session's requests never go back to an older epoch.
     fn in_session_order(&mut self, ctx: &mut Ctx<'_>, origin: Origin, span: Span) -> Result<(), Refusal> {
         let Origin { session, sequence, .. } = origin;
-        let known = self.sessions.entry(session).or_default();
-        let later = known.recent.range((Bound::Excluded(sequence), Bound::Unbounded));
+        let history = self.sessions.entry(session).or_default();
+        let later = history.recent.range((Bound::Excluded(sequence), Bound::Unbounded));
         if later.into_iter().any(|(_, other)| other.span.overlaps(&span)) {
             return Err(Refusal::StaleSequence);
         }
-        if known.recent.len() >= RECENT_MAX && !known.recent.contains_key(&sequence) {
+        if history.recent.len() >= RECENT_MAX && !history.recent.contains_key(&sequence) {
             return Err(Refusal::NotServing { reason: "the session has too many changes above its floor".into() });
         }
-        known.recent.entry(sequence).or_insert(Recent { span, committed: false });
+        history.recent.entry(sequence).or_insert(Recent { span, committed: false });
         self.refuse_stale(ctx, |other| {
             other.asker.origin.session == session && other.asker.origin.sequence < sequence && other.overlaps(&span)
         });
@@ -391,9 +395,11 @@ impl RequestQueue {
                 return Ok(None);
             }
         }
+        // In a volume without snapshots or clones, the change is the only operation.
         let only = |change| Ok(Some(Step { leading: Vec::new(), last: Some(change), reshapes: true }));
         let family = span.keys().and_then(|keys| Some((keys, ctx.node_state.families.get(keys.first.volume)?)));
         let Some((keys, readers)) = family else { return only(std::mem::replace(change, Change::Mark)) };
+        // Otherwise it goes to the volume's newest layer, its `head`, and may need a new version of the chunk first.
         let requester = asker.requester;
         let head = requester.member(ctx.map, &readers).and_then(|member| readers.family().volumes().get(&member));
         let is_service = requester.session == SessionId::SERVICE;
@@ -444,7 +450,7 @@ impl RequestQueue {
                     waiting.planning.disturb(keys);
                 }
             }
-            pipeline.sequence(base, ctx, op);
+            pipeline.append(base, ctx, op);
         }
     }
 
@@ -475,7 +481,8 @@ impl RequestQueue {
 
     /// Records that a change was acknowledged.
     pub(crate) fn acknowledged(&mut self, origin: Origin) {
-        let recent = self.sessions.get_mut(&origin.session).and_then(|known| known.recent.get_mut(&origin.sequence));
+        let recent =
+            self.sessions.get_mut(&origin.session).and_then(|history| history.recent.get_mut(&origin.sequence));
         if let Some(recent) = recent {
             recent.committed = true;
         }

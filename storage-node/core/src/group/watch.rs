@@ -31,7 +31,7 @@ impl Primary {
         self.adoptions.tick(&mut self.pipeline, base, ctx);
         self.reads.tick(&self.pipeline, base, ctx);
         self.scrub.tick(&self.pipeline, &self.repairs, base, checks, ctx);
-        self.pump(base, ctx);
+        self.start_queued(base, ctx);
         self.resyncs(base, ctx);
         self.pipeline.resend_promotions(base, ctx);
         self.probe(base, ctx);

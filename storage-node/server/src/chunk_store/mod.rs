@@ -98,6 +98,15 @@ struct DurableReport<'a> {
     send: &'a mut dyn FnMut(),
 }
 
+/// How far the operations of one batch have come.
+struct Progress<'a> {
+    ops: &'a [LocalOp],
+    /// One for each operation that was staged or refused so far.
+    results: Vec<Result<(), LocalError>>,
+    /// How many of the results are final. A later `Ok` only means that its operation is staged.
+    flushed: usize,
+}
+
 /// The store of one disk, for one writer. [`ChunkStore::reader`] gives handles that read from any thread.
 pub struct ChunkStore<D: Disk> {
     shared: Arc<Shared<D>>,
@@ -255,33 +264,27 @@ impl<D: Disk> ChunkStore<D> {
     /// # Panics
     /// As [`ChunkStore::apply`].
     pub fn apply_reporting(&mut self, ops: &[LocalOp], report: &mut dyn FnMut()) -> Vec<Result<(), LocalError>> {
-        let mut results = Vec::with_capacity(ops.len());
-        let mut durable = 0;
+        let mut progress = Progress { ops, results: Vec::with_capacity(ops.len()), flushed: 0 };
         for op in ops {
-            let result = self.stage(op, ops, &mut results, &mut durable);
-            results.push(result);
+            let result = self.stage(op, &mut progress);
+            progress.results.push(result);
             if self.writer.staged.bytes >= self.options.batch_bytes_max {
-                self.flush(ops, &mut results, &mut durable, None);
+                self.flush(&mut progress, None);
             }
         }
         let group_bits = ops.iter().fold(0, |bits, op| bits | group_bit(op.group));
-        let report = results.iter().all(Result::is_ok).then_some(DurableReport { group_bits, send: report });
-        self.flush(ops, &mut results, &mut durable, report);
-        results
+        let report = progress.results.iter().all(Result::is_ok).then_some(DurableReport { group_bits, send: report });
+        self.flush(&mut progress, report);
+        progress.results
     }
 
-    fn stage(
-        &mut self,
-        op: &LocalOp,
-        ops: &[LocalOp],
-        results: &mut [Result<(), LocalError>],
-        durable: &mut usize,
-    ) -> Result<(), LocalError> {
+    /// Prepares an operation's record and rows in memory. Without space for it, first tries to make some.
+    fn stage(&mut self, op: &LocalOp, progress: &mut Progress<'_>) -> Result<(), LocalError> {
         self.shared.check()?;
         let mut staged = self.writer.stage(op);
-        if matches!(staged, Err(StageError::NoSpace)) && self.freed() {
+        if matches!(staged, Err(StageError::NoSpace)) && self.has_freed() {
             // A checkpoint would make freed space reusable.
-            self.flush(ops, results, durable, None);
+            self.flush(progress, None);
             self.checkpoint()?;
             staged = self.writer.stage(op);
         }
@@ -300,26 +303,21 @@ impl<D: Disk> ChunkStore<D> {
         }
     }
 
-    fn freed(&self) -> bool {
+    fn has_freed(&self) -> bool {
         self.writer.free.blocks_pending() > 0 || !self.writer.staged.freed.is_empty()
     }
 
     /// Makes the staged operations durable. On failure, replaces their provisional `Ok` results with the error.
-    fn flush(
-        &mut self,
-        ops: &[LocalOp],
-        results: &mut [Result<(), LocalError>],
-        durable: &mut usize,
-        report: Option<DurableReport<'_>>,
-    ) {
+    fn flush(&mut self, progress: &mut Progress<'_>, report: Option<DurableReport<'_>>) {
         let committed = self.commit(report);
-        for (op, result) in ops.iter().zip(results.iter_mut()).skip(*durable).filter(|(_, result)| result.is_ok()) {
+        let unflushed = progress.ops.iter().zip(&mut progress.results).skip(progress.flushed);
+        for (op, result) in unflushed.filter(|(_, result)| result.is_ok()) {
             match committed {
                 Ok(()) => self.track_damage(op),
                 Err(error) => *result = Err(error),
             }
         }
-        *durable = results.len();
+        progress.flushed = progress.results.len();
     }
 
     /// Updates the list of damaged blocks after a change.
@@ -359,6 +357,7 @@ impl<D: Disk> ChunkStore<D> {
         }
         self.journal.sync().map_err(|error| self.fail_with("journal", &error))?;
 
+        // The batch is durable. What follows *places* it: makes it visible to reads.
         let shared = Arc::clone(&self.shared);
         let _placing = shared.placing.write();
         let is_small = staged.bytes <= REPORTED_BYTES_MAX && staged.rows.len() <= REPORTED_ROWS_MAX;
