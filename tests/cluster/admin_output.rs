@@ -17,6 +17,20 @@ fn on_terminal(cluster: &Cluster, words: &str) -> String {
     must(&mut script, LIMIT).expect(words)
 }
 
+/// The leader records its findings at times of its own, so one of them may follow the deletion.
+fn the_last_event_is_the_deletion_or_a_later_one(cluster: &Cluster) {
+    let events = |words: &[&str]| -> Vec<Value> {
+        serde_json::from_str(&cluster.admin(words).expect("listed")).expect("a list of events")
+    };
+    let last = events(&["events", "--last", "1", "--json"]);
+    let [last] = &last[..] else { panic!("not one event: {last:?}") };
+    let all = events(&["events", "--json"]);
+    let is_deletion = |event: &Value| event["code"] == "volume_deleted" && event["subject"] == "volume db";
+    let Some(deletion) = all.iter().position(is_deletion) else { panic!("no deletion in {all:?}") };
+    let is_last = |event: &Value| event["code"] == last["code"] && event["message"] == last["message"];
+    assert!(all[deletion..].iter().any(is_last), "{last} precedes the deletion in {all:?}");
+}
+
 #[test]
 fn every_command_prints_json_and_a_terminal_gets_progress_bars() {
     if !can_mount("every_command_prints_json_and_a_terminal_gets_progress_bars", &["script"]) {
@@ -39,7 +53,7 @@ fn every_command_prints_json_and_a_terminal_gets_progress_bars() {
     assert!(on_terminal(&cluster, "volume list").contains("0 B of 1.0 MiB (0 %)"));
     check("volume prune --node none", "", json!([]));
     check("volume delete db", "/deleted", json!(true));
-    check("events --last 1", "/0/code", json!("volume_deleted"));
+    the_last_event_is_the_deletion_or_a_later_one(&cluster);
     check("fence --volume main", "", json!([]));
     check("upgrade finalize", "/changed", json!(false));
     check(&format!("metadata backup {backup}"), "/confirmed", json!(true));
