@@ -1,7 +1,7 @@
 //! Recovery of the metadata service: restoring a backup after all metadata servers are lost, with the existing storage
 //! nodes, and replacing one damaged server.
 
-use crate::membership::free_address;
+use holdfast_tests::cluster::free_address;
 use holdfast_tests::command::{holdfast, run, shell};
 use holdfast_tests::load::Load;
 use holdfast_tests::{Cluster, Options, can_mount};
@@ -198,7 +198,7 @@ fn check_that_it_goes_on(cluster: &mut Cluster, now: &Path) {
     let load = Load::start(now, "load").expect("starts");
     load.wait_for(100).expect("acknowledged");
     for id in ["4", "5"] {
-        cluster.admin(&["metadata", "add", id, &free_address()]).expect("on record");
+        cluster.admin(&["metadata", "add", id, &free_address().expect("a port")]).expect("on record");
         cluster.start_more(&format!("metadata-{id}"), "config.toml").expect("joins");
         cluster.wait_healthy(LIMIT).expect("whole again");
     }

@@ -1,7 +1,7 @@
 //! Joining with a token, and the renewal, expiry and rotation of certificates, on real processes.
 
-use crate::membership::free_address;
 use anyhow::{Context, Result, ensure};
+use holdfast_tests::cluster::free_address;
 use holdfast_tests::command::{holdfast, must, quote, run, shell};
 use holdfast_tests::load::Load;
 use holdfast_tests::mount::Mount;
@@ -119,10 +119,10 @@ fn join(directory: &Path, token: &str, words: &[&str]) -> Result<String> {
 fn a_token_admits_one_host_once_and_only_to_its_own_cluster() -> Result<()> {
     let mut cluster = Cluster::start(&Options { metadata: 1, storage: 1, replicas: 1, ..small() })?;
     let create = |cluster: &Cluster, words: &[&str]| cluster.admin(&[&["token", "create"], words].concat());
-    let (token, node) = (create(&cluster, &["storage", "2", &free_address()])?, home(&cluster, "storage-2"));
-    let brief = create(&cluster, &["storage", "3", &free_address(), "--expires", "1s"])?;
-    assert!(refusal(create(&cluster, &["storage", "1", &free_address()])).contains("has used it"));
-    assert!(refusal(create(&cluster, &["storage", "3", &free_address(), "--expires", "25h"])).contains("24 h"));
+    let (token, node) = (create(&cluster, &["storage", "2", &free_address()?])?, home(&cluster, "storage-2"));
+    let brief = create(&cluster, &["storage", "3", &free_address()?, "--expires", "1s"])?;
+    assert!(refusal(create(&cluster, &["storage", "1", &free_address()?])).contains("has used it"));
+    assert!(refusal(create(&cluster, &["storage", "3", &free_address()?, "--expires", "25h"])).contains("24 h"));
 
     // None of these uses the token up.
     let other = Cluster::start(&Options { metadata: 1, storage: 1, replicas: 1, ..small() })?;
@@ -138,7 +138,7 @@ fn a_token_admits_one_host_once_and_only_to_its_own_cluster() -> Result<()> {
     let spare = cluster.folder().join("spare");
     assert!(refusal(join(&spare, &token, &[])).contains("already used"));
     cluster.start_more("storage-2", "config.toml")?;
-    let token = create(&cluster, &["metadata", "2", &free_address()])?;
+    let token = create(&cluster, &["metadata", "2", &free_address()?])?;
     join(&home(&cluster, "metadata-2"), &token, &[])?;
     cluster.start_more("metadata-2", "config.toml")?;
     cluster.wait_healthy(LIMIT)?;

@@ -1,5 +1,6 @@
 //! Adding and removing metadata servers under load: no call fails, and no acknowledged data is lost.
 
+use holdfast_tests::cluster::free_address;
 use holdfast_tests::lab::Lab;
 use holdfast_tests::load::Load;
 use holdfast_tests::{Cluster, Options, can_mount, until};
@@ -7,11 +8,6 @@ use std::path::Path;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
-
-pub fn free_address() -> String {
-    let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a free port");
-    socket.local_addr().expect("bound").to_string()
-}
 
 /// The ids of the voting metadata servers, according to `admin status`.
 fn voters(cluster: &Cluster) -> Vec<u64> {
@@ -38,7 +34,7 @@ fn a_lost_metadata_server_is_replaced_under_load() {
     cluster.server(&lost).expect("ours").kill().expect("killed");
     let folder = cluster.folder().join("cluster");
     std::fs::remove_dir_all(folder.join(&lost).join("data")).expect("wiped");
-    let said = cluster.admin(&["metadata", "replace", &old, "4", &free_address()]).expect("on record");
+    let said = cluster.admin(&["metadata", "replace", &old, "4", &free_address().expect("a port")]).expect("on record");
     assert!(said.contains("metadata-4"), "{said}");
     cluster.forget(&lost);
     cluster.start_more("metadata-4", "config.toml").expect("joins");
@@ -133,7 +129,7 @@ fn a_wiped_metadata_server_refuses_to_start() {
     assert!(!server.wait_ended(LIMIT).expect("ends").success());
     assert!(server.log_tail().contains("the original log is lost"), "{}", server.log_tail());
     cluster.forget("metadata-2");
-    cluster.admin(&["metadata", "replace", "2", "5", &free_address()]).expect("on record");
+    cluster.admin(&["metadata", "replace", "2", "5", &free_address().expect("a port")]).expect("on record");
     cluster.start_more("metadata-5", "config.toml").expect("joins");
     cluster.wait_healthy(LIMIT).expect("whole again");
 }
@@ -161,7 +157,7 @@ fn five_metadata_servers_survive_losing_two_originals() {
     let load = Load::start(&at, "load").expect("starts");
     load.wait_for(50).expect("acknowledged");
     for id in ["4", "5"] {
-        let (server, address) = (format!("metadata-{id}"), free_address());
+        let (server, address) = (format!("metadata-{id}"), free_address().expect("a port"));
         let said = cluster.admin(&["metadata", "add", id, &address]).expect("on record");
         let folder = cluster.folder().join("cluster").join(&server);
         assert!(said.contains(&format!("{server}/config.toml")), "{said}");

@@ -1,6 +1,6 @@
 //! The memory of servers and clients is bounded: it does not grow with the number or size of files.
 
-use crate::membership::free_address;
+use holdfast_tests::cluster::free_address;
 use holdfast_tests::{Cluster, Options, Up, can_mount, note};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use std::fs::File;
@@ -145,7 +145,9 @@ fn metadata_memory_does_not_grow_with_file_count() {
     std::fs::remove_dir_all(cluster.folder().join(format!("cluster/metadata-{lost}/data"))).expect("wiped");
     cluster.forget(&format!("metadata-{lost}"));
     let snapshot = most_during(&mut cluster, "while a snapshot is sent", |cluster| {
-        cluster.admin(&["metadata", "replace", &lost.to_string(), "4", &free_address()]).expect("on record");
+        cluster
+            .admin(&["metadata", "replace", &lost.to_string(), "4", &free_address().expect("a port")])
+            .expect("on record");
         cluster.start_more("metadata-4", "config.toml").expect("joins");
         cluster.wait_healthy(LIMIT).expect("whole again");
     });

@@ -3,6 +3,7 @@
 //! stand for acknowledged changes.
 
 use anyhow::Context;
+use holdfast_tests::cluster::free_address;
 use holdfast_tests::command::{holdfast, run, shell};
 use holdfast_tests::process::Process;
 use holdfast_tests::{Cluster, Options, can_mount, until};
@@ -259,8 +260,8 @@ fn empty_swapped_or_cloned_metadata_directories_are_refused() {
 
     let said = refusal(&configure(&cluster, 2, &[("data", "clone".into())]));
     assert!(said.contains("cannot listen"), "{said}");
-    let elsewhere =
-        configure(&cluster, 2, &[("data", "clone".into()), ("address", crate::membership::free_address().into())]);
+    let address = free_address().expect("a port");
+    let elsewhere = configure(&cluster, 2, &[("data", "clone".into()), ("address", address.into())]);
     let words = [holdfast().expect("built"), "metadata".into(), "--config".into(), elsewhere];
     let words = words.iter().map(|word| word.display().to_string()).collect();
     let mut clone = Process::new("clone", words, &cluster.folder().join("clone.log"), cluster.janitor());

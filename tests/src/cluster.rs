@@ -5,11 +5,14 @@
 
 mod outages;
 
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use crate::command::{holdfast, holdfast_with_faults, must, quote, run};
@@ -517,12 +520,21 @@ impl Drop for Cluster {
     }
 }
 
-/// A free address on this host, for a server that will join.
+/// A free address on this host, for a server that will join. No two calls return the same one.
+///
+/// The port stays free until that server starts: `init` chooses ports from 10,000 on, and the kernel gives still higher
+/// ones to outgoing connections.
 ///
 /// # Errors
 /// When there is no port left.
 pub fn free_address() -> Result<String> {
-    Ok(std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
+    static UNUSED_PORTS: Mutex<Range<u16>> = Mutex::new(8000..9000);
+    let is_free = |port: &u16| {
+        let address = (Ipv4Addr::UNSPECIFIED, *port);
+        TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
+    };
+    let port = UNUSED_PORTS.lock().find(is_free).context("no port between 8000 and 9000 is left")?;
+    Ok(format!("127.0.0.1:{port}"))
 }
 
 /// Where clusters keep their data: `$HOLDFAST_TEST_DATA`, which `xtask/isolate` points to a file system in memory, or
