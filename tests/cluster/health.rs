@@ -246,7 +246,12 @@ fn break_disks(watched: &mut Watched) -> Result<()> {
     let damaged = ("blocks_damaged", "disk 1 of storage node 1");
     watched.json(&["scrub", "--now"])?;
     watched.expect("degraded", &[damaged], &[])?;
-    ensure!(find(&watched.json(&["events"])?, ("blocks_repaired", "storage node 1")).is_some());
+    // The node may report the repair one heartbeat after the damage.
+    until("the event of the repair", WITHIN, || {
+        let events = watched.json(&["events"])?;
+        ensure!(find(&events, ("blocks_repaired", "storage node 1")).is_some(), "{events}");
+        Ok(())
+    })?;
     std::fs::remove_file(watched.at.join("rotten"))?;
 
     let slow = ("disk_slow", "disk 1 of storage node 2");

@@ -204,8 +204,14 @@ fn acknowledged_appends_survive_a_takeover() {
     assert_eq!(std::fs::read_to_string(at.join("log")).expect("read"), whole);
     let sparse = std::fs::read(at.join("sparse")).expect("read");
     assert_eq!((sparse.len(), &sparse[9_000_000..]), (9_000_008, &b"far away"[..]));
+    // A server publishes its counters at its next tick.
+    let counted = until("the leader to count the length", LIMIT, || {
+        let count = found(&cluster);
+        anyhow::ensure!(count > 0, "it has counted none");
+        Ok(count)
+    });
     assert_eq!(
-        found(&cluster),
+        counted.expect("published"),
         1,
         "the storage nodes supplied the log's length; the size of a hole is committed at once"
     );

@@ -1,8 +1,9 @@
 //! Bit rot on one replica: no read returns wrong data, no alert fires, and a scrub repairs and counts the damage.
 
 use crate::telemetry::{configured, get, value};
+use anyhow::ensure;
 use holdfast_tests::report::long;
-use holdfast_tests::{Cluster, Options, can_mount, note};
+use holdfast_tests::{Cluster, Options, can_mount, note, until};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::OpenOptions;
@@ -10,6 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+const LIMIT: Duration = Duration::from_secs(60);
 const BLOCK: usize = 4096;
 
 /// A self-identifying block: its file, its number, and bytes derived from both.
@@ -112,7 +114,13 @@ fn scrub_repairs_and_counts_damaged_blocks() {
     assert!(after["clean"] == true && after["not_asked"] == serde_json::json!([]), "{after}");
     let total = |key: &str| after["total"][key].as_u64().expect("a number");
     // Reads have already found and repaired some blocks.
-    let metrics = damage(&cluster);
+    // The counters update twice a second.
+    let metrics = until("the nodes to count every repair", LIMIT, || {
+        let (found, repaired) = damage(&cluster);
+        ensure!(repaired >= count as u64, "{found} found and {repaired} repaired");
+        Ok((found, repaired))
+    });
+    let metrics = metrics.expect("counted");
     assert_eq!(metrics, (count as u64, count as u64), "found and repaired; by the scrub {}", total("repaired"));
     assert!(total("bad") == total("repaired") && total("bad") > 0, "{after}");
     note(&format!(
@@ -130,15 +138,13 @@ fn scrub_repairs_and_counts_damaged_blocks() {
 
     // The time of the last scrub survives a restart.
     cluster.restart("storage-2").expect("comes back");
-    cluster.wait_healthy(Duration::from_secs(60)).expect("whole");
+    cluster.wait_healthy(LIMIT).expect("whole");
     let (kept, _) = admin(&cluster, &["scrub", "--json"]);
     assert!(kept["clean"] == true, "the last scrub's time survives a restart: {kept}");
 }
 
 /// The numbers of damaged and repaired blocks that the storage nodes report.
 fn damage(cluster: &Cluster) -> (u64, u64) {
-    // The counters update twice a second.
-    std::thread::sleep(Duration::from_millis(1_500));
     let mut sums = (0.0, 0.0);
     for node in 1..=3 {
         let metrics = get(&configured(cluster.folder(), &format!("storage-{node}")), "/metrics").expect("answers");

@@ -311,9 +311,15 @@ fn intermittent_read_errors_fall_back_to_replicas() {
     let (cluster, at, read_at) = two_mounts(&options());
     let load = Load::start(&at, "load").expect("starts");
     cluster.fail("storage-1", "seed = 3\n[disk]\nread-error = 0.2\n").expect("planned");
-    (0..5).for_each(|_| check_files(&read_at));
-    let log = std::fs::read_to_string(cluster.folder().join("storage-1.log")).expect("a log");
-    assert!(log.contains("local read failed"), "no read failed, so the test proved nothing");
+    // The node reads its plan in the background, and leads no group at first if it has joined late.
+    until("a read to fail", LIMIT, || {
+        check_files(&read_at);
+        let log = std::fs::read_to_string(cluster.folder().join("storage-1.log"))?;
+        ensure!(log.contains("local read failed"), "no read has failed");
+        Ok(())
+    })
+    .expect("otherwise the test proves nothing");
+    (0..4).for_each(|_| check_files(&read_at));
     assert_eq!(disk(&cluster.status().expect("a status"), 1, 1).expect("there")["state"], "up");
     cluster.fail("storage-1", "").expect("lifted");
     wait_whole(&cluster, 3);

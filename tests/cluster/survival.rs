@@ -281,7 +281,7 @@ fn with_bytes_under_way(options: &str) -> (Cluster, usize, Vec<u8>) {
     // A mount's first create is synchronous, and that file's `close` would wait for storage.
     std::fs::create_dir(cluster.mounted(mount).path().join("first")).expect("made");
     for server in cluster.servers().iter().filter(|server| server.name().starts_with("storage")) {
-        server.signal(Signal::STOP).expect("frozen");
+        server.suspend().expect("frozen");
     }
     let bytes: Vec<u8> = (0..1_000_000u32).map(|at| (at / 251) as u8).collect();
     std::fs::write(cluster.mounted(mount).path().join("f"), &bytes).expect("buffered");

@@ -81,13 +81,19 @@ fn a_slow_call_is_logged() {
         cluster.server(name).expect("there").suspend().expect("stands still");
     }
     let writer = std::thread::spawn(move || std::fs::create_dir(at.join("slow")));
-    std::thread::sleep(Duration::from_millis(1300));
+    // The mount reports a wait after 2 s, and a call is slow after one.
+    let process = cluster.mounted(mount).process();
+    let waited = until("the mount to wait", Duration::from_secs(20), || {
+        anyhow::ensure!(process.log().contains("waiting for the cluster"), "{}", process.log_tail());
+        Ok(())
+    });
     for name in &followers {
         cluster.server(name).expect("there").signal(rustix::process::Signal::CONT).expect("goes on");
     }
+    waited.expect("it says so");
     writer.join().expect("no panic").expect("the create completes");
     until("a line in a log", Duration::from_secs(20), || {
-        let log = cluster.log_tails();
+        let log = cluster.mounted(mount).process().log();
         let line = log.lines().find(|line| line.contains("slow call") && line.contains("total_ms=")).map(str::to_owned);
         anyhow::Context::with_context(line, || format!("no line about it in\n{log}"))
     })

@@ -112,9 +112,14 @@ fn commands_name_the_role(cluster: &Cluster, app: &Path) {
         fs::copy(from.join(name), client.join("client").join(name)).expect("copied");
     }
     let watcher = issue(cluster, "watcher", "--role observer");
-    for (credential, words) in
-        [(&client, "volume list"), (&watcher, "events"), (&watcher, "scrub"), (&watcher, "locks")]
-    {
+    // A storage node learns of a new credential with its next map.
+    until("every storage node to answer the observer", Duration::from_secs(20), || {
+        let said = admin(&watcher, "scrub");
+        anyhow::ensure!(said.success, "{said:?}");
+        Ok(())
+    })
+    .expect("it may see the scrubs");
+    for (credential, words) in [(&client, "volume list"), (&watcher, "events"), (&watcher, "locks")] {
         let said = admin(credential, words);
         assert!(said.success, "{words}: {said:?}");
     }
