@@ -44,11 +44,17 @@ fn every_role_serves_health_and_metrics() {
     let of_storage = metrics(&storage);
     assert!(value(&of_storage, "holdfast_storage_changes_total") >= 20.0);
     assert!(value(&of_storage, "holdfast_storage_stage_seconds_count{stage=\"batch\"}") >= 1.0);
-    let leader = cluster.leader_of(1).expect("a leader exists");
-    let of_leader = metrics(&configured(cluster.folder(), &leader));
-    assert!(value(&of_leader, "holdfast_metadata_request_seconds_count{operation=\"create\"}") >= 20.0);
-    assert!(value(&of_leader, "holdfast_metadata_stage_seconds_count{stage=\"log\"}") >= 20.0);
-    assert!((value(&of_leader, "holdfast_metadata_leads{shard=\"1\"}") - 1.0).abs() < 0.1);
+    // An election divides the requests among several leaders.
+    let of_servers = [1, 2, 3].map(|n| metrics(&configured(cluster.folder(), &format!("metadata-{n}"))));
+    let total = |name: &str| of_servers.iter().map(|page| value(page, name)).sum::<f64>();
+    assert!(total("holdfast_metadata_request_seconds_count{operation=\"create\"}") >= 20.0);
+    assert!(total("holdfast_metadata_stage_seconds_count{stage=\"log\"}") >= 20.0);
+    until("the leader's metrics to say that it leads", Duration::from_secs(20), || {
+        let of_leader = metrics(&configured(cluster.folder(), &cluster.leader_of(1)?));
+        anyhow::ensure!(value(&of_leader, "holdfast_metadata_leads{shard=\"1\"}") == 1.0, "they do not");
+        Ok(())
+    })
+    .expect("it publishes them at each tick");
 
     // A lone server is alive, and reports why it is not ready.
     for name in ["metadata-2", "metadata-3"] {

@@ -179,6 +179,8 @@ fn a_slow_call_names_the_server_and_stage_that_caused_it() {
     let leader = cluster.leader_of(1).expect("a leader exists");
     let followers: Vec<String> = (1..=3).map(|n| format!("metadata-{n}")).filter(|name| *name != leader).collect();
     blames(&mut cluster, &followers, "create", "log").expect("a follower is named");
+    // Slow followers may have caused an election.
+    let leader = cluster.leader_of(1).expect("a leader exists");
     blames(&mut cluster, &[leader], "create", "log").expect("the leader is named");
     cluster.mounted(mount).unmount().expect("unmounts");
 }
