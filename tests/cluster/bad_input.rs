@@ -269,7 +269,7 @@ fn edited_replicas_and_groups_are_reported() {
     cluster.restart("metadata-1").expect("it starts");
     let notices = ["replicas = 2 in config.toml has no effect", "groups = 1024 in config.toml has no effect"];
     holdfast_tests::until("the notices", LIMIT, || {
-        let both = [cluster.admin(&["status"])?, cluster.server("metadata-1")?.log_tail()];
+        let both = [cluster.admin(&["status"])?, cluster.server("metadata-1")?.log()];
         anyhow::ensure!(both.iter().all(|text| notices.iter().all(|notice| text.contains(notice))), "{both:?}");
         Ok(())
     })

@@ -1,6 +1,6 @@
 //! Full disks: a clear error, no data loss, no outage, and recovery once space is free.
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use holdfast_tests::command::shell;
 use holdfast_tests::{Cluster, Options, can_mount, until};
 use std::io::{ErrorKind, Write};
@@ -124,8 +124,9 @@ fn an_externally_filled_disk_recovers() {
             std::fs::remove_file(at.join(format!("f{number}")))?;
         }
         gone = (gone + 100).min(files / 2);
-        let log = cluster.server("storage-2").expect("runs").log_tail();
-        if log.contains("disk is completely full") { Ok(()) } else { bail!("{gone} were removed: {log}") }
+        let node = cluster.server("storage-2")?;
+        ensure!(node.log().contains("disk is completely full"), "{gone} were removed: {}", node.log_tail());
+        Ok(())
     })
     .expect("nothing can be written");
     assert!((files / 2..files).all(small), "the other replicas serve reads");

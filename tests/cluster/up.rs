@@ -64,6 +64,6 @@ fn a_minimal_cluster_works_and_reports_no_redundancy() {
     let file = up.mount().join("alone");
     std::fs::write(&file, "hello").expect("written");
     assert_eq!(std::fs::read_to_string(&file).expect("read"), "hello");
-    let log = up.process().log_tail().to_lowercase();
+    let log = up.process().log().to_lowercase();
     assert!(log.contains("not redundant"), "{log}");
 }

@@ -102,8 +102,9 @@ impl Writer {
 /// Waits until a mount's log contains a text.
 fn wait_for_word(mount: &mut Mount, word: &str) -> anyhow::Result<()> {
     until(word, LIMIT, || {
-        let log = mount.process().log_tail();
-        if log.contains(word) { Ok(()) } else { anyhow::bail!("the log lacks the expected text: {log}") }
+        let process = mount.process();
+        anyhow::ensure!(process.log().contains(word), "the log lacks the expected text: {}", process.log_tail());
+        Ok(())
     })
 }
 
