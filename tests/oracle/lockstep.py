@@ -1,6 +1,5 @@
 """Makes each call on a mount and on ext4, and raises a Finding if the results differ in a way that no rule allows."""
 
-import contextlib
 import os
 import time
 
@@ -215,14 +214,19 @@ class Lockstep:
     def open_for_writing(self, host):
         return {file.inode for file, writable in self.open_files(host) if writable}
 
-    @contextlib.contextmanager
-    def trial(self):
-        """Undoes the calls on ext4 that are made within it. That builds a new tree, with other inode numbers."""
+    def begin_trial(self):
+        """Returns a function that undoes the calls on ext4 from now on. Trials do not nest.
+
+        Undoing builds a new tree, with other inode numbers.
+        """
         mark, before = self.reference.mark(), self._inodes_in_use()
-        yield
-        self.reference.return_to(mark)
-        self._mappings.renumber(dict(zip(before, self._inodes_in_use(), strict=True)))
-        self.streams.lose_track()
+
+        def undo():
+            self.reference.return_to(mark)
+            self._mappings.renumber(dict(zip(before, self._inodes_in_use(), strict=True)))
+            self.streams.lose_track()
+
+        return undo
 
     def _inodes_in_use(self):
         return [file.inode for host in self.hosts for file, _ in self.open_files(host)]

@@ -82,11 +82,11 @@ def _find_order(lockstep, lanes, appends):
             return result | {"position": None}
         return result
 
-    found, mark, nearest = observe(lockstep.agents.call), reference.mark(), None
-    refused = [step for lane in lanes for step, timed in lane if _is_refused_link(reference, step, timed.result)]
+    found, nearest = observe(lockstep.agents.call), None
+    refused = [step for lane in lanes for step, timed in lane if _is_refused_link(lockstep, step, timed.result)]
     states = []
     for order in sorted(_interleavings(lanes), key=_inversions):
-        reference.return_to(mark)
+        undo = lockstep.begin_trial()
         pairs = [
             (comparable(step, timed.result), comparable(step, reference.call(step)))
             for step, timed in order
@@ -99,6 +99,7 @@ def _find_order(lockstep, lanes, appends):
         if wrong is None:
             lockstep.calls_compared += len(order)
             return
+        undo()
         if results_agree and wrong.text not in states:
             states.append(wrong.text)
         if nearest is None or results_agree > nearest[0]:
@@ -110,7 +111,7 @@ def _find_order(lockstep, lanes, appends):
     raise Finding(f"race of {names}: {nearest[1].kind}", f"no order fits ({results}). In the nearest, {differences}")
 
 
-def _is_refused_link(reference, step, result):
+def _is_refused_link(lockstep, step, result):
     """Whether a `link` gave `EPERM` for a source that its caller may not link when the race starts.
 
     ext4 too looks up the source, then the new name, and then checks the permission (`do_linkat`). If both names change
@@ -118,9 +119,9 @@ def _is_refused_link(reference, step, result):
     """
     if step.name != "link" or result != "EPERM":
         return False
-    mark = reference.mark()
-    refused = reference.call(step.with_arguments(new=f"{step.get('new')}.unused")) == "EPERM"
-    reference.return_to(mark)
+    undo = lockstep.begin_trial()
+    refused = lockstep.reference.call(step.with_arguments(new=f"{step.get('new')}.unused")) == "EPERM"
+    undo()
     return refused
 
 

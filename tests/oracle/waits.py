@@ -36,10 +36,11 @@ def _is_freed_by(lockstep, wanted, releases):
     reference = lockstep.reference
     if lockstep.resolve(wanted) is None or any(step.process == wanted.process for step in releases):
         return False
-    with lockstep.trial():
-        is_held = reference.call(wanted) == "EAGAIN"
-        for step in releases:
-            if resolved := lockstep.resolve(step):
-                reference.call(resolved[0])
-        is_freed = not isinstance(reference.call(wanted), Errno)
+    undo = lockstep.begin_trial()
+    is_held = reference.call(wanted) == "EAGAIN"
+    for step in releases:
+        if resolved := lockstep.resolve(step):
+            reference.call(resolved[0])
+    is_freed = not isinstance(reference.call(wanted), Errno)
+    undo()
     return is_held and is_freed
