@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// `--now` stops waiting after this many consecutive polls in which a primary did not answer.
 const MISSED_POLLS_MAX: u32 = 60;
+/// The most polls that wait for a group's new primary to learn of its view.
+const MOVE_POLLS_MAX: u32 = 10;
 
 /// The report. Its JSON form is documented in docs/monitoring.md; fields may only be added.
 #[derive(Default, Serialize)]
@@ -50,8 +52,7 @@ pub(super) async fn run(cluster: &Cluster, json: bool, now: bool) -> Result<Exit
         ask(cluster, &AdminRequest::ScrubNow).await?;
         wait(cluster, started).await?;
     }
-    let (scrubs, unanswered, groups) = ask(cluster, &AdminRequest::ScrubStatus).await?;
-    let report = Report::of(scrubs, unanswered, groups);
+    let report = report(cluster).await?;
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
@@ -59,6 +60,19 @@ pub(super) async fn run(cluster: &Cluster, json: bool, now: bool) -> Result<Exit
     }
     let damaged = report.groups.iter().any(|group| !group.result.is_clean());
     Ok(ExitCode::from(if damaged { 1 } else { u8::from(!report.not_asked.is_empty()) * 2 }))
+}
+
+/// Asks for the status. If every node answers and a group is still missing, its primary has just moved.
+async fn report(cluster: &Cluster) -> Result<Report> {
+    let mut polls = 0;
+    loop {
+        let (scrubs, unanswered, groups) = ask(cluster, &AdminRequest::ScrubStatus).await?;
+        polls += 1;
+        if scrubs.len() == groups.len() || !unanswered.is_empty() || polls == MOVE_POLLS_MAX {
+            return Ok(Report::of(scrubs, unanswered, groups));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 type Scrubs = BTreeMap<GroupId, (NodeId, GroupScrub)>;
