@@ -28,6 +28,13 @@ pub(super) fn damaged(what: String) -> StoreError {
     StoreError::Damaged(what.into())
 }
 
+/// The number of an error that `tempfile` has wrapped, through which fjall replaces files. Only the text keeps it.
+fn hidden_errno(error: &io::Error) -> Option<i32> {
+    let text = error.get_ref()?.to_string();
+    let (_, rest) = text.split_once("(os error ")?;
+    rest.split_once(')')?.0.parse().ok()
+}
+
 impl From<fjall::Error> for StoreError {
     fn from(error: fjall::Error) -> Self {
         use fjall::Error;
@@ -38,13 +45,19 @@ impl From<fjall::Error> for StoreError {
         };
         match &error {
             Error::Locked => Self::InUse,
-            Error::Io(io) if full(io) => Self::Full(error.into()),
-            Error::Io(io) if wrong(io) => Self::Damaged(error.into()),
-            Error::Io(_) | Error::KeyspaceDeleted => Self::Failed(error.into()),
+            Error::Io(io) | Error::Storage(fjall::LsmError::Io(io)) => {
+                let class = match io {
+                    _ if full(io) => Self::Full,
+                    _ if wrong(io) => Self::Damaged,
+                    _ => Self::Failed,
+                };
+                match hidden_errno(io) {
+                    Some(errno) => class(DiskFault { reason: error.to_string(), kind: FaultKind::Call(errno) }.into()),
+                    None => class(error.into()),
+                }
+            }
+            Error::KeyspaceDeleted => Self::Failed(error.into()),
             Error::Poisoned => Self::Failed(DiskFault { reason: error.to_string(), kind: FaultKind::Poisoned }.into()),
-            Error::Storage(fjall::LsmError::Io(io)) if full(io) => Self::Full(error.into()),
-            Error::Storage(fjall::LsmError::Io(io)) if wrong(io) => Self::Damaged(error.into()),
-            Error::Storage(fjall::LsmError::Io(_)) => Self::Failed(error.into()),
             // Bad checksums, tags or versions, and missing files. Errors that a later fjall adds count as damage too.
             _ => Self::Damaged(error.into()),
         }
@@ -64,5 +77,7 @@ mod tests {
         assert_eq!(kind(fjall::Error::Storage(fjall::LsmError::Io(io())).into()), FaultKind::Call(24));
         assert_eq!(kind(sync_failed(fjall::Error::Io(io()))), FaultKind::TableSync(Some(24)));
         assert_eq!(kind(sync_failed(fjall::Error::Poisoned)), FaultKind::Poisoned);
+        let wrapped = tempfile::NamedTempFile::new_in("/dev/null/below").expect_err("not a directory");
+        assert_eq!(kind(fjall::Error::Storage(fjall::LsmError::Io(wrapped)).into()), FaultKind::Call(20));
     }
 }

@@ -12,7 +12,7 @@
 
 use super::transfer::{Receiving, Sending};
 use super::{Event, Replica, members_of};
-use crate::api::{Counters, Effect, LogPosition};
+use crate::api::{Counters, Effect, LogPosition, StartError};
 use crate::error::Fail;
 use crate::machine::Machine;
 use crate::tables::Row;
@@ -166,6 +166,7 @@ impl<M: Machine> Replica<M> {
         snapshot.mut_metadata().term = at.term.0;
         let conf_state = match members_of(&*self.table, &self.config) {
             Ok(members) => members,
+            Err(StartError::Store(error)) => return self.halt(at.index, &error.into()),
             Err(error) => return self.halt(at.index, &Fail::Broken(error.to_string())),
         };
         // Raft updates its progress tracker but not its store, which later snapshots and restarts read.
