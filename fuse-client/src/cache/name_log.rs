@@ -37,6 +37,8 @@ pub struct Recorded(u64);
 pub struct NameLog {
     store: Option<Arc<Store>>,
     groups: VecDeque<Group>,
+    /// The number of the newest group. No number returns, so a [`Recorded`] never matches a later group.
+    newest: Option<u64>,
 }
 
 /// The names that a journal holds, each with the number of its group.
@@ -52,6 +54,7 @@ impl NameLog {
     pub fn open(&mut self, store: Arc<Store>, now: Instant) -> Vec<Name> {
         let (mut numbers, names): (Vec<u64>, Vec<Name>) = recorded(&store).into_iter().unzip();
         numbers.dedup();
+        self.newest = numbers.last().copied();
         self.groups = numbers.into_iter().map(|number| Group { number, begun: now, bytes: 0 }).collect();
         self.store = Some(store);
         self.begin_group(now);
@@ -59,7 +62,8 @@ impl NameLog {
     }
 
     fn begin_group(&mut self, now: Instant) {
-        let number = self.groups.back().map_or(Key::CACHED_NAMES.1, |last| last.number + 1);
+        let number = self.newest.map_or(Key::CACHED_NAMES.1, |newest| newest + 1);
+        self.newest = Some(number);
         self.groups.push_back(Group { number, begun: now, bytes: 0 });
     }
 

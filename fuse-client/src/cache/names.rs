@@ -446,6 +446,9 @@ mod tests {
         assert_eq!(store.memory().iter().count(), 1);
         assert_ne!(log.add(A, b"x", first, now + Duration::from_secs(1)), first);
         assert_eq!(store.memory().iter().count(), 2);
+        log.sweep(now + TTL);
+        log.add(A, b"x", first, now + TTL);
+        assert_eq!(store.memory().iter().count(), 1, "its first record is gone");
     }
 
     #[test]
