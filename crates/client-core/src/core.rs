@@ -226,7 +226,7 @@ impl ClientCore {
         waiter::of(&self.mount, ticket)
     }
 
-    /// Whether a call was answered as an asynchronous directory operation that a batch has yet to commit.
+    /// Whether a call was answered as the newest asynchronous directory operation, which a batch has yet to commit.
     pub fn is_uncommitted(&self, id: CallId) -> bool {
         self.mount.cx.log.has_call(id)
     }

@@ -112,9 +112,12 @@ impl Waits {
     }
 
     fn list(&self, now: Instant, missing_nodes: &impl Fn(GroupId) -> BTreeSet<NodeId>) -> Vec<Wait> {
+        // Asking takes the client's lock, so it happens without this one.
+        let stuck = self.state.lock().stuck_groups(now);
+        let missing_nodes = stuck.into_iter().map(|group| (group, missing_nodes(group))).collect();
         let mut state = self.state.lock();
         state.stalls.retain(|_, stall| now.saturating_duration_since(stall.last) < STALE);
-        state.list(now, missing_nodes)
+        state.list(now, &missing_nodes)
     }
 }
 
@@ -137,7 +140,14 @@ impl State {
         }
     }
 
-    fn list(&self, now: Instant, missing_nodes: &impl Fn(GroupId) -> BTreeSet<NodeId>) -> Vec<Wait> {
+    /// The groups that have left a message unanswered for long.
+    fn stuck_groups(&self, now: Instant) -> BTreeSet<GroupId> {
+        let messages = self.in_flight.values().chain(self.stalls.values().map(|stall| &stall.message));
+        let stuck = messages.filter(|message| now.saturating_duration_since(message.sent) >= PATIENCE);
+        stuck.filter_map(|message| message.purpose.group()).collect()
+    }
+
+    fn list(&self, now: Instant, missing_nodes: &BTreeMap<GroupId, BTreeSet<NodeId>>) -> Vec<Wait> {
         let age = |since: Instant| now.saturating_duration_since(since);
         // A failure is listed after the attempt in flight, so that its reason replaces "does not answer".
         let in_flight = self.in_flight.values().map(|message| (message, &Trouble::Timeout));
@@ -154,11 +164,11 @@ impl State {
         {
             add(None, shard.describe(), failing.start);
         }
-        let mut down = BTreeSet::new();
+        let mut down = BTreeSet::<NodeId>::new();
         let mut down_since = now;
         for (message, trouble) in in_flight.chain(stalls).filter(|(message, _)| age(message.sent) >= PATIENCE) {
-            let nodes = message.purpose.group().map(missing_nodes).unwrap_or_default();
-            if !nodes.is_empty() {
+            let nodes = message.purpose.group().and_then(|group| missing_nodes.get(&group));
+            if let Some(nodes) = nodes.filter(|nodes| !nodes.is_empty()) {
                 down.extend(nodes);
                 down_since = down_since.min(message.sent);
             } else if message.to.role == Role::Storage {

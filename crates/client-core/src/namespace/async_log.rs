@@ -120,9 +120,9 @@ impl AsyncLog {
         self.queue.back().is_some_and(|entry| entry.change.inode == inode)
     }
 
-    /// Whether a call has become an operation that is not committed yet.
+    /// Whether a call has become the newest operation, which is not committed yet.
     pub fn has_call(&self, id: CallId) -> bool {
-        self.batch.iter().chain(&self.queue).rev().any(|entry| entry.call == Some(id))
+        self.queue.back().or(self.batch.last()).is_some_and(|entry| entry.call == Some(id))
     }
 
     pub fn found_limit(&self) -> bool {

@@ -296,6 +296,9 @@ impl ReadLeases {
         if grant.rights.has(Rights::CACHE_NAMES) && !self.admit(session, Place { volume, inode }, now, limits) {
             return false;
         }
+        if grant.rights == Rights::CACHE_NAMES {
+            return true;
+        }
         let Some(lease) = self.held.get_mut(&(volume, inode, session)) else { return false };
         lease.rights = lease.rights.with(grant.rights);
         true
