@@ -9,6 +9,8 @@
 //!   (`__d_unalias`). The mount makes the retry check the new parent's permissions, and walks before it replies.
 //! * `getcwd(2)` sends no request. So while a name has no lease, the mount checks the places of the working
 //!   directories that it sees in `/proc`. One that was removed loses its name.
+//! * A lookup of the old name can fail just after another lookup has moved the directory. The kernel then drops the new
+//!   name (`d_invalidate`), and only `/proc` shows that.
 
 use super::common::Common;
 use super::retries::is_gone;
@@ -24,6 +26,7 @@ use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, CWD, Dev, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -47,6 +50,14 @@ struct Step {
     place: Place,
     /// The kernel may have it elsewhere.
     has_moved: bool,
+}
+
+/// The working directory of some process.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct WorkingDirectory {
+    directory: InodeId,
+    /// The kernel may have dropped its name.
+    is_nameless: bool,
 }
 
 /// Corrects the places of the kernel's directories.
@@ -123,9 +134,10 @@ impl Moves {
         }
         let this = self.clone();
         pool::run(move || {
-            for directory in this.view.get().device.map(working_directories).unwrap_or_default() {
-                if !this.is_pinned_by_leases(directory) {
-                    this.follow(directory, false);
+            let in_use = this.view.get().device.map(working_directories).unwrap_or_default();
+            for WorkingDirectory { directory, is_nameless } in in_use {
+                if is_nameless || !this.is_pinned_by_leases(directory) {
+                    this.follow(directory, is_nameless);
                 }
             }
             this.cache.places().end_check();
@@ -171,7 +183,8 @@ impl Moves {
     /// Returns whether the kernel now has the directory at the end of this path.
     fn follow_path(&self, path: &[Step], directory: InodeId, may_be_elsewhere: bool) -> bool {
         let is_unleased = |step: &Step| !self.is_leased_at(step.directory, &step.place);
-        let must_walk = may_be_elsewhere || path.iter().any(|step| step.has_moved);
+        let has_moved = path.iter().any(|step| step.has_moved);
+        let must_walk = may_be_elsewhere || has_moved;
         let is_followed = !must_walk || self.walk(path, directory);
         // Without a walk the places are recorded already, and a local rename may have changed them since.
         if must_walk && is_followed {
@@ -179,7 +192,8 @@ impl Moves {
                 self.cache.places().put(step.directory, &step.place);
             }
         }
-        if self.volume.cache_ttl().is_zero() && path.iter().any(is_unleased) {
+        // A lookup of the old name may still be in progress.
+        if (has_moved && is_followed) || (self.volume.cache_ttl().is_zero() && path.iter().any(is_unleased)) {
             self.cache.doubt_places();
         }
         is_followed
@@ -288,10 +302,16 @@ fn open_path(point: &Path, device: Dev, names: &[&FileName]) -> Result<InodeId, 
 }
 
 /// The working directories, on this device, of the processes that the mount can see.
-fn working_directories(device: Dev) -> BTreeSet<InodeId> {
+fn working_directories(device: Dev) -> BTreeSet<WorkingDirectory> {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let processes = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    processes.filter_map(|process| inode_on(device, CWD, &format!("/proc/{process}/cwd"))).collect()
+    let of_process = |process: u32| {
+        let link = format!("/proc/{process}/cwd");
+        let directory = inode_on(device, CWD, &link)?;
+        let is_nameless = std::fs::read_link(link).ok()?.as_os_str().as_bytes().ends_with(b" (deleted)");
+        Some(WorkingDirectory { directory, is_nameless })
+    };
+    processes.filter_map(of_process).collect()
 }
 
 /// The inode of a path if it is on this device. Sends no request to any file system.
