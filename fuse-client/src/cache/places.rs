@@ -86,8 +86,9 @@ impl Places {
     }
 
     /// Records that a name is absent, or is not a directory's. The kernel drops it from a directory that had it.
-    pub fn holds_no_directory(&self, place: &Place) {
-        self.0.lock().vacate(place);
+    /// Returns whether one had.
+    pub fn holds_no_directory(&self, place: &Place) -> bool {
+        self.0.lock().vacate(place).is_some()
     }
 
     /// Records a rename, in which the kernel moves its own entries. Returns whether a directory has moved.

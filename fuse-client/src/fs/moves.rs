@@ -192,8 +192,8 @@ impl Moves {
                 self.cache.places().put(step.directory, &step.place);
             }
         }
-        // A lookup of the old name may still be in progress.
-        if (has_moved && is_followed) || (self.volume.cache_ttl().is_zero() && path.iter().any(is_unleased)) {
+        // The next check repeats a failed walk, and sees whether a late lookup of the old name has undone this one.
+        if has_moved || (self.volume.cache_ttl().is_zero() && path.iter().any(is_unleased)) {
             self.cache.doubt_places();
         }
         is_followed

@@ -63,7 +63,7 @@ impl Replies {
         if is_directory {
             self.cache.places().put(inode, place);
         } else {
-            self.cache.places().holds_no_directory(place);
+            self.note_no_directory(place);
         }
         let may_cache = !self.access_times.awaits_cached_read(&attributes);
         let attributes_valid = pass.attributes(&attributes, may_cache, Some(thread));
@@ -94,8 +94,15 @@ impl Replies {
     pub fn answer_absent(&self, reply: Reply, place: &Place) {
         let pass = self.pass();
         let valid = pass.name(place, None, None);
-        self.cache.places().holds_no_directory(place);
+        self.note_no_directory(place);
         reply.finish(if valid.is_zero() { Err(Errno::NOENT) } else { Ok(Answer::Absent(valid)) });
+    }
+
+    /// A directory that loses its name by this reply may be a working directory, which needs its new one.
+    fn note_no_directory(&self, place: &Place) {
+        if self.cache.places().holds_no_directory(place) && self.volume.cache_ttl().is_zero() {
+            self.cache.doubt_places();
+        }
     }
 
     pub fn answer_attributes(&self, reply: Reply, attributes: Attributes) {
