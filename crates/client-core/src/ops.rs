@@ -1,7 +1,7 @@
 //! The steps that span several owners of state: one module for each kind of call, and for each background task.
 //!
 //! A step names the state that it uses in its parameters: see [`context`]. Only the routing ([`dispatch`], [`answer`],
-//! [`settle`]) and the steps that replace a session's state take the whole [`mount::Mount`].
+//! [`settle`]) and the steps that replace a session's state change the whole [`mount::Mount`]. [`waiter`] reads it.
 //!
 //! A step never calls back into a module above it. It returns a value, touches a file, or puts a call on the ready
 //! queue, and [`settle`] follows up before the input's effects leave the core.

@@ -1,4 +1,4 @@
-//! Basic types that all Holdfast crates share: identifiers, sizes, times, names, checksums and limits.
+//! Basic types that all Holdfast crates share: identifiers, sizes, times, names, checksums, limits and disk faults.
 //!
 //! This crate is pure: it does no I/O and reads no clock.
 

@@ -1,4 +1,4 @@
-//! Errors from opening a store. A running store returns `storage_core::local::LocalError`, and keeps its fault.
+//! Errors from opening a store. A running store returns the core's `LocalError`, and keeps its fault.
 
 use holdfast_store::StoreError;
 use holdfast_types::fault::{DiskFault, FaultKind};
