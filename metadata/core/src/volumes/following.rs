@@ -66,7 +66,8 @@ pub(super) fn change(cx: &VolumesContext<'_>, family: Family) -> FamilyChange {
 /// Whether shard 1 has the contents that a volume got when it was cloned or last rolled back.
 pub(super) fn is_current(cx: &VolumesContext<'_>, volume: VolumeId) -> bool {
     let cluster = &cx.cluster.machine;
-    let Some(family) = cluster.volume_or_deleted(volume).and_then(|record| cluster.families.get(record.family())) else {
+    let Some(family) = cluster.volume_or_deleted(volume).and_then(|record| cluster.families.get(record.family()))
+    else {
         return true;
     };
     let known = cx.volumes.machine.families().get(&family.id).map(|row| &row.family);
