@@ -94,12 +94,13 @@ def address_of(memory):
     return ctypes.addressof(ctypes.c_char.from_buffer(memory))
 
 
-def a_revoked_acl_grants_nothing_under_a_new_name(a, b):
-    def allow(path, user):
-        entries = (1, 7, -1), (2, 5, user), (4, 0, -1), (16, 5, -1), (32, 0, -1)
-        value = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
-        os.setxattr(path, "system.posix_acl_access", value)
+def set_acl(path, reader, others=0):
+    entries = (1, 7, -1), (2, 5, reader), (4, 0, -1), (16, 5, -1), (32, others, -1)
+    value = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    os.setxattr(path, "system.posix_acl_access", value)
 
+
+def a_revoked_acl_grants_nothing_under_a_new_name(a, b):
     def may_open(name):
         # A descriptor of the mount, because the user may not search the directories above it.
         program = "import os, sys; os.setgroups([]); os.setgid(1234); os.setuid(1234); os.open(sys.argv[1], 0)"
@@ -112,16 +113,88 @@ def a_revoked_acl_grants_nothing_under_a_new_name(a, b):
     os.mkdir(f"{a}/acl/directory")
     names = "file", "directory"
     for name in names:
-        allow(f"{a}/acl/{name}", 1234)
+        set_acl(f"{a}/acl/{name}", 1234)
     yield
     assert all(map(may_open, names))
     time.sleep(ATTRIBUTES_LAPSE)
     for name in names:
-        allow(f"{a}/acl/{name}", 4321)
+        set_acl(f"{a}/acl/{name}", 4321)
         os.rename(f"{a}/acl/{name}", f"{a}/acl/{name}2")
     # The leader grants no lease in the second after a change, and without one the kernel asks again in any case.
     time.sleep(1.5)
     assert [may_open(f"{name}2") for name in names] == [False, False]
+
+
+@contextlib.contextmanager
+def constant_stats(*paths):
+    """Other processes call `stat` on these paths until the block ends."""
+    program = """
+import contextlib, os, sys
+print(flush=True)
+while True:
+    for path in sys.argv[1:]:
+        with contextlib.suppress(OSError):
+            os.stat(path)
+"""
+    readers = [subprocess.Popen([sys.executable, "-c", program, *paths], stdout=subprocess.PIPE) for _ in range(2)]
+    try:
+        for reader in readers:
+            reader.stdout.readline()
+        yield
+    finally:
+        for reader in readers:
+            reader.kill()
+            reader.communicate()
+
+
+def a_racing_stat_does_not_hide_a_local_change(a, b):
+    def changes(top):
+        os.mkdir(top)
+        put(f"{top}/file")
+        fd = os.open(f"{top}/file", os.O_RDONLY)
+        with constant_stats(top, f"{top}/file"):
+            for number in range(100):
+                os.setxattr(top, "user.a", b"a")
+                os.mkdir(f"{top}/child")
+                assert os.stat(top).st_nlink == 3, number
+                os.rmdir(f"{top}/child")
+                assert os.stat(top).st_nlink == 2, number
+                for others in 0, 4:
+                    os.setxattr(fd, "user.a", b"a")
+                    set_acl(fd, 1234, others)
+                    assert os.fstat(fd).st_mode & 0o7 == others, number
+        os.close(fd)
+
+    changes(f"{a}/alone")
+    yield
+    changes(f"{a}/beside")
+
+
+def a_working_directory_keeps_its_path_beside_lookups_of_the_old_one(a, b):
+    def until_exists(path, wanted):
+        def look():
+            # The kernel then applies a failed lookup of the old name after the lookup of the new one.
+            os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+            if not wanted:
+                os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+            deadline = time.monotonic() + LIMIT
+            while os.path.exists(path) != wanted:
+                assert time.monotonic() < deadline, path
+
+        return look
+
+    os.makedirs(f"{a}/lookups/one/job")
+    os.mkdir(f"{a}/lookups/two")
+    yield
+    one, two = "lookups/one/job", "lookups/two/job"
+    with subprocess.Popen(["cat"], cwd=f"{a}/{one}", stdin=subprocess.PIPE) as worker:
+        for old, new in [(one, two), (two, one)] * 3:
+            # The leader grants no lease in the second after a change.
+            time.sleep(1.2)
+            os.stat(f"{a}/{old}")
+            lookups = [until_exists(f"{a}/{new}", True), *[until_exists(f"{a}/{old}", False)] * 4]
+            together(*lookups, lambda old=old, new=new: os.rename(f"{b}/{old}", f"{b}/{new}"))
+            eventually(lambda new=new: os.readlink(f"/proc/{worker.pid}/cwd") == f"{a}/{new}")
 
 
 def a_former_owner_cannot_take_a_file_back(a, b):
@@ -483,8 +556,10 @@ def a_new_worker_appends_no_piece_twice(a, b):
 
 CHECKS = [
     a_revoked_acl_grants_nothing_under_a_new_name,
+    a_racing_stat_does_not_hide_a_local_change,
     a_former_owner_cannot_take_a_file_back,
     a_directory_in_use_follows_a_remote_rename,
+    a_working_directory_keeps_its_path_beside_lookups_of_the_old_one,
     a_working_directory_that_another_host_removes_loses_its_path,
     a_directory_that_another_host_has_moved_can_be_renamed,
     what_another_host_has_removed_stays_usable,

@@ -52,6 +52,11 @@ impl Aliases {
         self.table.lock().names.get(&inode).is_some_and(|last| *last != self.hash(place))
     }
 
+    /// The inode that the kernel got under this name, unless it has got it under another since.
+    pub fn inode_at(&self, place: &Place) -> Option<InodeId> {
+        self.table.lock().inodes.get(&self.hash(place)).copied()
+    }
+
     /// Records a rename on this host.
     pub fn renamed(&self, from: &Place, to: &Place, is_exchange: bool) {
         let from = self.hash(from);

@@ -6,6 +6,7 @@
 
 use super::callers::Delivery;
 use super::invalidate::{TIMEOUT_MARGIN, TIMEOUT_MAX};
+use super::overtaken::{LastChange, Recipient};
 use super::size::KernelSize;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind};
@@ -39,6 +40,7 @@ struct Inode {
     attributes_until: Option<Instant>,
     /// The last reply that counted as a lookup and had a timeout.
     last_lookup: Option<Delivery>,
+    last_change: LastChange,
     /// The kernel's cached mode may have set-id bits.
     set_ids: bool,
     /// It was seen under the name of a WAL index.
@@ -61,6 +63,7 @@ const UNKNOWN: Inode = Inode {
     kind: FileKind::File,
     attributes_until: None,
     last_lookup: None,
+    last_change: LastChange::NONE,
     set_ids: false,
     wal_index: false,
     last: None,
@@ -133,6 +136,18 @@ impl Known {
     /// Records that the kernel has an inode from a previous worker.
     pub(super) fn inherited(&self, inode: InodeId) {
         self.change(inode, |_| ());
+    }
+
+    // ---- local changes ----
+
+    /// Whether a reply with the inode's attributes may have a timeout. If so, records its recipient.
+    pub(super) fn admit_reply(&self, inode: InodeId, to: Recipient) -> bool {
+        self.change(inode, |known| known.last_change.admit(to))
+    }
+
+    /// Records a thread's change of the attributes. Returns whether it may overtake a reply that has a timeout.
+    pub(super) fn record_change(&self, inode: InodeId, thread: u32) -> bool {
+        self.change(inode, |known| known.last_change.record(thread, Instant::now()))
     }
 
     // ---- ACLs ----

@@ -1,8 +1,8 @@
 //! The kernel's caches: decides what the kernel may keep, records it, and invalidates it when a lease ends
 //! (docs/design-mount.md).
 //!
-//! `inodes` and `size` track attributes, `names`, `name_log` and `aliases` names, `places` where directories are,
-//! `directories` listings, `pages` file data, and `readers` the descriptors that read from pages. `growth` raises
+//! `inodes`, `overtaken` and `size` track attributes, `names`, `name_log` and `aliases` names, `places` where directories
+//! are, `directories` listings, `pages` file data, and `readers` the descriptors that read from pages. `growth` raises
 //! sizes. `invalidate` has the threads that may block in the kernel, and `callers` tells how far the kernel is with a
 //! request.
 //!
@@ -21,6 +21,7 @@ mod inodes;
 mod invalidate;
 mod name_log;
 mod names;
+mod overtaken;
 mod pages;
 mod places;
 mod readers;
@@ -30,6 +31,7 @@ pub use aliases::Aliases;
 pub use callers::{is_past_path_walk, is_revalidating};
 pub use inodes::Known;
 pub use invalidate::{Invalidator, Name, TIMEOUT_MAX};
+pub use overtaken::Recipient;
 pub use places::{Place, Places};
 pub use readers::Asked;
 
@@ -84,6 +86,15 @@ pub struct Pass<'a> {
     _stopped: RwLockReadGuard<'a, bool>,
     /// What is left of the volume lease.
     volume_lease_left: Duration,
+}
+
+/// The kind of reply that carries an inode's attributes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Carrier {
+    /// It counts as a lookup.
+    Entry,
+    /// It has only the attributes.
+    Attributes,
 }
 
 /// Guard for an in-flight request, which defers background drops of the file's pages.
@@ -388,6 +399,16 @@ impl Cache {
         }
     }
 
+    /// Records that a thread has changed an inode's attributes, by a request whose reply does not carry them. Call this
+    /// before that reply.
+    pub fn attributes_changed(&self, inode: InodeId, thread: u32) {
+        if self.known.record_change(inode, thread)
+            && let Some(kernel) = self.kernel()
+        {
+            kernel.forget_attributes(inode);
+        }
+    }
+
     // ---- directories ----
 
     /// Runs a request for an inode's attributes, once no stale name is cached in that inode.
@@ -643,12 +664,11 @@ impl Pass<'_> {
     }
 
     /// Records attributes that are about to be sent, and returns their timeout. That is 0 unless `may_cache`.
-    /// `looked_up_by` is the caller of a reply that counts as a lookup.
-    pub fn attributes(&self, attributes: &Attributes, may_cache: bool, looked_up_by: Option<u32>) -> Duration {
+    pub fn attributes(&self, attributes: &Attributes, may_cache: bool, to: Recipient, carrier: Carrier) -> Duration {
         let Cache { callers, known, names, pages, places, readers, .. } = &**self.cache;
         let inode = attributes.inode;
-        if let Some(thread) = looked_up_by {
-            callers.saw(thread);
+        if carrier == Carrier::Entry {
+            callers.saw(to.thread);
             self.cache.detect_inherited(inode);
         }
         // The kernel must ask again before each read of stale pages, before each path walk past stale names or to a
@@ -657,15 +677,15 @@ impl Pass<'_> {
             FileKind::Directory => names.has_stale(inode) || places.needs_walk(inode, attributes.parent),
             _ => pages.told(attributes, Instant::now()),
         };
-        let guards_acls = looked_up_by.is_some() && known.has_outdated_acls(attributes);
+        let guards_acls = carrier == Carrier::Entry && known.has_outdated_acls(attributes);
         let valid =
             if may_cache && !guards_stale && !guards_acls { self.leased_for(attributes) } else { Duration::ZERO };
         readers.extends(attributes.inode, attributes.size);
-        match looked_up_by {
-            Some(thread) => known.looked_up(attributes, valid, Delivery::to(thread)),
-            None => known.told_attributes(attributes, valid),
+        match carrier {
+            Carrier::Entry => known.looked_up(attributes, valid, Delivery::to(to.thread)),
+            Carrier::Attributes => known.told_attributes(attributes, valid),
         }
-        valid
+        if !valid.is_zero() && known.admit_reply(inode, to) { valid } else { Duration::ZERO }
     }
 
     /// Records a name that is about to be sent for `inode`, or as absent, and returns its timeout. `revalidated_by` is

@@ -7,6 +7,7 @@ use super::encode::Answer;
 use super::protocol::Caller;
 use rustix::io::Errno;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// The destination of replies.
 pub trait Sink: Send + Sync {
@@ -18,13 +19,16 @@ pub trait Sink: Send + Sync {
 pub struct Reply {
     unique: u64,
     caller: Caller,
+    asked: Instant,
     sink: Option<Arc<dyn Sink>>,
+    before_sending: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl Reply {
     /// A reply through `sink` to request `unique`, on which thread `pid` waits.
     pub fn new(unique: u64, pid: u32, sink: Arc<dyn Sink>) -> Self {
-        Self { unique, caller: Caller { uid: Caller::UNKNOWN_ID, gid: Caller::UNKNOWN_ID, pid }, sink: Some(sink) }
+        let caller = Caller { uid: Caller::UNKNOWN_ID, gid: Caller::UNKNOWN_ID, pid };
+        Self { unique, caller, asked: Instant::now(), sink: Some(sink), before_sending: None }
     }
 
     /// The same reply, which also knows the user and group of its request.
@@ -33,6 +37,18 @@ impl Reply {
         self.caller.uid = uid;
         self.caller.gid = gid;
         self
+    }
+
+    /// The same reply, which runs `step` just before it is sent. `step` must not block.
+    #[must_use]
+    pub fn preceded_by(mut self, step: impl FnOnce() + Send + 'static) -> Self {
+        self.before_sending = Some(Box::new(step));
+        self
+    }
+
+    /// When the request arrived.
+    pub fn asked(&self) -> Instant {
+        self.asked
     }
 
     /// The waiting thread, with its user and group.
@@ -52,6 +68,9 @@ impl Reply {
 
     /// Sends the reply.
     pub fn finish(mut self, result: Result<Answer, Errno>) {
+        if let Some(step) = self.before_sending.take() {
+            step();
+        }
         if let Some(sink) = self.sink.take() {
             sink.send(self.unique, result);
         }

@@ -132,8 +132,7 @@ impl Directories {
             let place = Place { parent: inode, name: entry.name };
             let name = place.name.as_bytes();
             let attributes = entry.attributes.filter(|file| buffer.is_plus() && self.cache.may_skip_pages(file));
-            let looked_up =
-                attributes.map(|file| self.replies.entry(&pass, reply.pid(), Naming::UnderLock, &place, file));
+            let looked_up = attributes.map(|file| self.replies.entry(&pass, &reply, Naming::UnderLock, &place, file));
             let listed =
                 Listed { name, inode: entry.inode, kind: entry.kind, cookie: entry.cookie, entry: looked_up.as_ref() };
             if !buffer.add(&listed) {

@@ -18,6 +18,7 @@ use super::writes::{WriteRequest, Writes};
 use super::xattrs::Xattrs;
 use crate::device::{Operation, Reply, Request, Service};
 use holdfast_client::HandleId;
+use holdfast_types::InodeId;
 use rustix::io::Errno;
 use std::sync::Arc;
 
@@ -63,13 +64,33 @@ impl Server {
             write_back: write_back.clone(),
         }
     }
+
+    /// Tells the cache which inodes a request changes while the kernel would still accept their older attributes.
+    fn prepare(&self, reply: Reply, inode: InodeId, operation: &Operation<'_>) -> Reply {
+        match operation {
+            Operation::Create { .. }
+            | Operation::Symlink { .. }
+            | Operation::MakeNode { .. }
+            | Operation::MakeDirectory { .. }
+            | Operation::Link { .. }
+            | Operation::Unlink { .. }
+            | Operation::RemoveDirectory { .. }
+            | Operation::SetXattr { .. }
+            | Operation::RemoveXattr { .. }
+            | Operation::Allocate { .. } => self.replies.changing(reply, [inode]),
+            Operation::Rename { to_parent, .. } => {
+                self.replies.changing(reply, [inode, self.view.inode_of(*to_parent)])
+            }
+            _ => reply,
+        }
+    }
 }
 
 impl Service for Server {
     fn serve(&self, request: Request<'_>, reply: Reply) {
         let inode = self.view.inode_of(request.inode);
         let caller = request.caller;
-        let reply = reply.to(caller);
+        let reply = self.prepare(reply.to(caller), inode, &request.operation);
         match request.operation {
             Operation::Forget { count } => {
                 self.replies.forgotten(request.inode, count);

@@ -244,7 +244,7 @@ impl Names {
     }
 
     /// Records that the kernel moves its own entries, and replies.
-    fn renamed(&self, reply: Reply, from: &Place, to: &Place, is_exchange: bool) {
+    fn renamed(self: &Arc<Self>, reply: Reply, from: &Place, to: &Place, is_exchange: bool) {
         self.cache.aliases().renamed(from, to, is_exchange);
         // No recall follows if the new name has no lease.
         if self.cache.places().renamed(from, to, is_exchange) && self.volume.cache_ttl().is_zero() {
@@ -255,21 +255,34 @@ impl Names {
         if is_exchange {
             pass.renamed(to, from);
         }
-        let wal_index = if is_wal_index(&to.name) {
-            to
-        } else if is_exchange && is_wal_index(&from.name) {
-            from
-        } else {
-            return reply.done();
-        };
         drop(pass);
-        // The kernel will open the file by its new name without a lookup.
-        let cache = self.cache.clone();
-        self.calls.ask_all(reply, wal_index.lookup(), move |reply, found| {
-            if let Ok(Answered::Attributes(attributes)) = found {
-                cache.known().set_wal_index(attributes.inode);
+        let new_names = if is_exchange { vec![to.clone(), from.clone()] } else { vec![to.clone()] };
+        self.record_renamed_inodes(reply, new_names);
+    }
+
+    /// Records the inodes that a rename has put under these names, and replies. The request does not name them.
+    fn record_renamed_inodes(self: &Arc<Self>, reply: Reply, mut new_names: Vec<Place>) {
+        let Some(place) = new_names.pop() else { return reply.done() };
+        let lookup = place.lookup();
+        // An alias is only a hint, which is too little for the guard of a WAL index.
+        let known = self.cache.aliases().inode_at(&place).filter(|_| !is_wal_index(&place.name));
+        let this = self.clone();
+        let record = move |reply: Reply, inode: Option<InodeId>| {
+            if let Some(inode) = inode.filter(|inode| this.cache.known().kind(*inode).is_some()) {
+                this.cache.attributes_changed(inode, reply.pid());
+                // The kernel will open the file by its new name without a lookup.
+                if is_wal_index(&place.name) {
+                    this.cache.known().set_wal_index(inode);
+                }
             }
-            reply.done();
+            this.record_renamed_inodes(reply, new_names);
+        };
+        if known.is_some() {
+            return record(reply, known);
+        }
+        self.calls.ask_all(reply, lookup, move |reply, found| match found {
+            Ok(Answered::Attributes(attributes)) => record(reply, Some(attributes.inode)),
+            _ => record(reply, None),
         });
     }
 

@@ -117,8 +117,8 @@ impl Opens {
     fn answer_created(&self, reply: Reply, place: Option<&Place>, file: Attributes, opened: &Opened) {
         let pass = self.replies.pass();
         let entry = match place {
-            Some(place) => self.replies.entry(&pass, reply.pid(), Naming::UnderLock, place, file),
-            None => self.replies.unnamed_entry(&pass, reply.pid(), file),
+            Some(place) => self.replies.entry(&pass, &reply, Naming::UnderLock, place, file),
+            None => self.replies.unnamed_entry(&pass, &reply, file),
         };
         let (number, hints) = self.record(&pass, &reply, &entry.attributes, opened);
         reply.finish(Ok(Answer::Created(entry, number, hints)));

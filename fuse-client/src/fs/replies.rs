@@ -5,7 +5,7 @@
 use super::access_time::AccessTimes;
 use super::common::Common;
 use super::wal_index::is_wal_index;
-use crate::cache::{Asked, Cache, Pass, Place};
+use crate::cache::{Asked, Cache, Carrier, Pass, Place, Recipient};
 use crate::device::{Answer, Entry, Reply};
 use crate::handles::Handles;
 use crate::volume::Volume;
@@ -48,11 +48,18 @@ impl Replies {
         self.cache.pass(&*self.volume)
     }
 
-    /// Builds and records a reply that names an inode, for `thread`. The caller sends it.
-    pub fn entry(&self, pass: &Pass<'_>, thread: u32, naming: Naming, place: &Place, attributes: Attributes) -> Entry {
+    /// Builds and records a reply that names an inode. The caller sends it.
+    pub fn entry(
+        &self,
+        pass: &Pass<'_>,
+        reply: &Reply,
+        naming: Naming,
+        place: &Place,
+        attributes: Attributes,
+    ) -> Entry {
         let inode = attributes.inode;
         let revalidated_by = match naming {
-            Naming::Lookup => self.cache.known().is_known(inode).then_some(thread),
+            Naming::Lookup => self.cache.known().is_known(inode).then_some(reply.pid()),
             Naming::UnderLock => {
                 // A lookup has recorded the name already (see `races`).
                 self.cache.aliases().put(inode, place);
@@ -66,7 +73,7 @@ impl Replies {
             self.note_no_directory(place);
         }
         let may_cache = !self.access_times.awaits_cached_read(&attributes);
-        let attributes_valid = pass.attributes(&attributes, may_cache, Some(thread));
+        let attributes_valid = pass.attributes(&attributes, may_cache, recipient(reply), Carrier::Entry);
         if attributes.kind == FileKind::File && is_wal_index(&place.name) {
             self.cache.known().set_wal_index(inode);
         }
@@ -78,14 +85,14 @@ impl Replies {
     }
 
     /// Like [`Self::entry`], for a new file without a name.
-    pub fn unnamed_entry(&self, pass: &Pass<'_>, thread: u32, attributes: Attributes) -> Entry {
-        let attributes_valid = pass.attributes(&attributes, true, Some(thread));
+    pub fn unnamed_entry(&self, pass: &Pass<'_>, reply: &Reply, attributes: Attributes) -> Entry {
+        let attributes_valid = pass.attributes(&attributes, true, recipient(reply), Carrier::Entry);
         Entry { attributes: self.by_kernel_clock(attributes), name_valid: Duration::ZERO, attributes_valid }
     }
 
     pub fn answer_entry(&self, reply: Reply, naming: Naming, place: &Place, attributes: Attributes) {
         let pass = self.pass();
-        let entry = self.entry(&pass, reply.pid(), naming, place, attributes);
+        let entry = self.entry(&pass, &reply, naming, place, attributes);
         reply.finish(Ok(Answer::Entry(entry)));
     }
 
@@ -107,14 +114,14 @@ impl Replies {
 
     pub fn answer_attributes(&self, reply: Reply, attributes: Attributes) {
         let pass = self.pass();
-        let valid = self.record_attributes(&pass, &attributes);
+        let valid = self.record_attributes(&pass, &reply, &attributes);
         reply.finish(Ok(Answer::Attributes(attributes, valid)));
     }
 
     /// Answers `statx(2)`.
     pub fn answer_all_attributes(&self, reply: Reply, attributes: Attributes) {
         let pass = self.pass();
-        let valid = self.record_attributes(&pass, &attributes);
+        let valid = self.record_attributes(&pass, &reply, &attributes);
         reply.finish(Ok(Answer::AllAttributes(attributes, valid)));
     }
 
@@ -126,8 +133,21 @@ impl Replies {
     }
 
     /// Records attributes that are about to be sent. Returns their cache timeout.
-    fn record_attributes(&self, pass: &Pass<'_>, attributes: &Attributes) -> Duration {
-        pass.attributes(attributes, !self.access_times.awaits_cached_read(attributes), None)
+    fn record_attributes(&self, pass: &Pass<'_>, reply: &Reply, attributes: &Attributes) -> Duration {
+        let may_cache = !self.access_times.awaits_cached_read(attributes);
+        pass.attributes(attributes, may_cache, recipient(reply), Carrier::Attributes)
+    }
+
+    /// Prepares the reply to a request that changes the attributes of these inodes, and does not return them. A request
+    /// that fails may have changed them too.
+    pub fn changing<const N: usize>(&self, reply: Reply, inodes: [InodeId; N]) -> Reply {
+        let cache = self.cache.clone();
+        let thread = reply.pid();
+        reply.preceded_by(move || {
+            for inode in inodes {
+                cache.attributes_changed(inode, thread);
+            }
+        })
     }
 
     /// Calls `tell` to send attributes, once the kernel has no older pages for `read(2)`.
@@ -149,4 +169,8 @@ impl Replies {
         }
         attributes
     }
+}
+
+fn recipient(reply: &Reply) -> Recipient {
+    Recipient { thread: reply.pid(), asked: reply.asked() }
 }
