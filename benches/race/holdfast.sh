@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Holdfast as it is deployed: three server hosts and two client hosts, each a network namespace on a bridge. Every
+# Holdfast as it is deployed: three server hosts and eight client hosts, each a network namespace on a bridge. Every
 # message crosses QUIC or TLS.
-#   start | delay MS | mount | neighbour | snapshots       race.sh runs it, and sets LAB, HOLDFAST and MOUNT_HOST
+#   start | delay MS | mount [host-N] | neighbour | snapshots       race.sh runs it, and sets LAB, HOLDFAST and MOUNT_HOST
 set -euo pipefail
 # shellcheck source=benches/race/wait.sh
 . "$(dirname "$0")/wait.sh"
@@ -26,12 +26,12 @@ apart() {
 case $1 in
 start)
     ip link add br0 up type bridge
-    for n in 1 2 3 4 5; do
+    for n in {1..11}; do
         ip netns add "host-$n"
         ip link add "port$n" up master br0 type veth peer name eth0 netns "host-$n"
-        on $n ip address add "10.77.0.$n/24" dev eth0
-        on $n ip link set eth0 up
-        on $n ip link set lo up
+        on "$n" ip address add "10.77.0.$n/24" dev eth0
+        on "$n" ip link set eth0 up
+        on "$n" ip link set lo up
     done
     on 1 "$HOLDFAST" init "$LAB/cluster" --address 10.77.0.1 --address 10.77.0.2 --address 10.77.0.3
     for n in 1 2 3; do
@@ -40,8 +40,15 @@ start)
     done
     wait_for on 4 "$HOLDFAST" admin status
     ;;
-delay) for n in 1 2 3 4 5; do on $n "$(dirname "$0")/delay.py" eth0 "$2"; done ;;
-mount) on "$MOUNT_HOST" "$HOLDFAST" mount main "$LAB/mnt" --background ;;
+delay) for n in {1..11}; do on "$n" "$(dirname "$0")/delay.py" eth0 "$2"; done ;;
+mount)
+    if [ $# = 1 ]; then
+        on "$MOUNT_HOST" "$HOLDFAST" mount main "$LAB/mnt" --background
+    else
+        # The directory's name numbers the client hosts, which follow the three server hosts.
+        on $((${2##*-} + 3)) "$HOLDFAST" mount main "$2" --background
+    fi
+    ;;
 snapshots)
     mkdir "$LAB/mnt/history"
     for n in $(seq 100); do

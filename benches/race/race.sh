@@ -6,11 +6,11 @@
 #   --delay-ms MS       delay each packet between hosts, so that a round trip takes twice that long
 #   --idle-seconds S    leave each system idle for S seconds and measure the next S, before and after its benchmark
 #
-# Systems: disk, one-mount, two-hosts, snapshots, storage-host, tenfold, gluster, moosefs, ceph. `storage-host` has its
-# mount on a server host. `tenfold` is one-mount at ten times the sizes, with one repeat. `snapshots` is one-mount on a
-# volume that has 100 snapshots, each with changes of its own. In two-hosts, a second host lists the root and writes in
-# its own directory. The contended rows use that host's mount. A peer gets its second mount just before those rows, and
-# one-mount has none.
+# Systems: disk, one-mount, two-hosts, snapshots, storage-host, tenfold, gluster, moosefs, ceph, seaweedfs.
+# `storage-host` has its mount on a server host. `tenfold` is one-mount at ten times the sizes, with one repeat.
+# `snapshots` is one-mount on a volume that has 100 snapshots, each with changes of its own. In two-hosts, a second host
+# lists the root and writes in its own directory. The contended rows use that host's mount. A peer gets its second mount
+# just before those rows, and one-mount has none. Six more hosts mount for `eight_create` alone.
 #
 # Each system runs in its own mount, network and PID namespaces. It reaches no other host, and ends with its benchmark.
 # Its script takes `start` or `mount`, works in the directory $LAB, and mounts on $LAB/mnt unless given a directory.
@@ -22,8 +22,10 @@ declare -A packages=(
     [gluster]="glusterfs-server glusterfs-client"
     [moosefs]="moosefs-master moosefs-chunkserver moosefs-client"
     [ceph]="ceph-mon ceph-mgr ceph-mds ceph-osd ceph-fuse"
+    # Debian does not have its program, `weed`.
+    [seaweedfs]="curl"
 )
-programs='holdfast|gluster|mfs|ceph'
+programs='holdfast|gluster|mfs|ceph|weed'
 
 # idle MOMENT: with --idle-seconds, prints the CPU use and memory of the system's processes once they have settled.
 idle() {
@@ -44,7 +46,7 @@ measure() {
     cp "$HOLDFAST" "$LAB/holdfast"
     export HOLDFAST=$LAB/holdfast MOUNT_HOST=4
     case $system in
-    disk) exec "${bench[@]}" --label "$*" --second "$LAB/mnt" ;;
+    disk) exec "${bench[@]}" --label "$*" --second "$LAB/mnt" --further "$LAB/mnt" ;;
     one-mount | snapshots) script=$here/holdfast.sh ;;
     storage-host) script=$here/holdfast.sh MOUNT_HOST=1 ;;
     tenfold)
@@ -53,9 +55,12 @@ measure() {
         ;;
     two-hosts)
         script=$here/holdfast.sh
-        bench+=(--second "$LAB/second")
+        bench+=(--second "$LAB/second" --further "$LAB/host-%d" --mount-further "${script@Q} mount")
         ;;
-    *) bench+=(--second "$LAB/second" --mount-second "${script@Q} mount ${LAB@Q}/second && mountpoint ${LAB@Q}/second") ;;
+    *)
+        bench+=(--second "$LAB/second" --mount-second "${script@Q} mount ${LAB@Q}/second && mountpoint ${LAB@Q}/second")
+        bench+=(--further "$LAB/host-%d" --mount-further "${script@Q} mount")
+        ;;
     esac
     [ -v "packages[$system]" ] || label="$("$HOLDFAST" --version | head -n 1); $label"
     mount -t tmpfs tmpfs /run
@@ -135,13 +140,15 @@ for system in "${systems[@]}"; do
     one-mount-before | two-hosts-before | snapshots-before | storage-host-before | tenfold-before)
         [ -n "$BEFORE" ] || refuse "$system needs --before BINARY"
         ;;
-    gluster | moosefs | ceph)
+    gluster | moosefs | ceph | seaweedfs)
+        [ "$system" != seaweedfs ] || command -v weed >/dev/null ||
+            refuse "seaweedfs needs the program weed in PATH. conda-forge's package seaweedfs has it"
         for package in ${packages[$system]}; do
             [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2>/dev/null)" = installed ] || missing+=("$package")
         done
         ;;
     *)
-        echo "unknown system \"$system\"; choose from disk, one-mount, two-hosts, snapshots, storage-host, tenfold, gluster, moosefs, ceph" >&2
+        echo "unknown system \"$system\"; choose from disk, one-mount, two-hosts, snapshots, storage-host, tenfold, gluster, moosefs, ceph, seaweedfs" >&2
         exit 2
         ;;
     esac

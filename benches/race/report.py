@@ -10,11 +10,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-PEERS = {"gluster": "GlusterFS", "moosefs": "MooseFS", "ceph": "CephFS"}
+PEERS = {"gluster": "GlusterFS", "moosefs": "MooseFS", "ceph": "CephFS", "seaweedfs": "SeaweedFS"}
 TITLES = {**PEERS, "disk": "local disk"}
 # Each system with the one that it differs from in a single respect. So does every system from its `-before`.
 VARIANTS = (("storage-host", "one-mount"), ("snapshots", "one-mount"), ("one-mount", "disk"), ("two-hosts", "disk"))
 MISSING = "–"
+FAIRNESS = ("_least_share", "_worst_p99")
 
 # A table's column: its heading, and its cell for each row that has one.
 Column = tuple[str, dict[str, str]]
@@ -26,6 +27,8 @@ class Figure:
     unit: str
     lower_is_better: bool
     is_short_of_repeats: bool
+    # A later repeat of its workload failed.
+    has_failed: bool
 
     def times_better_than(self, other: "Figure") -> float:
         mine, theirs = max(self.value, 1e-9), max(other.value, 1e-9)
@@ -38,6 +41,7 @@ class System:
     label: str
     machine: str
     speed: dict[str, Figure]
+    fairness: dict[str, Figure]
     cpu: dict[str, Figure]
     footprint: dict[str, float]
     errors: dict[str, str]
@@ -59,8 +63,11 @@ def main() -> None:
         print(f"* {system.title}: `{system.label or 'no options'}`")
         for workload, message in system.errors.items():
             print(f"  * `{workload}` failed: {' '.join(message.split())}")
-    print("\nA figure with † has fewer repeats than were asked for. Ratios above 1 are better.")
+    print("\nA figure with † has fewer repeats than were asked for. One with ✗ failed in some repeat, and has no ratio.")
+    print("Ratios above 1 are better.")
     speed(systems)
+    labels = workloads(system.fairness for system in systems.values())
+    table("Fairness between hosts", labels, [values(system.title, system.fairness) for system in systems.values()])
     cpu(systems)
     columns = [(system.title, {row: show(v) for row, v in system.footprint.items()}) for system in systems.values()]
     table("Footprint", [("measure", {row: row for _, cells in columns for row in cells})], columns)
@@ -72,13 +79,20 @@ def load(path: Path) -> System:
 
     def figures(section: str) -> dict[str, Figure]:
         return {
-            name: Figure(row["value"], row["unit"], row["better"] == "lower", len(row["samples"]) < repeats)
+            name: Figure(
+                value=row["value"],
+                unit=row["unit"],
+                lower_is_better=row["better"] == "lower",
+                is_short_of_repeats=len(row["samples"]) < repeats,
+                has_failed=row.get("workload", name) in document["errors"],
+            )
             for name, row in document[section].items()
-            if not name.endswith(("_p50", "_p99"))
         }
 
+    results = figures("results")
     footprint: dict[str, float] = {}
-    if resident := document["resident_mib"]:
+    # The row of eight hosts has the memory of eight mounts.
+    if resident := {row: mib for row, mib in document["resident_mib"].items() if row != "eight_create"}:
         footprint["highest at the end of a row: all processes, MiB RSS"] = max(resident.values())
     if (lines := path.with_suffix(".footprint")).exists():
         for line in lines.read_text().splitlines():
@@ -88,7 +102,8 @@ def load(path: Path) -> System:
         title=TITLES.get(path.stem, path.stem),
         label=document["label"],
         machine="{cpu}, {cpus} cores, {ram_gib} GiB, Linux {kernel}.".format_map(document["facts"]),
-        speed=figures("results"),
+        speed={row: figure for row, figure in results.items() if not row.endswith(("_p50", "_p99", *FAIRNESS))},
+        fairness={row: figure for row, figure in results.items() if row.endswith(FAIRNESS)},
         cpu=figures("cpu"),
         footprint=footprint,
         errors=document["errors"],
@@ -99,11 +114,10 @@ def speed(systems: dict[str, System]) -> None:
     labels = workloads(system.speed for system in systems.values())
     table("Speed", labels, [values(system.title, system.speed) for system in systems.values()])
 
-    # A peer that failed a row has no figure for it, and so cannot be its best.
     best: dict[str, Figure] = {}
     winners: dict[str, str] = {}
     for peer in (system for name, system in systems.items() if name in PEERS):
-        for row, figure in peer.speed.items():
+        for row, figure in correct(peer.speed).items():
             if row not in best or figure.times_better_than(best[row]) > 1:
                 best[row], winners[row] = figure, peer.title
     # The times of tenfold are for ten times the work.
@@ -134,10 +148,21 @@ def workloads(sections: Iterable[dict[str, Figure]]) -> list[Column]:
 
 
 def values(title: str, figures: dict[str, Figure]) -> Column:
-    return title, {row: show(figure.value) + "†" * figure.is_short_of_repeats for row, figure in figures.items()}
+    return title, {row: show(figure.value) + mark(figure) for row, figure in figures.items()}
+
+
+def mark(figure: Figure) -> str:
+    if figure.has_failed:
+        return "✗"
+    return "†" if figure.is_short_of_repeats else ""
+
+
+def correct(figures: dict[str, Figure]) -> dict[str, Figure]:
+    return {row: figure for row, figure in figures.items() if not figure.has_failed}
 
 
 def ratios(title: str, mine: dict[str, Figure], theirs: dict[str, Figure]) -> Column:
+    mine, theirs = correct(mine), correct(theirs)
     return title, {row: show(figure.times_better_than(theirs[row])) for row, figure in mine.items() if row in theirs}
 
 

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use crate::needs;
 
 /// The systems that `--peers` measures unless `--systems` is given.
-const SYSTEMS: &str = "one-mount,two-hosts,gluster,moosefs,ceph,disk";
+const SYSTEMS: &str = "one-mount,two-hosts,gluster,moosefs,ceph,seaweedfs,disk";
 
 /// Runs `benches/race/race.sh`. `--label` names the folder of the results. The script gets all options but that and
 /// `--systems`.
@@ -32,6 +32,12 @@ pub fn race(target: &Path, arguments: &[String]) -> Result<bool> {
     }
     needs::packages()?;
     let mut race = Command::new("benches/race/race.sh");
+    if systems.split(',').any(|system| system == "seaweedfs") {
+        let weed = needs::seaweedfs(target)?;
+        let others = std::env::var_os("PATH").unwrap_or_default();
+        let folders = std::env::split_paths(&others).chain(weed.parent().map(Path::to_path_buf));
+        race.env("PATH", std::env::join_paths(folders)?);
+    }
     race.args(["release/holdfast", "bench", &format!("bench-results/{label}")].map(|path| target.join(path)));
     Ok(crate::build_release()? && race.arg(systems).args(options).status().context("cannot start race.sh")?.success())
 }
@@ -134,6 +140,7 @@ mod tests {
             ("one-mount-before", result(1, 200, 16)),
             ("gluster", result(1, 400, 5)),
             ("ceph", result(3, 100, 2)),
+            ("seaweedfs", result(3, 900, 9).replace(r#""errors": {}"#, r#""errors": {"rate": "torn records"}"#)),
             ("disk", result(1, 1200, 1)),
         ] {
             let path = folder.join(format!("{system}.json"));
@@ -146,7 +153,7 @@ mod tests {
         assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
         let page = String::from_utf8(said.stdout)?;
         for row in [
-            "| `rate` | ops/s | 600 | 200 | 400 | 100† | 1,200 |",
+            "| `rate` | ops/s | 600 | 200 | 400 | 100† | 900✗ | 1,200 |",
             "| `rate` | GlusterFS | 1.50 | 0.50 |",
             "| `time` | CephFS | 0.25 | 0.12 |",
             "| workload | one-mount against one-mount-before | one-mount against local disk |",

@@ -199,6 +199,14 @@ pub fn conda_program(target: &Path, package: &str, program: &str) -> Result<Path
     Ok(program)
 }
 
+/// The program of SeaweedFS, which is an S3 server for the tests and a peer in the race.
+///
+/// # Errors
+/// As [`conda_program`].
+pub fn seaweedfs(target: &Path) -> Result<PathBuf> {
+    conda_program(target, "seaweedfs=4.18", "weed")
+}
+
 /// Debian 12's Linux 6.1, unpacked but not installed, and qemu to run it. Returns the kernel's folder.
 ///
 /// # Errors

@@ -135,7 +135,7 @@ impl Run<'_> {
             provide("HOLDFAST_TEST_RCLONE", needs::conda_program(target, "rclone=1.73", "rclone"));
         }
         if extent == Extent::Long && is_chosen("cluster") {
-            provide("HOLDFAST_TEST_SEAWEEDFS", needs::conda_program(target, "seaweedfs=4.18", "weed"));
+            provide("HOLDFAST_TEST_SEAWEEDFS", needs::seaweedfs(target));
         }
         if extent == Extent::Long && is_chosen("posix") {
             provide("HOLDFAST_TEST_KERNEL", needs::old_kernel(target));
