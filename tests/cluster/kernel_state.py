@@ -125,6 +125,27 @@ def a_revoked_acl_grants_nothing_under_a_new_name(a, b):
     assert [may_open(f"{name}2") for name in names] == [False, False]
 
 
+def getxattr_returns_the_newest_acl(a, b):
+    def change_and_read(reader):
+        set_acl(f"{b}/newest", reader)
+        assert struct.pack("<HHi", 2, 5, reader) in os.getxattr(fd, "system.posix_acl_access"), reader
+
+    put(f"{a}/newest")
+    set_acl(f"{a}/newest", 1000)
+    fd = os.open(f"{a}/newest", os.O_RDONLY)
+    os.getxattr(fd, "system.posix_acl_access")
+    yield
+    # The leader grants no lease in the second after a change.
+    for reader in 1001, 1002, 1003:
+        change_and_read(reader)
+    time.sleep(1.2)
+    os.fstat(fd)
+    os.getxattr(fd, "system.posix_acl_access")
+    time.sleep(ATTRIBUTES_LAPSE)
+    change_and_read(1004)
+    os.close(fd)
+
+
 @contextlib.contextmanager
 def constant_stats(*paths):
     """Other processes call `stat` on these paths until the block ends."""
@@ -556,6 +577,7 @@ def a_new_worker_appends_no_piece_twice(a, b):
 
 CHECKS = [
     a_revoked_acl_grants_nothing_under_a_new_name,
+    getxattr_returns_the_newest_acl,
     a_racing_stat_does_not_hide_a_local_change,
     a_former_owner_cannot_take_a_file_back,
     a_directory_in_use_follows_a_remote_rename,

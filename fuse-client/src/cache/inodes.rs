@@ -153,7 +153,7 @@ impl Known {
     // ---- ACLs ----
 
     /// Records that the kernel reads an ACL, which it then caches.
-    pub fn reads_acl(&self, inode: InodeId) {
+    pub(super) fn reads_acl(&self, inode: InodeId) {
         if let Some(known) = self.inodes.lock().get_mut(&inode).filter(|known| known.acls == Acls::NotCached) {
             known.acls = Acls::Current;
         }
@@ -312,6 +312,11 @@ impl Known {
     pub(super) fn has_attributes(&self, inode: InodeId) -> bool {
         let until = self.inodes.lock().get(&inode).and_then(|known| known.attributes_until);
         until.is_some_and(|until| until > Instant::now())
+    }
+
+    /// When the timeout of the attributes that were sent last ends, unless they were invalidated since.
+    pub(super) fn leased_until(&self, inode: InodeId) -> Option<Instant> {
+        self.inodes.lock().get(&inode)?.attributes_until?.checked_sub(TIMEOUT_MARGIN)
     }
 
     /// Marks an inode's attributes as invalidated. Returns whether the kernel may have cached them. That includes an

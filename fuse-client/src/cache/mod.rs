@@ -1,10 +1,10 @@
 //! The kernel's caches: decides what the kernel may keep, records it, and invalidates it when a lease ends
 //! (docs/design-mount.md).
 //!
-//! `inodes`, `overtaken` and `size` track attributes, `names`, `name_log` and `aliases` names, `places` where directories
-//! are, `directories` listings, `pages` file data, and `readers` the descriptors that read from pages. `growth` raises
-//! sizes. `invalidate` has the threads that may block in the kernel, and `callers` tells how far the kernel is with a
-//! request.
+//! `inodes`, `overtaken`, `acls` and `size` track attributes, `names`, `name_log` and `aliases` names, `places` where
+//! directories are, `directories` listings, `pages` file data, and `readers` the descriptors that read from pages.
+//! `growth` raises sizes. `invalidate` has the threads that may block in the kernel, and `callers` tells how far the
+//! kernel is with a request.
 //!
 //! Invariants:
 //! * A reply with a timeout is recorded and sent under a [`Pass`]. An invalidation first waits for all passes, so it
@@ -13,6 +13,7 @@
 //!
 //! Known limit: mapped pages show another host's writes within a second, not immediately.
 
+mod acls;
 mod aliases;
 mod callers;
 mod directories;
@@ -38,6 +39,7 @@ pub use readers::Asked;
 use crate::device::{KernelCache, OpenHints};
 use crate::journal::Store;
 use crate::volume::Volume;
+use acls::{AclTimeouts, Invalidate};
 use callers::{Callers, Delivery, POLL};
 use directories::Directories;
 use growth::{Cause, Growth, Raiser};
@@ -64,6 +66,7 @@ pub struct Cache {
     stopped: RwLock<bool>,
     callers: Callers,
     known: Known,
+    acls: AclTimeouts,
     names: Names,
     directories: Directories,
     places: Places,
@@ -95,6 +98,15 @@ pub enum Carrier {
     Entry,
     /// It has only the attributes.
     Attributes,
+}
+
+/// Guard for an in-flight request for attributes, whose reply the kernel should not ignore.
+pub struct AttributeRequest(Arc<Cache>, InodeId);
+
+impl Drop for AttributeRequest {
+    fn drop(&mut self) {
+        self.0.acls.attribute_request_ends(self.1);
+    }
 }
 
 /// Guard for an in-flight request, which defers background drops of the file's pages.
@@ -366,8 +378,8 @@ impl Cache {
         }
     }
 
-    /// Drops stale pages and raises sizes that are due, and continues requests whose stale names have timed out. Call
-    /// this a few times a second.
+    /// Drops stale pages and ACLs and raises sizes that are due, and continues requests whose stale names have timed
+    /// out. Call this a few times a second.
     pub fn sweep(self: &Arc<Self>, volume: &dyn Volume) {
         let now = Instant::now();
         for inode in self.pages.due(now) {
@@ -376,15 +388,27 @@ impl Cache {
         for request in self.names.sweep(now) {
             request();
         }
+        let acls = self.acls.take_due(now);
+        if let Some(threads) = self.threads().filter(|_| !acls.is_empty()) {
+            threads.start(move |kernel| {
+                for inode in acls {
+                    kernel.forget_attributes(inode);
+                }
+            });
+        }
         let sizes = self.growth.take_due(now);
         if !sizes.is_empty() && !volume.is_over() {
             self.with_raiser(move |raiser| raiser.catch_up(&sizes), || ());
         }
     }
 
-    /// Whether stale pages, names or sizes wait for [`Self::sweep`], or places for their check.
+    /// Whether stale pages, names, ACLs or sizes wait for [`Self::sweep`], or places for their check.
     pub fn needs_sweep(&self) -> bool {
-        self.pages.has_stale() || self.names.needs_sweep() || self.growth.has_postponed() || self.places.is_in_doubt()
+        self.pages.has_stale()
+            || self.acls.needs_sweep()
+            || self.names.needs_sweep()
+            || self.growth.has_postponed()
+            || self.places.is_in_doubt()
     }
 
     fn drop_pages(self: &Arc<Self>, volume: &dyn Volume, inode: InodeId) {
@@ -406,6 +430,22 @@ impl Cache {
             && let Some(kernel) = self.kernel()
         {
             kernel.forget_attributes(inode);
+        }
+    }
+
+    /// Registers a GETATTR. Keep the guard until the reply.
+    pub fn asks_attributes(self: &Arc<Self>, inode: InodeId) -> AttributeRequest {
+        self.acls.attribute_request_begins(inode);
+        AttributeRequest(self.clone(), inode)
+    }
+
+    /// Records a request for an ACL, which the kernel then caches. Call this before the reply.
+    pub fn reads_acl(&self, volume: &dyn Volume, inode: InodeId) {
+        self.known.reads_acl(inode);
+        let Some(kernel) = self.kernel().filter(|_| !volume.is_exclusive()) else { return };
+        match self.acls.read(inode, self.known.leased_until(inode), Instant::now()) {
+            Invalidate::BeforeTheReply => _ = kernel.forget_attributes(inode),
+            Invalidate::InASweep => self.gone_stale.notify_one(),
         }
     }
 

@@ -56,6 +56,8 @@ impl AttributeReads {
     /// `handle` is set when the kernel revalidates an open file before a cached read (see `access_time`). A path walk
     /// waits here until the directory's stale names are gone.
     pub fn get(self: &Arc<Self>, reply: Reply, inode: InodeId, handle: Option<u64>) {
+        let request = self.cache.asks_attributes(inode);
+        let reply = reply.preceded_by(move || drop(request));
         let this = self.clone();
         self.cache.after_names(inode, reply.pid(), move || this.fetch(reply, inode, handle, true));
     }

@@ -9,6 +9,7 @@ use crate::cache::Cache;
 use crate::credentials::{Capability, Credentials};
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
+use crate::volume::Volume;
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_client::{Call, ClientError, Reply as Answered, Span};
 use holdfast_types::InodeId;
@@ -25,6 +26,7 @@ const NAMESPACES: [&[u8]; 6] = [b"user.", b"security.", b"system.", TRUSTED, b"g
 
 /// Serves SETXATTR, GETXATTR, LISTXATTR and REMOVEXATTR.
 pub(super) struct Xattrs {
+    volume: Arc<dyn Volume>,
     cache: Arc<Cache>,
     calls: Arc<Calls>,
     replaced: Arc<ReplacedNames>,
@@ -34,6 +36,7 @@ pub(super) struct Xattrs {
 impl Xattrs {
     pub fn new(common: &Common) -> Arc<Self> {
         Arc::new(Self {
+            volume: common.volume.clone(),
             cache: common.cache.clone(),
             calls: common.calls.clone(),
             replaced: ReplacedNames::new(common),
@@ -86,7 +89,7 @@ impl Xattrs {
         let refusal = namespace_refusal(name);
         let is_acl = acl_of(name).is_some();
         if is_acl {
-            self.cache.known().reads_acl(inode);
+            self.cache.reads_acl(&*self.volume, inode);
         }
         let replaced = self.replaced.clone();
         self.calls.ask_all(reply, call, move |reply, result| match result {
