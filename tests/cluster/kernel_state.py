@@ -192,17 +192,28 @@ def a_racing_stat_does_not_hide_a_local_change(a, b):
 
 
 def a_working_directory_keeps_its_path_beside_lookups_of_the_old_one(a, b):
-    def until_exists(path, wanted):
-        def look():
-            # The kernel then applies a failed lookup of the old name after the lookup of the new one.
-            os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
-            if not wanted:
-                os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-            deadline = time.monotonic() + LIMIT
-            while os.path.exists(path) != wanted:
-                assert time.monotonic() < deadline, path
+    def start_looking(path, test):
+        loop = f'echo; while [ {test} "$0" ]; do :; done'
+        looker = subprocess.Popen(["sh", "-c", loop, path], stdout=subprocess.PIPE)
+        looker.stdout.readline()
+        os.sched_setaffinity(looker.pid, {min(os.sched_getaffinity(0))})
+        return looker
 
-        return look
+    def move(old, new):
+        late = [start_looking(f"{a}/{old}", "-e") for _ in range(4)]
+        early = start_looking(f"{a}/{new}", "! -e")
+        try:
+            # The kernel then applies a failed lookup of the old name after the lookup of the new one.
+            for looker in late:
+                os.sched_setscheduler(looker.pid, os.SCHED_IDLE, os.sched_param(0))
+            os.rename(f"{b}/{old}", f"{b}/{new}")
+            early.wait(LIMIT)
+        finally:
+            for looker in late:
+                os.sched_setscheduler(looker.pid, os.SCHED_OTHER, os.sched_param(0))
+            for looker in *late, early:
+                looker.kill()
+                looker.communicate()
 
     os.makedirs(f"{a}/lookups/one/job")
     os.mkdir(f"{a}/lookups/two")
@@ -212,9 +223,7 @@ def a_working_directory_keeps_its_path_beside_lookups_of_the_old_one(a, b):
         for old, new in [(one, two), (two, one)] * 3:
             # The leader grants no lease in the second after a change.
             time.sleep(1.2)
-            os.stat(f"{a}/{old}")
-            lookups = [until_exists(f"{a}/{new}", True), *[until_exists(f"{a}/{old}", False)] * 4]
-            together(*lookups, lambda old=old, new=new: os.rename(f"{b}/{old}", f"{b}/{new}"))
+            move(old, new)
             eventually(lambda new=new: os.readlink(f"/proc/{worker.pid}/cwd") == f"{a}/{new}")
 
 

@@ -6,7 +6,7 @@
 //! caching that ACL at all (`__get_acl`).
 //!
 //! An invalidation also makes the kernel ignore the attributes that it is waiting for, and check permissions by the old
-//! ones. So an ACL that is read meanwhile stays until the next sweep.
+//! ones. So it is put off while such a request is unanswered.
 
 use holdfast_types::InodeId;
 use parking_lot::Mutex;
@@ -25,9 +25,19 @@ pub(super) enum Invalidate {
 
 #[derive(Default)]
 struct Table {
-    due: BTreeSet<(Instant, InodeId)>,
+    due: HashMap<InodeId, Instant>,
+    /// The same, by time.
+    queue: BTreeSet<(Instant, InodeId)>,
     /// The number of unanswered requests for each inode's attributes.
     requests: HashMap<InodeId, usize>,
+}
+
+impl Table {
+    fn remove(&mut self, inode: InodeId) {
+        if let Some(due) = self.due.remove(&inode) {
+            self.queue.remove(&(due, inode));
+        }
+    }
 }
 
 /// The cached ACLs that await their invalidation.
@@ -43,8 +53,17 @@ impl AclTimeouts {
             None if table.requests.contains_key(&inode) => now,
             None => return Invalidate::BeforeTheReply,
         };
-        table.due.insert((due, inode));
+        // The inode's other ACL may be cached under an earlier timeout.
+        let due = table.due.get(&inode).map_or(due, |earlier| due.min(*earlier));
+        table.remove(inode);
+        table.due.insert(inode, due);
+        table.queue.insert((due, inode));
         Invalidate::InASweep
+    }
+
+    /// Records that the caller is about to invalidate an inode's attributes, and with them its ACLs.
+    pub fn dropped(&self, inode: InodeId) {
+        self.0.lock().remove(inode);
     }
 
     pub fn attribute_request_begins(&self, inode: InodeId) {
@@ -59,11 +78,17 @@ impl AclTimeouts {
         }
     }
 
-    /// The inodes whose attributes the caller must invalidate now.
-    pub fn take_due(&self, now: Instant) -> BTreeSet<InodeId> {
+    /// An inode whose attributes the caller must invalidate at once.
+    pub fn take_due(&self, now: Instant) -> Option<InodeId> {
         let mut table = self.0.lock();
-        let later = table.due.split_off(&(now, InodeId(u64::MAX)));
-        std::mem::replace(&mut table.due, later).into_iter().map(|(_, inode)| inode).collect()
+        let mut due = table.queue.iter().take_while(|(due, _)| *due <= now).map(|(_, inode)| *inode);
+        let inode = due.find(|inode| !table.requests.contains_key(inode))?;
+        table.remove(inode);
+        Some(inode)
+    }
+
+    pub fn has_due(&self, now: Instant) -> bool {
+        self.0.lock().queue.first().is_some_and(|(due, _)| *due <= now)
     }
 
     pub fn needs_sweep(&self) -> bool {
@@ -83,8 +108,10 @@ mod tests {
         assert_eq!(acls.read(A, None, now), Invalidate::BeforeTheReply);
         assert_eq!(acls.read(A, Some(now + LEAD), now), Invalidate::BeforeTheReply);
         assert_eq!(acls.read(A, Some(now + 3 * LEAD), now), Invalidate::InASweep);
-        assert!(acls.take_due(now + LEAD).is_empty());
-        assert_eq!(acls.take_due(now + 2 * LEAD), [A].into());
+        assert_eq!(acls.take_due(now + LEAD), None);
+        assert_eq!(acls.take_due(now + 2 * LEAD), Some(A));
+        acls.read(A, Some(now + 3 * LEAD), now);
+        acls.dropped(A);
         assert!(!acls.needs_sweep());
     }
 
@@ -95,8 +122,9 @@ mod tests {
         acls.attribute_request_begins(A);
         acls.attribute_request_ends(A);
         assert_eq!(acls.read(A, None, now), Invalidate::InASweep);
-        assert_eq!(acls.take_due(now), [A].into());
+        assert_eq!(acls.take_due(now), None);
         acls.attribute_request_ends(A);
+        assert_eq!(acls.take_due(now), Some(A));
         assert_eq!(acls.read(A, None, now), Invalidate::BeforeTheReply);
     }
 }

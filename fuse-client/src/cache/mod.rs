@@ -368,6 +368,7 @@ impl Cache {
     /// Invalidates an inode's attributes. If the reply that creates the kernel's inode is still on its way, waits for it.
     pub fn invalidate_attributes(&self, inode: InodeId) {
         let Some(kernel) = self.kernel() else { return };
+        self.acls.dropped(inode);
         while !kernel.forget_attributes(inode) {
             let Some(lookup) = self.known.last_lookup(inode) else { return };
             if lookup.is_applied() {
@@ -388,13 +389,10 @@ impl Cache {
         for request in self.names.sweep(now) {
             request();
         }
-        let acls = self.acls.take_due(now);
-        if let Some(threads) = self.threads().filter(|_| !acls.is_empty()) {
-            threads.start(move |kernel| {
-                for inode in acls {
-                    kernel.forget_attributes(inode);
-                }
-            });
+        if self.acls.has_due(now) {
+            // There may be many, and the threads for blocking jobs may all be busy.
+            let cache = self.clone();
+            crate::pool::run(move || cache.drop_acls(now));
         }
         let sizes = self.growth.take_due(now);
         if !sizes.is_empty() && !volume.is_over() {
@@ -409,6 +407,13 @@ impl Cache {
             || self.names.needs_sweep()
             || self.growth.has_postponed()
             || self.places.is_in_doubt()
+    }
+
+    fn drop_acls(&self, now: Instant) {
+        let Some(kernel) = self.kernel() else { return };
+        while let Some(inode) = self.acls.take_due(now) {
+            kernel.forget_attributes(inode);
+        }
     }
 
     fn drop_pages(self: &Arc<Self>, volume: &dyn Volume, inode: InodeId) {

@@ -16,6 +16,7 @@ use super::view::MountView;
 use super::write_back::WriteBack;
 use super::writes::{WriteRequest, Writes};
 use super::xattrs::Xattrs;
+use crate::cache::Cache;
 use crate::device::{Operation, Reply, Request, Service};
 use holdfast_client::HandleId;
 use holdfast_types::InodeId;
@@ -25,6 +26,7 @@ use std::sync::Arc;
 /// The [`Service`] of a file system.
 pub struct Server {
     view: Arc<MountView>,
+    cache: Arc<Cache>,
     calls: Arc<Calls>,
     replies: Arc<Replies>,
     names: Arc<Names>,
@@ -49,6 +51,7 @@ impl Server {
     ) -> Self {
         Self {
             view: common.view.clone(),
+            cache: common.cache.clone(),
             calls: common.calls.clone(),
             replies: Replies::new(common),
             names: Names::new(common),
@@ -80,6 +83,10 @@ impl Server {
             | Operation::Allocate { .. } => self.replies.changing(reply, [inode]),
             Operation::Rename { to_parent, .. } => {
                 self.replies.changing(reply, [inode, self.view.inode_of(*to_parent)])
+            }
+            // With the write-back cache, the kernel keeps a file's times and size itself.
+            Operation::Write { from_cache: true, .. } if !self.cache.writes_back() => {
+                self.replies.changing(reply, [inode])
             }
             _ => reply,
         }

@@ -9,7 +9,7 @@ use super::replaced::ReplacedNames;
 use super::replies::{Naming, Replies};
 use super::retries::Retries;
 use super::wal_index::is_wal_index;
-use crate::cache::{Asked, Cache, Place};
+use crate::cache::{Asked, Cache, Changing, Place};
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
 use crate::volume::Volume;
@@ -56,6 +56,9 @@ pub(super) struct Rename<'a> {
     pub to_name: &'a [u8],
     pub flags: u32,
 }
+
+/// The guards of the two names that a rename changes.
+type Changes = [Option<Changing>; 2];
 
 /// Serves the requests that find, add, remove or move a name.
 pub(super) struct Names {
@@ -238,13 +241,12 @@ impl Names {
         // Only the source needs the check. The kernel always looks the target of a rename up again.
         self.ask_to_remove(reply, &from.clone(), call, move |reply, answered| {
             this.removed(answered, reply.pid());
-            this.renamed(reply, &from, &to, is_exchange);
-            drop(changing);
+            this.renamed(reply, &from, &to, is_exchange, changing);
         });
     }
 
     /// Records that the kernel moves its own entries, and replies.
-    fn renamed(self: &Arc<Self>, reply: Reply, from: &Place, to: &Place, is_exchange: bool) {
+    fn renamed(self: &Arc<Self>, reply: Reply, from: &Place, to: &Place, is_exchange: bool, changing: Changes) {
         self.cache.aliases().renamed(from, to, is_exchange);
         // No recall follows if the new name has no lease.
         if self.cache.places().renamed(from, to, is_exchange) && self.volume.cache_ttl().is_zero() {
@@ -257,12 +259,15 @@ impl Names {
         }
         drop(pass);
         let new_names = if is_exchange { vec![to.clone(), from.clone()] } else { vec![to.clone()] };
-        self.record_renamed_inodes(reply, new_names);
+        self.record_renamed_inodes(reply, new_names, changing);
     }
 
     /// Records the inodes that a rename has put under these names, and replies. The request does not name them.
-    fn record_renamed_inodes(self: &Arc<Self>, reply: Reply, mut new_names: Vec<Place>) {
-        let Some(place) = new_names.pop() else { return reply.done() };
+    fn record_renamed_inodes(self: &Arc<Self>, reply: Reply, mut new_names: Vec<Place>, changing: Changes) {
+        let Some(place) = new_names.pop() else {
+            reply.done();
+            return drop(changing);
+        };
         let lookup = place.lookup();
         // An alias is only a hint, which is too little for the guard of a WAL index.
         let known = self.cache.aliases().inode_at(&place).filter(|_| !is_wal_index(&place.name));
@@ -275,7 +280,7 @@ impl Names {
                     this.cache.known().set_wal_index(inode);
                 }
             }
-            this.record_renamed_inodes(reply, new_names);
+            this.record_renamed_inodes(reply, new_names, changing);
         };
         if known.is_some() {
             return record(reply, known);
