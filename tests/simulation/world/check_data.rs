@@ -226,6 +226,16 @@ impl Sim {
         });
         weak.extend(of_the_dead.map(|touch| (touch.mount, touch.value)).collect::<Vec<_>>());
         all.retain(|touch| touch.write || !weak.contains(&(touch.mount, touch.value)));
+        let writes: Vec<Touch> = all.iter().filter(|touch| touch.write).copied().collect();
+        all.retain(|touch| !writes.iter().any(|write| self.is_read_of_waiting(touch, write)));
+    }
+
+    /// Whether a session has read its own write that still waited when the session ended. The mount repeats such a write
+    /// under its next session.
+    fn is_read_of_waiting(&self, read: &Touch, write: &Touch) -> bool {
+        let is_clients_read = !read.write && read.client != SNAPSHOT;
+        let had_begun = read.returned.is_some_and(|returned| write.invoked < returned);
+        is_clients_read && had_begun && write.value == read.value && self.is_later_life(write.mount, read.mount)
     }
 
     /// Checks that an ended session's write does not appear after a reader has seen it absent.

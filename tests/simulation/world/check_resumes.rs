@@ -55,6 +55,12 @@ impl Sim {
         self.record.mounts[mount].resumed.unwrap_or(mount)
     }
 
+    /// Whether `life` is the record of a session under which `mount` has resumed, at once or later.
+    pub(super) fn is_later_life(&self, life: usize, mount: usize) -> bool {
+        let Some(last) = self.record.mounts[mount].resumed else { return false };
+        life == last || (life > mount && self.last_life(life) == last)
+    }
+
     /// The files whose loss each mount has reported to a sync (`None`: to a sync of all files).
     pub(super) fn reported_losses(&self) -> BTreeSet<(usize, Option<InodeId>)> {
         let reported = |record: &CallRecord| {
@@ -73,9 +79,9 @@ impl Sim {
     /// The orders between which the writes of an ended session took effect, if its mount has replayed them: from its
     /// request for the write leases, to the last such grant that the mount got.
     pub(super) fn replay_of(&self, mount: usize) -> Option<(u64, u64)> {
-        let last = self.record.mounts[mount].resumed?;
-        let is_later = |life: usize| life == last || (life >= mount && self.last_life(life) == last);
-        let lives = self.record.mounts.iter().enumerate().filter(|(life, _)| is_later(*life));
+        self.record.mounts[mount].resumed?;
+        let is_this_or_later = |life: usize| life == mount || self.is_later_life(life, mount);
+        let lives = self.record.mounts.iter().enumerate().filter(|(life, _)| is_this_or_later(*life));
         let sessions: BTreeSet<SessionId> = lives.filter_map(|(_, life)| life.session).collect();
         let grants = self.record.mutations.values().filter_map(|record| match (&record.mutation, &record.returned) {
             (Mutation::Regain(regain), Some((order, _, Ok(_)))) => Some((regain.origin, record.invoked, *order)),

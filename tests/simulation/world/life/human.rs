@@ -124,6 +124,11 @@ async fn mend_storage(hands: &mut Hands, text: &str) {
             hands.with(|sim| sim.switch_on(sim.nodes[SPARE].actor)).await;
         } else if text.ends_with(&format!("holdfast admin storage remove {}", node.0)) {
             run(hands, Request::PlaceStorage { node, place: StoragePlace::Leaving { successor: None } }).await;
+        } else if text.ends_with(&format!("holdfast admin storage drain {} --undo", SPARE + 1))
+            && hands.with(|sim| sim.phase != Phase::Hostile && sim.degraded().is_some()).await
+        {
+            // Replicas are missing, and there is no other host that could replace the lost one.
+            run(hands, Request::PlaceStorage { node: NodeId(SPARE as u64 + 1), place: StoragePlace::In }).await;
         }
     }
     if text.contains("create the file `new-disk`") {
