@@ -9,7 +9,7 @@ use crate::scrub::Scrubs;
 use crate::shared_limits::SharedLimits;
 use crate::slice::Slice;
 use bytes::Bytes;
-use holdfast_types::{DiskId, GroupId, InjectedBug, Instant, MapVersion, NodeId, VolumeId};
+use holdfast_types::{DiskId, GroupId, InjectedBug, Instant, MapVersion, NodeId, SetId, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::level::Feature;
@@ -132,6 +132,16 @@ impl Ctx<'_> {
         let is_withheld = self.config.bugs.has(InjectedBug::LostBlockStopsResync)
             && matches!(feature, Feature::LostBlocks | Feature::Salvage);
         self.map.level().has(feature) && !is_withheld
+    }
+
+    /// A group serves only with this many members in sync.
+    ///
+    /// A group that no volume uses may lose homes when the pool shrinks. The remaining ones must still accept the
+    /// removal of the last volume's chunks. They accept no client's change (`request::check`).
+    pub(crate) fn min_in_sync(&self, group: GroupId) -> usize {
+        let majority = self.map.min_in_sync_of(group);
+        let homes = self.map.homes_of(group).len();
+        if group.set() == SetId::DEFAULT || homes == 0 { majority } else { majority.min(homes) }
     }
 
     /// Gives a command to a disk.

@@ -27,6 +27,11 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         // The client has seen a newer map.
         ctx.want_map(have.next());
     }
+    // A metadata restore can bring a volume back into a group that has lost its homes.
+    let lacks_homes = ctx.min_in_sync(request.group) < ctx.map.min_in_sync_of(request.group);
+    if lacks_homes && request.session != SessionId::SERVICE && request.op.is_change() {
+        return Err(Refusal::NotServing { reason: "the group has fewer disks than a write needs".into() });
+    }
     let groups = ctx.map.formed();
     let here = |chunk: ChunkKey| {
         chunk.born.0 == 0

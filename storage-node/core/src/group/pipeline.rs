@@ -247,14 +247,14 @@ impl Pipeline {
 
     /// Returns the refusal for clients if too few members are in sync to acknowledge anything.
     pub(crate) fn too_few(&self, base: &Base, ctx: &Ctx<'_>) -> Option<Refusal> {
-        let few = base.view.in_sync.len() < ctx.map.min_in_sync_of(base.group);
+        let few = base.view.in_sync.len() < ctx.min_in_sync(base.group);
         few.then(|| Refusal::NotServing { reason: self.reason(base, ctx) })
     }
 
     /// Whether the window and the view allow another operation.
     pub(crate) fn may_number(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
         let limits = &ctx.config.limits;
-        base.view.in_sync.len() >= ctx.map.min_in_sync_of(base.group)
+        base.view.in_sync.len() >= ctx.min_in_sync(base.group)
             && self.ops.len() < limits.window_ops
             && self.window_bytes < limits.window_bytes
     }
@@ -267,7 +267,7 @@ impl Pipeline {
     /// A human-readable reason why requests are waiting.
     pub(crate) fn reason(&self, base: &Base, ctx: &Ctx<'_>) -> String {
         let have = base.view.in_sync.len();
-        let need = ctx.map.min_in_sync_of(base.group);
+        let need = ctx.min_in_sync(base.group);
         match self.phase {
             Phase::Draining | Phase::Querying(_) | Phase::Repairing => "reconciling after a view change".into(),
             Phase::Serving if have < need => format!("{have} members in sync, writes need {need}"),
@@ -278,7 +278,7 @@ impl Pipeline {
 
     /// Whether clients are blocked until this group's repairs finish.
     pub(crate) fn is_urgent(&self, base: &Base, ctx: &Ctx<'_>) -> bool {
-        !self.is_serving() || base.view.in_sync.len() < ctx.map.min_in_sync_of(base.group)
+        !self.is_serving() || base.view.in_sync.len() < ctx.min_in_sync(base.group)
     }
 
     /// Whether nothing is pending and every member knows the settled number.

@@ -391,7 +391,7 @@ impl Primary {
     /// chunk is copied without its damaged blocks.
     fn cannot_copy(&mut self, base: &Base, ctx: &Ctx<'_>, verified: &Verified) {
         let knows_lost_blocks = ctx.has(Feature::LostBlocks);
-        let cannot_be_spared = base.view.in_sync.len() <= ctx.map.min_in_sync_of(base.group);
+        let cannot_be_spared = base.view.in_sync.len() <= ctx.min_in_sync(base.group);
         if knows_lost_blocks && (verified.is_lost || (cannot_be_spared && verified.silent.is_empty())) {
             self.repairs.copy_as_lost(verified);
         }

@@ -2,14 +2,15 @@
 
 use super::authority::DISK;
 use super::client::Outgoing;
-use super::rig::{Rig, SECOND_DISK, member, view};
+use super::rig::{CHUNK, Rig, SECOND_DISK, SESSION, member, view};
 use super::world::{World, at};
 use crate::local::{Change, GroupState, LocalCommand};
 use crate::node::StorageCore;
-use holdfast_types::{DiskId, GroupId, InjectedBugs, MemberId, NodeId};
+use holdfast_types::{ChunkKey, DiskId, GroupId, GroupRange, InjectedBugs, MemberId, NodeId, SessionId, SetId};
+use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::group::GroupBody;
 use holdfast_wire::level::Level;
-use holdfast_wire::map::View;
+use holdfast_wire::map::{AddedGroups, GroupSet, SessionGrant, View};
 
 const G: GroupId = GroupId(0);
 
@@ -121,6 +122,33 @@ fn a_replica_is_discarded_once_a_vacant_group_is_in_sync_on_its_fewer_homes() {
     world.spread();
     world.start(back);
     world.until("its copy is gone", 10_000, |w| held(w, back) == 0);
+}
+
+#[test]
+fn a_vacant_group_with_fewer_homes_than_a_majority_removes_a_volumes_chunks_but_takes_no_writes() {
+    for (homes, is_removed) in [(1, true), (2, false)] {
+        let mut rig = Rig::new(view(2, &[1], &[]));
+        let set = SetId(2);
+        let homes = (1..=homes).map(|node| (NodeId(node), member(node).disk)).collect();
+        let groups = GroupSet { views: vec![view(2, &[1], &[])], homes: vec![homes] };
+        rig.map.feature_level = Level::V2.0;
+        rig.map.added = Some(AddedGroups { formed: 1, sets: [(set, groups)].into() });
+        let (volume, group) = (GroupRange { set, groups: 1 }.volume(CHUNK.volume, 1), set.group(0));
+        rig.map.sessions.insert(SESSION, SessionGrant { volume, read_only: false });
+        rig.publish();
+        rig.sync();
+        let op = ChunkOp::Cut { chunk: ChunkKey { volume, ..CHUNK }, length: 1 };
+        let id = rig.ask(ChunkRequest { group, ..rig.request(1, op) });
+        rig.sync();
+        let answer = rig.answers.get(&id);
+        assert!(matches!(answer, None | Some(ChunkAnswer::Refused(Refusal::NotServing { .. }))), "{answer:?}");
+
+        let op = ChunkOp::DeleteVolume { volume };
+        let id = rig.ask(ChunkRequest { session: SessionId::SERVICE, group, ..rig.request(1, op) });
+        rig.sync();
+        let answer = rig.answers.get(&id);
+        assert_eq!(matches!(answer, Some(ChunkAnswer::Done { .. })), is_removed, "{answer:?}");
+    }
 }
 
 #[test]
