@@ -4,7 +4,7 @@
 //! loopback. `up` therefore behaves like a real cluster, and its directory can also be started as separate processes.
 
 use crate::admin::console::{self, Console};
-use crate::args::{ConsoleAddress, Up};
+use crate::args::{ConsoleAddress, ConsoleChanges, Up};
 use crate::setup::layout;
 use crate::{role, scheduler, signals};
 use anyhow::{Context, Result, anyhow, bail};
@@ -54,7 +54,7 @@ pub async fn run(up: Up) -> Result<ExitCode> {
     };
     let (stop, stopped) = signals::shutdown()?;
     let servers = Servers::start(&data)?;
-    let result = serve(&data, &mount, console, stopped, servers).await;
+    let result = serve(&data, &mount, console, up.console_changes, stopped, servers).await;
     drop(stop);
     result
 }
@@ -64,6 +64,7 @@ async fn serve(
     data: &Path,
     mount: &Path,
     console: Option<TcpListener>,
+    changes: ConsoleChanges,
     mut stopped: watch::Receiver<bool>,
     mut servers: Servers,
 ) -> Result<ExitCode> {
@@ -80,7 +81,7 @@ async fn serve(
         ..holdfast_fuse_client::Options::default()
     };
     let config = holdfast_fuse_client::Config::new(&cluster, "main", mount, options)?;
-    let console = console.map(|listener| start_console(listener, &cluster)).transpose()?;
+    let console = console.map(|listener| start_console(listener, &cluster, changes)).transpose()?;
     let console_line = console.as_ref().map_or(String::new(), |console| format!("console at {}\n", console.url()));
     let ready = move |at: &Path, telemetry: Option<SocketAddr>| {
         let telemetry = role::telemetry_field(telemetry);
@@ -93,7 +94,9 @@ async fn serve(
         mounted = mounted => mounted.map_err(anyhow::Error::from),
         died = servers.failed() => Err(died),
     };
-    drop(console);
+    if let Some(console) = console {
+        console.stop().await;
+    }
     let code = servers.stop().await?;
     outcome?;
     if !*stopped.borrow() {
@@ -102,11 +105,11 @@ async fn serve(
     Ok(code)
 }
 
-fn start_console(listener: TcpListener, cluster_file: &Path) -> Result<Console> {
+fn start_console(listener: TcpListener, cluster_file: &Path, changes: ConsoleChanges) -> Result<Console> {
     let mut file = ClusterFile::load(cluster_file)?;
     layout::prefer_admin_certificate(&mut file);
     let cluster = Cluster::connect(&file)?;
-    Console::start(listener, file, cluster)
+    Console::start(listener, file, cluster, changes)
 }
 
 /// Durably increments and returns the directory's run counter.

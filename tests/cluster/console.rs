@@ -1,17 +1,18 @@
 //! The web console, as an operator sees it in Chromium while a real cluster works, breaks and recovers.
 
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::io::Write;
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use holdfast_client::{Client, ClusterFile, MountOptions};
-use holdfast_tests::browser::{Browser, CHROMIUM};
+use holdfast_tests::browser::CHROMIUM;
 use holdfast_tests::command::{holdfast, run};
+use holdfast_tests::console::{Console, api, post, request, split};
 use holdfast_tests::mount::Wanted;
-use holdfast_tests::process::{Process, field};
+use holdfast_tests::process::Process;
 use holdfast_tests::{Cluster, Options, Up, can_mount, note, report, until};
 use holdfast_types::ShardId;
 use holdfast_wire::metadata::{ClientRecord, Request};
@@ -26,76 +27,14 @@ const MARKUP: &str = "<img id=injected src=x>&amp;";
 const GROUPS: u32 = 16;
 const FILE_BYTES: usize = 8 << 20;
 
-/// `holdfast admin console`, and a browser for its page.
-struct Console {
-    browser: Browser,
-    process: Process,
-    url: String,
-}
-
-impl Console {
-    fn start(cluster: &Cluster) -> Result<Self> {
-        let (program, file) = (holdfast()?.display().to_string(), cluster.file().display().to_string());
-        let words = [&program, "admin", "--cluster", &file, "console", "--listen", "0"].map(str::to_owned);
-        let mut process =
-            Process::new("console", words.into(), &cluster.folder().join("console.log"), cluster.janitor());
-        process.start()?;
-        let url = field(&process.wait_ready(LIMIT)?, "console").context("no console= in the ready line")?.to_owned();
-        Ok(Self { browser: Browser::start(cluster.folder(), cluster.janitor())?, process, url })
-    }
-
-    fn open(&mut self, view: &str) {
-        self.browser.open(&format!("{}#{view}", self.url)).expect("opened");
-    }
-
-    /// Waits until an element shows all these texts.
-    #[track_caller]
-    fn shows(&mut self, selector: &str, wanted: &[&str]) {
-        let seen = until(&format!("{wanted:?} in {selector}"), LIMIT, || {
-            let text = self.browser.text(selector)?;
-            ensure!(wanted.iter().all(|wanted| text.contains(wanted)), "it shows {text:?}");
-            Ok(())
-        });
-        seen.with_context(|| format!("{:?}", self.browser.problems())).expect("shown");
-    }
-
-    /// Waits until a JavaScript expression is true.
-    #[track_caller]
-    fn holds(&mut self, expression: &str) {
-        let seen =
-            until(expression, LIMIT, || (self.browser.evaluate(expression)? == true).then_some(()).context("false"));
-        seen.with_context(|| format!("{:?} {:?}", self.browser.text("body"), self.browser.problems())).expect("true");
-    }
-
-    fn press(&mut self, keys: &[&str]) {
-        keys.iter().for_each(|key| self.browser.press(key).expect("pressed"));
-    }
-
-    /// The bytes that the samples so far add up to, at a JSON pointer into each sample.
-    fn total(&self, pointer: &str) -> Result<u64> {
-        let window = api(&self.url, "traffic?seconds=3600")?;
-        let samples = window["samples"].as_array().context("samples")?;
-        let bytes = |pair: &[Value]| {
-            Some(pair[1].pointer(pointer)?.as_u64()? * (pair[1]["at_ms"].as_u64()? - pair[0]["at_ms"].as_u64()?) / 1000)
-        };
-        Ok(samples.windows(2).filter_map(bytes).sum())
-    }
-}
-
-/// Sends a request to the console at `url`, and returns the reply with its headers.
-fn request(url: &str, method_and_path: &str, host: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(url.trim_start_matches("http://").trim_end_matches('/'))?;
-    stream.set_read_timeout(Some(LIMIT))?;
-    stream.write_all(format!("{method_and_path} HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes())?;
-    let mut reply = String::new();
-    stream.read_to_string(&mut reply)?;
-    Ok(reply)
-}
-
-fn api(url: &str, path: &str) -> Result<Value> {
-    let reply = request(url, &format!("GET /api/{path}"), "localhost")?;
-    let (_, body) = reply.split_once("\r\n\r\n").context("a body")?;
-    Ok(serde_json::from_str::<Value>(body).with_context(|| reply.clone())?["value"].take())
+/// The bytes that the samples so far add up to, at a JSON pointer into each sample.
+fn total(console: &Console, pointer: &str) -> Result<u64> {
+    let window = api(&console.url, "traffic?seconds=3600")?;
+    let samples = window["samples"].as_array().context("samples")?;
+    let bytes = |pair: &[Value]| {
+        Some(pair[1].pointer(pointer)?.as_u64()? * (pair[1]["at_ms"].as_u64()? - pair[0]["at_ms"].as_u64()?) / 1000)
+    };
+    Ok(samples.windows(2).filter_map(bytes).sum())
 }
 
 fn write_synced(path: &Path) {
@@ -116,7 +55,7 @@ fn the_console_follows_a_cluster_that_works_breaks_and_recovers() {
         table.insert("rebuild".into(), toml::Table::from_iter([("rate".into(), "1 MiB".into())]).into());
         std::fs::write(config, table.to_string()).expect("written");
     }
-    let mut console = Console::start(&cluster).expect("it starts before the cluster");
+    let mut console = Console::start(&cluster, &[]).expect("it starts before the cluster");
     cluster.start_all().expect("healthy");
     cluster.admin(&["volume", "create", MARKUP, "--bytes", "64MiB"]).expect("created");
     let mounts = [0, 1].map(|_| {
@@ -145,7 +84,7 @@ fn a_healthy_cluster_shows_its_traffic(console: &mut Console, mount: &Path) {
     write_synced(&mount.join(MARKUP));
     // The total is rebuilt from rates, so it is not exact. Counting replicas would triple it.
     until("the write in the samples", LIMIT, || {
-        let total = console.total("/writes/bytes")? as usize;
+        let total = total(console, "/writes/bytes")? as usize;
         ensure!((FILE_BYTES * 2 / 3..FILE_BYTES * 3 / 2).contains(&total), "{total} bytes");
         Ok(())
     })
@@ -174,7 +113,11 @@ fn names_stay_text_in_every_view(console: &mut Console, cluster: &Cluster, mount
     for verb in ["create", "delete"] {
         cluster.admin(&["volume", verb, &gone]).expect(verb);
     }
-    let views: [(String, &str, &[&str]); 8] = [
+    cluster.admin(&["snapshot", "create", MARKUP, MARKUP]).expect("taken");
+    let views: [(String, &str, &[&str]); 11] = [
+        ("snapshots".into(), "snapshots", &[&format!("{MARKUP}\t{MARKUP}")]),
+        (format!("volumes?name={encoded}"), "volume", &[MARKUP, "3 of 3", "healthy"]),
+        (format!("volumes?name={encoded}"), "snapshots", &[MARKUP, "8 MiB"]),
         ("volumes".into(), "deleted", &[&gone, "Purged in"]),
         ("volumes".into(), "volumes", &[MARKUP, "8 MiB", "12 % of 64 MiB"]),
         ("mounts".into(), "mounts", &[MARKUP, &first, &second, "shared"]),
@@ -193,7 +136,7 @@ fn names_stay_text_in_every_view(console: &mut Console, cluster: &Cluster, mount
         console.shows(&format!("#panel-{panel}"), texts);
         console.holds("document.getElementById('injected') === null");
     }
-    until("the read in the samples", LIMIT, || (console.total("/reads/bytes")? > 0).then_some(()).context("none"))
+    until("the read in the samples", LIMIT, || (total(console, "/reads/bytes")? > 0).then_some(()).context("none"))
         .expect("measured");
     lockers.into_iter().for_each(|mut process| process.kill().expect("killed"));
 }
@@ -224,13 +167,16 @@ fn a_lost_node_shows_a_remedy_and_then_its_rebuild(console: &mut Console, cluste
     console.shows("#panel-groups", &[&format!("degraded {GROUPS}"), "Not in the view: node 3 disk 1"]);
     console.shows("#panel-traffic", &["from only 5 of 6 servers"]);
     console.shows("#panel-events", &["node_down"]);
+    console.open("volumes");
+    console.shows("#panel-volumes tbody", &[&format!("{MARKUP}\tdegraded\t2 of 3")]);
+    console.open("overview");
     write_synced(&mount.join("missed"));
     write_synced(&mount.join("missed-too"));
     cluster.restart("storage-3").expect("restarted");
     console.holds("document.querySelector('.map .rebuilding .cells').getAttribute('d') !== ''");
     console.shows("#panel-groups", &[&format!("healthy {GROUPS}")]);
     console.shows("#panel-health h2", &["Healthy"]);
-    assert!(console.total("/copied").expect("samples") > 0, "the rebuild is not in the throughput");
+    assert!(total(console, "/copied").expect("samples") > 0, "the rebuild is not in the throughput");
 }
 
 fn many_volumes_and_mounts_are_filtered_and_paged(console: &mut Console, cluster: &Cluster) {
@@ -299,30 +245,56 @@ fn up_serves_a_guarded_console_although_the_default_port_is_taken() {
     // If this fails, something else has taken the port, which serves as well.
     let _taken = TcpListener::bind("127.0.0.1:7410");
     let mut up = Up::start(&["--metadata", "1", "--storage", "1", "--replicas", "1"]).expect("up is ready");
-    let mut printed = || Some(up.process().log().lines().find_map(|line| line.strip_prefix("console at "))?.to_owned());
-    let url = until("the console's address", LIMIT, || printed().context("not printed")).expect("printed");
-    assert!(url.starts_with("http://127.0.0.1:") && !url.contains(":7410/"), "{url}");
+    let url = printed_address(&mut up, 0);
+    assert!(url.starts_with("http://127.0.0.1:") && !url.contains(":7410/") && url.ends_with('/'), "{url}");
+    let (address, root) = split(&url).expect("an address");
 
-    let page = request(&url, "GET /", "localhost:1").expect("answered");
-    assert!(
-        page.starts_with("HTTP/1.1 200") && page.contains("content-security-policy: default-src 'none';"),
-        "{page}"
-    );
+    let page = request(&url, &format!("GET {root}"), "localhost:1").expect("answered");
+    assert!(page.starts_with("HTTP/1.1 200") && !page.contains("set-cookie"), "{page}");
+    for header in ["content-security-policy: default-src 'none';", "referrer-policy: no-referrer"] {
+        assert!(page.contains(header), "{page}");
+    }
     until("its volume", LIMIT, || (api(&url, "volumes")?[0]["name"] == "main").then_some(()).context("no"))
         .expect("listed");
+    let token = root.trim_matches('/');
     for (line, host, status) in [
-        ("GET /", "rebound.invalid", 403),
-        ("GET /api/volumes", "rebound.invalid", 403),
-        ("POST /api/volumes", "localhost", 405),
-        ("GET /../Cargo.toml", "localhost", 404),
+        ("GET /".into(), "localhost", 403),
+        ("GET /api/volumes".into(), "localhost", 403),
+        (format!("GET /{}/api/volumes", "0".repeat(token.len())), "localhost", 403),
+        (format!("GET {root}"), "rebound.invalid", 403),
+        (format!("GET {root}api/volumes"), "rebound.invalid", 403),
+        (format!("POST {root}api/volumes"), "localhost", 405),
+        (format!("POST {root}api/actions/create-volume?name=new"), "localhost", 403),
+        (format!("GET {root}../Cargo.toml"), "localhost", 404),
     ] {
-        let reply = request(&url, line, host).expect("answered");
-        assert!(reply.starts_with(&format!("HTTP/1.1 {status}")) && !reply.contains("main"), "{line}: {reply}");
+        let reply = request(&url, &line, host).expect("answered");
+        let tells_nothing = !reply.contains("main") && !reply.contains(token);
+        assert!(reply.starts_with(&format!("HTTP/1.1 {status}")) && tells_nothing, "{line}: {reply}");
     }
+    assert_eq!(up.process().log().matches(token).count(), 1, "the token is only in the printed address");
 
     // A port that the user names is never replaced.
     let mut second = Command::new(holdfast().expect("checked before"));
-    second.args(["admin", "console", "--listen", url.trim_start_matches("http://").trim_end_matches('/'), "--cluster"]);
+    second.args(["admin", "console", "--listen", address, "--cluster"]);
     let said = run(second.arg(up.folder().join("data/cluster.toml")), LIMIT).expect("it exits");
     assert!(!said.success && said.stderr.contains("choose another port with --listen"), "{}", said.stderr);
+
+    assert!(up.process().terminate(LIMIT).expect("it ends").success());
+    up.process().add_words(&["--allow-changes"]);
+    up.restart().expect("up is ready");
+    let next = printed_address(&mut up, 1);
+    assert!(!next.contains(token), "the token is not new");
+    post(&next, "create-volume?name=new").expect("answered");
+    until("the new volume", LIMIT, || (api(&next, "volumes")?[1]["name"] == "new").then_some(()).context("no"))
+        .expect("listed");
+}
+
+/// The console's address in a run of `up`, counted from 0.
+fn printed_address(up: &mut Up, run: usize) -> String {
+    let printed = || {
+        let log = up.process().log();
+        let mut addresses = log.lines().filter_map(|line| line.strip_prefix("console at "));
+        addresses.nth(run).map(str::to_owned).context("not printed")
+    };
+    until("the console's address", LIMIT, printed).expect("printed")
 }

@@ -10,6 +10,7 @@ mod certificates;
 mod chaos;
 mod coherence;
 mod console;
+mod console_actions;
 mod core_panic;
 mod credentials;
 mod disk_space;

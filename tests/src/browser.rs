@@ -30,6 +30,14 @@ const FLAGS: [&str; 9] = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ];
 
+/// A function that scrolls to an element and returns its centre, if a click there would reach it.
+const CENTRE: &str = "(element) => {
+    element.scrollIntoView({ block: 'center', inline: 'center' });
+    const { x, y, width, height } = element.getBoundingClientRect();
+    const centre = [x + width / 2, y + height / 2];
+    return !element.disabled && element.contains(document.elementFromPoint(...centre)) && centre;
+}";
+
 /// A browser with one tab.
 #[derive(Debug)]
 pub struct Browser {
@@ -149,6 +157,32 @@ impl Browser {
             self.call("Input.dispatchKeyEvent", event)?;
         }
         Ok(())
+    }
+
+    /// Clicks with the mouse on the first element that matches a CSS selector.
+    ///
+    /// # Errors
+    /// When there is none, or it is disabled or covered.
+    pub fn click(&mut self, selector: &str) -> Result<()> {
+        let place = self.evaluate(&format!("({CENTRE})(document.querySelector({}))", json!(selector)))?;
+        ensure!(place.is_array(), "{selector} cannot be clicked");
+        for kind in ["mousePressed", "mouseReleased"] {
+            let event = json!({ "type": kind, "x": place[0], "y": place[1], "button": "left", "clickCount": 1 });
+            self.call("Input.dispatchMouseEvent", event)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the text of the first input that matches a CSS selector, as a user who pastes would.
+    ///
+    /// # Errors
+    /// When there is none.
+    pub fn fill(&mut self, selector: &str, text: &str) -> Result<()> {
+        self.evaluate(&format!(
+            "(input => (input.focus(), input.select()))(document.querySelector({}))",
+            json!(selector)
+        ))?;
+        self.call("Input.insertText", json!({ "text": text })).map(drop)
     }
 
     /// The uncaught exceptions and the violations of the page's security policy so far.

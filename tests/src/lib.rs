@@ -10,6 +10,7 @@ pub mod chaos;
 pub mod chart;
 pub mod cluster;
 pub mod command;
+pub mod console;
 pub mod docker;
 pub mod facts;
 pub mod helpers;

@@ -24,7 +24,7 @@ const HEAD_START: Duration = Duration::from_millis(250);
 pub struct Denied(String);
 
 /// A command's name, and the roles that may run it.
-fn needs(command: &AdminCommand) -> (&'static str, Roles) {
+pub fn needs(command: &AdminCommand) -> (&'static str, Roles) {
     match command {
         AdminCommand::Status { .. } => ("status", Roles::INSPECT),
         AdminCommand::Events(_) => ("events", Roles::OBSERVE),

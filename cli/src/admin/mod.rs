@@ -15,6 +15,7 @@ mod deleted;
 mod events;
 mod fsck;
 mod holders;
+mod last_backup;
 mod lost;
 mod metadata;
 mod names;
@@ -91,7 +92,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
     match admin.command {
         AdminCommand::Status { strict } => status::run(&file, &cluster, strict, output).await,
         AdminCommand::Events(options) => events::run(&cluster, options, output).await,
-        AdminCommand::Console { listen } => console::run(file, cluster, listen, output).await,
+        AdminCommand::Console { listen, changes } => console::run(file, cluster, listen, changes, output).await,
         AdminCommand::Fsck { quick } => fsck::run(&file, &cluster, &fsck::Options { json, quick }).await,
         AdminCommand::Scrub { now } => scrub::run(&cluster, json, now).await,
         AdminCommand::Sessions { which } => sessions::list(&cluster, &which, json).await,

@@ -9,7 +9,7 @@ use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, RequestError, Schedules};
 use holdfast_types::{ShardId, VolumeId, escape, readable};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use holdfast_wire::namespace::VolumeFacts;
+use holdfast_wire::namespace::{Labels, VolumeFacts};
 use holdfast_wire::schedule::{Schedule, TARGET_DEFAULT};
 use holdfast_wire::scheduler::{Target, Task, TaskStatus};
 use serde::Serialize;
@@ -34,7 +34,8 @@ pub struct TaskReport {
 }
 
 impl TaskReport {
-    fn new(status: TaskStatus) -> Self {
+    /// Converts the leader's status of a task.
+    pub fn new(status: TaskStatus) -> Self {
         let state = match (&status.error, status.overdue_ms, status.next_ms) {
             (Some(_), ..) => "failed",
             (None, Some(_), _) => "overdue",
@@ -210,6 +211,15 @@ pub async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts> {
     }
 }
 
+/// Replaces a volume's labels unless they have changed since `seen`. Either way, returns the volume as it is now.
+pub async fn relabel(cluster: &Cluster, seen: &VolumeFacts, labels: Labels) -> Result<VolumeFacts> {
+    let request = Request::LabelVolume { volume: seen.record.id, version: seen.labels_version, labels };
+    match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
+        Response::VolumeFacts(mut one) if !one.is_empty() => Ok(one.swap_remove(0)),
+        other => unexpected_response(&other),
+    }
+}
+
 async fn change(cluster: &Cluster, name: &str, given: &ScheduleArguments, output: Output) -> Result<()> {
     // A leader of release 0.1.0 would store the labels and never act on them.
     let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
@@ -221,11 +231,7 @@ async fn change(cluster: &Cluster, name: &str, given: &ScheduleArguments, output
         if labels == facts.labels {
             break;
         }
-        let request = Request::LabelVolume { volume: facts.record.id, version: facts.labels_version, labels };
-        match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
-            Response::VolumeFacts(mut one) if !one.is_empty() => facts = one.swap_remove(0),
-            other => return unexpected_response(&other),
-        }
+        facts = relabel(cluster, &facts, labels).await?;
     }
     let tasks = of_volume(cluster, facts.record.id).await?;
     let text = match tasks.iter().map(TaskReport::summary).collect::<Vec<_>>().join(", and ") {

@@ -28,7 +28,7 @@ const MEASURED_AT_ONCE: usize = 4;
 
 /// A snapshot in JSON, documented in docs/monitoring.md. Fields may only be added.
 #[derive(Serialize)]
-struct SnapshotReport<'a> {
+pub struct SnapshotReport<'a> {
     id: u64,
     volume: &'a str,
     name: &'a str,
@@ -44,7 +44,8 @@ struct SnapshotReport<'a> {
 }
 
 impl<'a> SnapshotReport<'a> {
-    fn new(snapshot: &'a Snapshot) -> Self {
+    /// Leaves out what needs further requests: its exclusive space, and whether its volume is deleted.
+    pub fn new(snapshot: &'a Snapshot) -> Self {
         Self {
             id: snapshot.id.0,
             volume: &snapshot.volume,
@@ -87,7 +88,12 @@ pub async fn run(
     output: Output,
 ) -> Result<()> {
     match command {
-        SnapshotCommand::Create { which, fence_silent } => create(cluster, &which, fence_silent, output).await,
+        SnapshotCommand::Create { which, fence_silent } => {
+            let snapshot = create(cluster, &which, fence_silent).await?;
+            let note = snapshot.lacks_writes_of().map(|mounts| format!("; it {}", lacking(&escape::name(mounts))));
+            let text = format!("created snapshot {}{}", escape::name(&snapshot.full_name()), note.unwrap_or_default());
+            output.print(&SnapshotReport::new(&snapshot), text)
+        }
         SnapshotCommand::List { volume, quick } => list(cluster, volume.as_deref(), quick, output).await,
         SnapshotCommand::Extract { snapshot, what } => {
             let (volume, name) =
@@ -95,17 +101,10 @@ pub async fn run(
             copy::extract(file, &get(cluster, volume, name).await?, what, output).await
         }
         SnapshotCommand::Delete(which) => {
-            let (volume, name) = which.split()?;
-            let snapshot = get(cluster, volume, name).await?;
-            let full = snapshot.full_name();
-            prompt
-                .ask(&format!("This deletes snapshot {full:?} of {}. It cannot be undone.", date(snapshot.created)))?;
-            if let Err(error) = Snapshots::of(cluster, LEADER_TIMEOUT).delete(snapshot.id).await {
-                return Err(explain_busy(cluster, error, snapshot.id, format!("delete snapshot {full:?}")).await);
-            }
+            let snapshot = delete(cluster, &which, prompt).await?;
             let text = format!(
                 "deleted snapshot {}; the space that it alone held is freed in the background",
-                escape::name(&full)
+                escape::name(&snapshot.full_name())
             );
             output.print(
                 &json!({ "id": snapshot.id, "volume": snapshot.volume, "name": snapshot.name, "deleted": true }),
@@ -121,7 +120,8 @@ pub async fn get(cluster: &Cluster, volume: &str, name: &str) -> Result<Snapshot
     found.ok_or_else(|| anyhow!("there is no snapshot {:?}; see {LIST}", format!("{volume}@{name}")))
 }
 
-async fn create(cluster: &Cluster, which: &SnapshotName, fence_silent: bool, output: Output) -> Result<()> {
+/// Takes a snapshot.
+pub async fn create(cluster: &Cluster, which: &SnapshotName, fence_silent: bool) -> Result<Snapshot> {
     let (volume, name) = which.split()?;
     let full = format!("{volume}@{name}");
     let known = volumes(cluster).await?;
@@ -133,16 +133,25 @@ async fn create(cluster: &Cluster, which: &SnapshotName, fence_silent: bool, out
     ensure!(!is_shadowed, "a volume has the name {full:?}, so that snapshot could not be mounted; choose another name");
     ensure!(known.iter().any(|record| record.name == volume), "{}", names::no_volume(volume));
     let labels: Labels = fence_silent.then(|| (FENCE_SILENT_LABEL.into(), String::new())).into_iter().collect();
-    let snapshot = match Snapshots::of(cluster, LEADER_TIMEOUT).create(volume, name, labels).await {
+    match Snapshots::of(cluster, LEADER_TIMEOUT).create(volume, name, labels).await {
         Err(error @ RequestError::Refused(MetadataError::SnapshotExists { .. })) => {
             bail!("{error}; choose another name, or delete it first")
         }
         Err(error @ RequestError::Unavailable { .. }) => bail!("{error}; {LIST} shows whether the snapshot was taken"),
-        taken => taken?,
-    };
-    let note = snapshot.lacks_writes_of().map(|mounts| format!("; it {}", lacking(&escape::name(mounts))));
-    let text = format!("created snapshot {}{}", escape::name(&full), note.unwrap_or_default());
-    output.print(&SnapshotReport::new(&snapshot), text)
+        taken => Ok(taken?),
+    }
+}
+
+/// Deletes a snapshot that is not mounted, and returns what it was.
+pub async fn delete(cluster: &Cluster, which: &SnapshotName, prompt: Prompt) -> Result<Snapshot> {
+    let (volume, name) = which.split()?;
+    let snapshot = get(cluster, volume, name).await?;
+    let full = snapshot.full_name();
+    prompt.ask(&format!("This deletes snapshot {full:?} of {}. It cannot be undone.", date(snapshot.created)))?;
+    if let Err(error) = Snapshots::of(cluster, LEADER_TIMEOUT).delete(snapshot.id).await {
+        return Err(explain_busy(cluster, error, snapshot.id, format!("delete snapshot {full:?}")).await);
+    }
+    Ok(snapshot)
 }
 
 /// Prints all snapshots, those of a volume name, or one.

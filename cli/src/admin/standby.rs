@@ -43,7 +43,8 @@ pub struct StandbyReport {
 }
 
 impl StandbyReport {
-    fn new(status: &StandbyStatus) -> Self {
+    /// Converts the leader's status of a standby.
+    pub fn new(status: &StandbyStatus) -> Self {
         let following = &status.standby.following;
         let point = status.point();
         let state = match point {

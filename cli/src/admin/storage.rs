@@ -104,7 +104,8 @@ fn list(status: &ClusterStatus) -> (Value, String) {
     (json!({ "storage": nodes, "rebuild": RebuildReport::of(&status.rebuild) }), lines.join("\n"))
 }
 
-async fn place(cluster: &Cluster, id: u64, place: StoragePlace) -> Result<()> {
+/// Puts a node into use, or starts to drain or remove it.
+pub async fn place(cluster: &Cluster, id: u64, place: StoragePlace) -> Result<()> {
     cluster.request(ShardId::CLUSTER, Request::PlaceStorage { node: NodeId(id), place }, LEADER_TIMEOUT).await?;
     Ok(())
 }

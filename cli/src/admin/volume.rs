@@ -53,16 +53,12 @@ pub async fn run(
     prompt: Prompt,
     output: Output,
 ) -> Result<ExitCode> {
-    let ask = async |request| cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await;
-    let change = async |request| match ask(request).await? {
-        Response::Volume(volume) if output.json => Ok(described(cluster, &volume).await),
-        Response::Volume(volume) => Ok(VolumeReport::new(&volume, None)),
-        other => unexpected_response(&other),
+    let report = async |record: VolumeRecord| {
+        if output.json { described(cluster, &record).await } else { VolumeReport::new(&record, None) }
     };
     match command {
         VolumeCommand::Create(new) => {
-            let record = create(cluster, &new).await?;
-            let volume = if output.json { described(cluster, &record).await } else { VolumeReport::new(&record, None) };
+            let volume = report(create(cluster, &new).await?).await;
             let from = new.from.map(|from| format!(" from snapshot {}", escape::name(&from))).unwrap_or_default();
             output.print(&volume, format!("created volume {}{from}", escape::name(&volume.name)))?;
         }
@@ -71,13 +67,12 @@ pub async fn run(
         }
         VolumeCommand::Rollback(which) => snapshot::roll_back(cluster, &which, prompt, output).await?,
         VolumeCommand::Limit { name, limits } => {
-            let limits = limits_after(named(cluster, &name).await?.limits(), limits);
-            let volume = change(Request::LimitVolume { name, limits }).await?;
+            let volume = report(limit(cluster, name, limits).await?).await;
             output.print(&volume, volume.settings())?;
         }
         VolumeCommand::Open { name, open } => {
             let open = open.after(named(cluster, &name).await?.open);
-            let volume = change(Request::SetOpenPolicy { name, open }).await?;
+            let volume = report(change(cluster, Request::SetOpenPolicy { name, open }).await?).await;
             output.print(&volume, volume.settings())?;
         }
         VolumeCommand::List { deleted: true, .. } => deleted::print_list(cluster, output).await?,
@@ -107,7 +102,8 @@ pub async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> {
+/// Creates an empty volume, or a clone.
+pub async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> {
     let origin = match &new.from {
         Some(from) => {
             let hint = "take one with `holdfast admin snapshot create`";
@@ -128,7 +124,16 @@ async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> {
             .clone_volume(origin.id, &new.name, limits, open, labels)
             .await?);
     }
-    let request = create_volume(new.name.clone(), limits, open, labels, new.replicas);
+    change(cluster, create_volume(new.name.clone(), limits, open, labels, new.replicas)).await
+}
+
+/// Replaces those limits of a volume that are given.
+pub async fn limit(cluster: &Cluster, name: String, given: LimitArguments) -> Result<VolumeRecord> {
+    let limits = limits_after(named(cluster, &name).await?.limits(), given);
+    change(cluster, Request::LimitVolume { name, limits }).await
+}
+
+async fn change(cluster: &Cluster, request: Request) -> Result<VolumeRecord> {
     match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
         Response::Volume(record) => Ok(record),
         other => unexpected_response(&other),
@@ -156,12 +161,14 @@ async fn with_usage(cluster: &Cluster, records: &[VolumeRecord], name: Option<St
     records.iter().map(report).collect()
 }
 
-async fn named(cluster: &Cluster, name: &str) -> Result<VolumeRecord> {
+/// A volume that must exist.
+pub async fn named(cluster: &Cluster, name: &str) -> Result<VolumeRecord> {
     let found = volumes(cluster).await?.into_iter().find(|volume| volume.name == name);
     found.with_context(|| names::no_volume(name))
 }
 
-async fn described(cluster: &Cluster, record: &VolumeRecord) -> VolumeReport {
+/// One volume with its usage.
+pub async fn described(cluster: &Cluster, record: &VolumeRecord) -> VolumeReport {
     with_usage(cluster, std::slice::from_ref(record), Some(record.name.clone())).await.swap_remove(0)
 }
 
@@ -254,7 +261,7 @@ async fn prune(cluster: &Cluster, node: &str, output: Output) -> Result<ExitCode
 }
 
 /// Returns `before` with the given limits replaced.
-fn limits_after(before: Limits, given: LimitArguments) -> Limits {
+pub fn limits_after(before: Limits, given: LimitArguments) -> Limits {
     Limits {
         bytes: given.bytes.map_or(before.bytes, |Limit(bytes)| bytes.map(|Size(bytes)| bytes)),
         inodes: given.inodes.map_or(before.inodes, |Limit(inodes)| inodes),

@@ -4,12 +4,14 @@ use super::clock::date;
 use super::common::{LEADER_TIMEOUT, print_table, volumes};
 use super::confirm::Prompt;
 use super::copy::{control, print_extracted};
+use super::last_backup;
 use super::output::Output;
 use crate::args::{BackupCommand, KeepArguments, RepositoryArguments};
+use crate::error::format_chain;
 use anyhow::{Context, Result, bail, ensure};
 use holdfast_backup::{
-    Affected, Backup, BackupId, Copied, Extract, Keep, Listing, Live, NewBackup, Options, Prune, Repository, Restore,
-    UNREAD_CAUSE, VolumeKey,
+    Affected, Backup, BackupId, Control, Copied, Extract, Keep, Listing, Live, NewBackup, Options, Prune, Repository,
+    Restore, UNREAD_CAUSE, VolumeKey,
 };
 use holdfast_client::{Cluster, ClusterFile, Snapshots};
 use holdfast_types::{escape, readable};
@@ -48,10 +50,11 @@ pub async fn run(
     match command {
         BackupCommand::Create { volume, repository, pack_size, existing } => {
             let (file, cluster) = needed()?;
-            let new = find_source(cluster, volume).await?;
             let pack_bytes = pack_size.map(|size| size.0);
-            let options = Options { create: true, must_exist: existing, pack_bytes, ..options(&repository)? };
-            create(file, &Repository::open(&repository.url, &options).await?, &new, output).await
+            let options = Options { must_exist: existing, pack_bytes, ..options(&repository)? };
+            let made = create(file, cluster, volume, &repository.url, options, |at| control(Some(at))).await?;
+            output.print(&made.value, made.text)?;
+            made.warning.map_or(Ok(ExitCode::SUCCESS), |warning| bail!(warning))
         }
         BackupCommand::List { repository, volume } => {
             let mut listing = open(&repository).await?.list().await?;
@@ -99,7 +102,8 @@ pub async fn run(
     }
 }
 
-fn options(arguments: &RepositoryArguments) -> Result<Options> {
+/// How to open a repository with these arguments, in this process's environment.
+pub fn options(arguments: &RepositoryArguments) -> Result<Options> {
     let RepositoryArguments { endpoint, region, instance_credentials, key_file, .. } = arguments.clone();
     let mut options = Options { endpoint, region, instance_credentials, ..Options::from_environment()? };
     if let Some(file) = key_file {
@@ -205,8 +209,33 @@ fn volume_to_prune(listing: &Listing, name: &str, live: &Live) -> Result<VolumeK
     Ok(key)
 }
 
-async fn create(file: &ClusterFile, repository: &Repository, new: &NewBackup, output: Output) -> Result<ExitCode> {
-    let created = repository.create(file, new, &control(Some(repository))?).await?;
+/// A backup that was made.
+pub struct Made {
+    /// The value of `backup create --json`.
+    pub value: Value,
+    /// The same in words.
+    pub text: String,
+    /// What it lacks, if it is partial.
+    pub warning: Option<String>,
+}
+
+/// Backs up `VOLUME` or `VOLUME@NAME`. It starts a repository at `url` unless `options` require one.
+pub async fn create(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    name: String,
+    url: &str,
+    options: Options,
+    control: impl FnOnce(&Repository) -> Result<Control>,
+) -> Result<Made> {
+    let new = find_source(cluster, name).await?;
+    let repository = Repository::open(url, &Options { create: true, ..options }).await?;
+    let created = repository.create(file, &new, &control(&repository)?).await?;
+    if !created.backup.is_partial()
+        && let Err(error) = last_backup::record(cluster, &created.backup.origin).await
+    {
+        eprintln!("holdfast: the backup is complete, but the console will not show it: {}", format_chain(&error));
+    }
     let backup = &created.backup;
     let traffic = repository.traffic();
     let mut value = report(&created.backup);
@@ -228,11 +257,8 @@ async fn create(file: &ClusterFile, repository: &Repository, new: &NewBackup, ou
         if repository.is_encrypted() { "encrypted" } else { "not encrypted" },
         if repository.is_new() { ", in a new repository" } else { "" }
     );
-    output.print(&value, [vec![text], affected_lines(&created.unread)].concat().join("\n"))?;
-    if let Some(warning) = created.warning() {
-        bail!(warning);
-    }
-    Ok(ExitCode::SUCCESS)
+    let text = [vec![text], affected_lines(&created.unread)].concat().join("\n");
+    Ok(Made { value, text, warning: created.warning() })
 }
 
 fn list(Listing { backups, unreadable, unmarked }: Listing, output: Output) -> Result<ExitCode> {

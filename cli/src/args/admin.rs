@@ -2,7 +2,7 @@
 
 use super::backup::BackupCommand;
 use super::certificates::{CaCommand, TokenCommand};
-use super::console::Loopback;
+use super::console::{ConsoleChanges, Loopback};
 use super::credential::CredentialCommand;
 use super::snapshot::{ScheduleCommand, SnapshotCommand};
 use super::standby::StandbyCommand;
@@ -38,11 +38,15 @@ pub enum AdminCommand {
     },
     /// List failures, recoveries, takeovers and administrative changes, oldest first. Works without a quorum.
     Events(EventOptions),
-    /// Serve a read-only, live web console on loopback until Ctrl-C. It uses this command's certificate.
+    /// Serve a live web console on loopback until Ctrl-C. It uses this command's certificate.
+    ///
+    /// The printed address contains a token, without which the console refuses every request.
     Console {
         /// The port, or a loopback address and port. By default 7410, or a free port if that is taken.
         #[arg(long, value_name = "[HOST:]PORT")]
         listen: Option<Loopback>,
+        #[command(flatten)]
+        changes: ConsoleChanges,
     },
     /// Check names, links, totals, chunks and replicas while the cluster is in use.
     ///

@@ -1,7 +1,17 @@
-//! Parses the address of the web console. It is always on loopback, because the console has no login.
+//! The arguments of the web console. It is always on loopback, because it does not encrypt its traffic.
 
+use clap::Args;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::str::FromStr;
+
+/// Whether the console may change the cluster.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct ConsoleChanges {
+    /// Let the web console create and resize volumes, take, clone and delete snapshots, start backups and drain nodes.
+    /// Without this it is read-only.
+    #[arg(long = "allow-changes")]
+    pub are_allowed: bool,
+}
 
 /// A loopback address and a port. Port 0 picks a free one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,8 +25,8 @@ impl FromStr for Loopback {
         let address = port.parse().map(|port: u16| (Ipv4Addr::LOCALHOST, port).into()).or_else(|_| text.parse());
         match address {
             Ok(address) if SocketAddr::ip(&address).is_loopback() => Ok(Self(address)),
-            Ok(_) => Err("the console has no login, so it listens only on loopback. To reach it from another host, \
-                          forward its port: ssh -L 7410:127.0.0.1:7410 HOST"),
+            Ok(_) => Err("the console is not encrypted, so it listens only on loopback. To reach it from another \
+                          host, forward its port: ssh -L 7410:127.0.0.1:7410 HOST"),
             Err(_) => Err("expected a port up to 65535, or a loopback address and port such as 127.0.0.1:7410"),
         }
     }

@@ -18,7 +18,7 @@ pub use admin::{Admin, AdminCommand, EventOptions, MetadataCommand, SessionFilte
 pub use backup::{BackupCommand, ExtractArguments, KeepArguments, RepositoryArguments};
 pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Storage, Up};
-pub use console::{ConsoleAddress, Loopback};
+pub use console::{ConsoleAddress, ConsoleChanges, Loopback};
 pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
 pub use kubernetes::{FailoverController, HelmHook, HelmServers};
 pub use mount::Mount;

@@ -1,14 +1,18 @@
-//! The JSON under `/api/`. It serves only the console's own page, so it may change in any release.
+//! The JSON that the page reads under `api/`. It serves only the console's own page, so it may change in any release.
 //!
 //! Every reply is a [`Reading`]: a value, its age, and the error of the latest query.
 
 use super::events::{EVENTS_MAX, EventCopy};
 use super::feed::{Feed, Reading};
+use super::jobs::Jobs;
 use super::placement::Placement;
+use super::protection;
+use super::rights::Rights;
 use super::traffic::History;
-use crate::admin::common::ask_map;
-use crate::admin::{deleted, holders, sessions, status, volume};
-use holdfast_client::{Cluster, ClusterFile};
+use crate::admin::common::{LEADER_TIMEOUT, ask_map};
+use crate::admin::{deleted, holders, names, sessions, status, volume};
+use crate::args::ConsoleChanges;
+use holdfast_client::{Cluster, ClusterFile, Schedules};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::path::Path;
@@ -25,6 +29,8 @@ pub struct Api {
     cluster: Cluster,
     history: History,
     events: EventCopy,
+    jobs: Jobs,
+    rights: Arc<Rights>,
     feeds: Feeds,
 }
 
@@ -33,6 +39,10 @@ struct Feeds {
     status: Feed,
     placement: Feed,
     volumes: Feed,
+    protection: Feed,
+    snapshots: Feed,
+    targets: Feed,
+    rights: Feed,
     deleted: Feed,
     mounts: Feed,
     events: Feed,
@@ -43,11 +53,18 @@ struct Feeds {
 
 impl Api {
     /// Sends nothing to the cluster yet.
-    pub fn new(file: ClusterFile, cluster: Cluster, history: History) -> Self {
-        Self { file: Arc::new(file), cluster, history, events: EventCopy::default(), feeds: Feeds::default() }
+    pub fn new(
+        file: Arc<ClusterFile>,
+        cluster: Cluster,
+        history: History,
+        jobs: Jobs,
+        changes: ConsoleChanges,
+    ) -> Self {
+        let rights = Arc::new(Rights::new(file.caller(), changes));
+        Self { file, cluster, history, events: EventCopy::default(), jobs, rights, feeds: Feeds::default() }
     }
 
-    /// The reply to `/api/NAME?QUERY`, or `None` if there is no such name.
+    /// The reply to `api/NAME?QUERY`, or `None` if there is no such name.
     pub async fn answer(&self, name: &str, query: &str) -> Option<String> {
         let parameter = |wanted: &str| {
             let found = form_urlencoded::parse(query.as_bytes()).find(|(key, _)| key == wanted);
@@ -60,6 +77,20 @@ impl Api {
             "status" => feeds.status.read(async move { brief(status::gather(&file, &cluster).await?) }).await,
             "placement" => feeds.placement.read(async move { Ok(Placement::of(&ask_map(&cluster).await?)) }).await,
             "volumes" => feeds.volumes.read(async move { volume::list(&cluster).await }).await,
+            "protection" => {
+                let caller = self.rights.caller();
+                feeds.protection.read(async move { protection::gather(&cluster, caller).await }).await
+            }
+            "snapshots" => feeds.snapshots.read(async move { protection::snapshots(&cluster).await }).await,
+            "targets" => {
+                let targets = async move { names::or_none(Schedules::of(&cluster, LEADER_TIMEOUT).targets().await) };
+                feeds.targets.read(targets).await
+            }
+            "rights" => {
+                let rights = Arc::clone(&self.rights);
+                feeds.rights.read(async move { rights.report(&cluster).await }).await
+            }
+            "actions" => Reading::of(Ok(self.jobs.list())).json(),
             "deleted" => feeds.deleted.read(async move { deleted::list(&cluster).await }).await,
             "mounts" => feeds.mounts.read(async move { sessions::describe(&cluster).await }).await,
             "events" => feeds.events.read(self.events.clone().last(cluster, EVENTS_MAX)).await,

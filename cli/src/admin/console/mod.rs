@@ -1,45 +1,57 @@
 //! The web console of `holdfast admin console` and `holdfast up`: a page, and the JSON that it polls.
 //!
-//! * It listens only on loopback, and sends the cluster only requests that change nothing.
+//! * It listens only on loopback, and answers only requests that have its [`token`].
 //! * It uses the certificate that `holdfast admin` would use. The browser never sees that.
-//! * The page has the same figures as the admin commands, because [`api`] calls their code.
+//! * It changes the cluster only through [`changes`], and only if it was started with `--allow-changes`.
+//! * The page has the same figures and actions as the admin commands, because it calls their code.
 
+mod action;
 mod api;
 mod assets;
+mod changes;
 mod events;
 mod feed;
 mod guard;
+mod jobs;
 mod placement;
+mod protection;
+mod rights;
+mod token;
 mod traffic;
 
 use super::output::{Output, write_line};
-use crate::args::Loopback;
+use crate::args::{ConsoleChanges, Loopback};
 use anyhow::{Context, Result};
 use api::Api;
+use changes::Changes;
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_telemetry::http::{Endpoint, Reply, plain};
-use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
+use hyper::{Method, StatusCode};
+use jobs::Jobs;
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 use std::process::ExitCode;
 use std::sync::Arc;
+use token::Token;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 /// Below the ports that `init` gives to servers.
 const PORT_DEFAULT: u16 = 7410;
+const JSON: &str = "application/json";
 
 /// Runs `holdfast admin console` until Ctrl-C or SIGTERM. It starts even if the cluster is down.
 pub(super) async fn run(
     file: ClusterFile,
     cluster: Cluster,
     address: Option<Loopback>,
+    changes: ConsoleChanges,
     output: Output,
 ) -> Result<ExitCode> {
     let (_stop, mut stopped) = crate::signals::shutdown()?;
-    let console = Console::start(bind(address, "--listen").await?, file, cluster)?;
+    let console = Console::start(bind(address, "--listen").await?, file, cluster, changes)?;
     let url = console.url();
     write_line(&if output.json {
         serde_json::json!({ "url": url }).to_string()
@@ -47,6 +59,7 @@ pub(super) async fn run(
         format!("ready console={url}")
     })?;
     stopped.wait_for(|stop| *stop).await?;
+    console.stop().await;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -69,26 +82,51 @@ pub async fn bind(address: Option<Loopback>, flag: &str) -> Result<TcpListener> 
 pub struct Console {
     endpoint: Endpoint,
     sampler: JoinHandle<()>,
+    site: Arc<Site>,
+    jobs: Jobs,
+}
+
+/// What answers the requests.
+struct Site {
+    token: Token,
+    api: Api,
+    changes: Changes,
 }
 
 impl Console {
-    /// Serves the console of a cluster.
-    pub fn start(listener: TcpListener, file: ClusterFile, cluster: Cluster) -> Result<Self> {
+    /// Serves the console of a cluster, with a new token.
+    pub fn start(listener: TcpListener, file: ClusterFile, cluster: Cluster, changes: ConsoleChanges) -> Result<Self> {
+        let file = Arc::new(file);
         let history = traffic::History::default();
-        let api = Arc::new(Api::new(file, cluster.clone(), history.clone()));
+        let jobs = Jobs::default();
+        let site = Arc::new(Site {
+            token: Token::new().context("cannot make the console's token")?,
+            api: Api::new(Arc::clone(&file), cluster.clone(), history.clone(), jobs.clone(), changes),
+            changes: Changes::new(file, cluster.clone(), jobs.clone(), changes),
+        });
+        let served = Arc::clone(&site);
         let endpoint = Endpoint::start(listener, move |request| {
-            let api = Arc::clone(&api);
-            async move { guard::restrict(answer(&api, request).await) }
+            let site = Arc::clone(&served);
+            async move { guard::restrict(site.answer(request).await) }
         });
         Ok(Self {
             endpoint: endpoint.context("cannot serve the console")?,
             sampler: tokio::spawn(history.record(cluster)),
+            site,
+            jobs,
         })
     }
 
-    /// The address of the page.
+    /// The address of the page. It contains the token, so it must not be logged.
     pub fn url(&self) -> String {
-        format!("http://{}/", self.endpoint.address())
+        format!("http://{}{}", self.endpoint.address(), self.site.token.root())
+    }
+
+    /// Stops the listener, cancels the running backups, and lets them clean up in the cluster.
+    pub async fn stop(self) {
+        let jobs = self.jobs.clone();
+        drop(self);
+        jobs.stop().await;
     }
 }
 
@@ -98,20 +136,31 @@ impl Drop for Console {
     }
 }
 
-async fn answer(api: &Api, request: Parts) -> Reply {
-    if let Some(refusal) = guard::refusal(&request) {
-        return refusal;
+impl Site {
+    async fn answer(&self, request: Parts) -> Reply {
+        let path = match guard::admit(&request, &self.token) {
+            Ok(path) => path,
+            Err(reply) => return *reply,
+        };
+        let query = request.uri.query().unwrap_or_default();
+        let found = match path.strip_prefix("api/") {
+            _ if request.method == Method::POST => {
+                let kind = path.strip_prefix(guard::ACTIONS).unwrap_or_default();
+                let (status, json) = self.changes.request(kind, query).await;
+                return typed(status, JSON, json.to_string());
+            }
+            Some(name) => self.api.answer(name, query).await.map(|json| (JSON, json)),
+            None => assets::find(path).map(|(kind, content)| (kind, content.to_owned())),
+        };
+        match found {
+            Some((kind, content)) => typed(StatusCode::OK, kind, content),
+            None => plain(StatusCode::NOT_FOUND, "not found; open the address that the console printed\n".into()),
+        }
     }
-    let path = request.uri.path();
-    let query = request.uri.query().unwrap_or_default();
-    let found = match path.strip_prefix("/api/") {
-        Some(name) => api.answer(name, query).await.map(|json| ("application/json", json)),
-        None => assets::find(path).map(|(kind, content)| (kind, content.to_owned())),
-    };
-    let Some((kind, content)) = found else {
-        return plain(StatusCode::NOT_FOUND, "not found; the console is at /\n".into());
-    };
-    let mut reply = plain(StatusCode::OK, content);
+}
+
+fn typed(status: StatusCode, kind: &'static str, content: String) -> Reply {
+    let mut reply = plain(status, content);
     reply.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
     reply
 }

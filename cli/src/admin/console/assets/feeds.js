@@ -18,10 +18,10 @@ const KEEP_MS = 600_000;
 const feeds = new Map();
 /** The feeds that the last drawing read. */
 let shown = new Set();
-let isConsoleLost = false;
+let trouble = null;
 
-/** Whether the last request to the console process failed. */
-export const consoleIsLost = () => isConsoleLost;
+/** Why the last request to the console process failed: it was "silent", or "refused" the token. Else `null`. */
+export const consoleTrouble = () => trouble;
 
 /** Starts a drawing of the page. Only the feeds that it reads go on being polled. */
 export function beginDrawing() {
@@ -60,11 +60,11 @@ async function poll(path) {
     const reply = await fetch(`api/${path}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
     const { value, age_ms, error } = reply.ok ? await reply.json() : { value: null, error: await reply.text() };
     if (value !== null) Object.assign(feed, { value, valueAt: Date.now() - age_ms });
-    feed.error = error;
-    isConsoleLost = false;
+    trouble = reply.status === 403 ? "refused" : null;
+    feed.error = trouble ? "the console process refuses this page" : error;
   } catch {
     feed.error = "the console process does not answer";
-    isConsoleLost = true;
+    trouble = "silent";
   }
   feed.isPolling = false;
   redraw();

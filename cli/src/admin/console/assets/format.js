@@ -32,6 +32,11 @@ export const duration = ifKnown((seconds) => {
   return seconds < 172800 ? `${Math.floor(seconds / 3600)} h` : `${Math.floor(seconds / 86400)} d`;
 });
 
+/** How long ago a date in RFC 3339 was. */
+export const ago = (date) => `${duration((Date.now() - Date.parse(date)) / 1000)} ago`;
+
+export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
 /** The local time of day, after the date unless that is today. */
 export function time(unixMs) {
   const date = DATE.format(unixMs);

@@ -1,7 +1,7 @@
 // The cluster's state with its findings and their remedies, and the figures at the top of the overview.
 
 import { h, redraw } from "./dom.js";
-import { UNKNOWN, bytes, count, duration, time } from "./format.js";
+import { UNKNOWN, bytes, count, duration, sentence, time } from "./format.js";
 import { hasLeader } from "./nodes.js";
 import { linkWith, setting } from "./route.js";
 import { badge } from "./widgets.js";
@@ -50,9 +50,7 @@ export function healthPanel(status) {
   );
 }
 
-const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-
-function finding({ code, severity, summary, effect, action, since }) {
+export function finding({ code, severity, summary, effect, action, since }) {
   return h(
     "li",
     {},

@@ -1,56 +1,14 @@
-// The views that list volumes, mounts, the holders of a path, and events.
+// The views that list mounts, the holders of a path, and events.
 
 import { h, name } from "./dom.js";
 import { read } from "./feeds.js";
-import { UNKNOWN, bytes, count, duration, time } from "./format.js";
+import { UNKNOWN, duration, time } from "./format.js";
 import { SEVERITY_TONES } from "./health.js";
+import { jobsPanel } from "./jobs.js";
 import { linkTo, setting } from "./route.js";
-import { badge, bar, empty, filterBox, listing, panel, table } from "./widgets.js";
+import { badge, empty, filterBox, listing, names, numbers, panel, table } from "./widgets.js";
 
 const SESSION_TONES = { alone: "good", shared: "good", attaching: "busy", silent: "warn", ending: "bad" };
-
-/** A column of names that can be sorted. */
-const names = (title, key) => ({ title, wide: true, key, cell: (row) => name(key(row)) || UNKNOWN });
-/** A column of numbers that can be sorted. */
-const numbers = (title, key, format = count) => ({ title, numeric: true, key, cell: (row) => format(key(row)) });
-
-export function volumesView() {
-  const limit = (title, used, most, format) => ({
-    title,
-    key: (volume) => (volume[most] === null || volume[used] === null ? null : volume[used] / Math.max(volume[most], 1)),
-    cell: (volume) => {
-      if (volume[most] === null) return h("span.muted", {}, "none");
-      return volume[used] === null
-        ? format(volume[most])
-        : [bar(volume[used], volume[most]), ` of ${format(volume[most])}`];
-    },
-  });
-  const mounts = ({ name: volume, sessions }) =>
-    sessions ? h("a", { href: linkTo("mounts", { volume }) }, count(sessions)) : count(sessions);
-  const columns = [
-    names("Volume", (volume) => volume.name),
-    numbers("Used", (volume) => volume.bytes_used, bytes),
-    limit("Size limit", "bytes_used", "bytes_limit", bytes),
-    numbers("Inodes", (volume) => volume.inodes_used),
-    limit("Inode limit", "inodes_used", "inodes_limit", count),
-    { ...numbers("Mounts", (volume) => volume.sessions), cell: mounts },
-    { title: "Holders", cell: (volume) => h("a", { href: linkTo("holders", { volume: volume.name }) }, "locks") },
-  ];
-  const body = (volumes) => listing("volumes", columns, volumes, (volume) => volume.name);
-  return [panel("volumes", "Volumes", read("volumes"), body, filterBox("Filter volumes")), deletedPanel()];
-}
-
-function deletedPanel() {
-  const columns = [
-    names("Volume", (volume) => volume.name),
-    numbers("Id", (volume) => volume.id, String),
-    numbers("Used", (volume) => volume.bytes_used, bytes),
-    { title: "Deleted", cell: (volume) => time(Date.parse(volume.deleted_at)) },
-    numbers("Purged in", (volume) => volume.seconds_left, duration),
-  ];
-  const body = (volumes) => listing("deleted volumes", columns, volumes, (volume) => volume.name);
-  return panel("deleted", "Deleted volumes", read("deleted"), body);
-}
 
 function sessionState(session) {
   const detail = session.silent_seconds === null ? session.reason : `for ${duration(session.silent_seconds)}`;
@@ -162,7 +120,7 @@ const EVENT_COLUMNS = [
 export function eventsView() {
   const text = ({ code, subject, message, cause, actor }) => [code, subject, message, cause, actor].join(" ");
   const body = (events) => listing("events", EVENT_COLUMNS, events.toReversed(), text);
-  return [panel("events", "Events", read("events"), body, filterBox("Filter events"))];
+  return [panel("events", "Events", read("events"), body, filterBox("Filter events")), jobsPanel()];
 }
 
 export function briefEventsPanel() {

@@ -1,7 +1,9 @@
 // The tables of metadata servers, storage nodes and disks.
 
+import { obstacleNote } from "./dialog.js";
 import { h } from "./dom.js";
-import { UNKNOWN, bytes, count } from "./format.js";
+import { UNKNOWN, bytes, count, plural } from "./format.js";
+import { drainButton, undrainButton } from "./forms.js";
 import { badge, bar, empty, filterBox, listing, panel, table } from "./widgets.js";
 
 /** The overview lists this many storage nodes, those that need attention first. */
@@ -13,9 +15,17 @@ const used = (disk) => disk.capacity - disk.free;
 const troubles = (node) => node.disks.filter((disk) => disk.state !== "up");
 const needsAttention = (node) => node.state !== "up" || node.place !== "in" || troubles(node).length > 0;
 
+function place(node) {
+  if (node.place !== "draining") return badge("busy", node.place);
+  if (node.leaving_of === 0) return badge("plain", "drained");
+  return badge("busy", `draining, ${plural(node.leaving_of, "group")} left`);
+}
+
+const nodeAction = (node) => (node.place === "in" ? drainButton(node) : node.place === "draining" && undrainButton(node));
+
 const nodeState = (node) => [
   state(node.state),
-  node.place !== "in" && badge("busy", node.place),
+  node.place !== "in" && place(node),
   node.state === "up" &&
     troubles(node).map((disk) => badge(disk.state === "slow" ? "warn" : "bad", `disk ${disk.id} ${disk.state}`)),
 ];
@@ -88,6 +98,7 @@ export function nodesView(status) {
           node.disks.map((disk) => diskLine(node, disk)),
         ),
     },
+    { title: "Actions", actions: true, cell: nodeAction },
   ];
   const text = (node) =>
     [node.id, node.address, node.state, node.place, labels(node), ...node.disks.map((disk) => disk.state)].join(" ");
@@ -102,7 +113,7 @@ export function nodesView(status) {
     { title: "Role", cell: (server) => (server.state === "up" ? role(server) : UNKNOWN) },
     { title: "Process", numeric: true, cell: (server) => server.pid ?? UNKNOWN },
   ];
-  const nodes = withStorage((nodes) => listing("storage nodes", storage, nodes, text));
+  const nodes = withStorage((nodes) => [listing("storage nodes", storage, nodes, text), obstacleNote("drain-node")]);
   const servers = (status) => [
     table("metadata servers", metadata, status.metadata),
     h("p.note", {}, `Version: ${status.version ?? "unknown"}`),

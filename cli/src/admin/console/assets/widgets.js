@@ -1,7 +1,7 @@
 // The parts that the views share: panels, badges, bars and tables.
 
-import { h } from "./dom.js";
-import { count, duration } from "./format.js";
+import { h, name } from "./dom.js";
+import { UNKNOWN, count, duration } from "./format.js";
 import { change, linkWith, setting } from "./route.js";
 
 /** Rows per page. It bounds the work of a drawing, however many volumes or mounts there are. */
@@ -14,8 +14,8 @@ export function panel(id, title, feed, body, controls = null) {
   const missing = feed.loading ? "Loading…" : `Unknown: ${feed.reason}`;
   return h(
     isStale ? "section.panel.stale" : "section.panel",
-    { id: `panel-${id}`, "aria-label": title },
-    h("div.panel-head", {}, h("h2", {}, title), controls),
+    { id: `panel-${id}`, "aria-labelledby": `title-${id}` },
+    h("div.panel-head", {}, h("h2", { id: `title-${id}` }, title), controls),
     isStale && h("p.stale-note", {}, `Stale: last known ${duration(feed.age)} ago; ${feed.reason}`),
     h("div.panel-body", {}, feed.value === null ? empty(missing) : body(feed.value)),
   );
@@ -45,7 +45,12 @@ export function choice(key, label, choices) {
 /** The value of a setting if it is one of the choices, and else the first choice. */
 export const chosenOf = (key, choices) => (choices.find(([value]) => value === setting(key)) ?? choices[0])[0];
 
-/** A table. A column has a `title` and a `cell(row)`, and may be `numeric` or `wide`. */
+/** A column of names that can be sorted. */
+export const names = (title, key) => ({ title, wide: true, key, cell: (row) => name(key(row)) || UNKNOWN });
+/** A column of numbers that can be sorted. */
+export const numbers = (title, key, format = count) => ({ title, numeric: true, key, cell: (row) => format(key(row)) });
+
+/** A table. A column has a `title` and a `cell(row)`, and may be `numeric`, `wide` or one of `actions`. */
 export function table(label, columns, rows, head = (column) => cell("th", column, { scope: "col" }, column.title)) {
   const line = (row) =>
     h(
@@ -58,7 +63,8 @@ export function table(label, columns, rows, head = (column) => cell("th", column
 }
 
 function cell(tag, column, attributes, content) {
-  return h(column.numeric ? `${tag}.numeric` : column.wide ? `${tag}.wide` : tag, attributes, content);
+  const kinds = ["numeric", "wide", "actions"].filter((kind) => column[kind]);
+  return h([tag, ...kinds].join("."), attributes, content);
 }
 
 /** The box that filters a `listing`. */

@@ -1,0 +1,146 @@
+//! The actions that this console has started, with their progress and their outcomes. They are kept only in memory.
+//!
+//! An action runs in a task of its own, so it goes on when its page is closed. A running one is never forgotten.
+
+use crate::admin::clock::{date, now};
+use crate::error::format_chain;
+use anyhow::{Result, ensure};
+use holdfast_backup::{Control, Progress};
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Chosen by eye: each backup needs a few hundred MiB of memory.
+const RUNNING_MAX: usize = 8;
+/// Every page polls the whole list.
+const KEPT_MAX: usize = 50;
+const _: () = assert!(RUNNING_MAX < KEPT_MAX, "a full list has an action that has ended");
+/// How long a request waits for the outcome. The page then follows the list.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// How long cancelled actions may clean up.
+const CLEANUP: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    Running,
+    Done,
+    Failed,
+}
+
+/// One action, as the page sees it.
+#[derive(Clone, Debug, Serialize)]
+pub struct Job {
+    id: u64,
+    kind: &'static str,
+    title: String,
+    volume: Option<String>,
+    started_at: String,
+    pub state: State,
+    /// The bytes that are done, and the estimated total.
+    progress: Option<(u64, u64)>,
+    /// The result or the error.
+    message: Option<String>,
+}
+
+/// The list. Clones share it.
+#[derive(Clone, Default)]
+pub struct Jobs {
+    /// Oldest first.
+    list: Arc<Mutex<Vec<Arc<Mutex<Job>>>>>,
+    /// Each running action holds a receiver.
+    cancel: watch::Sender<bool>,
+}
+
+impl Jobs {
+    /// Starts `work`, and returns its state once it has ended or [`PATIENCE`] has passed. `work` returns its result in
+    /// words.
+    pub async fn run<F>(
+        &self,
+        kind: &'static str,
+        title: String,
+        volume: Option<String>,
+        work: impl FnOnce(Control) -> F,
+    ) -> Result<Job>
+    where
+        F: Future<Output = Result<String>> + Send + 'static,
+    {
+        let job = self.add(kind, title, volume)?;
+        let reported = Arc::clone(&job);
+        let progress = Arc::new(move |at: Progress| reported.lock().progress = Some((at.done, at.total)));
+        let running = self.cancel.subscribe();
+        let work = tokio::spawn(work(Control { progress: Some(progress), cancel: Some(running.clone()) }));
+        let ended = Arc::clone(&job);
+        let recorded = tokio::spawn(async move {
+            let outcome = work.await.unwrap_or_else(|panic| Err(panic.into()));
+            let mut job = ended.lock();
+            job.state = if outcome.is_ok() { State::Done } else { State::Failed };
+            job.message = Some(outcome.unwrap_or_else(|error| format_chain(&error)));
+            drop(running);
+        });
+        // Either way the job says how far it is.
+        let _ = tokio::time::timeout(PATIENCE, recorded).await;
+        Ok(job.lock().clone())
+    }
+
+    fn add(&self, kind: &'static str, title: String, volume: Option<String>) -> Result<Arc<Mutex<Job>>> {
+        let mut list = self.list.lock();
+        let is_running = |job: &Arc<Mutex<Job>>| job.lock().state == State::Running;
+        let running: Vec<String> =
+            list.iter().filter(|job| is_running(job)).map(|job| job.lock().title.clone()).collect();
+        ensure!(!running.contains(&title), "the same action is still running; wait for its outcome");
+        ensure!(running.len() < RUNNING_MAX, "{RUNNING_MAX} actions are running; wait until one has ended");
+        let id = list.last().map_or(1, |last| last.lock().id + 1);
+        if list.len() == KEPT_MAX {
+            let oldest = list.iter().position(|job| !is_running(job)).expect("fewer are running than are kept");
+            list.remove(oldest);
+        }
+        let started_at = date(now());
+        let job = Job { id, kind, title, volume, started_at, state: State::Running, progress: None, message: None };
+        let job = Arc::new(Mutex::new(job));
+        list.push(Arc::clone(&job));
+        Ok(job)
+    }
+
+    /// The running and the latest actions, oldest first.
+    pub fn list(&self) -> Vec<Job> {
+        self.list.lock().iter().map(|job| job.lock().clone()).collect()
+    }
+
+    /// Cancels the running actions, and waits for a bounded time until they have ended.
+    pub async fn stop(&self) {
+        for job in self.list().iter().filter(|job| job.state == State::Running) {
+            tracing::warn!(action = ?job.title, "the console stops before this action has ended");
+        }
+        self.cancel.send_replace(true);
+        // A later backup removes what an interrupted one leaves.
+        let _ = tokio::time::timeout(CLEANUP, self.cancel.closed()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn until_cancelled(control: Control) -> Result<String> {
+        control.cancel.expect("it can be cancelled").wait_for(|is_cancelled| *is_cancelled).await?;
+        anyhow::bail!("cancelled")
+    }
+
+    #[tokio::test]
+    async fn a_running_action_is_kept_until_it_ends_and_is_not_started_twice() {
+        let jobs = Jobs::default();
+        assert_eq!(jobs.run("a", "long".into(), None, until_cancelled).await.expect("started").state, State::Running);
+        assert!(jobs.run("a", "long".into(), None, until_cancelled).await.is_err());
+        for number in 0..2 * KEPT_MAX {
+            jobs.run("a", number.to_string(), None, |_| async { Ok("done".into()) }).await.expect("started");
+        }
+        let list = jobs.list();
+        assert_eq!((list.len(), list[0].id, list[0].state), (KEPT_MAX, 1, State::Running));
+        jobs.stop().await;
+        let first = jobs.list().swap_remove(0);
+        assert_eq!((first.state, first.message), (State::Failed, Some("cancelled".into())));
+    }
+}
