@@ -144,7 +144,12 @@ fn names_stay_text_in_every_view(console: &mut Console, cluster: &Cluster, mount
 fn the_page_works_with_a_keyboard_and_in_a_narrow_window(console: &mut Console) {
     let window = json!({ "width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": false });
     console.browser.call("Emulation.setDeviceMetricsOverride", window).expect("resized");
-    for (view, selector) in [("mounts", "#panel-mounts td"), ("nodes", "#panel-storage td"), ("overview", ".map")] {
+    for (view, selector) in [
+        ("volumes", "#panel-volumes td"),
+        ("mounts", "#panel-mounts td"),
+        ("nodes", "#panel-storage td"),
+        ("overview", ".map"),
+    ] {
         console.open(view);
         console.shows(selector, &[]);
         console.holds("document.documentElement.scrollWidth <= innerWidth");

@@ -142,7 +142,8 @@ fn a_snapshot_is_taken_cloned_and_deleted(console: &mut Console, cluster: &Clust
     begin(console, "main", "clone-snapshot");
     submit(console, &[("name", "trial")]);
     succeeds(console);
-    assert_eq!(admin(cluster, &["volume", "info", "trial"])["family"], admin(cluster, &["volume", "info", "db"])["id"]);
+    let [source, clone] = ["db", "trial"].map(|name| admin(cluster, &["volume", "info", name])["family"].take());
+    assert!(clone.is_u64() && clone == source, "{clone} shares no data with {source}");
 
     begin(console, "main", "delete-snapshot");
     submit(console, &[("confirm", "db")]);

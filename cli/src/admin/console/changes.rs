@@ -101,7 +101,7 @@ async fn perform(file: Arc<ClusterFile>, cluster: Cluster, command: AdminCommand
         }
         AdminCommand::Storage(StorageCommand::Drain { id, undo: false, .. }) => {
             storage::place(&cluster, id, StoragePlace::Draining).await?;
-            "the drain has begun; the node's state shows the groups that are left".into()
+            "the drain has begun; it is complete when the node's state says drained".into()
         }
         AdminCommand::Storage(StorageCommand::Drain { id, undo: true, .. }) => {
             storage::place(&cluster, id, StoragePlace::In).await?;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Chosen by eye: each backup needs a few hundred MiB of memory.
+/// Chosen by eye. It bounds the memory that backups take.
 const RUNNING_MAX: usize = 8;
 /// Every page polls the whole list.
 const KEPT_MAX: usize = 50;

@@ -19,7 +19,7 @@ const BACKUPS_FAILING = { title: "Backups are failing", tone: "warn", meaning: "
 const FINDINGS_BRIEF = 5;
 const COPIED_MS = 2000;
 /** A command in a remedy. It ends with its sentence, but not within quotes, so no name can start another one. */
-const COMMAND = /(?<=: )(holdfast (?:'[^']*'|\\'|[^'.]|\.(?! ))+)/;
+const COMMAND = /(?<=: )((?:holdfast|systemctl|journalctl|kubectl|helm) (?:'[^']*'|\\'|[^'.]|\.(?! ))+)/;
 
 let copied = { command: null, at: 0 };
 

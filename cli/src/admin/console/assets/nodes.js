@@ -2,7 +2,7 @@
 
 import { obstacleNote } from "./dialog.js";
 import { h } from "./dom.js";
-import { UNKNOWN, bytes, count, plural } from "./format.js";
+import { UNKNOWN, bytes, count } from "./format.js";
 import { drainButton, undrainButton } from "./forms.js";
 import { badge, bar, empty, filterBox, listing, panel, table } from "./widgets.js";
 
@@ -15,13 +15,10 @@ const used = (disk) => disk.capacity - disk.free;
 const troubles = (node) => node.disks.filter((disk) => disk.state !== "up");
 const needsAttention = (node) => node.state !== "up" || node.place !== "in" || troubles(node).length > 0;
 
-function place(node) {
-  if (node.place !== "draining") return badge("busy", node.place);
-  if (node.leaving_of === 0) return badge("plain", "drained");
-  return badge("busy", `draining, ${plural(node.leaving_of, "group")} left`);
-}
-
-const nodeAction = (node) => (node.place === "in" ? drainButton(node) : node.place === "draining" && undrainButton(node));
+const isDrained = (node) => node.place === "draining" && node.leaving_of === 0;
+const place = (node) => (isDrained(node) ? badge("plain", "drained") : badge("busy", node.place));
+/** A node that is being removed has none. */
+const nodeAction = (node) => ({ in: drainButton, draining: undrainButton })[node.place]?.(node);
 
 const nodeState = (node) => [
   state(node.state),
@@ -128,7 +125,7 @@ function diskLine(node, disk) {
   const slow =
     disk.slow && ` ${disk.slow.what} take ${disk.slow.takes_ms} ms, against ${disk.slow.peers_ms} ms on its peers`;
   const space = isMeasured(node, disk)
-    ? [bar(used(disk), disk.capacity), h("span.muted", {}, `, ${bytes(disk.free)} free of ${bytes(disk.capacity)}`)]
+    ? [bar(used(disk), disk.capacity), " ", h("span.muted", {}, `${bytes(disk.free)} free of ${bytes(disk.capacity)}`)]
     : disk.state === "failed"
       ? state(disk.state)
       : badge("plain", "unknown");

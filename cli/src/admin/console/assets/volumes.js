@@ -8,7 +8,7 @@ import * as forms from "./forms.js";
 import { finding } from "./health.js";
 import { isBackingUp, jobsPanel } from "./jobs.js";
 import { linkTo, setting } from "./route.js";
-import { badge, bar, empty, filterBox, listing, names, numbers, panel, table } from "./widgets.js";
+import { badge, bar, compare, empty, filterBox, listing, names, numbers, panel, table } from "./widgets.js";
 
 /** From the best to the worst. */
 const HEALTH_TONES = { healthy: "good", warning: "warn", degraded: "warn", unavailable: "bad" };
@@ -37,8 +37,9 @@ function lastBackup(volume) {
 }
 
 function schedules(volume) {
+  const breakable = (rules) => rules.split(/(?<=,)/).map((part) => [part, h("wbr")]);
   const line = ({ task, rules, state }) =>
-    h("div", {}, muted(`${task}s `), rules, " ", state !== "waiting" && badge(TASK_TONES[state], state));
+    h("div", {}, muted(`${task}s `), breakable(rules), " ", state !== "waiting" && badge(TASK_TONES[state], state));
   return volume.schedule.length === 0 ? muted("none") : volume.schedule.map(line);
 }
 
@@ -54,6 +55,7 @@ const mounts = ({ name: volume, sessions }) =>
 export const volumesView = () => (setting("name") === "" ? allVolumes() : oneVolume(setting("name")));
 
 function allVolumes() {
+  const byName = (a, b) => compare(a.name, b.name);
   const share = ({ bytes_used: used, bytes_limit: most }) => (most === null ? null : used / Math.max(most, 1));
   const columns = [
     { ...names("Volume", (volume) => volume.name), cell: (volume) => link(volume.name) },
@@ -68,7 +70,7 @@ function allVolumes() {
     { title: "Standby lag", key: (volume) => volume.standby?.lag_seconds, cell: lag },
   ];
   const body = ({ volumes }) => [
-    listing("volumes", columns, volumes, (volume) => volume.name),
+    listing("volumes", columns, volumes.toSorted(byName), (volume) => volume.name),
     obstacleNote("create-volume"),
   ];
   const controls = h("div.controls", {}, filterBox("Filter volumes"), forms.createVolumeButton());
@@ -134,7 +136,7 @@ function facts(volume) {
     fact("Snapshots", count(volume.snapshots), newest),
     fact("Last backup", lastBackup(volume), at(volume.last_backup_at)),
     fact("Standby lag", lag(volume), source ?? "not a standby"),
-    fact("Mounts", mounts(volume), h("a", { href: linkTo("holders", { volume: volume.name }) }, "locks")),
+    fact("Mounts", mounts(volume), h("a", { href: linkTo("holders", { volume: volume.name }) }, "Show locks")),
   );
 }
 
@@ -173,12 +175,12 @@ function snapshotsPanel(only) {
     { title: "Note", wide: true, cell: notes },
     { title: "Actions", actions: true, cell: (one) => [forms.cloneButton(one), forms.deleteSnapshotButton(one)] },
   ].filter(Boolean);
+  const where = ["Take a snapshot on the page of its ", h("a", { href: "#volumes" }, "volume"), "."];
   const body = (all) => {
     const rows = all.filter((snapshot) => only === null || snapshot.source === only).toReversed();
     return [
       listing("snapshots", columns, rows, (snapshot) => `${volume(snapshot)}@${snapshot.name}`),
-      only === null && h("p.note", {}, "Take a snapshot on the page of its ", h("a", { href: "#volumes" }, "volume"), "."),
-      only === null && obstacleNote("clone-snapshot", "delete-snapshot"),
+      only === null && (obstacleNote("clone-snapshot", "delete-snapshot") || h("p.note", {}, where)),
     ];
   };
   return panel("snapshots", "Snapshots", read("snapshots"), body, filterBox("Filter snapshots"));

@@ -112,4 +112,4 @@ export function listing(label, columns, rows, text) {
 }
 
 /** Orders strings as people do, and unknown numbers first. */
-const compare = (a, b) => (typeof a === "string" ? COLLATOR.compare(a, b) : (a ?? -1) - (b ?? -1));
+export const compare = (a, b) => (typeof a === "string" ? COLLATOR.compare(a, b) : (a ?? -1) - (b ?? -1));
