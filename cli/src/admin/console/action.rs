@@ -92,7 +92,7 @@ impl Confirmation {
             |limit: Option<u64>, used: Option<u64>| limit.is_some_and(|new| used.is_none_or(|used| new < used));
         (is_below(bytes, volume.bytes_used) || is_below(inodes, volume.inodes_used)).then(|| Self {
             name: volume.name.clone(),
-            consequence: "This limit is below what the volume uses. Its data stays, but writes that need more will fail.",
+            consequence: "This limit is below what the volume uses. Its data stays, but it cannot grow.",
         })
     }
 }

@@ -1,7 +1,7 @@
 //! The secret in the console's address: 128 random bits, new at each start and kept only in memory.
 //!
-//! It is the first segment of the path, as in `http://127.0.0.1:7410/TOKEN/`. A cookie would also be sent to every other
-//! port of the host. With a query or a fragment, a program could no longer append a path to the address.
+//! It is the first segment of the path, as in `http://127.0.0.1:7410/TOKEN/`. A cookie would also be sent to every
+//! other port of the host. With a query or a fragment, a program could no longer append a path to the address.
 
 use crate::setup::random;
 

@@ -105,7 +105,7 @@ export const cloneButton = (snapshot) =>
 export const deleteSnapshotButton = (snapshot) =>
   actionButton("delete-snapshot", "Delete", () => ({
     title: `Delete ${fullName(snapshot)}`,
-    note: `It was taken at ${time(Date.parse(snapshot.created_at))}. This cannot be undone. Its clones keep their data.`,
+    note: `Taken at ${time(Date.parse(snapshot.created_at))}. Deleting it cannot be undone. Its clones stay.`,
     fixed: which(snapshot),
     confirm: snapshot.name,
     submit: "Delete snapshot",
