@@ -88,12 +88,13 @@ impl Confirmation {
     /// The confirmation of new limits, if they may be below what the volume uses.
     pub fn of_limits(volume: &VolumeReport, given: LimitArguments) -> Option<Self> {
         let Limits { bytes, inodes } = limits_after(Limits::default(), given);
-        let is_below =
-            |limit: Option<u64>, used: Option<u64>| limit.is_some_and(|new| used.is_none_or(|used| new < used));
-        (is_below(bytes, volume.bytes_used) || is_below(inodes, volume.inodes_used)).then(|| Self {
-            name: volume.name.clone(),
-            consequence: "This limit is below what the volume uses. Its data stays, but it cannot grow.",
-        })
+        let consequence = |limit: Option<u64>, used: Option<u64>| match (limit?, used) {
+            (limit, Some(used)) if limit >= used => None,
+            (_, Some(_)) => Some("This limit is below what the volume uses. Its data stays, but it cannot grow."),
+            (_, None) => Some("The volume's usage is unknown. If this limit is below it, the volume cannot grow."),
+        };
+        let consequence = consequence(bytes, volume.bytes_used).or(consequence(inodes, volume.inodes_used))?;
+        Some(Self { name: volume.name.clone(), consequence })
     }
 }
 
@@ -204,5 +205,33 @@ mod tests {
         let confirms = |query, name| Form::parse(query).confirms(name);
         assert!(confirms("confirm=+db+", "db") && confirms(r"confirm=a\u{202e}", "a\u{202e}"));
         assert!(!confirms("confirm=DB", "db") && !confirms("confirm=d", "db") && !confirms("", ""));
+    }
+
+    #[test]
+    fn a_limit_needs_the_name_unless_the_volume_is_known_to_fit() {
+        let asked = |query, used| {
+            let command = action(Kind::ResizeVolume, query).expect("valid").command;
+            let AdminCommand::Volume(VolumeCommand::Limit { name, limits }) = command else { panic!("{command:?}") };
+            let volume = VolumeReport {
+                id: 1,
+                name,
+                bytes_limit: None,
+                inodes_limit: None,
+                open: String::new(),
+                open_wait_seconds: 0,
+                bytes_used: used,
+                inodes_used: used,
+                sessions: None,
+                family: None,
+                replicas: None,
+                groups: 1,
+            };
+            Confirmation::of_limits(&volume, limits).map_or("", |asked| asked.consequence)
+        };
+        assert_eq!(asked("volume=v&bytes=1KiB&inodes=1024", Some(1024)), "");
+        assert_eq!(asked("volume=v&bytes=none", None), "");
+        assert!(asked("volume=v&bytes=1KiB", Some(1025)).starts_with("This limit is below"));
+        assert!(asked("volume=v&bytes=1MiB&inodes=1024", Some(1025)).starts_with("This limit is below"));
+        assert!(asked("volume=v&bytes=1TiB", None).contains("usage is unknown"));
     }
 }
