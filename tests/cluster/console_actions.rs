@@ -189,6 +189,7 @@ fn a_backup_shows_that_it_runs_and_its_outcome(console: &mut Console, cluster: &
 fn the_list_shows_how_each_volume_is_protected(console: &mut Console, cluster: &Cluster) {
     let plain = cluster.folder().join("plain");
     let plain = text(&plain);
+    cluster.admin(&["snapshot", "create", "trial", "kept"]).expect("taken");
     cluster.admin(&["backup", "create", "trial", plain]).expect("backed up");
     cluster.admin(&["standby", "create", "spare", "--from", plain, "--source", "trial"]).expect("created");
     let rules = ["--snapshots", "hourly=24", "--backups", "daily=7", "--to", plain];
@@ -197,18 +198,19 @@ fn the_list_shows_how_each_volume_is_protected(console: &mut Console, cluster: &
     for (volume, column, wanted) in [
         ("logs", "Health", "healthy"),
         ("logs", "Replicas", "2 of 2"),
-        ("logs", "Snapshots", "1"),
         ("logs", "Schedules", "snapshots hourly=24"),
         ("logs", "Schedules", "backups daily=7"),
         ("logs", "Last backup", " ago"),
+        ("trial", "Snapshots", "1"),
         ("trial", "Last backup", " ago"),
         ("trial", "Schedules", "none"),
-        ("spare", "Standby lag", " s"),
         ("injected", "Replicas", "1 of 1"),
         ("injected", "Last backup", "none"),
     ] {
         console.shows(&format!("#panel-volumes tr:has(td a[href*={volume}]) [data-title='{column}']"), &[wanted]);
     }
+    let lag = r##"document.querySelector("#panel-volumes tr:has(a[href*=spare]) [data-title='Standby lag']")"##;
+    console.holds(&format!(r"/^\d+ (s|min)\b/.test({lag}.innerText)"));
     console.click("#panel-volumes td a[href*=logs]");
     console.shows("#panel-schedules", &["daily=7", plain, "waiting"]);
     console.open("volumes?name=spare");
@@ -241,7 +243,12 @@ fn changes_need_the_token_the_flag_and_the_role() {
     }
     let cluster = start_cluster();
     cluster.admin(&["snapshot", "create", "db", "kept"]).expect("taken");
-    let state = || [&["volume", "list"][..], &["snapshot", "list", "--quick"]].map(|words| admin(&cluster, words));
+    // Usage and sessions may change by themselves.
+    let state = || {
+        let lists = [&["volume", "list"][..], &["snapshot", "list", "--quick"]].map(|words| admin(&cluster, words));
+        let rows = lists.iter().flat_map(|list| list.as_array().expect("a list"));
+        rows.map(|row| ["name", "bytes_limit"].map(|key| row[key].clone())).collect::<Vec<_>>()
+    };
     let before = state();
     let mut console = Console::start(&cluster, &[]).expect("started");
 

@@ -30,12 +30,14 @@ const FLAGS: [&str; 9] = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ];
 
-/// A function that scrolls to an element and returns its centre, if a click there would reach it.
-const CENTRE: &str = "(element) => {
+/// A function that scrolls to an element and clicks it, if the mouse could reach it. It does so in one step, because
+/// the page may be redrawn between two commands.
+const CLICK: &str = "(element) => {
     element.scrollIntoView({ block: 'center', inline: 'center' });
     const { x, y, width, height } = element.getBoundingClientRect();
-    const centre = [x + width / 2, y + height / 2];
-    return !element.disabled && element.contains(document.elementFromPoint(...centre)) && centre;
+    if (element.disabled || !element.contains(document.elementFromPoint(x + width / 2, y + height / 2))) return false;
+    element.click();
+    return true;
 }";
 
 /// A browser with one tab.
@@ -159,17 +161,13 @@ impl Browser {
         Ok(())
     }
 
-    /// Clicks with the mouse on the first element that matches a CSS selector.
+    /// Clicks the first element that matches a CSS selector.
     ///
     /// # Errors
     /// When there is none, or it is disabled or covered.
     pub fn click(&mut self, selector: &str) -> Result<()> {
-        let place = self.evaluate(&format!("({CENTRE})(document.querySelector({}))", json!(selector)))?;
-        ensure!(place.is_array(), "{selector} cannot be clicked");
-        for kind in ["mousePressed", "mouseReleased"] {
-            let event = json!({ "type": kind, "x": place[0], "y": place[1], "button": "left", "clickCount": 1 });
-            self.call("Input.dispatchMouseEvent", event)?;
-        }
+        let is_clicked = self.evaluate(&format!("({CLICK})(document.querySelector({}))", json!(selector)))?;
+        ensure!(is_clicked == true, "{selector} cannot be clicked");
         Ok(())
     }
 
