@@ -30,6 +30,16 @@ const FLAGS: [&str; 9] = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ];
 
+/// A function that scrolls to an element and clicks it, if the mouse could reach it. It does so in one step, because
+/// the page may be redrawn between two commands.
+const CLICK: &str = "(element) => {
+    element.scrollIntoView({ block: 'center', inline: 'center' });
+    const { x, y, width, height } = element.getBoundingClientRect();
+    if (element.disabled || !element.contains(document.elementFromPoint(x + width / 2, y + height / 2))) return false;
+    element.click();
+    return true;
+}";
+
 /// A browser with one tab.
 #[derive(Debug)]
 pub struct Browser {
@@ -149,6 +159,28 @@ impl Browser {
             self.call("Input.dispatchKeyEvent", event)?;
         }
         Ok(())
+    }
+
+    /// Clicks the first element that matches a CSS selector.
+    ///
+    /// # Errors
+    /// When there is none, or it is disabled or covered.
+    pub fn click(&mut self, selector: &str) -> Result<()> {
+        let is_clicked = self.evaluate(&format!("({CLICK})(document.querySelector({}))", json!(selector)))?;
+        ensure!(is_clicked == true, "{selector} cannot be clicked");
+        Ok(())
+    }
+
+    /// Replaces the text of the first input that matches a CSS selector, as a user who pastes would.
+    ///
+    /// # Errors
+    /// When there is none.
+    pub fn fill(&mut self, selector: &str, text: &str) -> Result<()> {
+        self.evaluate(&format!(
+            "(input => (input.focus(), input.select()))(document.querySelector({}))",
+            json!(selector)
+        ))?;
+        self.call("Input.insertText", json!({ "text": text })).map(drop)
     }
 
     /// The uncaught exceptions and the violations of the page's security policy so far.

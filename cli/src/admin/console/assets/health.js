@@ -1,7 +1,7 @@
 // The cluster's state with its findings and their remedies, and the figures at the top of the overview.
 
 import { h, redraw } from "./dom.js";
-import { UNKNOWN, bytes, count, duration, time } from "./format.js";
+import { UNKNOWN, bytes, count, duration, sentence, time } from "./format.js";
 import { hasLeader } from "./nodes.js";
 import { linkWith, setting } from "./route.js";
 import { badge } from "./widgets.js";
@@ -19,7 +19,7 @@ const BACKUPS_FAILING = { title: "Backups are failing", tone: "warn", meaning: "
 const FINDINGS_BRIEF = 5;
 const COPIED_MS = 2000;
 /** A command in a remedy. It ends with its sentence, but not within quotes, so no name can start another one. */
-const COMMAND = /(?<=: )(holdfast (?:'[^']*'|\\'|[^'.]|\.(?! ))+)/;
+const COMMAND = /(?<=: )((?:holdfast|systemctl|journalctl|kubectl|helm) (?:'[^']*'|\\'|[^'.]|\.(?! ))+)/;
 
 let copied = { command: null, at: 0 };
 
@@ -50,9 +50,7 @@ export function healthPanel(status) {
   );
 }
 
-const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
-
-function finding({ code, severity, summary, effect, action, since }) {
+export function finding({ code, severity, summary, effect, action, since }) {
   return h(
     "li",
     {},
