@@ -5,6 +5,8 @@
 //! is privileged only if that is root. On a mount that allows id mappings most requests name neither, so only a
 //! mount in the initial PID namespace allows them. A caller that is still unknown has no privilege, and is squashed.
 //!
+//! A kernel thread counts as not visible. The NFS server's threads act for its clients, and `/proc` shows them as root.
+//!
 //! A request does not say which mount it came through, and an idmapped mount shows a file under other ids. A caller
 //! counts as a file's owner or as a member of its group if it is that through any mount that it can see, since it could
 //! make the same call there.
@@ -38,6 +40,7 @@ pub struct Credentials {
     capabilities: u64,
     /// The mappings of its user namespace, unless that is ours. Its capabilities apply only to the ids that they map.
     namespace: Option<idmap::Mappings>,
+    is_kernel_thread: bool,
 }
 
 impl Credentials {
@@ -46,9 +49,7 @@ impl Credentials {
         let read = |process: &str, file: &str| holdfast_mounts::read_proc(format!("/proc/{process}/{file}")).ok();
         let thread = caller.pid.to_string();
         let Some(mut found) = read(&thread, "status").and_then(|status| Self::parse(&status, caller)) else {
-            let ids = [caller.uid, caller.gid].map(|id| Vec::from_iter((id != Caller::UNKNOWN_ID).then_some(id)));
-            let capabilities = if caller.uid == 0 { u64::MAX } else { 0 };
-            return Self { thread: caller.pid, ids, capabilities, namespace: None };
+            return Self::of_request(caller);
         };
         // Any user can have all capabilities in a user namespace of their own.
         if found.capabilities != 0 && read(&thread, "uid_map") != read("self", "uid_map") {
@@ -57,21 +58,37 @@ impl Credentials {
         found
     }
 
+    /// What the request alone tells.
+    fn of_request(caller: Caller) -> Self {
+        let ids = [caller.uid, caller.gid].map(|id| Vec::from_iter((id != Caller::UNKNOWN_ID).then_some(id)));
+        let capabilities = if caller.uid == 0 { u64::MAX } else { 0 };
+        Self { thread: caller.pid, ids, capabilities, namespace: None, is_kernel_thread: false }
+    }
+
     /// `None` if the status is not of this caller, which then runs with overridden credentials.
     fn parse(status: &str, caller: Caller) -> Option<Self> {
         let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::split_whitespace);
+        // Every kernel whose requests may name no user has this field.
+        if field("Kthread:").is_some_and(|mut words| words.next() == Some("1")) {
+            return Some(Self { is_kernel_thread: true, ..Self::of_request(caller) });
+        }
         let file_system_id = |name: &str| field(name)?.nth(3)?.parse::<u32>().ok();
         let uid = file_system_id("Uid:")?;
         let gid = file_system_id("Gid:")?;
         let groups = field("Groups:")?.filter_map(|group| group.parse().ok()).chain([gid]).collect();
         let capabilities = u64::from_str_radix(field("CapEff:")?.next()?, 16).ok()?;
-        let found = Self { thread: caller.pid, ids: [vec![uid], groups], capabilities, namespace: None };
+        let found = Self { ids: [vec![uid], groups], capabilities, ..Self::of_request(caller) };
         [uid, Caller::UNKNOWN_ID].contains(&caller.uid).then_some(found)
     }
 
     /// Whether the caller's user is root, or unknown. Root squash applies to both.
     pub fn may_be_root(&self) -> bool {
         self.ids[USERS].is_empty() || self.ids[USERS].contains(&0)
+    }
+
+    /// Whether the caller is a thread of the kernel, such as the NFS server's.
+    pub fn is_kernel_thread(&self) -> bool {
+        self.is_kernel_thread
     }
 
     /// Whether the caller has a capability in the mount's user namespace.
@@ -135,6 +152,14 @@ mod tests {
             assert!(found.has(Capability::ActAsOwner) && !found.has(Capability::Administer));
         }
         assert_eq!(Credentials::parse(STATUS, Caller { uid: 0, gid: 8, pid: 1 }), None);
+    }
+
+    #[test]
+    fn a_kernel_thread_has_only_the_rights_that_its_request_shows() {
+        let status = "Name:\tnfsd\nUid:\t0\t0\t0\t0\nGid:\t0\t0\t0\t0\nGroups:\t \nKthread:\t1\nCapEff:\t1ffffffffff\n";
+        let found = |uid| Credentials::parse(status, Caller { uid, gid: uid, pid: 1 }).expect("a kernel thread");
+        let keeps_set_ids = |uid| found(uid).has(Capability::KeepSetIds);
+        assert_eq!([0, 1000, Caller::UNKNOWN_ID].map(keeps_set_ids), [true, false, false]);
     }
 
     #[test]

@@ -27,6 +27,7 @@ pub mod errno;
 mod error;
 pub mod fs;
 mod gate;
+mod generations;
 mod handles;
 mod health;
 mod journal;

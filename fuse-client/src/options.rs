@@ -21,6 +21,8 @@ const ZONE_BYTES_MAX: usize = 63;
 pub struct Options {
     /// The mount is read-only.
     pub read_only: bool,
+    /// The option `rw` was given. A credential or a snapshot can make the mount read-only all the same.
+    pub asks_to_write: bool,
     /// Root counts as `nobody`. Set by the credential, not by an option.
     pub root_squash: bool,
     /// Whether other users may access the mount. `None`: only if root mounts it.
@@ -105,6 +107,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             read_only: false,
+            asks_to_write: false,
             root_squash: false,
             allow_other: None,
             soft: None,
@@ -274,8 +277,10 @@ impl Options {
         let (name, value) = given.split_once('=').map_or((given, None), |(name, value)| (name, Some(value)));
         let is_for_others = IGNORED.contains(&name) || name.starts_with("x-") || name == "comment";
         match (name, value) {
-            ("ro", None) => self.read_only = true,
-            ("rw", None) => self.read_only = false,
+            ("ro" | "rw", None) => {
+                self.read_only = name == "ro";
+                self.asks_to_write = name == "rw";
+            }
             ("allow_other", None) => self.allow_other = Some(true),
             ("noallow_other", None) => self.allow_other = Some(false),
             ("hard", None) => self.soft = None,
@@ -358,12 +363,14 @@ fn label(name: &str, value: &str) -> Result<String, OptionError> {
 
 /// Parses a name of up to 253 bytes, the limit for host and pod names.
 fn instance(value: &str) -> Result<String, OptionError> {
-    let is_name = !value.is_empty() && value.len() <= INSTANCE_BYTES_MAX && !value.contains(char::is_control);
-    is_name.then(|| value.to_owned()).ok_or_else(|| OptionError::Value {
-        name: "instance".into(),
-        value: value.into(),
-        wanted: "a name of 1 to 253 bytes",
-    })
+    let wanted = if value.contains(char::is_control) {
+        "a valid name: it has a control character, such as a tab or a line break. Remove that character"
+    } else if !(1..=INSTANCE_BYTES_MAX).contains(&value.len()) {
+        "a name of 1 to 253 bytes"
+    } else {
+        return Ok(value.to_owned());
+    };
+    Err(OptionError::Value { name: "instance".into(), value: value.into(), wanted })
 }
 
 /// Parses the name of a zone.
@@ -450,6 +457,7 @@ mod tests {
     fn options_are_read_with_their_units_and_later_ones_win() {
         let options = parse("ro,soft=30,cache=64M, writeback_delay=250ms,rw,noatime,_netdev,x-systemd.automount,suid");
         let expected = Options {
+            asks_to_write: true,
             soft: Some(Duration::from_secs(30)),
             cache_bytes: Some(64 << 20),
             writeback_delay: Some(Duration::from_millis(250)),
@@ -495,6 +503,14 @@ mod tests {
         assert_eq!((options.sync, options.dirsync, options.subdir.len()), (true, true, 2));
         assert_eq!((options.soft, options.cache_bytes), (Some(Duration::from_secs(3600)), Some(1 << 30)));
         assert_eq!(Vec::from_iter(options.labels.values()), ["u:r:t:s0:c1,c2", "u:r:t"]);
+    }
+
+    #[test]
+    fn a_refused_instance_name_gets_its_own_reason() {
+        let reason = |name: &str| parse(&format!("instance={name}")).expect_err("refused").to_string();
+        let [control, long] = ["a\nb", &"n".repeat(254)].map(reason);
+        assert!(control.contains(r#""a\nb""#) && control.contains("control character"), "{control}");
+        assert!(!control.contains("253") && long.contains("253 bytes") && !long.contains("control"), "{long}");
     }
 
     #[test]

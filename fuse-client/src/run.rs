@@ -17,6 +17,7 @@ use crate::config::Config;
 use crate::device::{Notifier, is_cut_off};
 use crate::error::{Error, FLUSH_DEADLINE};
 use crate::fs::{FileSystem, KernelInvalidator, Shared, Volume};
+use crate::generations::Generations;
 use crate::health::MountHealth;
 use crate::journal::{LogError, Store};
 use crate::lost::OnLost;
@@ -26,9 +27,10 @@ use crate::snapshot;
 use crate::supervisor::Keeper;
 use crate::survival::{Earlier, Surviving, decline_io_uring, reporting};
 use crate::upkeep::{Reserves, sweep};
-use holdfast_client::{Client, Expired, Metrics, MountOptions, Notice, Notices};
+use holdfast_client::{Client, Expired, Metrics, MountError as AttachError, MountOptions, Notice, Notices};
 use holdfast_telemetry::http;
 use holdfast_telemetry::metrics::Registry;
+use holdfast_types::InodeId;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
@@ -119,16 +121,16 @@ async fn mount_or_go_on(
         _ = stopped.wait_for(|stop| *stop) => return Ok(()),
     };
     health.serves(client.clone());
+    let fs = FileSystem::new(client.clone());
     let root = tokio::select! {
         biased;
-        root = crate::subdir::resolve(&client, &config.options.subdir, store.as_deref()) => root,
+        root = choose_tree(&config, &fs, store.as_deref()) => root,
         _ = stopped.wait_for(|stop| *stop) => return Ok(()),
     };
     let surviving = keeper.clone().zip(store).map(|(keeper, store)| {
         let telemetry = telemetry.map(|address| address.to_string());
         Surviving { keeper, store, telemetry }
     });
-    let fs = FileSystem::new(client.clone());
     invalidator.set(&fs);
     let begun = {
         let config = config.clone();
@@ -150,6 +152,14 @@ async fn mount_or_go_on(
         Err(error) => Err(error),
     };
     end(client, &health, served, keeper.as_deref()).await
+}
+
+/// Finds the directory to mount, and ties the file handles to it.
+async fn choose_tree(config: &Config, fs: &FileSystem<Client>, store: Option<&Store>) -> Result<InodeId, Error> {
+    let root = crate::subdir::resolve(fs.volume(), &config.options.subdir, store).await?;
+    let failed = |error| Error::Attach { volume: config.volume.clone(), source: AttachError::Client(error) };
+    fs.set_generations(Generations::begin(fs.volume(), config.cluster.cluster, root, store).await.map_err(failed)?);
+    Ok(root)
 }
 
 /// A mount also works without its watchdog.
@@ -175,7 +185,10 @@ async fn connect(
         }
         options.journal = store.clone().map(|store| store as _);
         match Client::connect(&config.cluster, options.clone()).await {
-            Ok((client, notices)) => return Ok((client, notices, store)),
+            Ok((client, notices)) => {
+                warn_if_not_writable(config, is_snapshot);
+                return Ok((client, notices, store));
+            }
             Err(error) if !options.read_only && snapshot::is_read_only_refusal(&error) => {
                 is_snapshot = true;
                 options.read_only = true;
@@ -183,6 +196,17 @@ async fn connect(
             }
             Err(source) => return Err(Error::Attach { volume: config.volume.clone(), source }),
         }
+    }
+}
+
+/// An explicit `rw` is no reason to refuse the mount, because mount(8) and the plugins pass it by default.
+fn warn_if_not_writable(config: &Config, is_snapshot: bool) {
+    if config.options.asks_to_write && config.options.read_only {
+        let reason = match is_snapshot {
+            true => "it shows a snapshot. To write, mount a clone of it",
+            false => "its credential allows only reading. To write, use one that was created with `--access write`",
+        };
+        tracing::warn!(notice = tracing::field::Empty, "the mount is read-only despite the option rw: {reason}");
     }
 }
 
@@ -204,12 +228,14 @@ async fn go_on(
     let requests = earlier.left.len();
     let files = earlier.handles.len();
     let root = crate::subdir::recorded(&earlier.store)?;
+    let generations = Generations::recorded(&earlier.store)?;
     let kernel = Notifier::new(&earlier.session, root);
     block_inherited_names(&earlier.store, &kernel);
     let resumed = Client::resume(&config.cluster, options, earlier.store.memory(), earlier.handles.clone());
     let (client, notices) = resumed.map_err(|source| Error::Attach { volume: config.volume.clone(), source })?;
     health.serves(client.clone());
     let fs = FileSystem::new(client.clone());
+    fs.set_generations(generations);
     invalidator.set(&fs);
     let mounted = {
         let options = config.options.clone();

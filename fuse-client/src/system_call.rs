@@ -2,7 +2,7 @@
 //!
 //! FUSE passes on neither `RWF_APPEND` nor the length of a call that the kernel splits into several requests. Reading
 //! them takes the right to trace the caller. They stay unknown for a caller in another PID namespace, for a 32-bit
-//! program, and for io_uring and `io_submit`.
+//! program, for a kernel thread, and for io_uring and `io_submit`.
 //!
 //! Every function here may block, so only threads of [`crate::pool`] call them.
 
@@ -146,6 +146,11 @@ pub fn is_linking(thread: u32) -> bool {
         Some(libc::SYS_link) => true,
         number => number == Some(libc::SYS_linkat),
     }
+}
+
+/// Whether the thread is in an `open_by_handle_at(2)`.
+pub fn is_opening_handle(thread: u32) -> bool {
+    SystemCall::of(thread).is_some_and(|call| call.number == libc::SYS_open_by_handle_at)
 }
 
 /// The last component of the new path, if the thread is in a `rename(2)`.

@@ -38,6 +38,8 @@ enum Lesson {
 impl Lesson {
     fn of(operation: &Operation<'_>) -> Option<Self> {
         match *operation {
+            // These resolve a file handle, and are no names.
+            Operation::Lookup { name: b"." | b".." } => None,
             Operation::Lookup { name }
             | Operation::Create { name, .. }
             | Operation::MakeNode { name, .. }

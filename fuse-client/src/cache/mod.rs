@@ -402,6 +402,15 @@ impl Cache {
         }
     }
 
+    /// Records a directory that a file handle has led to. If it is new to the kernel, the lookup that connects it to
+    /// `parent` is no move.
+    pub fn expect_directory(&self, directory: InodeId, parent: InodeId) {
+        self.detect_inherited(directory);
+        if self.known.kind(directory).is_none() {
+            self.places.expect(directory, parent);
+        }
+    }
+
     /// Records that a local call is about to change a name. Keep the guard until the reply is sent.
     pub fn changes(self: &Arc<Self>, place: &Place) -> Option<Changing> {
         self.directories.changes(place.parent);

@@ -85,6 +85,11 @@ impl Places {
         }
     }
 
+    /// Records the parent of a directory that the kernel gets without a name, and is about to connect there.
+    pub(super) fn expect(&self, directory: InodeId, parent: InodeId) {
+        self.0.lock().parents.entry(directory).or_insert(parent);
+    }
+
     /// Records that a name is absent, or is not a directory's. The kernel drops it from a directory that had it.
     /// Returns whether one had.
     pub fn holds_no_directory(&self, place: &Place) -> bool {

@@ -57,7 +57,7 @@ impl Writer {
     }
 
     fn entry(&mut self, entry: &Entry) {
-        self.u64(entry.attributes.inode.0).u64(0);
+        self.u64(entry.node.0).u64(entry.generation.into());
         self.u64(entry.name_valid.as_secs()).u64(entry.attributes_valid.as_secs());
         self.u32(entry.name_valid.subsec_nanos()).u32(entry.attributes_valid.subsec_nanos());
         self.attributes(&entry.attributes);

@@ -231,6 +231,10 @@ pub enum Operation<'a> {
 /// The result of a lookup, with the kernel's cache timeouts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
+    /// The kernel's id of the inode: its number, or 1 for the mounted directory.
+    pub node: InodeId,
+    /// With the node id, it makes up the inode's file handle.
+    pub generation: u32,
     /// The inode's attributes.
     pub attributes: Attributes,
     /// How long the kernel may cache the name.

@@ -31,15 +31,17 @@ pub const BUFFER_BYTES: usize = REQUEST_BYTES_MAX as usize + 4096;
 /// * `POSIX_ACL`: the kernel enforces ACLs. It needs `DONT_MASK`, because a directory's default ACL overrides the
 ///   umask, and `SETXATTR_EXT`, which reports that an ACL change clears the set-group-id bit.
 /// * `DIRECT_IO_ALLOW_MMAP`: files opened on a shared volume bypass the page cache but can still be mapped.
+/// * `EXPORT_SUPPORT`: a file handle outlives the kernel's inode, so NFS can export the mount.
 ///
 /// Deliberately left out:
 /// * `ATOMIC_O_TRUNC`: `O_RDONLY|O_TRUNC` on a running program would truncate it before failing with `ETXTBSY`. Without
 ///   it, a truncating open costs one more request, whose reply carries the new mode.
 /// * The write-back cache, unless the mount asks for it: the kernel would ignore size changes by other hosts.
-/// * `EXPORT_SUPPORT`, and `CREATE_SUPP_GROUP` (the kernel itself clears the set-group-id bit of a new file).
+/// * `CREATE_SUPP_GROUP`: the kernel itself clears the set-group-id bit of a new file.
 const WANTED: u64 = init::ASYNC_READ
     | init::ASYNC_DIO
     | init::POSIX_LOCKS
+    | init::EXPORT_SUPPORT
     | init::POSIX_ACL
     | init::DONT_MASK
     | init::SETXATTR_EXT

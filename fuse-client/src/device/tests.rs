@@ -129,6 +129,8 @@ fn attributes() -> Attributes {
 
 fn entry() -> Entry {
     Entry {
+        node: attributes().inode,
+        generation: 7,
         attributes: attributes(),
         name_valid: Duration::from_millis(1500),
         attributes_valid: Duration::from_secs(2),

@@ -3,7 +3,7 @@
 //! A request's [`Reply`] passes through each of its calls: the continuation gets it back together with the result. A
 //! continuation runs on the calling thread if the result is cached, and otherwise on a thread of the client.
 
-use super::retries::Retries;
+use super::retries::{IfGone, Retries};
 use super::squash::Checks;
 use super::view::MountView;
 use super::waiting::{Patience, Waiting};
@@ -134,10 +134,31 @@ impl Calls {
         patience: Patience,
         then: impl FnOnce(Reply, Outcome) + Send + 'static,
     ) {
+        let if_gone = self.retries.if_gone(&call, reply.pid());
+        self.send(reply, call, patience, if_gone, then);
+    }
+
+    /// Like `start`, for a request that the kernel does not repeat after `ESTALE`.
+    pub fn start_without_retry(
+        self: &Arc<Self>,
+        reply: Reply,
+        call: Call,
+        then: impl FnOnce(Reply, Outcome) + Send + 'static,
+    ) {
+        self.send(reply, call, Patience::Long, IfGone::Stale, then);
+    }
+
+    fn send(
+        self: &Arc<Self>,
+        reply: Reply,
+        call: Call,
+        patience: Patience,
+        if_gone: IfGone,
+        then: impl FnOnce(Reply, Outcome) + Send + 'static,
+    ) {
         let unique = reply.unique();
         let killed = self.waiting.begin(unique, reply.pid(), patience);
         let wait = Wait { calls: self.clone(), unique };
-        let if_gone = self.retries.if_gone(&call, reply.pid());
         let done = move |result| {
             let result = wait.calls.retries.unless_gone(if_gone, reply.pid(), result);
             then(reply, result);

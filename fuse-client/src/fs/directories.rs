@@ -9,8 +9,9 @@ use super::common::Common;
 use super::replies::{Naming, Replies};
 use crate::cache::{Cache, Place};
 use crate::device::{Answer, DirectoryBuffer, Listed, Reply};
-use crate::errno;
 use crate::listings::{Listing, Listings};
+use crate::system_call::is_opening_handle;
+use crate::{errno, pool};
 use holdfast_client::{Call, ClientError, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{DirectoryEntry, FileKind};
@@ -55,7 +56,19 @@ impl Directories {
         })
     }
 
-    pub fn open(&self, reply: Reply, inode: InodeId) {
+    /// A removed directory can still be opened as `.`, but not by its file handle. The kernel resolves that without a
+    /// lookup while it has the inode, and has just refreshed the attributes.
+    pub fn open(self: &Arc<Self>, reply: Reply, inode: InodeId) {
+        if self.cache.known().last_of(inode).is_none() {
+            return self.answer_opened(reply, inode);
+        }
+        let this = self.clone();
+        pool::run(move || {
+            if is_opening_handle(reply.pid()) { reply.error(Errno::STALE) } else { this.answer_opened(reply, inode) }
+        });
+    }
+
+    fn answer_opened(&self, reply: Reply, inode: InodeId) {
         let hints = self.cache.open_directory(inode);
         // Request ids are never reused, even across a worker restart.
         let handle = if hints.cache_listing { reply.unique() | CACHES } else { reply.unique() };

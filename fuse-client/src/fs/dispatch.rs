@@ -5,6 +5,7 @@ use super::appends::Appends;
 use super::calls::Calls;
 use super::common::Common;
 use super::directories::{Directories, DirectoryRead};
+use super::exports::Exports;
 use super::files::{Files, Read};
 use super::getattr::AttributeReads;
 use super::locks::Locks;
@@ -27,6 +28,7 @@ pub struct Server {
     calls: Arc<Calls>,
     replies: Arc<Replies>,
     names: Arc<Names>,
+    exports: Arc<Exports>,
     directories: Arc<Directories>,
     getattr: Arc<AttributeReads>,
     setattr: Arc<AttributeChanges>,
@@ -51,6 +53,7 @@ impl Server {
             calls: common.calls.clone(),
             replies: Replies::new(common),
             names: Names::new(common),
+            exports: Exports::new(common),
             directories: Directories::new(common),
             getattr: AttributeReads::new(common),
             setattr: AttributeChanges::new(common, appends),
@@ -86,6 +89,8 @@ impl Service for Server {
                 reply.unneeded();
             }
 
+            Operation::Lookup { name: b"." } => self.exports.find(reply, inode),
+            Operation::Lookup { name: b".." } => self.exports.find_parent(reply, inode),
             Operation::Lookup { name } => self.names.lookup(reply, inode, name),
             Operation::Symlink { name, target } => self.names.symlink(reply, caller, inode, name, target),
             Operation::MakeNode { name, mode, umask, rdev } => {

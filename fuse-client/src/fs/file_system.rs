@@ -11,6 +11,7 @@ use super::view::View;
 use super::write_back::WriteBack;
 use crate::cache::Name;
 use crate::device::KernelCache;
+use crate::generations::Generations;
 use crate::journal::Store;
 use crate::volume::Volume;
 use holdfast_client::{Expired, GrownFile, HandleId};
@@ -68,6 +69,11 @@ impl<V: Volume> FileSystem<V> {
     pub fn set_view(&self, view: View, point: &Path) {
         self.common.view.set(view, point);
         self.common.cache.known().mounted(view.root);
+    }
+
+    /// Sets the generations in file handles. Call this once, before serving. Tests may run without it.
+    pub(crate) fn set_generations(&self, generations: Generations) {
+        self.common.view.set_generations(generations);
     }
 
     /// Sets the kernel cache to invalidate. Tests may run without one.

@@ -8,6 +8,7 @@
 //! | parts | job |
 //! | --- | --- |
 //! | `names`, `directories`, `getattr`, `setattr`, `xattrs` | requests on names and attributes |
+//! | `exports` | the lookups that resolve file handles |
 //! | `opens`, `writes`, `allocations`, `files` | requests on open files |
 //! | `locks`, `appends`, `write_back` | lock owners, appends in progress, the kernel's dirty pages |
 //! | `replaced`, `races`, `moves`, `owners`, `mappings`, `wal_index` | what another host can change during a call |
@@ -28,6 +29,7 @@ mod calls;
 mod common;
 mod directories;
 mod dispatch;
+mod exports;
 mod file_system;
 mod files;
 mod getattr;

@@ -74,7 +74,9 @@ impl OwnerChecks {
         self.calls.ask_all(reply, Call::GetAttributes { inode }, move |reply, result| match result {
             Ok(Answered::Attributes(now)) if this.cache.known().may_have_other_owner(&now) => {
                 let caller = Credentials::of(reply.caller());
-                let is_allowed = caller.acts_as_owner(now.uid, this.view.get().device)
+                // The NFS server refreshes the attributes before each change, and its requests may name no user.
+                let is_allowed = caller.is_kernel_thread()
+                    || caller.acts_as_owner(now.uid, this.view.get().device)
                     || (right == Right::OwnerOrChown && caller.has(Capability::ChangeOwner));
                 if is_allowed { then(reply) } else { reply.error(Errno::PERM) }
             }

@@ -4,6 +4,7 @@
 
 use super::access_time::AccessTimes;
 use super::common::Common;
+use super::view::MountView;
 use super::wal_index::is_wal_index;
 use crate::cache::{Asked, Cache, Pass, Place};
 use crate::device::{Answer, Entry, Reply};
@@ -28,6 +29,7 @@ pub(super) enum Naming {
 /// Sends attributes and names to the kernel.
 pub(super) struct Replies {
     volume: Arc<dyn Volume>,
+    view: Arc<MountView>,
     cache: Arc<Cache>,
     handles: Arc<Handles>,
     access_times: Arc<AccessTimes>,
@@ -37,6 +39,7 @@ impl Replies {
     pub fn new(common: &Common) -> Arc<Self> {
         Arc::new(Self {
             volume: common.volume.clone(),
+            view: common.view.clone(),
             cache: common.cache.clone(),
             handles: common.handles.clone(),
             access_times: AccessTimes::new(common),
@@ -74,13 +77,20 @@ impl Replies {
         if is_directory && name_valid.is_zero() {
             self.cache.doubt_places();
         }
-        Entry { attributes: self.by_kernel_clock(attributes), name_valid, attributes_valid }
+        self.build_entry(attributes, name_valid, attributes_valid)
     }
 
-    /// Like [`Self::entry`], for a new file without a name.
+    /// Like [`Self::entry`], without a name: for a new unnamed file, or for the inode of a file handle.
     pub fn unnamed_entry(&self, pass: &Pass<'_>, thread: u32, attributes: Attributes) -> Entry {
-        let attributes_valid = pass.attributes(&attributes, true, Some(thread));
-        Entry { attributes: self.by_kernel_clock(attributes), name_valid: Duration::ZERO, attributes_valid }
+        let may_cache = !self.access_times.awaits_cached_read(&attributes);
+        let attributes_valid = pass.attributes(&attributes, may_cache, Some(thread));
+        self.build_entry(attributes, Duration::ZERO, attributes_valid)
+    }
+
+    fn build_entry(&self, attributes: Attributes, name_valid: Duration, attributes_valid: Duration) -> Entry {
+        let node = self.view.node_of(attributes.inode);
+        let generation = self.view.generation_of(node);
+        Entry { node, generation, attributes: self.by_kernel_clock(attributes), name_valid, attributes_valid }
     }
 
     pub fn answer_entry(&self, reply: Reply, naming: Naming, place: &Place, attributes: Attributes) {

@@ -1,5 +1,6 @@
 //! How the volume is mounted. It is known only after the file system is built.
 
+use crate::generations::Generations;
 use holdfast_types::InodeId;
 use rustix::fs::Dev;
 use std::path::{Path, PathBuf};
@@ -18,11 +19,12 @@ pub struct View {
     pub root_squash: bool,
 }
 
-/// The view and the mount point. Tests may run without either.
+/// The view, the mount point and the generations. Tests may run without them.
 #[derive(Default)]
 pub(super) struct MountView {
     view: OnceLock<View>,
     point: OnceLock<PathBuf>,
+    generations: OnceLock<Generations>,
 }
 
 impl MountView {
@@ -30,6 +32,11 @@ impl MountView {
     pub fn set(&self, view: View, point: &Path) {
         self.view.get_or_init(|| view);
         self.point.get_or_init(|| point.to_path_buf());
+    }
+
+    /// Only the first call has an effect.
+    pub fn set_generations(&self, generations: Generations) {
+        self.generations.get_or_init(|| generations);
     }
 
     pub fn get(&self) -> View {
@@ -44,5 +51,14 @@ impl MountView {
     /// The inode that the kernel means by a node id.
     pub fn inode_of(&self, node: InodeId) -> InodeId {
         if node == InodeId::ROOT { self.get().root } else { node }
+    }
+
+    /// The node id by which the kernel knows an inode.
+    pub fn node_of(&self, inode: InodeId) -> InodeId {
+        if inode == self.get().root { InodeId::ROOT } else { inode }
+    }
+
+    pub fn generation_of(&self, node: InodeId) -> u32 {
+        self.generations.get().map_or(0, |generations| generations.of(node))
     }
 }

@@ -18,9 +18,12 @@ use holdfast_wire::codec::{self, CodecError};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The first word: a magic number and the format version. A worker refuses any other version. Raise it when the records
+/// The first word: a magic number and the format version. A worker refuses an unknown version. Raise it when the records
 /// of the client core or the FUSE layer change. (The cluster messages within them never do.)
-const FORMAT: u64 = 0x686f_6c64_0000_0003;
+const FORMAT: u64 = 0x686f_6c64_0000_0004;
+/// The format of releases 0.1.0 and 0.2.0. A worker takes their mounts over and leaves that word. They must not take
+/// over a later mount, because they would change the generations of its inodes.
+const FORMAT_WITHOUT_GENERATIONS: u64 = 0x686f_6c64_0000_0003;
 /// Replaces the first word after a change did not fit, which leaves the journal incomplete.
 const ABANDONED: u64 = 0x686f_6c64_ffff_ffff;
 const PAGE: usize = 4096;
@@ -130,7 +133,7 @@ impl Log {
     /// [`LogError`].
     pub fn adopt(region: Arc<Region>, arena: Arc<Arena>, buffers: usize) -> Result<(Self, JournalRecords), LogError> {
         match region.load(0) {
-            FORMAT if region.load(BUFFERS) == buffers as u64 => {}
+            FORMAT | FORMAT_WITHOUT_GENERATIONS if region.load(BUFFERS) == buffers as u64 => {}
             ABANDONED => return Err(LogError::Abandoned),
             found => return Err(LogError::Format { found }),
         }
