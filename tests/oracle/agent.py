@@ -10,6 +10,7 @@ import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
+from handles import Handles
 from results import Errno, Finding, Timed
 
 # The user id, group id and supplementary groups for each value of a call's `user`.
@@ -19,13 +20,13 @@ HANG_SECONDS = 90
 
 
 class Agent:
-    def __init__(self, root, process_class):
+    def __init__(self, root, process_class, handles):
         self._connection, theirs = multiprocessing.Pipe()
         self._running = None
         self.pid = os.fork()
         if self.pid == 0:
             try:
-                _serve(theirs, root, process_class)
+                _serve(theirs, root, process_class, handles)
             except (EOFError, ConnectionError):
                 pass
             except BaseException:
@@ -72,11 +73,11 @@ class Agent:
             time.sleep(0.001)
 
 
-def _serve(connection, root, process_class):
+def _serve(connection, root, process_class, handles):
     os.closerange(3, connection.fileno())
     os.closerange(connection.fileno() + 1, 4096)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    process = process_class(os.open("/proc", os.O_PATH))
+    process = process_class(os.open("/proc", os.O_PATH), handles)
     os.chroot(root)
     os.chdir("/")
     os.setgroups([])
@@ -126,11 +127,12 @@ class Agents:
     def __init__(self, root_of, process_class):
         self._root_of = root_of
         self._process_class = process_class
+        self._handles = Handles()
         self._agents = {}
 
     def __getitem__(self, process):
         if process not in self._agents:
-            self._agents[process] = Agent(self._root_of(process[0]), self._process_class)
+            self._agents[process] = Agent(self._root_of(process[0]), self._process_class, self._handles)
         return self._agents[process]
 
     def call(self, call):

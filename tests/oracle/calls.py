@@ -1,7 +1,8 @@
 """The calls of a program, as one process makes them. The same code runs on a mount and on ext4.
 
-`fd`, `to`, `at`, `view` and `child` are slots that hold the process's descriptors, mappings and running programs. A call
-makes no system call beyond those that it is named for, because an extra `fstat` would refresh the caches under test.
+`fd`, `to`, `at`, `view` and `child` are slots that hold the process's descriptors, mappings and running programs.
+`handle` and `keep` are slots of file handles, which all processes share. A call makes no system call beyond those that it
+is named for, because an extra `fstat` would refresh the caches under test.
 """
 
 import errno
@@ -51,9 +52,10 @@ def _until_done(size, transfer):
 
 
 class Process:
-    def __init__(self, proc):
+    def __init__(self, proc, handles):
         # A descriptor of /proc, which is outside the process's root.
         self._proc = proc
+        self._handles = handles
         self._scratch = os.memfd_create("scratch")
         self._aio = None
         self._transfers = None
@@ -74,7 +76,9 @@ class Process:
     # ---- descriptors ----
 
     def open(self, fd, path, flags, mode=0o644, at=None):
-        opened = os.open(path, _flags(flags, "O_") | os.O_NONBLOCK, mode, dir_fd=self._at(at))
+        return self._keep(fd, os.open(path, _flags(flags, "O_") | os.O_NONBLOCK, mode, dir_fd=self._at(at)))
+
+    def _keep(self, fd, opened):
         try:
             os.lseek(opened, 0, os.SEEK_CUR)
         except OSError as error:
@@ -99,6 +103,25 @@ class Process:
 
     def seek(self, fd, offset, whence):
         return os.lseek(self.fds[fd], offset, getattr(os, "SEEK_" + whence))
+
+    # ---- file handles ----
+
+    def name_to_handle(self, keep, fd=None, path="", at=None):
+        self._handles.put(keep, linux.name_to_handle(self._at(at if fd is None else fd), path))
+
+    def _open_handle(self, handle, flags):
+        return linux.open_by_handle(self._handles.handle(handle), _flags(flags, "O_") | os.O_NONBLOCK)
+
+    def open_handle(self, fd, handle, flags):
+        return self._keep(fd, self._open_handle(handle, flags))
+
+    def probe_handle(self, handle, flags):
+        """Opens a file by its handle, and returns its attributes."""
+        file = self._open_handle(handle, flags)
+        try:
+            return Attributes.of(os.fstat(file))
+        finally:
+            os.close(file)
 
     # ---- data ----
 
@@ -436,8 +459,8 @@ class Process:
 class ReferenceProcess(Process):
     """A process on ext4, which also tells the tester what its slots refer to."""
 
-    def __init__(self, proc):
-        super().__init__(proc)
+    def __init__(self, proc, handles):
+        super().__init__(proc, handles)
         # An O_PATH descriptor for each mapping. Closing one releases no locks.
         self._mapped = {}
 
@@ -448,6 +471,16 @@ class ReferenceProcess(Process):
     def munmap(self, view):
         super().munmap(view)
         os.close(self._mapped.pop(view))
+
+    def name_to_handle(self, keep, fd=None, path="", at=None):
+        super().name_to_handle(keep, fd, path, at)
+        self._handles.put(keep, self._handles.handle(keep), self.stat(fd, path, at).mode)
+
+    def _describe_handle(self, slot):
+        try:
+            return self.probe_handle(slot, "PATH")
+        except OSError:
+            return None
 
     def drop_caches(self):
         """No result of ext4 depends on its caches."""
@@ -461,6 +494,8 @@ class ReferenceProcess(Process):
             "fds": {slot: describe(file) for slot, file in self.fds.items()},
             "views": {slot: (Attributes.of(os.fstat(file)), self.views[slot]) for slot, file in self._mapped.items()},
             "children": set(self.children),
+            # The file's mode, and its attributes unless the handle is stale.
+            "handles": {slot: (mode, self._describe_handle(slot)) for slot, mode in self._handles.modes().items()},
         }
 
     def describe_stream(self, fd):

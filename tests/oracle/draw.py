@@ -4,6 +4,7 @@ import os
 import stat
 from dataclasses import dataclass
 
+import handles
 from program import call
 
 # The calls of each feature, with their weights.
@@ -27,6 +28,7 @@ FEATURES = {
     "xattrs": {"setxattr": 4, "getxattr": 2, "listxattr": 2, "removexattr": 1, "set_name": 1},
     "times": {"utimens": 2, "stat": 3, "stamp": 6},
     "programs": {"install": 2, "execute": 3, "ask": 2, "finish": 1},
+    "handles": {"name_to_handle": 3, "by_handle": 8, "enter_handle": 2, "unlink": 1, "rmdir": 1, "move_directory": 2},
 }
 NAMES = ["f", "g", "h", "\udcff\udcfe odd \n", "n" * 255, "...", "ff"]
 DIRECTORY_NAMES = ["d", "e", "dd"]
@@ -225,6 +227,35 @@ class Drawer:
         whence = self._pick("SET", "CUR", "END", "END")
         offset = self._offset() if whence == "SET" else self._pick(0, 0, -1, 10)
         return [call(process, "seek", fd=self._fd(process, os.O_WRONLY), offset=offset, whence=whence)]
+
+    # ---- file handles ----
+
+    def draw_name_to_handle(self, process):
+        return [call(process, "name_to_handle", keep=self._random.randrange(handles.SLOTS), **self._target(process))]
+
+    def _handle(self, process, test):
+        """A slot whose file passes the test. The kernel has often forgotten that file."""
+        known = self._reference.slots(process)["handles"]
+        slots = [slot for slot, (mode, _) in known.items() if test(mode)]
+        slot = self._random.choice(slots or range(handles.SLOTS))
+        if not slots:
+            self.emit(call(process, "name_to_handle", keep=slot, path=self.path(test, new=0)))
+        if self._chance(0.6):
+            self.emit(call(process, "drop_caches"))
+        return slot
+
+    def draw_by_handle(self, process):
+        handle = self._handle(process, self._pick(stat.S_ISREG, lambda _: True))
+        flags = self._pick("RDONLY", "RDONLY", "RDWR", "RDWR", "WRONLY|APPEND", "PATH")
+        if self._chance(0.5):
+            return [call(process, "probe_handle", handle=handle, flags=flags)]
+        return [call(process, "open_handle", fd=self._free(process), handle=handle, flags=flags)]
+
+    def draw_enter_handle(self, process):
+        """The kernel must connect a directory to the root."""
+        fd = self._free(process)
+        self.emit(call(process, "open_handle", fd=fd, handle=self._handle(process, stat.S_ISDIR), flags="RDONLY"))
+        return [call(process, "listdir", path="..", at=fd), call(process, "chdir", fd=fd), call(process, "getcwd")]
 
     # ---- data ----
 

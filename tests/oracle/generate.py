@@ -126,7 +126,7 @@ class _Generator:
         self._paused = 0
 
         has_users = self._has("permissions", "acls") or source.random() < 0.15
-        has_directories = self._has("directories", "anchors") or source.random() < 0.3
+        has_directories = self._has("directories", "anchors", "handles") or source.random() < 0.3
         style = Style(
             names=NAMES[: source.choice([1, 1, 2, 3, len(NAMES)])],
             directories=DIRECTORY_NAMES[: source.choice([2, 3])] if has_directories else [],

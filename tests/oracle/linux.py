@@ -9,9 +9,12 @@ import struct
 PAGE = os.sysconf("SC_PAGE_SIZE")
 VERSION = tuple(int(part) for part in platform.release().replace("-", ".").split(".")[:2])
 AT_FDCWD = -100
+# The size of the largest `struct file_handle`.
+HANDLE_BYTES = 8 + 128
 FALLOCATE = {"KEEP_SIZE": 1, "PUNCH_HOLE": 2, "COLLAPSE_RANGE": 8, "ZERO_RANGE": 16, "INSERT_RANGE": 32}
 RENAME = {"NOREPLACE": 1, "EXCHANGE": 2}
 
+_AT_EMPTY_PATH = 0x1000
 _CLONE_NEWNS = 0x20000
 _MS_REMOUNT, _MS_REC, _MS_PRIVATE, _MS_SYNC = 32, 1 << 14, 1 << 18, 4
 _MNT_FORCE, _MNT_DETACH = 1, 2
@@ -49,6 +52,19 @@ def sync_file_range(fd):
 def rename(old_at, old, new_at, new, flags):
     old_at, new_at = (AT_FDCWD if fd is None else fd for fd in (old_at, new_at))
     _invoke("renameat2", old_at, os.fsencode(old), new_at, os.fsencode(new), flags)
+
+
+def name_to_handle(at, path):
+    """The `struct file_handle` of a path, or of the descriptor `at` if the path is empty."""
+    handle = ctypes.create_string_buffer(struct.pack("I", HANDLE_BYTES - 8), HANDLE_BYTES)
+    mount, flags = ctypes.c_int(), 0 if path else _AT_EMPTY_PATH
+    _invoke("name_to_handle_at", AT_FDCWD if at is None else at, os.fsencode(path), handle, ctypes.byref(mount), flags)
+    return handle.raw
+
+
+def open_by_handle(handle, flags):
+    """Opens a file on the mount of the working directory."""
+    return _invoke("open_by_handle_at", AT_FDCWD, handle, flags | os.O_CLOEXEC)
 
 
 def getdents(fd, size):

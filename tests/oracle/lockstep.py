@@ -90,6 +90,9 @@ class Lockstep:
             return None
         if rules.a_removed_directory_keeps_an_earlier_parent(step, _anchors(step, slots), self.reference.history):
             return None
+        handle = slots["handles"].get(step.get("handle"))
+        if handle and self._was_shared and rules.a_cached_inode_keeps_its_handle(step, *handle):
+            return None
         if step.get("fd") in slots["fds"]:
             file, flags = slots["fds"][step.get("fd")]
             if rules.directory_locks_are_local(step, file):
@@ -191,13 +194,18 @@ class Lockstep:
             return False
         if rules.removed_inodes_are_stale(step, found, _anchors(step, slots)):
             return True
+        if rules.a_handle_ends_with_the_last_name(found, _file_of_handle(step, slots)):
+            return True
         if self._was_shared and rules.a_removed_directory_may_give_another_error(step, found, slots):
             return True
-        return rules.shared_memory_stays_on_one_host(step, found, lambda: self._is_shared_memory_elsewhere(step))
+        return rules.shared_memory_stays_on_one_host(step, found, lambda: self._is_shared_memory_elsewhere(step, slots))
 
-    def _is_shared_memory_elsewhere(self, step):
+    def _is_shared_memory_elsewhere(self, step, slots):
         where = {name: step.get(name) for name in (("path", "at") if step.get("path") else ("fd",))}
-        file = self.reference.query(step.process, "stat", follow=True, **where)
+        if "handle" in step.arguments:
+            file = _file_of_handle(step, slots)
+        else:
+            file = self.reference.query(step.process, "stat", follow=True, **where)
         if not isinstance(file, Attributes):
             return False
         others = self._mappings.users_of_shared_memory(file.inode) - {step.host}
@@ -244,6 +252,10 @@ class Lockstep:
             if not is_late or time.monotonic() > deadline:
                 raise wrong.as_finding("audit")
             time.sleep(0.2)
+
+
+def _file_of_handle(step, slots):
+    return slots["handles"].get(step.get("handle"), (0, None))[1]
 
 
 def _anchors(step, slots):

@@ -13,8 +13,10 @@ from program import call
 from results import Errno
 
 # The calls that fill a slot, and the argument that names it. Their other slots, and those of other calls, must be full.
-_FILLS = {"open": "fd", "opendir": "fd", "reopen": "to", "dup": "to", "mmap": "view", "execute": "child"}
-_SLOTS = {"fd": "fds", "to": "fds", "at": "fds", "new_at": "fds", "view": "views", "child": "children"}
+_FILLS = dict.fromkeys(("open", "opendir", "open_handle"), "fd")
+_FILLS |= {"reopen": "to", "dup": "to", "mmap": "view", "execute": "child"}
+_SLOTS = dict.fromkeys(("fd", "to", "at", "new_at"), "fds")
+_SLOTS |= {"view": "views", "child": "children", "handle": "handles"}
 # What these do with anything but a regular file is up to each file system.
 _NEED_REGULAR_FILE = {"seek", "find_holes", "copy", "send", "receive", "mmap", "map_privately", "reopen", "dup"}
 
@@ -105,6 +107,9 @@ class Reference:
         if step.name in ("load", "store"):
             file, view = slots["views"][step.get("view")]
             return _within(step, min(view.size, file.size - view.offset))
+        if step.name == "open_handle" and slots["handles"][step.get("handle")][1] is None:
+            # The tester may have to repeat a call that must fail, so it must keep no descriptor.
+            return call(step.process, "probe_handle", **{k: v for k, v in step.arguments.items() if k != "fd"})
         if step.name == "map_privately":
             return _within(step, files[0].size)
         if step.name == "execute":

@@ -7,7 +7,7 @@ import os
 import stat
 
 import linux
-from results import CLOCK_NS_MIN
+from results import CLOCK_NS_MIN, Attributes
 
 _REQUEST_PAGES = 256
 _CHUNK_BYTES = 4 << 20
@@ -36,6 +36,13 @@ def a_removed_directory_keeps_an_earlier_parent(step, anchors, earlier_calls):
         and any(stat.S_ISDIR(file.mode) and file.links == 0 for file, _ in anchors)
         and any(earlier.name == "rename" and earlier.host != step.host for earlier in earlier_calls)
     )
+
+
+def a_cached_inode_keeps_its_handle(step, mode, file):
+    """Applies to the stale handle of a file with this mode, if opening it sends the mount no request to open."""
+    flags = step.get("flags")
+    asks_mount = "PATH" not in flags and (stat.S_ISREG(mode) or (stat.S_ISDIR(mode) and flags == "RDONLY"))
+    return file is None and not asks_mount
 
 
 def long_writes_are_not_atomic(step, flags, position):
@@ -70,6 +77,11 @@ def removed_inodes_are_stale(step, error, anchors):
     )
 
 
+def a_handle_ends_with_the_last_name(error, file):
+    """ext4 keeps it valid while the file is in use."""
+    return error == "ESTALE" and file is not None and file.links == 0
+
+
 def a_removed_directory_may_give_another_error(step, error, slots):
     """Applies to a call that makes a name in a removed directory. ext4 refuses that with ENOENT before other checks."""
     if step.name in ("rename", "link"):
@@ -86,7 +98,7 @@ def a_removed_directory_may_give_another_error(step, error, slots):
 def shared_memory_stays_on_one_host(step, error, is_shared_memory_elsewhere):
     """Another host has stored through a mapping without `msync`, and still has the file open."""
     refusable = ("open", "reopen", "probe", "put", "direct", "aio", "submit", "truncate", "lock", "flock")
-    return error == "EBUSY" and step.name in refusable and is_shared_memory_elsewhere()
+    return error == "EBUSY" and step.name in (*refusable, "open_handle", "probe_handle") and is_shared_memory_elsewhere()
 
 
 # ---- results that may be late; the tester repeats the call until it agrees ----
@@ -118,6 +130,8 @@ def getcwd_follows_within_a_second(step):
 def the_last_close_is_asynchronous(step, found):
     if step.name == "test_lock":
         return found is True
+    if step.name == "probe_handle" and isinstance(found, Attributes):
+        return stat.S_ISREG(found.mode) and found.links == 0
     return isinstance(found, str) and found in ("EAGAIN", "EBUSY", "ETXTBSY")
 
 

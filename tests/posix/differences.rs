@@ -60,37 +60,3 @@ print('swapon', 'done' if libc.swapon(b'f', 0) == 0 and libc.swapoff(b'f') == 0 
     }
     fs::write(up.mount().join("f"), "it can still be changed").expect("writes");
 }
-
-#[test]
-fn a_file_handle_is_valid_while_the_kernel_caches_the_inode() {
-    if !can_mount("differences::a_file_handle_is_valid_while_the_kernel_caches_the_inode", &["python3"]) {
-        return;
-    }
-    let mut up = Up::start(&[]).expect("up is ready");
-    fs::write(up.mount().join("f"), "found").expect("writes");
-    let helpers = "
-import ctypes, errno, os
-libc = ctypes.CDLL(None, use_errno=True)
-class Handle(ctypes.Structure):
-    _fields_ = [('bytes', ctypes.c_uint), ('kind', ctypes.c_int), ('data', ctypes.c_ubyte * 128)]
-def name(path):
-    handle, mount = Handle(128), ctypes.c_int()
-    assert libc.name_to_handle_at(-100, path, ctypes.byref(handle), ctypes.byref(mount), 0) == 0, ctypes.get_errno()
-    return handle.kind, bytes(handle.data[:handle.bytes])
-def open_by(kind, data):
-    handle = Handle(len(data), kind); handle.data[:len(data)] = data
-    fd = libc.open_by_handle_at(os.open('.', os.O_RDONLY), ctypes.byref(handle), os.O_RDONLY)
-    return errno.errorcode[ctypes.get_errno()] if fd < 0 else os.read(fd, 100).decode()
-";
-    let named =
-        python(up.mount(), &format!("{helpers}kind, data = name(b'f')\nprint(kind, data.hex(), open_by(kind, data))"));
-    let words: Vec<&str> = named.split(' ').collect();
-    assert_eq!(words[2], "found", "{named}");
-    // Another mount stands for a kernel that has forgotten all inodes.
-    up.process().terminate(LIMIT).expect("ends");
-    up.restart().expect("starts again");
-    let again = format!("{helpers}print(open_by({}, bytes.fromhex('{}')))", words[0], words[1]);
-    assert_eq!(python(up.mount(), &again), "ESTALE", "a local disk finds it");
-    assert_eq!(fs::read_to_string(up.mount().join("f")).expect("reads"), "found");
-    assert_eq!(python(up.mount(), &again), "found", "the kernel knows the inode again");
-}

@@ -7,6 +7,8 @@
 mod containers;
 mod differences;
 mod edges;
+mod gateways;
+mod handles;
 mod mount_helper;
 mod old_kernel;
 mod oracle;

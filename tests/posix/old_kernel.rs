@@ -10,21 +10,31 @@ use holdfast_tests::{can_mount, note, skip};
 
 const LIMIT: Duration = Duration::from_secs(3600);
 
-#[test]
-fn the_basic_cases_pass_on_an_old_kernel() {
-    let name = "old_kernel::the_basic_cases_pass_on_an_old_kernel";
+/// Runs a script of this directory under qemu, as the test `name`. The guest gets these programs, loads these modules
+/// in their order, and has these files in its root directory.
+pub fn run_guest(name: &str, script: &str, programs: &[&str], modules: &str, files: &[(&str, String)]) {
     if !long() {
         return skip(name, "takes minutes; HOLDFAST_TEST_LONG=1 runs it");
     }
-    if !can_mount(name, &["qemu-system-x86_64", "busybox", "mkfs.ext4", "python3"]) {
+    if !can_mount(name, &[&["qemu-system-x86_64", "busybox", "mkfs.ext4", "python3"], programs].concat()) {
         return;
     }
     let kernel = std::env::var_os("HOLDFAST_TEST_KERNEL")
         .expect("HOLDFAST_TEST_KERNEL names an unpacked kernel package; `cargo xtask posix --long` downloads one");
     let folder = tempfile::tempdir().expect("a folder");
+    let root = folder.path().join("root");
+    std::fs::create_dir(&root).expect("made");
+    for (file, text) in files {
+        std::fs::write(root.join(file), text).expect("written");
+    }
     let mut command = Command::new(repository().join("tests/posix/old_kernel.sh"));
-    command.arg(kernel).arg(holdfast().expect("built")).arg(folder.path());
+    command.arg(kernel).arg(holdfast().expect("built")).arg(folder.path()).args([script, modules]).args(programs);
     let said = run(&mut command, LIMIT).expect("ends");
     let passed = said.stdout.lines().find(|line| line.trim_end().ends_with(": 0 checks failed"));
     note(passed.unwrap_or_else(|| panic!("{}{}", said.stdout, said.stderr)));
+}
+
+#[test]
+fn the_basic_cases_pass_on_an_old_kernel() {
+    run_guest("old_kernel::the_basic_cases_pass_on_an_old_kernel", "old_kernel_guest.py", &[], "", &[]);
 }

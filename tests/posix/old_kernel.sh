@@ -1,8 +1,10 @@
 #!/bin/bash
-# Boots another kernel under qemu and runs old_kernel_guest.py there. Prints the guest's console.
-# Usage: old_kernel.sh UNPACKED_KERNEL_PACKAGE HOLDFAST EMPTY_FOLDER
+# Boots another kernel under qemu and runs a script of this directory there. Prints the guest's console.
+# Usage: old_kernel.sh UNPACKED_KERNEL_PACKAGE HOLDFAST FOLDER SCRIPT MODULES [PROGRAM...]
+# FOLDER/root becomes the guest's root directory. The guest loads the modules in their order, unless they are built in.
 set -euo pipefail
-kernel=$1 holdfast=$2 root=$3/root initrd=$3/initrd
+kernel=$1 holdfast=$2 root=$3/root initrd=$3/initrd script=$4 modules="fuse loop $5"
+shift 5
 here=$(dirname "$0")
 PATH=/usr/bin:/usr/sbin:/bin:/sbin
 python=$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
@@ -10,14 +12,18 @@ python=$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
 mkdir -p "$root"/{bin,proc,sys,dev,scratch,tmp}
 cp "$holdfast" "$root/bin/holdfast"
 cp "$(command -v busybox)" "$root/bin"
-cp "$here"/{old_kernel_guest,permissions,../cluster/two_hosts}.py "$root"
+cp "$here/$script" "$root/guest.py"
+cp "$here"/{permissions,../cluster/two_hosts}.py "$root"
 cp -r "$here/../oracle" "$root"
-programs=("$(command -v python3)" "$(command -v mkfs.ext4)")
+mapfile -t programs < <(command -v python3 mkfs.ext4 "$@")
 cp -L --parents "${programs[@]}" /etc/mke2fs.conf "$root"
+ln -s usr/sbin "$root/sbin"
 tar -C / --exclude=test --exclude='config-3*' -c "${python#/}" | tar -xC "$root"
 ldd "$holdfast" "${programs[@]}" "$python"/lib-dynload/_{sqlite3,ctypes}.*so | grep -oP '/\S+(?= \()' | sort -u |
     xargs cp -L --parents -t "$root"
-find "$kernel" \( -name fuse.ko -o -name loop.ko \) -exec cp -t "$root" {} +
+for module in $modules; do
+    find "$kernel" \( -name "$module.ko" -o -name "$module.ko.xz" \) -exec cp -t "$root" {} \; -printf '/%f\n'
+done >"$root/modules"
 
 # When process 1 exits the kernel panics, which ends qemu.
 cat >"$root/init" <<'INIT'
@@ -25,18 +31,18 @@ cat >"$root/init" <<'INIT'
 [ $$ = 1 ] || exit 1
 set -e
 /bin/busybox --install -s /bin
-export PATH=/bin:/usr/bin
+export PATH=/usr/bin:/usr/sbin:/bin
 mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t devtmpfs dev /dev
 mount -t tmpfs -o size=4g scratch /scratch
-for module in /*.ko; do insmod "$module"; done
+while read -r module; do insmod "$module"; done </modules
 ip link set lo up
 # The servers use direct I/O, which this kernel's tmpfs lacks.
 truncate -s 4G /scratch/disk
 /usr/sbin/mkfs.ext4 -qF -J size=4 -O ^metadata_csum -N 4096 /scratch/disk
 mount -t ext4 -o loop /scratch/disk /tmp
-python3 -u /old_kernel_guest.py /tmp
+python3 -u /guest.py /tmp
 INIT
 chmod 755 "$root" "$root/init"
 (cd "$root" && find . | busybox cpio -o -H newc) >"$initrd"

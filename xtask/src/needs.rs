@@ -48,6 +48,8 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("runc", "runc"),
     ("chromium", "chromium"),
     ("promtool", "prometheus"),
+    ("smbd", "samba"),
+    ("smbclient", "smbclient"),
     DPKG_DEV,
 ];
 
@@ -199,14 +201,15 @@ pub fn conda_program(target: &Path, package: &str, program: &str) -> Result<Path
     Ok(program)
 }
 
-/// Debian 12's Linux 6.1, unpacked but not installed, and qemu to run it. Returns the kernel's folder.
+/// Debian 12's Linux 6.1, unpacked but not installed, qemu to run it, and the programs of its NFS server. Returns the
+/// kernel's folder.
 ///
 /// # Errors
 /// When apt cannot download it.
 pub fn old_kernel(target: &Path) -> Result<PathBuf> {
     const UNPACK: &str = r"package=$(apt-cache search --names-only '^linux-image-6\.1\.0-[0-9]+-cloud-amd64$' | sort -V | tail -n 1)
         rm -f ./*.deb; apt-get download ${package%% *}; dpkg -x ./*.deb partial; mv partial root";
-    install(&[("qemu-system-x86_64", "qemu-system-x86")])?;
+    install(&[("qemu-system-x86_64", "qemu-system-x86"), ("rpc.nfsd", "nfs-kernel-server")])?;
     let folder = tools(target).join("linux-6.1");
     if !folder.join("root").exists() {
         std::fs::create_dir_all(&folder)?;

@@ -131,7 +131,7 @@ impl Run<'_> {
         if is_chosen("plugins") {
             provide("HOLDFAST_TEST_HELM", needs::conda_program(target, "kubernetes-helm=4.2", "helm"));
         }
-        if is_chosen("cluster") {
+        if is_chosen("cluster") || is_chosen("posix") {
             provide("HOLDFAST_TEST_RCLONE", needs::conda_program(target, "rclone=1.73", "rclone"));
         }
         if extent == Extent::Long && is_chosen("cluster") {

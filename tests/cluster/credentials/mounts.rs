@@ -1,7 +1,7 @@
 //! Credentials as their users meet them: in `holdfast mount` and `holdfast admin`.
 
 use super::{await_event, issue};
-use holdfast_tests::command::{Said, holdfast, run};
+use holdfast_tests::command::{Said, holdfast, quote, run, shell};
 use holdfast_tests::load::Load;
 use holdfast_tests::mount::Mount;
 use holdfast_tests::{Cluster, Options, can_mount, until};
@@ -28,6 +28,31 @@ fn admin(credential: &Path, words: &str) -> Said {
 
 fn errno<T>(result: std::io::Result<T>) -> Option<Errno> {
     Errno::from_io_error(&result.err()?)
+}
+
+#[test]
+fn an_explicit_rw_that_has_no_effect_gets_a_warning() {
+    if !can_mount("an_explicit_rw_that_has_no_effect_gets_a_warning", &[]) {
+        return;
+    }
+    let options = Options { metadata: 1, storage: 1, replicas: 1, groups: Some(1), ..Options::default() };
+    let cluster = Cluster::start(&options).expect("a healthy cluster");
+    cluster.admin(&["snapshot", "create", "main", "one"]).expect("taken");
+    let reader = issue(&cluster, "reader", "--volume main --access read").join("cluster.toml");
+    let at = cluster.folder().join("point");
+    fs::create_dir(&at).expect("made");
+    cluster.janitor().promise(&format!("umount -l {}", quote(&at))).expect("promised");
+    let warning = |file: &Path, volume: &str, options: &str| {
+        let mut command = Command::new(holdfast().expect("built"));
+        command.args(["mount", "--background", "-o", options, "--cluster"]).arg(file).arg(volume).arg(&at);
+        let said = run(command.env("XDG_STATE_HOME", cluster.folder()), Duration::from_secs(60)).expect("ends");
+        assert!(said.success, "{}", said.stderr);
+        shell(&format!("umount {}", quote(&at)), Duration::from_secs(60)).expect("unmounted");
+        said.stderr.lines().find(|line| line.contains("read-only despite")).map(str::to_owned)
+    };
+    assert!(warning(&reader, "main", "rw").is_some_and(|line| line.contains("--access write")));
+    assert!(warning(&cluster.file(), "main@one", "rw").is_some_and(|line| line.contains("snapshot")));
+    assert_eq!([warning(&reader, "main", "noatime"), warning(&cluster.file(), "main", "rw")], [None, None]);
 }
 
 #[test]
