@@ -168,7 +168,7 @@ fn rclone_serves_a_mount_as_s3() {
 
 #[test]
 fn the_kernels_nfs_server_exports_a_mount() {
-    let programs = ["exportfs", "rpc.mountd", "rpc.nfsd", "mount.nfs4", "mount"];
+    let programs = ["exportfs", "rpc.mountd", "rpc.nfsd", "mount.nfs4", "mount", "dash"];
     let modules = "sunrpc grace lockd nfs_acl auth_rpcgss nfsd netfs fscache dns_resolver nfs nfsv4";
     let files = [
         ("mount.sh", block("holdfast mount")),

@@ -22,7 +22,8 @@ USER = 1000
 
 
 def shell(script: str) -> None:
-    subprocess.run(["sh", "-ec", script], check=True)
+    """Busybox's shell would run its own `mount`."""
+    subprocess.run(["dash", "-ec", script], check=True)
 
 
 def error_of(call: Callable[[], object]) -> int | None:
@@ -44,9 +45,18 @@ def as_user(user: int = USER) -> Iterator[None]:
         os.setegid(0)
 
 
-def start_cluster(data: str) -> None:
+def prepare_host() -> None:
+    """Makes what Debian's packages would have installed."""
     for directory in (GATEWAY, CLIENT, "/etc/sysctl.d", "/var/lib/nfs/v4recovery", "/run"):
         os.makedirs(directory)
+    Path("/etc/hosts").write_text("127.0.0.1 localhost gateway\n")
+    Path("/etc/services").write_text("nfs 2049/tcp\n")
+    Path("/etc/protocols").write_text("tcp 6 TCP\n")
+    Path("/etc/netconfig").write_text("tcp tpi_cots_ord v inet tcp - -\n")
+    shell("cp /exports /etc; ln -s /proc/mounts /etc/mtab; touch /var/lib/nfs/etab; mount -t nfsd nfsd /proc/fs/nfsd")
+
+
+def start_cluster(data: str) -> None:
     sizes = ["--metadata", "1", "--storage", "1", "--replicas", "1"]
     up = subprocess.Popen(["holdfast", "up", "--data", data, "--mount", OTHER, *sizes], stdout=subprocess.PIPE)
     assert up.stdout.readline().startswith(b"ready")
@@ -143,19 +153,20 @@ def a_client_has_its_users_rights() -> None:
 
 
 def handles_outlive(name: str, event: Callable[[], None]) -> None:
-    """The client uses only descriptors, so it cannot look the names up again."""
+    """The client uses only descriptors, so it cannot look the names up again. The server keeps the file open, and with it
+    the directories above it, so the directory is in another branch."""
     path = Path(name, "a/b")
     with as_user():
         (CLIENT / path).mkdir(parents=True)
         directory = os.open(CLIENT / path, os.O_RDONLY)
-        file = os.open(CLIENT / path / "file", os.O_RDWR | os.O_CREAT)
+        file = os.open(CLIENT / name / "file", os.O_RDWR | os.O_CREAT)
         os.write(file, b"before ")
     event()
     with as_user():
         os.write(file, b"after")
         os.close(file)
         os.mkdir("new", dir_fd=directory)
-    assert (OTHER / path / "file").read_text() == "before after"
+    assert (OTHER / name / "file").read_text() == "before after"
     assert (OTHER / path / "new").is_dir()
     shutil.rmtree(OTHER / name)
     drop_caches()
@@ -166,9 +177,8 @@ def handles_outlive(name: str, event: Callable[[], None]) -> None:
 
 def main(top: str) -> None:
     os.environ["HOLDFAST_LOG"] = "warn"
+    prepare_host()
     start_cluster(f"{top}/data")
-    Path("/etc/hosts").write_text("127.0.0.1 localhost gateway\n")
-    shell("cp /exports /etc; touch /var/lib/nfs/etab; mount -t nfsd nfsd /proc/fs/nfsd")
     mountd = start_gateway()
     shell(". /client.sh")
 
@@ -187,7 +197,8 @@ def main(top: str) -> None:
         lambda: handles_outlive("mount", mount_again),
     ]
     failed = 0
-    for check in checks:
+    for number, check in enumerate(checks, 1):
+        print(f"check {number} of {len(checks)}")
         try:
             check()
         except (AssertionError, OSError):
