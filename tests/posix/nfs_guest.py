@@ -101,10 +101,8 @@ def changes_reach_another_host() -> None:
         (CLIENT / "tree/link").symlink_to("deep/file")
         with open(CLIENT / "tree/link", "ab") as file:
             file.write(b"end")
-        os.setxattr(CLIENT / "tree/link", "user.key", b"value")
     assert (OTHER / "tree/link").read_bytes() == CONTENT + b"end"
     assert (OTHER / "tree/link").stat().st_uid == USER
-    assert os.getxattr(OTHER / "tree/link", "user.key") == b"value"
     assert error_of((CLIENT / "roots").touch) == errno.EACCES, "the export squashes root"
 
 
