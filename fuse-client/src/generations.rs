@@ -3,7 +3,7 @@
 //! The kernel makes a handle of an inode's number and generation, and refuses one whose generation differs. A volume
 //! never reuses a number, but a clone or a restored copy gives the same numbers to other files. And a file does not know
 //! its directories, so the mount cannot tell whether it is below `subdir=`. The generation is therefore a keyed hash of
-//! the number: a handle from another tree does not match, and its holder cannot work out one that does.
+//! the number: a handle from another tree does not match, and making one that does takes the cluster's id.
 //!
 //! Invariants:
 //! * All mounts of one directory of one volume give the same generations, on every host and in every release.
@@ -74,6 +74,11 @@ mod tests {
     #[test]
     fn generations_are_the_same_in_every_release() {
         assert_eq!(generation(1, 2, 3, 4), 2_256_441_578);
-        assert_eq!(Generations::default().of(InodeId(4)), 0);
+    }
+
+    #[test]
+    fn a_mount_that_an_earlier_release_started_keeps_generation_0() {
+        let store = Store::new(1 << 20).expect("memory");
+        assert_eq!(Generations::recorded(&store).expect("readable").of(InodeId(4)), 0);
     }
 }

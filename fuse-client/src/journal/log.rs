@@ -393,6 +393,20 @@ mod tests {
         assert!(same(&adopted(&region, &arena), &memory));
     }
 
+    /// The supervisor goes back to the released worker if the new one fails.
+    #[test]
+    fn the_journal_of_a_released_worker_is_adopted_and_keeps_its_format() {
+        const RELEASED: u64 = 0x686f_6c64_0000_0003;
+        let arena = Arena::new(1 << 20).expect("memory");
+        let region = Arc::new(Region::new("record", Log::bytes(0, 1 << 20)).expect("memory"));
+        Log::new(region.clone(), arena.clone(), 0);
+        assert_ne!(region.load(0), RELEASED, "a released worker must refuse a new mount");
+        region.store(0, RELEASED);
+        let (mut log, memory) = Log::adopt(region.clone(), arena, 0).expect("adopted");
+        log.copy(&memory).expect("room");
+        assert_eq!(region.load(0), RELEASED);
+    }
+
     #[test]
     fn a_damaged_or_unknown_recovery_journal_is_refused() {
         let arena = Arena::new(1 << 20).expect("memory");
