@@ -199,14 +199,17 @@ async fn connect(
     }
 }
 
-/// An explicit `rw` is no reason to refuse the mount, because mount(8) and the plugins pass it by default.
+/// `rw` is no reason to refuse the mount, because mount(8) adds it unless it is given `ro`.
 fn warn_if_not_writable(config: &Config, is_snapshot: bool) {
     if config.options.asks_to_write && config.options.read_only {
         let reason = match is_snapshot {
             true => "it shows a snapshot. To write, mount a clone of it",
             false => "its credential allows only reading. To write, use one that was created with `--access write`",
         };
-        tracing::warn!(notice = tracing::field::Empty, "the mount is read-only despite the option rw: {reason}");
+        tracing::warn!(
+            notice = tracing::field::Empty,
+            "the mount is read-only despite the option rw: {reason}. Otherwise give the option ro"
+        );
     }
 }
 
