@@ -5,21 +5,25 @@
 //! * A lease's age is the time for which this process has watched it stay unchanged, without a gap.
 //! * A node is lost only if most nodes have renewed their leases since it fell silent.
 
+use crate::pace::Pace;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// A kubelet renews its lease every 10 s, with up to 4% of jitter.
-const RENEWAL: Duration = Duration::from_millis(10_400);
-/// The age at which a lease is stale: one missed renewal. The silence of the sessions rules out a short outage.
-const STALE: Duration = Duration::from_secs(12);
-/// The same for a node without sessions, where the lease alone must outlast an outage of 5 s and TCP's backoff.
-const STALE_UNMOUNTED: Duration = Duration::from_secs(18);
 /// How long sessions must stay silent after the metadata leader has parked them, which it does after 10 s.
 const CONFIRMATION: Duration = Duration::from_millis(1500);
 /// A fault is about this old, or older, when its sessions are parked: their TTL less the pause between renewals.
 const PARKED_AFTER: Duration = Duration::from_secs(8);
 /// Observations that are older say nothing about the present.
 const GAP_MAX: Duration = Duration::from_secs(5);
+
+/// A node's lease, as just read.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeLease {
+    /// Its resource version.
+    pub(crate) version: String,
+    /// The duration that it states, or zero.
+    pub(crate) duration: Duration,
+}
 
 /// The state of a node's sessions. Of several, the greatest counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,6 +68,7 @@ struct Watch {
     unchanged_since: Instant,
     /// Whether `unchanged_since` is a renewal, and not just the start of the watch.
     renewed: bool,
+    pace: Pace,
     mounts: Mounts,
 }
 
@@ -80,21 +85,24 @@ fn fresh(at: Option<Instant>, now: Instant) -> Option<Instant> {
 }
 
 impl Detector {
-    /// Takes the resource versions of all node leases.
-    pub(crate) fn observe_leases(&mut self, now: Instant, leases: BTreeMap<String, String>) {
+    /// Takes the leases of all nodes.
+    pub(crate) fn observe_leases(&mut self, now: Instant, leases: BTreeMap<String, NodeLease>) {
         if fresh(self.leases_at, now).is_none() {
             // The kubelets may have been as unable to reach the API server as this process was.
             self.nodes.clear();
         }
         self.leases_at = Some(now);
         self.nodes.retain(|node, _| leases.contains_key(node));
-        for (node, version) in leases {
-            let (renewed, mounts) = match self.nodes.get(&node) {
+        for (node, NodeLease { version, duration }) in leases {
+            let known = self.nodes.get(&node);
+            let (renewed, mounts) = match known {
                 Some(watch) if watch.version == version => continue,
                 Some(Watch { mounts: Mounts::Live, .. }) => (true, Mounts::Live),
                 known => (known.is_some(), Mounts::Unmounted),
             };
-            self.nodes.insert(node, Watch { version, unchanged_since: now, renewed, mounts });
+            let mut pace = known.map(|watch| watch.pace).unwrap_or_default();
+            pace.observe(duration, known.filter(|watch| watch.renewed).map(|watch| now - watch.unchanged_since));
+            self.nodes.insert(node, Watch { version, unchanged_since: now, renewed, pace, mounts });
         }
     }
 
@@ -122,24 +130,25 @@ impl Detector {
         let seen = (fresh(self.leases_at, now), fresh(self.sessions_at, now), self.nodes.get(node));
         let (Some(leases_at), Some(sessions_at), Some(watch)) = seen else { return Verdict::Unknown };
         let age = |watch: &Watch| leases_at - watch.unchanged_since;
-        if age(watch) < STALE {
+        let is_stale = |watch: &Watch| age(watch) >= watch.pace.stale();
+        if !is_stale(watch) {
             return if watch.renewed { Verdict::Alive } else { Verdict::Unknown };
         }
-        let missed_renewal = watch.unchanged_since + RENEWAL;
+        let missed_renewal = watch.unchanged_since + watch.pace.renewal();
         let failed_by = match watch.mounts {
             Mounts::Live => return Verdict::Working,
             Mounts::Silent { since } if sessions_at - since >= CONFIRMATION => {
                 since.checked_sub(PARKED_AFTER).unwrap_or(since).clamp(watch.unchanged_since, missed_renewal)
             }
-            Mounts::Unmounted if age(watch) >= STALE_UNMOUNTED => missed_renewal,
+            Mounts::Unmounted if age(watch) >= watch.pace.stale_unmounted() => missed_renewal,
             Mounts::Silent { .. } | Mounts::Unmounted => return Verdict::Unknown,
         };
-        // Leases that stop together turn stale up to 10 s apart, so a count of stale ones would miss a mass failure.
-        let survived = |other: &&Watch| other.renewed && other.unchanged_since > failed_by && age(other) < STALE;
+        // Leases that stop together turn stale at different times, so a count of stale ones would miss a mass failure.
+        let survived = |other: &&Watch| other.renewed && other.unchanged_since > failed_by && !is_stale(other);
         let is_few = |count: usize| count <= 1 || count * 2 < self.nodes.len();
         if is_few(self.nodes.len() - self.nodes.values().filter(survived).count()) {
             Verdict::Lost
-        } else if is_few(self.nodes.values().filter(|other| age(other) >= STALE).count()) {
+        } else if is_few(self.nodes.values().filter(|other| is_stale(other)).count()) {
             Verdict::Unknown
         } else {
             Verdict::LostAmongMany

@@ -4,7 +4,7 @@
 //! The controller moves pods off a lost node (docs/design-plugins.md). Three modules decide, from observations and the
 //! time, and do no I/O:
 //!
-//! * `detector` judges whether a node is lost.
+//! * `detector` judges whether a node is lost, by the `pace` of its kubelet.
 //! * `plan` chooses the next steps for one node.
 //! * `election` says which replica may act.
 //!
@@ -23,6 +23,7 @@ pub mod hooks;
 pub mod identity;
 mod node;
 mod objects;
+mod pace;
 mod plan;
 mod run;
 mod sessions;

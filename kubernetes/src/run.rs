@@ -2,7 +2,7 @@
 //! The loops run side by side: an election in the Holdfast cluster does not interrupt the watch of the leases.
 
 use crate::api::{self, Error, call};
-use crate::detector::Verdict;
+use crate::detector::{NodeLease, Verdict};
 use crate::election;
 use crate::node::Failover;
 use crate::objects::LOST;
@@ -112,9 +112,13 @@ async fn repeat(mut poll: impl AsyncFnMut() -> Result<(), Error>) {
 async fn read_leases(shared: &Shared) -> Result<(), Error> {
     let leases = Api::<Lease>::namespaced(shared.client(), "kube-node-lease");
     // A consistent read: a lagging cache would make all leases look stale.
-    let leases = call("list the node leases", leases.list_metadata(&ListParams::default())).await?;
-    let versions = leases.iter().map(|lease| (lease.name_any(), lease.resource_version().unwrap_or_default()));
-    shared.detector.lock().observe_leases(Instant::now(), versions.collect());
+    let leases = call("list the node leases", leases.list(&ListParams::default())).await?;
+    let read = |lease: &Lease| {
+        let seconds = lease.spec.as_ref().and_then(|spec| spec.lease_duration_seconds).unwrap_or_default();
+        let duration = Duration::from_secs(seconds.try_into().unwrap_or_default());
+        (lease.name_any(), NodeLease { version: lease.resource_version().unwrap_or_default(), duration })
+    };
+    shared.detector.lock().observe_leases(Instant::now(), leases.iter().map(read).collect());
     Ok(())
 }
 

@@ -12,6 +12,9 @@ struct World {
     nodes: u64,
     /// The faults hit the nodes below this number.
     hit: u64,
+    /// The nodes below this number renew every 30 s, and their leases state `slow_stated` seconds.
+    slow: u64,
+    slow_stated: u64,
     no_lease: Range<u64>,
     no_sessions: Range<u64>,
     /// What the leader reports once sessions have been unheard for 10 s.
@@ -28,6 +31,8 @@ impl World {
         Self {
             nodes: 4,
             hit: 1,
+            slow: 0,
+            slow_stated: 120,
             no_lease: during.clone(),
             no_sessions: during,
             parked: Sessions::Silent,
@@ -50,13 +55,15 @@ impl World {
             let mut sessions = BTreeMap::new();
             for (node, renewal) in (0..).zip(&mut renewals) {
                 let is_hit = node < self.hit;
-                if ms >= *renewal + 10_000 && !(is_hit && self.no_lease.contains(&ms)) {
+                let (pause, stated) = if node < self.slow { (30_000, self.slow_stated) } else { (10_000, 40) };
+                if ms >= *renewal + pause && !(is_hit && self.no_lease.contains(&ms)) {
                     *renewal = ms;
                 }
                 let is_parked =
                     is_hit && self.no_sessions.contains(&ms) && ms + self.idle >= self.no_sessions.start + 10_000;
                 let state = if is_parked { self.parked } else { Sessions::Live };
-                leases.insert(node.to_string(), renewal.to_string());
+                let lease = NodeLease { version: renewal.to_string(), duration: Duration::from_secs(stated) };
+                leases.insert(node.to_string(), lease);
                 sessions.insert(node.to_string(), if self.mounted { state } else { Sessions::Absent });
             }
             if !self.api_unseen.contains(&ms) {
@@ -92,6 +99,28 @@ fn a_node_without_sessions_is_judged_by_a_longer_lease() {
     for at in phases() {
         let lost = World { mounted: false, ..World::cut(at..FOR_GOOD) }.first(Verdict::Lost);
         assert!(lost.is_some_and(|lost| lost <= at + 21_000), "{lost:?} after a fault at {at}");
+    }
+}
+
+#[test]
+fn a_healthy_node_with_a_long_lease_is_never_lost() {
+    for slow in [1, 4] {
+        let verdicts = World { slow, mounted: false, ..World::cut(NEVER) }.verdicts();
+        assert!(verdicts.iter().all(|(ms, verdict)| *verdict == Verdict::Alive || *ms < 30_000), "{verdicts:?}");
+    }
+    let unstated = World { slow: 1, slow_stated: 40, mounted: false, ..World::cut(NEVER) }.verdicts();
+    assert!(unstated.iter().all(|(ms, verdict)| *verdict == Verdict::Alive || *ms < 90_000), "{unstated:?}");
+}
+
+#[test]
+fn a_dead_node_is_lost_in_proportion_to_its_lease() {
+    for at in (30_500..60_000).step_by(1_500) {
+        for (slow, mounted, limit) in [(1, true, 36_000), (4, true, 36_000), (4, false, 62_000)] {
+            let took = World { slow, mounted, ..World::cut(at..FOR_GOOD) }.first(Verdict::Lost).expect("lost") - at;
+            assert!((11_500..=limit).contains(&took), "{took} ms after a fault at {at}, with {slow} slow nodes");
+        }
+        let half = World { slow: 4, hit: 2, ..World::cut(at..FOR_GOOD) };
+        assert_eq!(half.first(Verdict::Lost), None, "{at}");
     }
 }
 
