@@ -171,10 +171,7 @@ impl<C: Cluster> Failover<C> {
             }
             Step::Fence(attachments) => self.fence(node, attachments).await?,
             Step::Delete(pod) => {
-                let preconditions = Some(Preconditions { uid: Some(pod.uid.clone()), resource_version: None });
-                let force = DeleteParams { grace_period_seconds: Some(0), preconditions, ..DeleteParams::default() };
-                let pods = Api::<core::Pod>::namespaced(self.shared.client(), &pod.namespace);
-                call("delete a pod", pods.delete(&pod.name, &force)).await?;
+                self.delete(&pod).await?;
                 self.event(
                     of_pod(&pod),
                     Reason::FailedOver,
@@ -199,6 +196,22 @@ impl<C: Cluster> Failover<C> {
             }
         }
         Ok(())
+    }
+
+    /// Force-deletes a pod. One that outlasts this is ended first, because no later read would show a deleted pod.
+    async fn delete(&self, pod: &Pod) -> Result<(), Error> {
+        let pods = Api::<core::Pod>::namespaced(self.shared.client(), &pod.namespace);
+        if pod.has_finalizer {
+            let patch = Patch::Strategic(objects::failure_patch(pod, &self.name, &Timestamp::now().to_string()));
+            call("mark a pod as failed", pods.patch_status(&pod.name, &PatchParams::default(), &patch)).await?;
+        }
+        let preconditions = Some(Preconditions { uid: Some(pod.uid.clone()), resource_version: None });
+        let force = DeleteParams { grace_period_seconds: Some(0), preconditions, ..DeleteParams::default() };
+        match call("delete a pod", pods.delete(&pod.name, &force)).await {
+            // Its controller may have removed the failed pod already.
+            Err(error) if pod.has_finalizer && error.is_outdated() => Ok(()),
+            deleted => deleted.map(drop),
+        }
     }
 
     /// Fences attachments side by side, and waits until every storage node refuses their mounts.

@@ -52,7 +52,8 @@ pub(crate) fn pod(pod: &core::Pod, claims: &BTreeMap<String, Bound>, driver: &st
     let stays = objection(pod).map(str::to_owned).or(unfenceable);
     let namespace = pod.namespace()?;
     let uid = pod.uid()?;
-    (!ours.is_empty()).then(|| Pod { namespace, name: pod.name_any(), uid, volumes: ours, stays })
+    let has_finalizer = !pod.finalizers().is_empty();
+    (!ours.is_empty()).then(|| Pod { namespace, name: pod.name_any(), uid, volumes: ours, stays, has_finalizer })
 }
 
 /// Whether a zombie can change nothing in this volume that its successor sees. Unknown kinds need a fence.
@@ -149,6 +150,19 @@ pub(crate) fn release_patch(node: &Node, driver: &str, volumes: &BTreeSet<String
     let is_kept = |entry: &&String| !id_in(entry, driver).is_some_and(|id| volumes.contains(id));
     let kept: Vec<&String> = in_use(node).filter(is_kept).collect();
     json!({ "metadata": { "resourceVersion": node.resource_version() }, "status": { "volumesInUse": kept } })
+}
+
+/// A strategic merge patch of the status that ends a pod, as its kubelet would. A Job with a pod failure policy waits
+/// for that phase, and its rules can match the condition. The patch fails for another pod of the same name.
+pub(crate) fn failure_patch(pod: &Pod, node: &str, now: &str) -> Value {
+    let condition = json!({
+        "type": "DisruptionTarget",
+        "status": "True",
+        "reason": "DeletionByHoldfast",
+        "message": format!("Holdfast has fenced the pod's volumes on the lost node {node}"),
+        "lastTransitionTime": now,
+    });
+    json!({ "metadata": { "uid": pod.uid }, "status": { "phase": "Failed", "conditions": [condition] } })
 }
 
 #[cfg(test)]

@@ -27,6 +27,8 @@ pub(crate) struct Pod {
     pub(crate) volumes: BTreeSet<String>,
     /// Why it may not be moved.
     pub(crate) stays: Option<String>,
+    /// Whether a finalizer keeps it in the API after its deletion, as a Job's does.
+    pub(crate) has_finalizer: bool,
 }
 
 /// A node's state.

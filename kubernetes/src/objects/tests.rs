@@ -9,7 +9,7 @@ fn described(pointer: &str, value: Value) -> Option<Pod> {
     let mount = |name: &str, read_only: bool| json!({ "name": name, "mountPath": name, "readOnly": read_only });
     let mut object = json!({
         "metadata": {
-            "namespace": "apps", "name": "db-0", "uid": "u", "labels": {}, "annotations": {},
+            "namespace": "apps", "name": "db-0", "uid": "u", "labels": {}, "annotations": {}, "finalizers": [],
             "managedFields": [{ "fieldsV1": { "f:spec": { "f:containers": {} } } }],
             "ownerReferences": [{ "apiVersion": "v1", "kind": "StatefulSet", "name": "db", "uid": "o", "controller": true }],
         },
@@ -60,6 +60,17 @@ fn a_pod_moves_only_if_it_is_replaced_elsewhere_and_all_that_it_writes_is_fenced
     let generic = described(second, json!({ "name": "x", "ephemeral": {} })).expect("ours");
     assert_eq!((generic.volumes.len(), generic.stays), (2, None));
     assert_eq!(described("/spec/volumes/0/persistentVolumeClaim/claimName", json!("ebs")), None);
+}
+
+#[test]
+fn a_pod_that_a_finalizer_keeps_is_ended_as_a_disruption() {
+    let with = |finalizers| described("/metadata/finalizers", finalizers).expect("it has a claim of ours");
+    let of_job = with(json!(["batch.kubernetes.io/job-tracking"]));
+    assert!(of_job.has_finalizer && !with(json!([])).has_finalizer);
+    let ended: core::Pod = serde_json::from_value(failure_patch(&of_job, "a", "2026-01-01T00:00:00Z")).expect("a pod");
+    assert!(!is_active(&ended) && ended.uid() == Some(of_job.uid));
+    let conditions = ended.status.and_then(|status| status.conditions).expect("conditions");
+    assert_eq!((&*conditions[0].type_, &*conditions[0].status), ("DisruptionTarget", "True"));
 }
 
 #[test]

@@ -7,7 +7,14 @@ fn set(volumes: &[&str]) -> BTreeSet<String> {
 }
 
 fn pod(name: &str, volumes: &[&str]) -> Pod {
-    Pod { namespace: "apps".into(), name: name.into(), uid: name.into(), volumes: set(volumes), stays: None }
+    Pod {
+        namespace: "apps".into(),
+        name: name.into(),
+        uid: name.into(),
+        volumes: set(volumes),
+        stays: None,
+        has_finalizer: false,
+    }
 }
 
 /// A node on which all volumes of these pods are attached and mounted.
