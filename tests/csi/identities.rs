@@ -22,6 +22,7 @@ use std::process::Command;
 use tonic::Code;
 
 const PLUGINS: &str = "holdfast-csi-node";
+const REGISTRY: &str = ".nodes-1";
 
 struct Release {
     site: Site,
@@ -40,6 +41,8 @@ impl Release {
             (site.folder().to_owned(), repository().join("tests/compat/fixtures/0.1.0/clean.tar.xz"));
         must(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(&folder), LIMIT)?;
         site.start(&SERVERS, &holdfast()?)?;
+        // The registry of nodes as the releases up to 0.2.0 made it.
+        until("a volume", LIMIT, || site.admin(&["volume", "create", REGISTRY, "--bytes=0B", "--inodes=1"]))?;
         let mounted = format!("findmnt -rno TARGET | grep -F {} | tac", quote(&folder));
         site.janitor()
             .promise(&format!("({mounted} | while read -r at; do umount -f \"$at\"; umount -l \"$at\"; done)"))?;
@@ -144,6 +147,11 @@ async fn nodes_get_their_own_credentials_while_their_pods_run() -> Result<()> {
     release.start_pod("a", PLUGINS, "a", &[])?;
     release.start_controller("cluster/cluster.toml")?;
     release.wait_started("a", 1)?;
+    until("the registry's warning to end", LIMIT, || {
+        let status = release.site.admin(&["status"])?;
+        ensure!(!status.contains(REGISTRY), "{status}");
+        Ok(())
+    })?;
     let (mut a, mut claim, scratch) = (release.driver("a"), release.volume("old", "a"), release.volume("csi-old", "a"));
     made(&mut a, "old").await;
     claim.up(&mut a).await;

@@ -16,6 +16,10 @@ use holdfast_wire::open::OpenPolicy;
 const VOLUMES_MAX: u32 = 50;
 /// The longest node id in bytes, as in Kubernetes.
 const ID_BYTES_MAX: usize = 192;
+/// The registry's volumes are never mounted, so they need no limits.
+const UNLIMITED: Limits = Limits { bytes: None, inodes: None };
+/// The limits that releases up to 0.2.0 gave them. The cluster reports such a volume as full.
+const RELEASED_LIMITS: Limits = Limits { bytes: Some(0), inodes: Some(1) };
 
 fn has(facts: &VolumeFacts, node: &str) -> bool {
     facts.labels.get(&digest(node)).is_some_and(|known| known == node)
@@ -26,6 +30,30 @@ impl<C: Cluster> Volumes<C> {
     /// orchestrators.
     fn full_id(&self, node: &str) -> String {
         format!("{}/{node}", self.driver())
+    }
+
+    /// A volume of the registry, if it exists. Lifts its [`RELEASED_LIMITS`].
+    async fn registry(&self, name: &str) -> Result<Option<VolumeFacts>, VolumeError> {
+        let facts = self.find(name).await?;
+        if facts.as_ref().is_some_and(|facts| facts.record.limits() == RELEASED_LIMITS)
+            && let Err(refusal) = self.cluster().limit(name, UNLIMITED).await
+        {
+            tracing::debug!(volume = name, %refusal, "cannot lift the limits of the node registry");
+        }
+        Ok(facts)
+    }
+
+    /// Lifts the limits that an earlier release gave the registry's volumes.
+    ///
+    /// # Errors
+    /// When the cluster does not answer.
+    pub async fn repair_registry(&self) -> Result<(), VolumeError> {
+        for number in 1..=VOLUMES_MAX {
+            if self.registry(&format!("{NODES_PREFIX}{number}")).await?.is_none() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Registers a node.
@@ -44,10 +72,8 @@ impl<C: Cluster> Volumes<C> {
             let name = format!("{NODES_PREFIX}{number}");
             // Retry until this volume has the id or is full.
             loop {
-                let Some(facts) = self.find(&name).await? else {
-                    // It holds no data, and is never mounted.
-                    let limits = Limits { bytes: Some(0), inodes: Some(1) };
-                    match self.cluster().create(&name, limits, OpenPolicy::default(), Labels::new()).await {
+                let Some(facts) = self.registry(&name).await? else {
+                    match self.cluster().create(&name, UNLIMITED, OpenPolicy::default(), Labels::new()).await {
                         Ok(()) | Err(Refusal::Exists) => continue,
                         Err(refusal) => return Err(refusal.about(&name)),
                     }
@@ -74,7 +100,7 @@ impl<C: Cluster> Volumes<C> {
     pub async fn is_node(&self, node: &str) -> Result<bool, VolumeError> {
         let id = &self.full_id(node);
         for number in 1..=VOLUMES_MAX {
-            match self.find(&format!("{NODES_PREFIX}{number}")).await? {
+            match self.registry(&format!("{NODES_PREFIX}{number}")).await? {
                 None => break,
                 Some(facts) if has(&facts, id) => return Ok(true),
                 Some(_) => {}
@@ -111,6 +137,21 @@ mod tests {
             let refused = volumes.register_node(bad).await;
             assert!(matches!(refused, Err(VolumeError::Invalid { .. })), "{bad}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_registry_has_no_limits_that_would_report_it_as_full() {
+        let volumes = Volumes::new(FakeCluster::default(), "test");
+        let limits = async || volumes.find(".nodes-1").await.expect("asked").expect("there").record.limits();
+        let downgrade = async || volumes.cluster().limit(".nodes-1", RELEASED_LIMITS).await.expect("set");
+        volumes.register_node("a").await.expect("written down");
+        assert_eq!(limits().await, UNLIMITED);
+        downgrade().await;
+        volumes.repair_registry().await.expect("repaired");
+        assert_eq!(limits().await, UNLIMITED);
+        downgrade().await;
+        assert!(volumes.is_node("a").await.expect("asked"));
+        assert_eq!(limits().await, UNLIMITED);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -117,6 +117,10 @@ impl Issuer {
         let file = ClusterFile::load(&self.cluster_file).map_err(|error| Error::Identity(error.to_string()))?;
         let present = present.filter(|present| present.cluster.cluster == file.cluster);
         let roots = self.roots().await?;
+        if self.issuing.is_none() {
+            // Plugins with their own credentials cannot do this when they register.
+            self.volumes.repair_registry().await?;
+        }
         let wanted = match (&roots, &present) {
             (Ok(roots), _) => Bootstrap::new(file, roots.clone(), None),
             (Err(_), Some(present)) if present.shared.is_none() => present.clone(),
