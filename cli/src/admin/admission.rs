@@ -2,6 +2,7 @@
 
 use super::common::PROBE_TIMEOUT;
 use super::output::Output;
+use crate::setup::pods::Pods;
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, Member};
 use holdfast_types::ServerId;
@@ -32,8 +33,8 @@ async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>) -> 
     reasons
 }
 
-/// Tells the waiting servers to continue without the lost ones.
-pub async fn proceed(cluster: &Cluster, without: &[u64], output: Output) -> Result<ExitCode> {
+/// Tells the waiting servers to continue without the lost ones. `release` is the Helm release that replaces them.
+pub async fn proceed(cluster: &Cluster, without: &[u64], release: Option<Pods>, output: Output) -> Result<ExitCode> {
     let lost: Vec<ServerId> = without.iter().copied().map(ServerId).collect();
     let mut up = 0;
     let mut waiting = Vec::new();
@@ -71,9 +72,11 @@ pub async fn proceed(cluster: &Cluster, without: &[u64], output: Output) -> Resu
     }
     let mut text = "the metadata servers are no longer waiting".to_owned();
     for id in without {
-        text += &format!(
-            "\nwhen `admin status` shows a leader, run: holdfast admin metadata replace {id} NEW-ID HOST:PORT"
-        );
+        let command = match &release {
+            Some(pods) => pods.helm_upgrade(&format!("metadata.replace={{{id}}}")),
+            None => format!("holdfast admin metadata replace {id} NEW-ID HOST:PORT"),
+        };
+        text += &format!("\nwhen `admin status` shows a leader, run: {command}");
     }
     output.print(&json!({ "proceeded": waiting, "without": without }), text)?;
     Ok(ExitCode::SUCCESS)

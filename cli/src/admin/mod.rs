@@ -3,7 +3,7 @@
 mod admission;
 mod authorize;
 mod backup;
-mod ca;
+pub mod ca;
 mod clock;
 mod common;
 mod compat;
@@ -15,6 +15,7 @@ mod deleted;
 mod events;
 mod fsck;
 mod holders;
+mod in_pods;
 mod lost;
 mod metadata;
 mod names;
@@ -85,6 +86,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
     }
     let path = admin.cluster.context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER")?;
     let file = load(&path)?;
+    in_pods::refuse(&path, &file, &admin.command)?;
     let cluster = Cluster::connect(&file)?;
     authorize::check(&file, &cluster, &admin.command).await?;
     prompt.before(&cluster, &admin.command).await?;
@@ -109,7 +111,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Credential(command) => credential::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Backup(command) => volume_backup::run(Some((&file, &cluster)), command, prompt, output).await,
         AdminCommand::Metadata(MetadataCommand::Proceed { without }) => {
-            admission::proceed(&cluster, &without, output).await
+            admission::proceed(&cluster, &without, in_pods::release(&path, &file), output).await
         }
         AdminCommand::Metadata(command) => metadata::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Storage(command) => storage::run(&path, &file, &cluster, command, output).await,

@@ -23,7 +23,7 @@ pub struct FailoverController {
 /// The hooks of the Helm chart.
 #[derive(Debug, Subcommand)]
 pub enum HelmHook {
-    /// Create the cluster's Secrets, or add, drain and replace servers to match the chart's values.
+    /// Create the cluster's Secrets, or change its servers and rotate its authority to match the chart's values.
     Servers(HelmServers),
     /// Fail if a node still has a volume mounted, or is lost and may return with mounts.
     Uninstall {
@@ -63,4 +63,20 @@ pub struct HelmServers {
     /// A storage node whose disk is gone. Can be repeated.
     #[arg(long, value_name = "ID")]
     pub replace_storage: Vec<u64>,
+    #[command(flatten)]
+    pub rotations: HelmRotations,
+}
+
+/// The rotations of the certificate authority that the chart's values ask for. They are numbered from 1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
+pub struct HelmRotations {
+    /// The last rotation of the certificate authority to begin.
+    #[arg(long, default_value_t, value_name = "N")]
+    pub ca_rotate: u64,
+    /// The last rotation to finish.
+    #[arg(long, default_value_t, value_name = "N")]
+    pub ca_finish: u64,
+    /// The last rotation to finish even if that cuts off a server or a mount.
+    #[arg(long, default_value_t, value_name = "N")]
+    pub ca_force: u64,
 }

@@ -20,7 +20,7 @@ pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Storage, Up};
 pub use console::{ConsoleAddress, Loopback};
 pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
-pub use kubernetes::{FailoverController, HelmHook, HelmServers};
+pub use kubernetes::{FailoverController, HelmHook, HelmRotations, HelmServers};
 pub use mount::Mount;
 pub use plugins::{Csi, CsiRole, DockerPlugin};
 pub use snapshot::{MaybeRules, ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetCommand};

@@ -4,7 +4,7 @@
 //! No pod mounts it. A cluster from `holdfast init` lacks it; its owner keeps the directory, and a hook only drops
 //! removed storage nodes from the Secrets.
 
-use crate::args::{HelmServers, Sizes};
+use crate::args::{HelmRotations, HelmServers, Sizes};
 use crate::setup::pods::Pods;
 use crate::setup::{layout, secrets, signing};
 use anyhow::{Context, Result, ensure};
@@ -75,12 +75,16 @@ impl<'a> Directory<'a> {
     }
 
     async fn create(&self, wanted: &HelmServers) -> Result<()> {
+        ensure!(
+            wanted.rotations == HelmRotations::default(),
+            "a new cluster has no authority to rotate; set ca.rotate, ca.finish and ca.force to 0"
+        );
         let sizes =
             Sizes { metadata: wanted.metadata, storage: wanted.storage, replicas: REPLICAS.min(wanted.storage) };
         let places = layout::Places::Pods(&self.pods);
         let plan = layout::Plan { sizes: &sizes, groups: GROUPS, out_after: OUT_AFTER, places };
         layout::create(&self.path, &plan).context("cannot create a cluster with these values")?;
-        self.kubernetes.put_secret(&secrets::pack_authority(&self.path, &self.pods)?).await?;
+        self.save_authority().await?;
         self.save().await?;
         println!("created a new cluster{}", plan.warning().map(|warning| format!("; {warning}")).unwrap_or_default());
         Ok(())
@@ -116,7 +120,12 @@ impl<'a> Directory<'a> {
         Ok(ids)
     }
 
-    /// Writes the directory back. Without the authority, only the storage nodes can have changed.
+    /// Writes `ca/` back.
+    pub async fn save_authority(&self) -> Result<()> {
+        Ok(self.kubernetes.put_secret(&secrets::pack_authority(&self.path, &self.pods)?).await?)
+    }
+
+    /// Writes the rest of the directory back. Without the authority, only the storage nodes can have changed.
     pub async fn save(&self) -> Result<()> {
         let packed = secrets::pack(&self.path)?;
         for secret in packed["items"].as_array().context("the Secrets are not a list")? {

@@ -2,8 +2,9 @@
 //! nodes' init container.
 //!
 //! `directory` keeps the cluster's files in Secrets, `plan` compares them with the chart's values, and `servers` makes
-//! the changes. A hook may be killed at any point; the next run finishes its work.
+//! the changes. `authority` rotates the CA. A hook may be killed at any point; the next run finishes its work.
 
+mod authority;
 mod directory;
 mod plan;
 mod servers;

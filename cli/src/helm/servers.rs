@@ -5,6 +5,7 @@
 //! * A claim is deleted only while its pod is still configured as the server to replace, never under the successor.
 //! * If the values change no server, the hook succeeds without the cluster, so that an upgrade can repair a broken one.
 
+use super::authority;
 use super::directory::Directory;
 use super::plan::{Change, Servers, State};
 use crate::args::HelmServers;
@@ -35,6 +36,8 @@ pub async fn reconcile(kubernetes: &Kubernetes, wanted: &HelmServers) -> Result<
         !directory.has_authority() || last_metadata == u64::from(wanted.metadata),
         "metadata.replicas cannot change after the install; set it back to {last_metadata}"
     );
+    // First, because a new server does not run before the hook has ended, and would miss the rotation.
+    authority::reconcile(&directory, wanted.rotations).await?;
     let is_unchanged = last == u64::from(wanted.storage)
         && !metadata.values().any(|id| wanted.replace_metadata.contains(id))
         && !storage.values().any(|id| wanted.replace_storage.contains(id));

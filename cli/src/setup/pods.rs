@@ -57,6 +57,12 @@ impl Pods {
         format!("{release}-{kind}-{number}.{release}-{kind}.{namespace}.svc:{port}")
     }
 
+    /// The command that sets one of the release's values, given as `NAME=VALUE`.
+    pub fn helm_upgrade(&self, value: &str) -> String {
+        let Self { release, namespace } = self;
+        format!("helm upgrade {release} deploy/kubernetes/chart -n {namespace} --reuse-values --set '{value}'")
+    }
+
     /// The name of a server's pod.
     pub fn name(&self, kind: &str, ordinal: u64) -> String {
         format!("{}-{kind}-{ordinal}", self.release)

@@ -60,6 +60,10 @@ pub fn pack_authority(directory: &Path, pods: &Pods) -> Result<Value> {
     for file in ["ca.pem", "ca.key"] {
         put(&mut data, file.into(), &directory.join("ca").join(file))?;
     }
+    let next = directory.join("ca/next.key");
+    if next.is_file() {
+        put(&mut data, "next.key".into(), &next)?;
+    }
     secret(pods, "authority", data)
 }
 

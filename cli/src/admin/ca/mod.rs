@@ -1,8 +1,11 @@
 //! `holdfast admin ca`: shows and rotates the certificate authority, and has certificates issued.
 
+mod count;
 mod local;
-mod rotation;
+pub mod rotation;
 mod survey;
+
+pub use count::Rotations;
 
 use super::common::{LEADER_TIMEOUT, SERVER_TIMEOUT};
 use super::output::Output;
@@ -13,6 +16,7 @@ use holdfast_client::{Cluster, ClusterFile, RequestError};
 use holdfast_rpc::{PeerIdentity, Role, ca};
 use holdfast_types::readable;
 use holdfast_wire::authority::{AuthorityRequest, Change, Phase, Secret};
+use rotation::Rotation;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::ExitCode;
@@ -30,7 +34,7 @@ pub async fn run(
     let (value, text) = match command {
         CaCommand::Status => status(&Survey::take(cluster).await?)?,
         CaCommand::Rotate => {
-            let (value, _) = status(&rotation::rotate(path, cluster).await?)?;
+            let (value, _) = status(&Rotation::prepare(path, cluster).await?.introduce(path, cluster).await?)?;
             let text = "both authorities are trusted, and running mounts and plugins get new certificates by themselves\n\
                  for each credential directory that is not in use, run: holdfast admin --cluster FILE ca renew\n\
                  then run: holdfast admin ca finish";

@@ -3,8 +3,9 @@
 use super::local;
 use super::survey::Survey;
 use crate::setup::layout;
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use holdfast_client::{Cluster, ClusterFile};
+use holdfast_rpc::ca::Authority;
 use holdfast_wire::authority::{Change, Phase, Secret, Trust};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,25 +23,61 @@ pub fn is_restored_midway(trust: &Trust) -> bool {
     trust.phase == Phase::Settled && trust.current.matches("BEGIN CERTIFICATE").count() > 1
 }
 
-/// Takes the cluster to `Issuing`, and renews the local files.
-pub async fn rotate(path: &Path, cluster: &Cluster) -> Result<Survey> {
-    let directory = layout::directory_of(path)?;
-    let id = ClusterFile::load(path)?.cluster;
-    let mut survey = Survey::take(cluster).await?;
-    if survey.trust()?.phase == Phase::Settled {
-        local::follow(&directory, id, survey.trust()?)?;
-        let next = local::create_next(&directory, id)?;
-        survey
-            .change(cluster, Change::Announce { certificate: next.certificate().into(), key: Secret(next.key()) })
-            .await?;
-        survey = Survey::take(cluster).await?;
+/// Why the next phase cannot begin: one reason for each process that is not ready.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the rotation cannot go on without cutting these off: {}. Both authorities stay trusted. Start, upgrade, \
+     renew or stop them and run this command again, or run `holdfast admin ca finish --force`",
+    .0.join("; ")
+)]
+pub struct CutOff(pub Vec<String>);
+
+/// The first half of a rotation, before it changes the cluster.
+pub struct Rotation {
+    survey: Survey,
+    /// The authority that the cluster has yet to learn of.
+    next: Option<Authority>,
+}
+
+impl Rotation {
+    /// Makes the next authority and saves its key in `ca/`, unless a rotation is in progress.
+    pub async fn prepare(path: &Path, cluster: &Cluster) -> Result<Self> {
+        let mut rotation = Self::resume(cluster).await?;
+        let trust = rotation.survey.trust()?;
+        if trust.phase == Phase::Settled {
+            let directory = layout::directory_of(path)?;
+            let id = ClusterFile::load(path)?.cluster;
+            local::follow(&directory, id, trust)?;
+            rotation.next = Some(local::create_next(&directory, id)?);
+        }
+        Ok(rotation)
     }
-    if survey.trust()?.phase == Phase::Announced {
-        survey = advance(cluster, Phase::Announced, false, &mut BTreeSet::new()).await?;
+
+    /// The rotation that is in progress, if any.
+    pub async fn resume(cluster: &Cluster) -> Result<Self> {
+        Ok(Self { survey: Survey::take(cluster).await?, next: None })
     }
-    local::follow(&directory, id, survey.trust()?)?;
-    local::renew_all(path).await?;
-    Ok(survey)
+
+    /// Takes the cluster to `Issuing`, and renews the local files.
+    pub async fn introduce(self, path: &Path, cluster: &Cluster) -> Result<Survey> {
+        let Self { mut survey, next } = self;
+        if let Some(next) = next {
+            let announcement = Change::Announce { certificate: next.certificate().into(), key: Secret(next.key()) };
+            survey.change(cluster, announcement).await?;
+            survey = Survey::take(cluster).await?;
+        }
+        if survey.trust()?.phase == Phase::Announced {
+            survey = advance(cluster, Phase::Announced, false, &mut BTreeSet::new()).await?;
+        }
+        local::follow(&layout::directory_of(path)?, ClusterFile::load(path)?.cluster, survey.trust()?)?;
+        local::renew_all(path).await?;
+        Ok(survey)
+    }
+}
+
+/// Waits until the next phase would cut nobody off, or until `patience` has passed.
+pub async fn await_renewals(cluster: &Cluster, patience: Duration) -> Result<()> {
+    wait(cluster, patience, |survey| survey.obstacles().is_empty()).await.map(drop)
 }
 
 /// Takes the cluster to `Settled`, and drops the old authority from the local files.
@@ -55,7 +92,7 @@ pub async fn finish(path: &Path, cluster: &Cluster, force: bool) -> Result<Surve
     if trust.phase == Phase::Announced {
         // The new authority has signed nothing yet, so no credential directory can have been renewed.
         advance(cluster, Phase::Announced, force, &mut waived).await?;
-        survey = rotate(path, cluster).await?;
+        survey = Rotation::resume(cluster).await?.introduce(path, cluster).await?;
         ensure!(
             force,
             "`ca rotate` was interrupted, and is now complete. Renew each credential directory that is not in use, with \
@@ -78,27 +115,24 @@ async fn advance(cluster: &Cluster, phase: Phase, force: bool, waived: &mut BTre
     let left = |survey: &Survey, waived: &BTreeSet<String>| {
         survey.obstacles().into_iter().filter(|(who, _)| !waived.contains(who)).collect::<Vec<_>>()
     };
-    let survey = wait(cluster, |survey| survey.is_unanimous() && left(survey, waived).is_empty()).await?;
+    let survey = wait(cluster, PATIENCE, |survey| survey.is_unanimous() && left(survey, waived).is_empty()).await?;
     ensure!(survey.trust()?.phase == phase, "another command has changed the authority meanwhile; run this one again");
     let (names, reasons): (Vec<String>, Vec<String>) = left(&survey, waived).into_iter().unzip();
     if !force && !reasons.is_empty() {
-        bail!(
-            "the rotation cannot go on without cutting these off:\n  {}\nBoth authorities stay trusted. Start, upgrade, \
-             renew or stop them and run this command again, or run `holdfast admin ca finish --force`",
-            reasons.join("\n  ")
-        );
+        return Err(CutOff(reasons).into());
     }
     for reason in reasons {
         eprintln!("holdfast: going on although {reason}");
     }
     waived.extend(names);
     survey.change(cluster, Change::Advance).await?;
-    wait(cluster, |survey| survey.is_unanimous() && survey.trust().is_ok_and(|trust| trust.phase != phase)).await
+    let has_left = |survey: &Survey| survey.is_unanimous() && survey.trust().is_ok_and(|trust| trust.phase != phase);
+    wait(cluster, PATIENCE, has_left).await
 }
 
 /// Returns the first survey that is ready, or else the last one.
-async fn wait(cluster: &Cluster, is_ready: impl Fn(&Survey) -> bool) -> Result<Survey> {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait(cluster: &Cluster, patience: Duration, is_ready: impl Fn(&Survey) -> bool) -> Result<Survey> {
+    let deadline = Instant::now() + patience;
     loop {
         let survey = Survey::take(cluster).await?;
         if is_ready(&survey) || Instant::now() >= deadline {
