@@ -1,6 +1,26 @@
 # Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for the namespace `holdfast`. docs/kubernetes.md says how it is used.
 # Made, and compared, by tests/deploy: change the chart, then HOLDFAST_WRITE_DOCS=1 cargo test --release -p holdfast-tests --test deploy
 ---
+# Source: holdfast/templates/quota.yaml
+# GKE admits pods of the critical classes only in a namespace with such a quota. It is too large to limit anything.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: holdfast-priority
+  namespace: holdfast
+  labels:
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/instance: holdfast
+    app.kubernetes.io/component: priority
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  hard: { pods: 1M }
+  scopeSelector:
+    matchExpressions:
+      - { scopeName: PriorityClass, operator: In, values: ["system-node-critical", "system-cluster-critical"] }
+
+---
 # Source: holdfast/templates/servers.yaml
 # At most one server may be unavailable, so a node drain evicts them one at a time.
 apiVersion: policy/v1
@@ -233,6 +253,8 @@ rules:
   # Releases fenced volumes from `volumesInUse`.
   - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
   - { apiGroups: [""], resources: [pods], verbs: [list, delete] }
+  # Marks a fenced pod as failed, for which a Job may wait.
+  - { apiGroups: [""], resources: [pods/status], verbs: [patch] }
   - { apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get] }
   - { apiGroups: [""], resources: [events], verbs: [create] }
 ---
@@ -555,7 +577,7 @@ spec:
     spec:
       # The pod's token proves its node. It mounts no Secret, because a kubelet may read all of every Secret that it mounts.
       serviceAccountName: holdfast-csi-node
-      priorityClassName: system-node-critical
+      priorityClassName: "system-node-critical"
       # A process cannot leave its PID namespace, so without this the mounts would be killed with the pod.
       hostPID: true
       tolerations:
@@ -658,7 +680,7 @@ spec:
         app.kubernetes.io/managed-by: Helm
     spec:
       serviceAccountName: holdfast-csi-controller
-      priorityClassName: system-cluster-critical
+      priorityClassName: "system-cluster-critical"
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
@@ -785,7 +807,7 @@ spec:
         app.kubernetes.io/managed-by: Helm
     spec:
       serviceAccountName: holdfast-failover
-      priorityClassName: system-cluster-critical
+      priorityClassName: "system-cluster-critical"
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
@@ -940,8 +962,12 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
           volumeMounts:
-            # Each server mounts only its own files from the Secret.
-            - { name: config, mountPath: /etc/holdfast, subPathExpr: $(POD_NAME), readOnly: true }
+            # Each server mounts only its own files from the Secret. A mounted directory would become empty when the Secret changes.
+            - { name: config, mountPath: /etc/holdfast/config.toml, subPathExpr: $(POD_NAME)/config.toml, readOnly: true }
+            - { name: config, mountPath: /etc/holdfast/ca.pem, subPathExpr: $(POD_NAME)/ca.pem, readOnly: true }
+            - { name: config, mountPath: /etc/holdfast/cert.pem, subPathExpr: $(POD_NAME)/cert.pem, readOnly: true }
+            - { name: config, mountPath: /etc/holdfast/key.pem, subPathExpr: $(POD_NAME)/key.pem, readOnly: true }
+            - { name: config, mountPath: /etc/holdfast/ca.key, subPathExpr: $(POD_NAME)/ca.key, readOnly: true }
             - { name: data, mountPath: /var/lib/holdfast }
             # Scheduled backups keep their lists of files here.
             - { name: temporary, mountPath: /var/tmp }
@@ -1079,8 +1105,11 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
           volumeMounts:
-            # Each server mounts only its own files from the Secret.
-            - { name: config, mountPath: /etc/holdfast, subPathExpr: $(POD_NAME), readOnly: true }
+            # Each server mounts only its own files from the Secret. A mounted directory would become empty when the Secret changes.
+            - { name: config, mountPath: /etc/holdfast/config.toml, subPathExpr: $(POD_NAME)/config.toml, readOnly: true }
+            - { name: config, mountPath: /etc/holdfast/ca.pem, subPathExpr: $(POD_NAME)/ca.pem, readOnly: true }
+            - { name: config, mountPath: /etc/holdfast/cert.pem, subPathExpr: $(POD_NAME)/cert.pem, readOnly: true }
+            - { name: config, mountPath: /etc/holdfast/key.pem, subPathExpr: $(POD_NAME)/key.pem, readOnly: true }
             - { name: data, mountPath: /var/lib/holdfast }
       volumes:
         - name: config

@@ -31,7 +31,7 @@ spec:
         app.kubernetes.io/managed-by: Helm
     spec:
       serviceAccountName: holdfast-csi-controller
-      priorityClassName: system-cluster-critical
+      priorityClassName: "system-cluster-critical"
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1

@@ -1,4 +1,4 @@
-"""A stand-in for the parts of the Kubernetes API that node identities use. It enforces the chart's RBAC rules.
+"""A stand-in for the parts of the Kubernetes API that node identities and the chart's setup hook use. It enforces the chart's RBAC rules.
 
 Usage: api_server.py OBJECTS.json STATE.json. A bearer token is ACCOUNT or ACCOUNT/NODE, for a pod of that service
 account on that node. STATE.json shows all objects after each change.
@@ -57,6 +57,13 @@ def create(account, node, request):
     return store(REQUESTS, request | {"status": {}})
 
 
+def write_secret(old, new):
+    """Applies a new Secret, or a merge patch of an old one."""
+    data = old.get("data", {}) | new.get("data", {})
+    data |= {key: base64.b64encode(text.encode()).decode() for key, text in new["stringData"].items()}
+    return store("secrets", {"metadata": old["metadata"], "data": {key: value for key, value in data.items() if value}})
+
+
 def update(account, resource, part, old, new):
     require(new["metadata"]["resourceVersion"] == old["metadata"]["resourceVersion"], 409, "conflict")
     if not part:
@@ -70,10 +77,14 @@ def answer(method, target, token, body):
     url, (account, _, node) = urlparse(target), token.partition("/")
     path = url.path.removeprefix("/api/v1/namespaces/holdfast/").removeprefix("/apis/certificates.k8s.io/v1/")
     resource, name, part = (path.removeprefix("/api/v1/").split("/") + ["", ""])[:3]
-    verb = {"GET": "get" if name else "list", "POST": "create", "PUT": "update"}[method]
+    verb = {"GET": "get" if name else "list", "POST": "create", "PUT": "update", "PATCH": "patch"}[method]
     authorize(account, verb, f"{resource}/{part}" if part else resource, name)
     if resource == "nodes":
         return {"metadata": {"name": name, "labels": {"topology.kubernetes.io/zone": f"zone-{name}"}}}
+    if resource == "persistentvolumeclaims":
+        return {"metadata": {}, "items": []}
+    if resource == "secrets" and verb in ("create", "patch"):
+        return write_secret(STORE[resource].get(name, body), body)
     if verb == "create":
         return create(account, node, body)
     if verb == "list":
@@ -92,7 +103,7 @@ class Handler(BaseHTTPRequestHandler):
                 code, value = 200, answer(self.command, self.path, token, body)
         except RefusalError as refusal:
             code, message = refusal.args
-            value = {"kind": "Status", "status": "Failure", "code": code, "message": message, "reason": "Refused"}
+            value = {"kind": "Status", "status": "Failure", "code": code, "message": message, "reason": "NotFound" if code == 404 else "Refused"}
             print("refused", code, message, flush=True)
         text = json.dumps(value).encode()
         self.send_response_only(code)
@@ -100,7 +111,7 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(text)
 
-    do_POST = do_PUT = do_GET
+    do_POST = do_PUT = do_PATCH = do_GET
 
 
 for secret in (one for one in CHART if one["kind"] == "Secret"):

@@ -5,12 +5,13 @@ use holdfast_tests::chart::{can_render, objects, render};
 use holdfast_tests::command::repository;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{Secret, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{ResourceQuota, Secret, Service, ServiceAccount};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 const MANIFESTS: &str = "deploy/kubernetes/holdfast.yaml";
 const HEAD: &str = "# Holdfast in Kubernetes: deploy/kubernetes/chart with its own values, for the namespace `holdfast`. docs/kubernetes.md says how it is used.\n\
@@ -89,6 +90,7 @@ fn every_object_is_valid_for_kubernetes() {
                 "Deployment" => assert_known::<Deployment>(&object),
                 "Job" => assert_known::<Job>(&object),
                 "PodDisruptionBudget" => assert_known::<PodDisruptionBudget>(&object),
+                "ResourceQuota" => assert_known::<ResourceQuota>(&object),
                 "Role" => assert_known::<Role>(&object),
                 "RoleBinding" => assert_known::<RoleBinding>(&object),
                 "Secret" => assert_known::<Secret>(&object),
@@ -154,6 +156,8 @@ fn values_that_the_release_lacks_have_defaults_in_the_templates() {
         return;
     }
     let lacking = [
+        "--set=ca=null",
+        "--set=priority=null",
         "--set=monitoring=null",
         "--set=failover=null",
         "--set=csi.snapshots=null",
@@ -165,6 +169,27 @@ fn values_that_the_release_lacks_have_defaults_in_the_templates() {
     assert!(objects(&lacking) == objects(&[]), "`helm upgrade --reuse-values` would give other objects");
     let disabled = objects(&["--set=failover.enabled=false"]);
     assert!(disabled.iter().all(|object| object["metadata"]["name"] != "holdfast-failover"));
+}
+
+#[test]
+fn every_priority_class_has_the_quota_that_gke_demands() {
+    if !can_render("kubernetes::every_priority_class_has_the_quota_that_gke_demands") {
+        return;
+    }
+    // The classes of all pods, and those of all quotas.
+    let classes = |words: &[&str]| -> [BTreeSet<String>; 2] {
+        let objects = objects(words);
+        let of_pods = objects.iter().map(|object| &object["spec"]["template"]["spec"]["priorityClassName"]);
+        let scopes = objects.iter().map(|object| &object["spec"]["scopeSelector"]["matchExpressions"][0]["values"]);
+        let name = |class: &Value| class.as_str().filter(|name| !name.is_empty()).map(str::to_owned);
+        [of_pods.filter_map(name).collect(), scopes.filter_map(Value::as_array).flatten().filter_map(name).collect()]
+    };
+    let set = |names: &[&str]| -> BTreeSet<String> { names.iter().map(ToString::to_string).collect() };
+    let critical = set(&["system-cluster-critical", "system-node-critical"]);
+    assert_eq!(classes(&[]), [critical.clone(), critical.clone()]);
+    assert_eq!(classes(&["--set=priority.quota=false"]), [critical, set(&[])]);
+    assert_eq!(classes(&["--set=priority.nodes=high,priority.controllers="]), [set(&["high"]), set(&["high"])]);
+    assert!(!render(&["--set=priority.nodes=,priority.controllers="]).contains("ResourceQuota"));
 }
 
 /// The arguments of every container that runs the binary.

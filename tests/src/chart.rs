@@ -27,10 +27,20 @@ pub fn can_render(test: &str) -> bool {
 /// # Panics
 /// When Helm is missing, or the chart or an option is invalid.
 pub fn render(options: &[&str]) -> String {
+    template("deploy/kubernetes/chart", options).unwrap_or_else(|error| panic!("{options:?}: {error:#}"))
+}
+
+/// The manifests of the chart in a folder or an archive.
+///
+/// # Errors
+/// When the chart or an option is invalid.
+///
+/// # Panics
+/// When Helm is missing.
+pub fn template(chart: &str, options: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new(helm().expect("Helm is installed"));
-    command.args(["template", "holdfast", "deploy/kubernetes/chart", "--namespace=holdfast"]);
-    command.args(options).current_dir(repository());
-    must(&mut command, LIMIT).unwrap_or_else(|error| panic!("{options:?}: {error:#}"))
+    command.args(["template", "holdfast", chart, "--namespace=holdfast"]);
+    must(command.args(options).current_dir(repository()), LIMIT)
 }
 
 /// The objects of the chart.

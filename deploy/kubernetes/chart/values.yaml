@@ -1,7 +1,7 @@
 # See docs/kubernetes.md.
 
 image:
-  # Built from deploy/docker/Dockerfile; there is no public image yet.
+  # Where you have pushed the image of `cargo xtask package`.
   repository: holdfast
   # Defaults to the chart's appVersion.
   tag: ""
@@ -13,6 +13,22 @@ servers: true
 # Set it to the chart's appVersion to run `holdfast admin upgrade finalize` after `helm upgrade`. Afterwards `helm rollback` to the previous
 # release is impossible. See docs/upgrading.md.
 finalizeUpgrade: ""
+
+# Rotates the certificate authority. Rotations are numbered from 1, and each happens once. See docs/kubernetes.md.
+ca:
+  # The last rotation to begin. Both authorities are then trusted.
+  rotate: 0
+  # The last rotation to finish. Only the new authority is then trusted.
+  finish: 0
+  # As `finish`, even if that cuts off a server or a mount.
+  force: 0
+
+# The priority classes of the plugins and controllers, without which a node's other pods cannot use their volumes.
+priority:
+  nodes: system-node-critical
+  controllers: system-cluster-critical
+  # A ResourceQuota for these classes. GKE admits the `system-` classes only in a namespace that has one.
+  quota: true
 
 # Environment variables for the servers and the mounts, as in a pod's `env`. See docs/tracing.md.
 extraEnv: []

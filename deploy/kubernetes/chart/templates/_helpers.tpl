@@ -16,6 +16,13 @@ app.kubernetes.io/component: {{ .part }}
 {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 {{- end }}
 
+{{- /* A priority class, quoted: (list $ "nodes"). `helm upgrade --reuse-values` from release 0.2.0 has no `priority`. */ -}}
+{{- define "holdfast.priority" -}}
+{{- $defaults := dict "controllers" "system-cluster-critical" "nodes" "system-node-critical" }}
+{{- $class := index ((first .).Values.priority | default (dict)) (last .) }}
+{{- ternary (index $defaults (last .)) $class (kindIs "invalid" $class) | quote }}
+{{- end }}
+
 {{- /* The controllers' Secret, which `holdfast secrets` writes. */ -}}
 {{- define "holdfast.csi.config" -}}
 - name: config

@@ -26,7 +26,7 @@ spec:
         {{- include "holdfast.labels" $about | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ include "holdfast.priority" (list . "controllers") }}
       {{- include "holdfast.spread" $about | nindent 6 }}
       containers:
         - name: holdfast

@@ -25,7 +25,7 @@ spec:
     spec:
       # The pod's token proves its node. It mounts no Secret, because a kubelet may read all of every Secret that it mounts.
       serviceAccountName: {{ $name }}
-      priorityClassName: system-node-critical
+      priorityClassName: {{ include "holdfast.priority" (list . "nodes") }}
       # A process cannot leave its PID namespace, so without this the mounts would be killed with the pod.
       hostPID: true
       {{- if .Values.csi.node.hostNetwork }}

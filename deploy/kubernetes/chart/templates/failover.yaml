@@ -25,7 +25,7 @@ spec:
         {{- $labels | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ include "holdfast.priority" (list . "controllers") }}
       {{- include "holdfast.spread" $about | nindent 6 }}
       containers:
         - name: holdfast
@@ -77,6 +77,8 @@ rules:
   # Releases fenced volumes from `volumesInUse`.
   - { apiGroups: [""], resources: [nodes/status], verbs: [patch] }
   - { apiGroups: [""], resources: [pods], verbs: [list, delete] }
+  # Marks a fenced pod as failed, for which a Job may wait.
+  - { apiGroups: [""], resources: [pods/status], verbs: [patch] }
   - { apiGroups: [""], resources: [persistentvolumeclaims, persistentvolumes], verbs: [get] }
   - { apiGroups: [""], resources: [events], verbs: [create] }
 {{ include "holdfast.binding" (dict "root" . "part" "failover" "kind" "ClusterRole" "name" $name) }}

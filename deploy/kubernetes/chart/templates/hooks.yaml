@@ -89,6 +89,15 @@ spec:
             - --replace-{{ $kind }}={{ . }}
             {{- end }}
             {{- end }}
+            {{- range $step, $number := $.Values.ca }}
+            {{- $number = $number | default 0 | toString }}
+            {{- if not (and (has $step (list "rotate" "finish" "force")) (regexMatch "^[0-9]{1,6}$" $number)) }}
+            {{- fail (printf "ca.%s is %q, but ca.rotate, ca.finish and ca.force take the number of a rotation. The first is: --set ca.rotate=1" $step $number) }}
+            {{- end }}
+            {{- if ne $number "0" }}
+            - --ca-{{ $step }}={{ $number }}
+            {{- end }}
+            {{- end }}
             {{- else }}
             - uninstall
             - --driver-name={{ $.Values.csi.driverName }}

@@ -5,6 +5,10 @@
 {{- $name := printf "%s-%s" $.Release.Name $kind.name }}
 {{- $about := dict "root" $ "part" $kind.name }}
 {{- $zones := and (eq $kind.name "storage") $kind.of.zones }}
+{{- $files := list "config.toml" "ca.pem" "cert.pem" "key.pem" }}
+{{- if eq $kind.name "metadata" }}
+{{- $files = append $files "ca.key" }}
+{{- end }}
 {{- if $zones }}
 ---
 apiVersion: v1
@@ -161,8 +165,10 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: { drop: [ALL] }
           volumeMounts:
-            # Each server mounts only its own files from the Secret.
-            - { name: config, mountPath: /etc/holdfast, subPathExpr: $(POD_NAME), readOnly: true }
+            # Each server mounts only its own files from the Secret. A mounted directory would become empty when the Secret changes.
+            {{- range $file := $files }}
+            - { name: config, mountPath: /etc/holdfast/{{ $file }}, subPathExpr: $(POD_NAME)/{{ $file }}, readOnly: true }
+            {{- end }}
             - { name: data, mountPath: /var/lib/holdfast }
             {{- if $zones }}
             - { name: zone, mountPath: /zone, readOnly: true }
@@ -194,11 +200,8 @@ spec:
               {{- /* Spare entries, because a change to this list restarts every pod. */}}
               {{- $slots := ternary (mul 16 (div (add 15 $kind.of.replicas) 16)) $kind.of.replicas (eq $kind.name "storage") }}
               {{- range $number := untilStep 1 (int (add1 $slots)) 1 }}
-              {{- range $file := list "config.toml" "ca.pem" "cert.pem" "key.pem" }}
+              {{- range $file := $files }}
               - { key: {{ $name }}-{{ $number }}.{{ $file }}, path: {{ $name }}-{{ $number }}/{{ $file }} }
-              {{- end }}
-              {{- if eq $kind.name "metadata" }}
-              - { key: {{ $name }}-{{ $number }}.ca.key, path: {{ $name }}-{{ $number }}/ca.key }
               {{- end }}
               {{- end }}
   volumeClaimTemplates:

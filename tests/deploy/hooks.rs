@@ -1,0 +1,197 @@
+//! A cluster that the chart's setup hook has created: the rotation of its authority, and the admin commands that leave
+//! their work to Helm. `tests/csi/api_server.py` stands in for Kubernetes.
+
+use crate::assert_taken;
+use crate::kubelets::{Kubelets, LIMIT, Pod};
+use anyhow::Result;
+use holdfast_tests::can_mount;
+use holdfast_tests::chart::{can_render, objects, template};
+use holdfast_tests::command::{holdfast, quote, repository};
+use holdfast_tests::process::{Process, field};
+use k8s_openapi::api::core::v1::Secret;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+const SIZES: &str = "--set=storage.replicas=1";
+
+/// The arguments of the setup hook, with one more value.
+fn hook_arguments(value: &str) -> Vec<String> {
+    let is_setup = |object: &Value| object["kind"] == "Job" && object["metadata"]["name"] == "holdfast-setup";
+    let job = objects(&[SIZES, "--set", value]).into_iter().find(is_setup).expect("in the chart");
+    serde_json::from_value(job["spec"]["template"]["spec"]["containers"][0]["args"].clone()).expect("words")
+}
+
+struct Release {
+    // The processes end before their hosts do.
+    api: Process,
+    controller: Option<Process>,
+    kubelets: Kubelets,
+}
+
+impl Release {
+    /// Starts the API server, and runs the hook of `helm install`.
+    fn install(chart: &[Value]) -> Result<Self> {
+        let kubelets = Kubelets::new(&Pod::all(chart));
+        let at = |name: &str| kubelets.folder.join(name);
+        std::fs::write(at("chart.json"), json!(chart).to_string())?;
+        let words = [repository().join("tests/csi/api_server.py"), at("chart.json"), at("api.json")].map(quote);
+        let line = format!("exec python3 {}", words.join(" "));
+        let mut api = Process::new("api", kubelets.words(&line), &at("api.log"), &kubelets.janitor);
+        api.start()?;
+        let server = format!("http://127.0.0.1:{}", field(&api.wait_ready(LIMIT)?, "port").expect("a port"));
+        let config = json!({
+            "current-context": "c",
+            "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u", "namespace": "holdfast"}}],
+            "clusters": [{"name": "c", "cluster": {"server": server}}],
+            "users": [{"name": "u", "user": {"token": "holdfast-setup"}}],
+        });
+        std::fs::write(at("kubeconfig"), config.to_string())?;
+        let mut release = Self { api, controller: None, kubelets };
+        release.upgrade("ca.rotate=0")?;
+        Ok(release)
+    }
+
+    /// Runs the hook, and hands the changed Secrets to the pods.
+    fn upgrade(&mut self, value: &str) -> Result<String> {
+        let scratch = tempfile::tempdir_in(&self.kubelets.folder)?;
+        let arguments = hook_arguments(value).join(" ").replace("/scratch/cluster", &quote(scratch.path()));
+        let config = quote(self.kubelets.folder.join("kubeconfig"));
+        let said =
+            self.kubelets.run(&format!("KUBECONFIG={config} NO_PROXY='*' {} {arguments}", quote(holdfast()?)))?;
+        let state: Value = serde_json::from_slice(&std::fs::read(self.kubelets.folder.join("api.json"))?)?;
+        for (name, secret) in serde_json::from_value::<BTreeMap<String, Secret>>(state["secrets"].clone())? {
+            let files = secret.data.into_iter().flatten();
+            let texts = files.map(|(key, bytes)| (key, String::from_utf8_lossy(&bytes.0).into_owned()));
+            self.kubelets.secrets.insert(name, texts.collect());
+        }
+        self.project("cluster")?;
+        Ok(said)
+    }
+
+    /// Writes the controllers' Secret into a folder, as their pods see it.
+    fn project(&self, folder: &str) -> Result<()> {
+        for (key, text) in self.kubelets.secrets["holdfast-csi"].as_object().expect("files") {
+            let name = if key == "cluster.toml" { key.clone() } else { key.replacen('.', "/", 1) };
+            let path = self.kubelets.folder.join(folder).join(name);
+            std::fs::create_dir_all(path.parent().expect("a folder"))?;
+            std::fs::write(path.with_extension("new"), text.as_str().expect("text"))?;
+            std::fs::rename(path.with_extension("new"), path)?;
+        }
+        Ok(())
+    }
+
+    /// A line that runs a command with the cluster file in a folder, which is read-only as in a pod.
+    fn in_pod(&self, folder: &str, command: &str, arguments: &str) -> Result<String> {
+        let folder = quote(self.kubelets.folder.join(folder));
+        let program = quote(holdfast()?);
+        Ok(format!(
+            "mount --bind -o ro {folder} {folder} && exec {program} {command} --cluster {folder}/cluster.toml {arguments}"
+        ))
+    }
+
+    fn admin(&self, folder: &str, arguments: &str) -> Result<String> {
+        self.kubelets.run(&self.in_pod(folder, "admin", arguments)?)
+    }
+
+    fn authority(&self) -> Result<Value> {
+        Ok(serde_json::from_str(&self.admin("cluster", "ca status --json")?)?)
+    }
+
+    fn start_controller(&mut self) -> Result<()> {
+        let at = |name: &str| self.kubelets.folder.join(name);
+        let arguments = format!("--role=controller --endpoint={}", quote(at("csi.sock")));
+        let words = self.kubelets.words(&self.in_pod("cluster", "csi", &arguments)?);
+        let mut controller = Process::new("controller", words, &at("controller.log"), &self.kubelets.janitor);
+        controller.start()?;
+        controller.wait_ready(LIMIT)?;
+        self.controller = Some(controller);
+        Ok(())
+    }
+
+    /// The value in the Helm command that a refused admin command names.
+    fn helm_value_for(&self, arguments: &str) -> String {
+        let refusal = format!("{:#}", self.admin("cluster", arguments).expect_err("refused"));
+        let command = "helm upgrade holdfast deploy/kubernetes/chart -n holdfast --reuse-values --set '";
+        let value = refusal.split_once(command).and_then(|(_, rest)| rest.split_once('\''));
+        value.unwrap_or_else(|| panic!("no Helm command in: {refusal}")).0.to_owned()
+    }
+}
+
+fn can_run(name: &str) -> bool {
+    can_mount(name, &["unshare", "setpriv", "ip", "python3"]) && can_render(name)
+}
+
+#[test]
+fn helm_rotates_the_authority_of_a_cluster_that_it_created() -> Result<()> {
+    if !can_run("hooks::helm_rotates_the_authority_of_a_cluster_that_it_created") {
+        return Ok(());
+    }
+    let chart = objects(&[SIZES]);
+    let pods = Pod::all(&chart);
+    let mut release = Release::install(&chart)?;
+    for pod in &pods {
+        release.kubelets.start(pod, &pod.name);
+    }
+    release.kubelets.wait_healthy();
+    for pod in &pods {
+        release.kubelets.outdate_secret(pod);
+    }
+    release.start_controller()?;
+    release.project("retired")?;
+    let first_key = release.kubelets.secrets["holdfast-authority"]["ca.key"].clone();
+
+    release.upgrade(&release.helm_value_for("ca rotate"))?;
+    let begun = release.authority()?;
+    let next_key = release.kubelets.secrets["holdfast-authority"]["next.key"].clone();
+    assert!(begun["phase"] == "issuing" && next_key.is_string() && next_key != first_key, "{begun}");
+    release.admin("retired", "volume list")?;
+
+    release.upgrade(&release.helm_value_for("ca finish"))?;
+    let finished = release.authority()?;
+    assert!(finished["phase"] == "settled" && finished["authority"] == begun["next_authority"], "{finished}");
+    let secrets = release.kubelets.secrets.clone();
+    assert!(secrets["holdfast-authority"]["ca.key"] == next_key && secrets["holdfast-authority"]["next.key"].is_null());
+    let retired = release.admin("retired", "status");
+    assert!(retired.is_err(), "the old certificates still work: {retired:?}");
+
+    // The values stay in the release. Every pod can start again from the Secrets.
+    for pod in &pods {
+        release.kubelets.pods.get_mut(&pod.name).expect("it runs").kill()?;
+    }
+    for pod in &pods {
+        release.kubelets.start(pod, &pod.name);
+    }
+    release.kubelets.wait_healthy();
+    release.upgrade("ca.rotate=1,ca.finish=1")?;
+    assert!(release.kubelets.secrets == secrets, "the rotation was repeated");
+    assert_eq!(release.helm_value_for("ca rotate"), "ca.rotate=2");
+    assert!(!release.api.log().contains("refused 403"), "the chart's rules suffice");
+    Ok(())
+}
+
+#[test]
+fn replacing_a_server_in_a_pod_names_the_helm_command() -> Result<()> {
+    if !can_run("hooks::replacing_a_server_in_a_pod_names_the_helm_command") {
+        return Ok(());
+    }
+    let release = Release::install(&objects(&[SIZES]))?;
+    for kind in ["metadata", "storage"] {
+        let arguments = hook_arguments(&release.helm_value_for(&format!("{kind} replace 3 4 server:4100")));
+        assert!(arguments.contains(&format!("--replace-{kind}=3")), "{arguments:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_chart_takes_only_numbers_for_rotations() {
+    if !can_render("hooks::the_chart_takes_only_numbers_for_rotations") {
+        return;
+    }
+    let arguments = hook_arguments("ca.rotate=2,ca.finish=1,ca.force=1");
+    assert_eq!(arguments.iter().filter(|word| word.starts_with("--ca-")).count(), 3, "{arguments:?}");
+    assert_taken(&arguments);
+    for value in ["ca.rotate=true", "ca.rotate=-1", "ca.finish=now", "ca.rotated=1"] {
+        let refusal = template("deploy/kubernetes/chart", &["--set", value]).expect_err("refused");
+        assert!(format!("{refusal:#}").contains("--set ca.rotate=1"), "{refusal:#}");
+    }
+}
