@@ -9,42 +9,24 @@ use holdfast_tests::{Ended, can_mount, note, until};
 use holdfast_wire::level::Level;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The commit of the previous release.
-const RELEASE: &str = "4e2b90d";
-/// The highest protocol level of that release.
+/// Knows the commit of the previous release, and builds it.
+const RELEASE_SCRIPT: &str = "tests/compat/release.sh";
+/// The highest protocol level of the previous release.
 const RELEASE_LEVEL: Level = Level::V2;
 /// No transaction and no `df` may take longer.
 const STALL_MAX: Duration = Duration::from_secs(1);
 
 /// `$HOLDFAST_RELEASE_BIN`, or the previous release, built from git history and kept in the target folder.
 fn release() -> Result<PathBuf> {
-    if let Some(path) = std::env::var_os("HOLDFAST_RELEASE_BIN") {
-        return Ok(path.into());
-    }
-    let commit = RELEASE;
     let target = std::env::current_exe()?.ancestors().nth(3).context("no target folder")?.to_path_buf();
-    let (folder, program) =
-        (target.join(format!("holdfast-{commit}.build")), target.join(format!("holdfast-{commit}")));
-    if !program.exists() {
-        let (at, from) = (quote(&folder), quote(repository()));
-        let unpack = format!(
-            "mkdir -p {at} && git -C {from} archive -o {at}/source.tar {commit} && tar -C {at} -xf {at}/source.tar"
-        );
-        shell(&unpack, LIMIT).with_context(|| {
-            format!("cannot unpack {commit}: run `git fetch --unshallow`, or name its binary in HOLDFAST_RELEASE_BIN")
-        })?;
-        let mut build = Command::new("cargo");
-        build.args(["build", "--release", "--locked", "--package", "holdfast", "--target-dir", "target"]);
-        build.env("HOLDFAST_COMMIT", commit);
-        ensure!(build.current_dir(&folder).status()?.success(), "cannot build {commit}");
-        std::fs::rename(folder.join("target/release/holdfast"), &program)?;
-        std::fs::remove_dir_all(&folder)?;
-    }
-    Ok(program)
+    let mut script = Command::new(repository().join(RELEASE_SCRIPT));
+    let said = script.arg(target).stderr(Stdio::inherit()).output()?;
+    ensure!(said.status.success(), "cannot build the previous release");
+    Ok(String::from_utf8(said.stdout)?.trim_end().into())
 }
 
 /// One kind of load: its number of runs, and its longest wait since the last check.
@@ -114,7 +96,8 @@ fn upgrade(site: &mut Site, old: &Path, done: &mut dyn FnMut(&str) -> Result<()>
         let status = until("a healthy cluster", LIMIT, || site.admin(&["status"]))?;
         assert!(status.contains("mixed builds"), "{status}");
         let refused = site.try_admin(&["upgrade", "finalize", "--yes"])?;
-        assert!(!refused.success && refused.stderr.contains(RELEASE), "{}", refused.stderr);
+        let commit = must(Command::new(repository().join(RELEASE_SCRIPT)).arg("--commit"), LIMIT)?;
+        assert!(!refused.success && refused.stderr.contains(commit.trim_end()), "{}", refused.stderr);
         restart(site, name, &new, "upgrade again")?;
     }
     site.admin(&["upgrade", "finalize", "--yes"])?;

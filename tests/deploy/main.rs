@@ -1,7 +1,10 @@
-//! Checks `deploy/` against the binary: manifests, chart, Dockerfile and Compose file. The tests have no Kubernetes and
-//! no image registry, so they simulate a kubelet with namespaces.
+//! Checks `deploy/` against the binary: manifests, chart, image, Dockerfile and Compose file. The tests have no Kubernetes
+//! and no image registry, so they simulate a kubelet with namespaces.
 
 mod compose;
+mod hooks;
+mod image;
+mod kubelets;
 mod kubernetes;
 mod monitoring;
 mod package;

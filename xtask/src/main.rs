@@ -18,19 +18,19 @@ use anyhow::{Context, Result, bail};
 use suites::Extent;
 
 const USAGE: &str = "\
-cargo xtask check                       fmt, clippy, tidy, deny, and the linters of scripts
+cargo xtask check                       fmt, clippy, tidy, deny, and the linters of scripts and workflows
 cargo xtask test [--only SUITE,...] [--filter TEXT] [--quick | --long]
                                         everything: installs or names what it needs, counts every test;
                                         --quick: the unit tests and one test of each main path; --long: full sizes;
                                         --filter: only the tests whose name contains TEXT
-cargo xtask package                     a .deb and a tarball, in target/packages/
+cargo xtask package [--repository NAME] a .deb, a tarball, an OCI image of that name and its chart, in target/packages/
 cargo xtask posix [--long]              the POSIX suite alone
 cargo xtask oracle [--minutes 1] [--seed S] [--binary FILE] [--keep-going] [--replay FILE]
                                         random programs through several mounts and on ext4, compared; --help says more
 cargo xtask upgrade-test                a rolling upgrade from the previous release under PostgreSQL; builds that release from git,
                                         unless HOLDFAST_RELEASE_BIN names its binary
 cargo xtask kubernetes [--steps STEP,...] [--sidecars DIR] [--holdfast FILE]
-                                        the chart on a real Kubernetes of four nodes, which fail under PostgreSQL; --help says more
+                                        the packages on a real Kubernetes of four nodes, which fail under PostgreSQL; --help says more
 cargo xtask fuzz [--minutes 10]         each cargo-fuzz target for that long; needs `cargo install --locked cargo-fuzz` and g++
 cargo xtask sim --seeds N --from S      the simulator (its other switches are passed on: --bugs, ...)
 cargo xtask cluster [--metadata 3] [--storage 3] [--replicas 3] [--namespaces] [--power-loss]
@@ -87,12 +87,12 @@ fn task() -> Result<bool> {
         "bench" if rest.iter().any(|word| word == "--peers") => bench::race(&target, &rest),
         "bench" if rest.iter().any(|word| word == "--backup") => bench::backup(&target, &rest),
         "bench" => bench::run(&root, &target, &rest),
-        "package" if rest.is_empty() => package(&target),
+        "package" => package(&target, &rest),
         "help" | "--help" | "-h" => {
             println!("{USAGE}");
             Ok(true)
         }
-        "check" | "package" | "upgrade-test" => bail!("{name} takes no {:?}\n{USAGE}", rest.join(" ")),
+        "check" | "upgrade-test" => bail!("{name} takes no {:?}\n{USAGE}", rest.join(" ")),
         other => bail!("no task {other:?}\n{USAGE}"),
     }
 }
@@ -116,10 +116,20 @@ fn test(target: &Path, arguments: &[String]) -> Result<bool> {
     run::run(target, &options)
 }
 
-fn package(target: &Path) -> Result<bool> {
+fn package(target: &Path, arguments: &[String]) -> Result<bool> {
+    match arguments {
+        [] => {}
+        [option] if option.starts_with("--repository=") => {}
+        [option, _] if option == "--repository" => {}
+        _ => bail!("package takes no {:?}\n{USAGE}", arguments.join(" ")),
+    }
     needs::packaging()?;
-    let paths = ["release/holdfast", "packages"].map(|path| target.join(path).to_string_lossy().into_owned());
-    Ok(build_release()? && pass_on(Path::new("deploy/package/build.sh"), &paths)?)
+    let paths = ["release/holdfast", "packages"].map(|path| target.join(path));
+    let pack = |script: &str, options: &[String]| -> Result<bool> {
+        let status = Command::new(script).args(&paths).args(options).status();
+        Ok(status.with_context(|| format!("cannot start {script}"))?.success())
+    };
+    Ok(build_release()? && pack("deploy/package/build.sh", &[])? && pack("deploy/kubernetes/package.py", arguments)?)
 }
 
 /// Runs the rolling upgrade test, which `cargo xtask test` includes only with `--long`.
@@ -134,7 +144,7 @@ fn upgrade_test() -> Result<bool> {
 fn kubernetes(target: &Path, arguments: &[String]) -> Result<bool> {
     let command = [&suites::kubernetes_command(target)?, arguments].concat();
     let has_binary = arguments.iter().any(|word| word.starts_with("--holdfast") || word == "--help");
-    Ok((has_binary || build(&["holdfast"])?) && pass_on(Path::new(&command[0]), &command[1..])?)
+    Ok((has_binary || package(target, &[])?) && pass_on(Path::new(&command[0]), &command[1..])?)
 }
 
 /// Replaces this process with the tester of `tests/oracle`. `arguments` come last, so they override the default

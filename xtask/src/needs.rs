@@ -21,6 +21,8 @@ pub struct Tool {
 const NEXTEST: Tool = Tool { name: "cargo-nextest", version: "0.9.132" };
 
 const DPKG_DEV: (&str, &str) = ("dpkg-shlibdeps", "dpkg-dev");
+const BUSYBOX: (&str, &str) = ("busybox", "busybox-static");
+const AUTHORITIES: (&str, &str) = ("/usr/share/ca-certificates/mozilla", "ca-certificates");
 
 /// `(a program that shows the package is there, Debian package)`.
 const PROGRAMS: &[(&str, &str)] = &[
@@ -41,13 +43,15 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("losetup", "mount"),
     ("nsenter", "util-linux"),
     ("dockerd", "docker.io"),
-    ("busybox", "busybox-static"),
+    BUSYBOX,
     ("strace", "strace"),
     ("cc", "gcc"),
     ("pgrep", "procps"),
     ("runc", "runc"),
     ("chromium", "chromium"),
     ("promtool", "prometheus"),
+    ("skopeo", "skopeo"),
+    AUTHORITIES,
     DPKG_DEV,
 ];
 
@@ -138,12 +142,12 @@ pub fn capacity() -> Result<String> {
     Ok(String::from_utf8_lossy(&said.stdout).trim().to_owned())
 }
 
-/// Installs the tools that build a Debian package.
+/// Installs the tools that build a Debian package, and what goes into the image.
 ///
 /// # Errors
 /// When an installation was tried and failed.
 pub fn packaging() -> Result<()> {
-    install(&[DPKG_DEV])
+    install(&[DPKG_DEV, BUSYBOX, AUTHORITIES, ("python3", "python3")])
 }
 
 /// Installs what the benchmark of backups needs.

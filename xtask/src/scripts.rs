@@ -1,4 +1,5 @@
-//! Lints the repository's scripts: shellcheck for shell, ruff for Python, and mypy for Python outside `tests/`.
+//! Lints the repository's scripts: shellcheck for shell, ruff for Python, mypy for Python outside `tests/`, and
+//! actionlint for workflows.
 
 use std::path::Path;
 use std::process::Command;
@@ -26,6 +27,7 @@ const MYPY: Tool = Tool { name: "mypy", version: "2.4.1" };
 enum Language {
     Shell,
     Python,
+    Workflow,
 }
 
 /// One step for each linter that has files to check.
@@ -43,10 +45,12 @@ pub fn steps(target: &Path) -> Result<Vec<Step>> {
         })
     };
     let mypy = ["--strict", "--scripts-are-modules", "--cache-dir=/dev/null"];
+    let actionlint = || needs::conda_program(target, "actionlint=1.7", "actionlint");
     let steps = [
         step("shellcheck", &needs::shellcheck, &["--external-sources"], of(Language::Shell).collect()),
         step("ruff", &|| needs::python_tool(target, RUFF), &["check", "--no-cache"], of(Language::Python).collect()),
         step("mypy", &|| needs::python_tool(target, MYPY), &mypy, typed.collect()),
+        step("actionlint", &actionlint, &[], of(Language::Workflow).collect()),
     ];
     Ok(steps.into_iter().flatten().collect())
 }
@@ -63,8 +67,11 @@ fn scripts() -> Result<Vec<(String, Language)>> {
     Ok(names.split('\0').filter(|name| !EXEMPT.contains(name)).filter_map(script).collect())
 }
 
-/// A script's language, from its extension or else the interpreter on its first line.
+/// A script's language, from its folder, its extension or else the interpreter on its first line.
 fn language(name: &str, text: &str) -> Option<Language> {
+    if name.starts_with(".github/workflows/") {
+        return Some(Language::Workflow);
+    }
     let extension = Path::new(name).extension().and_then(|extension| extension.to_str());
     let interpreter = text.lines().next().and_then(|line| line.strip_prefix("#!")).unwrap_or_default();
     extension.into_iter().chain(interpreter.split([' ', '/'])).find_map(|word| match word {
@@ -84,6 +91,7 @@ mod tests {
         assert_eq!(language("a/b", "#!/usr/bin/env python3\n"), Some(Language::Python));
         assert_eq!(language("a/b.sh", "true"), Some(Language::Shell));
         assert_eq!(language("postinst", "#!/bin/sh -e\n"), Some(Language::Shell));
+        assert_eq!(language(".github/workflows/release.yml", "on: push"), Some(Language::Workflow));
         assert_eq!(language("lib.rs", "#![no_std]\n// sh"), None);
     }
 }

@@ -199,7 +199,7 @@ fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// The chart on a real Kubernetes. It takes ten minutes and the whole machine.
+/// The packaged image and chart on a real Kubernetes. It takes half an hour and the whole machine.
 fn kubernetes(context: &Context<'_>) -> Result<Vec<Step>> {
     if context.extent != Extent::Long {
         return Ok(Vec::new());
@@ -211,10 +211,16 @@ fn kubernetes(context: &Context<'_>) -> Result<Vec<Step>> {
             "this host has no cgroup v1 freezer",
         )]);
     }
-    Ok(vec![match kubernetes_command(context.target) {
-        Ok(command) => Step::exits("four nodes", &command.iter().map(String::as_str).collect::<Vec<_>>()),
-        Err(error) => Step::unavailable("four nodes", &format!("{error:#}")),
-    }])
+    let command = match kubernetes_command(context.target) {
+        Ok(command) => command,
+        Err(error) => return Ok(vec![Step::unavailable("four nodes", &format!("{error:#}"))]),
+    };
+    let command: Vec<&str> = command.iter().map(String::as_str).collect();
+    Ok(vec![
+        cargo("the packages", "xtask package"),
+        Step::exits("four nodes", &command),
+        Step::exits("an upgrade of the chart", &[&command[..], &["--steps=upgrade,rotate,rbac"]].concat()),
+    ])
 }
 
 /// Installs what the test on a real Kubernetes needs, and returns its command.
@@ -223,8 +229,7 @@ fn kubernetes(context: &Context<'_>) -> Result<Vec<Step>> {
 /// When an installation fails.
 pub fn kubernetes_command(target: &Path) -> Result<Vec<String>> {
     let programs = needs::kubernetes(target)?;
-    let holdfast = target.join("release/holdfast");
-    let options = [format!("--kube-bin={}", programs.display()), format!("--holdfast={}", holdfast.display())];
+    let options = [format!("--kube-bin={}", programs.display()), format!("--target={}", target.display())];
     Ok(["tests/kubernetes/run.py".to_owned()].into_iter().chain(options).collect())
 }
 
