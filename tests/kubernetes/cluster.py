@@ -42,6 +42,8 @@ class Cluster:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        # The packaged chart, once `run.py` has put it there.
+        self.chart = directory / "chart.tgz"
 
     def command(self, *words: object) -> list[str]:
         return [str(word) for word in (HERE / "cluster.sh", self.directory, *words)]
@@ -76,6 +78,10 @@ class Cluster:
 
     def mounts(self, node: str) -> list[str]:
         return [line for line in self.on(node, "cat", "/proc/mounts").splitlines() if ".holdfast " in line]
+
+    def requests(self) -> list[Any]:
+        """The API server's audit log, without a line that is still being written."""
+        return [json.loads(line) for line in (self.directory / "log/audit.log").read_text().split("\n")[:-1]]
 
     def events(self) -> Counter[str]:
         """The failover controller's events, counted by reason."""

@@ -1,14 +1,16 @@
 #!/bin/bash
 # A Kubernetes cluster of several nodes on one machine, with RBAC and default timings, and without a route to the outside.
+# As on GKE, pods of the critical priority classes need a quota.
 #
 # Each host has its own network, processes, mounts, cgroups, /run, /var/lib and /var/log. Host 0 is the switch, the
 # control plane and the DNS server. Host N is the node nN at 10.77.0.1N.
 #
-#   cluster.sh DIR up NODES           start all hosts; each node imports DIR/images.tar
+#   cluster.sh DIR up NODES           start all hosts; each node imports DIR/images/*.tar
 #   cluster.sh DIR in N COMMAND...    run a command on a host; kubectl and helm work on host 0
 #   cluster.sh DIR cut|mend N         pull a host's cable, or put it back
 #   cluster.sh DIR freeze|thaw N      stop all of its processes, or let them continue
 #   cluster.sh DIR kill|boot N        end all of its processes at once, or start the node again
+#   cluster.sh DIR lease N SECONDS    restart a node's kubelet with this duration of its lease
 #   cluster.sh DIR down               remove all hosts
 #
 # Needs root, cgroups of version 1, and KUBE_BIN: the directory of etcd, CoreDNS, Helm and Kubernetes.
@@ -182,7 +184,23 @@ control_plane() {
 apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived]
-rules: [{ level: Metadata, userGroups: ["system:serviceaccounts"] }]
+rules:
+  - { level: Metadata, userGroups: ["system:serviceaccounts"] }
+  - level: Metadata
+    verbs: [create, patch]
+    resources: [{ resources: [pods/binding, nodes/status] }, { group: storage.k8s.io, resources: [volumeattachments] }]
+END
+    cat >"$certs/admission.yaml" <<END
+apiVersion: apiserver.config.k8s.io/v1
+kind: AdmissionConfiguration
+plugins:
+  - name: ResourceQuota
+    configuration:
+      apiVersion: apiserver.config.k8s.io/v1
+      kind: ResourceQuotaConfiguration
+      limitedResources:
+        - resource: pods
+          matchScopes: [{ scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical] }]
 END
     daemon 0 etcd etcd --data-dir /var/lib/etcd --unsafe-no-fsync --log-level warn
     daemon 0 apiserver kube-apiserver --etcd-servers=http://127.0.0.1:2379 --service-cluster-ip-range=10.99.0.0/24 \
@@ -190,6 +208,7 @@ END
         --service-account-signing-key-file="$certs/sa.key" --token-auth-file="$certs/tokens.csv" --authorization-mode=Node,RBAC \
         --enable-admission-plugins=NodeRestriction --cert-dir="$certs" --secure-port=443 --bind-address=$API \
         --advertise-address=$API --allow-privileged=true --kubelet-preferred-address-types=InternalIP \
+        --admission-control-config-file="$certs/admission.yaml" \
         --audit-policy-file="$certs/audit.yaml" --audit-log-path="$DIR/log/audit.log"
     await on 0 kubectl get --raw /readyz
     daemon 0 controller-manager kube-controller-manager --kubeconfig="$certs/admin.conf" --leader-elect=false --secure-port=0 \
@@ -246,7 +265,7 @@ END
 # Prints a node's local volumes, for the servers' disks.
 disks() {
     local disk
-    for disk in 1 2 3 4 5; do
+    for disk in 1 2 3 4 5 6 7 8; do
         mkdir -p "$DIR/n$1/lib/disks/$disk"
         cat <<END
 ---
@@ -264,13 +283,30 @@ END
     done
 }
 
+start_kubelet() {
+    daemon "$1" kubelet kubelet --kubeconfig="$DIR/certs/n$1.conf" --config="$DIR/n$1/kubelet.yaml" --node-ip="10.77.0.1$1"
+}
+
+lease() {
+    local pid
+    pid=$(on "$1" cat /run/kubelet.pid)
+    on "$1" kill "$pid"
+    await on "$1" test ! -e "/proc/$pid/exe"
+    sed -i -e '/^nodeLeaseDurationSeconds/d' -e "1a nodeLeaseDurationSeconds: $2" "$DIR/n$1/kubelet.yaml"
+    # The kubelet writes the duration only into a new lease.
+    on 0 kubectl delete lease --namespace=kube-node-lease "n$1"
+    start_kubelet "$1"
+}
+
 boot() {
-    local home=$DIR/n$1
+    local home=$DIR/n$1 image
     host "$1"
     daemon "$1" containerd containerd --config "$home/containerd.toml"
     await on "$1" ctr version
-    [ -e "$home/imported" ] || on "$1" ctr -n k8s.io images import "$DIR/images.tar" >"$home/imported"
-    daemon "$1" kubelet kubelet --kubeconfig="$DIR/certs/n$1.conf" --config="$home/kubelet.yaml" --node-ip="10.77.0.1$1"
+    if [ ! -e "$home/imported" ]; then
+        for image in "$DIR"/images/*.tar; do on "$1" ctr -n k8s.io images import "$image"; done >"$home/imported"
+    fi
+    start_kubelet "$1"
 }
 
 up() {
@@ -287,7 +323,7 @@ up() {
 }
 
 case $2 in
-up | init | boot) "${@:2}" ;;
+up | init | boot | lease) "${@:2}" ;;
 in) on "${@:3}" ;;
 cut) on 0 ip link set "v$3" nomaster ;;
 mend) on 0 ip link set "v$3" master br0 ;;

@@ -1,4 +1,4 @@
-"""Builds the cluster's images from this machine's programs. They share one layer, and differ in their entry points."""
+"""Builds the images other than Holdfast's from this machine's programs. They differ only in their entry points."""
 
 import hashlib
 import json
@@ -34,7 +34,7 @@ def add(root: Path, source: Path, target: Path | None = None) -> None:
         shutil.copy(library, root / library[1:])
 
 
-def base(root: Path, holdfast: Path) -> None:
+def base(root: Path) -> None:
     for name in ("bin", "lib", "lib64"):
         (root / "usr" / name).mkdir(parents=True)
         (root / name).symlink_to(f"usr/{name}")
@@ -42,10 +42,9 @@ def base(root: Path, holdfast: Path) -> None:
     (root / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\npostgres:x:999:999::/:/bin/sh\n")
     (root / "tmp").mkdir()
     (root / "tmp").chmod(0o1777)
-    add(root, holdfast, Path("/usr/bin/holdfast"))
-    for program in ("/usr/bin/nsenter", "/usr/bin/unshare", "/bin/busybox", POSTGRES / "postgres", POSTGRES / "initdb"):
+    for program in ("/bin/busybox", POSTGRES / "postgres", POSTGRES / "initdb"):
         add(root, Path(program))
-    for applet in ("sh", "sleep", "cat"):
+    for applet in ("sh", "sleep", "cat", "sync"):
         (root / "bin" / applet).symlink_to("busybox")
     for module in ("plpgsql", "dict_snowball", "amcheck"):
         add(root, POSTGRES.parent / f"lib/{module}.so")
@@ -66,12 +65,12 @@ def sidecars(root: Path, real: Path | None) -> dict[str, list[str]]:
     return {role: [str(python), "/sidecar.py", role] for role in SIDECARS}
 
 
-def build(directory: Path, holdfast: Path, real: Path | None) -> None:
-    """Writes `images.tar` with the images NAME:test."""
+def build(directory: Path, real: Path | None) -> None:
+    """Writes `images/others.tar` with the images NAME:test."""
     root, parts = directory / "root", directory / "parts"
-    base(root, holdfast)
+    base(root)
     entry_points = sidecars(root, real)
-    entry_points |= {"holdfast": ["/usr/bin/holdfast"], "pause": ["sleep", "100000000"], "postgres": ["sh", "-ec"]}
+    entry_points |= {"pause": ["sleep", "100000000"], "postgres": ["sh", "-ec"]}
     parts.mkdir()
     with tarfile.open(parts / "layer.tar", "w") as layer:
         layer.add(root, ".")
@@ -82,7 +81,7 @@ def build(directory: Path, holdfast: Path, real: Path | None) -> None:
         (parts / f"{name}.json").write_text(json.dumps({"architecture": "amd64", "os": "linux", "config": config, "rootfs": layers}))
     manifest = [{"Config": f"{name}.json", "RepoTags": [f"{name}:test"], "Layers": ["layer.tar"]} for name in entry_points]
     (parts / "manifest.json").write_text(json.dumps(manifest))
-    with tarfile.open(directory / "images.tar", "w") as archive:
+    with tarfile.open(directory / "images/others.tar", "w") as archive:
         for part in parts.iterdir():
             archive.add(part, part.name)
     shutil.rmtree(root)

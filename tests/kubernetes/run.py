@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -B
-"""Installs the chart on a real Kubernetes of four nodes, and breaks it under PostgreSQL. `cargo xtask kubernetes` runs this."""
+"""Installs the packaged image and chart on a real Kubernetes of four nodes, and breaks it under PostgreSQL. `cargo xtask kubernetes` runs this."""
 
 import argparse
 import contextlib
@@ -10,17 +10,22 @@ import shutil
 import signal
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 import images
 from cluster import HERE, Cluster, Database, Failure, Load, check, until
+from packages import REPOSITORY, Packages
+from timeline import Timeline
 
-CHART = HERE.parent.parent / "deploy/kubernetes/chart"
 NODES = ["n1", "n2", "n3", "n4"]
-FAILOVER_SECONDS_MAX = 30
+SIDECARS = ",".join(f"csi.sidecars.{role}={role}:test" for role in images.SIDECARS)
+# Without the wait for the next status report of the successor's kubelet, which takes up to 10 s more by default.
+FAILOVER_SECONDS_MAX = 18
 
 
 def note(text: str) -> None:
@@ -33,27 +38,125 @@ def controller_node(cluster: Cluster) -> str:
     return next(pod["spec"]["nodeName"] for pod in cluster.pods() if holder.startswith(pod["metadata"]["name"]))
 
 
-def install(cluster: Cluster) -> None:
-    values = ["image.tag=test", *(f"csi.sidecars.{role}={role}:test" for role in images.SIDECARS)]
-    cluster.helm("install", "holdfast", CHART, "--create-namespace", "--set", ",".join(values))
+@contextlib.contextmanager
+def only_on(cluster: Cluster, node: str) -> Iterator[None]:
+    """Meanwhile, new pods go to this node."""
+    others = set(NODES) - {node}
+    cluster.kubectl("cordon", *others)
+    yield
+    cluster.kubectl("uncordon", *others)
+
+
+@contextlib.contextmanager
+def writing(cluster: Cluster, what: str) -> Iterator[None]:
+    """Meanwhile, PostgreSQL commits. It must keep its pod, its connections and its transactions."""
+    database, before, done = Database(cluster), cluster.events(), threading.Event()
+
+    def rounds() -> int:
+        total = 0
+        while not done.is_set():
+            load = Load(database, 20)
+            total += load.verify(database)
+            check(load.process.returncode == 0, "pgbench has lost a connection")
+        return total
+
+    with ThreadPoolExecutor() as pool:
+        acknowledged = pool.submit(rounds)
+        try:
+            yield
+        finally:
+            done.set()
+    note(f"{what}: all {acknowledged.result()} acknowledged transactions are there")
+    check(Database(cluster).uid == database.uid and not cluster.events() - before, f"the controller has acted: {cluster.events()}")
+    restarts = cluster.get("pod", "db-0")["status"]["containerStatuses"][0]["restartCount"]
+    check(restarts == 0, "PostgreSQL has restarted")
+    database.verify()
+
+
+def install_chart(cluster: Cluster, chart: Path, values: str) -> None:
+    cluster.helm("install", "holdfast", chart, "--create-namespace", "--set", values)
     cluster.kubectl("wait", "--namespace=holdfast", "--for=create", "pod/holdfast-storage-3")
     until("ready pods", lambda: cluster.kubectl("wait", "--namespace=holdfast", "--for=condition=Ready", "pods", "--all"))
     cluster.healthy()
-    ready = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
 
+
+def start_database(cluster: Cluster) -> None:
     # The first node to be lost also has the leading controller.
-    others = set(NODES) - {controller_node(cluster)}
-    cluster.kubectl("cordon", *others)
-    cluster.kubectl("create", f"--filename={HERE}/database.yaml")
-    database = Database(cluster)
-    cluster.kubectl("uncordon", *others)
+    with only_on(cluster, controller_node(cluster)):
+        cluster.kubectl("create", f"--filename={HERE}/database.yaml")
+        database = Database(cluster)
     database.initialize()
+
+
+def await_no_warnings(cluster: Cluster) -> None:
+    until("a status without warnings", lambda: cluster.admin("status", "--strict"), seconds=60, pause=2)
+
+
+def install(cluster: Cluster) -> None:
+    install_chart(cluster, cluster.chart, SIDECARS)
+    ready = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    start_database(cluster)
+    await_no_warnings(cluster)
     for pod in cluster.pods():
         name = pod["metadata"]["name"]
         check(not any(container["restartCount"] for container in pod["status"]["containerStatuses"]), f"{name} has restarted")
         log = cluster.kubectl("logs", "--namespace=holdfast", name, "--all-containers", f"--since-time={ready}")
         errors = re.findall(r'^(?:[EW]\d{4} |.*"level":"ERROR").*', log, re.MULTILINE)
         check(not errors, f"{name} logs errors: {errors}")
+
+
+def upgrade_release(cluster: Cluster, target: Path) -> None:
+    """Installs the previous release, and upgrades it as docs/upgrading.md says."""
+    previous = Packages.previous(target, cluster.directory / "previous", "localhost/previous")
+    for node in NODES:
+        cluster.on(node, "ctr", "--namespace=k8s.io", "images", "import", previous.image)
+    # That release's chart has no quota for its priority classes.
+    cluster.kubectl("create", "namespace", "holdfast")
+    quota = cluster.directory / "quota.yaml"
+    quota.write_text(cluster.helm("template", "previous", cluster.chart, "--show-only=templates/quota.yaml"))
+    cluster.kubectl("create", f"--filename={quota}")
+    install_chart(cluster, previous.chart, f"{SIDECARS},image.repository=localhost/previous")
+    start_database(cluster)
+    cluster.kubectl("delete", f"--filename={quota}")
+
+    image = re.findall(r"^  repository: (.*)$", cluster.helm("show", "values", cluster.chart), re.MULTILINE)[0]
+    version = re.findall(r'^appVersion: "?([^"\n]*)', cluster.helm("show", "chart", cluster.chart), re.MULTILINE)[0]
+    with writing(cluster, "upgrade"):
+        options = ["--reset-then-reuse-values", f"--set=image.repository={image}", "--wait", "--timeout=9m"]
+        cluster.helm("upgrade", "holdfast", cluster.chart, *options)
+        for workload in ("statefulset/holdfast-metadata", "statefulset/holdfast-storage", "daemonset/holdfast-csi-node"):
+            cluster.on("n0", "kubectl", "--namespace=holdfast", "rollout", "status", workload)
+        until("the old pods to go", lambda: "localhost/previous" not in json.dumps([pod["spec"] for pod in cluster.pods()]))
+        cluster.helm("upgrade", "holdfast", cluster.chart, "--reuse-values", f"--set=finalizeUpgrade={version}")
+        await_no_warnings(cluster)
+    state = cluster.healthy()["upgrade"]
+    check(state["feature_level"] == state["newest_level"], f"the upgrade is not finalized: {state}")
+
+
+def rotate(cluster: Cluster) -> None:
+    """Rotates the authority under load. Afterwards a server restarts, and the database mounts its volume anew."""
+    before = json.loads(cluster.admin("ca", "status", "--json"))
+    with writing(cluster, "rotate"):
+        for step in ("rotate", "finish"):
+            cluster.helm("upgrade", "holdfast", cluster.chart, "--reuse-values", f"--set=ca.{step}=1")
+    after = json.loads(cluster.admin("ca", "status", "--json"))
+    check(after["phase"] == "settled" and after["authority"] != before["authority"], f"the authority is now {after}")
+    cluster.kubectl("delete", "pods", "--namespace=holdfast", "holdfast-metadata-1", "holdfast-storage-1")
+    await_no_warnings(cluster)
+    restart_database(cluster)
+
+
+def restart_database(cluster: Cluster) -> None:
+    old = Database(cluster)
+    cluster.kubectl("delete", "pod", "db-0")
+    new = Database(cluster, other_than=old.uid)
+    new.commit()
+    new.verify()
+
+
+def await_return(cluster: Cluster, node: str) -> None:
+    until("the taint to go", lambda: "holdfast.io/lost" not in json.dumps(cluster.get("node", node)))
+    until("the node to remove its mounts", lambda: not cluster.mounts(node))
 
 
 def lose_node(cluster: Cluster, fault: str, repair: str) -> None:
@@ -63,22 +166,65 @@ def lose_node(cluster: Cluster, fault: str, repair: str) -> None:
     lost = [re.sub(r"holdfast-|-\w+-\w{5}$|-\d$", "", name) + " leader" * (name == leader) for name in neighbours if "csi-node" not in name]
     lost = [name + " leader" * (name == "failover" and controller_node(cluster) == old.node) for name in lost]
     load = Load(old, 600)
-    begun = time.monotonic()
+    begun, fault_time = time.monotonic(), time.time()
     cluster.run(fault, old.node[1:])
     new = Database(cluster, other_than=old.uid)
     started = time.monotonic() - begun
     new.commit()
     took = time.monotonic() - begun
-    note(f"{fault} {old.node} ({', '.join(lost)}): the successor ran after {started:.1f} s and committed after {took:.1f} s")
+    timeline = Timeline(cluster.requests(), fault_time, new.node)
+    note(f"{fault} {old.node} ({', '.join(lost)}), in seconds: {timeline}, running {started:.1f}, committed {took:.1f}")
 
     cluster.run(repair, old.node[1:])
-    until("the taint to go", lambda: "holdfast.io/lost" not in json.dumps(cluster.get("node", old.node)))
-    until("the node to remove its mounts", lambda: not cluster.mounts(old.node))
+    await_return(cluster, old.node)
     note(f"{fault}: all {load.verify(new)} acknowledged transactions are there")
     new.verify()
     reasons = set(cluster.events() - before)
     check(reasons == {"NodeLost", "VolumeFenced", "FailedOver", "VolumeReleased", "NodeReturned"}, f"events: {reasons}")
-    check(took <= FAILOVER_SECONDS_MAX, f"the failover took {took:.1f} s")
+    own = took - timeline.kubelet_wait
+    check(own <= FAILOVER_SECONDS_MAX, f"the failover took {own:.1f} s without the kubelet's wait")
+
+
+def job(cluster: Cluster) -> None:
+    """A Job with a pod failure policy completes on another node."""
+    cluster.healthy()
+    node = min(set(NODES) - {Database(cluster).node})
+    with only_on(cluster, node):
+        cluster.kubectl("create", f"--filename={HERE}/job.yaml")
+        until("the Job's pod", lambda: cluster.get("job", "job")["status"].get("ready"), pause=2)
+    cluster.run("cut", node[1:])
+    until("the Job to complete", lambda: cluster.get("job", "job")["status"].get("succeeded"), seconds=120, pause=3)
+    cluster.run("mend", node[1:])
+    await_return(cluster, node)
+    cluster.kubectl("delete", f"--filename={HERE}/job.yaml")
+
+
+def power(cluster: Cluster) -> None:
+    """All nodes lose their power, and one stays off. The runbook's commands run as they are written."""
+    cluster.healthy()
+    Database(cluster).commit()
+    lost = cluster.get("pod", "holdfast-metadata-3", "--namespace=holdfast")["spec"]["nodeName"]
+    for node in NODES:
+        cluster.run("kill", node[1:])
+    for node in set(NODES) - {lost}:
+        cluster.run("boot", node[1:])
+    cluster.kubectl("wait", "--for=condition=Ready=Unknown", f"node/{lost}", "--timeout=180s")
+    section = (REPOSITORY / "docs/runbooks.md").read_text().split("### A node does not return after a power loss\n")[1]
+    runbook = section.split("```sh\n")[1].split("```")[0]
+    cluster.on("n0", "bash", "-ec", f"cd '{REPOSITORY}'\n{runbook}")
+
+    def voters() -> set[int]:
+        # Status exits with 1 while a storage node of the lost node is down.
+        pod = next(pod for pod in cluster.pods() if "csi-controller" in pod["metadata"]["name"] and pod["spec"]["nodeName"] != lost)
+        status = "holdfast admin --cluster=/etc/holdfast/cluster.toml status --json || true"
+        said = cluster.kubectl("exec", "--namespace=holdfast", pod["metadata"]["name"], "--container=holdfast", "--", "sh", "-c", status)
+        return {server["id"] for server in json.loads(said)["metadata"] if server["role"] in ("leader", "follower")}
+
+    until("three voters", lambda: len(found := voters()) == 3 and 103 in found, pause=2)
+    until("a commit", lambda: Database(cluster).sql("INSERT INTO transfers VALUES (0, 0, 0, 0)"), pause=2)
+    Database(cluster).verify()
+    cluster.run("boot", lost[1:])
+    cluster.healthy()
 
 
 def survive(cluster: Cluster, seconds: int, fault: Callable[[str], object], repair: Callable[[str], object]) -> None:
@@ -98,6 +244,18 @@ def blip(cluster: Cluster) -> None:
     survive(cluster, 5, lambda node: cluster.run("cut", node[1:]), lambda node: cluster.run("mend", node[1:]))
 
 
+def long_lease(cluster: Cluster) -> None:
+    """A node that renews its lease only every 30 s keeps its pods while its mounts are silent."""
+    node = Database(cluster).node
+
+    def filter_metadata(action: str, _node: str) -> None:
+        cluster.on(node, "iptables", action, "OUTPUT", "--protocol=udp", "--destination-port=4100", "--jump=DROP")
+
+    cluster.run("lease", node[1:], 120)
+    survive(cluster, 45, partial(filter_metadata, "--insert"), partial(filter_metadata, "--delete"))
+    cluster.run("lease", node[1:], 40)
+
+
 def outage(cluster: Cluster) -> None:
     def send(name: str, _node: str) -> None:
         cluster.on("n0", "sh", "-c", f"kill -{name} $(cat /run/apiserver.pid)")
@@ -113,7 +271,7 @@ def upgrade(cluster: Cluster, values: str, metadata: list[int], storage: list[in
         ids = [sorted(server["id"] for server in status[kind]) for kind in ("metadata", "storage")]
         return ids == [metadata, storage] and all(node["in_sync_of"] for node in status["storage"])
 
-    cluster.helm("upgrade", "holdfast", CHART, "--reuse-values", "--set", values)
+    cluster.helm("upgrade", "holdfast", cluster.chart, "--reuse-values", "--set", values)
     until(f"the servers {metadata} and {storage}", has_servers, pause=2)
 
 
@@ -135,11 +293,7 @@ def replace(cluster: Cluster) -> None:
     cluster.kubectl("delete", "pods", "--namespace=holdfast", *pods)
     upgrade(cluster, "metadata.replace={2},storage.replace={2}", [1, 3, 102], [1, 3, 102])
     # A new mount finds the changed cluster, and reads everything from it.
-    old = Database(cluster)
-    cluster.kubectl("delete", "pod", "db-0")
-    new = Database(cluster, other_than=old.uid)
-    new.commit()
-    new.verify()
+    restart_database(cluster)
 
 
 def sanity(cluster: Cluster, program: Path) -> None:
@@ -170,7 +324,7 @@ def uninstall(cluster: Cluster) -> None:
 
 
 def check_permissions(cluster: Cluster) -> None:
-    requests = map(json.loads, (cluster.directory / "log/audit.log").read_text().splitlines())
+    requests = [one for one in cluster.requests() if one["user"]["username"].startswith("system:serviceaccount:")]
     denied = {f"{one['user']['username']} {one['verb']} {one['requestURI']}" for one in requests if one["responseStatus"]["code"] == 403}
     check(not denied, f"RBAC has denied {denied}")
 
@@ -178,14 +332,19 @@ def check_permissions(cluster: Cluster) -> None:
 def main() -> int:
     steps: dict[str, Callable[[Cluster], None]] = {
         "install": install,
+        "upgrade": lambda cluster: upgrade_release(cluster, arguments.target),
         "sanity": lambda cluster: sanity(cluster, arguments.sidecars / "csi-sanity"),
         "cut": partial(lose_node, fault="cut", repair="mend"),
         "kill": partial(lose_node, fault="kill", repair="boot"),
         "freeze": partial(lose_node, fault="freeze", repair="thaw"),
+        "job": job,
         "blip": blip,
+        "lease": long_lease,
         "outage": outage,
         "scale": scale,
+        "rotate": rotate,
         "replace": replace,
+        "power": power,
         "rbac": check_permissions,
         "uninstall": uninstall,
     }
@@ -194,13 +353,14 @@ def main() -> int:
         return Path(path).resolve(strict=True)
 
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--holdfast", type=absolute, required=True, help="the binary")
+    parser.add_argument("--target", type=Path, required=True, help="cargo's folder, with the files of `cargo xtask package`")
+    parser.add_argument("--holdfast", type=absolute, help="a binary to pack and test instead")
     parser.add_argument("--kube-bin", type=absolute, required=True, help="the directory of etcd, CoreDNS, Helm and Kubernetes")
     parser.add_argument("--sidecars", type=absolute, help=f"a directory with {', '.join(images.SIDECARS.values())} and csi-sanity")
-    parser.add_argument("--steps", type=lambda text: text.split(","), help=f"some of {','.join(steps)}; a new cluster needs install")
+    parser.add_argument("--steps", type=lambda text: text.split(","), help=f"some of {','.join(steps)}; begin with install or upgrade")
     parser.add_argument("--keep", type=absolute, help="a directory in which the cluster keeps running, until `cluster.sh DIR down`")
     arguments = parser.parse_args()
-    chosen = arguments.steps or [name for name in steps if name != "sanity" or arguments.sidecars]
+    chosen = arguments.steps or [name for name in steps if name != "upgrade" and (name != "sanity" or arguments.sidecars)]
     if set(chosen) - set(steps) or ("sanity" in chosen and not arguments.sidecars):
         parser.error(f"the steps are {', '.join(steps)}, and sanity needs --sidecars")
     if os.geteuid() != 0 or not Path("/sys/fs/cgroup/freezer").is_dir():
@@ -210,8 +370,12 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     cluster = Cluster(arguments.keep or Path(tempfile.mkdtemp(prefix="holdfast-kubernetes-")))
     try:
-        if not (cluster.directory / "images.tar").exists():
-            images.build(cluster.directory, arguments.holdfast, arguments.sidecars)
+        if not (cluster.directory / "images").exists():
+            packages = Packages.of(arguments.holdfast, cluster.directory) if arguments.holdfast else Packages.built(arguments.target)
+            (cluster.directory / "images").mkdir()
+            (cluster.directory / "images/holdfast.tar").symlink_to(packages.image.resolve(strict=True))
+            shutil.copy(packages.chart, cluster.chart)
+            images.build(cluster.directory, arguments.sidecars)
             cluster.run("up", len(NODES))
         for name in chosen:
             begun = time.monotonic()
