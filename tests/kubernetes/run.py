@@ -208,7 +208,7 @@ def power(cluster: Cluster) -> None:
         cluster.run("kill", node[1:])
     for node in set(NODES) - {lost}:
         cluster.run("boot", node[1:])
-    cluster.kubectl("wait", "--for=condition=Ready=Unknown", f"node/{lost}", "--timeout=180s")
+    until(f"{lost} to count as down", lambda: cluster.kubectl("wait", "--for=condition=Ready=Unknown", f"node/{lost}"))
     section = (REPOSITORY / "docs/runbooks.md").read_text().split("### A node does not return after a power loss\n")[1]
     runbook = section.split("```sh\n")[1].split("```")[0]
     cluster.on("n0", "bash", "-ec", f"cd '{REPOSITORY}'\n{runbook}")
