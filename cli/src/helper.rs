@@ -17,8 +17,6 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// The cluster file to use when neither `-o cluster=` nor `$HOLDFAST_CLUSTER` names one.
-const CLUSTER_DEFAULT: &str = "/etc/holdfast/cluster.toml";
 /// Names under which mount(8) calls this program.
 const NAMES: [&str; 3] = ["mount.holdfast", "mount.fuse.holdfast", "mount.fuseblk.holdfast"];
 
@@ -87,7 +85,7 @@ pub fn run(arguments: Vec<OsString>) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let named = split.cluster.or_else(|| std::env::var_os("HOLDFAST_CLUSTER").map(PathBuf::from));
-    let cluster = named.unwrap_or_else(|| CLUSTER_DEFAULT.into());
+    let cluster = named.unwrap_or_else(|| args::CLUSTER_DEFAULT.into());
     if !cluster.is_file() {
         bail!("no cluster file at {}; give its path with the mount option cluster=FILE", cluster.display());
     }

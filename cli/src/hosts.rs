@@ -1,4 +1,4 @@
-//! The hosts that `init --address` names, and the addresses that servers get on them.
+//! The hosts that `--address` names, and the addresses that servers get on them.
 
 use anyhow::{Context, Result};
 use std::collections::BTreeSet;
@@ -11,6 +11,17 @@ pub struct Host {
     /// A DNS name or an IP address, as it stands before a port: IPv6 has brackets.
     name: String,
     first_port: Option<u16>,
+}
+
+impl Host {
+    /// The name or address, as it stands before a port.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub fn first_port(&self) -> Option<u16> {
+        self.first_port
+    }
 }
 
 impl FromStr for Host {

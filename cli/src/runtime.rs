@@ -39,6 +39,7 @@ fn workers_max(role: Option<&str>) -> Option<usize> {
     match role? {
         "mount" => Some(8),
         "metadata" | "csi" | "docker-plugin" | "failover-controller" => Some(4),
+        "host" => Some(1),
         _ => None,
     }
 }

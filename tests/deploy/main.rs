@@ -2,6 +2,8 @@
 //! no image registry, so they simulate a kubelet with namespaces.
 
 mod compose;
+mod getting_started;
+mod hosts;
 mod kubernetes;
 mod monitoring;
 mod package;

@@ -215,6 +215,23 @@ pub fn old_kernel(target: &Path) -> Result<PathBuf> {
     Ok(folder.join("root"))
 }
 
+/// The root of an empty Debian 12 host, and systemd-nspawn to boot it.
+///
+/// # Errors
+/// When apt cannot download it.
+pub fn debian_root(target: &Path) -> Result<PathBuf> {
+    const MAKE: &str = "rm -rf --one-file-system partial
+        mmdebstrap --quiet --variant=apt --include=systemd,systemd-sysv,dbus,iproute2,passwd,mount,fuse3 bookworm partial
+        mv partial root";
+    install(&[("systemd-nspawn", "systemd-container"), ("mmdebstrap", "mmdebstrap")])?;
+    let folder = tools(target).join("debian-12");
+    if !folder.join("root").exists() {
+        std::fs::create_dir_all(&folder)?;
+        must(Command::new("sh").args(["-ec", MAKE]).current_dir(&folder))?;
+    }
+    Ok(folder.join("root"))
+}
+
 /// Installs a program from PyPI into an environment of its own, unless it is there already.
 ///
 /// # Errors

@@ -131,6 +131,9 @@ impl Run<'_> {
         if is_chosen("plugins") {
             provide("HOLDFAST_TEST_HELM", needs::conda_program(target, "kubernetes-helm=4.2", "helm"));
         }
+        if extent == Extent::Long && is_chosen("plugins") {
+            provide("HOLDFAST_TEST_DEBIAN", needs::debian_root(target));
+        }
         if is_chosen("cluster") {
             provide("HOLDFAST_TEST_RCLONE", needs::conda_program(target, "rclone=1.73", "rclone"));
         }

@@ -35,15 +35,15 @@ mod volume;
 mod volume_backup;
 
 pub use backup::write_metadata;
+pub use confirm::Prompt;
 
-use crate::args::{Admin, AdminCommand, MetadataCommand};
+use crate::args::{Admin, AdminCommand, CLUSTER_DEFAULT, MetadataCommand};
 use crate::error::format_chain;
 use crate::setup::layout;
 use anyhow::{Context, Result};
-use confirm::Prompt;
 use holdfast_client::{Cluster, ClusterFile};
 use output::Output;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 /// Runs an admin command. `status` and `fence` give exit status 1 a meaning of their own, so their errors exit with 2.
@@ -66,7 +66,8 @@ fn load(path: &Path) -> Result<ClusterFile> {
     Ok(file)
 }
 
-async fn dispatch(admin: Admin) -> Result<ExitCode> {
+async fn dispatch(mut admin: Admin) -> Result<ExitCode> {
+    admin.cluster = admin.cluster.or_else(|| Some(PathBuf::from(CLUSTER_DEFAULT)).filter(|path| path.exists()));
     let json = admin.json;
     let output = Output { json };
     if let AdminCommand::Metadata(MetadataCommand::Verify { file }) = &admin.command {

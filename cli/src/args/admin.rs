@@ -13,7 +13,7 @@ use std::path::PathBuf;
 /// `holdfast admin`
 #[derive(Debug, Args)]
 pub struct Admin {
-    /// The cluster's cluster.toml.
+    /// The cluster's cluster.toml; by default /etc/holdfast/cluster.toml.
     #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE", global = true)]
     pub cluster: Option<PathBuf>,
     /// Print the result as JSON. Errors and progress go to standard error as text.

@@ -6,6 +6,7 @@ mod certificates;
 mod cluster;
 mod console;
 mod credential;
+mod host;
 mod kubernetes;
 mod mount;
 mod plugins;
@@ -20,6 +21,8 @@ pub use certificates::{CaCommand, Join, Joiner, ServerKind, TokenCommand};
 pub use cluster::{Init, Secrets, Server, Sizes, Storage, Up};
 pub use console::{ConsoleAddress, Loopback};
 pub use credential::{CredentialAccess, CredentialCommand, CredentialRole, NewCredential};
+pub use host::{CLUSTER_DEFAULT, DIRECTORY_DEFAULT, REPLICAS_DEFAULT, TOKEN_LIFETIME};
+pub use host::{HostArguments, HostCommand, HostJoin, HostToken, NewCluster, Resources};
 pub use kubernetes::{FailoverController, HelmHook, HelmServers};
 pub use mount::Mount;
 pub use plugins::{Csi, CsiRole, DockerPlugin};
@@ -54,9 +57,11 @@ pub struct Cli {
 pub enum Command {
     /// Run a replicated cluster in one process and mount its volume `main`, for a laptop, a demo or a test.
     Up(Up),
+    /// Create a cluster on this host, join it to one, or take it out again, with its services.
+    Host(HostArguments),
     /// Write the configuration and certificates of a new cluster into a directory.
     Init(Init),
-    /// Join a cluster with a token: make this host's key, and fetch its certificate and configuration.
+    /// Fetch the certificate and configuration of one server or credential, with a token from `admin token create`.
     Join(Join),
     /// Print a cluster's configuration and certificates as Kubernetes Secrets, for `kubectl apply -f -`.
     Secrets(Secrets),

@@ -1,5 +1,6 @@
 //! The arguments of `holdfast mount`.
 
+use super::host::CLUSTER_DEFAULT;
 use clap::Args;
 use std::path::PathBuf;
 
@@ -7,7 +8,7 @@ use std::path::PathBuf;
 #[derive(Debug, Args)]
 pub struct Mount {
     /// The cluster's cluster.toml.
-    #[arg(long, env = "HOLDFAST_CLUSTER", value_name = "FILE")]
+    #[arg(long, env = "HOLDFAST_CLUSTER", default_value = CLUSTER_DEFAULT, value_name = "FILE")]
     pub cluster: PathBuf,
     /// Name of the volume, or VOLUME@NAME for a snapshot, which is mounted read-only.
     pub volume: String,

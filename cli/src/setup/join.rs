@@ -23,10 +23,13 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// A token has under 3,000 characters.
 const INPUT_BYTES_MAX: u64 = 64 << 10;
 const REMEDY: &str = "make a new one with `holdfast admin token create`";
+/// In place of a metadata server's id, it marks a token of `holdfast host`.
+pub(super) const REGISTRAR_TOKEN: u64 = 0;
 
 /// Runs `holdfast join`.
 pub async fn run(join: Join) -> Result<ExitCode> {
     let token = Token::parse(&join.token.map_or_else(read_token, Ok)?)?;
+    ensure!(token.server != REGISTRAR_TOKEN, "this token is for `holdfast host join`; give it to that command");
     let directory = std::path::absolute(&join.directory)?;
     prepare(&directory)?;
     let cluster = token.bearer.cluster();
@@ -37,7 +40,8 @@ pub async fn run(join: Join) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn read_token() -> Result<String> {
+/// Reads a token from standard input.
+pub(super) fn read_token() -> Result<String> {
     let mut input = std::io::stdin().lock().take(INPUT_BYTES_MAX);
     let mut text = String::new();
     let read = if std::io::stdin().is_terminal() {

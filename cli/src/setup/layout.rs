@@ -64,7 +64,7 @@ pub enum Places<'a> {
 }
 
 impl Plan<'_> {
-    fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         let Sizes { metadata, storage, replicas } = *self.sizes;
         ensure!(
             metadata % 2 == 1 && metadata <= 7,
@@ -196,23 +196,24 @@ pub fn create(directory: &Path, plan: &Plan<'_>) -> Result<()> {
     }
     let file = ClusterFile {
         cluster,
-        tls: TlsFiles {
-            authority: "client/ca.pem".into(),
-            certificate: "client/cert.pem".into(),
-            key: "client/key.pem".into(),
-        },
+        tls: client_files(),
         metadata: servers.iter().map(|s| MetadataAddress { id: s.id, address: s.address.clone() }).collect(),
     };
     replace_cluster_file(&directory.join(CLUSTER_FILE), &file.to_toml())
 }
 
-fn replace_cluster_file(path: &Path, toml: &str) -> Result<()> {
+/// The certificate for mounts, relative to the cluster file.
+pub(super) fn client_files() -> TlsFiles {
+    TlsFiles { authority: "client/ca.pem".into(), certificate: "client/cert.pem".into(), key: "client/key.pem".into() }
+}
+
+pub(super) fn replace_cluster_file(path: &Path, toml: &str) -> Result<()> {
     let comment = "# A Holdfast cluster: `holdfast mount --cluster` and `holdfast admin --cluster` take this file.";
     let text = format!("{comment}\n{toml}");
     holdfast_durable::replace(path, text.as_bytes()).with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn metadata_config(
+pub(super) fn metadata_config(
     cluster: ClusterId,
     server: &holdfast_metadata_server::config::Server,
     telemetry_port: u16,
@@ -243,7 +244,7 @@ fn metadata_config(
     }
 }
 
-fn storage_config(
+pub(super) fn storage_config(
     cluster: ClusterId,
     number: u32,
     address: String,
@@ -277,13 +278,14 @@ fn telemetry(port: u16) -> String {
     format!("127.0.0.1:{port}")
 }
 
-/// Issues one of a new cluster's first certificates.
 fn issue(directory: &Path, authority: &Authority, identity: PeerIdentity) -> Result<()> {
+    write_certificate(directory, &first_certificate(authority, identity)?)
+}
+
+/// Issues one of a new cluster's first certificates.
+pub(super) fn first_certificate(authority: &Authority, identity: PeerIdentity) -> Result<Issued> {
     let validity = Validity { issued: 0, lifetime: LIFETIME_DEFAULT, wall: ca::wall_clock() };
-    write_certificate(
-        directory,
-        &authority.issue_for(identity, Holder::from(identity).is_server().then_some(validity))?,
-    )
+    Ok(authority.issue_for(identity, Holder::from(identity).is_server().then_some(validity))?)
 }
 
 /// Writes a certificate with its key and authorities. A new directory is private.
@@ -304,7 +306,7 @@ pub fn directory_of(path: &Path) -> Result<PathBuf> {
     Ok(std::path::absolute(path)?.parent().context("the cluster file has no parent directory")?.to_path_buf())
 }
 
-fn write_authority(directory: &Path, authority: &Authority) -> Result<()> {
+pub(super) fn write_authority(directory: &Path, authority: &Authority) -> Result<()> {
     let at = directory.join("ca");
     create_private(&at)?;
     signing::seed(&at, authority)?;
@@ -394,7 +396,7 @@ fn write_metadata(at: &Path, mut config: holdfast_metadata_server::config::Confi
 }
 
 /// Moves telemetry to a port that is free on this host, because the template's may be in use.
-fn choose_port(telemetry_address: &mut String) -> Result<()> {
+pub(super) fn choose_port(telemetry_address: &mut String) -> Result<()> {
     if telemetry_address != "off" {
         *telemetry_address = telemetry(ports::free_tcp().context("no free port for telemetry")?.1);
     }
@@ -508,6 +510,12 @@ pub fn servers(directory: &Path, kind: &str) -> Result<Vec<PathBuf>> {
     let found = numbered(directory, kind, "config.toml")?;
     ensure!(!found.is_empty(), "{} has no {kind}-1/config.toml", directory.display());
     Ok(found.into_values().collect())
+}
+
+/// The ids of the servers of both kinds that have a config.toml here.
+pub(super) fn ids(directory: &Path) -> Result<std::collections::BTreeSet<u64>> {
+    let metadata = numbered(directory, "metadata", "config.toml")?;
+    Ok(metadata.into_keys().chain(numbered(directory, "storage", "config.toml")?.into_keys()).collect())
 }
 
 /// The configuration of a server other than `id`. A removed one will do: servers that join by token leave none here.

@@ -40,7 +40,7 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster) -> Result<Report> {
     let listed: Vec<ServerRecord> = file.metadata.iter().map(voter).collect();
     let (error, probed) = tokio::select! {
         answer = ask_status_v2(cluster) => match answer {
-            Ok(status) => return with_leader(cluster, status, listed).await,
+            Ok(status) => return with_leader(file, cluster, status, listed).await,
             Err(error @ RequestError::Unavailable { .. }) => (error.to_string(), probe_all(cluster, &listed).await),
             Err(error) => return Err(error.into()),
         },
@@ -63,7 +63,12 @@ async fn until_leaderless(cluster: &Cluster, listed: &[ServerRecord]) -> (Vec<Pr
     }
 }
 
-async fn with_leader(cluster: &Cluster, status: ClusterStatusV2, listed: Vec<ServerRecord>) -> Result<Report> {
+async fn with_leader(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    status: ClusterStatusV2,
+    listed: Vec<ServerRecord>,
+) -> Result<Report> {
     // Prefer the leader's list, since the cluster file may be outdated.
     let mut known = if status.status.metadata.is_empty() { listed } else { status.status.metadata.clone() };
     known.retain(|server| server.place != ServerPlace::Gone);
@@ -84,6 +89,7 @@ async fn with_leader(cluster: &Cluster, status: ClusterStatusV2, listed: Vec<Ser
         // Only an administrator may see the names of files. The leader's findings tell the others what to do.
         health.findings = health::merge(health.findings, lost::findings(cluster).await.unwrap_or_default());
     }
+    crate::setup::host::explain(&mut health.findings, file, &status.status);
     let standbys = match status.level.has(Feature::Standbys) {
         true => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
         false => Some(Vec::new()),

@@ -1,0 +1,115 @@
+//! The arguments of `holdfast host`.
+
+use crate::hosts::Host;
+use clap::{Args, Subcommand};
+use holdfast_config::Span;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Where a host keeps its configuration, and its cluster file there.
+pub const DIRECTORY_DEFAULT: &str = "/etc/holdfast";
+pub const CLUSTER_DEFAULT: &str = "/etc/holdfast/cluster.toml";
+pub const REPLICAS_DEFAULT: u32 = 3;
+/// How long a token lasts by default.
+pub const TOKEN_LIFETIME: Span = Span(Duration::from_secs(3600));
+
+/// `holdfast host`
+#[derive(Debug, Args)]
+pub struct HostArguments {
+    /// Where this host keeps its configuration and keys. With another directory, systemd is not used.
+    #[arg(long, default_value = DIRECTORY_DEFAULT, value_name = "DIR", global = true)]
+    pub directory: PathBuf,
+    /// The command to run.
+    #[command(subcommand)]
+    pub command: HostCommand,
+}
+
+/// The subcommands of `holdfast host`. Each can be repeated, also after an interruption.
+#[derive(Debug, Subcommand)]
+pub enum HostCommand {
+    /// Create a cluster with this host as its first, start its services, and print the command for the other hosts.
+    Create(NewCluster),
+    /// Join this host to a cluster, and start its services.
+    Join(HostJoin),
+    /// On the first host: print a new command with which hosts join.
+    Token(HostToken),
+    /// Move this host's data and vote to the other hosts, then stop its services and delete its data and keys.
+    Leave {
+        /// Do not ask first.
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// On the first host: take a lost host out of the cluster.
+    Remove {
+        /// The id of its storage node, as `holdfast admin status` shows it.
+        id: u64,
+        /// Do not ask first.
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Keep this host in step with the cluster, in the foreground. On the first host, also admit the others.
+    Serve,
+}
+
+/// `holdfast host create`
+#[derive(Debug, Args)]
+pub struct NewCluster {
+    #[command(flatten)]
+    pub resources: Resources,
+    /// Number of replicas of each chunk; by default 3. Volumes can be used once as many hosts have joined.
+    #[arg(long, value_name = "N")]
+    pub replicas: Option<u32>,
+    /// Number of groups that chunks are placed in: a power of two, about 100 per disk.
+    #[arg(long, default_value_t = 256, value_name = "N")]
+    pub groups: u32,
+}
+
+/// `holdfast host join`
+#[derive(Debug, Args)]
+pub struct HostJoin {
+    /// The token from the first host. By default it is read from standard input, which `ps` does not show.
+    #[arg(env = "HOLDFAST_TOKEN", hide_env_values = true)]
+    pub token: Option<String>,
+    /// Only mount volumes, and run no server.
+    #[arg(long, conflicts_with_all = ["address", "disks", "labels"])]
+    pub client: bool,
+    #[command(flatten)]
+    pub resources: Resources,
+}
+
+/// What a host brings to the cluster.
+#[derive(Debug, Args)]
+pub struct Resources {
+    /// A directory for file data, usually the mount point of a disk. Can be repeated. Default: below /var/lib/holdfast.
+    #[arg(long = "disk", visible_alias = "disks", value_name = "DIR", value_delimiter = ',')]
+    pub disks: Vec<PathBuf>,
+    /// Where the other hosts reach this one. Default: the address of its route to the first host, or to its gateway.
+    ///
+    /// The ports are 4100 (UDP), 4200 (TCP) and, on the first host, 4300 (TCP). With PORT, they are that and the next two.
+    #[arg(long, value_name = "HOST[:PORT]")]
+    pub address: Option<Host>,
+    /// A failure domain of this host, such as zone=a. Can be repeated, with the widest first.
+    #[arg(long = "label", value_name = "NAME=VALUE", value_delimiter = ',', value_parser = label)]
+    pub labels: Vec<(String, String)>,
+}
+
+fn label(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
+        Some((name, value)) if !name.is_empty() && !value.is_empty() => Ok((name.into(), value.into())),
+        Some(_) | None => Err("use NAME=VALUE, such as zone=a".into()),
+    }
+}
+
+/// `holdfast host token`
+#[derive(Debug, Args)]
+pub struct HostToken {
+    /// Admit only hosts that mount.
+    #[arg(long)]
+    pub client: bool,
+    /// How long the token admits hosts, at most 24 h.
+    #[arg(long, default_value_t = TOKEN_LIFETIME, value_name = "TIME")]
+    pub expires: Span,
+    /// Make no token, and end all earlier ones.
+    #[arg(long, conflicts_with_all = ["client", "expires"])]
+    pub revoke: bool,
+}

@@ -1,0 +1,90 @@
+//! Finds the address at which the other hosts reach this one. Nothing here sends a packet.
+
+use crate::hosts::Host;
+use anyhow::{Context, Result, anyhow, bail};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
+use std::path::Path;
+
+const REMEDY: &str = "give the one that the other hosts can reach with --address";
+
+/// The address from which this host reaches `HOST:PORT`.
+pub fn towards(peer: &str) -> Result<Host> {
+    let source = |to: std::net::SocketAddr| {
+        let socket = UdpSocket::bind(if to.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" })?;
+        socket.connect(to)?;
+        socket.local_addr()
+    };
+    let mut found = peer.to_socket_addrs().with_context(|| format!("cannot resolve {peer}, the first host"))?;
+    let own = found.find_map(|to| source(to).ok());
+    host(own.with_context(|| format!("this host has no route to {peer}, the first host; check its network"))?.ip())
+}
+
+/// This host's only IPv4 address, or else the one in the network of its default gateway.
+pub fn main() -> Result<Host> {
+    let read = |name| std::fs::read_to_string(Path::new("/proc/net").join(name)).unwrap_or_default();
+    host(choose(&read("fib_trie"), &read("route"))?.into())
+}
+
+fn host(address: IpAddr) -> Result<Host> {
+    address.to_string().parse().map_err(|reason: String| anyhow!(reason))
+}
+
+/// A line of /proc/net/route.
+struct Route<'a> {
+    interface: &'a str,
+    destination: u32,
+    mask: u32,
+}
+
+fn route(line: &str) -> Option<Route<'_>> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let address = |at: usize| u32::from_str_radix(fields.get(at)?, 16).ok().map(u32::from_be);
+    Some(Route { interface: fields.first()?, destination: address(1)?, mask: address(7)? })
+}
+
+fn choose(fib_trie: &str, routes: &str) -> Result<Ipv4Addr> {
+    let pairs = fib_trie.lines().zip(fib_trie.lines().skip(1));
+    let local = pairs.filter(|(_, kind)| kind.trim() == "/32 host LOCAL");
+    let own: BTreeSet<Ipv4Addr> = local
+        .filter_map(|(line, _)| line.split_whitespace().last()?.parse().ok())
+        .filter(|address: &Ipv4Addr| !address.is_loopback() && !address.is_link_local())
+        .collect();
+    let routes: Vec<Route<'_>> = routes.lines().filter_map(route).collect();
+    let outward = routes.iter().find(|route| route.mask == 0).map(|route| route.interface);
+    let networks = || routes.iter().filter(|route| Some(route.interface) == outward && route.mask != 0);
+    let is_outward = |address: &Ipv4Addr| networks().any(|route| address.to_bits() & route.mask == route.destination);
+    let likely: Vec<Ipv4Addr> = own.iter().copied().filter(|address| own.len() == 1 || is_outward(address)).collect();
+    match likely.as_slice() {
+        [only] => Ok(*only),
+        _ if own.is_empty() => bail!("this host has no IPv4 address; {REMEDY}"),
+        _ => {
+            let all: Vec<String> = own.iter().map(ToString::to_string).collect();
+            bail!("this host has the addresses {}; {REMEDY}", all.join(", "))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_address_is_the_only_one_or_that_of_the_default_route() {
+        let trie = |all: &[&str]| -> String {
+            let local = |address| format!("  |-- {address}\n     /32 host LOCAL\n");
+            all.iter().map(local).chain(["  |-- 10.0.0.255\n     /32 link BROADCAST\n".into()]).collect()
+        };
+        let line = |interface, to: [u8; 4], mask: [u8; 4]| {
+            format!("{interface}\t{:08X}\t0\t0\t0\t0\t0\t{:08X}\n", u32::from_ne_bytes(to), u32::from_ne_bytes(mask))
+        };
+        let networks =
+            line("docker0", [172, 17, 0, 0], [255, 255, 0, 0]) + &line("eth0", [10, 0, 0, 0], [255, 0, 0, 0]);
+        let with_default = line("eth0", [0; 4], [0; 4]) + &networks;
+        let both = trie(&["127.0.0.1", "172.17.0.1", "10.0.0.7"]);
+        assert_eq!(choose(&trie(&["127.0.0.1", "10.0.0.7"]), "").expect("one"), Ipv4Addr::new(10, 0, 0, 7));
+        assert_eq!(choose(&both, &with_default).expect("routed"), Ipv4Addr::new(10, 0, 0, 7));
+        assert!(choose(&both, &networks).expect_err("unclear").to_string().contains("10.0.0.7, 172.17.0.1"));
+        assert!(choose(&trie(&["127.0.0.1"]), "").expect_err("none").to_string().contains("--address"));
+    }
+}

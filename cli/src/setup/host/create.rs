@@ -1,0 +1,103 @@
+//! `holdfast host create`: makes this host the first of a new cluster, with one metadata server and one storage node.
+
+use super::home::{self, Home, Progress, Record};
+use super::offer::Offer;
+use super::protocol::{Caller, Request, Standing};
+use super::roster::Roster;
+use super::services::Services;
+use super::{address, registrar, servers, start, tokens};
+use crate::args::{NewCluster, REPLICAS_DEFAULT, Sizes, TOKEN_LIFETIME};
+use crate::setup::{layout, random, signing};
+use anyhow::{Result, bail, ensure};
+use holdfast_client::{ClusterFile, MetadataAddress};
+use holdfast_config::Span;
+use holdfast_metadata_server::config::{Server, Start};
+use holdfast_rpc::ca::Authority;
+use holdfast_rpc::{PeerIdentity, Role};
+use holdfast_types::{ClusterId, limits};
+
+/// Runs `holdfast host create`.
+pub async fn run(home: &Home, new: &NewCluster) -> Result<()> {
+    let lock = home.lock()?;
+    let services = Services::of(home);
+    let record = match home.record()? {
+        Some(record) if record.progress != Progress::Joining => {
+            check_repeated(home, &record, new)?;
+            record
+        }
+        attempt => found(home, attempt, new, &services)?,
+    };
+    start::services(home, &record, &services)?;
+    drop(lock);
+    start::report(home, &record, &services).await?;
+    if services.has_systemd() {
+        // The token is of no use until the registrar answers.
+        let poll = Request::Poll { secret: record.secret.clone() };
+        let _: Standing = Caller::of_member(home, &record)?.ask(&poll).await?;
+    }
+    tokens::print_join_command(home, &record, false, TOKEN_LIFETIME)
+}
+
+fn check_repeated(home: &Home, record: &Record, new: &NewCluster) -> Result<()> {
+    if !record.is_first || record.progress == Progress::Left {
+        bail!("this host belongs to cluster {}; to use it for a new one, run `holdfast host leave`", record.cluster);
+    }
+    ensure!(
+        new.replicas.is_none_or(|replicas| replicas == record.replicas),
+        "this host's cluster has {} replicas, which cannot change; `holdfast admin volume create --replicas` gives a \
+         volume another number",
+        record.replicas
+    );
+    let config = home.server("storage", 1).join("config.toml");
+    record.offer.as_ref().map_or(Ok(()), |offer| offer.check_same(&new.resources, &config))
+}
+
+/// Writes a new cluster's files.
+fn found(home: &Home, attempt: Option<Record>, new: &NewCluster, services: &Services<'_>) -> Result<Record> {
+    let replicas = new.replicas.unwrap_or(REPLICAS_DEFAULT);
+    let sizes = Sizes { metadata: 1, storage: replicas, replicas };
+    let places = layout::Places::Hosts(&[]);
+    let plan = layout::Plan { sizes: &sizes, groups: new.groups, out_after: Span(limits::OUT_AFTER), places };
+    plan.check()?;
+    let secret = servers::start_over(home, attempt)?;
+    let offer = Offer::new(&new.resources, address::main, services.has_systemd())?;
+    offer.check_registrar()?;
+
+    let cluster = ClusterId(random::next_u128()?);
+    let metadata = vec![MetadataAddress { id: 1, address: offer.metadata_address.clone() }];
+    let mut record = Record {
+        progress: Progress::Joining,
+        secret,
+        is_first: true,
+        cluster: cluster.to_string(),
+        cluster_file: ClusterFile { cluster, tls: layout::client_files(), metadata }.to_toml(),
+        registrar: offer.registrar_address.clone(),
+        replicas,
+        offer: Some(offer.clone()),
+        storage: Some(1),
+        metadata: Some(1),
+        seats: vec![1],
+    };
+    home.save(&record)?;
+
+    let authority = Authority::create(cluster)?;
+    layout::write_authority(home.directory(), &authority)?;
+    let issue = |role| layout::first_certificate(&authority, PeerIdentity { role, id: 1 });
+    layout::write_certificate(&home.directory().join("client"), &issue(Role::Client)?)?;
+    layout::write_certificate(&home.directory().join("admin"), &issue(Role::Admin)?)?;
+    let voters = [Server { id: 1, address: offer.metadata_address.clone() }];
+    let config = layout::metadata_config(cluster, &voters[0], 0, &voters, &plan);
+    servers::write_metadata(home, config, &issue(Role::Metadata)?, Start::Form)?;
+    signing::seed(&home.server("metadata", 1), &authority)?;
+    let config = layout::storage_config(cluster, 1, offer.storage_address.clone(), 0, &voters);
+    servers::write_storage(home, &record, config, &issue(Role::Storage)?)?;
+    let roster = Roster::new(&record.secret, &offer.metadata_address, &offer.storage_address);
+    home::write(&registrar::roster_path(home), &roster)?;
+
+    record.progress = Progress::Member;
+    home.save(&record)?;
+    if let Some(warning) = (layout::Plan { sizes: &Sizes { metadata: 3, ..sizes }, ..plan }).warning() {
+        eprintln!("holdfast: {warning}");
+    }
+    Ok(record)
+}

@@ -1,0 +1,135 @@
+//! What a host brings to a cluster: addresses, disks and labels. They are checked before the cluster hears of them.
+
+use crate::args::Resources;
+use crate::hosts::Host;
+use anyhow::{Context, Result, bail, ensure};
+use serde::{Deserialize, Serialize};
+use std::io::ErrorKind;
+use std::net::{TcpListener, ToSocketAddrs, UdpSocket};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+/// The default ports of the metadata server, the storage node and the registrar. The first two are those of the chart.
+const PORTS: [u16; 3] = [4100, 4200, 4300];
+/// The units cannot see these directories: `ProtectHome` and `PrivateTmp`.
+const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+
+/// A host's resources.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    pub metadata_address: String,
+    pub storage_address: String,
+    /// Used only on the first host.
+    pub registrar_address: String,
+    /// Absolute, and without symbolic links. The node keeps its data in a new directory inside each.
+    pub disks: Vec<PathBuf>,
+    pub labels: Vec<(String, String)>,
+}
+
+impl Offer {
+    /// Checks the arguments, and creates the disks' directories. `host` stands for a missing `--address`.
+    pub fn new(given: &Resources, host: impl FnOnce() -> Result<Host>, has_systemd: bool) -> Result<Self> {
+        let [metadata_address, storage_address, registrar_address] = match &given.address {
+            Some(host) => addresses(host)?,
+            None => addresses(&host()?)?,
+        };
+        check_port(&metadata_address, "UDP", UdpSocket::bind)?;
+        check_port(&storage_address, "TCP", TcpListener::bind)?;
+        let mut disks: Vec<PathBuf> = Vec::new();
+        for given in &given.disks {
+            let disk = prepare_disk(given, has_systemd).with_context(|| format!("--disk {}", given.display()))?;
+            ensure!(!disks.contains(&disk), "--disk {} is given twice", given.display());
+            if let Some(other) = disks.iter().find(|other| device(other) == device(&disk)) {
+                eprintln!("holdfast: warning: {other:?} and {disk:?} are on one file system, whose space counts twice");
+            }
+            disks.push(disk);
+        }
+        Ok(Self { metadata_address, storage_address, registrar_address, disks, labels: given.labels.clone() })
+    }
+
+    /// Refuses arguments that ask for something else than this host has, which a repeated command would ignore.
+    pub fn check_same(&self, given: &Resources, config: &Path) -> Result<()> {
+        let disks: Vec<PathBuf> = given.disks.iter().map(|disk| disk.canonicalize().unwrap_or(disk.clone())).collect();
+        let address = given.address.as_ref().map(addresses).transpose()?;
+        ensure!(
+            address.is_none_or(|[_, storage, _]| storage == self.storage_address),
+            "this host has already joined at {}; to change its address, run `holdfast host leave` and join again",
+            self.storage_address
+        );
+        ensure!(
+            (disks.is_empty() || disks == self.disks) && (given.labels.is_empty() || given.labels == self.labels),
+            "this host has already joined with other disks or labels; to change them, edit {} and restart the node",
+            config.display()
+        );
+        Ok(())
+    }
+
+    /// Checks that the registrar could listen.
+    pub fn check_registrar(&self) -> Result<()> {
+        check_port(&self.registrar_address, "TCP", TcpListener::bind)
+    }
+}
+
+fn addresses(host: &Host) -> Result<[String; 3]> {
+    let ports = match host.first_port() {
+        None => PORTS,
+        Some(first) => {
+            ensure!(first <= u16::MAX - 2, "--address: a host needs three ports in a row; use a lower first one");
+            [first, first + 1, first + 2]
+        }
+    };
+    Ok(ports.map(|port| format!("{}:{port}", host.name())))
+}
+
+fn check_port<S>(address: &str, protocol: &str, bind: fn(std::net::SocketAddr) -> std::io::Result<S>) -> Result<()> {
+    let remedy = "give an address at which the other hosts reach this one with --address";
+    let found = address.to_socket_addrs().with_context(|| format!("cannot resolve {address}; {remedy}"))?;
+    let mut is_own = false;
+    for at in found.filter(|at| !at.ip().is_unspecified()) {
+        match bind(at) {
+            Ok(_) => is_own = true,
+            Err(error) if matches!(error.kind(), ErrorKind::AddrInUse | ErrorKind::PermissionDenied) => {
+                bail!("cannot listen on {address} ({protocol}): {error}; choose other ports with --address HOST:PORT")
+            }
+            Err(_) => {}
+        }
+    }
+    ensure!(is_own, "{address} is not an address of this host; {remedy}");
+    Ok(())
+}
+
+fn device(path: &Path) -> Option<u64> {
+    path.metadata().ok().map(|found| found.dev())
+}
+
+fn prepare_disk(given: &Path, has_systemd: bool) -> Result<PathBuf> {
+    let check_name = |path: &Path| {
+        let is_plain =
+            path.to_str().is_some_and(|text| !text.contains(|c: char| c.is_control() || "\"'\\".contains(c)));
+        ensure!(is_plain, "use a name in UTF-8 without quotes, backslashes or control characters");
+        let hidden = HIDDEN.iter().find(|top| has_systemd && path.starts_with(top));
+        hidden.map_or(Ok(()), |top| bail!("the services cannot see {top}; use a directory such as /srv/holdfast"))
+    };
+    let absolute = std::path::absolute(given)?;
+    check_name(&absolute)?;
+    let kind = absolute.metadata().ok().map(|found| found.file_type());
+    let is_device = absolute.starts_with("/dev") && !absolute.starts_with("/dev/shm");
+    ensure!(
+        !is_device && !kind.is_some_and(|kind| kind.is_block_device()),
+        "Holdfast formats no device; make a file system on it, mount that through /etc/fstab, and give the mount point"
+    );
+    ensure!(kind.is_none_or(|kind| kind.is_dir()), "it is not a directory");
+    let is_new = kind.is_none();
+    std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&absolute).context("cannot create it")?;
+    let disk = absolute.canonicalize()?;
+    check_name(&disk)?;
+    rustix::fs::access(&disk, rustix::fs::Access::WRITE_OK).context("cannot write to it")?;
+    let is_closed = |path: &&Path| path.metadata().is_ok_and(|found| found.uid() == 0 && found.mode() & 0o011 == 0);
+    if let Some(closed) = disk.ancestors().find(is_closed).filter(|_| has_systemd) {
+        bail!("the user holdfast cannot enter {0}; run: chmod o+x {0}", closed.display());
+    }
+    if is_new && device(&disk) == device(Path::new("/")) {
+        eprintln!("holdfast: created {disk:?} on the root file system");
+    }
+    Ok(disk)
+}

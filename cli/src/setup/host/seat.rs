@@ -1,0 +1,55 @@
+//! Makes a host run the metadata server that the registrar wants there.
+//!
+//! Invariant: a server that the cluster still lists is never stopped, and no server's data is deleted.
+
+use super::home::{Home, Record};
+use super::protocol::{Caller, Grant, Request, Standing};
+use super::servers;
+use super::services::{Service, Services};
+use crate::setup::layout;
+use anyhow::{Result, ensure};
+use holdfast_client::MetadataAddress;
+use holdfast_metadata_server::disk::Start;
+use holdfast_rpc::ca::Applicant;
+
+/// Starts or stops a metadata server. The caller holds the host's lock.
+pub async fn follow(home: &Home, record: &mut Record, registrar: &Caller, standing: &Standing) -> Result<()> {
+    if record.metadata == standing.seat || record.metadata.is_some_and(|id| standing.servers.contains(&id)) {
+        return Ok(());
+    }
+    let services = Services::of(home);
+    if let Some(id) = record.metadata.take() {
+        services.stop(Service::Metadata(id))?;
+        layout::retire(home.directory(), "metadata", id)?;
+        home.save(record)?;
+    }
+    let Some(id) = standing.seat else { return Ok(()) };
+    if !record.seats.contains(&id) {
+        record.seats.push(id);
+        home.save(record)?;
+    }
+    if !home.server("metadata", id).join("config.toml").exists() {
+        let applicant = Applicant::new()?;
+        let request = Request::Seat { secret: record.secret.clone(), application: applicant.application() };
+        let grant: Grant = registrar.ask(&request).await?;
+        ensure!(grant.id == id, "this host's metadata server has changed meanwhile; repeat this command");
+        servers::write_metadata(
+            home,
+            toml::from_str(&grant.config)?,
+            &applicant.complete(grant.certified),
+            Start::Join,
+        )?;
+    }
+    list(home, record, id)?;
+    services.start(Service::Metadata(id), &[])?;
+    record.metadata = Some(id);
+    home.save(record)
+}
+
+/// Puts the server into cluster.toml before it votes, so that this host can mount without the first from then on.
+fn list(home: &Home, record: &Record, id: u64) -> Result<()> {
+    let mut listed = home.cluster_file()?.metadata;
+    listed.retain(|server| server.id != id);
+    listed.extend(record.offer.iter().map(|offer| MetadataAddress { id, address: offer.metadata_address.clone() }));
+    layout::rewrite(&home.cluster_path(), &listed)
+}

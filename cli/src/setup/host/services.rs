@@ -1,0 +1,135 @@
+//! Starts and stops a host's processes through systemd, or else names the commands that run them.
+
+use super::home::{self, Home};
+use anyhow::{Context, Result, ensure};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+/// It exists if systemd manages this host: sd_booted(3).
+const BOOTED: &str = "/run/systemd/system";
+const DROP_INS: &str = "/etc/systemd/system";
+
+/// A process of a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Service {
+    Metadata(u64),
+    Storage(u64),
+    /// The agent, and on the first host the registrar.
+    Host,
+}
+
+impl Service {
+    pub fn unit(self) -> String {
+        match self {
+            Self::Metadata(id) => format!("holdfast-metadata@{id}.service"),
+            Self::Storage(id) => format!("holdfast-storage@{id}.service"),
+            Self::Host => "holdfast-host.service".into(),
+        }
+    }
+
+    fn drop_in(self) -> PathBuf {
+        Path::new(DROP_INS).join(format!("{}.d", self.unit())).join("disks.conf")
+    }
+}
+
+/// How a host runs its processes.
+pub struct Services<'a> {
+    home: &'a Home,
+    /// Why systemd cannot run them.
+    obstacle: Option<&'static str>,
+}
+
+impl<'a> Services<'a> {
+    pub fn of(home: &'a Home) -> Self {
+        let obstacle = if !home.is_default() {
+            Some("the systemd units use only the default --directory")
+        } else if !Path::new(BOOTED).is_dir() {
+            Some("this host does not run systemd")
+        } else if systemctl(&["cat", &Service::Host.unit()]).is_err() {
+            Some("the package's systemd units are not installed")
+        } else {
+            None
+        };
+        Self { home, obstacle }
+    }
+
+    /// Why the operator has to start and stop the processes. `None` with systemd.
+    pub fn obstacle(&self) -> Option<&'static str> {
+        self.obstacle
+    }
+
+    pub fn has_systemd(&self) -> bool {
+        self.obstacle.is_none()
+    }
+
+    /// With systemd, gives a service its directories, and starts it now and at every boot. A running one is left alone.
+    pub fn start(&self, service: Service, disks: &[PathBuf]) -> Result<()> {
+        if !self.has_systemd() {
+            return Ok(());
+        }
+        let own = match service {
+            Service::Metadata(id) => vec![self.home.server("metadata", id), self.home.data("metadata", id)],
+            Service::Storage(id) => vec![self.home.server("storage", id)],
+            Service::Host => Vec::new(),
+        };
+        // chown(1) changes the top directory last.
+        for directory in own.iter().chain(disks).filter(|path| path.metadata().is_ok_and(|found| found.uid() == 0)) {
+            run(Command::new("chown").args(["-R", "holdfast:"]).arg(directory))?;
+        }
+        let drop_in = service.drop_in();
+        if !disks.is_empty() && !drop_in.exists() {
+            std::fs::create_dir_all(drop_in.parent().context("the drop-in has no directory")?)?;
+            holdfast_durable::replace(&drop_in, writable(disks).as_bytes())
+                .with_context(|| format!("cannot write {}", drop_in.display()))?;
+        }
+        // `enable` also reloads the units.
+        systemctl(&["enable", "--now", &service.unit()])
+    }
+
+    /// With systemd, stops a service for good.
+    pub fn stop(&self, service: Service) -> Result<()> {
+        if !self.has_systemd() {
+            return Ok(());
+        }
+        home::remove(&service.drop_in())?;
+        // It stays if the operator has added a file.
+        let _ = service.drop_in().parent().map(std::fs::remove_dir);
+        systemctl(&["disable", "--now", &service.unit()])
+    }
+
+    /// The line of shell that runs a service in the foreground.
+    pub fn command(&self, service: Service) -> String {
+        let program = quote(&std::env::current_exe().unwrap_or_else(|_| "holdfast".into()));
+        let config = |kind, id| quote(&self.home.server(kind, id).join("config.toml"));
+        match service {
+            Service::Metadata(id) => format!("{program} metadata --config {}", config("metadata", id)),
+            Service::Storage(id) => format!("{program} storage --config {}", config("storage", id)),
+            Service::Host => format!("{program} host serve --directory {}", quote(self.home.directory())),
+        }
+    }
+}
+
+/// The drop-in that lets a unit write to these directories. A missing one does not keep the node from starting.
+fn writable(disks: &[PathBuf]) -> String {
+    let line = |disk: &PathBuf| format!("ReadWritePaths=\"-{}\"\n", disk.to_string_lossy().replace('%', "%%"));
+    ["[Service]\n".to_owned()].into_iter().chain(disks.iter().map(line)).collect()
+}
+
+/// A path as one word of shell.
+pub fn quote(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
+}
+
+fn systemctl(arguments: &[&str]) -> Result<()> {
+    run(Command::new("systemctl").args(arguments))
+}
+
+fn run(command: &mut Command) -> Result<()> {
+    let said = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {command:?}"))?;
+    let complaint = String::from_utf8_lossy(&said.stderr);
+    ensure!(said.status.success(), "{command:?} failed: {}; correct that and repeat this command", complaint.trim());
+    Ok(())
+}
