@@ -186,6 +186,32 @@ fn a_cluster_grows_and_shrinks_with_one_command_on_each_host() -> Result<()> {
 }
 
 #[test]
+fn the_first_host_admits_others_without_its_servers_and_after_a_rotation() -> Result<()> {
+    let [mut first, mut second, mut third, mut fourth] = hosts()?;
+    let created = first.must(&["create", "--address", &first.address, "--groups", "8", "--replicas", "2"])?;
+    first.start(&created)?;
+    first.shows("volumes need 1 more host ")?;
+    second.start(&second.join(&token(&created)?)?)?;
+    third.start(&third.join(&token(&created)?)?)?;
+    first.has_voters(3)?;
+    first.shows("healthy\n")?;
+
+    let admin = |words: &[&str]| must(first.command()?.arg("admin").args(words), LIMIT);
+    admin(&["ca", "rotate"])?;
+    until("every process to follow the rotation", LIMIT, || admin(&["ca", "finish"]))?;
+
+    // Its servers are lost, as after a restore of its directory.
+    first.processes[..2].iter_mut().try_for_each(Process::kill)?;
+    let left = until("its servers to count as down", LIMIT, || first.must(&["leave"]))?;
+    assert!(left.stderr.contains("two metadata servers remain"), "{}", left.stderr);
+    assert!(!first.directory.join("metadata-1/ca.key").exists() && first.directory.join("admin/key.pem").exists());
+    fourth.start(&fourth.join(&token(&first.must(&["token"])?)?)?)?;
+    first.has_voters(3)?;
+    assert_eq!(first.voters()?, [2, 3, 4]);
+    Ok(())
+}
+
+#[test]
 fn refused_and_interrupted_commands_can_be_repeated() -> Result<()> {
     let [mut first, second, mut third] = hosts()?;
     let create = ["create", "--address", &first.address.clone(), "--groups", "8"];

@@ -43,6 +43,8 @@ use std::process::ExitCode;
 
 /// Runs a subcommand of `holdfast host`.
 pub fn run(arguments: HostArguments) -> Result<ExitCode> {
+    // The servers' user must be able to enter the new directories. Those with keys get a mode of their own.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let home = Home::new(&arguments.directory)?;
     let role = matches!(arguments.command, HostCommand::Serve).then_some("host");
     runtime::start(role)?.block_on(async {

@@ -1,5 +1,6 @@
 //! What a host brings to a cluster: addresses, disks and labels. They are checked before the cluster hears of them.
 
+use super::services;
 use crate::args::Resources;
 use crate::hosts::Host;
 use anyhow::{Context, Result, bail, ensure};
@@ -124,9 +125,8 @@ fn prepare_disk(given: &Path, has_systemd: bool) -> Result<PathBuf> {
     let disk = absolute.canonicalize()?;
     check_name(&disk)?;
     rustix::fs::access(&disk, rustix::fs::Access::WRITE_OK).context("cannot write to it")?;
-    let is_closed = |path: &&Path| path.metadata().is_ok_and(|found| found.uid() == 0 && found.mode() & 0o011 == 0);
-    if let Some(closed) = disk.ancestors().find(is_closed).filter(|_| has_systemd) {
-        bail!("the user holdfast cannot enter {0}; run: chmod o+x {0}", closed.display());
+    if has_systemd {
+        services::check_reachable(&disk)?;
     }
     if is_new && device(&disk) == device(Path::new("/")) {
         eprintln!("holdfast: created {disk:?} on the root file system");

@@ -1,7 +1,7 @@
 //! Starts and stops a host's processes through systemd, or else names the commands that run them.
 
 use super::home::{self, Home};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -77,6 +77,7 @@ impl<'a> Services<'a> {
         for directory in own.iter().chain(disks).filter(|path| path.metadata().is_ok_and(|found| found.uid() == 0)) {
             run(Command::new("chown").args(["-R", "holdfast:"]).arg(directory))?;
         }
+        own.iter().chain(disks).try_for_each(|directory| check_reachable(directory))?;
         let drop_in = service.drop_in();
         if !disks.is_empty() && !drop_in.exists() {
             std::fs::create_dir_all(drop_in.parent().context("the drop-in has no directory")?)?;
@@ -107,6 +108,15 @@ impl<'a> Services<'a> {
             Service::Storage(id) => format!("{program} storage --config {}", config("storage", id)),
             Service::Host => format!("{program} host serve --directory {}", quote(self.home.directory())),
         }
+    }
+}
+
+/// Refuses a directory that the servers' user could not enter.
+pub fn check_reachable(directory: &Path) -> Result<()> {
+    let is_closed = |path: &&Path| path.metadata().is_ok_and(|found| found.uid() == 0 && found.mode() & 0o011 == 0);
+    match directory.ancestors().find(is_closed) {
+        Some(closed) => bail!("the user holdfast cannot enter {0}; run: chmod o+x {0}", quote(closed)),
+        None => Ok(()),
     }
 }
 
