@@ -54,7 +54,7 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
             holdfast_fuse_client::protection::from_reclaim();
             runtime::start(Some("up"))?.block_on(up::run(up))
         }
-        Command::Host(host) => setup::host::run(host),
+        Command::Host(host) => setup::host::run(host, |yes, consequence| admin::Prompt::new(yes).ask(consequence)),
         Command::Init(init) => setup::init::run(&init),
         Command::Join(join) => runtime::start(None)?.block_on(setup::join::run(join)),
         Command::Secrets(secrets) => {

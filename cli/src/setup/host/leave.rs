@@ -8,7 +8,6 @@ use super::home::{self, Home, Progress, Record};
 use super::protocol::{Caller, Request, Stage, Standing};
 use super::services::{Service, Services};
 use super::{registrar, servers, start};
-use crate::admin::Prompt;
 use crate::setup::layout;
 use anyhow::{Context, Result, bail, ensure};
 use std::time::{Duration, Instant};
@@ -17,8 +16,11 @@ const POLL: Duration = Duration::from_millis(250);
 /// The least time between two lines of progress.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
+/// States a consequence, and fails unless the user agrees.
+type Confirm<'a> = &'a dyn Fn(&str) -> Result<()>;
+
 /// Runs `holdfast host leave`.
-pub async fn this_host(home: &Home, prompt: Prompt) -> Result<()> {
+pub async fn this_host(home: &Home, confirm: Confirm<'_>) -> Result<()> {
     let _lock = home.lock()?;
     let record = home.record()?;
     let is_set_up = record.as_ref().is_some_and(|record| record.progress != Progress::Joining);
@@ -35,10 +37,10 @@ pub async fn this_host(home: &Home, prompt: Prompt) -> Result<()> {
     if record.progress == Progress::Member {
         let stays_first = record.is_first && !is_unused(home, &record)?;
         if stays_first {
-            return servers_of_first(home, record, &services, prompt).await;
+            return servers_of_first(home, record, &services, confirm).await;
         }
         refuse_mounts(home)?;
-        prompt.ask(match record.storage {
+        confirm(match record.storage {
             _ if record.is_first => "This deletes the cluster, which has no other host and no data.",
             Some(_) => "This moves this host's data to the other hosts, and then deletes its servers and keys.",
             None => "This deletes this host's key, so that it can no longer mount.",
@@ -64,9 +66,14 @@ fn is_unused(home: &Home, record: &Record) -> Result<bool> {
     Ok(record.replicas > 1 && has_only_its_servers && registrar::read_roster(home)?.is_unused())
 }
 
-async fn servers_of_first(home: &Home, mut record: Record, services: &Services<'_>, prompt: Prompt) -> Result<()> {
+async fn servers_of_first(
+    home: &Home,
+    mut record: Record,
+    services: &Services<'_>,
+    confirm: Confirm<'_>,
+) -> Result<()> {
     if record.storage.is_some() {
-        prompt.ask("This moves this host's data to the other hosts, and then deletes its servers.")?;
+        confirm("This moves this host's data to the other hosts, and then deletes its servers.")?;
         depart(home, &record).await?;
         stop(services, &record, false)?;
         servers::wipe(home, &record)?;
@@ -109,7 +116,7 @@ async fn depart(home: &Home, record: &Record) -> Result<()> {
 }
 
 /// Runs `holdfast host remove`.
-pub async fn other_host(home: &Home, id: u64, prompt: Prompt) -> Result<()> {
+pub async fn other_host(home: &Home, id: u64, confirm: Confirm<'_>) -> Result<()> {
     let record = home.record_of_first()?;
     ensure!(id != 1, "storage node 1 is on this host; run `holdfast host leave`");
     let roster = registrar::read_roster(home)?;
@@ -117,7 +124,7 @@ pub async fn other_host(home: &Home, id: u64, prompt: Prompt) -> Result<()> {
         format!("no host has joined as storage node {id}; `holdfast admin status` shows the nodes' ids")
     })?;
     if host.stage == Stage::Member {
-        prompt.ask(&format!("This removes the host of storage node {id} ({}) permanently.", host.storage_address))?;
+        confirm(&format!("This removes the host of storage node {id} ({}) permanently.", host.storage_address))?;
     }
     match wait(&Caller::of_member(home, &record)?, &host.secret, true).await?.stage {
         Stage::Left => {

@@ -23,6 +23,7 @@ mod home;
 mod join;
 mod leave;
 mod offer;
+mod paths;
 mod protocol;
 mod registrar;
 mod roster;
@@ -34,15 +35,14 @@ mod tokens;
 
 pub use findings::explain;
 
-use crate::admin::Prompt;
 use crate::args::{HostArguments, HostCommand};
 use crate::runtime;
 use anyhow::Result;
 use home::Home;
 use std::process::ExitCode;
 
-/// Runs a subcommand of `holdfast host`.
-pub fn run(arguments: HostArguments) -> Result<ExitCode> {
+/// Runs a subcommand of `holdfast host`. `confirm` gets `--yes` and a consequence, and fails unless the user agrees.
+pub fn run(arguments: HostArguments, confirm: fn(bool, &str) -> Result<()>) -> Result<ExitCode> {
     // The servers' user must be able to enter the new directories. Those with keys get a mode of their own.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let home = Home::new(&arguments.directory)?;
@@ -52,8 +52,8 @@ pub fn run(arguments: HostArguments) -> Result<ExitCode> {
             HostCommand::Create(new) => create::run(&home, &new).await,
             HostCommand::Join(join) => join::run(&home, join).await,
             HostCommand::Token(token) => tokens::run(&home, &token),
-            HostCommand::Leave { yes } => leave::this_host(&home, Prompt::new(yes)).await,
-            HostCommand::Remove { id, yes } => leave::other_host(&home, id, Prompt::new(yes)).await,
+            HostCommand::Leave { yes } => leave::this_host(&home, &|text| confirm(yes, text)).await,
+            HostCommand::Remove { id, yes } => leave::other_host(&home, id, &|text| confirm(yes, text)).await,
             HostCommand::Serve => agent::run(&home).await,
         }
     })?;

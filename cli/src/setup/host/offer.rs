@@ -1,6 +1,6 @@
 //! What a host brings to a cluster: addresses, disks and labels. They are checked before the cluster hears of them.
 
-use super::services;
+use super::paths;
 use crate::args::Resources;
 use crate::hosts::Host;
 use anyhow::{Context, Result, bail, ensure};
@@ -126,7 +126,7 @@ fn prepare_disk(given: &Path, has_systemd: bool) -> Result<PathBuf> {
     check_name(&disk)?;
     rustix::fs::access(&disk, rustix::fs::Access::WRITE_OK).context("cannot write to it")?;
     if has_systemd {
-        services::check_reachable(&disk)?;
+        paths::check_reachable(&disk)?;
     }
     if is_new && device(&disk) == device(Path::new("/")) {
         eprintln!("holdfast: created {disk:?} on the root file system");

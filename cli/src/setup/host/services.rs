@@ -1,7 +1,8 @@
 //! Starts and stops a host's processes through systemd, or else names the commands that run them.
 
 use super::home::{self, Home};
-use anyhow::{Context, Result, bail, ensure};
+use super::paths::{check_reachable, quote};
+use anyhow::{Context, Result, ensure};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -111,26 +112,10 @@ impl<'a> Services<'a> {
     }
 }
 
-/// Refuses a directory that the servers' user could not enter.
-pub fn check_reachable(directory: &Path) -> Result<()> {
-    let is_closed = |path: &&Path| path.metadata().is_ok_and(|found| found.uid() == 0 && found.mode() & 0o011 == 0);
-    match directory.ancestors().find(is_closed) {
-        Some(closed) => bail!("the user holdfast cannot enter {0}; run: chmod o+x {0}", quote(closed)),
-        None => Ok(()),
-    }
-}
-
 /// The drop-in that lets a unit write to these directories. A missing one does not keep the node from starting.
 fn writable(disks: &[PathBuf]) -> String {
     let line = |disk: &PathBuf| format!("ReadWritePaths=\"-{}\"\n", disk.to_string_lossy().replace('%', "%%"));
     ["[Service]\n".to_owned()].into_iter().chain(disks.iter().map(line)).collect()
-}
-
-/// A path as one word of shell.
-pub fn quote(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
 fn systemctl(arguments: &[&str]) -> Result<()> {

@@ -2,9 +2,10 @@
 
 use super::findings::Growth;
 use super::home::{Home, Record};
+use super::paths::quote;
 use super::roster::VOTERS;
 use super::servers;
-use super::services::{Service, Services, quote};
+use super::services::{Service, Services};
 use crate::setup::layout;
 use anyhow::{Result, bail, ensure};
 use holdfast_client::Cluster;

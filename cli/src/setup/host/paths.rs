@@ -1,0 +1,21 @@
+//! Paths as the servers' user and a shell see them.
+
+use anyhow::{Result, bail};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// Refuses a directory that the servers' user could not enter.
+pub fn check_reachable(directory: &Path) -> Result<()> {
+    let is_closed = |path: &&Path| path.metadata().is_ok_and(|found| found.uid() == 0 && found.mode() & 0o011 == 0);
+    match directory.ancestors().find(is_closed) {
+        Some(closed) => bail!("the user holdfast cannot enter {0}; run: chmod o+x {0}", quote(closed)),
+        None => Ok(()),
+    }
+}
+
+/// A path as one word of shell.
+pub fn quote(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
+}
