@@ -2,7 +2,9 @@
 //! and no image registry, so they simulate a kubelet with namespaces.
 
 mod compose;
+mod getting_started;
 mod hooks;
+mod hosts;
 mod image;
 mod kubelets;
 mod kubernetes;
