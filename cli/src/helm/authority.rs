@@ -102,6 +102,8 @@ async fn begin(directory: &Directory<'_>, cluster: &Cluster) -> Result<()> {
 async fn finish(directory: &Directory<'_>, cluster: &Cluster, number: u64, force: bool) -> Result<()> {
     let path = directory.path().join(layout::CLUSTER_FILE);
     Rotation::resume(cluster).await?.introduce(&path, cluster).await?;
+    // The cluster may have finished already. The saved `ca.pem` then says so, and no later run comes here.
+    directory.save_authority().await?;
     directory.save().await?;
     if !force {
         check_all_have_joined(directory, cluster).await?;
