@@ -47,7 +47,8 @@ fn the_image_is_reproducible_runs_and_fits_its_chart() -> Result<()> {
 
     let root = quote(folder.join("unpacked"));
     shell(&format!("mkdir {root} && tar -xf {} -C {root}", quote(blob(&manifest["layers"][0]))), LIMIT)?;
-    let script = "holdfast init /tmp/cluster && nsenter --version && unshare --version && \
+    // For a name without a path, BusyBox's shell prefers its own applet.
+    let script = "holdfast init /tmp/cluster && /usr/bin/nsenter --version && /usr/bin/unshare --version && \
         grep -c BEGIN /etc/ssl/certs/ca-certificates.crt";
     let enter =
         format!("mount --mkdir --rbind /dev {root}/dev && exec chroot --userspec=65532:65532 {root} sh -c \"$0\"");
