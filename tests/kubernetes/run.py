@@ -210,7 +210,7 @@ def power(cluster: Cluster) -> None:
         cluster.run("boot", node[1:])
     until(f"{lost} to count as down", lambda: cluster.kubectl("wait", "--for=condition=Ready=Unknown", f"node/{lost}"))
     section = (REPOSITORY / "docs/runbooks.md").read_text().split("### A node does not return after a power loss\n")[1]
-    runbook = section.split("```sh\n")[1].split("```")[0]
+    runbook = "".join(re.findall(r"```sh\n(.*?)```", section.split("\n### ")[0], re.DOTALL))
     cluster.on("n0", "bash", "-ec", f"cd '{REPOSITORY}'\n{runbook}")
 
     def voters() -> set[int]:
