@@ -1,7 +1,7 @@
 //! How often a kubelet renews its lease, and so how old the lease may become. Pure.
 //!
-//! A kubelet renews after a quarter of its `nodeLeaseDurationSeconds`. Older kubelets write that duration only into a
-//! new lease, so a lease may still state a former setting. The pauses that were observed therefore count too.
+//! A kubelet renews after a quarter of its `nodeLeaseDurationSeconds`. It may write that duration only into a new
+//! lease, so a lease may still state a former setting. The pauses that were observed therefore count too.
 //!
 //! Invariant: no age is shorter than that of a kubelet with the default setting.
 

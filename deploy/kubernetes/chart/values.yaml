@@ -23,7 +23,7 @@ ca:
   # As `finish`, even if that cuts off a server or a mount.
   force: 0
 
-# The priority classes of the plugins and controllers, without which a node's other pods cannot use their volumes.
+# The priority classes of the node plugins and the controllers. Keep them high: other pods need these for their volumes.
 priority:
   nodes: system-node-critical
   controllers: system-cluster-critical
