@@ -112,6 +112,10 @@ fn the_systemd_examples_are_valid() {
         } else if let Some(line) = value("ExecStop").strip_prefix("/usr/bin/holdfast ") {
             let said = run(command.args(line.split(' ')).arg("--help"), LIMIT).expect("ends");
             assert!(said.success, "{}: {}", path.display(), said.stderr);
+        } else if value("ExecStart") == "/usr/bin/holdfast host serve" {
+            let empty = tempfile::tempdir().expect("a folder");
+            let said = run(command.args(["host", "serve", "--directory"]).arg(empty.path()), LIMIT).expect("ends");
+            assert!(!said.success && said.stderr.contains("in no cluster"), "{}: {}", path.display(), said.stderr);
         } else {
             let line = value("ExecStart").strip_prefix("/usr/bin/holdfast ").expect("our binary").to_owned();
             command.args(line.split(' '));
@@ -122,5 +126,5 @@ fn the_systemd_examples_are_valid() {
         }
         seen += 1;
     }
-    assert_eq!(seen, 5);
+    assert_eq!(seen, 6);
 }
