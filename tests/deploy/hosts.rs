@@ -104,6 +104,16 @@ impl Host {
         })
     }
 
+    fn has_running_nodes(&self, count: usize) -> Result<()> {
+        until("the storage nodes", LIMIT, || {
+            let status: Value = serde_json::from_str(&self.admin(&["status", "--json"])?.stdout)?;
+            let nodes = status["storage"].as_array().context("no nodes")?;
+            let running = nodes.iter().filter(|node| node["state"] == "up").count();
+            ensure!(running == count, "{running} nodes run");
+            Ok(())
+        })
+    }
+
     /// Mounts the volume, and runs a line of shell in it.
     fn in_volume(&self, line: &str) -> Result<String> {
         let point = self.directory.with_extension("mnt");
@@ -165,6 +175,8 @@ fn a_cluster_grows_and_shrinks_with_one_command_on_each_host() -> Result<()> {
     assert_eq!(std::fs::read(second.directory.join("storage-2/key.pem"))?, before, "a repeated join changes nothing");
     client.must(&["join", &token, "--client"])?;
 
+    // The cluster lets a host leave only while three others run.
+    first.has_running_nodes(4)?;
     // The spare host gets the vote. Without systemd, repeating its command shows what to start.
     std::thread::scope(|scope| {
         let second = &mut second;
