@@ -10,9 +10,14 @@ use super::services::{Service, Services};
 use super::{registrar, servers, start};
 use crate::setup::layout;
 use anyhow::{Context, Result, bail, ensure};
+use holdfast_client::Cluster;
+use holdfast_types::ShardId;
+use holdfast_wire::metadata::{self, Response};
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(250);
+/// How long the only metadata server, which runs on this host, may take to answer.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The least time between two lines of progress.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
@@ -35,7 +40,7 @@ pub async fn this_host(home: &Home, confirm: Confirm<'_>) -> Result<()> {
     };
     let services = Services::of(home);
     if record.progress == Progress::Member {
-        let stays_first = record.is_first && !is_unused(home, &record)?;
+        let stays_first = record.is_first && (!is_unused(home, &record)? || reports_pool(home).await);
         if stays_first {
             return servers_of_first(home, record, &services, confirm).await;
         }
@@ -60,10 +65,17 @@ pub async fn this_host(home: &Home, confirm: Confirm<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Whether the first host's cluster is certain to hold no data.
+/// Whether the first host's files say that its cluster has never held data.
 fn is_unused(home: &Home, record: &Record) -> Result<bool> {
     let has_only_its_servers = layout::ids(home.directory())?.iter().all(|id| *id == 1);
     Ok(record.replicas > 1 && has_only_its_servers && registrar::read_roster(home)?.is_unused())
+}
+
+/// Whether a leader says that the pool has formed. The roster misses that if it was restored, or the registrar is down.
+async fn reports_pool(home: &Home) -> bool {
+    let Some(cluster) = home.cluster_file().ok().and_then(|file| Cluster::connect(&file).ok()) else { return false };
+    let answer = cluster.request(ShardId::CLUSTER, metadata::Request::Status, LEADER_TIMEOUT).await;
+    matches!(answer, Ok(Response::Status(status)) if status.groups_total > 0)
 }
 
 async fn servers_of_first(
