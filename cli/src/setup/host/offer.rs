@@ -120,7 +120,11 @@ fn prepare_disk(given: &Path, has_systemd: bool) -> Result<PathBuf> {
         "Holdfast formats no device; make a file system on it, mount that through /etc/fstab, and give the mount point"
     );
     ensure!(kind.is_none_or(|kind| kind.is_dir()), "it is not a directory");
-    let is_new = kind.is_none();
+    let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+    if let Some(point) = mount_points(&fstab).find(|point| absolute.starts_with(point) && !is_mounted(point)) {
+        // The data would fill the file system below, and be hidden by the next mount.
+        bail!("/etc/fstab lists {0}, but nothing is mounted there; run: mount {0}", paths::quote(&point));
+    }
     std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&absolute).context("cannot create it")?;
     let disk = absolute.canonicalize()?;
     check_name(&disk)?;
@@ -128,8 +132,32 @@ fn prepare_disk(given: &Path, has_systemd: bool) -> Result<PathBuf> {
     if has_systemd {
         paths::check_reachable(&disk)?;
     }
-    if is_new && device(&disk) == device(Path::new("/")) {
-        eprintln!("holdfast: created {disk:?} on the root file system");
+    if device(&disk) == device(Path::new("/")) {
+        eprintln!("holdfast: {disk:?} is on the root file system");
     }
     Ok(disk)
+}
+
+/// The mount points in an fstab, except the root.
+fn mount_points(fstab: &str) -> impl Iterator<Item = PathBuf> {
+    let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let points = entries.filter_map(|line| line.split_whitespace().nth(1));
+    points
+        .filter(|point| point.starts_with('/') && *point != "/")
+        .map(|point| PathBuf::from(point.replace("\\040", " ")))
+}
+
+fn is_mounted(point: &Path) -> bool {
+    point.canonicalize().is_ok_and(|real| holdfast_mounts::mounted_at(&real).is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_fstab_names_its_mount_points() {
+        let fstab = "# /old xfs\nUUID=1 / ext4 defaults\n\nUUID=2 none swap sw\nUUID=3\t/srv/disk\\0401 xfs nofail\n";
+        assert_eq!(mount_points(fstab).collect::<Vec<_>>(), [PathBuf::from("/srv/disk 1")]);
+    }
 }
