@@ -24,7 +24,9 @@ mod version;
 
 use anyhow::{Context, Result};
 use args::{Cli, Command};
-use clap::Parser;
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{CommandFactory, Parser};
 use error::format_chain;
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -42,6 +44,13 @@ pub fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Whether the arguments of `mount`, or its environment, name a cluster file.
+fn names_cluster(arguments: &[OsString]) -> bool {
+    let matches = Cli::command().get_matches_from(arguments);
+    let source = matches.subcommand_matches("mount").and_then(|mount| mount.value_source("cluster"));
+    source != Some(ValueSource::DefaultValue)
 }
 
 fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
@@ -63,6 +72,10 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         }
         Command::Metadata(server) => runtime::start(Some("metadata"))?.block_on(role::metadata(&server.config)),
         Command::Storage(node) => runtime::start(Some("storage"))?.block_on(role::storage(&node)),
+        Command::Mount(mount) if !mount.worker && !mount.cluster.exists() && !names_cluster(arguments) => {
+            let message = "no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER\n";
+            clap::Error::raw(ErrorKind::MissingRequiredArgument, message).exit()
+        }
         Command::Mount(mount) if mount.background => mount::background(&mount, true),
         Command::Mount(mount) if mount.worker => mount::worker(mount),
         Command::Mount(_) => mount::foreground(arguments),

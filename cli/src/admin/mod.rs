@@ -68,8 +68,7 @@ fn load(path: &Path) -> Result<ClusterFile> {
     Ok(file)
 }
 
-async fn dispatch(mut admin: Admin) -> Result<ExitCode> {
-    admin.cluster = admin.cluster.or_else(|| Some(PathBuf::from(CLUSTER_DEFAULT)).filter(|path| path.exists()));
+async fn dispatch(admin: Admin) -> Result<ExitCode> {
     let json = admin.json;
     let output = Output { json };
     if let AdminCommand::Metadata(MetadataCommand::Verify { file }) = &admin.command {
@@ -86,7 +85,9 @@ async fn dispatch(mut admin: Admin) -> Result<ExitCode> {
         }
         _ => {}
     }
-    let path = admin.cluster.context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER")?;
+    let default = Some(PathBuf::from(CLUSTER_DEFAULT)).filter(|path| path.exists());
+    let path =
+        admin.cluster.or(default).context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER")?;
     let file = load(&path)?;
     in_pods::refuse(&path, &file, &admin.command)?;
     let cluster = Cluster::connect(&file)?;
