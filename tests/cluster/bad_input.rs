@@ -293,3 +293,15 @@ fn flags_take_common_spellings_and_names_are_printed_escaped() {
         assert!(text.contains(wanted), "{text}");
     }
 }
+
+#[test]
+fn a_mount_without_a_cluster_file_is_a_usage_error() {
+    let status = |arguments: &[&str]| {
+        let mut mount = Command::new(holdfast().expect("built"));
+        mount.args(["mount", "main", "/missing"]).args(arguments).env_remove("HOLDFAST_CLUSTER");
+        mount.output().expect("runs").status.code()
+    };
+    let has_default = Path::new("/etc/holdfast/cluster.toml").exists();
+    assert_eq!(status(&[]), Some(if has_default { 1 } else { 2 }));
+    assert_eq!(status(&["--cluster", "/missing.toml"]), Some(1));
+}
