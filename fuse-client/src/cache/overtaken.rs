@@ -19,10 +19,10 @@ pub struct Recipient {
 /// The threads that were sent attributes with a timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SentTo {
-    Nobody,
+    NoThread,
     Thread(u32),
     /// Several threads, or a hidden one.
-    Anybody,
+    AnyThread,
 }
 
 /// The last local change of one inode, and the replies since.
@@ -33,7 +33,7 @@ pub(super) struct LastChange {
 }
 
 impl LastChange {
-    pub const NONE: Self = Self { at: None, sent_to: SentTo::Nobody };
+    pub const NONE: Self = Self { at: None, sent_to: SentTo::NoThread };
 
     /// Whether a reply may have a timeout. If so, records it.
     pub fn admit(&mut self, to: Recipient) -> bool {
@@ -41,7 +41,7 @@ impl LastChange {
             return false;
         }
         let is_only = to.thread != 0 && self.has_only_sent_to(to.thread);
-        self.sent_to = if is_only { SentTo::Thread(to.thread) } else { SentTo::Anybody };
+        self.sent_to = if is_only { SentTo::Thread(to.thread) } else { SentTo::AnyThread };
         true
     }
 
@@ -49,12 +49,12 @@ impl LastChange {
     pub fn record(&mut self, thread: u32, now: Instant) -> bool {
         // The thread that makes the change has applied its own replies.
         let may_overtake = !self.has_only_sent_to(thread);
-        *self = Self { at: Some(now), sent_to: SentTo::Nobody };
+        *self = Self { at: Some(now), sent_to: SentTo::NoThread };
         may_overtake
     }
 
     fn has_only_sent_to(&self, thread: u32) -> bool {
-        self.sent_to == SentTo::Nobody || self.sent_to == SentTo::Thread(thread)
+        self.sent_to == SentTo::NoThread || self.sent_to == SentTo::Thread(thread)
     }
 }
 

@@ -75,8 +75,7 @@ impl Replies {
         } else {
             self.note_no_directory(place);
         }
-        let may_cache = !self.access_times.awaits_cached_read(&attributes);
-        let attributes_valid = pass.attributes(&attributes, may_cache, recipient(reply), Carrier::Entry);
+        let attributes_valid = self.record_attributes(pass, reply, &attributes, Carrier::Entry);
         if attributes.kind == FileKind::File && is_wal_index(&place.name) {
             self.cache.known().set_wal_index(inode);
         }
@@ -89,8 +88,7 @@ impl Replies {
 
     /// Like [`Self::entry`], without a name: for a new unnamed file, or for the inode of a file handle.
     pub fn unnamed_entry(&self, pass: &Pass<'_>, reply: &Reply, attributes: Attributes) -> Entry {
-        let may_cache = !self.access_times.awaits_cached_read(&attributes);
-        let attributes_valid = pass.attributes(&attributes, may_cache, recipient(reply), Carrier::Entry);
+        let attributes_valid = self.record_attributes(pass, reply, &attributes, Carrier::Entry);
         self.build_entry(attributes, Duration::ZERO, attributes_valid)
     }
 
@@ -124,14 +122,14 @@ impl Replies {
 
     pub fn answer_attributes(&self, reply: Reply, attributes: Attributes) {
         let pass = self.pass();
-        let valid = self.record_attributes(&pass, &reply, &attributes);
+        let valid = self.record_attributes(&pass, &reply, &attributes, Carrier::Attributes);
         reply.finish(Ok(Answer::Attributes(attributes, valid)));
     }
 
     /// Answers `statx(2)`.
     pub fn answer_all_attributes(&self, reply: Reply, attributes: Attributes) {
         let pass = self.pass();
-        let valid = self.record_attributes(&pass, &reply, &attributes);
+        let valid = self.record_attributes(&pass, &reply, &attributes, Carrier::Attributes);
         reply.finish(Ok(Answer::AllAttributes(attributes, valid)));
     }
 
@@ -143,9 +141,9 @@ impl Replies {
     }
 
     /// Records attributes that are about to be sent. Returns their cache timeout.
-    fn record_attributes(&self, pass: &Pass<'_>, reply: &Reply, attributes: &Attributes) -> Duration {
+    fn record_attributes(&self, pass: &Pass<'_>, reply: &Reply, attributes: &Attributes, carrier: Carrier) -> Duration {
         let may_cache = !self.access_times.awaits_cached_read(attributes);
-        pass.attributes(attributes, may_cache, recipient(reply), Carrier::Attributes)
+        pass.attributes(attributes, may_cache, Recipient { thread: reply.pid(), asked: reply.asked() }, carrier)
     }
 
     /// Prepares the reply to a request that changes the attributes of these inodes, and does not return them. A request
@@ -179,8 +177,4 @@ impl Replies {
         }
         attributes
     }
-}
-
-fn recipient(reply: &Reply) -> Recipient {
-    Recipient { thread: reply.pid(), asked: reply.asked() }
 }

@@ -75,7 +75,7 @@ impl Rotation {
     }
 }
 
-/// Waits until the next phase would cut nobody off, or until `patience` has passed.
+/// Waits until the next phase would cut no server or client off, or until `patience` has passed.
 pub async fn await_renewals(cluster: &Cluster, patience: Duration) -> Result<()> {
     wait(cluster, patience, |survey| survey.obstacles().is_empty()).await.map(drop)
 }
@@ -110,7 +110,7 @@ pub async fn finish(path: &Path, cluster: &Cluster, force: bool) -> Result<Surve
     Ok(survey)
 }
 
-/// Waits until nobody would be cut off, leaves `phase`, and waits until the metadata servers know that.
+/// Waits until no server or client would be cut off, leaves `phase`, and waits until the metadata servers know that.
 async fn advance(cluster: &Cluster, phase: Phase, force: bool, waived: &mut BTreeSet<String>) -> Result<Survey> {
     let left = |survey: &Survey, waived: &BTreeSet<String>| {
         survey.obstacles().into_iter().filter(|(who, _)| !waived.contains(who)).collect::<Vec<_>>()

@@ -343,7 +343,7 @@ impl Registrar<'_> {
         if let Some(certified) = self.cluster.certify(who.into(), application.clone(), LEADER_TIMEOUT).await? {
             return Ok(certified);
         }
-        // Without the key in a formed pool, as after a restore, nobody could renew the certificate.
+        // Without the key in a formed pool, as after a restore, no server could renew the certificate.
         let expires = who.role != Role::Client && !self.seen()?.0.is_formed;
         let validity = expires.then_some(Validity { issued: 0, lifetime: LIFETIME_DEFAULT, wall: application.wall });
         let authority = tokens::authority(self.home)?;
