@@ -29,16 +29,20 @@ fn keys(source: &str, name: &str) -> Vec<Key> {
     let attributes = text.split_once(&start).expect("found").0.rsplit("\n}").next().unwrap_or_default();
     let all_optional = attributes.lines().any(|line| line.starts_with("#[serde(") && line.contains(", default"));
     let (mut keys, mut doc, mut optional) = (Vec::new(), String::new(), all_optional);
+    let mut is_in_file = true;
     for line in body.lines().map(str::trim) {
         if let Some(text) = line.strip_prefix("///") {
             doc.push_str(text);
         } else if line.starts_with("#[serde(") {
             optional |= line.contains("default");
+            is_in_file = line != "#[serde(skip)]";
         } else if let Some((field, kind)) = line.strip_prefix("pub ").and_then(|line| line.split_once(": ")) {
             let kind = kind.trim_end_matches(',').to_owned();
             let name = field.replace('_', "-");
-            keys.push(Key { name, kind, doc: doc.trim().to_owned(), optional });
-            (doc, optional) = (String::new(), all_optional);
+            if is_in_file {
+                keys.push(Key { name, kind, doc: doc.trim().to_owned(), optional });
+            }
+            (doc, optional, is_in_file) = (String::new(), all_optional, true);
         }
     }
     assert!(!keys.is_empty(), "{source}: {name} has no keys");

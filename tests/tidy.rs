@@ -25,7 +25,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("store", &["types", "durable"]),
     ("sim", &["types"]),
     ("faults", &["journal", "config"]),
-    ("rpc", &["wire", "buffers", "durable"]),
+    ("rpc", &["wire", "buffers", "config", "durable"]),
     ("client-core", &["wire"]),
     ("client", &["client-core", "rpc", "config", "telemetry"]),
     ("mounts", &[]),

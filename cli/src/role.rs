@@ -1,12 +1,14 @@
 //! `holdfast metadata`, `storage`, `docker-plugin` and `failover-controller`: one server in the foreground.
 
 use crate::args;
+use crate::launch;
 use crate::scheduler;
 use crate::setup::layout;
 use crate::signals;
 use anyhow::{Context, Result};
 use holdfast_client::ClusterFile;
 use holdfast_metadata_server::create_files_private;
+use holdfast_wire::authority::Holder;
 use holdfast_wire::map::ZONE_LABEL;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -27,7 +29,8 @@ fn print_ready(role: &str, id: u64, address: &str, telemetry: Option<SocketAddr>
 
 /// Runs a metadata server.
 pub async fn metadata(path: &Path) -> Result<ExitCode> {
-    let config = holdfast_metadata_server::config::Config::read(path)?;
+    let mut config = holdfast_metadata_server::config::Config::read(path)?;
+    config.launched = launch::of_this_process(Holder::Metadata(config.server_id()), &[("--config", path)]);
     create_files_private();
     let (_stop, stopped) = signals::shutdown()?;
     let id = config.id;
@@ -39,9 +42,12 @@ pub async fn metadata(path: &Path) -> Result<ExitCode> {
 /// Runs a storage node.
 pub async fn storage(node: &args::Storage) -> Result<ExitCode> {
     let mut config = holdfast_storage_server::config::Config::read(&node.server.config)?;
+    let mut options = vec![("--config", node.server.config.as_path())];
+    options.extend(node.zone_file.as_deref().map(|path| ("--zone-file", path)));
+    config.launched = launch::of_this_process(Holder::Storage(config.node_id()), &options);
     if let Some(path) = &node.zone_file {
         let zone =
-            std::fs::read_to_string(path).with_context(|| format!("cannot read --zone-file {}", path.display()))?;
+            holdfast_config::read_text(path).with_context(|| format!("cannot read --zone-file {}", path.display()))?;
         if !zone.trim().is_empty() && config.labels.iter().all(|(name, _)| name != ZONE_LABEL) {
             config.labels.insert(0, (ZONE_LABEL.into(), zone.trim().into()));
         }

@@ -359,7 +359,7 @@ fn a_damaged_metadata_server_names_a_working_remedy() {
         let said = server.log_tail();
         let line = said.lines().rfind(|line| line.contains("holdfast: ")).unwrap_or_default();
         assert!(line.contains(what) && line.contains("damaged"), "{said}");
-        assert!(line.contains(&format!("holdfast admin metadata replace {id} ")), "{said}");
+        assert!(line.contains(&format!("holdfast admin metadata replace {id}")), "{said}");
         load.wait_for(30).expect("the writers continue");
         // Apply the remedy, reusing the freed address.
         let table: toml::Table =

@@ -322,6 +322,24 @@ def what_another_host_has_removed_stays_usable(a, b):
     os.close(pipe)
 
 
+def a_removed_directory_never_seems_to_have_lost_its_attributes(a, b):
+    for name in "plain", "labelled":
+        os.mkdir(f"{a}/{name}")
+    os.setxattr(f"{a}/labelled", "user.owner", b"ops")
+    plain, labelled = (os.open(f"{a}/{name}", os.O_RDONLY) for name in ("plain", "labelled"))
+    yield
+    for name in "plain", "labelled":
+        os.rmdir(f"{b}/{name}")
+    assert os.listxattr(plain) == []
+    for read in os.listxattr, lambda fd: os.getxattr(fd, "user.owner"):
+        try:
+            raise AssertionError(read(labelled))
+        except OSError as error:
+            assert error.errno == errno.ESTALE, error
+    os.close(plain)
+    os.close(labelled)
+
+
 def one_of_two_equal_renames_succeeds(a, b):
     def claim(at):
         def claims():
@@ -594,6 +612,7 @@ CHECKS = [
     a_working_directory_that_another_host_removes_loses_its_path,
     a_directory_that_another_host_has_moved_can_be_renamed,
     what_another_host_has_removed_stays_usable,
+    a_removed_directory_never_seems_to_have_lost_its_attributes,
     one_of_two_equal_renames_succeeds,
     a_name_that_is_replaced_or_removed_never_gives_estale,
     a_link_to_a_file_that_is_being_removed_gives_no_eperm,

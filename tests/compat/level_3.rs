@@ -27,6 +27,7 @@ fn messages_of_level_3_keep_their_encoding() {
     conditional_removals(&mut fixtures);
     growth(&mut fixtures);
     lost_blocks(&mut fixtures);
+    launches(&mut fixtures);
     heartbeats(&mut fixtures);
     staging(&mut fixtures);
     replay(&mut fixtures);
@@ -111,6 +112,19 @@ fn inventory(fixtures: &mut Fixtures) {
     let known = KnownFamilies { version: MapVersion(9), families: [(volume, Family::of(volume))].into() };
     fixtures.check("admin.families", &AdminAnswer::Families(known));
     fixtures.check("lost-tail", &[0, 5000, 3 << 30].map(holdfast_wire::lost_tail::encode));
+}
+
+fn launches(fixtures: &mut Fixtures) {
+    use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+    use holdfast_wire::authority::Holder;
+    use holdfast_wire::launch::{Launch, Launched};
+    let server = Holder::Storage(NodeId(3));
+    let launched = |launch| vec![Launched { server, launch, stamp: 4 }];
+    let command = Launch::Command { options: vec!["--config".into(), "/a".into()] };
+    fixtures.check("admin.report-launches", &AdminRequest::ReportLaunches(launched(command)));
+    fixtures.check("admin.request-launches", &AdminRequest::Launches(vec![server]));
+    let unit = Launch::Unit { name: "a.service".into(), is_users: true };
+    fixtures.check("admin.launches", &AdminAnswer::Launches(launched(unit)));
 }
 
 fn lost_blocks(fixtures: &mut Fixtures) {

@@ -70,9 +70,10 @@ def ranges_cannot_be_collapsed_or_inserted(step):
 
 def removed_inodes_are_stale(step, error, anchors):
     """`anchors` has the attributes and open flags of each descriptor or working directory that the call starts at."""
-    changes_attributes = step.name in ("chmod", "chown", "utimens", "setxattr", "removexattr", "set_acl")
+    changes = ("chmod", "chown", "utimens", "setxattr", "removexattr", "set_acl")
+    needs_stored_inode = step.name in (*changes, "getxattr", "listxattr")
     return error == "ESTALE" and any(
-        file.links == 0 and (flags & os.O_PATH or (changes_attributes and not stat.S_ISREG(file.mode)))
+        file.links == 0 and (flags & os.O_PATH or (needs_stored_inode and not stat.S_ISREG(file.mode)))
         for file, flags in anchors
     )
 

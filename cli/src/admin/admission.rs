@@ -2,11 +2,12 @@
 
 use super::common::PROBE_TIMEOUT;
 use super::output::Output;
-use crate::setup::pods::Pods;
+use super::remedies;
 use anyhow::{Result, bail, ensure};
-use holdfast_client::{Cluster, Member};
+use holdfast_client::{Cluster, ClusterFile, Member};
 use holdfast_types::ServerId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::authority::Holder;
 use holdfast_wire::level::Feature;
 use serde_json::json;
 use std::process::ExitCode;
@@ -33,8 +34,8 @@ async fn waiting(cluster: &Cluster, servers: impl Iterator<Item = ServerId>) -> 
     reasons
 }
 
-/// Tells the waiting servers to continue without the lost ones. `release` is the Helm release that replaces them.
-pub async fn proceed(cluster: &Cluster, without: &[u64], release: Option<Pods>, output: Output) -> Result<ExitCode> {
+/// Tells the waiting servers to continue without the lost ones.
+pub async fn proceed(file: &ClusterFile, cluster: &Cluster, without: &[u64], output: Output) -> Result<ExitCode> {
     let lost: Vec<ServerId> = without.iter().copied().map(ServerId).collect();
     let mut up = 0;
     let mut waiting = Vec::new();
@@ -71,11 +72,8 @@ pub async fn proceed(cluster: &Cluster, without: &[u64], release: Option<Pods>, 
         tokio::time::sleep(POLL).await;
     }
     let mut text = "the metadata servers are no longer waiting".to_owned();
-    for id in without {
-        let command = match &release {
-            Some(pods) => pods.helm_upgrade(&format!("metadata.replace={{{id}}}")),
-            None => format!("holdfast admin metadata replace {id} NEW-ID HOST:PORT"),
-        };
+    for server in lost {
+        let command = remedies::replacement(file, Holder::Metadata(server));
         text += &format!("\nwhen `admin status` shows a leader, run: {command}");
     }
     output.print(&json!({ "proceeded": waiting, "without": without }), text)?;

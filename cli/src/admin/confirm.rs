@@ -83,8 +83,8 @@ async fn of_storage(cluster: &Cluster, command: &StorageCommand) -> Result<Optio
 async fn of_metadata(cluster: &Cluster, command: &MetadataCommand) -> Result<Option<String>> {
     Ok(match command {
         MetadataCommand::Remove { id } => of_removal(cluster, *id).await?,
-        MetadataCommand::Replace { old, new, .. } => {
-            Some(format!("This removes metadata server {old} permanently, once server {new} has joined."))
+        MetadataCommand::Replace { old, .. } => {
+            Some(format!("This removes metadata server {old} permanently, once its successor has joined."))
         }
         MetadataCommand::Proceed { .. } => {
             Some("This stops waiting for the lost servers. Changes that only they hold are lost.".into())

@@ -10,16 +10,15 @@ use holdfast_client::ClusterFile;
 use rustix::fs::{Access, access};
 use std::path::Path;
 
-/// The cluster's pods, if it runs in pods and the cluster file at `path` is not in the directory that `init` wrote.
-pub fn release(path: &Path, file: &ClusterFile) -> Option<Pods> {
-    let directory = layout::directory_of(path).ok()?;
-    let is_from_init = directory.join("ca").is_dir() || layout::servers(&directory, "metadata").is_ok();
+/// The cluster's pods, if it runs in pods and the cluster file's directory is not the one that `init` wrote.
+pub fn release(directory: &Path, file: &ClusterFile) -> Option<Pods> {
+    let is_from_init = directory.join("ca").is_dir() || layout::servers(directory, "metadata").is_ok();
     file.metadata.iter().find_map(|server| Pods::of_address(&server.address)).filter(|_| !is_from_init)
 }
 
 /// Fails for a command that Helm must run instead. Needs no answer from the cluster.
-pub fn refuse(path: &Path, file: &ClusterFile, command: &AdminCommand) -> Result<()> {
-    let Some(pods) = release(path, file) else { return Ok(()) };
+pub fn refuse(file: &ClusterFile, command: &AdminCommand) -> Result<()> {
+    let Some(pods) = release(&layout::directory_around(file), file) else { return Ok(()) };
     let rotations = || std::fs::read_to_string(&file.tls.authority).map(|roots| Rotations::of(&roots));
     let (task, value) = match command {
         AdminCommand::Metadata(MetadataCommand::Replace { old, .. }) => {

@@ -1,15 +1,17 @@
 //! `holdfast admin metadata`: adds, removes and replaces metadata servers.
 
 use super::backup;
-use super::common::{LEADER_TIMEOUT, ask_status};
+use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status};
 use super::output::Output;
+use super::remedies;
 use crate::args::MetadataCommand;
 use crate::setup::{layout, signing};
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{ServerId, ShardId};
-use holdfast_wire::admin::{ServerPlace, ServerRecord};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
+use holdfast_wire::authority::Holder;
 use holdfast_wire::metadata::Request;
 use serde_json::json;
 use std::path::Path;
@@ -45,7 +47,8 @@ pub async fn run(
             join(&directory, path, file, cluster, Joining { id, address: &address, replaces: None }, output).await
         }
         MetadataCommand::Replace { old, new, address } => {
-            let joining = Joining { id: new, address: &address, replaces: Some(old) };
+            let (id, address) = successor(&directory, cluster, old, new, address).await?;
+            let joining = Joining { id, address: &address, replaces: Some(old) };
             join(&directory, path, file, cluster, joining, output).await
         }
         MetadataCommand::Remove { id } => {
@@ -74,6 +77,36 @@ pub async fn run(
             unreachable!("handled by the dispatcher or by `backup::run`")
         }
     }
+}
+
+/// The id and the address of the server that replaces `old`, where the operator has not given them.
+async fn successor(
+    directory: &Path,
+    cluster: &Cluster,
+    old: u64,
+    id: Option<u64>,
+    address: Option<String>,
+) -> Result<(u64, String)> {
+    if let (Some(id), Some(address)) = (id, &address) {
+        return Ok((id, address.clone()));
+    }
+    let known = records(cluster).await?;
+    let old_id = ServerId(old);
+    let pending = known.iter().find(|server| server.place == ServerPlace::Joining { replaces: Some(old_id) });
+    if let Some(pending) = pending.filter(|pending| id.is_none_or(|id| id == pending.id.0)) {
+        return Ok((pending.id.0, pending.address.clone()));
+    }
+    let Some(record) = known.iter().find(|server| server.id == old_id && server.place != ServerPlace::Gone) else {
+        bail!("the cluster has no metadata server {old}; `holdfast admin status` lists its servers");
+    };
+    let answer = cluster.ask_server(old_id, AdminRequest::ServerStatus, PROBE_TIMEOUT).await;
+    ensure!(
+        !matches!(answer, Some(AdminAnswer::Server(status)) if status.halted.is_none()),
+        "metadata server {old} works at {}; stop it first, or add the id and the address of its successor",
+        record.address
+    );
+    let used: Vec<u64> = known.iter().map(|server| server.id.0).collect();
+    Ok((id.unwrap_or_else(|| remedies::successor_id(directory, old, &record.address, &used)), record.address.clone()))
 }
 
 fn place_of(record: &ServerRecord) -> MetadataAddress {
@@ -146,9 +179,10 @@ async fn join(
     let config = layout::add_metadata(directory, &here, id, address, &issued)?;
     add(path, here, cluster, id, address, replaces).await?;
     let config = config.display().to_string();
-    let mut text = format!(
-        "metadata server {id} can now join; copy its directory to its host, then start it:\nholdfast metadata --config {config}"
-    );
+    let holder = |id| Holder::Metadata(ServerId(id));
+    let start = remedies::start_of_new(cluster, holder(id), &config, replaces.map(holder)).await;
+    let mut text =
+        format!("metadata server {id} can now join; copy its directory to its host, then start it:\n{start}");
     if let Some(old) = replaces {
         text += &format!(
             "\nserver {old} is removed once server {id} votes; then run `admin metadata remove {old}` to update the local files\n\

@@ -23,6 +23,7 @@ mod names;
 mod output;
 mod progress;
 mod recover;
+mod remedies;
 mod schedule;
 mod scrub;
 mod sessions;
@@ -89,12 +90,12 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
     let path =
         admin.cluster.or(default).context("no cluster file given; pass --cluster FILE or set HOLDFAST_CLUSTER")?;
     let file = load(&path)?;
-    in_pods::refuse(&path, &file, &admin.command)?;
+    in_pods::refuse(&file, &admin.command)?;
     let cluster = Cluster::connect(&file)?;
     authorize::check(&file, &cluster, &admin.command).await?;
     prompt.before(&cluster, &admin.command).await?;
     match admin.command {
-        AdminCommand::Status { strict } => status::run(&file, &cluster, strict, output).await,
+        AdminCommand::Status { strict } => status::run(&path, &file, &cluster, strict, output).await,
         AdminCommand::Events(options) => events::run(&cluster, options, output).await,
         AdminCommand::Console { listen, changes } => console::run(file, cluster, listen, changes, output).await,
         AdminCommand::Fsck { quick } => fsck::run(&file, &cluster, &fsck::Options { json, quick }).await,
@@ -114,7 +115,7 @@ async fn dispatch(admin: Admin) -> Result<ExitCode> {
         AdminCommand::Credential(command) => credential::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Backup(command) => volume_backup::run(Some((&file, &cluster)), command, prompt, output).await,
         AdminCommand::Metadata(MetadataCommand::Proceed { without }) => {
-            admission::proceed(&cluster, &without, in_pods::release(&path, &file), output).await
+            admission::proceed(&file, &cluster, &without, output).await
         }
         AdminCommand::Metadata(command) => metadata::run(&path, &file, &cluster, command, output).await,
         AdminCommand::Storage(command) => storage::run(&path, &file, &cluster, command, output).await,

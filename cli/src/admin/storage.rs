@@ -3,15 +3,16 @@
 use super::common::{LEADER_TIMEOUT, ask_status};
 use super::output::Output;
 use super::progress::Progress;
-use super::recover;
+use super::{recover, remedies};
 use crate::args::StorageCommand;
 use crate::setup::{layout, signing};
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_metadata_server::health;
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{NodeId, ShardId, readable};
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
+use holdfast_wire::authority::Holder;
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::metadata::Request;
 use serde::Serialize;
@@ -41,7 +42,7 @@ pub async fn run(
             let text = "every group has all its replicas, and no data is moving";
             (list(&wait_until_rebuilt(cluster).await?).0, text.into())
         }
-        StorageCommand::Add { id, address } => prepare(&directory, file, cluster, id, &address).await?,
+        StorageCommand::Add { id, address } => prepare(&directory, file, cluster, id, &address, None).await?,
         StorageCommand::Drain { id, undo: true, .. } => {
             place(cluster, id, StoragePlace::In).await?;
             placed(id, "in", format!("storage node {id} is back in use"))
@@ -82,7 +83,8 @@ pub async fn run(
             return Ok(ExitCode::SUCCESS);
         }
         StorageCommand::Replace { old, new, address } => {
-            let (mut value, text) = prepare(&directory, file, cluster, new, &address).await?;
+            let (new, address) = successor(&directory, &ask_status(cluster).await?, old, new, address)?;
+            let (mut value, text) = prepare(&directory, file, cluster, new, &address, Some(old)).await?;
             place(cluster, old, StoragePlace::Leaving { successor: Some(NodeId(new)) }).await?;
             value["replaces"] = old.into();
             let text = format!(
@@ -110,13 +112,39 @@ pub async fn place(cluster: &Cluster, id: u64, place: StoragePlace) -> Result<()
     Ok(())
 }
 
-/// Refuses an id or address that a new node cannot have.
-pub async fn check_new(cluster: &Cluster, id: u64, address: &str) -> Result<()> {
+/// The id and the address of the node that replaces `old`, where the operator has not given them.
+fn successor(
+    directory: &Path,
+    status: &ClusterStatus,
+    old: u64,
+    id: Option<u64>,
+    address: Option<String>,
+) -> Result<(u64, String)> {
+    let Some(node) = status.storage.iter().find(|node| node.id.0 == old) else {
+        bail!("the cluster has no storage node {old}; `holdfast admin storage list` lists its nodes");
+    };
+    if let (None, StoragePlace::Leaving { successor: Some(pending) }) = (id, node.place) {
+        bail!("storage node {} already replaces node {old}; start it if it does not run", pending.0);
+    }
+    let present = status.storage.iter().map(|node| node.id);
+    let used: Vec<u64> = present.chain(status.storage_gone.iter().copied()).map(|id| id.0).collect();
+    let address = address.unwrap_or_else(|| node.address.clone());
+    Ok((id.unwrap_or_else(|| remedies::successor_id(directory, old, &address, &used)), address))
+}
+
+/// Refuses an id or address that a new node cannot have. It may take the address of a stopped node that it `replaces`.
+pub async fn check_new(cluster: &Cluster, id: u64, address: &str, replaces: Option<u64>) -> Result<()> {
     let known = ask_status(cluster).await?;
     if known.storage.iter().any(|node| node.id.0 == id) || known.storage_gone.contains(&NodeId(id)) || id == 0 {
         bail!("cannot add storage node {id}: the id is 0, or this cluster uses or has used it; choose a new one");
     }
-    if let Some(other) = known.storage.iter().find(|node| node.address == address) {
+    let gives_way = |node: &StorageStatus| replaces == Some(node.id.0) && !node.alive;
+    if let Some(other) = known.storage.iter().find(|node| node.address == address && !gives_way(node)) {
+        ensure!(
+            replaces != Some(other.id.0),
+            "storage node {} works at {address}; stop it first, or add the id and another address of its successor",
+            other.id.0
+        );
         bail!("cannot add storage node {id}: {address} is the address of storage node {}; choose another", other.id);
     }
     Ok(())
@@ -129,13 +157,16 @@ async fn prepare(
     cluster: &Cluster,
     id: u64,
     address: &str,
+    replaces: Option<u64>,
 ) -> Result<(Value, String)> {
-    check_new(cluster, id, address).await?;
+    check_new(cluster, id, address, replaces).await?;
     let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Storage, id }).await?;
     let config = layout::add_storage(directory, file, id, address, &issued)?.display().to_string();
+    let holder = |id| Holder::Storage(NodeId(id));
+    let start = remedies::start_of_new(cluster, holder(id), &config, replaces.map(holder)).await;
     let text = format!(
         "storage node {id} can now join; copy its directory to its host, set its labels and disks in config.toml, then \
-         start it:\nholdfast storage --config {config}"
+         start it:\n{start}"
     );
     Ok((json!({ "id": id, "address": address, "config": config }), text))
 }

@@ -29,7 +29,7 @@ pub async fn run(
     let here = metadata::current(file, cluster).await?;
     let (holder, config) = match &joiner {
         Joiner::Storage { id, address } => {
-            storage::check_new(cluster, *id, address).await?;
+            storage::check_new(cluster, *id, address, None).await?;
             (Holder::Storage(NodeId(*id)), layout::joining_storage(&directory, &here, *id, address)?)
         }
         Joiner::Metadata { id, address } => {

@@ -3,15 +3,18 @@
 use super::common::{LEADER_TIMEOUT, ask_all, ask_status_v2, print_table, unexpected_response, volumes};
 use super::confirm::Prompt;
 use super::output::Output;
+use super::remedies::{self, Known};
 use super::sessions::SessionReport;
 use super::status::{FindingReport, finding_lines};
 use super::{deleted, names, schedule, snapshot};
 use crate::args::{Limit, LimitArguments, NewVolume, VolumeCommand};
 use anyhow::{Context, Result};
+use holdfast_client::ClusterFile;
 use holdfast_client::{Cluster, Snapshots};
 use holdfast_config::Size;
 use holdfast_types::{ShardId, VolumeId, escape, readable};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::health::Finding;
 use holdfast_wire::health::{Health, VolumeUse};
 use holdfast_wire::metadata::{Request, Response, create_volume};
 use holdfast_wire::namespace::{Labels, Limits, VolumeRecord};
@@ -47,7 +50,7 @@ pub struct VolumeReport {
 
 /// Runs a volume subcommand.
 pub async fn run(
-    file: &holdfast_client::ClusterFile,
+    file: &ClusterFile,
     cluster: &Cluster,
     command: VolumeCommand,
     prompt: Prompt,
@@ -89,7 +92,7 @@ pub async fn run(
             };
             output.print(&(), volumes(cluster).await?.iter().map(line).collect::<Vec<_>>().join("\n"))?;
         }
-        VolumeCommand::Info { name } => info(cluster, &name, output).await?,
+        VolumeCommand::Info { name } => info(file, cluster, &name, output).await?,
         VolumeCommand::Delete { name, now } => deleted::delete(cluster, &name, now, prompt, output).await?,
         VolumeCommand::Undelete { name, id, new_name } => {
             let volume = described(cluster, &deleted::undelete(cluster, &name, id, new_name).await?).await;
@@ -195,7 +198,7 @@ async fn note_deleted(cluster: &Cluster) {
     }
 }
 
-async fn info(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
+async fn info(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output) -> Result<()> {
     let record = match named(cluster, name).await {
         Err(_) if split_name(name).is_some() => return snapshot::list(cluster, Some(name), false, output).await,
         found => found?,
@@ -208,8 +211,11 @@ async fn info(cluster: &Cluster, name: &str, output: Output) -> Result<()> {
     let sessions = status.status.sessions.iter().filter(|session| session.volume == record.id);
     let mounts: Vec<SessionReport<'_>> = sessions.map(|session| SessionReport::new(session, &names)).collect();
     let health: Option<Health> = status.extensions.get()?;
+    let affecting: Option<Vec<Finding>> = health.map(|health| health.affecting(name).cloned().collect());
+    let known_servers = Known::ToLeader(&status.status);
+    let remedies = remedies::gather(file, cluster, known_servers, affecting.as_deref().unwrap_or_default()).await;
     let findings: Option<Vec<FindingReport>> =
-        health.map(|health| health.affecting(name).cloned().map(FindingReport::of).collect());
+        affecting.map(|all| all.into_iter().map(|finding| FindingReport::new(finding, &remedies)).collect());
     let mut lines = vec![
         format!("volume    {} (id {})", escape::name(name), volume.id),
         format!("used      {}", volume.bytes()),

@@ -188,10 +188,10 @@ pub enum StorageCommand {
     Replace {
         /// The old node's id.
         old: u64,
-        /// The new node's id: a number that no storage node of this cluster has ever had.
-        new: u64,
-        /// The HOST:PORT that the new node will listen on (TCP).
-        address: String,
+        /// The new node's id: a number that no storage node of this cluster has ever had. Default: the next one.
+        new: Option<u64>,
+        /// The HOST:PORT that the new node will listen on (TCP). Default: the old node's, which must be down.
+        address: Option<String>,
     },
     /// Restart groups that wait for members which will not come back. `admin status` says when this is needed.
     ///
@@ -225,10 +225,10 @@ pub enum MetadataCommand {
     Replace {
         /// The old server's id.
         old: u64,
-        /// The new server's id: a number that no metadata server of this cluster has ever had.
-        new: u64,
-        /// The HOST:PORT that the new server will listen on (UDP). It may be the old server's, if that has stopped.
-        address: String,
+        /// The new server's id: a number that no metadata server of this cluster has ever had. Default: the next one.
+        new: Option<u64>,
+        /// The HOST:PORT that the new server will listen on (UDP). Default: the old server's, which must have stopped.
+        address: Option<String>,
     },
     /// Continue without lost servers, when `admin status` says that the others are waiting for them.
     ///

@@ -6,11 +6,9 @@
 //! Invariant: a replacement starts only if the server is down, and deletes its disk only if the cluster has all data
 //! without it.
 
+use crate::setup::pods;
 use anyhow::{Result, bail, ensure};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The distance between the ids of one pod's servers.
-const ID_STEP: usize = 100;
 
 /// The state of a server that is in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +59,7 @@ impl Servers {
         let is_used = |id: &u64| {
             self.members.contains_key(id) || self.gone.contains(id) || self.configured.values().any(|other| other == id)
         };
-        (ordinal..).step_by(ID_STEP).find(|id| !is_used(id)).expect("ids do not run out")
+        pods::ids_from(ordinal).find(|id| !is_used(id)).expect("ids do not run out")
     }
 
     /// The changes that leave `count` storage nodes. `copies` is the number of replicas of each chunk.

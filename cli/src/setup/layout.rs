@@ -238,6 +238,7 @@ pub(super) fn metadata_config(
         telemetry_address: telemetry(telemetry_port),
         slow_operation: SLOW_OPERATION,
         test_skip_sync: false,
+        launched: None,
         listen_address: None,
         first_start: None,
         servers: servers.to_vec(),
@@ -265,6 +266,7 @@ pub(super) fn storage_config(
         slow_operation: SLOW_OPERATION,
         leave_on_stop: true,
         test_skip_sync: false,
+        launched: None,
         labels: Vec::new(),
         scrub: storage::ScrubConfig::default(),
         rebuild: storage::RebuildConfig::default(),
@@ -510,6 +512,29 @@ pub fn servers(directory: &Path, kind: &str) -> Result<Vec<PathBuf>> {
     let found = numbered(directory, kind, "config.toml")?;
     ensure!(!found.is_empty(), "{} has no {kind}-1/config.toml", directory.display());
     Ok(found.into_values().collect())
+}
+
+/// The directory of the cluster file that names these certificates, if `init`, `host` or `credential create` wrote it.
+pub fn directory_around(file: &ClusterFile) -> PathBuf {
+    let authority = std::path::absolute(&file.tls.authority).unwrap_or_default();
+    authority.ancestors().nth(2).unwrap_or(Path::new("/")).into()
+}
+
+/// The word for a server in commands and in the names of directories, and its id.
+pub fn kind_and_id(server: Holder) -> (&'static str, u64) {
+    match server {
+        Holder::Metadata(id) => ("metadata", id.0),
+        Holder::Storage(id) => ("storage", id.0),
+        Holder::Client(id) => ("client", id),
+        Holder::Admin(id) => ("admin", id),
+    }
+}
+
+/// An id above all that are `used`, and that no server's directory here has.
+pub fn unused_id(directory: &Path, used: impl Iterator<Item = u64>) -> u64 {
+    let prepared = ids(directory).unwrap_or_default();
+    let first = used.max().unwrap_or(0).saturating_add(1);
+    (first..=u64::MAX).find(|id| !prepared.contains(id)).unwrap_or(first)
 }
 
 /// The ids of the servers of both kinds that have a config.toml here.

@@ -9,6 +9,7 @@
 //! * Only the metadata servers mount the certificate authority's key.
 //! * `deploy/kubernetes` uses the same names, ports and paths; `tests/deploy` compares them.
 
+use crate::shell::quote;
 use anyhow::{Result, ensure};
 use holdfast_metadata_server::config as metadata;
 use holdfast_storage_server::config as storage;
@@ -23,6 +24,9 @@ const TELEMETRY_PORT: u16 = 9100;
 pub const DATA: &str = "/var/lib/holdfast/data";
 /// How long after `init` a metadata server may start without data. Allows for a deployment pipeline with reviews.
 const FIRST_START: Duration = Duration::from_secs(24 * 3600);
+/// The distance between the ids of one pod's servers.
+const ID_STEP: usize = 100;
+
 /// Pods of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pods {
@@ -59,8 +63,14 @@ impl Pods {
 
     /// The command that sets one of the release's values, given as `NAME=VALUE`.
     pub fn helm_upgrade(&self, value: &str) -> String {
-        let Self { release, namespace } = self;
+        let release = quote(&self.release);
+        let namespace = quote(&self.namespace);
         format!("helm upgrade {release} deploy/kubernetes/chart -n {namespace} --reuse-values --set '{value}'")
+    }
+
+    /// The start of a command about these pods.
+    pub fn kubectl(&self) -> String {
+        format!("kubectl -n {}", quote(&self.namespace))
     }
 
     /// The name of a server's pod.
@@ -94,6 +104,11 @@ impl Pods {
         let release = ["-metadata", "-storage"].into_iter().find_map(|kind| service.strip_suffix(kind))?;
         (labels.next() == Some("svc")).then(|| Self { release: release.into(), namespace: namespace.into() })
     }
+}
+
+/// The ids that the servers of one pod have in turn, from this one on. The ids between them are left to further pods.
+pub fn ids_from(first: u64) -> impl Iterator<Item = u64> {
+    (first..).step_by(ID_STEP)
 }
 
 /// A server's data directory. A pod's later servers get their own, because its disk may hold a predecessor's.

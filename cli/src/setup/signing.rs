@@ -32,7 +32,7 @@ pub fn local_authority(directory: &Path, cluster: ClusterId) -> Result<Authority
     let read = |name: &str| {
         let path = directory.join("ca").join(name);
         let remedy = "this needs the key of the cluster's certificate authority; run it where `init` was run";
-        std::fs::read_to_string(&path).with_context(|| format!("cannot read {}: {remedy}", path.display()))
+        holdfast_config::read_text(&path).with_context(|| format!("cannot read {}: {remedy}", path.display()))
     };
     Authority::open(cluster, read("ca.pem")?, &read("ca.key")?)
         .with_context(|| format!("cannot use {}/ca", directory.display()))

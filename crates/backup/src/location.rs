@@ -191,7 +191,8 @@ fn settings(options: &Options) -> Result<BTreeMap<String, String>> {
     let has_source =
         |all: &BTreeMap<String, String>| CREDENTIALS.iter().any(|set| set.iter().all(|n| all.contains_key(*n)));
     if !has_source(&all) && !CREDENTIALS[0].iter().any(|name| all.contains_key(*name)) {
-        let file = all.get("AWS_SHARED_CREDENTIALS_FILE").and_then(|file| std::fs::read_to_string(file).ok());
+        let file =
+            all.get("AWS_SHARED_CREDENTIALS_FILE").and_then(|file| holdfast_config::read_text(Path::new(file)).ok());
         let keys = profile(&file.unwrap_or_default(), all.get("AWS_PROFILE").map_or("default", String::as_str));
         for (name, value) in keys {
             all.entry(name).or_insert(value);
@@ -240,8 +241,8 @@ fn builder(bucket: &str, options: &Options) -> Result<AmazonS3Builder> {
     let mut client = ClientOptions::new().with_timeout_disabled().with_allow_http(is_plain);
     if let Some(file) = settings.get("AWS_CA_BUNDLE") {
         let unusable = |reason: String| Error::Invalid(format!("cannot use AWS_CA_BUNDLE ({file}): {reason}"));
-        let pem = std::fs::read(file).map_err(|error| unusable(error.to_string()))?;
-        for certificate in Certificate::from_pem_bundle(&pem).map_err(|error| unusable(error.to_string()))? {
+        let pem = holdfast_config::read_text(Path::new(file)).map_err(|error| unusable(error.to_string()))?;
+        for certificate in Certificate::from_pem_bundle(pem.as_bytes()).map_err(|error| unusable(error.to_string()))? {
             client = client.with_root_certificate(certificate);
         }
     }

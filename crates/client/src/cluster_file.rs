@@ -99,7 +99,7 @@ impl ClusterFile {
     /// [`ClusterFileError`], naming the file and what is wrong with it.
     pub fn load(path: &Path) -> Result<Self, ClusterFileError> {
         let text =
-            std::fs::read_to_string(path).map_err(|source| ClusterFileError::Read { path: path.into(), source })?;
+            holdfast_config::read_text(path).map_err(|source| ClusterFileError::Read { path: path.into(), source })?;
         Self::parse(&text, path)
     }
 

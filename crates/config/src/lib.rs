@@ -11,7 +11,11 @@ pub use nearest::nearest;
 pub use units::{Delay, Size, Span, UnitError};
 
 use serde::de::DeserializeOwned;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+
+/// The most bytes in a configuration file, or in a file of keys or certificates that it names.
+const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// An error in loading a configuration file.
 #[derive(Debug, thiserror::Error)]
@@ -79,12 +83,27 @@ pub trait Checked: DeserializeOwned {
     fn validate(&self) -> Result<(), Nonsense>;
 }
 
+/// Reads a text file that a user has named. It may be a pipe or a device.
+///
+/// # Errors
+/// As [`std::fs::read_to_string`], and [`io::ErrorKind::FileTooLarge`] above 16 MiB.
+pub fn read_text(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        let reason =
+            format!("it is larger than the limit of {}; check that it is the right file", Size(FILE_BYTES_MAX));
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, reason));
+    }
+    io::read_to_string(bytes.as_slice())
+}
+
 /// Reads and validates a file.
 ///
 /// # Errors
 /// [`ConfigError`], naming file, line, key and reason.
 pub fn read<T: Checked>(path: &Path) -> Result<T, ConfigError> {
-    let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read { path: path.into(), source })?;
+    let text = read_text(path).map_err(|source| ConfigError::Read { path: path.into(), source })?;
     parse(&text, path)
 }
 

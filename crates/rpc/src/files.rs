@@ -33,7 +33,7 @@ impl Files {
 }
 
 pub(crate) fn read(path: &Path) -> Result<String, IdentityError> {
-    std::fs::read_to_string(path).map_err(|source| IdentityError::File { path: path.into(), source })
+    holdfast_config::read_text(path).map_err(|source| IdentityError::File { path: path.into(), source })
 }
 
 /// Atomically creates or replaces a file. Durable on return. Several processes may do so at once. The file keeps its

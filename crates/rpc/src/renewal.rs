@@ -210,7 +210,7 @@ impl Renewal {
             let me = self.identity.me();
             let is_server = Holder::from(me).is_server();
             let command = if is_server {
-                format!("ca issue {} {} --out DIR", me.role.name(), me.id)
+                format!("ca issue {} {} --out new-certificate", me.role.name(), me.id)
             } else {
                 "credential create".into()
             };

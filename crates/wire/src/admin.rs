@@ -155,6 +155,11 @@ pub enum AdminRequest {
         /// Maximum number of chunks (1 to 1,000).
         limit: u32,
     },
+    /// A server tells a metadata server how it was started. Another metadata server also passes on what it has heard.
+    /// Answer: `Noted`.
+    ReportLaunches(Vec<crate::launch::Launched>),
+    /// How these servers were last started, as far as a metadata server knows. Answer: `Launches`.
+    Launches(Vec<crate::authority::Holder>),
 }
 
 /// Answers to [`AdminRequest`].
@@ -231,6 +236,8 @@ pub enum AdminAnswer {
     Paths(FoundPaths),
     /// Like `Chunks`, each with the number of its last change.
     NumberedChunks(Vec<(ChunkFacts, holdfast_types::OpNumber)>),
+    /// The known launches of at most the first 256 servers that were named.
+    Launches(Vec<crate::launch::Launched>),
 }
 
 /// A version of a chunk in which one disk has damaged blocks.

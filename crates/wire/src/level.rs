@@ -154,6 +154,10 @@ pub enum Feature {
     NumberedChunks,
     /// Storage nodes list their families and chunks for a metadata restore.
     Inventories,
+    /// Metadata servers remember how each server was started.
+    Launches,
+    /// Groups get homes again if a metadata restore has brought a volume back into them.
+    Refills,
 }
 
 impl Feature {
@@ -213,6 +217,8 @@ impl Feature {
             Self::PathTimes => (Level::V3, "a report of round-trip times"),
             Self::NumberedChunks => (Level::V3, "a listing of numbered chunks"),
             Self::Inventories => (Level::V3, "an inventory of stored data"),
+            Self::Refills => (Level::V3, "refilling a set of groups"),
+            Self::Launches => (Level::V3, "a report of launches"),
         }
     }
 }

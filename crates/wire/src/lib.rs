@@ -36,6 +36,7 @@ pub mod health;
 pub mod history;
 pub mod inventory;
 pub mod kind;
+pub mod launch;
 pub mod lease;
 pub mod level;
 pub mod lock;

@@ -95,9 +95,12 @@ impl AdminRequest {
     /// The roles that may send it, to a metadata server or a storage node.
     pub fn roles(&self) -> Roles {
         match self {
-            Self::ServerStatus | Self::UpgradeStatus | Self::Admission | Self::Findings | Self::Usage { .. } => {
-                Roles::INSPECT
-            }
+            Self::ServerStatus
+            | Self::UpgradeStatus
+            | Self::Admission
+            | Self::Findings
+            | Self::Usage { .. }
+            | Self::Launches(_) => Roles::INSPECT,
             Self::Events { .. } | Self::Traffic | Self::ScrubStatus | Self::ListDamage => Roles::OBSERVE,
             Self::CheckBegin
             | Self::CheckPoll { .. }
@@ -117,6 +120,7 @@ impl AdminRequest {
             Self::ReportMount(_) => Roles::MOUNT,
             Self::ReportPaths(_) => Roles::MOUNT.and(&[Role::Storage]),
             Self::ReportDisks(_) | Self::ReportAudit(_) => Roles::STORAGE,
+            Self::ReportLaunches(_) => Roles::STORAGE.and(&[Role::Metadata]),
             Self::Authorize { roles, .. } => *roles,
             Self::Authority(request) => match request {
                 AuthorityRequest::Poll(_) | AuthorityRequest::Renew(_) => Roles::ALL,

@@ -118,6 +118,12 @@ impl ReplacedNames {
         is_gone(error).then(|| self.cache.known().gone_elsewhere(inode).or_else(pinned)).flatten()
     }
 
+    /// Whether a call for extended attributes has failed because the inode is gone, and may report that there are none.
+    /// If it had some, the call must fail, so that the kernel looks its name up again. A pinned link is in that retry.
+    pub fn was_without_xattrs(&self, inode: InodeId, error: &ClientError) -> bool {
+        self.last_of_removed(inode, error).is_some_and(|last| !last.xattrs || self.retries.link(inode).is_some())
+    }
+
     /// Fails a request for attributes, unless it is the permission check of a `link(2)` whose file is gone.
     pub fn fail_attributes(&self, reply: Reply, inode: InodeId, error: &ClientError) {
         let linkable = Attributes { mode: LINKABLE, links: 1, ..deleted_file(inode, Timestamp::default()) };

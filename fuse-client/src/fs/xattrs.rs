@@ -96,7 +96,8 @@ impl Xattrs {
             Ok(Answered::Bytes(value)) => reply.finish(sized(value, size)),
             Ok(_) => unexpected(reply),
             // The kernel reads the ACL of a removed working directory before each lookup in it.
-            Err(error) if replaced.last_of_removed(inode, &error).is_some() => reply.error(Errno::NODATA),
+            Err(error) if is_acl && replaced.last_of_removed(inode, &error).is_some() => reply.error(Errno::NODATA),
+            Err(error) if replaced.was_without_xattrs(inode, &error) => reply.error(Errno::NODATA),
             Err(error) if is_acl && is_gone(&error) => {
                 replaced.fail_check(reply, inode, &error, sized(Acl::of_mode(LINKABLE).bytes(), size))
             }
@@ -121,7 +122,7 @@ impl Xattrs {
                 reply.finish(sized(list.freeze(), size));
             }
             Ok(_) => unexpected(reply),
-            Err(error) if replaced.last_of_removed(inode, &error).is_some() => reply.finish(sized(Bytes::new(), size)),
+            Err(error) if replaced.was_without_xattrs(inode, &error) => reply.finish(sized(Bytes::new(), size)),
             Err(error) => reply.error(errno::of_client(&error)),
         });
     }

@@ -17,6 +17,7 @@ use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
 use holdfast_types::{
     ClusterId, GroupId, InjectedBugs, Instant, LogIndex, MemberId, NodeId, ServerId, ShardId, Term, Timestamp,
 };
+use holdfast_wire::authority::Holder;
 use holdfast_wire::build::Build;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 pub use holdfast_wire::credential::Caller;
@@ -396,12 +397,8 @@ pub enum Input {
     Audited {
         /// Who asked for it.
         from: Caller,
-        /// The event's code.
-        code: &'static str,
-        /// What it is about.
-        subject: String,
         /// What happened.
-        message: String,
+        change: Audit,
     },
     /// The shell has refused a request that [`crate::MetadataCore::permit`] allowed.
     Refused {
@@ -418,6 +415,35 @@ pub enum Input {
         job: u64,
         /// The answer.
         result: Result<ChunkAnswer, ChunkFailure>,
+    },
+}
+
+/// A change that the shell has made to certificates or their authority.
+#[derive(Clone, Debug)]
+pub enum Audit {
+    /// It has signed a certificate for an administrator or a provisioner.
+    CertificateIssued {
+        /// Whom the certificate names.
+        holder: Holder,
+    },
+    /// It has made a join token.
+    TokenCreated {
+        /// Whom the token's bearer becomes.
+        holder: Holder,
+        /// The token's lifetime.
+        seconds: u64,
+    },
+    /// It has redeemed a join token.
+    TokenUsed {
+        /// Whom the token's bearer has become.
+        holder: Holder,
+        /// Where the bearer called from.
+        address: String,
+    },
+    /// The authority has changed.
+    AuthorityChanged {
+        /// How.
+        message: String,
     },
 }
 

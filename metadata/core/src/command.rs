@@ -8,7 +8,7 @@ use crate::tables::purge::Content;
 use crate::tables::schedule::ProgressRow;
 use holdfast_types::{
     DiskId, Epoch, Generation, GroupId, GroupRange, InodeId, InstanceGeneration, LogIndex, MemberId, NodeId, Sequence,
-    ServerId, SessionId, SnapshotNumber, Term, Timestamp, VolumeId,
+    ServerId, SessionId, SetId, SnapshotNumber, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::chunk::ByteRange;
@@ -266,6 +266,8 @@ pub(crate) enum SetCommand {
     Restart { views: Vec<ViewChange> },
     /// Makes homes former homes without replacing them, but only in vacant sets.
     DropHomes { homes: Vec<(GroupId, (NodeId, DiskId))> },
+    /// Gives a set's groups the homes that they lack, as far as there are nodes. Feature level 3.
+    Refill { set: SetId },
 }
 
 impl ClusterCommand {

@@ -18,7 +18,7 @@ use crate::handover::Handover;
 use crate::health::Overview;
 use crate::history::History;
 use crate::machine::Machine;
-use crate::monitor::{self, Condition, Monitor, ShellChange, Sources};
+use crate::monitor::{self, Condition, Monitor, Sources};
 use crate::peers::{self, Addressing, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
@@ -155,8 +155,7 @@ impl MetadataCore {
                 self.monitor.hear_disks(from, reports, &self.cluster.machine, self.clock, &mut self.out);
             }
             Input::Certificates(certificates) => self.monitor.hear_certificates(*certificates),
-            Input::Audited { from, code, subject, message } => {
-                let change = ShellChange { code, subject, message };
+            Input::Audited { from, change } => {
                 self.monitor.audited(from, change, &self.cluster.machine, self.clock, &mut self.out);
             }
             Input::Refused { from, reason } => {

@@ -56,7 +56,7 @@ mod volumes;
 
 pub use crate::core::MetadataCore;
 pub use api::{
-    Caller, ChunkFailure, Config, Counters, Effect, HardState, Input, Limits, LogEntry, LogPosition, LogRecord,
+    Audit, Caller, ChunkFailure, Config, Counters, Effect, HardState, Input, Limits, LogEntry, LogPosition, LogRecord,
     Recovered, RecoveredShard, StartError, Waits,
 };
 pub use history::History;

@@ -65,6 +65,9 @@ pub struct Config {
     /// test.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub test_skip_sync: bool,
+    /// How this process was started. The program sets it.
+    #[serde(skip)]
+    pub launched: Option<holdfast_wire::launch::Launched>,
     /// Allows a first start without the file `START`, for a `data` volume that is created when the server starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_start: Option<FirstStart>,
@@ -237,6 +240,7 @@ mod tests {
             telemetry_address: default_telemetry_address(),
             slow_operation: default_slow_operation(),
             test_skip_sync: false,
+            launched: None,
             listen_address: None,
             first_start: None,
             servers: vec![Server { id: 1, address: "127.0.0.1:4000".into() }],

@@ -93,7 +93,7 @@ pub enum DiskError {
         "{path} holds no data of metadata server {id}, and no {START}, which `holdfast init` creates for the \
          first start (`first-start` does not allow one either). Check that the disk is mounted and that `data` \
          names the right directory. If the data is lost, this server must not start again under its id; replace \
-         it: holdfast admin metadata replace {id} NEW-ID HOST:PORT"
+         it: holdfast admin metadata replace {id}"
     )]
     Lost {
         /// The data directory.
@@ -104,8 +104,7 @@ pub enum DiskError {
     /// The configuration permits a first start, but the cluster knows that this server has run before.
     #[error(
         "{path} is empty, but this is not the first start of metadata server {id}: {reason}. If its disk is not \
-         mounted, mount it. If the data is lost, replace the server: holdfast admin metadata replace {id} NEW-ID \
-         HOST:PORT"
+         mounted, mount it. If the data is lost, replace the server: holdfast admin metadata replace {id}"
     )]
     NotNew {
         /// The data directory.
@@ -118,7 +117,7 @@ pub enum DiskError {
     /// A table belongs to another shard, server or cluster.
     #[error(
         "the table in {path} belongs to another shard, server or cluster. Put back this server's own table, or \
-         replace the server: holdfast admin metadata replace {id} NEW-ID HOST:PORT"
+         replace the server: holdfast admin metadata replace {id}"
     )]
     ForeignTable {
         /// The table's directory.
@@ -138,7 +137,7 @@ pub enum DiskError {
     #[error(
         "the log of {shard} in {path} is not the one that metadata server {id} began with: it was lost or \
          exchanged. The server has lost its votes and acknowledged entries, so it must not start again under its \
-         id. Replace it: holdfast admin metadata replace {id} NEW-ID HOST:PORT"
+         id. Replace it: holdfast admin metadata replace {id}"
     )]
     LogLost {
         /// The shard.
@@ -170,7 +169,7 @@ pub enum DiskError {
     #[error(
         "the {what} of {shard} in {path} is damaged: {reason}. Metadata server {id} cannot run safely; the other \
          servers have all the data and keep serving. Replace it (the new server may use the same address, and \
-         copies their data): holdfast admin metadata replace {id} NEW-ID HOST:PORT"
+         copies their data): holdfast admin metadata replace {id}"
     )]
     Damaged {
         /// Log or table.

@@ -19,6 +19,7 @@ pub mod format;
 mod free_space;
 mod history;
 mod idle;
+mod launches;
 pub mod log_store;
 mod log_writer;
 mod mandate;

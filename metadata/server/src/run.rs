@@ -7,6 +7,7 @@ use crate::disk::{self, DiskError, Shard};
 use crate::failure::Verdict;
 use crate::free_space;
 use crate::history;
+use crate::launches::Launches;
 use crate::log_store::Birth;
 use crate::log_writer;
 use crate::mandate::{self, Mandate};
@@ -65,7 +66,7 @@ pub enum Error {
     #[error(
         "{reason}. Metadata server {id} cannot run safely; the other servers have all the data and keep serving. \
          Replace it (the new server may use the same address, and copies their data): holdfast admin metadata \
-         replace {id} NEW-ID HOST:PORT"
+         replace {id}"
     )]
     Start {
         /// What does not fit, with its causes.
@@ -80,8 +81,8 @@ pub enum Error {
     Core(StartError),
     /// The cluster has expelled this server: it was removed, or has lost its log.
     #[error(
-        "{reason}. It must not start again under its id {id}; replace it: holdfast admin metadata replace {id} \
-         NEW-ID HOST:PORT, or admin metadata add NEW-ID HOST:PORT"
+        "{reason}. It must not start again under its id {id}; unless it was removed, replace it: holdfast admin \
+         metadata replace {id}"
     )]
     Expelled {
         /// The reason for the expulsion.
@@ -97,7 +98,7 @@ pub enum Error {
     /// A shard has halted because of a fault that cannot pass.
     #[error(
         "a shard has halted: {reason}. Repair the disk and start the server again, or replace it: \
-         holdfast admin metadata replace {id} NEW-ID HOST:PORT"
+         holdfast admin metadata replace {id}"
     )]
     Halted {
         /// The fault.
@@ -238,12 +239,14 @@ async fn run_once(
     let address: Address = config.listens_on().parse()?;
     tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), inlet.clone()));
     let keeper = Keeper::new(&config, &renewal, &node);
+    let launches = Launches::open(&config.data, config.launched.clone());
     let handler = Arc::new(Service(Arc::new(Parts {
         keeper: Arc::clone(&keeper),
         inlet: inlet.clone(),
         checks,
         snapshots,
         mounts: node.mounts(),
+        launches: Arc::clone(&launches),
         level: node.level(),
         metrics: Arc::clone(&metrics),
         runtime: tokio::runtime::Handle::current(),
@@ -261,6 +264,7 @@ async fn run_once(
     let mut tasks = tokio::task::JoinSet::new();
     let health = inlet.clone();
     tasks.spawn(Arc::clone(&node).keep_time());
+    tasks.spawn(launches.run(Arc::downgrade(&node)));
     tasks.spawn(crate::format::follow(config.data.clone(), node.level()));
     tasks.spawn(mandate::follow(config.data.clone(), node.overview(), Arc::clone(&keeper), mandates));
     tasks.spawn(keeper.run(renewal, move |seen| health.send(Arrival::Input(Input::Certificates(Box::new(seen))))));

@@ -2,9 +2,10 @@
 //!
 //! The core authorizes every request, including those about this server itself.
 
-use crate::authority::{Audit, Keeper};
+use crate::authority::Keeper;
 use crate::check::Checks;
 use crate::compat;
+use crate::launches::Launches;
 use crate::metrics::Metrics;
 use crate::mounts::Mounts;
 use crate::node::{self, Arrival, Desk, Inlet};
@@ -38,6 +39,8 @@ pub struct Parts {
     pub snapshots: Snapshots,
     /// The builds of mounts.
     pub mounts: Arc<Mounts>,
+    /// How the servers were started.
+    pub(crate) launches: Arc<Launches>,
     /// The feature level that this server has applied.
     pub level: watch::Receiver<Level>,
     /// What this server has counted.
@@ -56,9 +59,9 @@ impl Parts {
         let keeper = Arc::clone(&self.keeper);
         let inlet = self.inlet.clone();
         self.runtime.spawn(async move {
-            let (answer, audit) = keeper.answer(&respond.link(), request).await;
-            if let Some(Audit { code, subject, message }) = audit {
-                inlet.send(Arrival::Input(Input::Audited { from, code, subject, message }));
+            let (answer, change) = keeper.answer(&respond.link(), request).await;
+            if let Some(change) = change {
+                inlet.send(Arrival::Input(Input::Audited { from, change }));
             } else if let AuthorityAnswer::Refused(reason) = &answer {
                 inlet.send(Arrival::Input(Input::Refused { from, reason: reason.clone() }));
             }
@@ -98,6 +101,11 @@ impl Desk for Parts {
             AdminRequest::ReportDisks(reports) => {
                 self.noted(Input::Disks { from: NodeId(respond.link().peer().id), reports })
             }
+            AdminRequest::ReportLaunches(launches) => {
+                self.launches.hear(respond.link().peer().into(), launches);
+                AdminAnswer::Noted
+            }
+            AdminRequest::Launches(servers) => AdminAnswer::Launches(self.launches.of(&servers)),
             // The core has done all that these ask for.
             AdminRequest::Authorize { .. } | AdminRequest::ReportAudit(_) => AdminAnswer::Noted,
             AdminRequest::Admission => AdminAnswer::Admission { waiting: core.waiting() },

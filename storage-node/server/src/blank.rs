@@ -64,7 +64,7 @@ async fn fetch_map(control: &Control, node: NodeId) -> ClusterMap {
         if hint_at.take_if(|due| Instant::now() >= *due).is_some() {
             tracing::warn!(
                 "no metadata leader answers. If one runs, this node's certificate may have expired, or the authority was \
-                 rotated: get new files with `holdfast admin ca issue storage {} --out DIR` and restart",
+                 rotated: get new files with `holdfast admin ca issue storage {} --out new-certificate` and restart",
                 node.0
             );
         }

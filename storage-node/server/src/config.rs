@@ -56,6 +56,9 @@ pub struct Config {
     /// test.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub test_skip_sync: bool,
+    /// How this process was started. The program sets it.
+    #[serde(skip)]
+    pub launched: Option<holdfast_wire::launch::Launched>,
     /// Failure domains, widest first, for example `[["zone", "a"], ["rack", "r1"]]`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<(String, String)>,
@@ -300,6 +303,7 @@ mod tests {
             slow_operation: default_slow_operation(),
             leave_on_stop: true,
             test_skip_sync: false,
+            launched: None,
             labels: Vec::new(),
             scrub: ScrubConfig::default(),
             rebuild: RebuildConfig::default(),

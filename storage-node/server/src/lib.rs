@@ -22,6 +22,7 @@ mod heartbeat;
 mod inlet;
 mod inspect;
 mod kept;
+mod launch;
 mod map_file;
 mod medium;
 mod metrics;

@@ -427,6 +427,9 @@ impl Node {
         tasks.spawn(crate::paths::run(identity, Arc::clone(&self.owner), Arc::clone(&self.control), probed));
         let control = Arc::clone(&self.control);
         tasks.spawn(renewal.run(move || Some(control.peers())));
+        if let Some(launched) = config.launched.clone() {
+            tasks.spawn(crate::launch::announce(Arc::clone(&self.control), launched));
+        }
         tasks.spawn(keep_records(Arc::clone(&self.scrubs), Arc::clone(&self.damage)));
         let mut dead = self.owner.dead();
         let mut ready = Some(ready);

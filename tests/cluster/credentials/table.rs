@@ -161,6 +161,8 @@ pub fn to_servers(record: &VolumeRecord) -> Vec<(&'static str, &'static str, Adm
         ("aopc", "-", AdminRequest::UpgradeStatus),
         ("aopc", "-", AdminRequest::Admission),
         ("aopc", "-", AdminRequest::Findings),
+        ("aopc", "-", AdminRequest::Launches(Vec::new())),
+        ("MS", "-", AdminRequest::ReportLaunches(Vec::new())),
         ("aopc", "-", AdminRequest::Usage { name: None }),
         ("ao", "-", AdminRequest::Events { after: u64::MAX }),
         ("ao", "ao", AdminRequest::Traffic),

@@ -79,7 +79,7 @@ impl Api {
             "volumes" => feeds.volumes.read(async move { volume::list(&cluster).await }).await,
             "protection" => {
                 let caller = self.rights.caller();
-                feeds.protection.read(async move { protection::gather(&cluster, caller).await }).await
+                feeds.protection.read(async move { protection::gather(&file, &cluster, caller).await }).await
             }
             "snapshots" => feeds.snapshots.read(async move { protection::snapshots(&cluster).await }).await,
             "targets" => {

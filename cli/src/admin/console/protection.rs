@@ -4,6 +4,7 @@
 
 use crate::admin::clock::date;
 use crate::admin::common::{LEADER_TIMEOUT, ask_map, ask_status_v2};
+use crate::admin::remedies::{self, Known};
 use crate::admin::schedule::TaskReport;
 use crate::admin::snapshot::SnapshotReport;
 use crate::admin::standby::StandbyReport;
@@ -11,6 +12,7 @@ use crate::admin::status::FindingReport;
 use crate::admin::volume::{self, VolumeReport};
 use crate::admin::{last_backup, names};
 use anyhow::Result;
+use holdfast_client::ClusterFile;
 use holdfast_client::{Cluster, Schedules, Snapshots};
 use holdfast_types::sets::GroupRange;
 use holdfast_types::{NodeId, Timestamp, VolumeId};
@@ -54,7 +56,7 @@ struct Protected {
 }
 
 /// Asks the leader about all volumes.
-pub async fn gather(cluster: &Cluster, caller: Option<Caller>) -> Result<Protection> {
+pub async fn gather(file: &ClusterFile, cluster: &Cluster, caller: Option<Caller>) -> Result<Protection> {
     let schedules = Schedules::of(cluster, LEADER_TIMEOUT);
     let unscheduled = async {
         // The leader would refuse `client-1`, and record that as an event.
@@ -99,7 +101,9 @@ pub async fn gather(cluster: &Cluster, caller: Option<Caller>) -> Result<Protect
         }
     };
     let volumes = volumes.into_iter().map(protected).collect();
-    let findings = health.into_iter().flat_map(|health| health.findings).map(FindingReport::of).collect();
+    let findings = health.map(|health| health.findings).unwrap_or_default();
+    let remedies = remedies::gather(file, cluster, Known::ToLeader(&status.status), &findings).await;
+    let findings = findings.into_iter().map(|finding| FindingReport::new(finding, &remedies)).collect();
     Ok(Protection { findings, volumes })
 }
 

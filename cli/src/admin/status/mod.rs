@@ -9,8 +9,10 @@ pub use text::finding_lines;
 use super::common::{PROBE_TIMEOUT, ask_status_v2};
 use super::lost;
 use super::output::Output;
+use super::remedies::{self, Known};
 use super::standby;
 use super::upgrade::Survey;
+use crate::args::CLUSTER_DEFAULT;
 use anyhow::Result;
 use holdfast_client::{Cluster, ClusterFile, Member, MetadataAddress, RequestError};
 use holdfast_metadata_server::health::{self, Code, Observation, Probe};
@@ -18,6 +20,7 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord}
 use holdfast_wire::health::{Finding, Health};
 use holdfast_wire::level::Feature;
 use holdfast_wire::upgrade::ClusterStatusV2;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -27,9 +30,11 @@ const ELECTION_PATIENCE: Duration = Duration::from_secs(4);
 
 /// Prints the status. Exits with 0 if the cluster is healthy, 1 if not, and 2 if no leader answers. If `strict`, a
 /// warning makes it 1 too.
-pub async fn run(file: &ClusterFile, cluster: &Cluster, strict: bool, output: Output) -> Result<ExitCode> {
+pub async fn run(path: &Path, file: &ClusterFile, cluster: &Cluster, strict: bool, output: Output) -> Result<ExitCode> {
     let report = gather(file, cluster).await?;
-    output.print(&report, text::format(&report))?;
+    let usual = std::env::var_os("HOLDFAST_CLUSTER").map_or(CLUSTER_DEFAULT.into(), PathBuf::from);
+    let unusual = std::path::absolute(path).ok().filter(|_| path != usual);
+    output.print(&report, text::format(&report, unusual.as_deref().and_then(Path::to_str)))?;
     Ok(ExitCode::from(report.exit_status(strict)))
 }
 
@@ -48,7 +53,8 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster) -> Result<Report> {
     };
     let (probes, own) = probed;
     let findings = health::merge(own, health::of_probes(&probes, Some(&error)));
-    Ok(Report::without_leader(&probes, findings))
+    let remedies = remedies::gather(file, cluster, Known::Listed(&listed), &findings).await;
+    Ok(Report::without_leader(&probes, findings, &remedies))
 }
 
 /// Ends only if no server in the list knows a leader, so that the caller need not wait for one any longer.
@@ -94,7 +100,8 @@ async fn with_leader(
         true => standby::list(cluster, PROBE_TIMEOUT).await.ok(),
         false => Some(Vec::new()),
     };
-    Ok(Report { standbys, ..Report::new(&probes, &status.status, health, survey) })
+    let remedies = remedies::gather(file, cluster, Known::ToLeader(&status.status), &health.findings).await;
+    Ok(Report { standbys, ..Report::new(&probes, &status.status, health, survey, &remedies) })
 }
 
 /// Asks the servers concurrently. Also returns what they find wrong with themselves.

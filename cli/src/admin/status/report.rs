@@ -1,6 +1,7 @@
 //! The value of `status --json`, documented in docs/monitoring.md. Fields may only be added. An unknown number is null.
 
 use crate::admin::clock::date;
+use crate::admin::remedies::{Remedies, Step};
 use crate::admin::sessions::seconds_since;
 use crate::admin::standby::StandbyReport;
 use crate::admin::storage::{RebuildReport, StorageReport};
@@ -47,7 +48,12 @@ pub struct FindingReport {
     pub severity: Severity,
     pub summary: String,
     pub effect: String,
+    /// `advice`, and then each step as a sentence.
     pub action: String,
+    /// What to do, in words.
+    #[serde(skip)]
+    pub advice: String,
+    pub steps: Vec<Step>,
     /// RFC 3339, in UTC.
     pub since: Option<String>,
     pub age_seconds: Option<u64>,
@@ -89,7 +95,13 @@ pub struct SessionReport {
 
 impl Report {
     /// The status as the leader reports it.
-    pub(super) fn new(probes: &[Probe], status: &ClusterStatus, health: Health, survey: Survey) -> Self {
+    pub(super) fn new(
+        probes: &[Probe],
+        status: &ClusterStatus,
+        health: Health,
+        survey: Survey,
+        remedies: &Remedies,
+    ) -> Self {
         let letter = |state: &GroupState| match state {
             GroupState::Healthy => 'h',
             GroupState::Moving => 'm',
@@ -112,14 +124,16 @@ impl Report {
             sessions: Some(status.sessions.len()),
             session_list: status.sessions.iter().map(SessionReport::of).collect(),
             upgrade: Some(survey),
-            ..Self::without_leader(probes, health.findings)
+            ..Self::without_leader(probes, health.findings, remedies)
         }
     }
 
     /// The status with everything unknown that only a leader knows.
-    pub(super) fn without_leader(probes: &[Probe], findings: Vec<Finding>) -> Self {
+    pub(super) fn without_leader(probes: &[Probe], findings: Vec<Finding>, remedies: &Remedies) -> Self {
         let state = State::of(&findings);
         let is_blind = state == State::Unavailable && probes.iter().all(|probe| probe.status.is_none());
+        let findings: Vec<FindingReport> =
+            findings.into_iter().map(|finding| FindingReport::new(finding, remedies)).collect();
         let texts = |unhealthy: bool| {
             let some = findings.iter().filter(|finding| (finding.severity >= Severity::Degraded) == unhealthy);
             some.map(|finding| format!("{}. {}", finding.summary, finding.action)).collect()
@@ -130,7 +144,7 @@ impl Report {
             backups_failing: None,
             reasons: texts(true),
             notes: texts(false),
-            findings: findings.into_iter().map(FindingReport::of).collect(),
+            findings,
             metadata: probes.iter().map(MetadataReport::of).collect(),
             storage: Vec::new(),
             pool: None,
@@ -151,12 +165,18 @@ impl Report {
 }
 
 impl FindingReport {
-    /// Converts a finding.
-    pub fn of(finding: Finding) -> Self {
-        let Finding { code, subject, severity, summary, effect, action, since } = finding;
+    /// A finding with the commands that carry it out.
+    pub fn new(finding: Finding, remedies: &Remedies) -> Self {
+        let steps = remedies.steps(&finding);
+        let Finding { code, subject, severity, summary, effect, action: advice, since } = finding;
+        let mut action = advice.clone();
+        for Step { purpose, command } in &steps {
+            let separator = if action.ends_with('.') { " " } else { ". " };
+            action += &format!("{separator}{purpose}: {command}");
+        }
         let age_seconds = since.map(seconds_since);
         let since = since.map(date);
-        Self { code, subject, severity, summary, effect, action, since, age_seconds }
+        Self { code, subject, severity, summary, effect, action, advice, steps, since, age_seconds }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The text of `admin status`.
 
 use super::report::{FindingReport, Report};
+use crate::shell::quote;
 use holdfast_types::{escape, readable};
 use holdfast_wire::health::Severity;
 use std::collections::BTreeMap;
@@ -9,8 +10,8 @@ use std::collections::BTreeMap;
 const FINDINGS_SHOWN: usize = 5;
 const SESSIONS_SHOWN: usize = 20;
 
-/// Formats a report, without a final newline.
-pub(super) fn format(report: &Report) -> String {
+/// Formats a report, without a final newline. `cluster_file` is given if other commands would not find it by themselves.
+pub(super) fn format(report: &Report, cluster_file: Option<&str>) -> String {
     let mut lines = vec![headline(report)];
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for finding in &report.findings {
@@ -24,6 +25,11 @@ pub(super) fn format(report: &Report) -> String {
     lines.extend(
         hidden.map(|(code, count)| format!("  and {} more of {code}; --json lists them", count - FINDINGS_SHOWN)),
     );
+    let names_admin =
+        |finding: &FindingReport| finding.severity > Severity::Notice && finding.action.contains("holdfast admin");
+    if let Some(path) = cluster_file.filter(|_| report.findings.iter().any(names_admin)) {
+        lines.push(format!("  Before these commands, run: export HOLDFAST_CLUSTER={}", quote(path)));
+    }
     lines.push("metadata".into());
     for server in &report.metadata {
         let pid = server.pid.map_or("-".to_owned(), |pid| pid.to_string());
@@ -52,11 +58,18 @@ fn headline(report: &Report) -> String {
     }
 }
 
-/// A notice takes one line. Anything worse also shows its start, its effect and the next step.
+/// A notice takes one line. Anything worse also shows its start, its effect and what to do. The commands follow.
 pub fn finding_lines(finding: &FindingReport) -> Vec<String> {
-    let FindingReport { code, summary, effect, action, .. } = finding;
+    let mut lines = description(finding);
+    // Nothing follows a command on its line, so that it is easy to copy.
+    lines.extend(finding.steps.iter().map(|step| format!("              {}: {}", step.purpose, step.command)));
+    lines
+}
+
+fn description(finding: &FindingReport) -> Vec<String> {
+    let FindingReport { code, summary, effect, advice, .. } = finding;
     if finding.severity == Severity::Notice {
-        return vec![format!("  - {summary}. {action} [{code}]")];
+        return vec![format!("  - {summary}. {advice} [{code}]")];
     }
     let since = finding.since.as_ref().zip(finding.age_seconds);
     let since = since.map_or("unknown".into(), |(time, age)| format!("{time} ({} ago)", readable::seconds(age)));
@@ -65,7 +78,7 @@ pub fn finding_lines(finding: &FindingReport) -> Vec<String> {
         format!("  {first} {summary} [{code}]"),
         format!("      since   {since}"),
         format!("      effect  {effect}"),
-        format!("      next    {action}"),
+        format!("      next    {advice}"),
     ]
 }
 

@@ -1,13 +1,17 @@
-//! Says what a cluster that `holdfast host` set up still lacks, and how to add it.
-//!
-//! The leader's findings assume `holdfast init`, and do not count the missing nodes.
+//! What this host adds to the findings of `admin status`: what a cluster that `holdfast host` set up still lacks, which
+//! the leader does not count, and how servers are run here.
 
-use super::home::Home;
+use super::home::{Home, Record};
 use super::roster::VOTERS;
+use super::services::{Service, Services};
+use crate::setup::layout;
 use holdfast_client::ClusterFile;
 use holdfast_metadata_server::health::Code;
 use holdfast_wire::admin::{ClusterStatus, ServerPlace, StoragePlace, StorageStatus};
+use holdfast_wire::authority::Holder;
 use holdfast_wire::health::{Finding, Severity};
+use holdfast_wire::launch::Launch;
+use std::path::{Path, PathBuf};
 
 const INVITE: &str = "On the first host, this prints the command for them: holdfast host token";
 
@@ -69,10 +73,43 @@ fn more_hosts(count: usize) -> String {
     format!("{count} more {}", if count == 1 { "host" } else { "hosts" })
 }
 
+fn record_in(directory: &Path) -> Option<Record> {
+    Home::new(directory).ok()?.record().ok()?
+}
+
+/// Whether `holdfast host` has written this directory.
+pub fn manages(directory: &Path) -> bool {
+    record_in(directory).is_some()
+}
+
+/// How this host runs its servers. The other hosts of its cluster probably do the same.
+pub struct Habit {
+    directory: PathBuf,
+    has_units: bool,
+}
+
+impl Habit {
+    pub fn of(directory: &Path) -> Self {
+        let has_units = Home::new(directory).is_ok_and(|home| Services::of(&home).has_systemd());
+        Self { directory: directory.into(), has_units }
+    }
+
+    /// `None` if nothing here tells of that server.
+    pub fn launch(&self, server: Holder) -> Option<Launch> {
+        let (kind, id) = layout::kind_and_id(server);
+        if self.has_units {
+            let service = if let Holder::Metadata(_) = server { Service::Metadata(id) } else { Service::Storage(id) };
+            return Some(Launch::Unit { name: service.unit(), is_users: false });
+        }
+        let config = self.directory.join(format!("{kind}-{id}")).join("config.toml");
+        let options = vec!["--config".into(), config.to_str()?.into()];
+        config.exists().then_some(Launch::Command { options })
+    }
+}
+
 /// Rewords the findings about a cluster that is still growing, if `holdfast host` wrote its cluster file.
 pub fn explain(findings: &mut [Finding], file: &ClusterFile, status: &ClusterStatus) {
-    let directory = file.tls.authority.ancestors().nth(2);
-    let Some(record) = directory.and_then(|directory| Home::new(directory).ok()?.record().ok()?) else { return };
+    let Some(record) = record_in(&layout::directory_around(file)) else { return };
     let growth = Growth::of(status, record.replicas);
     for finding in findings {
         let has_two_voters = Code::NoSpareMetadataServer.matches(finding) && finding.severity == Severity::Warning;

@@ -33,7 +33,7 @@ mod services;
 mod start;
 mod tokens;
 
-pub use findings::explain;
+pub use findings::{Habit, explain, manages};
 
 use crate::args::{HostArguments, HostCommand};
 use crate::runtime;

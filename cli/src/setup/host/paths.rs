@@ -15,7 +15,5 @@ pub fn check_reachable(directory: &Path) -> Result<()> {
 
 /// A path as one word of shell.
 pub fn quote(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
-    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
+    crate::shell::quote(&path.to_string_lossy())
 }

@@ -77,7 +77,7 @@ fn groups(live: Liveness<'_>, set: SetId) -> Result<(GroupRange, Vec<View>), Met
     Ok((range, missing.flat_map(|part| first_views(live, &members, part.len(), replicas)).collect()))
 }
 
-/// The next command that keeps vacant sets from holding up the removal of a node, or a later volume.
+/// The next command that keeps vacant sets from holding up the removal of a node, or a later or restored volume.
 pub(super) fn tend_vacant(live: Liveness<'_>) -> Option<ClusterCommand> {
     let machine = live.machine;
     let vacant = sets::vacant(machine);
@@ -85,6 +85,10 @@ pub(super) fn tend_vacant(live: Liveness<'_>) -> Option<ClusterCommand> {
     let views: Vec<_> = blocked_groups(live, vacant.iter().flat_map(rows)).map(|(change, _)| change).collect();
     if !views.is_empty() {
         return Some(ClusterCommand::Sets(SetCommand::Restart { views }));
+    }
+    let is_short = |set: &SetId| !vacant.contains(set) && sets::can_refill(machine, *set);
+    if let Some(set) = machine.groups.sets().find(is_short).filter(|_| machine.level().has(Feature::Refills)) {
+        return Some(ClusterCommand::Sets(SetCommand::Refill { set }));
     }
     let too_wide = vacant.iter().filter(|set| machine.replicas(**set) as usize > sets::nodes_in_use(machine).count());
     let is_drained = |node| machine.nodes.get(&node).is_some_and(|row| row.place != StoragePlace::In);

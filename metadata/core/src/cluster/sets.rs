@@ -4,7 +4,7 @@
 //! * A set has a power of two of groups, numbered without gaps. It never shrinks.
 //! * The groups of every volume exist: the command that creates a volume adds those that are missing.
 //! * A set that holds no volume's data is *vacant*. Only its groups may restart empty without an operator's consent, or
-//!   have fewer homes than replicas.
+//!   give up homes. A new volume gets those back at once, and one that a metadata restore revives gets them soon.
 
 use super::deltas::Change;
 use super::parameters::NewVolume;
@@ -48,6 +48,11 @@ pub(super) fn apply(
         }
         SetCommand::DropHomes { homes } => {
             drop_homes(cluster, txn, context, homes);
+            Ok(Response::Done)
+        }
+        SetCommand::Refill { set } => {
+            let range = GroupRange { set: *set, groups: cluster.groups.count(*set) };
+            complete(cluster, txn, context, range, &[]);
             Ok(Response::Done)
         }
     }
@@ -108,6 +113,14 @@ pub(super) fn replicas_needed(cluster: &Cluster) -> u32 {
 /// The nodes that may take new homes.
 pub(super) fn nodes_in_use(cluster: &Cluster) -> impl Iterator<Item = &NodeRow> {
     cluster.nodes.values().filter(|row| row.place == StoragePlace::In && !row.record.disks.is_empty())
+}
+
+/// Whether a group of this set lacks a home, and a node could give it one.
+pub(super) fn can_refill(cluster: &Cluster, set: SetId) -> bool {
+    let replicas = set.replicas().unwrap_or(0) as usize;
+    let has_free_node =
+        |row: &GroupRow| nodes_in_use(cluster).any(|node| row.homes.iter().all(|place| place.0 != node.record.id));
+    replicas > 0 && cluster.groups.in_set(set).any(|(_, row)| row.homes.len() < replicas && has_free_node(row))
 }
 
 /// Refuses more replicas than there are nodes in use.

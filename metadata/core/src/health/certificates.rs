@@ -50,7 +50,7 @@ fn of_expiry(Expiry { holder, left, lifetime, saved }: Expiry) -> Option<Finding
     let (summary, action) = match holder {
         Holder::Storage(id) if left == 0 => (
             "has expired".to_owned(),
-            format!("Give it new files and restart it: holdfast admin ca issue storage {} --out DIR", id.0),
+            format!("Give it new files and restart it: holdfast admin ca issue storage {} --out new-certificate", id.0),
         ),
         _ if left < lifetime / 3 => (
             if left == 0 { "has expired".to_owned() } else { format!("expires within {} h", left.div_ceil(3600)) },

@@ -3,6 +3,7 @@
 //! [`assess`] is a function of an [`Observation`]. Shard 0's leader calls it for status, metrics, logs and events.
 //! Each server adds its findings about itself ([`Code::OWN`]).
 //! `holdfast admin status` adds what only a caller can see ([`of_probes`]), and assesses a leader of release 0.1.0.
+//! The commands that start, replace or add a server depend on what runs it, so `holdfast admin` adds those too.
 //!
 //! Invariant: no two findings of an assessment have the same code and subject.
 
@@ -18,7 +19,7 @@ mod storage;
 pub use certificates::{Expiry, expiries};
 pub use code::Code;
 pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation};
-pub(crate) use observation::{node_subject, server_subject};
+pub use observation::{disk_subject, node_subject, server_subject};
 pub use servers::{Probe, of_probes};
 pub(crate) use servers::{halted, waiting};
 pub use storage::{of_blocked, rebuild_summary};

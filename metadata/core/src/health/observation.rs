@@ -129,15 +129,18 @@ impl Absence {
     }
 }
 
-pub(crate) fn server_subject(id: ServerId) -> String {
+/// The subject of a finding or event about a metadata server.
+pub fn server_subject(id: ServerId) -> String {
     format!("metadata server {}", id.0)
 }
 
-pub(crate) fn node_subject(id: NodeId) -> String {
+/// The subject of a finding or event about a storage node.
+pub fn node_subject(id: NodeId) -> String {
     format!("storage node {}", id.0)
 }
 
-pub(super) fn disk_subject(node: NodeId, disk: DiskId) -> String {
+/// The subject of a finding or event about a disk.
+pub fn disk_subject(node: NodeId, disk: DiskId) -> String {
     format!("disk {} of storage node {}", disk.0, node.0)
 }
 

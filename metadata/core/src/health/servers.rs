@@ -84,7 +84,7 @@ pub fn of_probes(probes: &[Probe], no_leader: Option<&str>) -> Vec<Finding> {
 
 /// The finding for a server that has halted. The summary calls it `name`.
 pub(crate) fn halted(id: ServerId, name: &str, reason: &str) -> Finding {
-    let action = format!("Read its log. If its files are damaged, run: {}", replacement(id));
+    let action = "Read its log. If its files are damaged, replace it.";
     Code::MetadataServerHalted.finding(server_subject(id), format!("{name} is halted: {reason}"), action)
 }
 
@@ -101,7 +101,7 @@ fn without_leader(probes: &[Probe], error: &str) -> Finding {
     let summary = format!("no quorum: {up} of {all} metadata servers answer, and {needed} must agree; {error}");
     let action = match up {
         0 => format!("Start {}. If they run, check the network and the addresses in the cluster file.", some_of(&down)),
-        _ if up < needed => format!("Start {}: holdfast metadata --config FILE", some_of(&down)),
+        _ if up < needed => format!("Start {}.", some_of(&down)),
         _ => "Follow the findings about single servers. If there are none, check the network between them.".into(),
     };
     Code::NoQuorum.finding(CLUSTER, summary, action)
@@ -112,19 +112,14 @@ fn availability(servers: &[&ServerRecord], is_down: &dyn Fn(ServerId) -> bool) -
     let mut findings = Vec::new();
     for server in servers.iter().filter(|server| is_down(server.id)) {
         let summary = format!("{} is unreachable", named(server));
-        let action = format!(
-            "Read the end of its log, and start it: holdfast metadata --config FILE. If its data is damaged or lost, \
-             run: {}",
-            replacement(server.id)
-        );
+        let action = "Read the end of its log, and start it. If its data is damaged or lost, replace it.";
         findings.push(Code::MetadataServerDown.finding(server_subject(server.id), summary, action));
     }
     let voters = || servers.iter().filter(|server| server.place == ServerPlace::Voter);
     let all = voters().count();
     let up = voters().filter(|server| !is_down(server.id)).count();
-    let add = "holdfast admin metadata add ID HOST:PORT";
     if all == 1 {
-        let action = format!("To survive its failure, add two more: {add}");
+        let action = "To survive its failure, add two more.";
         findings.push(Code::SingleMetadataServer.finding(CLUSTER, "the cluster has a single metadata server", action));
     } else if up == all / 2 + 1 {
         let summary = format!("no spare metadata server: {up} of {all} run, and the quorum needs {up}");
@@ -132,7 +127,7 @@ fn availability(servers: &[&ServerRecord], is_down: &dyn Fn(ServerId) -> bool) -
         findings.push(if up < all {
             finding("Start or replace the servers that are down, and stop no other meanwhile.")
         } else {
-            Finding { severity: Severity::Warning, ..finding(&format!("Add a third server: {add}")) }
+            Finding { severity: Severity::Warning, ..finding("Add a third server.") }
         });
     }
     findings
@@ -155,10 +150,6 @@ fn membership_change(server: &ServerRecord) -> Option<Finding> {
 
 fn named(server: &ServerRecord) -> String {
     format!("{} ({})", server_subject(server.id), server.address)
-}
-
-fn replacement(id: ServerId) -> String {
-    format!("holdfast admin metadata replace {} NEW-ID HOST:PORT", id.0)
 }
 
 #[cfg(test)]

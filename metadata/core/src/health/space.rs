@@ -36,7 +36,7 @@ fn pool(seen: &Observation) -> Option<Finding> {
         }
     }
     let action = "Remove files or volumes (holdfast admin volume list --usage), free those disks of other data, or add a \
-                  node: holdfast admin storage add ID HOST:PORT";
+                  node.";
     if !full.is_empty() {
         return Some(Code::PoolFull.finding(
             CLUSTER,
@@ -66,19 +66,35 @@ fn volume(volume: &VolumeUse) -> Option<Finding> {
     };
     let of_bytes = record.bytes_max.and_then(|limit| {
         let code = fill(*bytes, limit, (limit / 100).clamp(BLOCK_BYTES, VOLUME_FULL_BYTES))?;
-        Some((code, format!("{} of {}", readable::bytes(*bytes), readable::bytes(limit)), "--bytes SIZE"))
+        let used = format!("{} of {}", readable::bytes(*bytes), readable::bytes(limit));
+        Some((code, used, format!("--bytes {}", doubled(limit.max(*bytes)))))
     });
-    let of_inodes = record
-        .inodes_max
-        .and_then(|limit| Some((fill(*inodes, limit, 1)?, format!("{inodes} of {limit} inodes"), "--inodes N")));
+    let of_inodes = record.inodes_max.and_then(|limit| {
+        let code = fill(*inodes, limit, 1)?;
+        Some((
+            code,
+            format!("{inodes} of {limit} inodes"),
+            format!("--inodes {}", limit.max(*inodes).saturating_mul(2)),
+        ))
+    });
     let (code, used, flag) =
         of_inodes.into_iter().chain(of_bytes).max_by_key(|(code, ..)| *code == Code::VolumeFull)?;
     let subject = volume_subject(&record.name);
     let summary =
         format!("{subject} is {}: it uses {used}", if code == Code::VolumeFull { "full" } else { "nearly full" });
-    let action =
-        format!("Remove files, or raise its limit: holdfast admin volume limit {flag} {}", argument(&record.name));
+    let action = format!(
+        "Remove files, or raise its limit, for example: holdfast admin volume limit {flag} {}",
+        argument(&record.name)
+    );
     Some(code.finding(subject, summary, action))
+}
+
+/// At least twice a size, as one word of a command.
+fn doubled(bytes: u64) -> String {
+    match (bytes.div_ceil(MIB) * 2).max(1) {
+        mebibytes if mebibytes.is_multiple_of(1024) => format!("{}GiB", mebibytes / 1024),
+        mebibytes => format!("{mebibytes}MiB"),
+    }
 }
 
 /// A name as the last argument of a command that the operator pastes into a shell.
@@ -114,6 +130,11 @@ mod tests {
         assert_eq!(code((2000 * MIB, limit), (1, None)), full, "the limit was lowered");
         assert_eq!(code((0, Some(0)), (1, None)), full);
         assert_eq!(code((0, Some(u64::MAX)), (1, Some(u64::MAX))), None);
+    }
+
+    #[test]
+    fn the_suggested_limit_is_higher() {
+        assert_eq!([0, 1, 3 * MIB, 10 << 30].map(doubled), ["1MiB", "2MiB", "6MiB", "20GiB"]);
     }
 
     #[test]

@@ -50,10 +50,7 @@ fn down(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
     } else {
         "Read the end of its log, and start it"
     };
-    let action = format!(
-        "{first}: holdfast storage --config FILE. If it is lost for good, run: holdfast admin storage replace {id} \
-         NEW-ID HOST:PORT"
-    );
+    let action = format!("{first}. If it is lost for good, replace it.");
     let finding = Code::NodeDown.finding(&subject, format!("{subject} ({}) is down: {cause}", node.address), action);
     if !(node.given_up && node.home_of == 0 && node.leaving_of == 0) {
         return Some(finding);
@@ -143,7 +140,7 @@ fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
     let blocked = status.groups_waiting.saturating_sub(seen.blocked_elsewhere.len() as u32);
     if all == 0 {
         let summary = "the pool is not formed yet: some storage nodes have not joined";
-        let action = "Start every storage node that `holdfast init` wrote: holdfast storage --config FILE";
+        let action = "Start the storage nodes that have not joined.";
         return vec![Code::PoolNotFormed.finding(CLUSTER, summary, action)];
     }
     let is_cause = |fault: &&Finding| {
@@ -173,6 +170,7 @@ fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
 /// The findings about blocked groups outside the default set: one for each volume that has chunks in them.
 fn blocked_volumes(seen: &Observation, action: &str) -> Vec<Finding> {
     let below = |group| seen.blocked_elsewhere.partition_point(|other| *other < group);
+    let nodes = seen.status.storage.iter().filter(|node| node.place == StoragePlace::In || node.home_of > 0).count();
     let of_volume = seen.volumes.iter().filter_map(|volume| {
         let replicas = volume.record.replicas()?;
         let subject = volume_subject(&volume.record.name);
@@ -181,6 +179,12 @@ fn blocked_volumes(seen: &Observation, action: &str) -> Vec<Finding> {
         let blocked = below(set.group(groups)) - below(set.group(0));
         let summary =
             format!("{subject} (replicas={replicas}): {blocked} of its {groups} groups have too few members in sync");
+        let action = match nodes < replicas as usize {
+            true => {
+                format!("It needs {replicas} storage nodes, and {nodes} are in use. Add nodes, or delete the volume.")
+            }
+            false => action.to_owned(),
+        };
         (blocked > 0).then(|| Code::VolumeBlocked.finding(subject, summary, action))
     });
     let mut findings: Vec<Finding> = of_volume.collect();

@@ -1,12 +1,14 @@
 //! The events of refusals, and of the administrative requests that leave no trace in shard 0's state.
 
 use super::draft::Draft;
+use crate::api::Audit;
 use crate::cluster::Cluster;
 use crate::cluster::events::REFUSAL;
 use crate::health::{node_subject, server_subject};
 use holdfast_types::ServerId;
 use holdfast_wire::admin::AdminRequest;
-use holdfast_wire::credential::{AuditReport, Caller, Scope};
+use holdfast_wire::authority::Holder;
+use holdfast_wire::credential::{AuditReport, Caller, CredentialId, Scope};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::health::{CLUSTER, Severity, volume_subject};
 use holdfast_wire::metadata::Request;
@@ -51,6 +53,37 @@ pub(super) fn of_request(from: Caller, request: &Request, cluster: &Cluster) -> 
         _ => return None,
     };
     Some(Draft::new(code, subject, message, "requested").by(from, cluster))
+}
+
+/// The event of a change that the shell has made.
+pub(super) fn of_shell(from: Caller, change: Audit, cluster: &Cluster) -> Draft {
+    let draft = match change {
+        Audit::CertificateIssued { holder } => {
+            let subject = holder_subject(holder, cluster);
+            Draft::new("certificate_issued", &subject, format!("a certificate was issued for {subject}"), "requested")
+        }
+        Audit::TokenCreated { holder, seconds } => {
+            let subject = holder_subject(holder, cluster);
+            let message = format!("a join token for {subject} was created, for {seconds} s");
+            Draft::new("token_created", subject, message, "requested")
+        }
+        Audit::TokenUsed { holder, address } => {
+            let subject = holder_subject(holder, cluster);
+            let message = format!("the join token for {subject} was used from {address}");
+            Draft::new("token_used", subject, message, "requested")
+        }
+        Audit::AuthorityChanged { message } => Draft::new("ca_changed", CLUSTER, message, "requested"),
+    };
+    draft.by(from, cluster)
+}
+
+/// A server, or an issued credential by the name that the administrator gave it. A built-in one has no other name.
+fn holder_subject(holder: Holder, cluster: &Cluster) -> String {
+    let (Holder::Client(id) | Holder::Admin(id)) = holder else { return holder.to_string() };
+    match cluster.credentials.get(CredentialId(id)).filter(|_| CredentialId(id).is_issued()) {
+        Some(row) => credential_subject(&row.name),
+        None => holder.to_string(),
+    }
 }
 
 /// The event of a request to the server `me`. Storage nodes report to every server, so only the leader listens.

@@ -20,7 +20,7 @@ pub(crate) use own::Condition;
 use usage::deleted;
 pub(crate) use usage::{deleted_replicas, usage, used};
 
-use crate::api::{Caller, Effect, ticks};
+use crate::api::{Audit, Caller, Effect, ticks};
 use crate::clock::Clock;
 use crate::cluster::Cluster;
 use crate::disk_space::DiskSpace;
@@ -57,13 +57,6 @@ const UNHEARD_TICKS: u64 = ticks(Duration::from_secs(2));
 /// The findings that a leader can only make from heartbeats.
 const FROM_HEARTBEATS: [Code; 5] =
     [Code::DiskFailed, Code::DiskEmpty, Code::BlocksDamaged, Code::PoolFull, Code::PoolNearlyFull];
-
-/// A change that the shell has made, as its event describes it.
-pub(crate) struct ShellChange {
-    pub(crate) code: &'static str,
-    pub(crate) subject: String,
-    pub(crate) message: String,
-}
 
 /// The parts of a server that the monitor reads.
 #[derive(Clone, Copy)]
@@ -211,13 +204,12 @@ impl Monitor {
     pub(crate) fn audited(
         &mut self,
         from: Caller,
-        change: ShellChange,
+        change: Audit,
         cluster: &Cluster,
         clock: Clock,
         out: &mut Vec<Effect>,
     ) {
-        let ShellChange { code, subject, message } = change;
-        self.note([Draft::new(code, subject, message, "requested").by(from, cluster)], clock, out);
+        self.note([audit::of_shell(from, change, cluster)], clock, out);
     }
 
     /// Notes a refusal, unless the caller has had too many.

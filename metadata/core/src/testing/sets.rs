@@ -209,6 +209,28 @@ fn only_sets_that_hold_data_keep_nodes_in_the_pool() {
 }
 
 #[test]
+fn a_restored_volume_gets_back_the_homes_that_its_vacant_set_gave_up() {
+    let mut world = pool(4);
+    let wide = create(&mut world, "wide", Some(4)).unwrap();
+    mount(&mut world, "wide");
+    let before = restore::backup(&world, 1);
+    let sessions: Vec<SessionId> = world.map().sessions.keys().copied().collect();
+    for session in sessions {
+        unmount(&mut world, session);
+    }
+    purge(&mut world, &wide);
+    place(&mut world, 2, StoragePlace::Draining).unwrap();
+    work(&mut world, 20);
+    assert_eq!(in_sync(&world, 4), [3; 16]);
+    let mut plan = restore::plan();
+    plan.held.insert(NodeId(1), HeldByNode { map: world.map(), groups: Vec::new() });
+    let mut restored = restore::restored(&before, &plan, &world);
+    work(&mut restored, 20);
+    assert_eq!(in_sync(&restored, 4), [4; 16]);
+    restored.check();
+}
+
+#[test]
 fn space_follows_a_volumes_replicas_and_its_disks() {
     let mut world = World::new(3, 4, |config| config.groups = 2).when_formed();
     create(&mut world, "scratch", Some(1)).unwrap();

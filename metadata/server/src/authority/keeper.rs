@@ -5,6 +5,7 @@ use super::store;
 use crate::compat;
 use crate::config::Config;
 use crate::node::{Node, now};
+use holdfast_metadata_core::Audit;
 use holdfast_metadata_core::authority::{Custodian, Invitations};
 use holdfast_metadata_core::health::Certificates;
 use holdfast_rpc::Link;
@@ -29,13 +30,6 @@ const PAUSE_KEYLESS: Duration = Duration::from_secs(5);
 const SAVES_PER_LIFETIME: u64 = 2000;
 /// A token's certificate outlasts the token by this many seconds, so that a late `join` is told why it is refused.
 const BEARER_GRACE: u64 = 24 * 3600;
-
-/// An event for the audit trail.
-pub(crate) struct Audit {
-    pub code: &'static str,
-    pub subject: String,
-    pub message: String,
-}
 
 /// This server's part of the authority.
 pub(crate) struct Keeper {
@@ -118,14 +112,9 @@ impl Keeper {
             (Request::Renew(application), _) => {
                 self.certify(from, &application).map(|new| (Answer::Certified(new), None))
             }
-            (Request::Issue { holder, application }, _) => self.certify(holder, &application).map(|new| {
-                let audit = Audit {
-                    code: "certificate_issued",
-                    subject: holder.to_string(),
-                    message: format!("a certificate was issued for {holder}"),
-                };
-                (Answer::Certified(new), Some(audit))
-            }),
+            (Request::Issue { holder, application }, _) => self
+                .certify(holder, &application)
+                .map(|new| (Answer::Certified(new), Some(Audit::CertificateIssued { holder }))),
             (Request::Change { version, change }, _) => self.change(version, change).await,
             (Request::Invite { invitation, lifetime, application }, Some(bulletin)) => {
                 self.invite(invitation, bulletin.age, lifetime, &application)
@@ -170,11 +159,7 @@ impl Keeper {
         let random = ca::random().map_err(|error| error.to_string())?;
         let bearer = self.state.lock().invitations.add(now(), random as u64, invitation, seconds)?;
         let validity = Validity { issued: age, lifetime: seconds + BEARER_GRACE, wall: application.wall };
-        let audit = Audit {
-            code: "token_created",
-            subject: holder.to_string(),
-            message: format!("a join token for {holder} was created, for {seconds} s"),
-        };
+        let audit = Audit::TokenCreated { holder, seconds };
         Ok((Answer::Certified(self.sign(bearer, application, Some(validity))?), Some(audit)))
     }
 
@@ -184,8 +169,7 @@ impl Keeper {
             redeemed.map_err(str::to_owned).and_then(|found| Ok((self.certify(found.holder, application)?, found)));
         match joined {
             Ok((certified, invitation)) => {
-                let message = format!("the join token for {} was used from {}", invitation.holder, link.remote());
-                let audit = Audit { code: "token_used", subject: invitation.holder.to_string(), message };
+                let audit = Audit::TokenUsed { holder: invitation.holder, address: link.remote().to_string() };
                 (Answer::Joined(invitation, certified), Some(audit))
             }
             Err(reason) => (Answer::Refused(reason), None),
@@ -323,5 +307,5 @@ impl Keeper {
 }
 
 fn ca_changed(message: String) -> (Answer, Option<Audit>) {
-    (Answer::Done, Some(Audit { code: "ca_changed", subject: holdfast_wire::health::CLUSTER.into(), message }))
+    (Answer::Done, Some(Audit::AuthorityChanged { message }))
 }

@@ -10,6 +10,6 @@ mod keeper;
 mod sightings;
 mod store;
 
-pub(crate) use keeper::{Audit, Keeper};
+pub(crate) use keeper::Keeper;
 pub(crate) use store::RENEWED;
 pub use store::SEED;

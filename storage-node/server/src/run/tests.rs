@@ -176,6 +176,7 @@ fn config(home: &Path, node: u64, metadata: &str) -> Config {
         slow_operation: holdfast_config::Span(Duration::from_secs(1)),
         leave_on_stop: true,
         test_skip_sync: false,
+        launched: None,
         labels: Vec::new(),
         scrub: crate::config::ScrubConfig::default(),
         rebuild: crate::config::RebuildConfig::default(),

@@ -28,7 +28,7 @@ catalogue! {
             ServerStatus CheckBegin CheckPoll ListChunks ScrubStatus ScrubNow BackupBegin BackupJoin BackupRows
             BackupEnd ListFiles HeldMap UpgradeStatus ReportMount Admission Proceed ReportPaths Findings Events Usage
             ReportDisks Traffic Authority Authorize ReportAudit HeldFamilies ListVersions
-            ListDamage FindPaths ListNumberedChunks
+            ListDamage FindPaths ListNumberedChunks ReportLaunches Launches
         ]
         others: []
     }

@@ -71,12 +71,14 @@ impl Sim {
                 let Caller::Storage(from) = from else { return None };
                 self.noted(at, Input::Disks { from, reports })
             }
-            // The core has done its part of these. The simulator has no connections, metrics or certificates.
+            // The core has done its part of these. The simulator has no connections, metrics, certificates or processes.
             AdminRequest::Authorize { .. }
             | AdminRequest::ReportAudit(_)
             | AdminRequest::ReportMount(_)
             | AdminRequest::UpgradeStatus
             | AdminRequest::Traffic
+            | AdminRequest::ReportLaunches(_)
+            | AdminRequest::Launches(_)
             | AdminRequest::Authority(_) => AdminAnswer::Noted,
             AdminRequest::CheckBegin => AdminAnswer::Check(TableCheck::default()),
             AdminRequest::CheckPoll { .. } => AdminAnswer::Check(check_tables(&server.tables[0], &server.tables[1])),

@@ -8,7 +8,7 @@ use super::pool;
 use crate::metadata::slot_of;
 use crate::snapshots::hands::Hands;
 use crate::{Phase, Sim};
-use holdfast_metadata_core::health::{Probe, of_probes};
+use holdfast_metadata_core::health::{Probe, node_subject, of_probes, server_subject};
 use holdfast_sim::WorldTime;
 use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord, StoragePlace};
@@ -49,9 +49,8 @@ pub(crate) async fn watch(mut hands: Hands) -> Result<(), String> {
         hands.with(move |sim| sim.hosts.retired.retain(|old| !voters.contains(&successor_of(*old)))).await;
         let is_impatient = now.since(had_leader) >= patience;
         for finding in &findings {
-            let text = format!("{}. {}", finding.summary, finding.action);
-            mend_servers(&mut hands, &text, is_impatient).await;
-            mend_storage(&mut hands, &text).await;
+            mend_servers(&mut hands, finding, is_impatient).await;
+            mend_storage(&mut hands, finding).await;
         }
         hands.album().findings = findings;
     }
@@ -96,7 +95,18 @@ async fn run(hands: &mut Hands, request: Request) -> bool {
     hands.try_ask(ShardId::CLUSTER, request, ATTEMPTS).await.is_some_and(|result| result.is_ok())
 }
 
-async fn mend_servers(hands: &mut Hands, text: &str, is_impatient: bool) {
+/// What the person reads.
+fn text_of(finding: &Finding) -> String {
+    format!("{}. {}", finding.summary, finding.action)
+}
+
+/// Whether a finding says to replace this server.
+fn says_to_replace(finding: &Finding, server: &str) -> bool {
+    finding.subject == server && finding.action.ends_with("replace it.")
+}
+
+async fn mend_servers(hands: &mut Hands, finding: &Finding, is_impatient: bool) {
+    let text = text_of(finding);
     let retired = |sim: &mut Sim| {
         let (old, slot) = sim.hosts.retired.first().map(|old| (*old, &sim.servers[slot_of(*old)]))?;
         Some((old, slot.id != old || sim.hosts.is_off(slot.actor)))
@@ -108,17 +118,18 @@ async fn mend_servers(hands: &mut Hands, text: &str, is_impatient: bool) {
             hands.ask_server(at, AdminRequest::Proceed { without: vec![old] }).await;
         }
     }
-    let replaces = is_gone && text.contains(&format!("holdfast admin metadata replace {} ", old.0));
-    if replaces || text.contains("holdfast admin metadata add ID") {
+    let replaces = is_gone && says_to_replace(finding, &server_subject(old));
+    if replaces || text.ends_with("add two more.") || text.ends_with("Add a third server.") {
         run(hands, Request::AddServer { server, address, replaces: replaces.then_some(old) }).await;
         hands.with(move |sim| sim.start_successor(old)).await;
     }
 }
 
-async fn mend_storage(hands: &mut Hands, text: &str) {
+async fn mend_storage(hands: &mut Hands, finding: &Finding) {
+    let text = text_of(finding);
     if let Some(lost) = hands.with(|sim| sim.hosts.lost_node).await {
         let node = NodeId(lost as u64 + 1);
-        if text.contains(&format!("holdfast admin storage replace {} ", node.0)) {
+        if says_to_replace(finding, &node_subject(node)) {
             let place = StoragePlace::Leaving { successor: Some(NodeId(SPARE as u64 + 1)) };
             run(hands, Request::PlaceStorage { node, place }).await;
             hands.with(|sim| sim.switch_on(sim.nodes[SPARE].actor)).await;

@@ -109,6 +109,7 @@ pub(super) async fn look_around(hands: &mut Hands) -> Result<(), String> {
         AdminRequest::UpgradeStatus,
         AdminRequest::Traffic,
         AdminRequest::Authority(AuthorityRequest::Survey),
+        AdminRequest::Launches(Vec::new()),
     ] {
         hands.ask_server(server, request).await;
     }
@@ -117,6 +118,7 @@ pub(super) async fn look_around(hands: &mut Hands) -> Result<(), String> {
         let (from, report) =
             (Caller::Storage(NodeId(node as u64 + 1)), hands.with(move |sim| sim.probe_paths(node)).await);
         hands.ask_server_as(from, server, AdminRequest::ReportPaths(report)).await;
+        hands.ask_server_as(from, server, AdminRequest::ReportLaunches(Vec::new())).await;
     }
     for request in [Request::Status, Request::DescribeVolumes { after: String::new(), limit: 5 }] {
         hands.command(request).await?;

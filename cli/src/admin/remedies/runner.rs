@@ -1,0 +1,90 @@
+//! What runs one server, and the commands that start it and show its log. Pure.
+
+use crate::args::DIRECTORY_DEFAULT;
+use crate::setup::layout::kind_and_id;
+use crate::setup::pods::Pods;
+use crate::shell::quote;
+use holdfast_wire::authority::Holder;
+use holdfast_wire::launch::Launch;
+
+/// The lines of a log that a remedy shows.
+const LOG_LINES: u32 = 50;
+
+/// What runs a server. The texts are quoted for a shell.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Runner {
+    /// A person or a script, with this command.
+    Command(String),
+    /// systemd. `scope` is the option that selects the service manager, with a leading space.
+    Unit { name: String, scope: &'static str },
+    /// Kubernetes. `kubectl` is the program with its namespace.
+    Pod { kubectl: String, name: String },
+}
+
+impl Runner {
+    /// `None` unless the address is a pod's.
+    pub fn of_pod(server: Holder, address: &str) -> Option<Self> {
+        let pods = Pods::of_address(address)?;
+        let name = pods.name(kind_and_id(server).0, Pods::ordinal(address)?);
+        Some(Self::Pod { kubectl: pods.kubectl(), name: quote(&name) })
+    }
+
+    pub fn on_host(server: Holder, launch: Launch) -> Self {
+        match launch {
+            Launch::Command { options } => {
+                let options: Vec<String> = options.iter().map(|option| quote(option)).collect();
+                Self::Command(format!("holdfast {} {}", kind_and_id(server).0, options.join(" ")))
+            }
+            Launch::Unit { name, is_users } => {
+                let name = quote(name.strip_suffix(".service").unwrap_or(&name).trim_start_matches('-'));
+                Self::Unit { name, scope: if is_users { " --user" } else { "" } }
+            }
+        }
+    }
+
+    /// Whether its commands run on the server's host.
+    pub fn is_on_host(&self) -> bool {
+        !matches!(self, Self::Pod { .. })
+    }
+
+    /// `None` if the log went to a place that only the operator knows.
+    pub fn log(&self) -> Option<(&'static str, String)> {
+        let command = match self {
+            Self::Command(_) => return None,
+            Self::Unit { name, scope } => format!("journalctl{scope} -u {name} -n {LOG_LINES}"),
+            Self::Pod { kubectl, name } => format!("{kubectl} logs {name} --tail {LOG_LINES}"),
+        };
+        Some(("Read its log", command))
+    }
+
+    pub fn start(&self) -> (&'static str, String) {
+        match self {
+            Self::Command(command) => ("Start it", command.clone()),
+            Self::Unit { name, scope } => ("Start it", format!("systemctl{scope} start {name}")),
+            Self::Pod { kubectl, name } => ("See why its pod does not run", format!("{kubectl} describe pod {name}")),
+        }
+    }
+
+    pub fn restart(&self) -> (&'static str, String) {
+        match self {
+            Self::Command(command) => ("Stop its process, and start it", command.clone()),
+            Self::Unit { name, scope } => ("Restart it", format!("systemctl{scope} restart {name}")),
+            Self::Pod { kubectl, name } => ("Restart it", format!("{kubectl} delete pod {name}")),
+        }
+    }
+}
+
+/// The lines that start `new` from `config`. If its predecessor ran in the package's unit, so does it.
+pub(super) fn first_start(new: Holder, config: &str, predecessor: Option<(Holder, Launch)>) -> String {
+    let (kind, id) = kind_and_id(new);
+    let unit = |server| format!("holdfast-{kind}@{}", kind_and_id(server).1);
+    let packaged = |server| Launch::Unit { name: unit(server) + ".service", is_users: false };
+    match predecessor.filter(|(old, launch)| *launch == packaged(*old)) {
+        Some((old, _)) => format!(
+            "systemctl disable --now {}\nchown -R holdfast: {DIRECTORY_DEFAULT}/{kind}-{id}\nsystemctl enable --now {}",
+            unit(old),
+            unit(new)
+        ),
+        None => format!("holdfast {kind} --config {}", quote(config)),
+    }
+}

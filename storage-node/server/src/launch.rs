@@ -1,0 +1,49 @@
+//! Tells the metadata servers how this node was started, for the remedies of `admin status`.
+
+use crate::control::Control;
+use bytes::Bytes;
+use holdfast_rpc::Peer;
+use holdfast_wire::admin::{AdminAnswer, AdminRequest};
+use holdfast_wire::codec;
+use holdfast_wire::kind::Kind;
+use holdfast_wire::launch::Launched;
+use holdfast_wire::level::Feature;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The first pause between attempts. It doubles up to `PAUSE_MAX`, because an older cluster never takes the report.
+const PAUSE: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+const DEADLINE: Duration = Duration::from_secs(1);
+/// A server may crash before it has saved the report or passed it on. So it is repeated once, after this long.
+const REPEAT_AFTER: Duration = Duration::from_secs(30);
+
+/// Reports the launch, which the metadata servers pass on to each other.
+pub(crate) async fn announce(control: Arc<Control>, launched: Launched) {
+    let message = codec::encode(&AdminRequest::ReportLaunches(vec![launched]));
+    deliver(&control, &message).await;
+    tokio::time::sleep(REPEAT_AFTER).await;
+    deliver(&control, &message).await;
+}
+
+/// Returns once a connected server has taken the message.
+async fn deliver(control: &Control, message: &Bytes) {
+    let mut pause = PAUSE;
+    loop {
+        for server in control.peers() {
+            if is_taken_by(&server, message).await {
+                return;
+            }
+        }
+        tokio::time::sleep(pause).await;
+        pause = PAUSE_MAX.min(pause * 2);
+    }
+}
+
+async fn is_taken_by(server: &Peer, message: &Bytes) -> bool {
+    if !server.build().is_some_and(|build| build.knows(Feature::Launches)) {
+        return false;
+    }
+    let response = server.call(Kind::Admin as u16, message.clone(), Bytes::new(), DEADLINE).await;
+    response.is_ok_and(|response| matches!(codec::decode(&response.message), Ok(AdminAnswer::Noted)))
+}
