@@ -93,6 +93,22 @@ fn a_config_error_names_file_line_and_key() {
 }
 
 #[test]
+fn a_huge_or_endless_config_is_refused_by_its_size() {
+    let cluster = Cluster::prepare(&single()).expect("prepared");
+    let (path, _) = config(&cluster, "storage-1");
+    let huge = path.with_file_name("key.pem");
+    std::fs::File::create(&huge).and_then(|file| file.set_len(3 << 30)).expect("a sparse file");
+    let limit = "larger than the limit of 16 MiB";
+    for (kind, config) in [("storage", &*huge), ("metadata", Path::new("/dev/zero")), ("storage", &path)] {
+        let said = refusal(kind, config);
+        assert!(said.contains(limit), "{said}");
+    }
+    let mut admin = Command::new(holdfast().expect("built"));
+    let said = run(admin.arg("admin").arg("--cluster").arg(&huge).arg("status"), LIMIT).expect("ends");
+    assert!(said.stderr.contains(limit), "{}", said.stderr);
+}
+
+#[test]
 fn a_foreign_directory_or_certificate_is_refused() {
     let mut cluster = Cluster::start(&single()).expect("healthy");
     for name in ["metadata-1", "storage-1"] {

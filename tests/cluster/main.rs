@@ -51,6 +51,7 @@ mod replicas;
 mod restored_data;
 mod resume;
 mod rolling_upgrade;
+mod runbooks;
 mod schedules;
 mod scrub;
 mod self_healing;

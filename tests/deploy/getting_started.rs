@@ -171,7 +171,43 @@ fn getting_started_works_as_written_through_reboots() -> Result<()> {
     let left = "find /etc/holdfast /var/lib/holdfast /srv/holdfast -mindepth 1; find /etc/systemd -name 'holdfast*'";
     assert_eq!(reader.host(2).run(left)?, "", "host 2 keeps nothing");
     replace_host_3(&mut reader)?;
+    follow_remedies(&reader)?;
     reader.machines.iter_mut().try_for_each(Machine::power_off)
+}
+
+/// Host 4's servers are stopped, and then it loses its metadata. The commands in status repair both.
+fn follow_remedies(reader: &Reader) -> Result<()> {
+    let command = |subject: &str, purpose: &str| {
+        until(&format!("a command for {subject}"), LIMIT, || {
+            let status: Value = serde_json::from_str(&reader.host(1).run("holdfast admin status --json || true")?)?;
+            let findings = status["findings"].as_array().into_iter().flatten();
+            let about = findings.filter(|finding| finding["subject"] == subject);
+            let mut steps = about.flat_map(|finding| finding["steps"].as_array().into_iter().flatten());
+            let step = steps.find(|step| step["purpose"].as_str().is_some_and(|text| text.starts_with(purpose)));
+            Ok(step.and_then(|step| step["command"].as_str()).with_context(|| status.to_string())?.to_owned())
+        })
+    };
+    // A unit with another name shows that the node has reported it.
+    reader.host(4).run(
+        "systemctl stop holdfast-storage@4
+         cp /usr/lib/systemd/system/holdfast-storage@.service /etc/systemd/system/disks@.service
+         systemctl start disks@4",
+    )?;
+    reader.host(1).healthy()?;
+    reader.host(4).run("systemctl stop disks@4")?;
+    ensure!(reader.host(4).run(&command("storage node 4", "Read its log")?)?.contains("ready role=storage id=4"));
+    let start = command("storage node 4", "Start it")?;
+    assert_eq!(start, "systemctl start disks@4");
+    reader.host(4).run(&start)?;
+    reader.host(1).healthy()?;
+
+    reader.host(4).run("systemctl stop holdfast-metadata@4; rm -r /var/lib/holdfast/metadata-4")?;
+    reader.host(1).run(&command("metadata server 4", "Or replace it")?)?;
+    until("the replacement", LIMIT, || {
+        let (voters, _) = reader.host(1).healthy()?;
+        ensure!(voters == [1, 5, 6], "the voters are {voters:?}");
+        Ok(())
+    })
 }
 
 /// While each host is off, another mounts and writes.

@@ -112,6 +112,7 @@ fn restricted_mounts_and_commands_fail_at_once_and_revocation_stops_a_writer() {
         .expect("prepared");
     again.restart().expect("mounted");
     assert_eq!(report.missing(), Vec::<String>::new());
+    await_event(&cluster, "certificate_issued", "admin-1", "a certificate was issued for credential app");
     await_event(&cluster, "credential_revoked", "admin-1", "credential app");
 
     let expired = until("it expires", Duration::from_secs(20), || {
