@@ -114,7 +114,7 @@ fn start_console(listener: TcpListener, cluster_file: &Path, changes: ConsoleCha
 
 /// Durably increments and returns the directory's run counter.
 fn next_generation(data: &Path) -> Result<InstanceGeneration> {
-    let path = data.join("generation");
+    let path = data.join(layout::UP_COUNTER);
     let last: u64 = match std::fs::read_to_string(&path) {
         Ok(text) => text.trim().parse().with_context(|| format!("{} does not contain a number", path.display()))?,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,

@@ -163,9 +163,11 @@ fn status_gives_the_commands_that_start_and_replace_servers() -> Result<()> {
         operator.kill(name)?;
         operator.run(&format!("rm -r {ON_THE_PAGE}/{name}/data"))?;
         let replace = operator.command(subject, "Or replace it")?;
+        // Repeating it changes nothing.
+        operator.run(&replace)?;
         operator.replace(&replace)?;
     }
-    operator.expect_repaired([2, 3, 5], [2, 3, 4])
+    operator.expect_repaired([2, 3, 4], [2, 3, 4])
 }
 
 #[test]

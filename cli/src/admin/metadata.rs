@@ -3,7 +3,7 @@
 use super::backup;
 use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status};
 use super::output::Output;
-use super::remedies;
+use super::remedies::{self, Replaced};
 use crate::args::MetadataCommand;
 use crate::setup::{layout, signing};
 use anyhow::{Result, bail, ensure};
@@ -106,7 +106,10 @@ async fn successor(
         record.address
     );
     let used: Vec<u64> = known.iter().map(|server| server.id.0).collect();
-    Ok((id.unwrap_or_else(|| remedies::successor_id(directory, old, &record.address, &used)), record.address.clone()))
+    Ok((
+        id.unwrap_or_else(|| remedies::successor_id(directory, Holder::Metadata(old_id), &record.address, &used)),
+        record.address.clone(),
+    ))
 }
 
 fn place_of(record: &ServerRecord) -> MetadataAddress {
@@ -177,12 +180,13 @@ async fn join(
     let here = current(file, cluster).await?;
     let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Metadata, id }).await?;
     let config = layout::add_metadata(directory, &here, id, address, &issued)?;
+    let at_address = here.metadata.iter().find(|other| other.address == address).map(|other| other.id);
     add(path, here, cluster, id, address, replaces).await?;
     let config = config.display().to_string();
     let holder = |id| Holder::Metadata(ServerId(id));
-    let start = remedies::start_of_new(cluster, holder(id), &config, replaces.map(holder)).await;
-    let mut text =
-        format!("metadata server {id} can now join; copy its directory to its host, then start it:\n{start}");
+    let replaced = replaces.map(|old| Replaced { server: holder(old), gives_address: at_address == Some(old) });
+    let start = remedies::start_of_new(cluster, directory, holder(id), address, replaced).await;
+    let mut text = format!("metadata server {id} can now join; {start}");
     if let Some(old) = replaces {
         text += &format!(
             "\nserver {old} is removed once server {id} votes; then run `admin metadata remove {old}` to update the local files\n\

@@ -3,7 +3,8 @@
 use super::common::{LEADER_TIMEOUT, ask_status};
 use super::output::Output;
 use super::progress::Progress;
-use super::{recover, remedies};
+use super::recover;
+use super::remedies::{self, Replaced};
 use crate::args::StorageCommand;
 use crate::setup::{layout, signing};
 use anyhow::{Result, bail, ensure};
@@ -124,12 +125,16 @@ fn successor(
         bail!("the cluster has no storage node {old}; `holdfast admin storage list` lists its nodes");
     };
     if let (None, StoragePlace::Leaving { successor: Some(pending) }) = (id, node.place) {
-        bail!("storage node {} already replaces node {old}; start it if it does not run", pending.0);
+        let has_joined = status.storage.iter().any(|node| node.id == pending);
+        ensure!(!has_joined, "storage node {} has joined in place of node {old}; see `admin storage wait`", pending.0);
+        let written =
+            holdfast_storage_server::config::Config::read(&layout::config_of(directory, Holder::Storage(pending)));
+        return Ok((pending.0, written.map_or_else(|_| node.address.clone(), |config| config.address)));
     }
     let present = status.storage.iter().map(|node| node.id);
     let used: Vec<u64> = present.chain(status.storage_gone.iter().copied()).map(|id| id.0).collect();
     let address = address.unwrap_or_else(|| node.address.clone());
-    Ok((id.unwrap_or_else(|| remedies::successor_id(directory, old, &address, &used)), address))
+    Ok((id.unwrap_or_else(|| remedies::successor_id(directory, Holder::Storage(node.id), &address, &used)), address))
 }
 
 /// Refuses an id or address that a new node cannot have. It may take the address of a stopped node that it `replaces`.
@@ -163,11 +168,11 @@ async fn prepare(
     let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Storage, id }).await?;
     let config = layout::add_storage(directory, file, id, address, &issued)?.display().to_string();
     let holder = |id| Holder::Storage(NodeId(id));
-    let start = remedies::start_of_new(cluster, holder(id), &config, replaces.map(holder)).await;
-    let text = format!(
-        "storage node {id} can now join; copy its directory to its host, set its labels and disks in config.toml, then \
-         start it:\n{start}"
-    );
+    let at_address =
+        ask_status(cluster).await?.storage.into_iter().find(|node| node.address == address).map(|node| node.id.0);
+    let replaced = replaces.map(|old| Replaced { server: holder(old), gives_address: at_address == Some(old) });
+    let start = remedies::start_of_new(cluster, directory, holder(id), address, replaced).await;
+    let text = format!("storage node {id} can now join; {start}");
     Ok((json!({ "id": id, "address": address, "config": config }), text))
 }
 

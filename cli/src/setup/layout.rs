@@ -34,6 +34,8 @@ use std::time::Duration;
 
 /// Name of the file that makes a directory a cluster.
 pub const CLUSTER_FILE: &str = "cluster.toml";
+/// The file in which `holdfast up` counts its runs.
+pub const UP_COUNTER: &str = "generation";
 
 /// The certificate files' directory inside a credential's. It is not that directory itself, because admin commands use
 /// an `admin` directory beside the certificate's if there is one.
@@ -520,6 +522,12 @@ pub fn directory_around(file: &ClusterFile) -> PathBuf {
     authority.ancestors().nth(2).unwrap_or(Path::new("/")).into()
 }
 
+/// The path of a server's configuration in a cluster's directory.
+pub fn config_of(directory: &Path, server: Holder) -> PathBuf {
+    let (kind, id) = kind_and_id(server);
+    directory.join(format!("{kind}-{id}")).join("config.toml")
+}
+
 /// The word for a server in commands and in the names of directories, and its id.
 pub fn kind_and_id(server: Holder) -> (&'static str, u64) {
     match server {
@@ -530,11 +538,11 @@ pub fn kind_and_id(server: Holder) -> (&'static str, u64) {
     }
 }
 
-/// An id above all that are `used`, and that no server's directory here has.
-pub fn unused_id(directory: &Path, used: impl Iterator<Item = u64>) -> u64 {
-    let prepared = ids(directory).unwrap_or_default();
+/// An id for a server of this kind above all that are `used`, and without a configuration here.
+pub fn unused_id(directory: &Path, kind: &str, used: impl Iterator<Item = u64>) -> u64 {
+    let prepared = numbered(directory, kind, "config.toml").unwrap_or_default();
     let first = used.max().unwrap_or(0).saturating_add(1);
-    (first..=u64::MAX).find(|id| !prepared.contains(id)).unwrap_or(first)
+    (first..=u64::MAX).find(|id| !prepared.contains_key(id)).unwrap_or(first)
 }
 
 /// The ids of the servers of both kinds that have a config.toml here.

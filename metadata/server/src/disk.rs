@@ -5,6 +5,7 @@
 //! data/RESTORING        a restore is running or was interrupted; the server refuses to start
 //! data/IDENTITY         cluster, server, format and the logs' incarnation (`incarnation`); written at the first start
 //! data/HISTORY          the progress of this server and its peers, and how it stopped (`history`)
+//! data/LAUNCHES         how each server was last started (`launches`)
 //! data/shard-0/log/     journal of shard 0        data/shard-0/table/   its table
 //! data/shard-1/log/     the same of shard 1       data/shard-1/table/
 //! ```

@@ -22,9 +22,10 @@ use tokio::sync::Notify;
 
 /// The file's name in the data directory.
 const NAME: &str = "LAUNCHES";
-/// The pause between rounds while something is not saved or passed on. It doubles up to `PAUSE_IDLE`.
+/// The pause between rounds after a change. It then doubles, up to one of the next two.
 const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_IDLE: Duration = Duration::from_secs(10);
+const PAUSE_LEADERLESS: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(1);
 /// With launches of the greatest length, so many fit into a message.
 const LAUNCHES_PER_MESSAGE: usize = 256;
@@ -102,18 +103,20 @@ impl Launches {
         let mut pause = PAUSE;
         while let Some((leader, members)) = node.upgrade().map(|node| (node.leader(), node.members())) {
             let revision = self.list.lock().revision;
-            // A first start that the cluster refuses must leave the directory empty.
-            if saved < revision && leader.is_some() && self.save().await {
+            // A process that the cluster refuses never has a leader. It must leave no trace, here or elsewhere.
+            let is_admitted = leader.is_some();
+            if is_admitted && saved < revision && self.save().await {
                 saved = revision;
             }
-            for (id, peer) in members {
+            for (id, peer) in members.into_iter().filter(|_| is_admitted) {
                 if told.get(&id).is_none_or(|told| *told < revision) && self.tell(&peer).await {
                     told.insert(id, revision);
                 }
             }
             tokio::time::sleep(PAUSE).await;
             let has_news = tokio::time::timeout(pause, self.news.notified()).await.is_ok();
-            pause = if has_news { PAUSE } else { PAUSE_IDLE.min(pause * 2) };
+            let longest = if is_admitted { PAUSE_IDLE } else { PAUSE_LEADERLESS };
+            pause = if has_news { PAUSE } else { longest.min(pause * 2) };
         }
     }
 

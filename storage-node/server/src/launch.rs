@@ -1,6 +1,7 @@
 //! Tells the metadata servers how this node was started, for the remedies of `admin status`.
 
 use crate::control::Control;
+use crate::heartbeat::Contact;
 use bytes::Bytes;
 use holdfast_rpc::Peer;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
@@ -10,20 +11,29 @@ use holdfast_wire::launch::Launched;
 use holdfast_wire::level::Feature;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// The first pause between attempts. It doubles up to `PAUSE_MAX`, because an older cluster never takes the report.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 const DEADLINE: Duration = Duration::from_secs(1);
-/// A server may crash before it has saved the report or passed it on. So it is repeated once, after this long.
+/// The report is repeated, because a server may crash before it has passed it on, and a restore forgets it. The pause
+/// doubles up to `REPEAT_MAX`.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
+const REPEAT_MAX: Duration = Duration::from_secs(3600);
 
-/// Reports the launch, which the metadata servers pass on to each other.
-pub(crate) async fn announce(control: Arc<Control>, launched: Launched) {
+/// Reports the launch, which the metadata servers pass on to each other. Never ends.
+pub(crate) async fn announce(control: Arc<Control>, launched: Launched, mut contact: watch::Receiver<Contact>) {
     let message = codec::encode(&AdminRequest::ReportLaunches(vec![launched]));
-    deliver(&control, &message).await;
-    tokio::time::sleep(REPEAT_AFTER).await;
-    deliver(&control, &message).await;
+    let mut pause = REPEAT_AFTER;
+    loop {
+        // Status must not advise starting a copy that the leader has refused.
+        if contact.wait_for(|contact| *contact == Contact::Heard).await.is_ok() {
+            deliver(&control, &message).await;
+        }
+        tokio::time::sleep(pause).await;
+        pause = REPEAT_MAX.min(pause * 2);
+    }
 }
 
 /// Returns once a connected server has taken the message.

@@ -428,7 +428,7 @@ impl Node {
         let control = Arc::clone(&self.control);
         tasks.spawn(renewal.run(move || Some(control.peers())));
         if let Some(launched) = config.launched.clone() {
-            tasks.spawn(crate::launch::announce(Arc::clone(&self.control), launched));
+            tasks.spawn(crate::launch::announce(Arc::clone(&self.control), launched, contacts.clone()));
         }
         tasks.spawn(keep_records(Arc::clone(&self.scrubs), Arc::clone(&self.damage)));
         let mut dead = self.owner.dead();

@@ -13,6 +13,7 @@ use super::common::PROBE_TIMEOUT;
 use super::in_pods;
 use crate::setup::pods::{self, Pods};
 use crate::setup::{host, layout};
+use crate::shell::quote;
 use holdfast_client::{Cluster, ClusterFile, Member};
 use holdfast_metadata_server::health::{Code, disk_subject};
 use holdfast_types::{NodeId, ServerId};
@@ -59,11 +60,13 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster, known: Known<'_>, fin
     let mut remedies = Remedies {
         tool: tool(&directory, file),
         servers,
-        next_metadata_id: layout::unused_id(&directory, metadata.iter().map(|record| record.id.0)),
-        next_storage_id: layout::unused_id(&directory, node_ids.map(|id| id.0)),
+        next_metadata_id: layout::unused_id(&directory, "metadata", metadata.iter().map(|record| record.id.0)),
+        next_storage_id: layout::unused_id(&directory, "storage", node_ids.map(|id| id.0)),
     };
-    let down = |id: &ServerId| steps::is_down(Holder::Metadata(*id), findings);
-    let answering: Vec<ServerId> = cluster.servers().into_iter().filter(|id| !down(id)).collect();
+    let answers = |record: &&ServerRecord| {
+        record.place != ServerPlace::Gone && !steps::is_down(Holder::Metadata(record.id), findings)
+    };
+    let answering: Vec<ServerId> = metadata.iter().filter(answers).map(|record| record.id).collect();
     let concerned = remedies.concerned(findings);
     let mut reported = launches(cluster, &answering, &concerned).await;
     let mut guess = None;
@@ -76,22 +79,47 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster, known: Known<'_>, fin
     remedies
 }
 
-/// The lines of shell that start a new server once its directory is on its host, like the one that it `replaces`.
-pub async fn start_of_new(cluster: &Cluster, new: Holder, config: &str, replaces: Option<Holder>) -> String {
-    let earlier = launches(cluster, &cluster.servers(), replaces.as_slice()).await.pop_first();
-    runner::first_start(new, config, earlier)
+/// A server that a new one replaces.
+#[derive(Clone, Copy)]
+pub struct Replaced {
+    pub server: Holder,
+    /// Whether the new one takes its address. Otherwise it may have to serve until the new one has its data.
+    pub gives_address: bool,
+}
+
+/// How to start a new server whose directory is written: words, and then lines of shell.
+pub async fn start_of_new(
+    cluster: &Cluster,
+    directory: &Path,
+    new: Holder,
+    address: &str,
+    replaces: Option<Replaced>,
+) -> String {
+    if Pods::of_address(address).is_some() {
+        let directory = quote(&directory.to_string_lossy());
+        return format!(
+            "update the Secrets, and then start its pod with an empty disk:\n\
+             holdfast secrets {directory} | kubectl apply --server-side -f -"
+        );
+    }
+    let old: Vec<Holder> = replaces.iter().map(|old| old.server).collect();
+    let earlier = launches(cluster, &cluster.servers(), &old).await.pop_first();
+    let config = layout::config_of(directory, new);
+    let stops_old = replaces.is_some_and(|old| old.gives_address);
+    let lines = runner::first_start(new, &config.to_string_lossy(), earlier, stops_old);
+    let settings = if let Holder::Storage(_) = new { " set its labels and disks in config.toml," } else { "" };
+    format!("copy its directory to its host,{settings} then start it:\n{lines}")
 }
 
 /// The command that replaces a server, at its address.
 pub fn replacement(file: &ClusterFile, server: Holder) -> String {
-    tool(&layout::directory_around(file), file).replacement(server)
+    tool(&layout::directory_around(file), file).replacement(server).command
 }
 
 fn tool(directory: &Path, file: &ClusterFile) -> Tool {
     match in_pods::release(directory, file) {
         Some(pods) => Tool::Helm(pods),
-        None if host::manages(directory) => Tool::Host(directory.into()),
-        None => Tool::Admin,
+        None => host::Managed::at(directory).map_or(Tool::Admin, Tool::Host),
     }
 }
 
@@ -128,9 +156,10 @@ async fn known_to(cluster: Cluster, id: ServerId, servers: Vec<Holder>) -> Vec<L
 }
 
 /// The id of a server that takes the address of `old`. `used` are the ids that the cluster has ever had.
-pub fn successor_id(directory: &Path, old: u64, address: &str, used: &[u64]) -> u64 {
+pub fn successor_id(directory: &Path, old: Holder, address: &str, used: &[u64]) -> u64 {
+    let (kind, old) = layout::kind_and_id(old);
     match Pods::of_address(address) {
         Some(_) => pods::ids_from(old).find(|id| !used.contains(id)).expect("ids do not run out"),
-        None => layout::unused_id(directory, used.iter().copied()),
+        None => layout::unused_id(directory, kind, used.iter().copied()),
     }
 }

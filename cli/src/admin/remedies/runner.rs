@@ -75,16 +75,30 @@ impl Runner {
 }
 
 /// The lines that start `new` from `config`. If its predecessor ran in the package's unit, so does it.
-pub(super) fn first_start(new: Holder, config: &str, predecessor: Option<(Holder, Launch)>) -> String {
+pub(super) fn first_start(new: Holder, config: &str, predecessor: Option<(Holder, Launch)>, stops_it: bool) -> String {
     let (kind, id) = kind_and_id(new);
     let unit = |server| format!("holdfast-{kind}@{}", kind_and_id(server).1);
     let packaged = |server| Launch::Unit { name: unit(server) + ".service", is_users: false };
-    match predecessor.filter(|(old, launch)| *launch == packaged(*old)) {
-        Some((old, _)) => format!(
-            "systemctl disable --now {}\nchown -R holdfast: {DIRECTORY_DEFAULT}/{kind}-{id}\nsystemctl enable --now {}",
-            unit(old),
-            unit(new)
-        ),
-        None => format!("holdfast {kind} --config {}", quote(config)),
+    let Some((old, _)) = predecessor.filter(|(old, launch)| *launch == packaged(*old)) else {
+        return format!("holdfast {kind} --config {}", quote(config));
+    };
+    let stop = if stops_it { format!("systemctl disable --now {}\n", unit(old)) } else { String::new() };
+    format!("{stop}chown -R holdfast: {DIRECTORY_DEFAULT}/{kind}-{id}\nsystemctl enable --now {}", unit(new))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::ServerId;
+
+    #[test]
+    fn a_successor_stops_its_predecessors_unit_only_if_it_takes_the_address() {
+        let [old, new] = [1, 2].map(|id| Holder::Metadata(ServerId(id)));
+        let unit = Launch::Unit { name: "holdfast-metadata@1.service".into(), is_users: false };
+        let lines = |stops_it| first_start(new, "/c", Some((old, unit.clone())), stops_it);
+        let start = "chown -R holdfast: /etc/holdfast/metadata-2\nsystemctl enable --now holdfast-metadata@2";
+        assert_eq!(lines(false), start);
+        assert_eq!(lines(true), format!("systemctl disable --now holdfast-metadata@1\n{start}"));
+        assert_eq!(first_start(new, "/c", None, true), "holdfast metadata --config /c");
     }
 }

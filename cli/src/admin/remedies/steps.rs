@@ -2,6 +2,7 @@
 
 use super::runner::Runner;
 use crate::args::DIRECTORY_DEFAULT;
+use crate::setup::host::Managed;
 use crate::setup::layout::kind_and_id;
 use crate::setup::pods::Pods;
 use crate::shell::quote;
@@ -9,7 +10,7 @@ use holdfast_metadata_server::health::Code;
 use holdfast_wire::authority::Holder;
 use holdfast_wire::health::{Finding, Severity};
 use serde::Serialize;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The most servers that one finding says to start.
 const STARTS_MAX: usize = 8;
@@ -34,25 +35,37 @@ impl Step {
 pub(super) enum Tool {
     /// `holdfast admin`, in the directory that `init` wrote.
     Admin,
-    /// `holdfast host`, with this directory.
-    Host(PathBuf),
+    /// `holdfast host`.
+    Host(Managed),
+    /// Inside a pod, this is a guess: the plain manifests look the same.
     Helm(Pods),
 }
 
 impl Tool {
-    pub fn replacement(&self, server: Holder) -> String {
+    pub fn replacement(&self, server: Holder) -> Step {
         let (kind, id) = kind_and_id(server);
+        let by_admin = Step::new("Or replace it", format!("holdfast admin {kind} replace {id}"));
         match (self, server) {
-            (Self::Admin, _) => format!("holdfast admin {kind} replace {id}"),
-            (Self::Helm(pods), _) => pods.helm_upgrade(&format!("{kind}.replace={{{id}}}")),
-            (Self::Host(directory), Holder::Storage(_)) => host_command(&format!("remove {id}"), directory),
+            (Self::Admin, _) => by_admin,
+            (Self::Helm(pods), _) => Step::new(
+                "Or replace it, if Helm manages it; this deletes its claim",
+                pods.helm_upgrade(&format!("{kind}.replace={{{id}}}")),
+            ),
+            (Self::Host(here), _) if here.added_by_hand.contains(&id) => by_admin,
+            (Self::Host(here), Holder::Storage(_)) if here.own_node == Some(id) => {
+                Step::new("Or let another host join, and give up this host's servers", host_command("leave", here))
+            }
+            (Self::Host(here), Holder::Storage(_)) => Step::new(
+                "Or remove its host, on the first host, and let another join",
+                host_command(&format!("remove {id}"), here),
+            ),
             // The registrar gives the free vote to a host that runs.
-            (Self::Host(_), _) => format!("holdfast admin metadata remove {id}"),
+            (Self::Host(_), _) => Step::new("Or replace it", format!("holdfast admin metadata remove {id}")),
         }
     }
 }
 
-fn host_command(words: &str, directory: &Path) -> String {
+fn host_command(words: &str, Managed { directory, .. }: &Managed) -> String {
     if directory == Path::new(DIRECTORY_DEFAULT) {
         return format!("holdfast host {words}");
     }
@@ -120,8 +133,8 @@ fn tasks(finding: &Finding) -> &'static [Task] {
         Some(Code::NodeDown) if is_minor => &[Task::ReadLog, Task::Start],
         Some(Code::NodeDown | Code::MetadataServerDown) => &[Task::ReadLog, Task::Start, Task::Replace],
         Some(Code::MetadataServerHalted) => &[Task::ReadLog, Task::Restart, Task::Replace],
-        Some(Code::DiskFailed | Code::DiskEmpty | Code::CertificateExpiring) => &[Task::ReadLog, Task::Restart],
-        Some(Code::NodeRefused) => &[Task::ReadLog],
+        Some(Code::DiskFailed | Code::DiskEmpty) => &[Task::ReadLog, Task::Restart],
+        Some(Code::NodeRefused | Code::CertificateExpiring) => &[Task::ReadLog],
         Some(Code::SettingIgnored) => &[Task::Restart],
         Some(Code::PoolNotFormed) => &[Task::StartUnjoined],
         Some(Code::PoolFull | Code::PoolNearlyFull) => &[Task::AddNode],
@@ -157,22 +170,13 @@ impl Remedies {
                 Task::ReadLog => steps.extend(server.and_then(|server| server.step(Runner::log))),
                 Task::Start => steps.extend(server.and_then(|server| server.step(|runner| Some(runner.start())))),
                 Task::Restart => steps.extend(server.and_then(|server| server.step(|runner| Some(runner.restart())))),
-                Task::Replace => steps.extend(server.map(|server| self.replace(server.holder))),
+                Task::Replace => steps.extend(server.map(|server| self.tool.replacement(server.holder))),
                 Task::StartUnjoined => steps.extend(self.start_unjoined()),
                 Task::AddNode => steps.push(self.add_node()),
                 Task::AddMetadataServer => steps.extend(self.add_metadata_server()),
             }
         }
         steps
-    }
-
-    fn replace(&self, server: Holder) -> Step {
-        let purpose = match (&self.tool, server) {
-            (Tool::Host(_), Holder::Storage(_)) => "Or remove its host, on the first host, and let another join",
-            (Tool::Helm(_), _) => "Or replace it, which deletes its claim",
-            (Tool::Admin | Tool::Host(_), _) => "Or replace it",
-        };
-        Step::new(purpose, self.tool.replacement(server))
     }
 
     fn start_unjoined(&self) -> Vec<Step> {
@@ -185,25 +189,38 @@ impl Remedies {
 
     fn add_node(&self) -> Step {
         match &self.tool {
-            Tool::Admin => Step::new(
-                "Add a node, with its address for HOST:PORT",
-                format!("holdfast admin storage add {} HOST:PORT", self.next_storage_id),
-            ),
-            Tool::Host(directory) => {
-                Step::new("Print the command for a new host, on the first host", host_command("token", directory))
+            Tool::Admin => match self.next_pod() {
+                Some((pods, ordinal)) => {
+                    let address = quote(&pods.address("storage", ordinal));
+                    Step::new("Add a node", format!("holdfast admin storage add {ordinal} {address}"))
+                }
+                None => Step::new(
+                    "Add a node (replace HOST:PORT with its address)",
+                    format!("holdfast admin storage add {} HOST:PORT", self.next_storage_id),
+                ),
+            },
+            Tool::Host(here) => {
+                Step::new("Print the command for a new host, on the first host", host_command("token", here))
             }
             Tool::Helm(pods) => {
-                let nodes = self.servers.iter().filter(|server| matches!(server.holder, Holder::Storage(_)));
-                let last = nodes.filter_map(|node| Pods::ordinal(&node.address)).max().unwrap_or(0);
-                Step::new("Add a node", pods.helm_upgrade(&format!("storage.replicas={}", last + 1)))
+                let count = self.next_pod().map_or(1, |(_, ordinal)| ordinal);
+                Step::new("Add a node, if Helm manages them", pods.helm_upgrade(&format!("storage.replicas={count}")))
             }
         }
+    }
+
+    /// The ordinal of the next storage node, if they run in pods.
+    fn next_pod(&self) -> Option<(Pods, u64)> {
+        let nodes = self.servers.iter().filter(|server| matches!(server.holder, Holder::Storage(_)));
+        let last = nodes.max_by_key(|node| Pods::ordinal(&node.address))?;
+        Some((Pods::of_address(&last.address)?, Pods::ordinal(&last.address)? + 1))
     }
 
     /// A chart keeps its number of metadata servers, and the findings of `holdfast host` have their own advice.
     fn add_metadata_server(&self) -> Option<Step> {
         let command = format!("holdfast admin metadata add {} HOST:PORT", self.next_metadata_id);
-        matches!(self.tool, Tool::Admin).then(|| Step::new("Add a server, with its address for HOST:PORT", command))
+        matches!(self.tool, Tool::Admin)
+            .then(|| Step::new("Add a server (replace HOST:PORT with its address)", command))
     }
 }
 
@@ -228,7 +245,10 @@ mod tests {
     #[test]
     fn a_node_under_systemd_is_named_by_its_unit() {
         let node = launched(Launch::Unit { name: "holdfast-storage@103.service".into(), is_users: false });
-        let tool = || Tool::Host(DIRECTORY_DEFAULT.into());
+        let first = Managed { directory: DIRECTORY_DEFAULT.into(), own_node: Some(1), added_by_hand: [7].into() };
+        let tool = || Tool::Host(first.clone());
+        let replacement = |id| tool().replacement(Holder::Storage(NodeId(id))).command;
+        assert_eq!([1, 7].map(replacement), ["holdfast host leave", "holdfast admin storage replace 7"]);
         let log = "journalctl -u holdfast-storage@103 -n 50";
         assert_eq!(
             commands(tool(), node.clone(), Code::NodeDown, "storage node 103"),

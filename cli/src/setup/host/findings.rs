@@ -11,6 +11,7 @@ use holdfast_wire::admin::{ClusterStatus, ServerPlace, StoragePlace, StorageStat
 use holdfast_wire::authority::Holder;
 use holdfast_wire::health::{Finding, Severity};
 use holdfast_wire::launch::Launch;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 const INVITE: &str = "On the first host, this prints the command for them: holdfast host token";
@@ -77,9 +78,24 @@ fn record_in(directory: &Path) -> Option<Record> {
     Home::new(directory).ok()?.record().ok()?
 }
 
-/// Whether `holdfast host` has written this directory.
-pub fn manages(directory: &Path) -> bool {
-    record_in(directory).is_some()
+/// A host that `holdfast host` has set up.
+#[derive(Clone, Debug)]
+pub struct Managed {
+    pub directory: PathBuf,
+    /// The id of its storage node.
+    pub own_node: Option<u64>,
+    /// The ids of the servers that `holdfast admin` has added from here, which no host of the roster runs.
+    pub added_by_hand: BTreeSet<u64>,
+}
+
+impl Managed {
+    /// `None` unless `holdfast host` has written this directory.
+    pub fn at(directory: &Path) -> Option<Self> {
+        let record = record_in(directory)?;
+        let mut added_by_hand = layout::ids(directory).unwrap_or_default();
+        added_by_hand.retain(|id| record.storage != Some(*id) && !record.seats.contains(id));
+        Some(Self { directory: directory.into(), own_node: record.storage, added_by_hand })
+    }
 }
 
 /// How this host runs its servers. The other hosts of its cluster probably do the same.
@@ -94,16 +110,17 @@ impl Habit {
         Self { directory: directory.into(), has_units }
     }
 
-    /// `None` if nothing here tells of that server.
+    /// `None` if nothing here tells of that server, or if it runs inside `holdfast up`.
     pub fn launch(&self, server: Holder) -> Option<Launch> {
-        let (kind, id) = layout::kind_and_id(server);
+        let (_, id) = layout::kind_and_id(server);
         if self.has_units {
             let service = if let Holder::Metadata(_) = server { Service::Metadata(id) } else { Service::Storage(id) };
             return Some(Launch::Unit { name: service.unit(), is_users: false });
         }
-        let config = self.directory.join(format!("{kind}-{id}")).join("config.toml");
+        let config = layout::config_of(&self.directory, server);
+        let is_own_process = config.exists() && !self.directory.join(layout::UP_COUNTER).exists();
         let options = vec!["--config".into(), config.to_str()?.into()];
-        config.exists().then_some(Launch::Command { options })
+        is_own_process.then_some(Launch::Command { options })
     }
 }
 

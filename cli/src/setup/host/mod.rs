@@ -33,7 +33,7 @@ mod services;
 mod start;
 mod tokens;
 
-pub use findings::{Habit, explain, manages};
+pub use findings::{Habit, Managed, explain};
 
 use crate::args::{HostArguments, HostCommand};
 use crate::runtime;
