@@ -24,6 +24,7 @@ spec:
               fi
               while sleep 0.2; do echo $POD_UID || true; done >>/data/writers &
               exec postgres -c listen_addresses='*' -c unix_socket_directories=/tmp
+          resources: { requests: { cpu: 200m } }
           volumeMounts:
             - { name: data, mountPath: /data }
   volumeClaimTemplates:

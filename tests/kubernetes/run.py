@@ -218,6 +218,7 @@ def power(cluster: Cluster) -> None:
         pod = next(pod for pod in cluster.pods() if "csi-controller" in pod["metadata"]["name"] and pod["spec"]["nodeName"] != lost)
         status = "holdfast admin --cluster=/etc/holdfast/cluster.toml status --json || true"
         said = cluster.kubectl("exec", "--namespace=holdfast", pod["metadata"]["name"], "--container=holdfast", "--", "sh", "-c", status)
+        check(bool(said.strip()), "status has printed nothing")
         return {server["id"] for server in json.loads(said)["metadata"] if server["role"] in ("leader", "follower")}
 
     until("three voters", lambda: len(found := voters()) == 3 and 103 in found, pause=2)
