@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import images
 from cluster import HERE, Cluster, Database, Failure, Load, check, until
@@ -214,12 +215,8 @@ def power(cluster: Cluster) -> None:
     cluster.on("n0", "bash", "-ec", f"cd '{REPOSITORY}'\n{runbook}")
 
     def voters() -> set[int]:
-        # Status exits with 1 while a storage node of the lost node is down.
         pod = next(pod for pod in cluster.pods() if "csi-controller" in pod["metadata"]["name"] and pod["spec"]["nodeName"] != lost)
-        status = "holdfast admin --cluster=/etc/holdfast/cluster.toml status --json || true"
-        said = cluster.kubectl("exec", "--namespace=holdfast", pod["metadata"]["name"], "--container=holdfast", "--", "sh", "-c", status)
-        check(bool(said.strip()), "status has printed nothing")
-        return {server["id"] for server in json.loads(said)["metadata"] if server["role"] in ("leader", "follower")}
+        return {server["id"] for server in status_in(cluster, pod["metadata"]["name"])["metadata"] if server["role"] in ("leader", "follower")}
 
     until("three voters", lambda: len(found := voters()) == 3 and 103 in found, pause=2)
     until("a commit", lambda: Database(cluster).sql("INSERT INTO transfers VALUES (0, 0, 0, 0)"), pause=2)
@@ -250,7 +247,7 @@ def long_lease(cluster: Cluster) -> None:
     node = Database(cluster).node
 
     def filter_metadata(action: str, _node: str) -> None:
-        cluster.on(node, "iptables", action, "OUTPUT", "--protocol=udp", "--destination-port=4100", "--jump=DROP")
+        cluster.on(node, "iptables", action, "OUTPUT", "--protocol", "udp", "--destination-port", "4100", "--jump", "DROP")
 
     cluster.run("lease", node[1:], 120)
     survive(cluster, 45, partial(filter_metadata, "--insert"), partial(filter_metadata, "--delete"))
@@ -264,16 +261,20 @@ def outage(cluster: Cluster) -> None:
     survive(cluster, 25, partial(send, "STOP"), partial(send, "CONT"))
 
 
-def upgrade(cluster: Cluster, values: str, metadata: list[int], storage: list[int]) -> None:
-    """Changes values, and waits until the cluster is healthy with these servers."""
+def await_servers(cluster: Cluster, metadata: list[int], storage: list[int]) -> None:
+    """Waits until the cluster is healthy with these servers."""
 
     def has_servers() -> bool:
         status = cluster.healthy()
         ids = [sorted(server["id"] for server in status[kind]) for kind in ("metadata", "storage")]
         return ids == [metadata, storage] and all(node["in_sync_of"] for node in status["storage"])
 
-    cluster.helm("upgrade", "holdfast", cluster.chart, "--reuse-values", "--set", values)
     until(f"the servers {metadata} and {storage}", has_servers, pause=2)
+
+
+def upgrade(cluster: Cluster, values: str, metadata: list[int], storage: list[int]) -> None:
+    cluster.helm("upgrade", "holdfast", cluster.chart, "--reuse-values", "--set", values)
+    await_servers(cluster, metadata, storage)
 
 
 def scale(cluster: Cluster) -> None:
@@ -285,14 +286,33 @@ def scale(cluster: Cluster) -> None:
     upgrade(cluster, "storage.replicas=3", metadata, storage)
 
 
+def status_in(cluster: Cluster, pod: str) -> Any:
+    """The status, whether or not the cluster is healthy."""
+    status = "holdfast admin --cluster=/etc/holdfast/cluster.toml status --json || true"
+    said = cluster.kubectl("exec", "--namespace=holdfast", pod, "--container=holdfast", "--", "sh", "-c", status)
+    check(bool(said.strip()), "status has printed nothing")
+    return json.loads(said)
+
+
+def remedies(cluster: Cluster, subject: str) -> list[str]:
+    """The commands that status gives for a server that is down."""
+    findings = status_in(cluster, "deploy/holdfast-csi-controller")["findings"]
+    down = [finding for finding in findings if finding["subject"] == subject and finding["code"].endswith("_down")]
+    return [step["command"] for finding in down for step in finding["steps"]]
+
+
 def replace(cluster: Cluster) -> None:
+    """Two servers lose their disks. The commands in status replace them."""
     cluster.healthy()
     pods = ["holdfast-metadata-2", "holdfast-storage-2"]
     for pod in pods:
         node, disk = cluster.get("pvc", f"data-{pod}", "--namespace=holdfast")["spec"]["volumeName"].split("-")
         shutil.rmtree(cluster.directory / node / "lib/disks" / disk)
     cluster.kubectl("delete", "pods", "--namespace=holdfast", *pods)
-    upgrade(cluster, "metadata.replace={2},storage.replace={2}", [1, 3, 102], [1, 3, 102])
+    for subject in ("metadata server 2", "storage node 2"):
+        for command in until(f"commands for {subject}", partial(remedies, cluster, subject), pause=2):
+            until(command, partial(cluster.on, "n0", "bash", "-ec", f"cd '{REPOSITORY}'; {command}; echo done"), pause=2)
+    await_servers(cluster, [1, 3, 102], [1, 3, 102])
     # A new mount finds the changed cluster, and reads everything from it.
     restart_database(cluster)
 

@@ -19,8 +19,8 @@
 //! * No operation blocks. It is answered from memory before `serve` returns, or when a call completes.
 //! * A reply with a cache timeout is built and sent under a pass of `cache`, which chooses the timeout.
 //! * A signal cancels a waiting call: at once if the caller is being killed or waits for a lock, soon if the signal
-//!   asks it to terminate, and otherwise after [`INTERRUPT_PATIENCE`]. A program that merely runs a timer does not
-//!   expect `EINTR` from `mkdir`.
+//!   asks it to terminate, and after [`INTERRUPT_PATIENCE`] if it is unknown or not handled. A program that merely runs
+//!   a timer does not expect `EINTR` from `mkdir`.
 
 mod access_time;
 mod allocations;

@@ -5,7 +5,8 @@
 //! * With SIGKILL pending, the call is cancelled at once. The kernel turns any unhandled fatal signal, including
 //!   Ctrl-C, into SIGKILL for each thread.
 //! * With a handled termination signal pending, it is cancelled soon.
-//! * After any other signal, it is cancelled after a longer delay.
+//! * Other handled signals do not cancel it. PostgreSQL runs timers, and takes `EINTR` from a file for an I/O error.
+//! * After a signal that stops the thread or dumps core, or if the thread is hidden, it is cancelled after a longer delay.
 //!
 //! A request may make several calls in sequence. Its state is kept until the last one ends.
 
@@ -15,7 +16,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// How long a call continues after a signal that does not ask for termination. It then fails with `EINTR`.
+/// How long a call continues after a signal that is unknown, or not handled. It then fails with `EINTR`.
 pub const INTERRUPT_PATIENCE: Duration = Duration::from_secs(10);
 /// The same after a handled SIGINT, SIGTERM or SIGQUIT. With a healthy cluster the program sees no error, and otherwise
 /// it can exit within a second.
@@ -28,7 +29,7 @@ const EARLY_MAX: usize = 256;
 /// When a waiting call is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Patience {
-    /// When its caller is being killed or asked to terminate, or some time after another signal.
+    /// When its caller is being killed or asked to terminate.
     Long,
     /// On the first signal, because the wait may never end.
     None,
@@ -76,13 +77,14 @@ impl Request {
     /// Whether a signal cancels it now. Never waits for the caller.
     fn is_ended_by_signal(&self) -> bool {
         let Some(since) = self.interrupted.map(|at| at.elapsed()) else { return false };
-        if self.patience == Patience::None || since >= INTERRUPT_PATIENCE {
+        if self.patience == Patience::None {
             return true;
         }
         match pending(self.pid) {
             Pending::Kill => true,
             Pending::End => since >= END_PATIENCE,
-            Pending::Other => false,
+            Pending::Other => since >= INTERRUPT_PATIENCE,
+            Pending::Harmless => false,
         }
     }
 }
@@ -229,7 +231,9 @@ enum Pending {
     Kill,
     /// A termination signal that the thread handles.
     End,
-    /// Another signal, or none.
+    /// Only other signals that the thread handles, or none.
+    Harmless,
+    /// A signal that it does not handle, or nothing is known.
     Other,
 }
 
@@ -276,8 +280,10 @@ fn pending_in(status: &str) -> Pending {
         Pending::Kill
     } else if all & !blocked & (bit(libc::SIGINT) | bit(libc::SIGTERM) | bit(libc::SIGQUIT)) != 0 {
         Pending::End
-    } else {
+    } else if all & !blocked & !set("SigCgt:") != 0 {
         Pending::Other
+    } else {
+        Pending::Harmless
     }
 }
 
@@ -291,16 +297,33 @@ mod tests {
     fn pending_signals_are_read_from_proc() {
         let read = |own: &str, shared: &str, blocked: &str| {
             pending_in(&format!(
-                "Name:\tdd\nSigPnd:\t{own}\nShdPnd:\t{shared}\nSigBlk:\t{blocked}\nSigCgt:\t0000000000000100\n"
+                "Name:\tdd\nSigPnd:\t{own}\nShdPnd:\t{shared}\nSigBlk:\t{blocked}\nSigCgt:\t0000000000002000\n"
             ))
         };
         assert_eq!(read("0000000000000100", "0000000000000000", "0000000000000000"), Pending::Kill);
         assert_eq!(read("0000000000000000", "0000000000000100", "0000000000000000"), Pending::Kill);
         assert_eq!(read("0000000000000000", "0000000000004000", "0000000000000000"), Pending::End);
         assert_eq!(read("0000000000000002", "0000000000000000", "0000000000000000"), Pending::End);
-        assert_eq!(read("0000000000000002", "0000000000000000", "0000000000000002"), Pending::Other, "it is blocked");
-        assert_eq!(read("0000000000002000", "0000000000000000", "0000000000000000"), Pending::Other, "a timer");
-        assert_eq!(pending(std::process::id()), Pending::Other);
+        assert_eq!(
+            read("0000000000000002", "0000000000000000", "0000000000000002"),
+            Pending::Harmless,
+            "it is blocked"
+        );
+        assert_eq!(read("0000000000002000", "0000000000000000", "0000000000000000"), Pending::Harmless, "a timer");
+        assert_eq!(read("0000000000002020", "0000000000000000", "0000000000000000"), Pending::Other, "SIGABRT");
+        assert_eq!(pending(std::process::id()), Pending::Harmless);
+    }
+
+    #[test]
+    fn only_a_hidden_caller_is_cancelled_long_after_a_harmless_signal() {
+        let waiting = Waiting::default();
+        for (unique, pid) in [(1, std::process::id()), (2, 0)] {
+            waiting.begin(unique, pid, Patience::Long);
+            waiting.started(unique, CallId(unique));
+            let long_ago = Instant::now().checked_sub(INTERRUPT_PATIENCE);
+            waiting.state.lock().change(unique, |request| request.interrupted = long_ago);
+        }
+        assert_eq!(waiting.overdue(), [CallId(2)]);
     }
 
     #[test]
