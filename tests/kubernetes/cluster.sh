@@ -14,6 +14,7 @@
 #   cluster.sh DIR down               remove all hosts
 #
 # Needs root, cgroups of version 1, and KUBE_BIN: the directory of etcd, CoreDNS, Helm and Kubernetes.
+# KUBELET_STATUS_EVERY sets the kubelets' `nodeStatusUpdateFrequency`.
 set -eu
 SELF=$(readlink -f "$0")
 DIR=$1
@@ -259,6 +260,8 @@ authentication: { anonymous: { enabled: true }, webhook: { enabled: false } }
 authorization: { mode: AlwaysAllow }
 clusterDNS: [$SWITCH]
 clusterDomain: cluster.local
+nodeStatusUpdateFrequency: ${KUBELET_STATUS_EVERY:-10s}
+nodeStatusReportFrequency: 5m
 END
 }
 

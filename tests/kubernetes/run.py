@@ -301,6 +301,15 @@ def remedies(cluster: Cluster, subject: str) -> list[str]:
     return [step["command"] for finding in down for step in finding["steps"]]
 
 
+def follow_remedies(cluster: Cluster, subject: str) -> None:
+    for command in until(f"commands for {subject}", partial(remedies, cluster, subject), pause=2):
+        try:
+            cluster.on("n0", "bash", "-ec", f"cd '{REPOSITORY}'; {command}")
+        except Failure as failure:
+            # A pod without its disk has no log.
+            check("is waiting to start" in str(failure), str(failure))
+
+
 def replace(cluster: Cluster) -> None:
     """Two servers lose their disks. The commands in status replace them."""
     cluster.healthy()
@@ -310,8 +319,7 @@ def replace(cluster: Cluster) -> None:
         shutil.rmtree(cluster.directory / node / "lib/disks" / disk)
     cluster.kubectl("delete", "pods", "--namespace=holdfast", *pods)
     for subject in ("metadata server 2", "storage node 2"):
-        for command in until(f"commands for {subject}", partial(remedies, cluster, subject), pause=2):
-            until(command, partial(cluster.on, "n0", "bash", "-ec", f"cd '{REPOSITORY}'; {command}; echo done"), pause=2)
+        follow_remedies(cluster, subject)
     await_servers(cluster, [1, 3, 102], [1, 3, 102])
     # A new mount finds the changed cluster, and reads everything from it.
     restart_database(cluster)
