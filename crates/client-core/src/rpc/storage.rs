@@ -458,6 +458,8 @@ fn judge<T>(
         Refusal::BadBlock if request.damaged + 1 < DAMAGED_READS_MAX => {
             request.damaged += 1;
             request.choice = Choice::InTurn;
+            // The group works, and these retries are few. In its budget they would hold up those of other requests.
+            return Ok(Verdict::Retry { is_free: true });
         }
         Refusal::Damaged if request.attempts < DAMAGED_WRITES_MAX => {}
         Refusal::BadBlock | Refusal::Damaged => return fail(ClientError::Damaged),

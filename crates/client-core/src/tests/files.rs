@@ -357,6 +357,28 @@ fn a_lost_block_fails_only_the_reads_that_want_it() {
     }
 }
 
+#[test]
+fn many_reads_of_lost_blocks_fail_as_soon_as_one() {
+    let mut world = World::new(6);
+    world.mount();
+    let mut handles = Vec::new();
+    for number in 0..100 {
+        let (inode, handle) = world.create(&format!("file-{number}"));
+        world.write(handle, 0, vec![7; 4096]).expect("write");
+        world.ask(Call::Fsync { inode, handle: None, data_only: false }).expect("durable");
+        handles.push(handle);
+    }
+    world.core.mount().data.files.uncache_all();
+    world.service.lost_at = Some(0);
+    let begun = world.now;
+    let read = |handle| world.start(Call::Read { handle, offset: 0, length: 4096 });
+    let reads: Vec<_> = handles.into_iter().map(read).collect();
+    for id in reads {
+        assert_eq!(world.wait(id), Err(ClientError::Damaged));
+    }
+    assert!(world.now < begun + Duration::from_secs(2), "from {begun:?} to {:?}", world.now);
+}
+
 /// A file whose buffered bytes found no room, and no call has reported that yet.
 fn with_lost_bytes() -> (World, InodeId, HandleId) {
     let mut world = World::new(7);
