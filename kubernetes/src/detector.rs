@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// How long sessions must stay silent after the metadata leader has parked them, which it does after 10 s.
 const CONFIRMATION: Duration = Duration::from_millis(1500);
 /// A fault is about this old, or older, when its sessions are parked: their TTL less the pause between renewals.
-const PARKED_AFTER: Duration = Duration::from_secs(7);
+const PARKED_AFTER: Duration = Duration::from_secs(8);
 /// Observations that are older say nothing about the present.
 const GAP_MAX: Duration = Duration::from_secs(5);
 

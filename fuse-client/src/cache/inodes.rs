@@ -266,6 +266,13 @@ impl Known {
         !inodes.contains_key(&inode)
     }
 
+    /// Records that this mount has given an inode an extended attribute. No reply to the kernel shows that.
+    pub fn gained_xattr(&self, inode: InodeId) {
+        if let Some(last) = self.inodes.lock().get_mut(&inode).and_then(|known| known.last.as_mut()) {
+            last.xattrs = true;
+        }
+    }
+
     /// Keeps the last attributes of a deleted inode until the kernel forgets it.
     pub fn gone(&self, last: Box<Attributes>) {
         let inodes = self.inodes.lock();

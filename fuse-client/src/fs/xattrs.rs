@@ -64,7 +64,11 @@ impl Xattrs {
         };
         let value = in_seconds(name, value).unwrap_or_else(|| Bytes::copy_from_slice(value));
         let name = Bytes::copy_from_slice(name);
-        self.calls.ask_done(reply, Call::SetXattr { inode, name, value, mode });
+        let cache = self.cache.clone();
+        self.calls.ask(reply, Call::SetXattr { inode, name, value, mode }, move |reply, _| {
+            cache.known().gained_xattr(inode);
+            reply.done();
+        });
     }
 
     /// Sets or removes an ACL. The kernel has checked the caller's permission and the value's format.
@@ -73,9 +77,14 @@ impl Xattrs {
         let removes = value.is_none();
         let call = Call::SetAcl { inode, default, value, clear_set_group_id };
         let calls = self.calls.clone();
+        let cache = self.cache.clone();
         self.owners.if_still_owner(reply, inode, Right::Owner, move |reply| {
             calls.ask_all(reply, call, move |reply, result| match result {
-                Ok(_) => reply.done(),
+                Ok(_) if removes => reply.done(),
+                Ok(_) => {
+                    cache.known().gained_xattr(inode);
+                    reply.done();
+                }
                 // Removing an absent ACL succeeds.
                 Err(ClientError::Namespace(NamespaceError::NoAttribute)) if removes => reply.done(),
                 Err(error) => reply.error(errno::of_client(&error)),
