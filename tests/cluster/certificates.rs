@@ -200,6 +200,15 @@ fn servers_renew_their_certificates_and_an_expired_one_is_refused() -> Result<()
     for name in ["metadata-3", "storage-3"] {
         cluster.server(name)?.terminate(LIMIT)?;
     }
+    // Node 3 may have stopped between a renewal and its report, and then has a later certificate than the finding says.
+    // Each renewal of node 2 takes a third of a lifetime, so five of them outlast that one too.
+    let other = cluster.server("storage-2")?;
+    let renewals = || other.log().matches("certificate renewed").count();
+    let at_the_stop = renewals();
+    until("a lifetime to pass", LIMIT, || {
+        ensure!(renewals() >= at_the_stop + 5, "{}", other.log_tail());
+        Ok(())
+    })?;
     until("two certificates to expire", LIMIT, || {
         let found = findings(&cluster, "certificate_expiring")?;
         let summaries: Vec<&str> = found.iter().filter_map(|one| one["summary"].as_str()).collect();
