@@ -31,6 +31,7 @@ fn messages_of_level_3_keep_their_encoding() {
     heartbeats(&mut fixtures);
     staging(&mut fixtures);
     replay(&mut fixtures);
+    turns(&mut fixtures);
     inventory(&mut fixtures);
     repositories(&mut fixtures);
     crate::standby::check(&mut fixtures);
@@ -159,6 +160,12 @@ fn replay(fixtures: &mut Fixtures) {
     };
     fixtures.check("mutation.regain", &Mutation::Regain(Box::new(regain)));
     fixtures.check("outcome.regained", &Outcome::Regained(Regained { is_batch_applied: true, held_volume: false }));
+}
+
+fn turns(fixtures: &mut Fixtures) {
+    let end = Some(holdfast_wire::lease::Reservation { generation: Generation(2), bound: 9000, least: 5000 });
+    fixtures.check("mutation.take_turn", &Mutation::TakeTurn { inode: InodeId(7), end });
+    fixtures.check("outcome.turn", &Outcome::Turn { attributes: crate::samples::attributes() });
 }
 
 fn staging(fixtures: &mut Fixtures) {

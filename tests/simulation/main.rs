@@ -2,8 +2,8 @@
 //! and the injected bugs.
 
 use holdfast_simulation::{
-    OUTAGES, REPLAYS, SlowIn, Totals, run, run_crossing, run_exchange, run_host_death, run_outage, run_replay,
-    run_restore, run_small_files, run_turns, run_upgrade, run_with_one_slow,
+    OUTAGES, REPLAYS, SlowIn, Totals, run, run_busy_hosts, run_crossing, run_exchange, run_host_death, run_outage,
+    run_replay, run_restore, run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow,
 };
 use holdfast_types::InjectedBug;
 
@@ -97,6 +97,25 @@ fn hosts_that_write_by_turns_know_the_size() {
             panic!("seed {seed}: {}", failure.reason);
         }
     }
+}
+
+/// A turn serves many calls, each host gets its share, and no call waits long.
+#[test]
+fn busy_hosts_take_turns_in_a_directory_and_at_a_log() {
+    for seed in 1..=2 {
+        run_busy_hosts(seed).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+    }
+}
+
+#[test]
+fn turns_keep_every_promise_under_faults() {
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=1000 } else { 1..=20 };
+    let mut totals = Totals::default();
+    for seed in seeds {
+        let outcome = run_rushes(seed, None, 0).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));
+        totals.add(&outcome.totals);
+    }
+    assert!(totals.rush_coverage().iter().all(|(_, count)| *count >= 50), "{:?}", totals.rush_coverage());
 }
 
 /// Mounts that wait in a cycle for each other's delegations make progress when all their workers restart at once.

@@ -10,11 +10,12 @@
 //! | `--snapshots` | takes snapshots |
 //! | `--losses` | lets all replicas of some blocks rot |
 //! | `--swarm` | aims a few kinds of call and fault at a few blocks |
+//! | `--rush` | has all clients append to one log or change one directory at once, so that they take turns |
 //! | `--life` | has an operator that gives every administrative command |
 
 use holdfast_simulation::{
-    BUGS, DISKS_RESTORED, Failure, Outcome, RESUMES, Totals, run, run_life, run_swarm, run_upgrade, run_with_losses,
-    run_with_snapshots, scenario_for,
+    BUGS, DISKS_RESTORED, Failure, Outcome, RESUMES, Totals, run, run_life, run_rushes, run_swarm, run_upgrade,
+    run_with_losses, run_with_snapshots, scenario_for,
 };
 use holdfast_types::InjectedBug;
 use parking_lot::Mutex;
@@ -54,6 +55,7 @@ const UPGRADE: Kind = ("--upgrade", run_upgrade);
 const SNAPSHOTS: Kind = ("--snapshots", run_with_snapshots);
 const LOSSES: Kind = ("--losses", run_with_losses);
 const SWARM: Kind = ("--swarm", run_swarm);
+const RUSH: Kind = ("--rush", run_rushes);
 const LIFE: Kind = ("--life", run_life);
 
 impl Options {
@@ -102,7 +104,7 @@ fn options() -> Result<Options, String> {
             "--keep-going" => options.keep_going = true,
             "--notes" => options.notes = true,
             other => {
-                let kind = [UPGRADE, SNAPSHOTS, LOSSES, SWARM, LIFE].into_iter().find(|(flag, _)| *flag == other);
+                let kind = [UPGRADE, SNAPSHOTS, LOSSES, SWARM, RUSH, LIFE].into_iter().find(|(flag, _)| *flag == other);
                 options.kind = kind.ok_or_else(|| format!("unknown option {other:?}"))?;
             }
         }
@@ -217,6 +219,9 @@ fn seeds(options: &Options) -> bool {
 fn missing(options: &Options, totals: &Totals) -> Vec<&'static str> {
     if options.is(SWARM) {
         return Vec::new();
+    }
+    if options.is(RUSH) {
+        return totals.rush_coverage().into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| name).collect();
     }
     if options.is(LIFE) {
         return totals.issued.missing();

@@ -5,10 +5,10 @@ use crate::config::Config;
 use crate::effect::{Effect, Input, Ticket};
 use crate::error::{ClientError, End};
 use crate::journal::LostFile;
-use crate::lease::Phase;
+use crate::lease::{Phase, TurnStage};
 use crate::ops::kernel::{self, PageLease, Privileges};
 use crate::ops::mount::Mount;
-use crate::ops::{answer, atime, chunks, dispatch, end, lease, pause, recover, session, settle, sync, waiter};
+use crate::ops::{answer, atime, chunks, dispatch, end, lease, pause, recover, session, settle, sync, turns, waiter};
 use crate::recovery_journal::JournalRecords;
 use crate::sink::{Service, Timer};
 use holdfast_types::limits::CHUNK_BYTES;
@@ -129,6 +129,7 @@ impl ClientCore {
             Timer::AwaitGrowth => growth.on_timer(),
             Timer::Space => writes.space.request_query(),
             Timer::Leases => lease::release_idle(cx, data, sharing),
+            Timer::Turn(inode) => turns::release_if_idle(cx, data, inode),
             // The end of the step sends it.
             Timer::Batch => {}
         }
@@ -194,6 +195,10 @@ impl ClientCore {
         name: &FileName,
     ) -> Option<(Option<InodeId>, Duration)> {
         let Mount { cx, .. } = &mut self.mount;
+        // Each hand-over would have to expire the turn's names, under a lock that the next create holds.
+        if cx.turns.stage(parent) != TurnStage::Outside {
+            return None;
+        }
         kernel::name(&cx.config, &cx.leases, &mut cx.names, &cx.changes, now, parent, name)
     }
 

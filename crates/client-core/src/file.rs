@@ -1,6 +1,7 @@
 //! Files in use: handles, buffered writes, sizes, reads, and the space that they take.
 
 mod allocating;
+mod append_ends;
 mod assembly;
 mod blocks;
 mod buffer;

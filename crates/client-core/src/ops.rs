@@ -47,6 +47,7 @@ pub(crate) mod settle;
 mod size;
 mod stage;
 pub(crate) mod sync;
+pub(crate) mod turns;
 pub(crate) mod waiter;
 mod write;
 mod zero;

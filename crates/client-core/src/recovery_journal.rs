@@ -60,6 +60,8 @@ pub enum Kind {
     AsyncOp,
     /// The content that an unsent create or truncation will commit, by its inode. From feature level 3.
     Staged,
+    /// The lease in a file's record is a turn at its end, by its inode. From feature level 3.
+    Turn,
 }
 
 /// Names a record.
@@ -78,7 +80,7 @@ impl Key {
 
     /// Whether the record is not the core's.
     pub fn belongs_to_shell(self) -> bool {
-        (self.0 >= Kind::Mount && !matches!(self.0, Kind::AsyncOp | Kind::Staged))
+        (self.0 >= Kind::Mount && !matches!(self.0, Kind::AsyncOp | Kind::Staged | Kind::Turn))
             || matches!(self, Self(Kind::Request, _, 0))
     }
 }

@@ -44,6 +44,8 @@ pub(crate) enum Timer {
     Space,
     /// A search for idle write leases.
     Leases,
+    /// The turn on an inode may have become idle.
+    Turn(InodeId),
     /// A server has refused the report of a pause.
     ReportPause,
     /// A server has refused to announce file sizes.

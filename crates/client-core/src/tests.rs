@@ -28,5 +28,6 @@ mod room;
 mod seek;
 mod sharing;
 mod survival;
+mod turns;
 mod waiters;
 mod world;

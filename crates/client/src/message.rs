@@ -141,6 +141,7 @@ fn inode_of_mutation(mutation: &Mutation) -> Option<InodeId> {
         | Mutation::Resize { inode, .. }
         | Mutation::Count { inode, .. }
         | Mutation::Reserve { inode, .. }
+        | Mutation::TakeTurn { inode, .. }
         | Mutation::CommitSize { inode, .. }
         | Mutation::Open { inode, .. }
         | Mutation::Guard { inode, .. }

@@ -8,6 +8,7 @@
 //! | read | `Answer::leased` | `Renewed::recalls` | `Renew::recalled` |
 //! | delegation | `Answer::delegated` | `Renewed::wanted` | `Release`; at level 1 `ReturnDelegation` |
 //! | write | the answer to `Acquire` | `Renewed::wanted` | `Release` |
+//! | turn | the answer to `TakeTurn` | `Renewed::wanted` | `Release` |
 //! | volume | `holds_volume`, `Event::GrantVolume` | `Event::RecallVolume` | `ReleaseVolume` |
 //!
 //! One form is not translated. An answer may grant a read lease on every inode that it shows, so both cores describe
@@ -21,7 +22,7 @@
 //!   cross the release in flight, and the leader would forget a lease that the client still relies on.
 
 use crate::open::Access;
-use holdfast_types::{FileName, InodeId};
+use holdfast_types::{FileName, Generation, InodeId};
 use serde::{Deserialize, Serialize};
 
 /// Maximum leases released in one renewal: a quarter of a session's limit on unacknowledged recalls.
@@ -64,6 +65,8 @@ impl Rights {
     pub const READ: Self = Self(Self::CACHE_NAMES.0 | Self::CACHE_DATA.0);
     /// A delegation, which comes with an open for writing and ends with the last writer's close.
     pub const DELEGATION: Self = Self(Self::READ.0 | Self::BUFFER_DATA.0);
+    /// A turn at the end of a file that other sessions may have open. The holder buffers appends, and nothing else.
+    pub const APPEND: Self = Self(Self::CACHE_NAMES.0 | Self::BUFFER_DATA.0);
     /// A write lease.
     pub const WRITE: Self = Self((1 << 7) - 1);
     /// The write lease of a whole volume.
@@ -145,6 +148,17 @@ pub struct Release {
     pub seq: u64,
     /// The files in the scope that are open, for the service to record.
     pub open: Vec<(InodeId, Access)>,
+}
+
+/// The size reservation that comes with a turn at the end of a file. The fields are those of `Mutation::Reserve`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reservation {
+    /// The generation to be written.
+    pub generation: Generation,
+    /// The desired end.
+    pub bound: u64,
+    /// The required end.
+    pub least: u64,
 }
 
 /// The read leases that come with an answer: which parts of it may be cached.

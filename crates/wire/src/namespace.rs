@@ -674,6 +674,15 @@ pub enum Mutation {
         /// The directory that the caller has found.
         found: InodeId,
     },
+    /// Requests a turn: the write lease of a directory, or the right to buffer appends to a file, although other
+    /// sessions use it too. It waits for the sessions that asked earlier. Answer: `Turn`. Without a turn, it is that of
+    /// `Reserve` for a file, and anything else for a directory.
+    TakeTurn {
+        /// Which directory or file.
+        inode: InodeId,
+        /// For a file: the reservation for the first appends.
+        end: Option<crate::lease::Reservation>,
+    },
 }
 
 /// Maximum files in one [`Mutation::CommitSizes`]. Estimated to apply in a few milliseconds.
@@ -749,6 +758,7 @@ impl Mutation {
                 Some(Feature::ConditionalRemovals)
             }
             Self::Regain(_) => Some(Feature::Replay),
+            Self::TakeTurn { .. } => Some(Feature::Turns),
             Self::Stage { .. } | Self::Rewrite { .. } | Self::Create { node: NewNode::Written(_), .. } => {
                 Some(Feature::StagedContent)
             }
@@ -940,6 +950,11 @@ pub enum Outcome {
         /// The generation to write to.
         generation: Generation,
     },
+    /// Of `TakeTurn`: the session has the lease. Needs feature level 3.
+    Turn {
+        /// The attributes of the directory or file.
+        attributes: Attributes,
+    },
 }
 
 impl Outcome {
@@ -950,6 +965,7 @@ impl Outcome {
             | Self::Attributes { attributes }
             | Self::Created { attributes, .. }
             | Self::Counted { attributes, .. }
+            | Self::Turn { attributes }
             | Self::Removed { attributes, .. } => (Some(attributes), None, &[]),
             Self::Renamed { moved, replaced, .. } => (Some(moved), replaced.as_ref(), &[]),
             Self::Directory { entries, .. } => (None, None, entries),

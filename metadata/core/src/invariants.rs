@@ -449,10 +449,12 @@ impl Namespace {
         for (key, LeaseRow { session, .. }) in &leases {
             let (volume, inode) = lease::place(key);
             let openers = self.openers.range((volume, inode, SessionId(0))..=(volume, inode, SessionId(u64::MAX)));
-            let is_listed = view.get(&lease::by_session(*session, volume, inode))?.is_some();
+            let listed = view.get(&lease::by_session(*session, volume, inode))?;
+            let is_listed = listed.is_some();
+            let is_turn = listed.is_some_and(|value| value == lease::APPENDS_ONLY);
             let exists = self.sessions.contains_key(session) && view.get(&inode::key(volume, inode))?.is_some();
             let mut conflicts = false;
-            for (_, _, other) in openers.filter(|(_, _, other)| other != session) {
+            for (_, _, other) in openers.filter(|(_, _, other)| other != session && !is_turn) {
                 let writes = view.get(&mark::opener(volume, inode, *other))?.is_some_and(|value| !value.is_empty());
                 // A replay does not wait for readers to close the file.
                 conflicts |= writes || view.get(&absence::replay(*session))?.is_none();

@@ -20,6 +20,8 @@ pub(super) const LOG_START: u64 = CHUNK_BYTES - (6 << 10);
 const LOG_NAME: &[u8] = b"log";
 /// Appends per log. An estimate, chosen so that each log crosses one chunk boundary.
 const RECORDS: u32 = 24;
+/// With rushes, a log has this many times as many appends, and is read and closed as much less often.
+const RUSH_FACTOR: u32 = 10;
 /// Word size in bytes.
 pub(super) const WORD: usize = 8;
 /// Bits of a word that count the following words.
@@ -137,7 +139,6 @@ fn draw_words(prng: &mut Prng) -> u64 {
 impl Sim {
     /// Picks a client's next call on a log, if any. `number` identifies the call's future record.
     pub(super) fn draw_log(&mut self, at: usize, number: u64) -> Option<Call> {
-        let mount = self.clients[at].mount.as_ref()?.number;
         let script = &mut self.clients[at].script;
         let (appender, prng) = (&mut script.appender, &mut script.prng);
         if appender.step.is_some() {
@@ -148,13 +149,25 @@ impl Sim {
             return None;
         }
         appender.more = if follows { appender.more - 1 } else { 3 };
-        let Some(log) = self.logs.ready.last().copied().filter(|_| self.logs.records < RECORDS) else {
+        self.draw_log_call(at, number)
+    }
+
+    /// Picks a client's next call on a log, unless another client is creating that.
+    pub(super) fn draw_log_call(&mut self, at: usize, number: u64) -> Option<Call> {
+        let mount = self.clients[at].mount.as_ref()?.number;
+        let script = &mut self.clients[at].script;
+        let (appender, prng) = (&mut script.appender, &mut script.prng);
+        if appender.step.is_some() {
+            return appender.step.take();
+        }
+        let factor = if self.setup.rushes { RUSH_FACTOR } else { 1 };
+        let Some(log) = self.logs.ready.last().copied().filter(|_| self.logs.records < RECORDS * factor) else {
             return self.make_log(mount);
         };
         if let Some(handle) = appender.close(log) {
             return Some(Call::Release { handle });
         }
-        if prng.chance(1, 5) {
+        if prng.chance(1, u64::from(5 * factor)) {
             let Some((handle, _)) = appender.reads else {
                 return Some(Call::Open { inode: log, mode: OpenMode::default() });
             };
@@ -168,7 +181,7 @@ impl Sim {
                 mode: OpenMode { write: true, append: true, ..OpenMode::default() },
             });
         };
-        if prng.chance(1, 12) {
+        if prng.chance(1, u64::from(12 * factor)) {
             // The remaining writer may then get a delegation.
             appender.writes = None;
             return Some(Call::Release { handle });

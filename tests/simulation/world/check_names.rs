@@ -104,6 +104,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
         Outcome::Attributes { attributes } | Outcome::Counted { attributes, .. } => {
             Outcome::Attributes { attributes: timeless(attributes) }
         }
+        Outcome::Turn { attributes } => Outcome::Turn { attributes: timeless(attributes) },
         Outcome::Created { attributes, new, inherited } => {
             Outcome::Created { attributes: timeless(attributes), new, inherited }
         }

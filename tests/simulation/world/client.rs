@@ -17,7 +17,7 @@ use holdfast_types::size::KIB;
 use holdfast_types::{InjectedBugs, InodeId, Instant, Sequence, ServerId, SessionId};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::metadata::{Answer, ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Mutation, Query};
+use holdfast_wire::namespace::{FileKind, Mutation, Outcome, Query};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -533,6 +533,10 @@ impl Sim {
                 return self.fail(format!("client {at} is exclusive, but was admitted beside other mounts"));
             }
             Err(MetadataError::MountedElsewhere { .. }) => self.stats.mounts_refused += 1,
+            Ok(Response::Outcome(Outcome::Turn { ref attributes })) => match attributes.kind {
+                FileKind::Directory => self.stats.directory_turns += 1,
+                _ => self.stats.append_turns += 1,
+            },
             _ => {}
         }
         let renewed = answer.result.is_ok();

@@ -42,6 +42,7 @@ mod record;
 mod replicas;
 mod restore;
 mod run;
+mod rush;
 mod script;
 mod setup;
 mod slices;
@@ -54,6 +55,7 @@ mod upgrade;
 
 pub use bugs::{BUGS, Scenario, scenario_for};
 pub use life::catalogue::Issued;
+pub use run::busy_hosts::{run_busy_hosts, run_rushes};
 pub use run::crossing::run_crossing;
 pub use run::dead_host::{DEAD_HOSTS, run_dead_host};
 pub use run::exchange::run_exchange;

@@ -8,6 +8,7 @@ use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{FileName, Generation, InodeId, InstanceGeneration, Sequence, SessionId, Timestamp};
 use holdfast_wire::async_ops::AsyncOp;
 use holdfast_wire::guard::{Guard, Intent};
+use holdfast_wire::lease::Reservation;
 use holdfast_wire::level::Level;
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
 use holdfast_wire::namespace::{
@@ -47,6 +48,8 @@ pub(super) struct Inode {
     delegated: Option<(SessionId, u64)>,
     /// The session that holds the write lease.
     leased: Option<SessionId>,
+    /// That lease is a turn at the end of the file.
+    only_appends: bool,
     /// The open policy of this inode and of inodes created in it. `None`: no restriction.
     open: Option<OpenRule>,
     bounds: BTreeMap<SessionId, u64>,
@@ -106,6 +109,7 @@ impl Inode {
             guards: BTreeMap::new(),
             delegated: None,
             leased: None,
+            only_appends: false,
             open: None,
             bounds: BTreeMap::new(),
             late: BTreeMap::new(),
@@ -174,7 +178,10 @@ impl Inode {
         let reserving = self.bounds.keys().chain(self.late.keys());
         let locking = self.locks.iter().map(|(_, (holder, _), ..)| holder);
         let mut users = self.openers.keys().chain(reserving).chain(locking).chain(&self.leased);
-        self.leased != Some(session) && (self.stale_bound > 0 || users.any(|user| *user != session))
+        if self.leased == Some(session) {
+            return self.only_appends;
+        }
+        self.stale_bound > 0 || users.any(|user| *user != session)
     }
 
     /// The session that blocks an open or holds the delegation.
@@ -561,9 +568,12 @@ impl Names {
             !holds_volume && file.bounds.iter().any(|(holder, bound)| *holder != session && *bound > file.size)
         };
         match mutation {
-            Mutation::Reserve { inode, generation, .. } => self.inodes.get(inode).is_some_and(|file| {
-                file.generation == generation.0 && (file.trim.is_some() || is_reserved_elsewhere(file))
-            }),
+            Mutation::Reserve { inode, generation, .. }
+            | Mutation::TakeTurn { inode, end: Some(Reservation { generation, .. }) } => {
+                self.inodes.get(inode).is_some_and(|file| {
+                    file.generation == generation.0 && (file.trim.is_some() || is_reserved_elsewhere(file))
+                })
+            }
             Mutation::SetAttributes { inode, set } | Mutation::Resize { inode, set, .. } => {
                 self.level_3
                     && set.size.is_some()
@@ -587,7 +597,7 @@ impl Names {
                 if inode.exclusive().is_some_and(|holder| holder != session) {
                     self.conflict.get_or_insert(format!("{session} regained {id} at {index}, which another holds"));
                 }
-                inode.leased = Some(session);
+                (inode.leased, inode.only_appends) = (Some(session), false);
             }
             self.regained.insert(session, inodes);
         }
@@ -617,6 +627,8 @@ impl Names {
             | Mutation::CommitSize { inode, .. }
             | Mutation::SetXattr { inode, .. }
             | Mutation::RemoveXattr { inode, .. }
+            | Mutation::Reserve { inode, .. }
+            | Mutation::TakeTurn { inode, .. }
             | Mutation::SetLock { inode, .. } => vec![Some(*inode)],
             Mutation::CommitSizes { sizes } => sizes.iter().map(|size| Some(size.inode)).collect(),
             _ => Vec::new(),
@@ -638,7 +650,7 @@ impl Names {
         if let Mutation::Acquire { inodes } = mutation {
             for id in inodes {
                 if let Some(inode) = self.inodes.get_mut(id).filter(|inode| !inode.is_used_elsewhere(session)) {
-                    inode.leased = Some(session);
+                    (inode.leased, inode.only_appends) = (Some(session), false);
                     listed.push(*id);
                 }
             }
@@ -654,6 +666,29 @@ impl Names {
             }
         }
         Outcome::Leases(listed)
+    }
+
+    /// Grants a turn in a directory, or with a reservation at the end of a file.
+    fn take_turn(
+        &mut self,
+        session: SessionId,
+        holds_volume: bool,
+        id: InodeId,
+        end: Option<Reservation>,
+    ) -> Result<Outcome> {
+        let without_turn = match end {
+            Some(Reservation { generation, bound, least }) => {
+                self.change(session, holds_volume, &Mutation::Reserve { inode: id, generation, bound, least })?
+            }
+            None => self.directory(id).map(|_| Outcome::Done)?,
+        };
+        let inode = self.inodes.get_mut(&id).expect("just found");
+        let is_reached = inode.stale_bound > 0 || inode.bounds.keys().chain(inode.late.keys()).any(|by| *by != session);
+        if holds_volume || inode.links == 0 || inode.exclusive().is_some() || is_reached {
+            return Ok(without_turn);
+        }
+        (inode.leased, inode.only_appends) = (Some(session), end.is_some());
+        Ok(Outcome::Turn { attributes: self.attributes(session, id).expect("just found") })
     }
 
     /// The session's floor, if this sequence has no reply yet.
@@ -813,6 +848,7 @@ impl Names {
                 Ok(Outcome::SizesCommitted(results.collect()))
             }
             Mutation::Acquire { .. } | Mutation::Release { .. } => Ok(self.lease(session, mutation)),
+            Mutation::TakeTurn { inode, end } => self.take_turn(session, holds_volume, *inode, *end),
             // Times are not compared.
             Mutation::SetAccessTimes { .. } => Ok(Outcome::Done),
             Mutation::ReturnDelegation { inode, since } => {
@@ -1330,7 +1366,8 @@ impl Names {
             // The checker looks for blocking sessions. A retry reply is always allowed.
             Query::AwaitOpen { inode, .. } | Query::AwaitAccess { inode, .. } => find(inode).map(|_| Outcome::Done),
             Query::ListLeases => {
-                let leased = self.inodes.iter().filter(|(_, inode)| inode.leased == Some(session));
+                let leased =
+                    self.inodes.iter().filter(|(_, inode)| inode.leased == Some(session) && !inode.only_appends);
                 Ok(Outcome::Leases(leased.map(|(id, _)| *id).collect()))
             }
             Query::AwaitLock { inode, .. } => find(inode).map(|_| Outcome::Done),

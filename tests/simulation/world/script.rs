@@ -397,7 +397,9 @@ impl Sim {
             return self.call(at, slot, Call::Release { handle });
         }
         let is_focused = script.focus.is_some();
-        let log = if is_focused { None } else { self.draw_home(at, record).or_else(|| self.draw_log(at, record)) };
+        let rushed = self.draw_rush(at, record);
+        let usual = |sim: &mut Self| sim.draw_home(at, record).or_else(|| sim.draw_log(at, record));
+        let log = if is_focused { None } else { rushed.or_else(|| usual(self)) };
         let script = &mut self.clients[at].script;
         let call = log.or_else(|| script.draw(record, slot));
         let call = call.unwrap_or_else(|| Call::Lookup { parent: InodeId::ROOT, name: script.name() });
@@ -553,6 +555,7 @@ impl Sim {
         } else {
             Duration::from_millis(self.prng.below(2 * self.setup.think_ms))
         };
+        let think = self.think_in_rushes(think);
         self.world.after(actor, think, Local::Begin { slot, number });
     }
 

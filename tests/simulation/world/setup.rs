@@ -96,6 +96,8 @@ pub(super) struct Setup {
     pub(super) away_ms_max: u64,
     /// Mean pause between two calls of a slot, in milliseconds.
     pub(super) think_ms: u64,
+    /// All clients are busy on one log or directory now and then (`rush.rs`).
+    pub(super) rushes: bool,
     /// The few kinds of call that the clients make, and their few targets. `None`: all.
     pub(super) focus: Option<Focus>,
     /// The few kinds of fault. `None`: those of the flavour, and every nemesis.
@@ -175,6 +177,7 @@ impl Setup {
             leave_one_in: prng.between(60, 300),
             away_ms_max: prng.between(100, 8_000),
             think_ms: hostile * 1000 * 3 * slots / u64::from(calls) / 2,
+            rushes: false,
             focus: None,
             mix: None,
         }

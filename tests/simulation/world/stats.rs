@@ -42,6 +42,10 @@ pub struct Stats {
     pub size_batches: u64,
     /// Files whose content was staged before their create or truncation.
     pub staged: u64,
+    /// Turns that were granted in directories.
+    pub directory_turns: u64,
+    /// Turns that were granted at the ends of files.
+    pub append_turns: u64,
     /// Mounts.
     pub mounts: u64,
     /// Mounts refused because they or another mount were exclusive.
@@ -216,6 +220,8 @@ impl Totals {
             (&mut mine.early_lost, theirs.early_lost),
             (&mut mine.size_batches, theirs.size_batches),
             (&mut mine.staged, theirs.staged),
+            (&mut mine.directory_turns, theirs.directory_turns),
+            (&mut mine.append_turns, theirs.append_turns),
             (&mut mine.mounts, theirs.mounts),
             (&mut mine.mounts_refused, theirs.mounts_refused),
             (&mut mine.clients_died, theirs.clients_died),
@@ -281,6 +287,11 @@ impl Totals {
         ] {
             *mine += theirs;
         }
+    }
+
+    /// The events that rushes must produce.
+    pub fn rush_coverage(&self) -> [(&'static str, u64); 2] {
+        [("turns in directories", self.stats.directory_turns), ("turns at the ends of files", self.stats.append_turns)]
     }
 
     /// The events that a large set of seeds must produce, each with its description and count.
@@ -394,6 +405,7 @@ impl fmt::Display for Totals {
         self.coverage()
             .into_iter()
             .chain(self.snapshot_coverage())
+            .chain(self.rush_coverage())
             .chain(self.issued.counts().filter(|(_, count)| *count > 0))
             .try_for_each(|(name, count)| writeln!(f, "{count:>12}  {name}"))?;
         writeln!(f, "{:>12}  runs in which an administrator restarted a group", self.stats.consents)?;

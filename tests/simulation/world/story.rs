@@ -116,6 +116,7 @@ fn concerns(mutation: &Mutation, inode: InodeId) -> bool {
         | Mutation::Resize { inode: of, .. }
         | Mutation::Count { inode: of, .. }
         | Mutation::Reserve { inode: of, .. }
+        | Mutation::TakeTurn { inode: of, .. }
         | Mutation::CommitSize { inode: of, .. }
         | Mutation::Open { inode: of, .. }
         | Mutation::Close { inode: of, .. } => *of == inode,

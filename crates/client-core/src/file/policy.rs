@@ -181,7 +181,9 @@ impl Policy {
 
     fn committable(&self, file: &File) -> u64 {
         let is_overdue = file.size_due(2 * self.writeback_delay).is_some_and(|at| at <= self.now);
-        file.size.committable(file.data.first_gap(file.base().size), is_overdue)
+        let size = file.size.committable(file.data.first_gap(file.base().size), is_overdue);
+        // After a failed flush, the rest of an append never follows.
+        if file.data.is_clean() { size } else { file.append_ends.whole_within(size) }
     }
 
     /// Whether a commit leaves none of this mount's bytes beyond the size.

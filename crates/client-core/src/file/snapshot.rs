@@ -18,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct Snapshots {
     marked: BTreeSet<InodeId>,
     written: BTreeMap<InodeId, (FileState, Option<Timestamp>)>,
+    /// The files whose lease is recorded as a turn.
+    turns: BTreeSet<InodeId>,
     /// Contended writes that are stored and not yet confirmed.
     stored: BTreeMap<InodeId, BTreeSet<Sequence>>,
 }
@@ -47,6 +49,13 @@ impl Snapshots {
                 journal.forget(Kind::Change, sequence.0);
             }
             self.stored.extend((!kept.is_empty()).then_some((inode, kept)));
+        }
+        if file.is_some() && leases.only_appends(inode) {
+            if self.turns.insert(inode) {
+                journal.put(Key(Kind::Turn, inode.0, 0), &());
+            }
+        } else if self.turns.remove(&inode) {
+            journal.remove(Key(Kind::Turn, inode.0, 0));
         }
         let Some(file) = file else {
             if self.written.remove(&inode).is_some() {

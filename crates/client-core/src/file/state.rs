@@ -1,5 +1,6 @@
 //! One file that is open, dirty or being changed: the service's attributes, and the transitions that span its parts.
 
+use super::append_ends::AppendEnds;
 use super::blocks::{BlockView, Blocks};
 use super::closed::ClosedContent;
 use super::confirmed::Confirmed;
@@ -30,6 +31,7 @@ pub(crate) struct File {
     pub data: WriteBack,
     pub retained: Retained,
     pub size: SizeState,
+    pub append_ends: AppendEnds,
     pub blocks: Blocks,
     pub queue: OpQueue,
     pub fresh: Freshness,
@@ -58,6 +60,7 @@ impl File {
             data: WriteBack::new(request_bytes),
             retained: Retained::default(),
             size: SizeState::new(now),
+            append_ends: AppendEnds::default(),
             blocks: Blocks::default(),
             queue: OpQueue::default(),
             fresh: Freshness::default(),
@@ -332,6 +335,18 @@ impl File {
         self.size.forget_mark();
     }
 
+    /// Whether appends wait for a reservation, and nothing else is under way or in doubt.
+    pub fn has_only_appends(&self) -> bool {
+        let is_fresh = self.fresh.covers_all() && !self.fresh.needs_refresh() && !self.fresh.is_unverified();
+        let is_at_rest = self.data.is_clean() && !self.needs_commit(false) && self.queue.next_change().is_none();
+        is_fresh && is_at_rest && self.open.has_writers() && !self.is_gone && !self.is_recalled
+    }
+
+    /// The mount got a turn at the end of the file, together with its attributes.
+    pub fn on_turn_granted(&mut self) {
+        self.blocks.forget(&self.base, self.data.dirty());
+    }
+
     pub fn on_volume_granted(&mut self) {
         self.open.stop_relying_on_record();
         self.is_recalled = false;
@@ -341,6 +356,7 @@ impl File {
     /// The release of its lease is sent. Returns the open that it reports.
     pub fn on_release(&mut self, now: Instant) -> Option<Access> {
         self.poll.restart(now);
+        self.append_ends = AppendEnds::default();
         self.size.forget_mark();
         self.open.report()
     }

@@ -19,7 +19,6 @@
 //! * A grant on an inode counts only if the log has it after the inode's last release, and no release is pending.
 //! * While the table has the volume lease, no lease on an inode has rights.
 
-use super::demand::LeaseDemand;
 use super::read::ReadLeases;
 use super::state::{Lease, Released, State, WhenRecalled};
 use super::uses::Uses;
@@ -193,6 +192,11 @@ impl Leases {
     /// An inode's own lease, if it has `rights` and still keeps other hosts out.
     pub fn own(&self, inode: InodeId, rights: Rights) -> Option<Lease> {
         self.get(inode).filter(|lease| lease.rights.has(rights) && lease.state != State::Releasing)
+    }
+
+    /// Whether a file's own lease is a turn at its end, in use or ending.
+    pub fn only_appends(&self, inode: InodeId) -> bool {
+        self.get(inode).is_some_and(|lease| lease.rights == Rights::APPEND)
     }
 
     /// Whether an inode has a lease of its own that is neither recalled nor given up.
@@ -485,7 +489,7 @@ impl Leases {
 
     /// Whether an inode's write lease would add rights, and the table has space for it.
     pub fn would_gain(&self, inode: InodeId) -> bool {
-        let is_weaker = |lease: Lease| lease.state == State::Held && lease.rights != Rights::WRITE;
+        let is_weaker = |lease: Lease| lease.state == State::Held && lease.rights == Rights::DELEGATION;
         self.inode_count() < WRITE_LEASES_MAX && self.get(inode).is_none_or(is_weaker)
     }
 
@@ -500,8 +504,9 @@ impl Leases {
         lease.is_some_and(|lease| lease.state == State::Held && (!is_directory || now.since(lease.used) >= SWEEP))
     }
 
-    pub fn schedule_sweep(&mut self, sink: &mut Sink, demand: &LeaseDemand) {
-        if !(self.is_sweep_set || (self.is_at_rest() && demand.is_at_rest())) {
+    /// `has_demand`: the sweep also has to age the records of calls that have waited.
+    pub fn schedule_sweep(&mut self, sink: &mut Sink, has_demand: bool) {
+        if !self.is_sweep_set && (has_demand || !self.is_at_rest()) {
             self.is_sweep_set = true;
             sink.timer_in(SWEEP, Timer::Leases);
         }

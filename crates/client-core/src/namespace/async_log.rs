@@ -166,9 +166,9 @@ impl AsyncLog {
             Request::Query(query) => query.inode().is_none_or(|inode| self.changes(inode)),
             Request::Mutate(Mutation::SetAccessTimes { times }) => times.iter().any(|time| self.changes(time.inode)),
             // An uncommitted removal may free the space that is asked for.
-            Request::Mutate(Mutation::Reserve { inode, .. } | Mutation::Count { inode, .. }) => {
-                self.changes(*inode) || is_limited
-            }
+            Request::Mutate(
+                Mutation::Reserve { inode, .. } | Mutation::TakeTurn { inode, .. } | Mutation::Count { inode, .. },
+            ) => self.changes(*inode) || is_limited,
             Request::Mutate(Mutation::CommitSizes { sizes }) => sizes.iter().any(|size| self.changes(size.inode)),
             Request::Mutate(
                 Mutation::CommitSize { inode, .. }

@@ -63,6 +63,7 @@ impl Changed {
             | Mutation::TakeNumbers { .. }
             | Mutation::Stage { .. }
             | Mutation::Acquire { .. }
+            | Mutation::TakeTurn { .. }
             | Mutation::Regain(_)
             | any_release!()
             | Mutation::CreateUnnamed { .. } => {}

@@ -120,7 +120,10 @@ pub(crate) fn mutation(names: &mut NameCache, mutation: &Mutation, outcome: &Out
             }
             names.forget_attributes(*inode, at);
         }
-        (_, Outcome::Attributes { .. } | Outcome::Counted { .. } | Outcome::SizesCommitted(_)) => {
+        (
+            _,
+            Outcome::Attributes { .. } | Outcome::Counted { .. } | Outcome::Turn { .. } | Outcome::SizesCommitted(_),
+        ) => {
             for attributes in outcome.attributes() {
                 names.put_attributes(attributes, at);
             }

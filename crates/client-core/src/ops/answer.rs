@@ -5,7 +5,7 @@ use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
     acquire, append, async_ops, atime, blocks, cache, chunks, close, dispatch, growth, guards, lease, lock, lookup,
-    open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size, stage, write, zero,
+    open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size, stage, turns, write, zero,
 };
 use crate::call::Reply;
 use crate::compat;
@@ -84,7 +84,13 @@ fn of_session(
         }
         SessionPurpose::Regain => resume::on_regained(cx, &mut writes.losses, &answer),
         SessionPurpose::Release(releases) => {
-            lease::on_released(cx, data, &mut writes.space, &mut sharing.locks, releases, &answer, leased)
+            let scopes: Vec<Scope> = releases.iter().map(|release| release.scope).collect();
+            lease::on_released(cx, data, &mut writes.space, &mut sharing.locks, releases, &answer, leased);
+            for scope in scopes {
+                if let Scope::Inode(inode) = scope {
+                    turns::on_released(&mut cx.requester(), inode);
+                }
+            }
         }
         SessionPurpose::Replay(origin) => {
             recover::on_replayed(&mut cx.sink, &mut cx.recovery, &request, sequence, origin, &answer)
@@ -144,6 +150,7 @@ fn of_namespace(
     }
     cache::learn(cx, data, &request, &tag, at, &result, leased.as_ref());
     acquire::follow_demand(&mut cx.requester(), &request, result.as_ref().ok());
+    turns::follow_demand(&mut cx.requester(), &request, result.as_ref().ok());
     if let Request::Query(Query::ReadDirectory { inode, after: 0, .. }) = &request {
         prefetch::find_subdirectories(&cx.names, walk, *inode);
     }
@@ -178,7 +185,14 @@ fn continue_with(
     match (tag.purpose, result) {
         (Purpose::Session(_) | Purpose::Prefetch, _) => {}
         (Purpose::Listing(inode, after), _) => prefetch::on_listed(&mut cx.requester(), walk, inode, after),
+        (Purpose::Turn(directory), result) => {
+            turns::on_directory_answered(cx, data, &mut writes.space, directory, at, result)
+        }
+        (Purpose::TurnListing(page), result) => turns::on_listed(&mut cx.requester(), page, at, result),
         (Purpose::File(inode, purpose), result) => {
+            if matches!(purpose, FilePurpose::ReserveEnd) {
+                turns::on_end_answered(cx, data, inode, at, &result);
+            }
             of_file(cx, data, &mut writes.space, &mut writes.losses, inode, purpose, result)
         }
         (Purpose::Reply(id), result) => lookup::reply(&mut cx.requester(), data, &mut writes.space, id, result),

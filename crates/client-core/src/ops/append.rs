@@ -2,11 +2,12 @@
 //! ```text
 //! reserve ──the answer has the size, which no other host moves now──▶ write there ──▶ commit, and release
 //! ```
+//! Hosts that keep appending at once get a turn with the reservation, and buffer their appends (`turns.rs`).
 
 use super::context::FileData;
 use super::purpose::{FilePurpose, Purpose};
 use super::requester::Requester;
-use super::{cache, write};
+use super::{cache, turns, write};
 use crate::error::ClientError;
 use crate::file::{Files, Space};
 use crate::sink::Sink;
@@ -28,6 +29,7 @@ pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Spa
     let Some(file) = data.files.get_mut(inode) else { return };
     let end = file.queue.append_ends(file.length()).fold(file.length(), u64::max);
     let mutation = file.begin_reserve(end.saturating_add(SLACK_BYTES).min(FILE_BYTES_MAX).max(end), end);
+    let mutation = turns::with_reservation(cx, mutation);
     cx.mutate(mutation, Purpose::File(inode, FilePurpose::ReserveEnd));
 }
 

@@ -76,6 +76,7 @@ fn enter(
     let mut inodes: Vec<InodeId> = changed.all().chain(outcome.attributes().map(|shown| shown.inode)).collect();
     inodes.sort_unstable();
     inodes.dedup();
+    cx.turns.on_mutation(&change.mutation);
     learn::mutation(cx.names, &change.mutation, outcome, provisional(number));
     for attributes in outcome.attributes() {
         data.atimes.follow(attributes);

@@ -56,7 +56,7 @@ pub(super) fn refresh_from_lease(cx: &mut Requester<'_>, files: &mut Files, inod
 
 /// A number that names the inode's lease under which its data may be cached. The file's attributes are then current.
 pub(super) fn data_lease(cx: &mut Requester<'_>, files: &mut Files, inode: InodeId) -> Option<u64> {
-    if let Some(lease) = cx.leases.own(inode, Rights::BUFFER_DATA) {
+    if let Some(lease) = cx.leases.own(inode, Rights::DELEGATION) {
         return (!cx.leases.session_left(cx.now()).is_zero()).then_some(lease.seq | OF_WRITE_LEASE);
     }
     let lease = cx.names.data_lease(inode)?;

@@ -18,7 +18,7 @@ use super::batch::{Linger, SizeBatch};
 use super::purpose::{StoragePurpose, Tagged};
 use crate::config::Config;
 use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space};
-use crate::lease::{LeaseDemand, Leases, Session};
+use crate::lease::{LeaseDemand, Leases, Session, Turns};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging};
 use crate::pause::Pause;
@@ -35,6 +35,7 @@ pub(crate) struct Context {
     pub session: Session,
     pub leases: Leases,
     pub demand: LeaseDemand,
+    pub turns: Turns,
     pub recovery: Recovery,
     pub resume: Option<Box<Attempt>>,
     pub names: NameCache,
@@ -50,6 +51,7 @@ impl Context {
             session: Session::default(),
             leases: Leases::new(config.bugs),
             demand: LeaseDemand::default(),
+            turns: Turns::default(),
             recovery: Recovery::default(),
             resume: None,
             names: NameCache::new(config.metadata_cache_entries),

@@ -4,7 +4,7 @@ use super::mount::Mount;
 use super::purpose::{Purpose, Tagged};
 use super::requester::Requester;
 use super::{
-    atime, blocks, close, guards, lock, lookup, mappings, open, read, remove, repeat, setattr, sync, write, zero,
+    atime, blocks, close, guards, lock, lookup, mappings, open, read, remove, repeat, setattr, sync, turns, write, zero,
 };
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
@@ -109,7 +109,9 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
         }
         _ => {}
     }
-    if !repeat::answer(cx, data, &mut writes.space, &mut writes.losses, id, &call) {
+    if !repeat::answer(cx, data, &mut writes.space, &mut writes.losses, id, &call)
+        && let Some(call) = turns::admit(cx, data, id, call)
+    {
         route(mount, id, call);
     }
 }

@@ -63,7 +63,7 @@ pub(crate) fn privileges(
 pub(crate) fn buffered_length(leases: &Leases, files: &Files, mappings: &Mappings, inode: InodeId) -> Option<u64> {
     let file = files.get(inode)?;
     let is_recalled = file.is_blocked() || mappings.delayed_recall(inode).is_some();
-    (leases.has(inode, Rights::BUFFER_DATA) && !is_recalled).then(|| file.length())
+    (leases.has(inode, Rights::DELEGATION) && !is_recalled).then(|| file.length())
 }
 
 pub(crate) fn serves(leases: &Leases, names: &NameCache, changes: &Changes, now: Instant, inode: InodeId) -> bool {
@@ -86,7 +86,7 @@ pub(crate) fn page_lease(
         // Pages that a mapping fills now must be written back when a lock is released.
         return PageLease::None;
     }
-    if leases.unrecalled_rights(inode).has(Rights::BUFFER_DATA) || is_pending {
+    if leases.unrecalled_rights(inode).has(Rights::DELEGATION) || is_pending {
         PageLease::Exclusive
     } else if serves(leases, names, changes, now, inode) {
         PageLease::Shared

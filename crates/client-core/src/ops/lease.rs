@@ -134,6 +134,7 @@ fn drop_volume_caches(cx: &mut Context, files: &mut Files) {
 
 pub(crate) fn release_idle(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
     cx.demand.age(cx.sink.now());
+    cx.turns.age(cx.sink.now());
     for inode in cx.leases.sweep(cx.sink.now()) {
         // A lock that is held for long is recorded, so that administrators see it.
         let is_in_use =
@@ -229,7 +230,7 @@ pub(super) fn settle(cx: &mut Context, files: &mut Files, sharing: &Sharing) {
     } else if !cx.demand.is_asking() {
         cx.sink.calls.wake(&WaitFor::Leases);
     }
-    cx.leases.schedule_sweep(&mut cx.sink, &cx.demand);
+    cx.leases.schedule_sweep(&mut cx.sink, !cx.demand.is_at_rest() || !cx.turns.is_empty());
 }
 
 /// Releases the volume lease once it is drained. A mount that is leaving detaches instead.

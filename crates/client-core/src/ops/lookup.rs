@@ -147,6 +147,7 @@ pub(super) fn reply(
             | Outcome::Numbers { .. }
             | Outcome::Regained(_)
             | Outcome::Staged { .. }
+            | Outcome::Turn { .. }
             | Outcome::Aborted
             | Outcome::Leases(_)
             | Outcome::Grown(_)

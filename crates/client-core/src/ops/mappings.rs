@@ -145,7 +145,9 @@ fn judge_lock(config: &Config, cluster: &Cluster, files: &Files, sharing: &mut S
 
 /// A file's lease is to be released. Returns whether that must wait until [`advance`] says so.
 pub(super) fn delay_recall(cx: &mut Requester<'_>, files: &Files, mappings: &mut Mappings, inode: InodeId) -> bool {
-    if !cx.config.writes_back_mappings || !cx.leases.is_held(inode) || !has_writers(files, inode) {
+    // Other hosts already have a file open at which this one has a turn.
+    let is_private = cx.leases.is_held(inode) && !cx.leases.only_appends(inode);
+    if !cx.config.writes_back_mappings || !is_private || !has_writers(files, inode) {
         return false;
     }
     if mappings.delayed_recall(inode).is_none() {

@@ -96,6 +96,8 @@ fn leads_to_change(request: &Request, purpose: &Purpose) -> bool {
         Purpose::Session(_)
         | Purpose::Prefetch
         | Purpose::Listing(..)
+        | Purpose::Turn(_)
+        | Purpose::TurnListing(_)
         | Purpose::OpenCreated(..)
         | Purpose::Open(..)
         | Purpose::AwaitOpen(..)

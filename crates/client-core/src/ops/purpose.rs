@@ -10,7 +10,7 @@ use crate::namespace::Changed;
 use crate::rpc::Tag;
 use crate::sink::Calls;
 use holdfast_types::limits::LEASE_RENEWAL;
-use holdfast_types::{ChunkIndex, Generation, InodeId, Sequence, Term};
+use holdfast_types::{ChunkIndex, Generation, InodeId, LogIndex, Sequence, Term};
 use holdfast_wire::guard::Guard;
 use holdfast_wire::lease::Release;
 use holdfast_wire::lock::Lock;
@@ -36,6 +36,16 @@ pub(crate) struct ExecuteCall {
     pub handle: HandleId,
 }
 
+/// A page of the listing with which a turn in a directory begins.
+#[derive(Clone, Copy)]
+pub(crate) struct ListedPage {
+    pub directory: InodeId,
+    /// The position that it follows.
+    pub after: u64,
+    /// The index of the turn's grant.
+    pub granted_at: LogIndex,
+}
+
 /// Of a request to the metadata service.
 pub(crate) enum Purpose {
     Session(SessionPurpose),
@@ -48,6 +58,9 @@ pub(crate) enum Purpose {
     Prefetch,
     /// A listing that fills the cache, from after this position. The calls that miss in the directory wait for it.
     Listing(InodeId, u64),
+    /// A request for a turn in this directory.
+    Turn(InodeId),
+    TurnListing(ListedPage),
     /// A create that also opens the file.
     Create(CallId, Box<Call>),
     /// The open is recorded once more, after that create.

@@ -210,7 +210,16 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
         let mtime = left.journaled.get(Key(Kind::Written, *inode, 0)).and_then(|value| value.read().ok());
         snapshot::restore(cache::file(&cx.leases, cx.sink.now(), &mut data.files, &base, LogIndex(0)), &state, mtime);
         if let Some(seq) = state.lease_seq {
-            cx.leases.grant(Grant { scope: Scope::Inode(base.inode), rights: Rights::DELEGATION, seq: seq.0 }, now);
+            let is_turn = left.journaled.get(Key(Kind::Turn, *inode, 0)).is_some();
+            let rights = if is_turn { Rights::APPEND } else { Rights::DELEGATION };
+            cx.leases.grant(Grant { scope: Scope::Inode(base.inode), rights, seq: seq.0 }, now);
+        }
+    }
+    for (key, _) in left.journaled.of(Kind::Turn) {
+        // The end of the step records it again if the turn is still held.
+        cx.sink.journal.remove(*key);
+        if cx.leases.only_appends(InodeId(key.1)) {
+            lease::give_up(cx, data, InodeId(key.1));
         }
     }
     for (attributes, at) in left.named.into_values() {

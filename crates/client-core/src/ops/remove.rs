@@ -211,7 +211,7 @@ fn on_unlinked(
         Some(file) if is_orphan => {
             // Without a handle, a close may have followed the removal, and another host may be what keeps the orphan.
             file.open.note(if file.open.is_open() { Record::Yes } else { Record::Maybe }, false);
-            if !file.open.is_open() && cx.leases.own(inode, Rights::BUFFER_DATA).is_some() && !is_wanted {
+            if !file.open.is_open() && cx.leases.own(inode, Rights::DELEGATION).is_some() && !is_wanted {
                 // No host has it open, so its buffered writes are of no use. A flush in flight may take long.
                 let is_prompt = !file.data.is_flushing();
                 cache::on_gone(cx.names, data, inode);

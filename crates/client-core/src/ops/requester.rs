@@ -12,7 +12,7 @@ use crate::call::{Call, CallId};
 use crate::config::Config;
 use crate::effect::Expired;
 use crate::journal::Journal;
-use crate::lease::{LeaseDemand, Leases, Session};
+use crate::lease::{LeaseDemand, Leases, Session, Turns};
 use crate::namespace::{AsyncLog, Changed, Changes, NameCache};
 use crate::pause::Pause;
 use crate::recovery::Recovery;
@@ -37,11 +37,12 @@ impl<T> Deref for ReadOnly<'_, T> {
     }
 }
 
-/// A loan of the [`Context`]. A step can change the first three fields itself, and the others only through methods.
+/// A loan of the [`Context`]. A step can change the first four fields itself, and the others only through methods.
 pub(crate) struct Requester<'a> {
     pub sink: &'a mut Sink,
     pub names: &'a mut NameCache,
     pub demand: &'a mut LeaseDemand,
+    pub turns: &'a mut Turns,
     pub config: &'a Config,
     pub recovery: &'a Recovery,
     pub session: ReadOnly<'a, Session>,
@@ -59,6 +60,7 @@ impl Context {
             sink: &mut self.sink,
             names: &mut self.names,
             demand: &mut self.demand,
+            turns: &mut self.turns,
             config: &self.config,
             recovery: &self.recovery,
             session: ReadOnly(&mut self.session),
@@ -230,6 +232,7 @@ impl Requester<'_> {
     /// Keeps an inode's lease from becoming idle.
     pub fn keep_lease(&mut self, inode: InodeId) {
         self.leases.0.used(inode, self.sink.now());
+        self.turns.on_used(inode, self.sink.now());
     }
 
     /// Notes an open for writing, unless the service will see it.

@@ -4,7 +4,7 @@
 //! stands for all, because an older sync may not need the writes that the message carries.
 
 use super::mount::Mount;
-use super::purpose::{ExecuteCall, FilePurpose, OpenCall, Purpose, SessionPurpose, StoragePurpose};
+use super::purpose::{ExecuteCall, FilePurpose, ListedPage, OpenCall, Purpose, SessionPurpose, StoragePurpose};
 use crate::call::CallId;
 use crate::effect::Ticket;
 use crate::lock::LockCall;
@@ -42,6 +42,9 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
         Purpose::SizeBatch(ref commits) => commits.iter().find_map(|(inode, _)| of_file(mount, *inode)),
         Purpose::AsyncBatch | Purpose::Stage => of_log(mount),
         Purpose::Listing(inode, _) => parked(mount, &WaitFor::Listing(inode)),
+        Purpose::Turn(directory) | Purpose::TurnListing(ListedPage { directory, .. }) => {
+            parked(mount, &WaitFor::Turn(directory))
+        }
         Purpose::Guard { inode, caller: None, .. } => parked(mount, &WaitFor::Guard(inode)),
         Purpose::HandOver(..) => parked(mount, &WaitFor::LockDecider),
         Purpose::Session(SessionPurpose::Acquire) => parked(mount, &WaitFor::Leases),
@@ -79,6 +82,7 @@ fn of_file(mount: &Mount, inode: InodeId) -> Option<CallId> {
         .or_else(|| newest(mount, file.queue.calls()))
         .or_else(|| newest(mount, mount.writes.space.closers(inode)))
         .or_else(|| parked(mount, &WaitFor::File(inode)))
+        .or_else(|| parked(mount, &WaitFor::Turn(inode)))
         .or_else(|| unmount(mount))
 }
 

@@ -147,6 +147,9 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
     let by = WriteAttributes { mtime: (!cx.config.kernel_write_back).then_some(stamp), clear_set_ids, sparse: false };
     let number = file.write(offset, bytes.clone(), by, is_through, now);
     data.buffer.recount(file);
+    if cx.leases.only_appends(inode) {
+        file.append_ends.add(offset, end, file.base().size);
+    }
     if is_through && !mode.append {
         // Another host may have truncated the file. An append has just learned the size from its reservation.
         file.fresh.require(number);
@@ -233,12 +236,12 @@ pub(super) fn on_flushed(
     start: u64,
     result: Result<(), ClientError>,
 ) {
-    let buffers = !is_through(&cx.leases, inode);
+    let may_cache = cx.leases.has(inode, Rights::CACHE_DATA);
     let Some(file) = data.files.touch(inode) else { return };
     let Some(mut flush) = file.data.end_flush(start) else { return };
     let end = flush.end;
     let number = flush.number;
-    let is_cacheable = buffers && flush.cache_epoch == cx.leases.cache_epoch();
+    let is_cacheable = may_cache && flush.cache_epoch == cx.leases.cache_epoch();
     data.buffer.end_flush(end - start);
     flush.is_last |= cx.config.bugs.has(InjectedBug::SizeNotCommitted);
     match result {

@@ -210,6 +210,7 @@ impl Recovery {
         if let Ok(
             Outcome::Created { attributes, .. }
             | Outcome::Attributes { attributes }
+            | Outcome::Turn { attributes }
             | Outcome::Removed { attributes, orphan: true },
         ) = &result
             && attributes.kind == FileKind::File

@@ -26,6 +26,8 @@ pub(crate) enum WaitFor {
     Leases,
     /// A listing of this directory is in flight, which will fill the cache.
     Listing(InodeId),
+    /// A turn in this directory is about to begin, or one on this inode is ending.
+    Turn(InodeId),
     /// Another call is changing this name.
     Name(InodeId, FileName),
     /// A name of this inode is being removed.
@@ -97,6 +99,10 @@ impl Calls {
 
     pub fn any_pending(&self) -> bool {
         !self.pending.is_empty()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Call> {
+        self.pending.values().map(|pending| &pending.call)
     }
 
     /// The pending calls, in the order in which they were made.

@@ -11,7 +11,7 @@ use holdfast_wire::async_ops::{AsyncOp, BOUND_FIRST};
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::guard::{Guard, Intent};
-use holdfast_wire::lease::{Leased, ReadRecall};
+use holdfast_wire::lease::{Leased, ReadRecall, Reservation};
 use holdfast_wire::lock::Lock;
 use holdfast_wire::map::{ClusterMap, MapUpdate, NodeRecord, View};
 use holdfast_wire::metadata::{Answer, Envelope, Event, MetadataError, Request, Response};
@@ -64,6 +64,8 @@ pub struct Service {
     pub wants_back: bool,
     /// Write leases are granted, and who holds them makes changes early.
     pub write_leases: Option<BTreeSet<InodeId>>,
+    /// Turns are granted, and these are held.
+    pub turns: Option<Vec<InodeId>>,
     /// The newest inspection of locks, and the newest that the session has confirmed.
     pub inspection: (u64, u64),
     /// The flush or pause that the leader asks for, and the newest that the session has confirmed.
@@ -177,6 +179,7 @@ impl Service {
             delegated: BTreeMap::new(),
             wants_back: false,
             write_leases: None,
+            turns: None,
             inspection: (0, 0),
             snapshot: None,
             confirmed: 0,
@@ -910,13 +913,30 @@ impl Service {
                 let granted = self.write_leases.as_mut().map(|held| held.extend(inodes)).map(|()| inodes.clone());
                 Ok(Outcome::Leases(granted.unwrap_or_default()))
             }
+            Mutation::TakeTurn { inode, end } => {
+                let without_turn = match *end {
+                    Some(Reservation { generation, bound, least }) => {
+                        self.mutate(&Mutation::Reserve { inode: *inode, generation, bound, least })?
+                    }
+                    None => Outcome::Done,
+                };
+                let Some(turns) = self.turns.as_mut().filter(|turns| !turns.contains(inode)) else {
+                    return Ok(without_turn);
+                };
+                turns.push(*inode);
+                Ok(Outcome::Turn { attributes: self.attributes(*inode)? })
+            }
             Mutation::Release { inodes } => {
                 let released = inodes.iter().map(|(inode, _)| *inode);
+                if let Some(turns) = &mut self.turns {
+                    turns.retain(|held| released.clone().all(|inode| inode != *held));
+                }
                 let was_held = |inode: &InodeId| self.write_leases.as_mut().is_some_and(|held| held.remove(inode));
                 Ok(Outcome::Leases(released.filter(was_held).collect()))
             }
             Mutation::AsyncOps { first, changes } => {
-                assert!(self.holds_volume || self.write_leases.is_some(), "early changes need a lease");
+                let has_turn = self.turns.as_ref().is_some_and(|turns| !turns.is_empty());
+                assert!(self.holds_volume || self.write_leases.is_some() || has_turn, "early changes need a lease");
                 let now = self.now;
                 let mut refused = Vec::new();
                 for (place, early) in (0..).zip(changes) {

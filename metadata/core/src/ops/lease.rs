@@ -2,10 +2,10 @@
 //!
 //! Invariants (checked by `invariants`):
 //! * A leased inode exists, and no other session has it open for writing. Only a replay gets the lease of a file that
-//!   others have open for reading.
+//!   others have open for reading. A turn at the end of a file (`turn.rs`) is exempt from both rules.
 //! * The leader checks the read leases, which only it knows, before it proposes a grant.
 
-use super::lease_rows::{holder, remove};
+use super::lease_rows::{holder, is_turn, remove};
 use super::{InodeRow, Op, policy};
 use crate::error::Applied;
 use crate::tables::lease::{self, LeaseRow};
@@ -40,7 +40,8 @@ impl Op<'_, '_> {
             }
             Scope::Inode(inode) => {
                 self.txn.put(lease::key(volume, inode), &LeaseRow { session, seq: at, since: stamp });
-                self.txn.put_raw(lease::by_session(session, volume, inode), Bytes::new());
+                let mark = if rights == Rights::APPEND { lease::APPENDS_ONLY } else { &[] };
+                self.txn.put_raw(lease::by_session(session, volume, inode), Bytes::from_static(mark));
             }
         }
         Ok(())
@@ -55,7 +56,7 @@ impl Op<'_, '_> {
         for inode in inodes.iter().copied() {
             let Some(row) = self.txn.get::<InodeRow>(&inode::key(self.volume, inode))? else { continue };
             match holder(self.txn, self.volume, inode)? {
-                Some(holder) if holder == self.session => {}
+                Some(holder) if holder == self.session && !is_turn(self.txn, holder, self.volume, inode)? => {}
                 None if !self.is_used_elsewhere(inode, &row)? => self.grant_lease(inode.into(), Rights::WRITE, seq)?,
                 Some(_) | None => continue,
             }

@@ -28,6 +28,7 @@ mod restored;
 mod set_attributes;
 mod squash;
 mod staging;
+mod turn;
 mod unlink;
 mod xattr;
 

@@ -60,6 +60,7 @@ impl Op<'_, '_> {
             Mutation::SetLock { inode, lock } => self.set_lock(*inode, lock),
             Mutation::AsyncOps { changes, .. } => self.apply_async_ops(changes, at),
             Mutation::Acquire { inodes } => self.acquire(inodes, at),
+            Mutation::TakeTurn { inode, end } => self.take_turn(*inode, *end, at),
             any_release!() => {
                 let readable = self.release_leases(&releases_in(mutation))?;
                 Ok(released(mutation, readable))

@@ -92,7 +92,9 @@ pub(crate) fn answer(
         Query::AwaitGrowth { .. } => Ok(Outcome::Grown(Growth::default())),
         Query::ListLeases => {
             let rows = txn.prefix(lease::all_of(session), usize::MAX)?;
-            Ok(Outcome::Leases(rows.iter().map(|(key, _)| mark::volume_and_inode(key).1).collect()))
+            // A new worker would take a turn for a whole write lease. Its journal has the turns that it needs.
+            let whole = rows.iter().filter(|(_, value)| value != lease::APPENDS_ONLY);
+            Ok(Outcome::Leases(whole.map(|(key, _)| mark::volume_and_inode(key).1).collect()))
         }
     }
 }

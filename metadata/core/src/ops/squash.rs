@@ -64,6 +64,7 @@ fn is_allowed(op: &Op<'_, '_>, mutation: &Mutation) -> Applied<bool> {
         | Mutation::TakeNumbers { .. }
         | Mutation::Stage { .. }
         | Mutation::Acquire { .. }
+        | Mutation::TakeTurn { .. }
         | Mutation::Regain(_)
         | any_release!() => true,
     })

@@ -6,8 +6,10 @@ use serde::{Deserialize, Serialize};
 
 /// Write leases by inode.
 pub(crate) const LEASE: u8 = 0x1a;
-/// Write leases by session. The value is empty.
+/// Write leases by session. The value is empty, or from feature level 3 [`APPENDS_ONLY`].
 pub(crate) const LEASE_BY_SESSION: u8 = 0x1b;
+/// Marks a turn at the end of a file. It is recalled like any write lease, but its holder may only append.
+pub(crate) const APPENDS_ONLY: &[u8] = &[1];
 
 /// A write lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use super::context::VolumesContext;
 use super::leases::{LeaseTable, Place};
 use super::leasing::view;
 use crate::api::ticks;
-use crate::ops::find_inode;
+use crate::ops::{find_inode, lease_rows};
 use crate::replies::Waiter;
 use crate::tables::mark;
 use holdfast_types::{Generation, InodeId, LogIndex, SessionId, VolumeId};
@@ -222,11 +222,12 @@ impl Announcements {
         volume: VolumeId,
     ) -> Vec<(SessionId, Access)> {
         let inode = resized.file.inode;
+        // The next read reports a table error.
+        let is_turn = || cx.look(|txn| lease_rows::is_turn(txn, resized.by, volume, inode)).unwrap_or(false);
         let is_leased = leases.is_covered(&view(cx), Place { volume, inode }, Rights::BUFFER_DATA);
-        if self.watchers.is_empty() || is_leased {
+        if self.watchers.is_empty() || (is_leased && !is_turn()) {
             return Vec::new();
         }
-        // The next read reports a table error.
         let rows = cx.look(|txn| txn.prefix(mark::openers(volume, inode), usize::MAX)).unwrap_or_default();
         let openers = rows.iter().map(|(key, value)| mark::held(key, value));
         openers.filter(|(session, _)| self.watchers.contains_key(session)).collect()

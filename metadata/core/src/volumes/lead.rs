@@ -9,7 +9,7 @@ use super::generations::Superseded;
 use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
-use super::leases::{Change, LeaseManager, MutationId, MutationRequest, RenewalRequest, Visibility};
+use super::leases::{Change, LeaseManager, MutationId, MutationRequest, RenewalRequest, Visibility, WaitingQuery};
 use super::leasing::{Leasing, view};
 use super::liveness::Liveness;
 use super::locks::LockWaits;
@@ -32,7 +32,7 @@ use crate::tables::volume::{self, VolumeRow};
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::NAME_BYTES_MAX;
-use holdfast_types::{SessionId, VolumeId};
+use holdfast_types::{InodeId, SessionId, VolumeId};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::level::Feature;
@@ -92,7 +92,7 @@ impl VolumesLead {
                     return cx.refuse(waiter.asker, error);
                 }
                 let command = VolumesCommand::Mutate { session, sequence, answered_below, term, mutation };
-                self.mutate(cx, waiter, MutationRequest { session, sequence, command, bypassed });
+                self.mutate(cx, waiter, MutationRequest { session, sequence, command, bypassed, has_rival: false });
             }
             Request::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
             Request::Query(query) => cx.read(ReadFor::Query(waiter, session, query)),
@@ -173,7 +173,7 @@ impl VolumesLead {
     }
 
     /// Passes a mutation to the lease manager, which proposes it once no lease conflicts. A retry joins the original.
-    fn mutate(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, request: MutationRequest) {
+    fn mutate(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, mut request: MutationRequest) {
         if request.sequence.0 == 0 {
             let reason = "a mutation needs a sequence number".into();
             return cx.refuse(waiter.asker, MetadataError::Invalid { reason });
@@ -182,7 +182,24 @@ impl VolumesLead {
             cx.counters.requests_joined += 1;
             return;
         }
+        request.has_rival = request.turn_at().is_some_and(|inode| self.is_end_awaited(cx, request.session, inode));
         self.leasing.submit(cx, &self.lock_waits, request);
+    }
+
+    /// Whether a reservation of this file of a session's volume waits, or is in flight.
+    fn is_end_awaited(&self, cx: &VolumesContext<'_>, session: SessionId, inode: InodeId) -> bool {
+        self.cleaner.is_end_awaited(cx, session, inode)
+            || self.leasing.manager().is_end_awaited(&view(cx), session, inode)
+    }
+
+    /// Runs the queries that have waited for a lease which is now released. Leadership was confirmed after each had
+    /// arrived. They do not wait for that again, because the next turn could be granted meanwhile.
+    fn answer_freed_queries(&mut self, cx: &mut VolumesContext<'_>) {
+        let freed = self.leasing.with_leases(cx, LeaseManager::on_release_applied);
+        for WaitingQuery { waiter, session, query, .. } in freed {
+            cx.replies.end_hold(waiter.asker, cx.now);
+            self.read_ready(cx, ReadFor::Query(waiter, session, query), true);
+        }
     }
 
     /// Handles an event of this shard's replica.
@@ -217,7 +234,7 @@ impl VolumesLead {
                 self.lock_waits.wake_lock_waits(cx, changed.locks);
                 if changed.openers || changed.sessions {
                     self.open_waits.decide_open_waits(cx);
-                    self.leasing.with_leases(cx, LeaseManager::on_release_applied);
+                    self.answer_freed_queries(cx);
                     self.leasing.advance_mutations(cx, &self.lock_waits);
                 }
                 if changed.sessions {
@@ -288,6 +305,11 @@ impl VolumesLead {
         output: &Output,
     ) {
         let session = id.session;
+        if let Ok(Response::Outcome(namespace::Outcome::Turn { attributes })) = &output.result
+            && !output.repeated
+        {
+            self.leasing.with_leases(cx, |leases, view, _| leases.begin_turn(view, session, attributes.inode));
+        }
         let leased = match &output.result {
             // A release. `Acquire` has the same outcome, but it has a change, as it conflicts with read leases.
             Ok(Response::Outcome(namespace::Outcome::Leases(released))) if change.is_none() && !output.repeated => {
@@ -312,7 +334,7 @@ impl VolumesLead {
             Ok(Response::Outcome(namespace::Outcome::Attributes { attributes: file }))
                 if may_resize && !output.repeated =>
             {
-                let is_end_awaited = self.cleaner.is_end_awaited(cx, session, file.inode);
+                let is_end_awaited = self.is_end_awaited(cx, session, file.inode);
                 let resized = Resized { by: session, at: output.at, file, is_end_awaited };
                 self.announcements.answer_resized(cx, self.leasing.table(), &resized, waiters, answer);
             }

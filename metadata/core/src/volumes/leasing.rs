@@ -254,7 +254,7 @@ impl Leasing {
                 self.with_leases(cx, |leases, view, out| leases.tick_query(view, waiting, is_holder_silent, out));
             }
         }
-        self.leases.tick_recalls(cx.ticks);
+        self.leases.tick_recalls(&view(cx));
     }
 
     /// Answers a renewal after leadership is confirmed: now if there are events, otherwise when one occurs.

@@ -95,6 +95,7 @@ fn answers_max(mutation: Option<&Mutation>) -> usize {
             Mutation::CommitSize { .. }
             | Mutation::CommitSizes { .. }
             | Mutation::Reserve { .. }
+            | Mutation::TakeTurn { .. }
             | Mutation::Count { .. }
             | Mutation::Close { .. }
             | Mutation::Guard { .. }

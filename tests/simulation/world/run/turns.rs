@@ -55,8 +55,8 @@ impl Turns {
     }
 }
 
-/// Creates a log, and opens it for appending on both hosts.
-fn open_log(sim: &mut Sim) -> Result<Vec<HandleId>, String> {
+/// Creates a log, and opens it for appending on the first `hosts`.
+pub(super) fn open_log(sim: &mut Sim, hosts: usize) -> Result<Vec<HandleId>, String> {
     let create = make(InodeId::ROOT, FileName::new(b"log").expect("a valid name"), NewNode::File);
     let inode = match call(sim, 0, create)?.as_slice() {
         [Reply::Created { attributes, .. }] => attributes.inode,
@@ -70,13 +70,13 @@ fn open_log(sim: &mut Sim) -> Result<Vec<HandleId>, String> {
         [Reply::Opened { handle, .. }] => Ok(handle),
         _ => Err(format!("host {host} has no handle")),
     };
-    (0..2).map(open).collect()
+    (0..hosts).map(open).collect()
 }
 
 /// Each host starts its next append when its last has returned.
 fn append_at_once(sim: &mut Sim) -> Result<(), String> {
     let raises = |sim: &Sim| sim.clients.iter().flat_map(|client| &client.mount).map(|mount| mount.raises).sum::<u64>();
-    let (handles, before) = (open_log(sim)?, raises(sim));
+    let (handles, before) = (open_log(sim, 2)?, raises(sim));
     let (first, begun, mut newest) = (sim.record.calls.len(), sim.world.now(), [None::<usize>; 2]);
     while sim.record.calls.len() < first + APPENDS as usize && sim.world.now().since(begun) < STALL {
         for host in 0..2 {

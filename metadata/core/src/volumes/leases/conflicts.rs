@@ -42,6 +42,8 @@ pub(super) enum Use<'a> {
     Acquire,
     /// Takes its write lease back for a replay, whoever has read it meanwhile.
     Regain,
+    /// Asks for a turn at its write lease.
+    TakeTurn,
 }
 
 /// What a use takes from read leases.
@@ -97,7 +99,7 @@ pub(super) fn conflict(used: Use<'_>) -> Conflict<'_> {
         Use::ChangeEntry(name) => (FromReaders::Entry(name), FromWriter::With(Rights::CHANGE), false),
         Use::Lock => (FromReaders::Nothing, FromWriter::With(Rights::LOCK), true),
         Use::Open => (FromReaders::Nothing, FromWriter::Any, true),
-        Use::OpenForWriting | Use::Regain => (FromReaders::AllOfOthers, FromWriter::Any, true),
+        Use::OpenForWriting | Use::Regain | Use::TakeTurn => (FromReaders::AllOfOthers, FromWriter::Any, true),
         Use::Change => (FromReaders::All, FromWriter::Any, true),
         Use::Unlink => (FromReaders::All, FromWriter::AnyAndOwn, true),
         Use::RemoveDirectory => (FromReaders::All, FromWriter::AnyAndOwn, false),
@@ -144,6 +146,7 @@ pub(super) fn uses(mutation: &Mutation) -> Vec<(Target<'_>, Use<'_>)> {
         }
         Mutation::SetLock { inode, .. } | Mutation::Reserve { inode, .. } => vec![(Target::Inode(*inode), Use::Lock)],
         Mutation::Acquire { inodes } => inodes.iter().map(|inode| (Target::Inode(*inode), Use::Acquire)).collect(),
+        Mutation::TakeTurn { inode, .. } => vec![(Target::Inode(*inode), Use::TakeTurn)],
         Mutation::Regain(regain) => {
             let inodes = regain.inodes.iter().chain(&regain.if_volume_held).map(|inode| Target::Inode(*inode));
             let entries = regain.entries.iter().map(|(parent, name)| Target::Entry(*parent, name));
@@ -185,6 +188,7 @@ mod tests {
             (Use::RemoveDirectory, FromReaders::All, true, true),
             (Use::Acquire, FromReaders::AllOfOthers, false, false),
             (Use::Regain, FromReaders::AllOfOthers, true, true),
+            (Use::TakeTurn, FromReaders::AllOfOthers, true, true),
         ];
         for (used, readers, delegation, write) in table {
             let row = conflict(used);

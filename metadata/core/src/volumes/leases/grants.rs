@@ -137,9 +137,11 @@ impl Grants<'_, '_> {
         self.table.grant(self.view, session, place.volume, grant, self.out)
     }
 
-    /// Whether a session may cache an inode: it is not changing, and has not just changed.
+    /// Whether a session may cache an inode: it is not changing, and has not just changed. No other session can
+    /// change it without a recall while this one has its write lease.
     fn is_stable(&self, session: SessionId, place: Place) -> bool {
-        if self.changes.is_cooling_for(session, place, self.view.ticks) {
+        let is_holder = || self.table.holder(self.view, place, Rights::CHANGE).is_some_and(|of| of.session == session);
+        if self.changes.is_cooling_for(session, place, self.view.ticks) && !is_holder() {
             return false;
         }
         !self.changes.is_changing_for(session, place) || self.view.config.bugs.has(InjectedBug::GrantedWhileChanging)

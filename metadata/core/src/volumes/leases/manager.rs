@@ -17,6 +17,7 @@ use super::decision::{Decision, Decisions, Visibility};
 use super::grants::Grants;
 use super::queue::{MutationId, MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
 use super::table::{Lease, LeaseTable, RecallRequest};
+use super::turns::{self, Turns};
 use super::view::{Place, View};
 use crate::api::ticks;
 use crate::command::VolumesCommand;
@@ -51,6 +52,7 @@ pub(crate) struct LeaseManager {
     table: LeaseTable,
     changes: Changes,
     queue: WaitQueue,
+    turns: Turns,
 }
 
 impl LeaseManager {
@@ -76,7 +78,10 @@ impl LeaseManager {
 
     /// Takes all waiting mutations. The caller passes each to [`Self::advance`], in order.
     pub(crate) fn take_mutations(&mut self) -> Vec<WaitingMutation> {
-        self.queue.take_mutations(|_| true)
+        let mut all = self.queue.take_mutations(|_| true);
+        // After a turn's grant, any other mutation would have to recall it.
+        all.sort_by_key(|waiting| waiting.request.turn_at().is_some());
+        all
     }
 
     /// Proposes or refuses a mutation, or puts it at the end of the queue.
@@ -95,6 +100,7 @@ impl LeaseManager {
             if let Err(error) = require_lengths(view, &waiting.request) {
                 return out.push(Decision::Refuse(waiting.request.key(), error));
             }
+            self.screen_turn(view, &mut waiting.request);
             self.drop_contended(view, &mut waiting.request, is_withheld);
             // It holds no names meanwhile: the holder may need the same names before it can release its lease.
             waiting.blocked_on = self.recall_writer(view, &waiting.request, out);
@@ -155,8 +161,41 @@ impl LeaseManager {
         }
         let is_held = |place: &Place| self.table.has_conflict(view, session, *place, ANY_WRITER);
         let Some(place) = waiting.blocked_on.filter(is_held) else { return false };
-        self.recall_inode(view, place, Some(session), out);
+        self.recall_for(view, &waiting.request, place, out);
         true
+    }
+
+    /// Declines a request for a turn that too many others wait for. At the end of a file, it also takes a rival: hosts
+    /// that append one after the other each need the size in their kernel before their call begins.
+    fn screen_turn(&self, view: &View<'_>, request: &mut MutationRequest) {
+        let Some(inode) = request.turn_at() else { return };
+        let session = request.session;
+        let Some(volume) = view.shared_volume_of(session) else { return turns::decline(request) };
+        let place = Place { volume, inode };
+        let is_append = request.reserves().is_some();
+        if is_append && !request.has_rival {
+            request.has_rival =
+                self.table.has_conflict(view, session, place, ANY_WRITER) || turns::is_end_taken(view, session, place);
+        }
+        let is_ahead = |other: &&WaitingMutation| other.blocked_on == Some(place) && other.request.turn_at().is_some();
+        if (is_append && !request.has_rival) || self.queue.mutations().filter(is_ahead).count() >= turns::WAITING_MAX {
+            turns::decline(request);
+        }
+    }
+
+    /// A session's turn was granted just now.
+    pub(crate) fn begin_turn(&mut self, view: &View<'_>, session: SessionId, inode: InodeId) {
+        if let Some(volume) = view.volume_of(session) {
+            self.turns.begin(Place { volume, inode }, view.now);
+        }
+    }
+
+    /// Whether a reservation of this file of a session's volume waits for a lease.
+    pub(crate) fn is_end_awaited(&self, view: &View<'_>, session: SessionId, inode: InodeId) -> bool {
+        let mut requests = self.queue.mutations().map(|waiting| &waiting.request);
+        requests.any(|request| {
+            request.reserves() == Some(inode) && view.volume_of(request.session) == view.volume_of(session)
+        })
     }
 
     /// Removes from a request for write leases all inodes that conflict with what the leader knows of other sessions.
@@ -201,8 +240,16 @@ impl LeaseManager {
         if matches!(used, Use::Open | Use::OpenForWriting) && is_refused_anyway(view, session, place, mutation) {
             return None;
         }
-        self.recall_inode(view, place, Some(session), out);
+        self.recall_for(view, request, place, out);
         Some(place)
+    }
+
+    /// Recalls the lease that a mutation waits for. A request for a turn lets the present turn have its time first.
+    fn recall_for(&mut self, view: &View<'_>, request: &MutationRequest, place: Place, out: &mut Decisions<'_>) {
+        let is_young = self.changes.is_granting_other(request.session, place) || self.turns.is_young(place, view.now);
+        if !(is_young && request.turn_at().is_some()) {
+            self.recall_inode(view, place, Some(request.session), out);
+        }
     }
 
     /// Whether a mutation must wait before it uses an inode, because of a lease that the log records or is about to.
@@ -348,11 +395,10 @@ impl LeaseManager {
         self.table.release(session, release, waiter, out);
     }
 
-    /// Ends the recalls of released write leases and delegations, and answers the queries that waited for them.
-    pub(crate) fn on_release_applied(&mut self, view: &View<'_>, out: &mut Decisions<'_>) {
+    /// Ends the recalls of released write leases and delegations. Returns the queries that waited for them.
+    pub(crate) fn on_release_applied(&mut self, view: &View<'_>, out: &mut Decisions<'_>) -> Vec<WaitingQuery> {
         self.table.end_released(view, out);
-        let free = self.queue.take_queries(|one| !self.table.has_conflict(view, one.session, one.place, ANY_WRITER));
-        out.list.extend(free.into_iter().map(|one| Decision::Answer(one.waiter, one.session, one.query)));
+        self.queue.take_queries(|one| !self.table.has_conflict(view, one.session, one.place, ANY_WRITER))
     }
 
     // ---- queries ----
@@ -491,9 +537,10 @@ impl LeaseManager {
         self.table.expire_leases(now)
     }
 
-    /// Expires contention, and the recalls that no request waits for any more.
-    pub(crate) fn tick_recalls(&mut self, now: u64) {
-        self.table.expire_recalls(now);
+    /// Expires contention, holding times, and the recalls that no request waits for any more.
+    pub(crate) fn tick_recalls(&mut self, view: &View<'_>) {
+        self.table.expire_recalls(view.ticks);
+        self.turns.expire(view.now);
     }
 
     // ---- inspection ----
@@ -501,7 +548,7 @@ impl LeaseManager {
     /// The number of entries in all tables.
     #[cfg(test)]
     pub(crate) fn records(&self) -> usize {
-        self.table.records() + self.changes.records()
+        self.table.records() + self.changes.records() + self.turns.records()
     }
 
     /// The waiting mutations, in order.

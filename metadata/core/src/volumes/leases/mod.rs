@@ -21,6 +21,7 @@ mod grants;
 mod manager;
 mod queue;
 mod table;
+mod turns;
 mod view;
 
 pub(super) use changes::Change;

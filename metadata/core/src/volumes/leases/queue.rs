@@ -1,4 +1,5 @@
-//! The requests that wait for leases. Mutations keep their order of arrival, and so do queries.
+//! The requests that wait for leases. Mutations keep their order of arrival, except that requests for turns go last.
+//! Queries keep theirs.
 
 use super::changes::Change;
 use super::view::Place;
@@ -24,6 +25,8 @@ pub(crate) struct MutationRequest {
     pub(crate) command: VolumesCommand,
     /// Inodes that the session does not serve from its cache until it has the answer.
     pub(crate) bypassed: Vec<InodeId>,
+    /// Another session has wanted the end of the same file while this request did.
+    pub(crate) has_rival: bool,
 }
 
 impl MutationRequest {
@@ -38,7 +41,15 @@ impl MutationRequest {
 
     /// The file whose end it reserves.
     pub(crate) fn reserves(&self) -> Option<InodeId> {
-        if let Mutation::Reserve { inode, .. } = self.mutation()? { Some(*inode) } else { None }
+        match self.mutation()? {
+            Mutation::Reserve { inode, .. } | Mutation::TakeTurn { inode, end: Some(_) } => Some(*inode),
+            _ => None,
+        }
+    }
+
+    /// The inode at which it asks for a turn.
+    pub(crate) fn turn_at(&self) -> Option<InodeId> {
+        if let Mutation::TakeTurn { inode, .. } = self.mutation()? { Some(*inode) } else { None }
     }
 
     /// The file whose end it reserves or sets. It waits while another session may be writing there.

@@ -1,0 +1,152 @@
+//! Turns at the end of a file and in a directory, as the mount sees them.
+
+use super::fake::Service;
+use super::world::{World, config, name};
+use crate::{Call, Config, HandleId, OpenMode, PageLease, Reply, Seek};
+use holdfast_types::InodeId;
+use holdfast_wire::namespace::{NewNode, SetAttributes};
+use std::time::Duration;
+
+/// A mount that gets turns, but no other lease that the log records.
+fn contended(seed: u64) -> World {
+    let mut service = Service::new();
+    service.holds_volume = false;
+    service.leases = true;
+    service.leases_data = false;
+    service.turns = Some(Vec::new());
+    let config = Config { keeps_journal: true, async_ops_max: 100, request_bytes: 4096, ..config() };
+    let mut world = World::with(seed, config, service);
+    world.mount();
+    world.run_for(Duration::from_millis(100));
+    world
+}
+
+fn write(handle: HandleId, byte: u8, length: usize) -> Call {
+    Call::Write { handle, offset: 0, data: vec![byte; length].into(), clear_set_ids: false }
+}
+
+/// A mount with a turn at a log, which has five records of ten bytes. The last two are buffered.
+struct Log {
+    world: World,
+    inode: InodeId,
+    plain: HandleId,
+    appends: HandleId,
+}
+
+impl Log {
+    fn in_turn(seed: u64) -> Self {
+        let mut world = contended(seed);
+        let (inode, plain) = world.create("log");
+        let mode = OpenMode { write: true, append: true, ..OpenMode::default() };
+        let Ok(Reply::Opened { handle: appends, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("open") };
+        for _ in 0..4 {
+            world.ask(write(appends, 1, 10)).expect("appended");
+        }
+        world.at_once(write(appends, 1, 10)).expect("buffered");
+        assert_eq!((world.service.content(inode).len(), world.service.turns.as_deref()), (30, Some(&[inode][..])));
+        Self { world, inode, plain, appends }
+    }
+
+    fn has_turn(&self) -> bool {
+        self.world.service.turns.as_ref().is_some_and(|turns| turns.contains(&self.inode))
+    }
+}
+
+#[test]
+fn a_turn_buffers_appends_caches_nothing_and_ends_when_it_is_idle() {
+    let mut log = Log::in_turn(1);
+    assert_eq!(log.world.core.buffered_length(log.inode), None, "the kernel's size may be wrong");
+    assert_ne!(log.world.core.page_lease(log.world.now, log.inode), PageLease::Exclusive);
+    assert_eq!(log.world.stat(log.inode).size, 50);
+    log.world.run_for(Duration::from_millis(30));
+    assert!(!log.has_turn());
+    assert_eq!(log.world.service.content(log.inode), [1; 50]);
+    assert_eq!(log.world.service.inodes[&log.inode].bound, 0);
+}
+
+/// Another host may overwrite or read the same bytes without a recall.
+#[test]
+fn any_other_call_on_the_data_waits_for_the_end_of_the_turn() {
+    let truncation = SetAttributes { size: Some(5), ..SetAttributes::default() };
+    for kind in 0..4 {
+        let mut log = Log::in_turn(kind);
+        let id = log.world.start(match kind {
+            0 => write(log.plain, 2, 5),
+            1 => Call::Read { handle: log.plain, offset: 0, length: 5 },
+            2 => Call::Seek { handle: log.plain, offset: 0, seek: Seek::Hole },
+            _ => Call::SetAttributes { inode: log.inode, set: truncation.clone() },
+        });
+        while log.has_turn() {
+            assert!(!log.world.completed.contains_key(&id), "call {kind}");
+            log.world.happen();
+        }
+        assert_eq!(log.world.service.content(log.inode), [1; 50], "call {kind}");
+        log.world.wait(id).expect("it goes on");
+    }
+}
+
+#[test]
+fn a_turn_that_arrives_beside_a_read_is_returned_unused() {
+    let mut log = Log::in_turn(1);
+    log.world.run_until("the turn ends", |world| world.service.turns.as_ref().is_some_and(Vec::is_empty));
+    log.world.run_for(Duration::from_millis(1));
+    log.world.hold_reads = true;
+    let read = log.world.start(Call::Read { handle: log.plain, offset: 0, length: 5 });
+    let append = log.world.start(write(log.appends, 3, 10));
+    log.world.run_until("it is granted", |world| world.service.turns.as_ref().is_some_and(|turns| !turns.is_empty()));
+    log.world.wait(append).expect("appended");
+    assert_eq!(log.world.service.content(log.inode).len(), 60, "the append was written through");
+    log.world.release_reads();
+    log.world.wait(read).expect("read");
+    log.world.run_for(Duration::from_millis(5));
+    assert!(!log.has_turn());
+}
+
+#[test]
+fn a_new_worker_commits_the_appends_of_a_turn_and_buffers_nothing_else() {
+    for effects in 0..40 {
+        let mut log = Log::in_turn(effects);
+        log.world.killed_after = Some(effects);
+        log.world.kill();
+        log.world.ask(write(log.plain, 2, 5)).expect("written");
+        let expected = [&[2; 5][..], &[1; 45]].concat();
+        assert_eq!(log.world.service.content(log.inode), expected, "killed again after {effects} effects");
+    }
+}
+
+/// If the host died then, other hosts would append after a part of a record.
+#[test]
+fn a_size_is_never_committed_within_an_append() {
+    let mut log = Log::in_turn(1);
+    for _ in 0..600 {
+        log.world.ask(write(log.appends, 2, 1000)).expect("appended");
+        log.world.run_for(Duration::from_millis(5));
+        let size = log.world.service.inodes[&log.inode].attributes.size;
+        assert!(size == 30 || (size - 50) % 1000 == 0, "{size} bytes are committed");
+    }
+    assert!(log.has_turn() && log.world.service.inodes[&log.inode].attributes.size > 100_000);
+}
+
+fn create(text: &str) -> Call {
+    let (parent, name, node) = (InodeId::ROOT, name(text), NewNode::Fifo);
+    Call::Create { parent, name, node, mode: 0o644, umask: 0, uid: 0, gid: 0, exclusive: true, open: None }
+}
+
+#[test]
+fn a_turn_in_a_directory_answers_creates_and_sees_the_names_of_other_hosts() {
+    let mut world = contended(1);
+    let mut names = (0..).map(|number| format!("own-{number}"));
+    for round in 0..3 {
+        let other = format!("other-{round}");
+        world.service.index += 1;
+        world.service.entries.insert((InodeId::ROOT, name(&other)), (InodeId::ROOT, world.service.index));
+        for text in names.by_ref().take(8) {
+            world.ask(create(&text)).expect("created");
+        }
+        assert_eq!(world.service.turns.as_deref(), Some(&[InodeId::ROOT][..]), "round {round}");
+        world.at_once(create(&format!("local-{round}"))).expect("answered under the turn");
+        assert!(world.ask(create(&other)).is_err() && world.ask(create("other-0")).is_err(), "round {round}");
+        world.run_until("it is idle", |world| world.service.turns.as_ref().is_some_and(Vec::is_empty));
+        world.run_for(Duration::from_millis(1));
+    }
+}

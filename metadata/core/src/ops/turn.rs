@@ -1,0 +1,43 @@
+//! Grants a turn: the write lease of a directory, or of the end of a file, that several hosts change at once.
+//!
+//! Invariants:
+//! * The leader has waited for the release of any other session's lease, and has recalled the read leases.
+//! * Other sessions may keep a file open, also for writing. The holder therefore gets only [`Rights::APPEND`], and its
+//!   size reservation is the only one.
+
+use super::{InodeRow, Op, lease_rows};
+use crate::error::Applied;
+use holdfast_types::{InodeId, LogIndex};
+use holdfast_wire::lease::{Reservation, Rights};
+use holdfast_wire::namespace::Outcome;
+
+impl Op<'_, '_> {
+    /// Applies a `TakeTurn` of the log entry `at`.
+    pub(super) fn take_turn(&mut self, inode: InodeId, end: Option<Reservation>, at: LogIndex) -> Applied<Outcome> {
+        let (rights, without_turn) = match end {
+            Some(Reservation { generation, bound, least }) => {
+                (Rights::APPEND, self.reserve(inode, generation, bound, least)?)
+            }
+            None => {
+                self.directory(inode)?;
+                (Rights::WRITE, Outcome::Done)
+            }
+        };
+        let row = self.inode(inode)?;
+        if !self.may_have_turn(inode, &row)? {
+            return Ok(without_turn);
+        }
+        self.grant_lease(inode.into(), rights, at)?;
+        Ok(Outcome::Turn { attributes: self.attributes(inode, &row) })
+    }
+
+    /// Whether the inode has a name and no lease, and no other session's writes can still land beyond its end.
+    fn may_have_turn(&self, inode: InodeId, row: &InodeRow) -> Applied<bool> {
+        let is_leased = self.rights.has(Rights::BUFFER_DATA)
+            || lease_rows::holder(self.txn, self.volume, inode)?.is_some()
+            || self.delegation(inode)?.is_some()
+            || self.leased_elsewhere(inode)?.is_some();
+        let is_reached = row.stale_bound > 0 || row.bound_sessions().into_iter().any(|other| other != self.session);
+        Ok(row.links > 0 && !is_leased && !is_reached)
+    }
+}

@@ -1,0 +1,68 @@
+//! Decides which requests for a turn the leader passes on, and how long a turn is safe from the next one.
+//!
+//! ```text
+//! TakeTurn ──waits, in order of arrival──▶ granted ──HOLD has passed, and another turn waits──▶ recalled
+//!                                             └──any other request conflicts──▶ recalled at once
+//! ```
+//! Only a host that has asked for a turn waits for the minimum holding time. Other requests go first at each release.
+
+use super::queue::MutationRequest;
+use super::view::{Place, View};
+use crate::command::VolumesCommand;
+use crate::ops::{find_inode, in_the_way};
+use holdfast_types::{Instant, SessionId};
+use holdfast_wire::lease::Reservation;
+use holdfast_wire::namespace::Mutation;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The minimum holding time: a few times a hand-over, which takes three commits. The leader looks at it with each
+/// input about leases and with each tick, so a turn may last one tick longer.
+const HOLD: Duration = Duration::from_millis(30);
+/// The most requests that wait for a turn on one inode. The last of them then gets its turn within one attempt. More
+/// hosts are better served by synchronous changes, which share commits.
+pub(super) const WAITING_MAX: usize = 12;
+
+/// The turns that have begun lately.
+#[derive(Debug, Default)]
+pub(super) struct Turns {
+    held_until: BTreeMap<Place, Instant>,
+}
+
+impl Turns {
+    pub(super) fn begin(&mut self, place: Place, now: Instant) {
+        self.held_until.insert(place, now + HOLD);
+    }
+
+    /// Whether an inode's lease is a turn that has not had its minimum holding time.
+    pub(super) fn is_young(&self, place: Place, now: Instant) -> bool {
+        self.held_until.get(&place).is_some_and(|until| now < *until)
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.held_until.retain(|_, until| now < *until);
+    }
+
+    #[cfg(test)]
+    pub(super) fn records(&self) -> usize {
+        self.held_until.len()
+    }
+}
+
+/// Whether another session has a size reservation beyond the end of a file.
+pub(super) fn is_end_taken(view: &View<'_>, session: SessionId, place: Place) -> bool {
+    let row = view.read(|txn| find_inode(txn, place.volume, place.inode));
+    row.is_ok_and(|row| in_the_way(&row, session).next().is_some())
+}
+
+/// Replaces a request for a turn by what the session gets without one.
+pub(super) fn decline(request: &mut MutationRequest) {
+    if let VolumesCommand::Mutate { mutation, .. } = &mut request.command
+        && let Mutation::TakeTurn { inode, end } = *mutation
+    {
+        *mutation = match end {
+            Some(Reservation { generation, bound, least }) => Mutation::Reserve { inode, generation, bound, least },
+            None => Mutation::Acquire { inodes: Vec::new() },
+        };
+    }
+}
