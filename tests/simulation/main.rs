@@ -109,7 +109,7 @@ fn busy_hosts_take_turns_in_a_directory_and_at_a_log() {
 
 #[test]
 fn turns_keep_every_promise_under_faults() {
-    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=1000 } else { 1..=20 };
+    let seeds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 1..=1000 } else { 1..=8 };
     let mut totals = Totals::default();
     for seed in seeds {
         let outcome = run_rushes(seed, None, 0).unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason));

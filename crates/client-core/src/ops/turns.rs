@@ -211,6 +211,8 @@ pub(super) fn on_directory_answered(
         return end(&mut cx.requester(), directory);
     }
     let cx = &mut cx.requester();
+    // The write lease covers them, even if the answer has brought no read lease.
+    cx.names.put_attributes(&attributes, at);
     if attributes.size > TURN_ENTRIES_MAX {
         pause(cx, directory);
         return begin_use(cx, directory);
