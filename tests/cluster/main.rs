@@ -66,6 +66,7 @@ mod survival;
 mod telemetry;
 mod top;
 mod traces;
+mod turns;
 mod two_hosts;
 mod two_mounts;
 mod undelete;

@@ -144,7 +144,7 @@ fn play(mounts: &[PathBuf], model: &mut Model, seed: u64, count: u32) {
     }
 }
 
-fn mounts(cluster: &mut Cluster) -> [PathBuf; 2] {
+pub(crate) fn mounts(cluster: &mut Cluster) -> [PathBuf; 2] {
     [(); 2].map(|()| {
         let number = cluster.mount().expect("mounted");
         cluster.mounted(number).path().to_path_buf()

@@ -83,7 +83,13 @@ fn keep_busy(sim: &mut Sim, what: &str, next: impl Fn(usize, u64) -> Call) -> Re
 pub fn run_busy_hosts(seed: u64) -> Result<Outcome, Failure> {
     run_told(seed, OVER_BY, |sim| {
         for host in 0..HOSTS {
-            sim.clients[host].tune = |config| Config { async_ops_max: 1_000, metadata_cache_entries: 10_000, ..config };
+            // Without a journal, the simulator kills no worker.
+            sim.clients[host].tune = |config| Config {
+                async_ops_max: 1_000,
+                metadata_cache_entries: 10_000,
+                keeps_journal: false,
+                ..config
+            };
             mount(sim, host)?;
         }
         let handles = open_log(sim, HOSTS)?;
