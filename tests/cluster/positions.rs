@@ -48,6 +48,8 @@ fn hosts_that_append_by_turns_get_the_positions_of_their_records() {
             scope.spawn(move || (0..20).for_each(|_| _ = append(log)));
         }
     });
+    // The last host has a turn, which an overwrite ends. That asks for no size.
+    other.write_all_at(b"x", 9_999).expect("written");
     take_turns(&mut (30_000 + 41 * RECORD.len() as u64), &[0, 0, 1, 1], "appends at once");
 
     // No notification lowers a size, but `fstat` does.

@@ -129,7 +129,7 @@ impl ClientCore {
             Timer::AwaitGrowth => growth.on_timer(),
             Timer::Space => writes.space.request_query(),
             Timer::Leases => lease::release_idle(cx, data, sharing),
-            Timer::Turn(inode) => turns::release_if_idle(cx, data, inode),
+            Timer::Turn(inode) => turns::release_if_due(cx, data, inode),
             // The end of the step sends it.
             Timer::Batch => {}
         }

@@ -44,7 +44,7 @@ pub(crate) enum Timer {
     Space,
     /// A search for idle write leases.
     Leases,
-    /// The turn on an inode may have become idle.
+    /// The turn on an inode may be idle or overdue.
     Turn(InodeId),
     /// A server has refused the report of a pause.
     ReportPause,

@@ -12,9 +12,9 @@ pub(crate) struct AppendEnds(VecDeque<u64>);
 impl AppendEnds {
     /// Adds an append to a file whose `committed` size covers some of the earlier ones.
     pub fn add(&mut self, start: u64, end: u64, committed: u64) {
-        if self.0.back() != Some(&start) {
-            self.0 = VecDeque::from([start]);
-        }
+        // Appends beyond the start were refused.
+        self.0.truncate(self.0.partition_point(|boundary| *boundary < start));
+        self.0.push_back(start);
         while self.0.get(1).is_some_and(|next| *next <= committed) {
             self.0.pop_front();
         }

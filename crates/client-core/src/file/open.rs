@@ -215,20 +215,26 @@ impl OpenState {
 pub(crate) struct Poll {
     last: Instant,
     pause: Duration,
+    /// The next try is due, whatever the pause.
+    is_hurried: bool,
 }
 
 impl Poll {
     pub fn new(now: Instant) -> Self {
-        Self { last: now, pause: POLL_PAUSE_MIN }
+        Self { last: now, pause: POLL_PAUSE_MIN, is_hurried: false }
     }
 
     pub fn take_turn(&mut self, now: Instant) -> bool {
-        let is_due = now >= self.last + self.pause;
+        let is_due = std::mem::take(&mut self.is_hurried) || now >= self.last + self.pause;
         if is_due {
             self.last = now;
             self.pause = (self.pause * 2).min(POLL_PAUSE_MAX);
         }
         is_due
+    }
+
+    pub fn hurry(&mut self) {
+        self.is_hurried = true;
     }
 
     pub fn reset(&mut self) {

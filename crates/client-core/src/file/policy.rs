@@ -248,7 +248,7 @@ impl Policy {
             return (None, Awaited::default());
         }
         let dirty = file.data.dirty();
-        let limit = file.limit();
+        let limit = file.flush_limit();
         let is_urgent = is_urgent || !self.buffers() || file.is_recalled() || self.is_reclaiming;
         let target = file.syncs().iter().map(|sync| sync.target).fold(file.data.hurried_to(), u64::max);
         // A full block waits for its reservation. Only a range that is due is cut at the limit.

@@ -218,6 +218,11 @@ impl File {
         self.base.size.max(if is_reserved { self.base.size_bound.min(kept) } else { 0 })
     }
 
+    /// As [`Self::limit`], but not within an append of a turn. The rest of that could be refused.
+    pub fn flush_limit(&self) -> u64 {
+        self.append_ends.whole_within(self.limit())
+    }
+
     /// Whether a stored write counts: not if another session has truncated the file since.
     fn counts(&self, generation: Generation, end: u64) -> bool {
         generation == self.base.generation && end <= self.base.size.max(self.base.size_bound)

@@ -19,6 +19,8 @@ const ROW_GAP: Duration = Duration::from_millis(25);
 const ROW_MIN: u32 = 3;
 /// A turn that is unused for this long is released.
 pub(crate) const IDLE: Duration = Duration::from_millis(10);
+/// A turn at a file that nobody recalls ends after this long, because other hosts' kernels have an old size meanwhile.
+const APPEND_TURN_MAX: Duration = Duration::from_millis(100);
 /// A turn that serves fewer calls is wasted: it costs three commits, and a synchronous change up to two.
 const CALLS_MIN: u32 = 4;
 /// The wasted turns in a row that cause a pause. A host that joins cuts about ten short before it asks for its own.
@@ -49,6 +51,8 @@ struct Demand {
     stage: Stage,
     /// The last start, answer or use of a call.
     active_at: Instant,
+    /// When the stage began.
+    since: Instant,
     /// The changes in a row that have waited for the leader.
     row: u32,
     /// The calls that the present turn has served.
@@ -136,6 +140,7 @@ impl Turns {
     pub fn advance(&mut self, inode: InodeId, stage: Stage, now: Instant) {
         if let Some(demand) = self.inodes.get_mut(&inode) {
             demand.stage = stage;
+            demand.since = now;
             demand.active_at = now;
         }
     }
@@ -144,6 +149,11 @@ impl Turns {
     pub fn idle_at(&self, inode: InodeId) -> Option<Instant> {
         let demand = self.inodes.get(&inode).filter(|demand| demand.stage == Stage::Held)?;
         Some(demand.active_at + IDLE)
+    }
+
+    /// Whether a turn at a file has lasted as long as it may.
+    pub fn is_overdue(&self, inode: InodeId, now: Instant) -> bool {
+        self.inodes.get(&inode).is_some_and(|demand| demand.names.is_none() && now >= demand.since + APPEND_TURN_MAX)
     }
 
     /// A turn has ended. Returns whether the mount should pause.

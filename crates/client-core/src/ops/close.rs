@@ -126,6 +126,8 @@ pub(super) fn retire(cx: &mut Context, data: &mut FileData, inode: InodeId) {
     // A read or a search keeps its file even if its handle is closed.
     if is_awaited
         || cx.log.changes(inode)
+        // Only the file's record tells a new worker of the turn.
+        || cx.leases.only_appends(inode)
         || data.seeks.any_of(inode)
         || !data.files.reads().numbers_of(|of| of == inode).is_empty()
     {

@@ -330,7 +330,8 @@ pub(super) fn on_released(
             cx.names.forget(inode, at);
         }
         match cx.names.peek(inode).map(|known| known.kind == FileKind::File) {
-            Some(true) if !is_written => _ = cx.names.grant_data_lease(inode, at),
+            // Other hosts may have kept a file open for writing during a turn.
+            Some(true) if !is_written && rights.has(Rights::CACHE_DATA) => _ = cx.names.grant_data_lease(inode, at),
             Some(false) => {}
             Some(true) | None => uncovered.push(inode),
         }

@@ -195,6 +195,15 @@ pub(super) fn on_renewed(cx: &mut Context, staging: &Staging, answer: Answer) {
     }
 }
 
+/// Releases a turn of the previous worker's. Its appends are committed together, as their boundaries are unknown.
+fn end_turn(cx: &mut Context, data: &mut FileData, inode: InodeId) {
+    if let Some(file) = data.files.get_mut(inode).filter(|_| cx.leases.only_appends(inode)) {
+        let committed = file.base().size;
+        file.append_ends.add(committed, file.length(), committed);
+    }
+    lease::give_up(cx, data, inode);
+}
+
 /// Restores files, handles, leases, bytes and locks. Returns the locks that the service may have and no caller holds.
 pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) -> Vec<(InodeId, Lock)> {
     let mut left = cx.recovery.finish();
@@ -213,13 +222,6 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
             let is_turn = left.journaled.get(Key(Kind::Turn, *inode, 0)).is_some();
             let rights = if is_turn { Rights::APPEND } else { Rights::DELEGATION };
             cx.leases.grant(Grant { scope: Scope::Inode(base.inode), rights, seq: seq.0 }, now);
-        }
-    }
-    for (key, _) in left.journaled.of(Kind::Turn) {
-        // The end of the step records it again if the turn is still held.
-        cx.sink.journal.remove(*key);
-        if cx.leases.only_appends(InodeId(key.1)) {
-            lease::give_up(cx, data, InodeId(key.1));
         }
     }
     for (attributes, at) in left.named.into_values() {
@@ -268,6 +270,14 @@ pub(super) fn restore(cx: &mut Context, data: &mut FileData, sharing: &mut Shari
     }
     for file in data.files.touch_all() {
         data.buffer.recount(file);
+    }
+    for (key, _) in left.journaled.of(Kind::Turn) {
+        // The end of the step records it again if the turn is still held.
+        cx.sink.journal.remove(*key);
+        left.turns.push(InodeId(key.1));
+    }
+    for inode in left.turns {
+        end_turn(cx, data, inode);
     }
     for (Key(kind, inode, number), value) in
         left.journaled.of(Kind::RangeLocks).chain(left.journaled.of(Kind::WholeLocks))

@@ -7,7 +7,7 @@ use crate::compat::{self, Attached, Directive};
 use crate::error::End;
 use crate::file::Space;
 use crate::journal::{SESSION, SessionRecord};
-use crate::lease::{Phase, Session};
+use crate::lease::{Phase, Session, TurnStage};
 use crate::lock::Locks;
 use crate::rpc::{MetadataRpc, backoff};
 use crate::sink::{Timer, WaitFor};
@@ -126,7 +126,7 @@ pub(super) fn on_renewed(
         return Ok(());
     };
     let now = cx.now();
-    let is_awaited =
+    let mut is_awaited =
         renew_read_leases(cx, data, sharing, sent_at, answer.term, answer.applied, renewal.take_read_recalls());
     cx.leases.extend_session(sent_at, now);
     cx.session.clock.set(renewal.time, sent_at, now, cx.config.host_epoch);
@@ -142,7 +142,12 @@ pub(super) fn on_renewed(
             Directive::Grant(grant) => {
                 lease::accept(cx, &mut data.files, &mut writes.space, grant, answer.applied);
             }
-            Directive::Recall(recall) => recall::carry_out(cx, data, sharing, &recall, answer.applied),
+            Directive::Recall(recall) => {
+                // The recall of the read lease that a turn leaves follows at once.
+                is_awaited |=
+                    matches!(recall.scope, Scope::Inode(inode) if cx.turns.stage(inode) != TurnStage::Outside);
+                recall::carry_out(cx, data, sharing, &recall, answer.applied);
+            }
             Directive::RecordLocks(number) => lock::on_inspection(cx, data, sharing, number),
             Directive::End(reason) => return Err(End::Ended(reason)),
         }

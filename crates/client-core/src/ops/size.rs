@@ -222,7 +222,7 @@ pub(super) fn on_reserved(
         }
         error if file.data.dirty().end() > file.limit() => {
             space.on_refused(inode);
-            write::drop_dirty(cx.sink, data, losses, inode, File::limit, error);
+            write::drop_dirty(cx.sink, data, losses, inode, File::flush_limit, error);
         }
         _ => {}
     }

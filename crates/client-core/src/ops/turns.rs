@@ -257,13 +257,20 @@ fn begin_use(cx: &mut Requester<'_>, inode: InodeId) {
 
 // ---- the end of a turn ----
 
-/// Releases a turn that is no longer used, so that no host waits for the rest of it.
-pub(crate) fn release_if_idle(cx: &mut Context, data: &mut FileData, inode: InodeId) {
+/// Releases a turn that has lasted too long, or is no longer used. No host then waits for the rest of it.
+pub(crate) fn release_if_due(cx: &mut Context, data: &mut FileData, inode: InodeId) {
     let now = cx.now();
     if cx.log.has_syncs() || data.files.get(inode).is_some_and(|file| !file.syncs().is_empty()) {
         cx.turns.on_progress(inode, now);
     }
     match cx.turns.idle_at(inode).filter(|_| cx.leases.is_held(inode)) {
+        Some(_) if cx.turns.is_overdue(inode, now) => {
+            // No other host has asked for it, so they may all have closed the file.
+            if let Some(file) = data.files.get_mut(inode) {
+                file.poll.hurry();
+            }
+            lease::give_up(cx, data, inode);
+        }
         Some(idle_at) if now < idle_at => cx.sink.timer_at(idle_at, Timer::Turn(inode)),
         Some(_) => lease::give_up(cx, data, inode),
         None => {}

@@ -49,6 +49,8 @@ pub(crate) struct Inheritance {
     pub stored: Vec<(Sequence, ChunkKey, u64)>,
     /// Files in the answers. The service may have an open or a reservation on record for them.
     pub named: BTreeMap<InodeId, (Attributes, LogIndex)>,
+    /// Turns that were granted at the last moment.
+    pub turns: Vec<InodeId>,
     /// Locks that may have been granted at the last moment.
     pub locks: Vec<(InodeId, Lock)>,
 }
@@ -216,6 +218,9 @@ impl Recovery {
             && attributes.kind == FileKind::File
         {
             self.inheritance.named.insert(attributes.inode, (attributes.clone(), answer.applied));
+        }
+        if let Ok(Outcome::Turn { attributes }) = &result {
+            self.inheritance.turns.push(attributes.inode);
         }
         if let Request::Mutate(Mutation::SetLock { inode, lock: lock @ Lock { kind: Some(_), .. } }) = request {
             self.inheritance.locks.push((*inode, *lock));

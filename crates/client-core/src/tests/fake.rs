@@ -426,7 +426,7 @@ impl Service {
     /// Whether a mutation may have to wait for what another session has: not for a file that this one has open.
     fn may_wait(&self, mutation: &Mutation) -> bool {
         match mutation {
-            Mutation::Reserve { .. } => true,
+            Mutation::Reserve { .. } | Mutation::TakeTurn { .. } => true,
             Mutation::Create { .. } | Mutation::Unlink { .. } | Mutation::Rename { .. } | Mutation::SetXattr { .. } => {
                 !self.holds_volume
             }

@@ -118,13 +118,41 @@ fn a_new_worker_commits_the_appends_of_a_turn_and_buffers_nothing_else() {
 #[test]
 fn a_size_is_never_committed_within_an_append() {
     let mut log = Log::in_turn(1);
-    for _ in 0..600 {
-        log.world.ask(write(log.appends, 2, 1000)).expect("appended");
-        log.world.run_for(Duration::from_millis(5));
+    let sync = log.world.start(Call::Fsync { inode: log.inode, handle: None, data_only: true });
+    // It fills the first request, which leaves at once, and ends within the second.
+    log.world.at_once(write(log.appends, 2, 6000)).expect("buffered");
+    while log.has_turn() {
+        log.world.happen();
         let size = log.world.service.inodes[&log.inode].attributes.size;
-        assert!(size == 30 || (size - 50) % 1000 == 0, "{size} bytes are committed");
+        assert!([30, 50, 6050].contains(&size), "{size} bytes are committed");
     }
-    assert!(log.has_turn() && log.world.service.inodes[&log.inode].attributes.size > 100_000);
+    log.world.wait(sync).expect("synced");
+    assert_eq!(log.world.service.content(log.inode).len(), 6050);
+}
+
+#[test]
+fn a_turn_at_a_file_ends_although_nobody_recalls_it() {
+    let mut log = Log::in_turn(1);
+    let begun = log.world.now;
+    while log.world.service.content(log.inode).len() == 30 {
+        log.world.ask(write(log.appends, 2, 10)).expect("appended");
+        log.world.run_for(Duration::from_millis(2));
+    }
+    assert_eq!(log.world.now.since(begun).as_millis() / 20, 5);
+}
+
+/// Another host may still have it open for writing.
+#[test]
+fn a_closed_file_is_not_cached_after_its_turn() {
+    let mut log = Log::in_turn(1);
+    log.world.service.write_leases = Some([log.inode].into());
+    for handle in [log.plain, log.appends] {
+        log.world.ask(Call::Release { handle }).expect("closed");
+    }
+    log.world.run_for(Duration::from_millis(100));
+    assert!(!log.has_turn());
+    let opened = log.world.ask(Call::Open { inode: log.inode, mode: OpenMode::default() });
+    assert!(matches!(opened, Ok(Reply::Opened { keep_cache: false, .. })), "{opened:?}");
 }
 
 fn create(text: &str) -> Call {

@@ -10,15 +10,17 @@ use crate::script::APART;
 use crate::setup::Setup;
 use holdfast_client_core::{Call, Config, Reply};
 use holdfast_types::{FileName, InjectedBug, InodeId};
-use holdfast_wire::namespace::NewNode;
+use holdfast_wire::namespace::{NewNode, SetAttributes};
 use std::time::Duration;
 
 const HOSTS: usize = 3;
 /// Deadline for the scenario.
 const OVER_BY: Duration = Duration::from_secs(20);
 /// How long the hosts are busy, and the time that each takes between two calls.
-const BUSY: Duration = Duration::from_millis(1_500);
+const BUSY: Duration = Duration::from_millis(1_000);
 const THINK: Duration = Duration::from_micros(500);
+/// One call in this many changes the log's owner, which must not wait behind the turns.
+const CHANGE_ONE_IN: u64 = 200;
 /// The fewest calls for each mutation. Without turns, an append takes two mutations, and a create one.
 const CALLS_PER_MUTATION_MIN: u64 = 4;
 /// The longest that a call may take: the other hosts' turns, each up to a tick too long, and the hand-overs.
@@ -93,11 +95,15 @@ pub fn run_busy_hosts(seed: u64) -> Result<Outcome, Failure> {
             mount(sim, host)?;
         }
         let handles = open_log(sim, HOSTS)?;
-        keep_busy(sim, "appends", |host, number| Call::Write {
-            handle: handles[host],
-            offset: 0,
-            data: record(number + 1, 16),
-            clear_set_ids: false,
+        let inode = sim.logs.ready[0];
+        keep_busy(sim, "appends", |host, number| match number.is_multiple_of(CHANGE_ONE_IN) {
+            true => Call::SetAttributes {
+                inode,
+                set: SetAttributes { uid: Some(number as u32), ..SetAttributes::default() },
+            },
+            false => {
+                Call::Write { handle: handles[host], offset: 0, data: record(number + 1, 16), clear_set_ids: false }
+            }
         })?;
         let name = |number: u64| FileName::new(format!("f{number}").as_bytes()).expect("a valid name");
         let [Reply::Created { ref attributes, .. }] =

@@ -111,7 +111,7 @@ impl LeaseManager {
                 let inherited = self.begin_inheriting(view, &waiting.request);
                 return out.push(Decision::Propose(waiting.request, inherited));
             };
-            if self.changes.has_busy_name(&change) {
+            if self.changes.has_busy_name(&change) || self.would_overtake(&waiting.request, &change) {
                 return self.queue.push_mutation(waiting);
             }
             waiting.awaited = self.recall_readers(view, &change, out);
@@ -181,6 +181,14 @@ impl LeaseManager {
         if (is_append && !request.has_rival) || self.queue.mutations().filter(is_ahead).count() >= turns::WAITING_MAX {
             turns::decline(request);
         }
+    }
+
+    /// Whether a request for a turn would pass a mutation that only waits for the recall of read leases on the same
+    /// inode. The last holder could do so again and again, because it need not wait for its own read lease.
+    fn would_overtake(&self, request: &MutationRequest, change: &Change) -> bool {
+        let Some(inode) = request.turn_at() else { return false };
+        let place = Place { volume: change.volume, inode };
+        self.queue.mutations().any(|waiting| waiting.change.as_ref().is_some_and(|other| other.touches(place)))
     }
 
     /// A session's turn was granted just now.
