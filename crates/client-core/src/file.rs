@@ -45,7 +45,7 @@ pub(crate) use mappings::{DelayedRecall, Mappings};
 pub(crate) use open::{RECORD_AFTER, Record};
 pub(crate) use policy::{Policy, Step};
 pub(crate) use queue::{Change, Op, Sync, Then};
-pub(crate) use reads::{Read, ReadCall, UnsentFetch, View};
+pub(crate) use reads::{Fetch, Read, ReadCall, UnsentFetch, View, WHOLE_BYTES};
 pub(crate) use seek::{SeekCall, Seeks};
 pub(crate) use size::{Commit, WriteAttributes};
 pub(crate) use space::{Need, Space};

@@ -8,6 +8,7 @@ mod changes;
 mod directory;
 pub(crate) mod learn;
 mod predict;
+mod small_files;
 mod staging;
 mod walk;
 
@@ -18,5 +19,6 @@ pub(crate) use cache::NameCache;
 pub(crate) use changes::{Changed, Changes};
 pub(crate) use directory::Found;
 pub(crate) use predict::{Create, Predictor};
+pub(crate) use small_files::{FirstRead, SmallFiles};
 pub(crate) use staging::{Staging, Wait};
 pub(crate) use walk::Walk;

@@ -45,6 +45,7 @@ pub(crate) mod session;
 mod setattr;
 pub(crate) mod settle;
 mod size;
+mod small_files;
 mod stage;
 pub(crate) mod sync;
 pub(crate) mod waiter;

@@ -27,6 +27,7 @@ mod retries;
 mod room;
 mod seek;
 mod sharing;
+mod small_files;
 mod survival;
 mod waiters;
 mod world;

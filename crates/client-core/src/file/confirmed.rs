@@ -6,6 +6,9 @@
 //! the mount's own writes in newer epochs. A confirmation ends with:
 //! * the lease or cache epoch, because other hosts may write between two;
 //! * any newer attributes, because a trim may have happened after the confirmation.
+//!
+//! A confirmation says something about the group, whichever file's read has brought it. So among the files that are
+//! fetched before they are opened, it covers all whose lease and attributes the mount had when it sent that read.
 
 use holdfast_types::{Epoch, Generation, GroupId};
 use holdfast_wire::namespace::Attributes;
@@ -43,6 +46,23 @@ impl Confirmed {
             *self = Self { basis, views: BTreeMap::new() };
         }
         self.views.insert(group, epoch);
+    }
+}
+
+/// The confirmations that fetches of unopened files have brought: for each group, the epoch, and the name cache's newest
+/// version when the fetch was sent.
+#[derive(Debug, Default)]
+pub(crate) struct ConfirmedGroups(BTreeMap<GroupId, (Epoch, u64)>);
+
+impl ConfirmedGroups {
+    /// Whether a confirmation covers a file that has this version in the name cache.
+    pub fn covers(&self, version: u64, group: GroupId, epoch: Epoch) -> bool {
+        self.0.get(&group).is_some_and(|(confirmed, newest)| *confirmed == epoch && version <= *newest)
+    }
+
+    pub fn add(&mut self, newest_version: u64, group: GroupId, epoch: Epoch) {
+        let known = self.0.entry(group).or_default();
+        *known = (epoch, newest_version).max(*known);
     }
 }
 

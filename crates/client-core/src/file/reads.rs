@@ -13,13 +13,14 @@ use super::state::File;
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use bytes::Bytes;
+use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::size::KIB;
 use holdfast_types::{Generation, InodeId};
 use holdfast_wire::namespace::Attributes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Files up to this size are fetched whole.
-const WHOLE_BYTES: u64 = 256 * KIB;
+pub(crate) const WHOLE_BYTES: u64 = 256 * KIB;
 /// The first read-ahead window. It doubles with each sequential read.
 const WINDOW_BYTES_MIN: u64 = 256 * KIB;
 /// The kernel's parallel reads of one stream arrive this far out of order.
@@ -103,6 +104,15 @@ impl Read {
     }
 }
 
+/// What the fetch of a file that was not open rests on, in versions of the name cache.
+#[derive(Clone, Copy)]
+pub(crate) struct Prefetch {
+    /// The file's version when the fetch began.
+    pub version: u64,
+    /// Its answer confirms the primary's view for the files up to this version.
+    pub confirms: Option<u64>,
+}
+
 /// A request to storage.
 pub(crate) struct Fetch {
     pub inode: InodeId,
@@ -110,6 +120,7 @@ pub(crate) struct Fetch {
     pub generation: Generation,
     /// Its answer confirms the primary's view on this basis.
     pub confirms: Option<Basis>,
+    pub prefetch: Option<Prefetch>,
     range: Assembly,
     /// The end of the bytes that storage returned.
     stored_end: u64,
@@ -121,6 +132,21 @@ pub(crate) struct Fetch {
 }
 
 impl Fetch {
+    fn new(file: &Attributes, view: View, start: u64, end: u64) -> Self {
+        Self {
+            inode: file.inode,
+            view,
+            generation: file.generation,
+            confirms: None,
+            prefetch: None,
+            range: Assembly { start, end, parts: BTreeMap::new() },
+            stored_end: 0,
+            stale: Vec::new(),
+            waiting: Vec::new(),
+            is_read_ahead: false,
+        }
+    }
+
     pub fn cache(self, pages: &mut Pages) {
         for (start, end) in complement(self.range.start, self.range.end, self.stale) {
             for (at, bytes) in slices(&self.range.parts, start, end) {
@@ -149,6 +175,8 @@ pub(crate) struct Reads {
     /// The bytes of read-ahead in flight, and their limit.
     ahead_bytes: u64,
     ahead_bytes_max: u64,
+    /// The bytes in flight of files that were not open, in whole blocks.
+    prefetch_bytes: u64,
     window_max: u64,
     locality: Locality,
     /// The ranges of the last fetches that met a damaged block. Only the bytes that a read wants are fetched there.
@@ -187,6 +215,14 @@ impl Reads {
 
     pub fn fetch_mut(&mut self, number: u64) -> Option<&mut Fetch> {
         self.fetches.get_mut(&number)
+    }
+
+    pub fn is_fetching(&self, inode: InodeId) -> bool {
+        self.by_inode.contains_key(&inode)
+    }
+
+    pub fn prefetch_bytes(&self) -> u64 {
+        self.prefetch_bytes
     }
 
     pub fn take_unsent(&mut self) -> Vec<UnsentFetch> {
@@ -316,7 +352,7 @@ impl Reads {
         if self.may_be_damaged(file.inode(), from, to) { (start, end) } else { (from, to) }
     }
 
-    fn may_be_damaged(&self, inode: InodeId, start: u64, end: u64) -> bool {
+    pub fn may_be_damaged(&self, inode: InodeId, start: u64, end: u64) -> bool {
         self.damaged.iter().any(|(of, from, to)| *of == inode && *from < end && start < *to)
     }
 
@@ -335,16 +371,22 @@ impl Reads {
         let mut stale = Vec::new();
         file.data.overlay_dirty(start, end, |at, bytes| stale.push((at, at + bytes.len() as u64)));
         stale.extend(file.data.in_flight_within(start, end).map(|(at, bytes)| (at, at + bytes.len() as u64)));
-        let inode = file.inode();
-        let generation = file.base().generation;
-        let waiting = Vec::new();
-        let range = Assembly { start, end, parts: BTreeMap::new() };
-        let fetch =
-            Fetch { inode, view, generation, confirms: None, range, stored_end: 0, stale, waiting, is_read_ahead };
+        let number = self.add(Fetch { stale, is_read_ahead, ..Fetch::new(file.base(), view, start, end) });
+        self.unsent.push(UnsentFetch { number, start, end });
+        number
+    }
+
+    /// Adds a fetch of all of a file that is not in use, which the caller sends. Reads join it like any other.
+    pub fn prefetch(&mut self, file: &Attributes, view: View, version: u64) -> u64 {
+        self.prefetch_bytes += file.size.next_multiple_of(BLOCK_BYTES);
+        let prefetch = Some(Prefetch { version, confirms: None });
+        self.add(Fetch { prefetch, ..Fetch::new(file, view, 0, file.size) })
+    }
+
+    fn add(&mut self, fetch: Fetch) -> u64 {
         self.last_number += 1;
+        self.by_inode.entry(fetch.inode).or_default().insert(self.last_number);
         self.fetches.insert(self.last_number, fetch);
-        self.by_inode.entry(inode).or_default().insert(self.last_number);
-        self.unsent.push(UnsentFetch { number: self.last_number, start, end });
         self.last_number
     }
 
@@ -356,6 +398,9 @@ impl Reads {
         }
         if fetch.is_read_ahead {
             self.ahead_bytes = self.ahead_bytes.saturating_sub(fetch.range.end - fetch.range.start);
+        }
+        if fetch.prefetch.is_some() {
+            self.prefetch_bytes -= fetch.range.end.next_multiple_of(BLOCK_BYTES);
         }
         let waiting = std::mem::take(&mut fetch.waiting).into_iter();
         let Some(bytes) = bytes else { return Some((fetch, waiting.map(|(read, ..)| read).collect())) };

@@ -6,6 +6,7 @@
 
 use super::assembly::Content;
 use super::closed::ClosedContent;
+use super::confirmed::ConfirmedGroups;
 use super::losses::MountLosses;
 use super::pages::Pages;
 use super::queue::{Sync, Then};
@@ -39,6 +40,7 @@ struct Handle {
 
 pub(crate) struct Files {
     pub snapshots: Snapshots,
+    pub confirmed_groups: ConfirmedGroups,
     files: BTreeMap<InodeId, File>,
     handles: BTreeMap<HandleId, Handle>,
     pages: Pages,
@@ -60,6 +62,7 @@ impl Files {
     pub fn new(config: &Config) -> Self {
         Self {
             snapshots: Snapshots::default(),
+            confirmed_groups: ConfirmedGroups::default(),
             files: BTreeMap::new(),
             handles: BTreeMap::new(),
             pages: Pages::new(config.read_cache_bytes),
@@ -258,6 +261,19 @@ impl Files {
             self.reads.read_ahead(file, view, &mut open.stream, &self.pages, request.offset, end);
         }
         done
+    }
+
+    /// Whether a file is not in use, its start is neither cached nor being fetched, and no damage of it is known.
+    pub fn is_cold(&self, inode: InodeId) -> bool {
+        !self.files.contains_key(&inode)
+            && !self.pages.covers(inode, 0, 1)
+            && !self.reads.is_fetching(inode)
+            && !self.reads.may_be_damaged(inode, 0, u64::MAX)
+    }
+
+    /// Adds a fetch of all of a file that is not in use, and has this version in the name cache. Returns its number.
+    pub fn prefetch(&mut self, file: &Attributes, view: View, version: u64) -> u64 {
+        self.reads.prefetch(file, view, version)
     }
 
     /// The reads that wait for storage, and their fetches.

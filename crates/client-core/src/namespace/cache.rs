@@ -34,6 +34,9 @@ struct Node {
     data_lease: Option<u64>,
     /// The provisional index of its newest uncommitted operation; 0 if there is none.
     uncommitted: LogIndex,
+    /// The directory in which a lookup or a listing last found it. Only a hint.
+    found_in: Option<InodeId>,
+    version: u64,
     used: u64,
 }
 
@@ -63,6 +66,7 @@ pub(crate) struct NameCache {
     floors: BTreeMap<InodeId, LogIndex>,
     floor_order: VecDeque<InodeId>,
     data_leases: u64,
+    versions: u64,
     /// Evicted inodes whose read leases are not returned yet.
     evicted: Vec<InodeId>,
 }
@@ -74,7 +78,7 @@ impl NameCache {
 
     /// Forgets everything. The caller must not put in answers that are in flight.
     pub fn clear(&mut self) {
-        *self = Self { data_leases: self.data_leases, ..Self::new(self.limit) };
+        *self = Self { data_leases: self.data_leases, versions: self.versions, ..Self::new(self.limit) };
     }
 
     /// Forgets everything but the floors, and rejects answers below `at`. An inode with uncommitted operations accepts
@@ -231,6 +235,21 @@ impl NameCache {
         is_new
     }
 
+    /// A number that rises when an inode is cached anew, gets new attributes, or gets a lease on its data. It is
+    /// higher than all that any inode had before.
+    pub fn version(&self, inode: InodeId) -> Option<u64> {
+        self.nodes.get(&inode).map(|node| node.version)
+    }
+
+    pub fn newest_version(&self) -> u64 {
+        self.versions
+    }
+
+    /// The directory through which a program has probably reached a file.
+    pub fn found_in(&self, inode: InodeId) -> Option<InodeId> {
+        self.nodes.get(&inode)?.found_in
+    }
+
     /// This session is changing the file.
     pub fn end_data_lease(&mut self, inode: InodeId) {
         self.nodes.entry(inode).and_modify(|node| node.data_lease = None);
@@ -242,7 +261,11 @@ impl NameCache {
 
     /// A file's create or truncation has committed this content.
     pub fn adopt_staged(&mut self, inode: InodeId, content: &Staged) {
-        self.nodes.entry(inode).and_modify(|node| node.attributes.adopt_staged(content));
+        self.versions += 1;
+        if let Some(node) = self.nodes.get_mut(&inode) {
+            node.attributes.adopt_staged(content);
+            node.version = self.versions;
+        }
     }
 
     // ---- adding ----
@@ -252,6 +275,8 @@ impl NameCache {
         let floor = self.floor_of(inode);
         let node = self.nodes.entry(inode).or_insert_with(|| Node { floor, ..Node::default() });
         change(node);
+        self.versions += 1;
+        node.version = self.versions;
         node.floor = node.floor.max(node.directory.prune(ABSENT_SLACK.min(self.limit / 4)));
         let weight = node.weight();
         self.weight = self.weight + weight - before;
@@ -294,6 +319,9 @@ impl NameCache {
     }
 
     pub(super) fn put_entry(&mut self, parent: InodeId, name: &FileName, target: Option<Target>, at: LogIndex) {
+        if let Some(child) = target.and_then(|target| self.nodes.get_mut(&target.inode)) {
+            child.found_in = Some(parent);
+        }
         if at >= self.floor_of(parent) {
             return self.learn(parent, at, |node| node.directory.put(name, target, None, at));
         }
@@ -316,7 +344,10 @@ impl NameCache {
     ) {
         if at >= self.floor_of(inode) && entries.len() <= self.listing_entries_max() {
             for child in entries.iter().flat_map(|entry| &entry.attributes) {
-                self.put_attributes(child, at);
+                self.learn(child.inode, at, |node| {
+                    node.attributes.put(child, at);
+                    node.found_in = Some(inode);
+                });
             }
             self.change(inode, |node| node.directory.put_page(after, entries, end, at));
         }

@@ -4,7 +4,7 @@ use super::context::{Context, FileData};
 use super::purpose::Tagged;
 use super::requester::Requester;
 use crate::error::ClientError;
-use crate::file::{File, Files};
+use crate::file::{Fetch, File, Files, View};
 use crate::lease::Leases;
 use crate::namespace::{Changes, NameCache, committed, learn};
 use holdfast_types::{InjectedBug, InodeId, Instant, LogIndex};
@@ -62,6 +62,27 @@ pub(super) fn data_lease(cx: &mut Requester<'_>, files: &mut Files, inode: Inode
     let lease = cx.names.data_lease(inode)?;
     files.get(inode).filter(|file| !file.open.has_writers() && file.is_settled())?;
     refresh_from_lease(cx, files, inode).then_some(lease)
+}
+
+/// The view that a read of a file would have if it was opened now, if a lease allows caching its data. The cached
+/// attributes are then current. A file with a lease of its own in the log has none, because that ends in other ways.
+pub(super) fn unopened_view(cx: &Requester<'_>, inode: InodeId) -> Option<View> {
+    if is_unsettled(&cx.leases, &cx.changes, inode) || cx.log.changes(inode) || cx.leases.get(inode).is_some() {
+        return None;
+    }
+    let lease = match cx.leases.may(inode, Rights::CACHE_ALL, cx.now()) {
+        true => None,
+        false => Some(cx.leases.read_ttl(cx.now()).and(cx.names.data_lease(inode))?),
+    };
+    let is_contended = cx.leases.is_contended(inode);
+    Some(View { cache_epoch: cx.leases.cache_epoch(), lease, is_cached: true, is_contended, is_size_old: false })
+}
+
+/// Whether a fetch began before its file was opened, and the lease and the attributes are still those of then.
+pub(super) fn is_prefetch_current(cx: &Requester<'_>, fetch: &Fetch) -> bool {
+    let is_same = |view: View| (view.cache_epoch, view.lease) == (fetch.view.cache_epoch, fetch.view.lease);
+    fetch.prefetch.is_some_and(|prefetch| cx.names.version(fetch.inode) == Some(prefetch.version))
+        && unopened_view(cx, fetch.inode).is_some_and(is_same)
 }
 
 /// The file of an inode, which is added if it is not in use.

@@ -7,7 +7,7 @@ use super::requester::Requester;
 use crate::file::{Basis, Files, Question};
 use crate::rpc::{Due, StorageRequest};
 use bytes::Bytes;
-use holdfast_types::{ChunkIndex, Generation, InodeId, Sequence, Term};
+use holdfast_types::{ChunkIndex, Epoch, Generation, GroupId, InodeId, Sequence, Term};
 use holdfast_wire::chunk::ChunkOp;
 use holdfast_wire::lease::Rights;
 
@@ -65,6 +65,9 @@ pub(crate) fn send_due(cx: &mut Requester<'_>, data: &mut FileData) {
 fn read_term(cx: &mut Requester<'_>, files: &mut Files, due: &Due<StoragePurpose>) -> Option<Term> {
     let StoragePurpose::Fetch(number) = due.tag else { return None };
     let fetch = files.fetch_mut(number)?;
+    if fetch.prefetch.is_some() {
+        return prefetch_term(cx, files, number, due.view);
+    }
     fetch.confirms = None;
     let (group, epoch) = due.view?;
     let inode = fetch.inode;
@@ -81,4 +84,14 @@ fn read_term(cx: &mut Requester<'_>, files: &mut Files, due: &Due<StoragePurpose
     }
     files.fetch_mut(number)?.confirms = Some(basis);
     None
+}
+
+/// As [`read_term`], for a fetch that began before its file was opened.
+fn prefetch_term(cx: &Requester<'_>, files: &mut Files, number: u64, view: Option<(GroupId, Epoch)>) -> Option<Term> {
+    let fetch = files.fetch_mut(number)?;
+    let version = fetch.prefetch?.version;
+    let is_confirmed = cache::is_prefetch_current(cx, fetch)
+        && view.is_some_and(|(group, epoch)| files.confirmed_groups.covers(version, group, epoch));
+    files.fetch_mut(number)?.prefetch.as_mut()?.confirms = (!is_confirmed).then(|| cx.names.newest_version());
+    is_confirmed.then(|| cx.leases.term())
 }

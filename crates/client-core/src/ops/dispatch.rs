@@ -4,7 +4,8 @@ use super::mount::Mount;
 use super::purpose::{Purpose, Tagged};
 use super::requester::Requester;
 use super::{
-    atime, blocks, close, guards, lock, lookup, mappings, open, read, remove, repeat, setattr, sync, write, zero,
+    atime, blocks, close, guards, lock, lookup, mappings, open, read, remove, repeat, setattr, small_files, sync,
+    write, zero,
 };
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
@@ -174,6 +175,11 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         Call::Flush { handle } => close::flush(&mut cx.requester(), &mut data.files, writes, id, handle),
         Call::Release { handle } => {
             cx.sink.complete(id, data.files.remove_handle(handle, cx.sink.now()).map(|()| Reply::Done))
+        }
+        Call::Read { handle, offset: 0, .. } => {
+            read::start(&mut cx.requester(), data, id, call);
+            let has_waited = cx.sink.calls.is_pending(id);
+            small_files::on_read(&mut cx.requester(), data, &mut mount.small_files, handle, has_waited);
         }
         Call::Read { .. } | Call::Seek { .. } => read::start(&mut cx.requester(), data, id, call),
         Call::MarkRead { handle } => {

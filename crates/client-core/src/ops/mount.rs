@@ -3,7 +3,7 @@
 use super::context::{Context, FileData, PendingWrites, Sharing};
 use crate::config::Config;
 use crate::file::GrowthWatch;
-use crate::namespace::Walk;
+use crate::namespace::{SmallFiles, Walk};
 use holdfast_types::Instant;
 
 pub(crate) struct Mount {
@@ -12,6 +12,7 @@ pub(crate) struct Mount {
     pub writes: PendingWrites,
     pub sharing: Sharing,
     pub walk: Walk,
+    pub small_files: SmallFiles,
     pub growth: GrowthWatch,
 }
 
@@ -22,6 +23,7 @@ impl Mount {
             writes: PendingWrites::new(&config),
             sharing: Sharing::new(&config),
             walk: Walk::default(),
+            small_files: SmallFiles::new(config.read_cache_bytes),
             growth: GrowthWatch::default(),
             cx: Context::new(config, now, seed),
         }

@@ -150,8 +150,14 @@ pub(super) fn on_fetched(
     if let Some((file, basis)) = data.files.get_mut(inode).zip(fetch.confirms) {
         file.confirmed.add(basis, group, epoch);
     }
+    if let Some(newest_version) = fetch.prefetch.and_then(|prefetch| prefetch.confirms) {
+        data.files.confirmed_groups.add(newest_version, group, epoch);
+    }
     for read in reads {
         on_filled(cx, data, read);
+    }
+    if data.files.get(inode).is_none() && cache::is_prefetch_current(cx, &fetch) {
+        return data.files.cache_fetched(fetch);
     }
     let is_current = data.files.get(inode).is_some_and(|file| file.base().generation == fetch.generation);
     let is_leased = cx.leases.has(inode, Rights::CACHE_ALL)

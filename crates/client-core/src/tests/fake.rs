@@ -472,9 +472,8 @@ impl Service {
 
     fn leased(&self, request: &Request) -> Option<Leased> {
         let file = match request {
-            Request::Query(Query::GetAttributes { inode }) | Request::Mutate(Mutation::Open { inode, .. }) => {
-                Some(*inode)
-            }
+            Request::Query(Query::GetAttributes { inode } | Query::ReadDirectory { inode, .. })
+            | Request::Mutate(Mutation::Open { inode, .. }) => Some(*inode),
             _ => None,
         };
         self.leases.then(|| Leased { but: Vec::new(), data: file.filter(|_| self.leases_data) })

@@ -10,15 +10,20 @@ use std::time::Duration;
 
 /// A fresh mount beside other hosts, of a volume that `fill` has filled.
 fn cold(fill: impl FnOnce(&mut World)) -> World {
+    remount(config(), true, fill)
+}
+
+/// A fresh mount of a volume that `fill` has filled.
+pub(super) fn remount(config: Config, is_shared: bool, fill: impl FnOnce(&mut World)) -> World {
     let mut first = World::new(1);
     first.mount();
     fill(&mut first);
     first.ask(Call::Unmount).expect("flushed");
     let mut service: Service = first.service;
-    service.holds_volume = false;
-    service.leases = true;
+    service.holds_volume = !is_shared;
+    service.leases = is_shared;
     service.write_leases = Some([].into());
-    let mut world = World::with(2, Config { nonce: 100, async_ops_max: 1000, ..config() }, service);
+    let mut world = World::with(2, Config { nonce: 100, async_ops_max: 1000, ..config }, service);
     world.mount();
     world.run_for(Duration::from_millis(100));
     world.stat(ROOT);
@@ -52,7 +57,7 @@ fn page(world: &mut World, inode: InodeId, after: u64) -> Vec<DirectoryEntry> {
     entries
 }
 
-fn list(world: &mut World, inode: InodeId) -> Vec<DirectoryEntry> {
+pub(super) fn list(world: &mut World, inode: InodeId) -> Vec<DirectoryEntry> {
     let mut entries: Vec<DirectoryEntry> = Vec::new();
     loop {
         let next = page(world, inode, entries.last().map_or(0, |last| last.cookie));
