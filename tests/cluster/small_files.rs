@@ -1,4 +1,4 @@
-//! Small files travel to storage, and are purged, several to a call.
+//! Small files travel to and from storage, and are purged, several to a call.
 
 use crate::fsck::fsck;
 use anyhow::{Result, ensure};
@@ -54,6 +54,9 @@ fn small_files_are_written_and_purged_in_envelopes() -> Result<()> {
     for number in 0..FILES {
         assert!(std::fs::read(at.join(number.to_string()))? == content(number), "file {number}");
     }
+    let read = enveloped(&cluster)?;
+    let (envelopes, reads) = (read.0 - written.0, read.1 - written.1);
+    assert!(reads >= 100.0 && reads >= 4.0 * envelopes, "{reads} reads in {envelopes} envelopes");
     (0..FILES).try_for_each(|number| std::fs::remove_file(at.join(number.to_string())))?;
     File::open(&at)?.sync_all()?;
     until("the chunks to be deleted", LIMIT, || {
@@ -61,7 +64,7 @@ fn small_files_are_written_and_purged_in_envelopes() -> Result<()> {
         ensure!(is_clean && report["chunks"] == 0, "{report}");
         Ok(())
     })?;
-    let purges = enveloped(&cluster)?.1 - written.1;
+    let purges = enveloped(&cluster)?.1 - read.1;
     assert!(purges >= 100.0, "{purges} purges came in envelopes");
     cluster.mounted(mount).unmount()
 }

@@ -32,6 +32,7 @@ fn messages_of_level_3_keep_their_encoding() {
     staging(&mut fixtures);
     replay(&mut fixtures);
     inventory(&mut fixtures);
+    read_envelopes(&mut fixtures);
     repositories(&mut fixtures);
     crate::standby::check(&mut fixtures);
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
@@ -41,6 +42,12 @@ fn messages_of_level_3_keep_their_encoding() {
     fixtures.check("extensions.watermark", &Extensions::default().with(&watermark));
     fixtures.check("referral", &Referral { leader: ServerId(4), address: "metadata-4:7400".into() });
     fixtures.finish();
+}
+
+fn read_envelopes(fixtures: &mut Fixtures) {
+    use holdfast_wire::chunk::{ChunkAnswer, Refusal};
+    let answers = vec![(ChunkAnswer::Data { sums: vec![7] }, 300), (ChunkAnswer::Refused(Refusal::BadBlock), 0)];
+    fixtures.check("chunk-envelope-read-answers", &holdfast_wire::envelope::ReadAnswers { answers });
 }
 
 fn repositories(fixtures: &mut Fixtures) {

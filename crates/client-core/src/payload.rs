@@ -51,13 +51,15 @@ pub struct ChunkCall {
     pub address: String,
     /// Set if it is a read.
     pub route: Option<Route>,
+    /// It is a read that no call has asked for yet, so it may share a call with reads of other groups.
+    pub is_prefetch: bool,
     request: ChunkRequest,
     payload: Vec<Bytes>,
 }
 
 impl ChunkCall {
     pub(crate) fn new(node: NodeId, address: String, request: ChunkRequest, payload: Vec<Bytes>) -> Self {
-        Self { node, address, route: None, request, payload }
+        Self { node, address, route: None, is_prefetch: false, request, payload }
     }
 
     /// The request, without sums.

@@ -5,7 +5,7 @@ use crate::message::Trouble;
 use crate::metadata_peers::MetadataPeers;
 use crate::paths::PathWatch;
 use bytes::Bytes;
-use holdfast_client_core::{ChunkCall, ChunkReply, Failure};
+use holdfast_client_core::{ChunkCall, ChunkReply, Failure, Replica};
 use holdfast_rpc::chunks::{self, Caller, Outgoing};
 use holdfast_rpc::files::Files;
 use holdfast_rpc::renewal::Renewal;
@@ -149,7 +149,7 @@ pub(crate) trait Transport: Send + Sync + 'static {
     }
 
     /// Sends the requests of one step to storage nodes. Computes the payloads' checksums and verifies the replies'.
-    /// Small writes to one group may share a call.
+    /// Small writes to one group may share a call, and so may prefetches from one node.
     fn chunks_then(&self, runtime: &Handle, sends: Vec<ChunkSend>);
 }
 
@@ -179,6 +179,7 @@ pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, Strin
         paths,
         storage: Mutex::default(),
         has_envelopes: AtomicBool::new(false),
+        has_read_envelopes: AtomicBool::new(false),
         runtime,
     };
     cluster.metadata.iter().try_for_each(|server| sockets.metadata.add(server.server(), &server.address))?;
@@ -205,6 +206,8 @@ struct Sockets {
     storage: Mutex<BTreeMap<NodeId, (String, Peer)>>,
     /// A map has shown feature level 2.
     has_envelopes: AtomicBool,
+    /// A map has shown feature level 3.
+    has_read_envelopes: AtomicBool,
     runtime: Handle,
 }
 
@@ -299,6 +302,7 @@ impl Transport for Sockets {
         self.paths.learn(update);
         if let MapUpdate::Full(map) = update {
             self.has_envelopes.fetch_or(map.level().has(Feature::Envelopes), Ordering::Relaxed);
+            self.has_read_envelopes.fetch_or(map.level().has(Feature::ReadEnvelopes), Ordering::Relaxed);
         }
     }
 
@@ -370,18 +374,22 @@ impl Transport for Sockets {
             };
             drop(entered);
             let caller = ChunkCaller { node, paths: Arc::clone(&self.paths), runtime: runtime.clone(), then };
+            let may_share = matches!(call.request().op, ChunkOp::Write { .. })
+                || (call.is_prefetch && self.has_read_envelopes.load(Ordering::Relaxed));
+            // An envelope has the shortest timeout of its requests, and a read's depends on the node's role.
+            let key = (node, call.route.is_some_and(|route| route.replica == Replica::Member));
             let (request, pieces) = call.seal();
             let enclosed = Enclosed::new(request, pieces.iter().map(Bytes::len).sum(), trace);
             let one = Outgoing { enclosed, pieces, timeout, caller };
-            if gathers && one.enclosed.fits() && matches!(one.enclosed.request.op, ChunkOp::Write { .. }) {
-                small.push((peer, one));
+            if gathers && may_share && one.enclosed.fits() {
+                small.push((peer, key, one));
             } else {
                 chunks::send(&peer, [one]);
             }
         }
-        for call in envelope::pack(small, |(_, one)| (one.caller.node, &one.enclosed)) {
-            let Some(peer) = call.first().map(|(peer, _)| peer.clone()) else { continue };
-            chunks::send(&peer, call.into_iter().map(|(_, one)| one));
+        for call in envelope::pack(small, |(_, key, one)| (*key, &one.enclosed)) {
+            let Some(peer) = call.first().map(|(peer, ..)| peer.clone()) else { continue };
+            chunks::send(&peer, call.into_iter().map(|(.., one)| one));
         }
     }
 }

@@ -8,10 +8,11 @@
 use crate::delay::Delay;
 use crate::error::{Refusal, RpcError};
 use crate::peer::{Peer, Request};
+use crate::table::Response;
 use bytes::Bytes;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::codec;
-use holdfast_wire::envelope::{self, ChunkEnvelope, Enclosed};
+use holdfast_wire::envelope::{self, ChunkEnvelope, Enclosed, EnvelopeError};
 use holdfast_wire::frame::TraceContext;
 use holdfast_wire::kind::Kind;
 use std::error::Error;
@@ -81,10 +82,10 @@ fn send_together<C: Caller>(peer: &Peer, call: Vec<Outgoing<C>>) {
     let again = peer.clone();
     let sent = Instant::now();
     peer.request_pieces_then(frame, pieces, move |reply| match reply {
-        Ok(reply) => match envelope::answers(&reply.message, call.len()) {
+        Ok(reply) => match answers_in(&reply, &call) {
             Ok(answers) => {
-                for (one, answer) in call.into_iter().zip(answers) {
-                    one.caller.answered(&one.enclosed.request, answer, Bytes::new(), reply.delay);
+                for (one, (answer, payload)) in call.into_iter().zip(answers) {
+                    one.caller.answered(&one.enclosed.request, answer, payload, reply.delay);
                 }
             }
             Err(error) => {
@@ -102,4 +103,12 @@ fn send_together<C: Caller>(peer: &Peer, call: Vec<Outgoing<C>>) {
         }
         Err(error) => C::failed(call.into_iter().map(|one| one.caller).collect(), error),
     });
+}
+
+/// The answers in the reply to an envelope, each with its payload.
+fn answers_in<C>(reply: &Response, call: &[Outgoing<C>]) -> Result<Vec<(ChunkAnswer, Bytes)>, EnvelopeError> {
+    if call.iter().all(|one| one.enclosed.is_read()) {
+        return envelope::read_answers(&reply.message, &reply.payload, call.len());
+    }
+    Ok(envelope::answers(&reply.message, call.len())?.into_iter().map(|answer| (answer, Bytes::new())).collect())
 }

@@ -1,30 +1,34 @@
 //! Envelopes: several small changes of one group in one call, which is answered once. Feature level 2.
+//! From level 3, an envelope may instead hold small reads.
 //!
 //! ```text
 //! call     message: request, payload length, trace │ …     payload: the requests' payloads, in order
 //! reply    message: answer │ …, in the same order           no payload
+//! to reads message: answer, payload length │ …              payload: the answers' payloads, in order
 //! ```
 //!
 //! * An envelope only saves frames. The node checks, applies and answers each request as if it had come alone, so some
 //!   may succeed while others are refused.
-//! * All requests are for one group, so a stuck group delays no other. They share the frame's deadline, and one that
-//!   waits for its chunk delays the reply to all, by 3 s at most.
+//! * The requests share the frame's deadline, and one that waits delays the reply to all, by 3 s at most. So all changes
+//!   are for one group, and a stuck group delays no other. Reads may be for any of the node's groups, because a mount
+//!   encloses only those that no call has asked for yet.
 //! * A node refuses an invalid envelope as unsupported, and so does one that does not know envelopes. No request has
 //!   then had an effect, and the sender sends each alone.
 
-use crate::chunk::{ChunkAnswer, ChunkRequest};
+use crate::chunk::{ChunkAnswer, ChunkOp, ChunkRequest};
 use crate::codec::{self, CodecError};
 use crate::frame::TraceContext;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
+use holdfast_types::GroupId;
 use holdfast_types::limits::PAYLOAD_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The most requests in an envelope: an eighth of the operations that a group has in flight.
 pub const REQUESTS_MAX: usize = 64;
-/// The largest payload of a request in an envelope. Chosen by eye: above it, the bytes cost far more than the frame.
+/// The largest payload of a request or its answer in an envelope. Chosen by eye: above it, the bytes cost far more than the frame.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
-/// The largest payload of an envelope.
+/// The largest payload of an envelope or its reply.
 pub const ENVELOPE_BYTES_MAX: usize = 1 << 20;
 /// The largest message of an envelope. A request with all its checksums takes less than 400 bytes.
 const MESSAGE_BYTES_MAX: usize = REQUESTS_MAX * 512;
@@ -52,6 +56,13 @@ pub struct Enclosed {
 pub struct EnvelopeAnswer {
     /// One answer for each request, in order.
     pub answers: Vec<ChunkAnswer>,
+}
+
+/// The reply to a [`ChunkEnvelope`] of reads.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadAnswers {
+    /// One answer for each request, in order, with the length of its payload.
+    pub answers: Vec<(ChunkAnswer, u32)>,
 }
 
 /// Why an envelope or its reply is invalid.
@@ -82,22 +93,38 @@ impl Enclosed {
         TraceContext { trace: self.trace.0, span: self.trace.1 }
     }
 
-    /// Whether an envelope may hold it: it is small, and a change, whose answer has no payload.
+    /// Whether it reads a chunk's bytes.
+    pub fn is_read(&self) -> bool {
+        matches!(self.request.op, ChunkOp::Read { .. })
+    }
+
+    /// Whether an envelope may hold it: it is small, and a change or a read.
     pub fn fits(&self) -> bool {
-        self.request.op.is_change() && self.payload_bytes() <= REQUEST_BYTES_MAX
+        (self.request.op.is_change() || self.is_read()) && self.moved_bytes() <= REQUEST_BYTES_MAX
+    }
+
+    /// The most bytes in its payload and that of its answer.
+    fn moved_bytes(&self) -> usize {
+        let read_bytes = if let ChunkOp::Read { length, .. } = self.request.op { length as usize } else { 0 };
+        self.payload_bytes().saturating_add(read_bytes)
+    }
+
+    /// What the requests of an envelope have in common: their group, or that they are reads.
+    fn shared_group(&self) -> Option<GroupId> {
+        (!self.is_read()).then_some(self.request.group)
     }
 }
 
 /// Divides items into calls, each within an envelope's limits. Items share a call if they have the same key, their
-/// requests are for the same group, and they fit. Each call keeps its items' order.
+/// requests are reads or change the same group, and they fit. Each call keeps its items' order.
 pub fn pack<T, K: Ord>(items: Vec<T>, describe: impl Fn(&T) -> (K, &Enclosed)) -> Vec<Vec<T>> {
     let mut calls: Vec<Vec<T>> = Vec::new();
     // The position and the bytes of each call that takes more items.
     let mut open = BTreeMap::new();
     for item in items {
         let (key, enclosed) = describe(&item);
-        let key = (key, enclosed.request.group);
-        let bytes = enclosed.payload_bytes();
+        let key = (key, enclosed.shared_group());
+        let bytes = enclosed.moved_bytes();
         if enclosed.fits() {
             if let Some((at, total)) = open.get_mut(&key)
                 && let Some(call) = calls.get_mut::<usize>(*at)
@@ -124,8 +151,10 @@ pub fn open(message: &[u8], mut payload: Bytes) -> Result<Vec<(Enclosed, Bytes)>
     require(message.len() <= MESSAGE_BYTES_MAX && payload.len() <= ENVELOPE_BYTES_MAX, "it is too large")?;
     let ChunkEnvelope { requests } = codec::decode(message)?;
     require((1..=REQUESTS_MAX).contains(&requests.len()), "it has no requests, or too many")?;
-    require(requests.iter().all(Enclosed::fits), "a request is too large, or not a change")?;
-    require(requests.iter().all(|one| one.request.group == requests[0].request.group), "it names several groups")?;
+    require(requests.iter().all(Enclosed::fits), "a request is too large, or neither a change nor a read")?;
+    let is_like_first = |one: &Enclosed| one.shared_group() == requests[0].shared_group();
+    require(requests.iter().all(is_like_first), "it changes several groups, or both reads and changes")?;
+    require(requests.iter().map(Enclosed::moved_bytes).sum::<usize>() <= ENVELOPE_BYTES_MAX, "it reads too much")?;
     let claimed: usize = requests.iter().map(Enclosed::payload_bytes).sum();
     require(claimed == payload.len(), "the lengths do not add up to the payload")?;
     let with_payload = |enclosed: Enclosed| {
@@ -142,6 +171,39 @@ pub fn open(message: &[u8], mut payload: Bytes) -> Result<Vec<(Enclosed, Bytes)>
 pub fn answers(message: &[u8], count: usize) -> Result<Vec<ChunkAnswer>, EnvelopeError> {
     let EnvelopeAnswer { answers } = codec::decode(message)?;
     if answers.len() == count { Ok(answers) } else { Err(EnvelopeError::Rule("the number of answers is wrong")) }
+}
+
+/// The message and the payload of the reply to an envelope of reads.
+pub fn seal_read_answers(answered: Vec<(ChunkAnswer, Bytes)>) -> (Bytes, Bytes) {
+    let mut payload = BytesMut::with_capacity(answered.iter().map(|(_, part)| part.len()).sum());
+    let mut answers = Vec::with_capacity(answered.len());
+    for (answer, part) in answered {
+        payload.extend_from_slice(&part);
+        answers.push((answer, part.len() as u32));
+    }
+    (codec::encode(&ReadAnswers { answers }), payload.freeze())
+}
+
+/// Decodes the reply to an envelope of `count` reads. Each answer gets a copy of its part of the payload, so that a
+/// cache that keeps one part does not keep all.
+///
+/// # Errors
+/// [`EnvelopeError`], also if the number of answers differs. No input makes it panic.
+pub fn read_answers(message: &[u8], payload: &[u8], count: usize) -> Result<Vec<(ChunkAnswer, Bytes)>, EnvelopeError> {
+    let ReadAnswers { answers } = codec::decode(message)?;
+    if answers.len() != count {
+        return Err(EnvelopeError::Rule("the number of answers is wrong"));
+    }
+    if answers.iter().map(|(_, length)| u64::from(*length)).sum::<u64>() != payload.len() as u64 {
+        return Err(EnvelopeError::Rule("the lengths do not add up to the payload"));
+    }
+    let mut rest = payload;
+    let with_payload = |(answer, length): (ChunkAnswer, u32)| {
+        let (part, after) = rest.split_at(length as usize);
+        rest = after;
+        (answer, Bytes::copy_from_slice(part))
+    };
+    Ok(answers.into_iter().map(with_payload).collect())
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub enum Kind {
     /// A payload that the RPC layer sends back, to test a path.
     Probe = 7,
     /// [`crate::envelope::ChunkEnvelope`] with a payload, answered by [`crate::envelope::EnvelopeAnswer`]. Data
-    /// transport, feature level 2.
+    /// transport, feature level 2. From level 3, one of reads is answered by [`crate::envelope::ReadAnswers`].
     ChunkEnvelope = 8,
 }
 

@@ -156,6 +156,8 @@ pub enum Feature {
     Inventories,
     /// Metadata servers remember how each server was started.
     Launches,
+    /// Several small reads from one node in one frame.
+    ReadEnvelopes,
     /// Groups get homes again if a metadata restore has brought a volume back into them.
     Refills,
 }
@@ -217,6 +219,7 @@ impl Feature {
             Self::PathTimes => (Level::V3, "a report of round-trip times"),
             Self::NumberedChunks => (Level::V3, "a listing of numbered chunks"),
             Self::Inventories => (Level::V3, "an inventory of stored data"),
+            Self::ReadEnvelopes => (Level::V3, "an envelope of reads"),
             Self::Refills => (Level::V3, "refilling a set of groups"),
             Self::Launches => (Level::V3, "a report of launches"),
         }

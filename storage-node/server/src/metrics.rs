@@ -51,7 +51,7 @@ counters! {
     scrubs, "Group scrubs completed on this node's disks, including those led by other primaries";
     scrub_differences, "Chunks that a scrub found to differ between members";
     messages, "Messages from other nodes";
-    envelopes, "Calls that carried several small writes or purges of one group";
+    envelopes, "Calls that carried several small reads, writes or purges";
     enveloped_requests, "Requests that arrived in envelopes";
     reconciliations, "Reconciliations completed as primary after a view change or a refused change";
     reconciled_copies, "Copies that reconciliation sent to in-sync members whose data differed";

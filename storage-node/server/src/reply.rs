@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_rpc::{Delay, Link, Responder};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::codec;
-use holdfast_wire::envelope::EnvelopeAnswer;
+use holdfast_wire::envelope::{self, EnvelopeAnswer};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -20,21 +20,22 @@ pub(crate) enum Reply {
 /// Collects the answers to an envelope's requests.
 pub(crate) struct Collector {
     link: Link,
+    has_reads: bool,
     state: Mutex<Collected>,
 }
 
 struct Collected {
     /// `None` once the envelope is answered.
     respond: Option<Responder>,
-    answers: Vec<Option<ChunkAnswer>>,
+    answers: Vec<Option<(ChunkAnswer, Bytes)>>,
 }
 
 impl Reply {
     /// The replies to the `count` requests of an envelope, in order.
-    pub fn of_envelope(respond: Responder, count: usize) -> impl Iterator<Item = Self> {
+    pub fn of_envelope(respond: Responder, count: usize, has_reads: bool) -> impl Iterator<Item = Self> {
         let link = respond.link();
         let state = Mutex::new(Collected { respond: Some(respond), answers: vec![None; count] });
-        let collector = Arc::new(Collector { link, state });
+        let collector = Arc::new(Collector { link, has_reads, state });
         (0..count).map(move |position| Self::Enclosed(Arc::clone(&collector), position))
     }
 
@@ -54,14 +55,15 @@ impl Reply {
         }
     }
 
-    /// Answers without blocking. An envelope holds only changes, whose answers have no payload.
+    /// Answers without blocking.
     pub fn send(self, answer: &ChunkAnswer, payload: Bytes, delay: Option<Delay>) {
         match self {
             Self::Single(respond) => respond.send_timed(codec::encode(answer), payload, delay),
             Self::Enclosed(collector, position) => {
-                if let Some((respond, all)) = collector.add(position, answer) {
+                if let Some((respond, all)) = collector.add(position, answer, payload) {
+                    let (message, payload) = collector.seal(all);
                     // The caller has waited for the last request, so that one explains the delay.
-                    respond.send_timed(codec::encode(&all), Bytes::new(), delay);
+                    respond.send_timed(message, payload, delay);
                 }
             }
         }
@@ -69,11 +71,25 @@ impl Reply {
 }
 
 impl Collector {
-    /// Records an answer. With the last one, returns the response and where it goes.
-    fn add(&self, position: usize, answer: &ChunkAnswer) -> Option<(Responder, EnvelopeAnswer)> {
+    /// Records an answer. With the last one, returns them all and where they go.
+    fn add(
+        &self,
+        position: usize,
+        answer: &ChunkAnswer,
+        payload: Bytes,
+    ) -> Option<(Responder, Vec<(ChunkAnswer, Bytes)>)> {
         let Collected { respond, answers } = &mut *self.state.lock();
-        answers[position] = Some(answer.clone());
+        answers[position] = Some((answer.clone(), payload));
         let respond = respond.take_if(|_| answers.iter().all(Option::is_some))?;
-        Some((respond, EnvelopeAnswer { answers: answers.drain(..).flatten().collect() }))
+        Some((respond, answers.drain(..).flatten().collect()))
+    }
+
+    /// The message and the payload of the response. The answers to changes have no payload.
+    fn seal(&self, answered: Vec<(ChunkAnswer, Bytes)>) -> (Bytes, Bytes) {
+        if self.has_reads {
+            return envelope::seal_read_answers(answered);
+        }
+        let answers = answered.into_iter().map(|(answer, _)| answer).collect();
+        (codec::encode(&EnvelopeAnswer { answers }), Bytes::new())
     }
 }

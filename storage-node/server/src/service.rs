@@ -39,7 +39,8 @@ impl Service {
         let arrived = Instant::now();
         let deadline = from_runtime(incoming.deadline);
         let mut inputs = Vec::with_capacity(opened.len());
-        for (reply, (enclosed, payload)) in Reply::of_envelope(respond, opened.len()).zip(opened) {
+        let has_reads = opened.iter().any(|(enclosed, _)| enclosed.is_read());
+        for (reply, (enclosed, payload)) in Reply::of_envelope(respond, opened.len(), has_reads).zip(opened) {
             let trace = enclosed.trace();
             let request = enclosed.request;
             let id = self.requests.enter(request.session, arrived, reply);

@@ -54,6 +54,7 @@ fn fetch(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId) {
     let number = data.files.prefetch(file, view, version);
     let op = ChunkOp::Read { chunk: cx.session.chunk(file, ChunkIndex(0)), offset: 0, length: file.size as u32 };
     let group = cx.session.group(inode, ChunkIndex(0));
-    let request = StorageRequest::new(group, op, Vec::new(), false, StoragePurpose::Fetch(number));
+    let mut request = StorageRequest::new(group, op, Vec::new(), false, StoragePurpose::Fetch(number));
+    request.is_prefetch = true;
     data.storage.start(&mut cx.sink.journal, request);
 }

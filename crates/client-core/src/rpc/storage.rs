@@ -46,6 +46,8 @@ pub(crate) struct StorageRequest<T> {
     pub tag: T,
     pub sequence: Option<Sequence>,
     pub is_contended: bool,
+    /// It is a read that no call had asked for when it began.
+    pub is_prefetch: bool,
     /// The view of the last attempt.
     pub epoch: Epoch,
     was_sent: bool,
@@ -85,6 +87,7 @@ impl<T> StorageRequest<T> {
             tag,
             sequence: None,
             is_contended,
+            is_prefetch: false,
             epoch: Epoch(0),
             was_sent: false,
             ticket: None,
@@ -260,6 +263,8 @@ impl<T: Copy> StorageRpc<T> {
         };
         let mut call = ChunkCall::new(node, address, request, pending.payload.clone());
         call.route = matches!(pending.op, ChunkOp::Read { .. }).then(|| self.routing.route(node, replica));
+        // A call may wait for a retry, and that of a stuck group must not delay it.
+        call.is_prefetch = pending.is_prefetch && !repeated;
         let timeout = if replica == Replica::Member { MEMBER_ATTEMPT } else { ATTEMPT };
         sink.emit(Effect::SendChunk { ticket, call, deadline: sink.now() + timeout });
     }

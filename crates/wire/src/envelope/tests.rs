@@ -36,6 +36,12 @@ fn write(group: u32, number: u64, bytes: usize) -> (Enclosed, Bytes) {
     (Enclosed::new(request, bytes, trace), vec![number as u8; bytes].into())
 }
 
+fn read(group: u32, bytes: usize) -> (Enclosed, Bytes) {
+    let (mut enclosed, payload) = write(group, 0, 0);
+    enclosed.request.op = ChunkOp::Read { chunk: CHUNK, offset: 0, length: bytes as u32 };
+    (enclosed, payload)
+}
+
 fn seal(call: &[(Enclosed, Bytes)]) -> (Bytes, Bytes) {
     let requests = call.iter().map(|(enclosed, _)| enclosed.clone()).collect();
     let payloads: Vec<&[u8]> = call.iter().map(|(_, payload)| &payload[..]).collect();
@@ -62,15 +68,16 @@ fn packed_requests_come_out_of_their_envelopes_unchanged() {
 
 #[test]
 fn an_envelope_that_breaks_a_rule_is_refused() {
-    let mut read = write(0, 1, 0);
-    read.0.request.op = ChunkOp::Read { chunk: CHUNK, offset: 0, length: 1 };
     let claiming = |bytes| (write(0, 1, bytes).0, Bytes::from_static(b"four"));
     let cases = [
         ("empty", Vec::new()),
         ("too many", vec![write(0, 1, 1); REQUESTS_MAX + 1]),
         ("too many bytes", vec![write(0, 1, REQUEST_BYTES_MAX); 17]),
         ("a large write", vec![write(0, 1, REQUEST_BYTES_MAX + 1)]),
-        ("a read", vec![write(0, 0, 1), read]),
+        ("a read among changes", vec![write(0, 0, 1), read(0, 1)]),
+        ("a change among reads", vec![read(0, 1), write(0, 0, 1)]),
+        ("a large read", vec![read(0, REQUEST_BYTES_MAX + 1)]),
+        ("too many bytes read", vec![read(0, REQUEST_BYTES_MAX); 17]),
         ("two groups", vec![write(0, 0, 1), write(1, 1, 1)]),
         ("payload missing", vec![claiming(5)]),
         ("payload left over", vec![claiming(3)]),
@@ -107,4 +114,22 @@ fn a_reply_needs_one_answer_for_each_request() {
     let message = codec::encode(&EnvelopeAnswer { answers: sent.clone() });
     assert_eq!(answers(&message, 2).unwrap(), sent);
     assert!(answers(&message, 1).is_err() && answers(&message, 3).is_err());
+}
+
+#[test]
+fn reads_of_any_groups_share_an_envelope_while_their_answers_fit() {
+    for (bytes, expected) in [(4096, &[64, 6][..]), (REQUEST_BYTES_MAX, &[16, 16, 16, 16, 6])] {
+        let calls = pack((0..70).map(|group| read(group, bytes)).collect(), |(enclosed, _)| ((), enclosed));
+        assert_eq!(calls.iter().map(Vec::len).collect::<Vec<_>>(), expected);
+        assert!(calls.iter().all(|call| reopen(call).unwrap() == *call));
+    }
+}
+
+#[test]
+fn a_reply_to_reads_gives_each_answer_its_bytes() {
+    let data = |bytes| (ChunkAnswer::Data { sums: vec![7] }, Bytes::from_static(bytes));
+    let sent = vec![data(&b"one"[..]), (ChunkAnswer::Refused(Refusal::BadBlock), Bytes::new()), data(b"three")];
+    let (message, payload) = seal_read_answers(sent.clone());
+    assert_eq!(read_answers(&message, &payload, 3).unwrap(), sent);
+    assert!(read_answers(&message, &payload, 2).is_err() && read_answers(&message, &payload[1..], 3).is_err());
 }
