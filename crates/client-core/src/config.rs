@@ -52,6 +52,9 @@ pub struct Config {
     pub keeps_journal: bool,
     /// The kernel caches answers on a shared volume too, and the shell carries out [`crate::Effect::Expire`].
     pub expires_kernel_cache: bool,
+    /// Listings come from the kernel, which asks for attributes in every first page, and in later pages only if the
+    /// program has used them. The first page of a large directory may then be short.
+    pub lists_adaptively: bool,
     /// Programs may map files, and the shell carries out [`crate::Notice::WriteBackMappings`].
     pub writes_back_mappings: bool,
     /// Writes come late from the kernel's write-back cache, so only [`crate::Call::SetWriteTime`] sets the mtime.
@@ -92,6 +95,7 @@ impl Config {
             block_when_over: false,
             keeps_journal: false,
             expires_kernel_cache: false,
+            lists_adaptively: false,
             writes_back_mappings: false,
             kernel_write_back: false,
             relatime: true,

@@ -10,6 +10,7 @@ pub(crate) mod learn;
 mod predict;
 mod small_files;
 mod staging;
+mod stats;
 mod walk;
 
 pub(crate) use async_log::{AsyncLog, CommittedBatch};

@@ -15,6 +15,7 @@ mod herd;
 mod holes;
 mod lease_memory;
 mod leases;
+mod listings;
 mod locks;
 mod losses;
 mod opens;

@@ -3,6 +3,7 @@
 //! A program *visits* a directory by listing it, or by a few lookups in a row. Each visit of a walk pays for a few
 //! listings, so prefetching stops soon after the walk does. All limits were chosen by eye.
 
+use super::stats::Stats;
 use holdfast_types::{InodeId, Instant};
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -22,6 +23,7 @@ const REMEMBERED_MAX: usize = 256;
 
 #[derive(Default)]
 pub(crate) struct Walk {
+    pub stats: Stats,
     visited: VecDeque<InodeId>,
     visited_at: Instant,
     /// The directories that the program has listed, or that were listed ahead of it. The newest is first.
@@ -43,6 +45,9 @@ impl Walk {
     pub fn on_listing(&mut self, directory: InodeId, now: Instant) -> bool {
         let is_new = self.visit(directory, now);
         remember(&mut self.listed, directory);
+        if is_new {
+            self.stats.on_new_listing(now);
+        }
         is_new
     }
 
@@ -59,7 +64,8 @@ impl Walk {
         if now.since(self.visited_at) > GAP {
             let runs = std::mem::take(&mut self.runs);
             let in_flight = std::mem::take(&mut self.in_flight);
-            *self = Self { runs, in_flight, ..Self::default() };
+            let stats = std::mem::take(&mut self.stats);
+            *self = Self { stats, runs, in_flight, ..Self::default() };
         }
         if !remember(&mut self.visited, directory) {
             return false;

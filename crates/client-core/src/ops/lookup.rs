@@ -43,8 +43,9 @@ pub(super) fn start(
         other => unreachable!("{other:?} is no query"),
     };
     prefetch::on_query(cx.names, cx.sink.now(), walk, &query);
+    let trial = prefetch::trial_page(cx, walk, &query);
     if cx.leases.may(Scope::Volume, Rights::CACHE_NAMES, cx.now())
-        && let Some(result) = from_cache(cx, &query)
+        && let Some(result) = from_cache(cx, &query).or_else(|| from_cache(cx, trial.as_ref()?))
     {
         cx.sink.hits.names += u64::from(cx.leases.needs_read_leases());
         return reply(cx, data, space, id, result);
@@ -52,14 +53,19 @@ pub(super) fn start(
     if let Some(directory) = prefetch::listing_for(cx, walk, &query) {
         return cx.sink.calls.park(WaitFor::Listing(directory), id, call);
     }
-    if let Query::ReadDirectory { inode, after, limit, plus } = &mut query {
+    if let Some(trial) = trial {
+        query = trial;
+    } else if let Query::ReadDirectory { inode, after, limit, plus } = &mut query {
         if cx.leases.are_caches_current(cx.now()) {
             // A large page pays only if the cache serves the next calls from it.
             let is_kept = cx.names.extends_listing(*inode, *after, *limit as usize);
             let fits = cx.names.listing_entries_max() as u64 >= prefetch::LISTED_MAX;
             let least = if is_kept && fits { prefetch::LISTED_MAX as u32 } else { LIST_ENTRIES };
             *limit = least.max(*limit);
-            *plus = true;
+            *plus |= prefetch::expects_stats(cx, walk, *inode);
+            if !*plus {
+                walk.stats.on_plain_listing(*inode);
+            }
         }
         *limit = LIST_ENTRIES_MAX.min(*limit);
     }

@@ -19,17 +19,38 @@ pub(super) const LISTED_MAX: u64 = 4096;
 const ENTRIES_PER_LOOKUP: u64 = 128;
 /// The largest directory that is listed ahead of a walk.
 const AHEAD_ENTRIES_MAX: u64 = 512;
+/// A directory up to this size is always listed with attributes. They cost less than the round trip that they may save.
+const DESCRIBED_MAX: u64 = ENTRIES_PER_LOOKUP / 2;
+/// The entries of a first page that only shows whether the program will `stat` them.
+const TRIAL_ENTRIES: u32 = 8;
+/// After a plain listing, two lookups fetch the attributes of all entries, and one more for each so many entries.
+const PLAIN_ENTRIES_PER_LOOKUP: u64 = 1024;
 
 /// Follows a call's query, whether or not the cache has answered it.
 pub(super) fn on_query(names: &NameCache, now: Instant, walk: &mut Walk, query: &Query) {
     let (directory, is_visit) = match *query {
         Query::Lookup { parent, .. } => (parent, walk.on_lookup(parent, now)),
         Query::ReadDirectory { inode, after: 0, .. } => (inode, walk.on_listing(inode, now)),
+        Query::ReadDirectory { plus: true, .. } => return walk.stats.on_sign(now),
         _ => return,
     };
     if is_visit {
         find_subdirectories(names, walk, directory);
     }
+}
+
+/// Whether a listing should bring attributes and leases that the call has not asked for.
+pub(super) fn expects_stats(cx: &Requester<'_>, walk: &Walk, directory: InodeId) -> bool {
+    walk.stats.are_expected(cx.now()) || cx.names.peek(directory).is_some_and(|known| known.size <= DESCRIBED_MAX)
+}
+
+/// A short page to take the place of a large directory's first. The kernel asks for attributes there whatever the
+/// program does, and for the next page it knows.
+pub(super) fn trial_page(cx: &Requester<'_>, walk: &Walk, query: &Query) -> Option<Query> {
+    let Query::ReadDirectory { inode, after: 0, limit, plus: true } = *query else { return None };
+    // Without a lease on the directory, the kernel caches no name, and never learns that the program uses them.
+    let is_trial = cx.config.lists_adaptively && cx.names.peek(inode).is_some() && !expects_stats(cx, walk, inode);
+    is_trial.then_some(Query::ReadDirectory { inode, after: 0, limit: limit.min(TRIAL_ENTRIES), plus: true })
 }
 
 pub(super) fn find_subdirectories(names: &NameCache, walk: &mut Walk, directory: InodeId) {
@@ -48,6 +69,7 @@ pub(super) fn listing_for(cx: &mut Requester<'_>, walk: &mut Walk, query: &Query
         && saves_lookups(&cx.leases, cx.demand, cx.names, cx.sink.now(), walk, inode)
     {
         cx.demand.pause(inode, Wait::Unlisted, cx.sink.now());
+        walk.stats.on_lookups(inode, cx.sink.now());
         list(cx, walk, inode, 0);
     }
     walk.is_in_flight(inode).then_some(inode)
@@ -69,6 +91,9 @@ fn saves_lookups(
     // Creates need to know the free names of a leased directory, however small it is.
     let is_worth = size >= LISTED_MIN || (leases.needs_read_leases() && leases.has(inode, Rights::CHANGE));
     let streak = u64::from(demand.streak(inode, Wait::Unlisted, now));
+    if walk.stats.is_plain(inode) && names.is_complete(inode) {
+        return streak >= 2 + size / PLAIN_ENTRIES_PER_LOOKUP;
+    }
     let fits = size <= LISTED_MAX.max(names.listing_entries_max() as u64);
     is_worth && fits && streak >= 3 + size / ENTRIES_PER_LOOKUP
 }

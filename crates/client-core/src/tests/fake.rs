@@ -57,6 +57,8 @@ pub struct Service {
     pub leases: bool,
     /// No other session writes to any file.
     pub leases_data: bool,
+    /// The entries that listings have returned with their attributes.
+    pub listed_attributes: std::cell::Cell<usize>,
     /// Files that are opened for writing are delegated.
     pub delegates: bool,
     pub delegated: BTreeMap<InodeId, LogIndex>,
@@ -173,6 +175,7 @@ impl Service {
             use_report: None,
             leases: false,
             leases_data: true,
+            listed_attributes: 0.into(),
             delegates: false,
             delegated: BTreeMap::new(),
             wants_back: false,
@@ -652,6 +655,7 @@ impl Service {
                 entries.sort_by_key(|e| e.cookie);
                 let end = entries.len() <= *limit as usize;
                 entries.truncate(*limit as usize);
+                self.listed_attributes.set(self.listed_attributes.get() + if *plus { entries.len() } else { 0 });
                 let parent = self.inodes[inode].attributes.parent;
                 Ok(Outcome::Directory { entries, end, parent })
             }

@@ -32,7 +32,7 @@ pub(super) fn remount(config: Config, is_shared: bool, fill: impl FnOnce(&mut Wo
     world
 }
 
-fn add_files(world: &mut World, parent: InodeId, count: usize) {
+pub(super) fn add_files(world: &mut World, parent: InodeId, count: usize) {
     for n in 0..count {
         made(world.ask(create(parent, &format!("f{n}"), NewNode::File, None)));
     }

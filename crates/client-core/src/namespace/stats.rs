@@ -1,0 +1,59 @@
+//! Whether programs `stat` what they list. A large directory is listed without attributes and leases until they do.
+//!
+//! There are two signs of it: the kernel asks for attributes after the first page, or lookups follow a plain listing.
+//! Once the kernel has the attributes, it gives no sign. So a sign holds for as long as new listings follow.
+
+use holdfast_types::{InodeId, Instant};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// A sign ends this long after the last listing. As for a walk.
+const GAP: Duration = Duration::from_secs(1);
+/// The most directories that are remembered as listed plainly. By eye.
+const PLAIN_MAX: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct Stats {
+    expected_until: Instant,
+    /// The directories that were listed without attributes, the newest first.
+    plain: VecDeque<InodeId>,
+}
+
+impl Stats {
+    /// Whether a program is likely to `stat` the entries of the next listing.
+    pub fn are_expected(&self, now: Instant) -> bool {
+        now < self.expected_until
+    }
+
+    /// A program uses the attributes of what it lists.
+    pub fn on_sign(&mut self, now: Instant) {
+        self.expected_until = now + GAP;
+    }
+
+    /// A program lists a directory that it has not listed lately.
+    pub fn on_new_listing(&mut self, now: Instant) {
+        if self.are_expected(now) {
+            self.on_sign(now);
+        }
+    }
+
+    /// The mount asks for a directory's names alone.
+    pub fn on_plain_listing(&mut self, directory: InodeId) {
+        if !self.is_plain(directory) {
+            self.plain.push_front(directory);
+            self.plain.truncate(PLAIN_MAX);
+        }
+    }
+
+    pub fn is_plain(&self, directory: InodeId) -> bool {
+        self.plain.contains(&directory)
+    }
+
+    /// Lookups have made the mount ask for the attributes of a directory's entries.
+    pub fn on_lookups(&mut self, directory: InodeId, now: Instant) {
+        if self.is_plain(directory) {
+            self.plain.retain(|other| *other != directory);
+            self.on_sign(now);
+        }
+    }
+}

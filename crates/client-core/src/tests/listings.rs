@@ -1,0 +1,95 @@
+//! A large directory is listed without attributes and leases, until a program uses them.
+
+use super::async_ops::{ROOT, create, made};
+use super::prefetch::{add_files, remount};
+use super::world::{World, config};
+use crate::{Call, Config, Reply};
+use holdfast_types::InodeId;
+use holdfast_wire::namespace::{DirectoryEntry, NewNode};
+use std::time::Duration;
+
+const FILES: usize = 300;
+
+/// A fresh mount beside other hosts, which has the attributes of some directories of empty files.
+fn cold<const N: usize>(sizes: [usize; N]) -> (World, [InodeId; N]) {
+    let mut directories = [ROOT; N];
+    let mut world = remount(Config { lists_adaptively: true, ..config() }, true, |world| {
+        for (number, directory) in directories.iter_mut().enumerate() {
+            *directory = made(world.ask(create(ROOT, &format!("d{number}"), NewNode::Directory, None))).0;
+            add_files(world, *directory, sizes[number]);
+        }
+    });
+    for directory in directories {
+        world.stat(directory);
+    }
+    take_cost(&mut world);
+    (world, directories)
+}
+
+/// The queries since the last call, and the entries that they have listed with attributes.
+fn take_cost(world: &mut World) -> (u64, usize) {
+    (std::mem::take(&mut world.service.queries), world.service.listed_attributes.take())
+}
+
+/// Lists a directory as the kernel does. `stats`: the program uses the attributes of each page before it reads on.
+fn list(world: &mut World, inode: InodeId, stats: bool) -> Vec<DirectoryEntry> {
+    let mut all: Vec<DirectoryEntry> = Vec::new();
+    loop {
+        let after = all.last().map_or(0, |last| last.cookie);
+        let plus = after == 0 || stats;
+        let Ok(Reply::Directory { entries, end, .. }) =
+            world.ask(Call::ReadDirectory { inode, after, limit: 100, plus })
+        else {
+            panic!("not listed")
+        };
+        assert!(!plus || entries.iter().all(|entry| entry.attributes.is_some()));
+        let is_done = end && entries.len() <= 100;
+        all.extend(entries.into_iter().take(100));
+        if is_done {
+            return all;
+        }
+    }
+}
+
+fn list_and_then_stat(world: &mut World, parent: InodeId) {
+    for entry in list(world, parent, false) {
+        world.ask(Call::Lookup { parent, name: entry.name }).expect("found");
+    }
+}
+
+#[test]
+fn a_plain_listing_fetches_names_only_and_only_once() {
+    let (mut world, [directory]) = cold([FILES]);
+    for expected in [(2, 8), (0, 0)] {
+        assert_eq!(list(&mut world, directory, false).len(), FILES);
+        assert_eq!(take_cost(&mut world), expected);
+    }
+}
+
+#[test]
+fn a_small_directory_is_listed_with_attributes_in_one_query() {
+    let (mut world, [directory]) = cold([64]);
+    list_and_then_stat(&mut world, directory);
+    assert_eq!(take_cost(&mut world), (1, 64));
+}
+
+#[test]
+fn a_program_that_stats_while_it_lists_fetches_each_entry_once() {
+    let (mut world, [first, second]) = cold([FILES; 2]);
+    for (directory, queries) in [(first, 2), (second, 1)] {
+        assert_eq!(list(&mut world, directory, true).len(), FILES);
+        assert_eq!(take_cost(&mut world), (queries, FILES));
+    }
+}
+
+#[test]
+fn stats_after_a_listing_fetch_all_attributes_and_those_of_the_next_listing() {
+    let (mut world, [first, second, third]) = cold([FILES; 3]);
+    list_and_then_stat(&mut world, first);
+    assert_eq!(take_cost(&mut world), (2 + 2 + 1, 8 + FILES), "the listing, two lookups, and the attributes");
+    list_and_then_stat(&mut world, second);
+    assert_eq!(take_cost(&mut world), (1, FILES));
+    world.run_for(Duration::from_secs(2));
+    list(&mut world, third, false);
+    assert_eq!(take_cost(&mut world).1, 8, "that was another program");
+}
