@@ -46,6 +46,8 @@ pub trait Volume: Send + Sync + 'static {
     fn page_lease(&self, _inode: InodeId) -> PageLease {
         if self.cache_ttl().is_zero() { PageLease::None } else { PageLease::Exclusive }
     }
+    /// Reports that the kernel has put `length` bytes of a file at `offset` into its page cache.
+    fn paged(&self, _inode: InodeId, _offset: u64, _length: u64) {}
     /// The cached privileges of a file that is in use on this mount.
     fn privileges(&self, _inode: InodeId) -> Option<Privileges> {
         None
@@ -105,6 +107,10 @@ impl Volume for Client {
 
     fn page_lease(&self, inode: InodeId) -> PageLease {
         Client::page_lease(self, inode)
+    }
+
+    fn paged(&self, inode: InodeId, offset: u64, length: u64) {
+        Client::paged(self, inode, offset, length);
     }
 
     fn privileges(&self, inode: InodeId) -> Option<Privileges> {

@@ -172,6 +172,11 @@ impl ClientCore {
 
     // ---- the kernel cache ----
 
+    /// The kernel has put `length` bytes of a file at `offset` into its page cache. The mount may drop its own copy.
+    pub fn on_paged(&mut self, inode: InodeId, offset: u64, length: u64) {
+        self.mount.data.files.on_paged(inode, offset, offset.saturating_add(length));
+    }
+
     /// Under the volume lease: how long the kernel may cache the answers given now. Otherwise zero.
     pub fn cache_ttl(&self, now: Instant) -> Duration {
         let leases = &self.mount.cx.leases;

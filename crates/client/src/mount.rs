@@ -257,6 +257,11 @@ impl Client {
         self.shared.lock().core.page_lease(now(), inode)
     }
 
+    /// Reports that the kernel has put `length` bytes of a file at `offset` into its page cache.
+    pub fn paged(&self, inode: InodeId, offset: u64, length: u64) {
+        self.shared.lock().core.on_paged(inode, offset, length);
+    }
+
     /// The privileges of a file that is in use here, from memory.
     pub fn privileges(&self, inode: InodeId) -> Option<holdfast_client_core::Privileges> {
         self.shared.lock().core.privileges(inode)

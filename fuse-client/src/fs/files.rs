@@ -55,11 +55,15 @@ impl Files {
         let fill = fills.then(|| self.cache.fill(&*self.volume, inode, offset, size.into()));
         let call = Call::Read { handle: HandleId(handle), offset, length: size };
         let cache = self.cache.clone();
+        let volume = self.volume.clone();
         self.calls.ask(reply, call, move |reply, answered| {
             let Answered::Data(data) = answered else { return unexpected(reply) };
             if fill.is_some() && data.len() < size as usize {
                 // The kernel lowers its size to the end of a short read.
                 cache.known().told_size(inode, offset + data.len() as u64);
+            }
+            if fills {
+                volume.paged(inode, offset, data.len() as u64);
             }
             reply.finish(Ok(Answer::Data(data.pieces)));
             drop(fill);

@@ -101,6 +101,20 @@ impl Pages {
         }
     }
 
+    /// Forgets the segments that lie wholly within a range.
+    pub fn remove_whole(&mut self, inode: InodeId, start: u64, end: u64) {
+        let segments = self.files.get(&inode).into_iter().flat_map(|file| file.range(start..end));
+        let mut ranges = segments.map(|(at, segment)| (*at, at + segment.bytes.len() as u64));
+        let Some(first) = ranges.next().filter(|(_, to)| *to <= end) else { return };
+        let last = ranges.rfind(|(_, to)| *to <= end).unwrap_or(first);
+        self.remove(inode, first.0, last.1);
+    }
+
+    /// Whether a file of this length could be kept whole.
+    pub fn could_hold(&self, length: u64) -> bool {
+        length <= self.limit
+    }
+
     /// Forgets a file.
     pub fn remove_file(&mut self, inode: InodeId) {
         for segment in self.files.remove(&inode).into_iter().flat_map(BTreeMap::into_values) {
@@ -140,6 +154,11 @@ impl Pages {
                 found(from, segment.bytes.slice((from - at) as usize..(to - at) as usize));
             }
         }
+    }
+
+    #[cfg(test)]
+    pub fn weight(&self) -> u64 {
+        self.weight
     }
 
     /// Whether a whole range is kept.

@@ -10,7 +10,7 @@ use super::confirmed::ConfirmedGroups;
 use super::losses::MountLosses;
 use super::pages::Pages;
 use super::queue::{Sync, Then};
-use super::reads::{Fetch, Read, ReadCall, Reads, Stream, UnsentFetch, View};
+use super::reads::{Fetch, Read, ReadCall, Reads, Stream, UnsentFetch, View, WHOLE_BYTES};
 use super::snapshot::Snapshots;
 use super::state::File;
 use super::writeback::Flush;
@@ -31,6 +31,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The most files that one `fsync` flushes ahead, and the most dirty bytes of each. By eye.
 const AHEAD_FILES_MAX: usize = 128;
 const AHEAD_BYTES_MAX: u64 = 256 * KIB;
+/// A smaller read from the kernel is taken for a random one. Its first read-ahead has this size.
+const STREAMED_BYTES_MIN: u64 = 16 * KIB;
 
 struct Handle {
     inode: InodeId,
@@ -190,6 +192,12 @@ impl Files {
         self.pages.remove_file(inode);
     }
 
+    /// The memory that cached bytes may take.
+    #[cfg(test)]
+    pub fn cached_bytes(&self) -> u64 {
+        self.pages.weight()
+    }
+
     pub fn uncache_all(&mut self) {
         self.pages.clear();
     }
@@ -197,6 +205,20 @@ impl Files {
     /// Drops the cached bytes that have not been used since the last call.
     pub fn uncache_unused(&mut self) {
         self.pages.trim();
+    }
+
+    /// The kernel has a range in its page cache, so the mount needs no copy. It keeps that of a small file, and of a
+    /// file that is open for writing, whose pages the kernel may drop at each sync.
+    pub fn on_paged(&mut self, inode: InodeId, start: u64, end: u64) {
+        if !self.get(inode).is_some_and(|file| file.open.has_only_readers() && file.length() > WHOLE_BYTES) {
+            return;
+        }
+        if end - start >= STREAMED_BYTES_MIN {
+            self.pages.remove(inode, start, end);
+        } else {
+            // Each part of a cut segment would weigh as much as the whole.
+            self.pages.remove_whole(inode, start, end);
+        }
     }
 
     /// Keeps the cached bytes of an ended session: an injected bug.
@@ -233,9 +255,15 @@ impl Files {
 
     /// Storage has the bytes of a flush.
     pub fn on_flushed(&mut self, inode: InodeId, flush: Flush, is_cacheable: bool) {
-        if let Some(file) = self.files.get_mut(&inode) {
-            file.on_flushed(flush, is_cacheable, &mut self.pages);
+        let Some(file) = self.files.get_mut(&inode) else { return };
+        // A stream that has outgrown the cache would only evict everything else, and its own start too.
+        let is_long_stream = flush.end - flush.start == self.request_bytes
+            && flush.end > file.base().size
+            && !self.pages.could_hold(flush.end);
+        if is_long_stream {
+            self.pages.remove_file(inode);
         }
+        file.on_flushed(flush, is_cacheable && !is_long_stream, &mut self.pages);
     }
 
     /// Storage has refused a flush, of which it may have a part.

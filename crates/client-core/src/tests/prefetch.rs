@@ -3,7 +3,7 @@
 use super::async_ops::{ROOT, create, made, rename};
 use super::fake::Service;
 use super::world::{World, config, name};
-use crate::{Call, Config, OpenMode, Reply};
+use crate::{Call, Config, HandleId, OpenMode, Reply};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{DirectoryEntry, FileKind, NewNode};
 use std::time::Duration;
@@ -160,4 +160,57 @@ fn random_reads_of_one_chunk_fetch_ever_more_of_it() {
         assert_eq!(world.read(handle, block * 4096, 4096).expect("read"), [block as u8; 4096]);
     }
     assert!(world.sent_chunks < 50, "{} fetches", world.sent_chunks);
+}
+
+/// A fresh mount with a file of this size open for reading.
+fn open_large(bytes: usize) -> (World, InodeId, HandleId) {
+    let mut inode = ROOT;
+    let config = Config { request_bytes: 64 << 10, read_ahead_bytes: 256 << 10, ..config() };
+    let mut world = remount(config, true, |world| {
+        let (file, handle) = world.create("f");
+        world.write(handle, 0, vec![7; bytes]).expect("written");
+        inode = file;
+    });
+    let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else {
+        panic!("not opened")
+    };
+    (world, inode, handle)
+}
+
+/// Reads into the kernel's page cache. Returns what the mount's own cache then holds, in bytes.
+fn page_in(world: &mut World, inode: InodeId, handle: HandleId, offset: u64, length: u64) -> u64 {
+    assert!(world.read(handle, offset, length as u32).expect("read") == vec![7; length as usize]);
+    world.core.on_paged(inode, offset, length);
+    world.core.mount().data.files.cached_bytes()
+}
+
+#[test]
+fn a_stream_that_the_kernel_caches_takes_only_its_read_ahead_in_the_mount() {
+    let (mut world, inode, handle) = open_large(2 << 20);
+    let held: Vec<u64> = (0..64).map(|n| page_in(&mut world, inode, handle, n << 15, 1 << 15)).collect();
+    assert!(held.iter().all(|bytes| *bytes < 400 << 10) && held.last() == Some(&0), "{held:?}");
+    assert!(world.sent_chunks <= 32 + 3, "{} fetches", world.sent_chunks);
+}
+
+#[test]
+fn random_reads_that_the_kernel_caches_leave_only_the_blocks_around_them() {
+    let (mut world, inode, handle) = open_large(4 << 20);
+    let blocks = (1..=1024).map(|n| n * 397 % 1024);
+    let held: Vec<u64> = blocks.map(|block| page_in(&mut world, inode, handle, block * 4096, 4096)).collect();
+    assert_eq!(held[..4], [0; 4]);
+    assert!(world.sent_chunks < 100, "{} fetches", world.sent_chunks);
+}
+
+#[test]
+fn a_written_stream_stays_cached_only_if_it_fits() {
+    for (mib, is_kept) in [(3, true), (6, false)] {
+        let mut world = World::with(1, Config { read_cache_bytes: 4 << 20, ..config() }, Service::new());
+        world.mount();
+        let (inode, handle) = world.create("f");
+        for n in 0..mib {
+            world.write(handle, n << 20, vec![7; 1 << 20]).expect("written");
+            world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("durable");
+        }
+        assert_eq!(world.core.mount().data.files.cached_bytes() > 0, is_kept, "{mib} MiB");
+    }
 }
