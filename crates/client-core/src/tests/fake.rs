@@ -57,6 +57,8 @@ pub struct Service {
     pub leases: bool,
     /// No other session writes to any file.
     pub leases_data: bool,
+    /// The entries that listings have returned with their attributes.
+    pub listed_attributes: std::cell::Cell<usize>,
     /// Files that are opened for writing are delegated.
     pub delegates: bool,
     pub delegated: BTreeMap<InodeId, LogIndex>,
@@ -175,6 +177,7 @@ impl Service {
             use_report: None,
             leases: false,
             leases_data: true,
+            listed_attributes: 0.into(),
             delegates: false,
             delegated: BTreeMap::new(),
             wants_back: false,
@@ -475,9 +478,8 @@ impl Service {
 
     fn leased(&self, request: &Request) -> Option<Leased> {
         let file = match request {
-            Request::Query(Query::GetAttributes { inode }) | Request::Mutate(Mutation::Open { inode, .. }) => {
-                Some(*inode)
-            }
+            Request::Query(Query::GetAttributes { inode } | Query::ReadDirectory { inode, .. })
+            | Request::Mutate(Mutation::Open { inode, .. }) => Some(*inode),
             _ => None,
         };
         self.leases.then(|| Leased { but: Vec::new(), data: file.filter(|_| self.leases_data) })
@@ -656,6 +658,7 @@ impl Service {
                 entries.sort_by_key(|e| e.cookie);
                 let end = entries.len() <= *limit as usize;
                 entries.truncate(*limit as usize);
+                self.listed_attributes.set(self.listed_attributes.get() + if *plus { entries.len() } else { 0 });
                 let parent = self.inodes[inode].attributes.parent;
                 Ok(Outcome::Directory { entries, end, parent })
             }

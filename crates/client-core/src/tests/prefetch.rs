@@ -3,22 +3,27 @@
 use super::async_ops::{ROOT, create, made, rename};
 use super::fake::Service;
 use super::world::{World, config, name};
-use crate::{Call, Config, OpenMode, Reply};
+use crate::{Call, Config, HandleId, OpenMode, Reply};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{DirectoryEntry, FileKind, NewNode};
 use std::time::Duration;
 
 /// A fresh mount beside other hosts, of a volume that `fill` has filled.
 fn cold(fill: impl FnOnce(&mut World)) -> World {
+    remount(config(), true, fill)
+}
+
+/// A fresh mount of a volume that `fill` has filled.
+pub(super) fn remount(config: Config, is_shared: bool, fill: impl FnOnce(&mut World)) -> World {
     let mut first = World::new(1);
     first.mount();
     fill(&mut first);
     first.ask(Call::Unmount).expect("flushed");
     let mut service: Service = first.service;
-    service.holds_volume = false;
-    service.leases = true;
+    service.holds_volume = !is_shared;
+    service.leases = is_shared;
     service.write_leases = Some([].into());
-    let mut world = World::with(2, Config { nonce: 100, async_ops_max: 1000, ..config() }, service);
+    let mut world = World::with(2, Config { nonce: 100, async_ops_max: 1000, ..config }, service);
     world.mount();
     world.run_for(Duration::from_millis(100));
     world.stat(ROOT);
@@ -27,7 +32,7 @@ fn cold(fill: impl FnOnce(&mut World)) -> World {
     world
 }
 
-fn add_files(world: &mut World, parent: InodeId, count: usize) {
+pub(super) fn add_files(world: &mut World, parent: InodeId, count: usize) {
     for n in 0..count {
         made(world.ask(create(parent, &format!("f{n}"), NewNode::File, None)));
     }
@@ -52,7 +57,7 @@ fn page(world: &mut World, inode: InodeId, after: u64) -> Vec<DirectoryEntry> {
     entries
 }
 
-fn list(world: &mut World, inode: InodeId) -> Vec<DirectoryEntry> {
+pub(super) fn list(world: &mut World, inode: InodeId) -> Vec<DirectoryEntry> {
     let mut entries: Vec<DirectoryEntry> = Vec::new();
     loop {
         let next = page(world, inode, entries.last().map_or(0, |last| last.cookie));
@@ -155,4 +160,57 @@ fn random_reads_of_one_chunk_fetch_ever_more_of_it() {
         assert_eq!(world.read(handle, block * 4096, 4096).expect("read"), [block as u8; 4096]);
     }
     assert!(world.sent_chunks < 50, "{} fetches", world.sent_chunks);
+}
+
+/// A fresh mount with a file of this size open for reading.
+fn open_large(bytes: usize) -> (World, InodeId, HandleId) {
+    let mut inode = ROOT;
+    let config = Config { request_bytes: 64 << 10, read_ahead_bytes: 256 << 10, ..config() };
+    let mut world = remount(config, true, |world| {
+        let (file, handle) = world.create("f");
+        world.write(handle, 0, vec![7; bytes]).expect("written");
+        inode = file;
+    });
+    let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: OpenMode::default() }) else {
+        panic!("not opened")
+    };
+    (world, inode, handle)
+}
+
+/// Reads into the kernel's page cache. Returns what the mount's own cache then holds, in bytes.
+fn page_in(world: &mut World, inode: InodeId, handle: HandleId, offset: u64, length: u64) -> u64 {
+    assert!(world.read(handle, offset, length as u32).expect("read") == vec![7; length as usize]);
+    world.core.on_paged(inode, offset, length);
+    world.core.mount().data.files.cached_bytes()
+}
+
+#[test]
+fn a_stream_that_the_kernel_caches_takes_only_its_read_ahead_in_the_mount() {
+    let (mut world, inode, handle) = open_large(2 << 20);
+    let held: Vec<u64> = (0..64).map(|n| page_in(&mut world, inode, handle, n << 15, 1 << 15)).collect();
+    assert!(held.iter().all(|bytes| *bytes < 400 << 10) && held.last() == Some(&0), "{held:?}");
+    assert!(world.sent_chunks <= 32 + 3, "{} fetches", world.sent_chunks);
+}
+
+#[test]
+fn random_reads_that_the_kernel_caches_leave_only_the_blocks_around_them() {
+    let (mut world, inode, handle) = open_large(4 << 20);
+    let blocks = (1..=1024).map(|n| n * 397 % 1024);
+    let held: Vec<u64> = blocks.map(|block| page_in(&mut world, inode, handle, block * 4096, 4096)).collect();
+    assert_eq!(held[..4], [0; 4]);
+    assert!(world.sent_chunks < 100, "{} fetches", world.sent_chunks);
+}
+
+#[test]
+fn a_written_stream_stays_cached_only_if_it_fits() {
+    for (mib, is_kept) in [(3, true), (6, false)] {
+        let mut world = World::with(1, Config { read_cache_bytes: 4 << 20, ..config() }, Service::new());
+        world.mount();
+        let (inode, handle) = world.create("f");
+        for n in 0..mib {
+            world.write(handle, n << 20, vec![7; 1 << 20]).expect("written");
+            world.ask(Call::Fsync { inode, handle: None, data_only: true }).expect("durable");
+        }
+        assert_eq!(world.core.mount().data.files.cached_bytes() > 0, is_kept, "{mib} MiB");
+    }
 }
