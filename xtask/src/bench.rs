@@ -53,6 +53,19 @@ pub fn backup(target: &Path, arguments: &[String]) -> Result<bool> {
     Ok(crate::build_release()? && script.status().context("cannot start backup.py")?.success())
 }
 
+/// Runs `benches/floors.py` with all options but `--floors`.
+///
+/// # Errors
+/// When perf cannot be installed, or the script cannot start.
+pub fn floors(target: &Path, arguments: &[String]) -> Result<bool> {
+    needs::floors()?;
+    let mut script = Command::new("benches/floors.py");
+    script.args(["release/holdfast", "release/floor"].map(|path| target.join(path)));
+    script.args(arguments.iter().filter(|word| *word != "--floors"));
+    let is_built = crate::build(&["floor"])? && crate::build_release()?;
+    Ok(is_built && script.status().context("cannot start floors.py")?.success())
+}
+
 /// Runs fsbench on the local disk and on a mount, and saves both results and the table. `--shared` mounts the volume on
 /// a second host too. `-o OPTIONS` sets mount options.
 ///

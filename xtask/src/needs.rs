@@ -160,6 +160,14 @@ pub fn restic() -> Result<()> {
     install(&[("restic", "restic"), ("fusermount3", "fuse3"), ("python3", "python3")])
 }
 
+/// What `benches/floors.py` runs.
+///
+/// # Errors
+/// As [`packages`].
+pub fn floors() -> Result<()> {
+    install(&[("perf", "linux-perf"), ("ip", "iproute2"), ("nsenter", "util-linux"), ("python3", "python3")])
+}
+
 /// Debian's shellcheck.
 ///
 /// # Errors
