@@ -46,6 +46,8 @@ const COPY_BELOW_BYTES: usize = 1024;
 const SEALED_MAX: usize = 3;
 /// The same limit for level-0 runs that wait for compaction.
 const RUNS_MAX: usize = 29;
+/// The size at which a small table's memtable is flushed. By eye: the rows of a few thousand new files.
+const MEMTABLE_BYTES_LEAST: u64 = 2 << 20;
 /// Target size of an SST file. It bounds the memory of a compaction, which retains the blocks that it reads until the
 /// output file is finished (the output's index keys point into them). Fixed when a table is created.
 const FILE_BYTES: u64 = 16 << 20;
@@ -63,7 +65,7 @@ const FLUSH_PAUSE: Duration = Duration::from_millis(2);
 pub struct FjallConfig {
     /// Size of the block cache and the scan cache together, in bytes.
     pub cache_bytes: u64,
-    /// A memtable is flushed when it reaches this size. Two or three exist at a time.
+    /// A memtable is flushed when it reaches this size, or earlier in a small table. Two or three exist at a time.
     pub memtable_bytes: u64,
     /// Maximum open files, at least 10.
     pub files_open_max: usize,
@@ -102,8 +104,9 @@ struct Content {
     number: u64,
     /// Set while this content is not the active one. Dropping it then removes its files.
     retired: AtomicBool,
-    /// The size at which a memtable is flushed. The thread that starts the flush holds `flushing`.
-    memtable_bytes: u64,
+    /// The size at which the active memtable is flushed. The thread that starts the flush holds `flushing`.
+    memtable_bytes: AtomicU64,
+    memtable_bytes_max: u64,
     flushing: Mutex<()>,
     /// One key from each block of the last flushed memtable that has not been read back yet.
     flushed: Mutex<Vec<UserKey>>,
@@ -181,6 +184,14 @@ fn adopt(path: &Path, numbers: &[u64], config: FjallConfig) -> Result<Content, S
     Ok(content)
 }
 
+/// The size at which to flush a memtable, given the size of the table's SST files.
+///
+/// A memtable takes nearly twice its size in memory, and fjall keeps a flushed one until the next is full. Large ones
+/// pay off only in a large table, where each few flushes start a compaction that rewrites much.
+fn memtable_limit(stored_bytes: u64, bytes_max: u64) -> u64 {
+    stored_bytes.max(MEMTABLE_BYTES_LEAST).min(bytes_max)
+}
+
 impl Content {
     /// Opens or creates a content directory.
     fn open(path: &Path, number: u64, config: FjallConfig, retired: bool) -> Result<Self, StoreError> {
@@ -212,9 +223,11 @@ impl Content {
         let retired = AtomicBool::new(retired);
         let flushing = Mutex::new(());
         let flushed = Mutex::new(Vec::new());
+        let memtable_bytes_max = config.memtable_bytes;
+        let memtable_bytes = AtomicU64::new(memtable_limit(keyspace.disk_space(), memtable_bytes_max));
         let open = Some(Open { keyspace, database });
         let scans = ScanCache::new(usize::try_from(scan_bytes).unwrap_or(usize::MAX));
-        Ok(Self { open, path, number, retired, memtable_bytes: config.memtable_bytes, flushing, flushed, scans })
+        Ok(Self { open, path, number, retired, memtable_bytes, memtable_bytes_max, flushing, flushed, scans })
     }
 
     /// Bytes of commits that are not yet in an SST file.
@@ -270,7 +283,7 @@ impl Content {
     /// fjall would also stall writers forever after a worker failure, so we check for that while we wait.
     fn make_room(&self) -> Result<(), StoreError> {
         let Open { keyspace, database } = self.parts();
-        let is_full = || keyspace.tree.active_memtable().size() > self.memtable_bytes;
+        let is_full = || keyspace.tree.active_memtable().size() > self.memtable_bytes.load(Ordering::Relaxed);
         if !is_full() {
             return Ok(());
         }
@@ -287,6 +300,7 @@ impl Content {
             *self.flushed.lock() = self.a_key_of_each_block();
         }
         keyspace.rotate_memtable()?;
+        self.memtable_bytes.store(memtable_limit(keyspace.disk_space(), self.memtable_bytes_max), Ordering::Relaxed);
         Ok(())
     }
 

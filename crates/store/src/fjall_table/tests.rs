@@ -65,6 +65,24 @@ fn many_small_commits_do_not_pile_up_in_memory() {
     assert!(most <= 8 * MEMTABLE, "{most} bytes in memory");
 }
 
+#[test]
+fn the_memtable_is_small_until_the_table_is_large() {
+    let directory = tempfile::tempdir().unwrap();
+    let table = FjallTable::open(directory.path(), FjallConfig::default()).unwrap();
+    let content = table.shared.live();
+    let largest_memtable = |keys: &mut dyn Iterator<Item = u32>| {
+        let sizes = keys.map(|key| {
+            table.commit(batch(&key.to_be_bytes(), &[7; 64 << 10])).unwrap();
+            content.parts().keyspace.tree.active_memtable().size()
+        });
+        sizes.max().unwrap() >> 20
+    };
+    assert_eq!(largest_memtable(&mut std::iter::repeat_n(0, 200)), 2, "MiB, while one row is rewritten");
+    largest_memtable(&mut (0..160));
+    table.flush_for_test().unwrap();
+    assert_eq!(largest_memtable(&mut (160..460)), 8);
+}
+
 /// A row that bypasses the scan cache stays invisible only if the scan does not read the tree.
 #[test]
 fn repeated_scan_does_not_read_the_tree_and_a_replacement_starts_uncached() {
