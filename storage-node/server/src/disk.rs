@@ -287,7 +287,7 @@ impl WriterThread {
                 chores_at = now() + CHORES;
                 self.count_damage();
                 self.probe();
-                self.store.tick();
+                self.tick();
                 self.punch();
             }
             if self.checkpoint.is_none() && ((due && self.is_checkpoint_due()) || self.store.wants_checkpoint()) {
@@ -411,6 +411,16 @@ impl WriterThread {
         }
         self.vitals.busy_since.store(0, Ordering::Relaxed);
         if found.is_err() {
+            self.tell_fault();
+        }
+    }
+
+    /// The store writes to its index now, and changes wait behind that.
+    fn tick(&mut self) {
+        self.vitals.busy_since.store(now().0, Ordering::Relaxed);
+        self.store.tick();
+        self.vitals.busy_since.store(0, Ordering::Relaxed);
+        if self.store.fault().is_some() {
             self.tell_fault();
         }
     }

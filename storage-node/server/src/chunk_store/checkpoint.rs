@@ -68,6 +68,7 @@ impl<D: Disk> ChunkStore<D> {
 
     /// Begins a checkpoint of everything applied so far.
     pub fn begin_checkpoint(&mut self) -> CheckpointJob<D> {
+        self.writer.extents.make_room_for_index();
         self.writer.free.checkpoint_begins();
         // `syncing` keeps the files of an unfinished checkpoint. Syncing them again is cheap, and misses none.
         self.syncing.extend(self.writer.extents.take_dirty());

@@ -21,6 +21,8 @@
 //!   reused before the next one, so a location belongs to one chunk in between.
 //! * *The index never runs ahead of the journal*: rows are committed after their records are synced. The index stores
 //!   its position (`applied`). A journal that ends earlier has lost acknowledged records, and the disk is refused.
+//! * *The index may lag*: its commits wait in memory, where reads see them, until there are enough of them or until the
+//!   next tick or checkpoint. A crash loses them, and replay restores them.
 //! * *A reported change is never missed*: a small batch is reported as soon as its records are durable. Reads of its
 //!   groups wait until its blocks and rows are in place.
 //! * *A checkpoint is a row of the index*: the journal may deliver released records again, so the replay position is
@@ -35,6 +37,7 @@ mod ballast;
 mod check;
 mod checkpoint;
 mod damage;
+mod deferred;
 mod error;
 mod extents;
 mod history;
@@ -72,6 +75,7 @@ pub(crate) use identity::NAME as IDENTITY_FILE;
 pub use options::StoreOptions;
 pub use read::{Attempt, Later, Reader};
 
+use deferred::DeferredTable;
 use error::fault_of;
 use history::History;
 use holdfast_journal::{Disk, Journal};
@@ -111,6 +115,8 @@ struct Progress<'a> {
 pub struct ChunkStore<D: Disk> {
     shared: Arc<Shared<D>>,
     writer: Writer<D>,
+    /// Lies between the row cache and the index.
+    deferred: Arc<DeferredTable>,
     journal: Journal<D>,
     incarnation: Incarnation,
     history: History,
@@ -224,8 +230,11 @@ impl<D: Disk> ChunkStore<D> {
     }
 
     /// Tells the store that about half a second has passed. It keeps as much free space as the last ticks needed,
-    /// and frees unused memory.
+    /// frees unused memory, and writes the deferred rows to the index. If that fails, [`ChunkStore::fault`] says why.
     pub fn tick(&mut self) {
+        if self.deferred.bytes() > 0 && self.shared.check().is_ok() {
+            let _ = self.write_index();
+        }
         self.journal.shrink();
         self.shared.buffers.release_idle(std::time::Instant::now());
         self.writer.extents.tick();
@@ -339,7 +348,7 @@ impl<D: Disk> ChunkStore<D> {
         }
         let needs_checkpoint = self.journal_room() < self.writer.staged.bytes as u64 + 2 * self.options.segment_bytes;
         // The journal has its space already.
-        if needs_checkpoint || !self.writer.staged.fresh.is_empty() {
+        if !self.writer.staged.fresh.is_empty() {
             self.writer.extents.make_room_for_index();
         }
         if needs_checkpoint {
@@ -359,7 +368,7 @@ impl<D: Disk> ChunkStore<D> {
 
         // The batch is durable. What follows *places* it: makes it visible to reads.
         let shared = Arc::clone(&self.shared);
-        let _placing = shared.placing.write();
+        let placing = shared.placing.write();
         let is_small = staged.bytes <= REPORTED_BYTES_MAX && staged.rows.len() <= REPORTED_ROWS_MAX;
         // Reads also see the list of damaged blocks, which changes only after this call.
         let is_sound = || shared.damage.lock().count() == 0;
@@ -367,7 +376,6 @@ impl<D: Disk> ChunkStore<D> {
             shared.unplaced.store(group_bits, Ordering::SeqCst);
             send();
         }
-        self.writer.extents.make_room_for_index();
         if !self.options.bugs.has(InjectedBug::OverwriteBeforeDurable) {
             self.put_in_place(&staged)?;
         }
@@ -378,7 +386,17 @@ impl<D: Disk> ChunkStore<D> {
         for run in staged.freed {
             self.writer.free.free_later(run);
         }
+        drop(placing);
+        if self.deferred.bytes() > self.options.deferred_bytes_max {
+            self.write_index()?;
+        }
         Ok(())
+    }
+
+    /// Writes the deferred rows to the index, without a sync.
+    fn write_index(&mut self) -> Result<(), LocalError> {
+        self.writer.extents.make_room_for_index();
+        self.deferred.pass_on().map_err(|error| self.fail_with("index", &error))
     }
 
     fn put_in_place(&mut self, staged: &Staged) -> Result<(), LocalError> {

@@ -27,6 +27,9 @@ pub struct StoreOptions {
     pub low_bytes: u64,
     /// The approximate size of records at which a batch is made durable.
     pub batch_bytes_max: usize,
+    /// Commits wait in memory until their rows exceed this size. On a real disk, that is about 200 appends, which the
+    /// index takes in less than a millisecond.
+    pub deferred_bytes_max: usize,
     /// Memory for the recently used rows of chunks.
     pub row_cache_bytes: usize,
     /// A new disk's incarnations start above this. The later the disk is created, the lower the value. A 0.1.0 leader
@@ -84,6 +87,7 @@ impl StoreOptions {
             ballast_bytes: (reserve_bytes.midpoint(low_bytes) / MIB).min(64) * MIB,
             low_bytes,
             batch_bytes_max: (segment_bytes / 2) as usize,
+            deferred_bytes_max: 96 * KIB as usize,
             row_cache_bytes: 8 * MIB as usize,
             previous_incarnation: Incarnation(0),
             incarnation_step: 1,
@@ -103,6 +107,7 @@ impl StoreOptions {
             ballast_bytes: 0,
             low_bytes: 0,
             batch_bytes_max: 128 * KIB as usize,
+            deferred_bytes_max: 4 * KIB as usize,
             row_cache_bytes: 16 * KIB as usize,
             previous_incarnation: Incarnation(0),
             incarnation_step: 1,

@@ -6,6 +6,7 @@
 //! ```
 
 use super::damage::Damage;
+use super::deferred::DeferredTable;
 use super::error::OpenError;
 use super::extents::{Extents, GrowthLimits};
 use super::history::History;
@@ -54,6 +55,8 @@ impl<D: Disk + Clone> ChunkStore<D> {
         };
         if !stored.ready {
             clear(&disk, table.as_ref())?;
+        } else if !disk.list()?.iter().any(|name| name.starts_with(JOURNAL_NAME)) {
+            return Err(OpenError::Damaged("the journal is missing: records are lost".into()));
         }
         let config = JournalConfig {
             name: JOURNAL_NAME.to_owned(),
@@ -88,7 +91,8 @@ impl<D: Disk + Clone> ChunkStore<D> {
         extents.adopt(&mut free)?;
         let groups = load_groups(table.as_ref())?;
         let touched = load_touched(table.as_ref())?;
-        let table = Arc::new(RowCache::new(table, options.row_cache_bytes));
+        let deferred = Arc::new(DeferredTable::new(table));
+        let table = Arc::new(RowCache::new(deferred.clone(), options.row_cache_bytes));
         let shared = Shared {
             disk,
             table: Arc::clone(&table),
@@ -119,6 +123,7 @@ impl<D: Disk + Clone> ChunkStore<D> {
         let mut store = Self {
             shared,
             writer,
+            deferred,
             journal,
             incarnation,
             history,

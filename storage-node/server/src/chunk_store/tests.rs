@@ -272,3 +272,22 @@ fn a_batch_costs_one_sync() {
     store.apply(&again);
     assert_eq!(disk.counters().syncs - grown, 1);
 }
+
+#[test]
+fn appends_share_their_commits_to_the_index_and_a_tick_writes_the_rest() {
+    let disk = MemoryDisk::new(1);
+    let table = MemoryTable::new();
+    let options = StoreOptions::for_disk(holdfast_journal::Space { total: 1 << 28, available: 1 << 28 });
+    let mut store = ChunkStore::open(disk, Arc::new(table.clone()), OWNER, options).expect("opens");
+    for n in 0..500 {
+        let offset = n * 4096;
+        let block = vec![n as u8; 4096];
+        assert_eq!(store.apply(&[op(0, u64::from(n) + 1, write(chunk(2, 0), offset, block.clone()))]), [Ok(())]);
+        assert_eq!(read(&store, 0, chunk(2, 0), offset, 4096).unwrap(), block);
+    }
+    let commits = table.commits_at_risk();
+    assert!((1..=5).contains(&commits), "{commits} commits for 500 appends");
+    store.tick();
+    store.tick();
+    assert_eq!(table.commits_at_risk(), commits + 1);
+}

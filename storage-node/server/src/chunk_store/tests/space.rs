@@ -269,6 +269,7 @@ fn overwrites_and_punches_work_on_a_file_system_that_another_program_filled() {
     let table = MemoryTable::new();
     disk.set_capacity(Some(96 * MIB));
     let options = StoreOptions { reserve_bytes: 20 * MIB, ballast_bytes: 16 * MIB, ..StoreOptions::for_simulation() };
+    let options = StoreOptions { deferred_bytes_max: 0, ..options };
     let mut store = ChunkStore::open(disk.clone(), Arc::new(table), OWNER, options).expect("opens");
     let old = chunk(2, 2);
     let new = chunk(2, 2).at(SnapshotNumber(1));
