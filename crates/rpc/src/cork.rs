@@ -3,13 +3,14 @@
 //! Invariants:
 //! * A cork changes when a frame is written, never the order: the frame is in its connection's queue at once, and any
 //!   other thread that writes to the connection takes it along.
-//! * No frame stays delayed after the thread's outermost cork is dropped.
+//! * No frame or wake-up stays delayed after the thread's outermost cork is dropped.
 
 use std::cell::{Cell, RefCell};
 use std::marker::PhantomData;
 use std::sync::Weak;
 
-/// A thread writes its delayed frames once it has this many. More would save little, and keep the peers waiting.
+/// A thread flushes once it has delayed this many frames, or this many wake-ups. More would save little, and keep the
+/// peers waiting.
 const FRAMES_MAX: usize = 32;
 
 thread_local! {
@@ -17,11 +18,13 @@ thread_local! {
     static DEPTH: Cell<usize> = const { Cell::new(0) };
     /// The connection of each delayed frame.
     static DELAYED: RefCell<Vec<Weak<dyn Flush>>> = const { RefCell::new(Vec::new()) };
+    /// The queue of each delayed wake-up.
+    static AFTER_FRAMES: RefCell<Vec<Weak<dyn Flush>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// A connection whose frames a cork can delay.
-pub(crate) trait Flush {
-    /// Starts to write the queued frames, without blocking.
+/// A queue whose work a cork can delay: a connection's frames, or a thread's jobs.
+pub trait Flush {
+    /// Starts the queued work, without blocking.
     fn flush(&self);
 }
 
@@ -43,6 +46,20 @@ impl Cork {
         // A connection's first flush takes all its frames, and the others find nothing to do.
         for connection in DELAYED.take().iter().filter_map(Weak::upgrade) {
             connection.flush();
+        }
+        for queue in AFTER_FRAMES.take().iter().filter_map(Weak::upgrade) {
+            queue.flush();
+        }
+    }
+
+    /// Flushes `queue` once this thread's delayed frames are written, or at once if it has no cork.
+    pub fn after_frames(queue: Weak<dyn Flush>) {
+        let queues = AFTER_FRAMES.with_borrow_mut(|queues| {
+            queues.push(queue);
+            queues.len()
+        });
+        if queues >= FRAMES_MAX || !is_inserted() {
+            Self::flush();
         }
     }
 }
@@ -80,4 +97,43 @@ pub(crate) async fn corked<T>(work: impl Future<Output = T>) -> T {
         work.as_mut().poll(context)
     })
     .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+    use std::sync::mpsc::{Sender, channel};
+
+    struct Named(&'static str, Sender<&'static str>);
+
+    impl Flush for Named {
+        fn flush(&self) {
+            self.1.send(self.0).expect("the test listens");
+        }
+    }
+
+    #[test]
+    fn a_wake_up_follows_the_frames_and_is_delayed_only_so_long() {
+        let (sender, flushes) = channel();
+        let flushed = || flushes.try_iter().collect::<Vec<_>>();
+        let disk: Arc<dyn Flush> = Arc::new(Named("disk", sender.clone()));
+        let peer: Arc<dyn Flush> = Arc::new(Named("peer", sender));
+        Cork::after_frames(Arc::downgrade(&disk));
+        assert_eq!(flushed(), ["disk"], "without a cork");
+
+        let cork = Cork::insert();
+        Cork::after_frames(Arc::downgrade(&disk));
+        delay(Arc::downgrade(&peer));
+        drop(Cork::insert());
+        assert!(flushed().is_empty());
+        drop(cork);
+        assert_eq!(flushed(), ["peer", "disk"]);
+
+        let _cork = Cork::insert();
+        for _ in 0..FRAMES_MAX {
+            Cork::after_frames(Arc::downgrade(&disk));
+        }
+        assert_eq!(flushed().len(), FRAMES_MAX);
+    }
 }

@@ -58,7 +58,7 @@ mod vault;
 mod writer;
 
 pub use build::{set_commit, this_build};
-pub use cork::Cork;
+pub use cork::{Cork, Flush};
 pub use delay::{Delay, Stage};
 pub use error::{CastError, IdentityError, Refusal};
 pub use error::{ConnectError, RpcError};

@@ -7,6 +7,7 @@
 //! * A checkpoint's slow part runs on its own thread, and so does the punching of holes. The writer thread begins and
 //!   ends them.
 
+mod mailbox;
 mod pool;
 mod read_task;
 mod reads;
@@ -23,13 +24,14 @@ use holdfast_storage_core::{Input, Leeway, LowMark};
 use holdfast_telemetry::trace::{Kind, Span, TraceContext};
 use holdfast_types::limits::NODE_HEARTBEAT;
 use holdfast_types::{DiskId, Incarnation, Instant};
+use mailbox::Mailbox;
 use pool::ReadPool;
 use read_task::{ReadTask, Watchdog};
 use reads::{ReadContext, ReadJob};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
@@ -67,7 +69,7 @@ pub(crate) struct Disk {
     pub id: DiskId,
     pub incarnation: Incarnation,
     pub vitals: Arc<Vitals>,
-    changes: Sender<Job>,
+    changes: Arc<Mailbox<Job>>,
     reader: Reader<Medium>,
     read_task: Option<UnboundedSender<ReadJob>>,
     pool: Arc<ReadPool>,
@@ -76,7 +78,7 @@ pub(crate) struct Disk {
 
 /// The threads of all disks; joined at the end.
 pub(crate) struct Threads {
-    disks: Vec<(Sender<Job>, JoinHandle<()>)>,
+    disks: Vec<(Arc<Mailbox<Job>>, JoinHandle<()>)>,
     readers: Vec<JoinHandle<()>>,
 }
 
@@ -90,7 +92,7 @@ impl Disk {
     pub fn start(&self, ticket: Ticket, command: LocalCommand, trace: TraceContext) {
         // Sending fails only after the workers have ended, when the outcome is no longer needed.
         let job = match command {
-            LocalCommand::Apply(op) => return drop(self.changes.send(Job::Apply(ticket, op, trace))),
+            LocalCommand::Apply(op) => return self.changes.send(Job::Apply(ticket, op, trace)),
             command => ReadJob { ticket, command, given: std::time::Instant::now() },
         };
         match &self.read_task {
@@ -114,7 +116,7 @@ pub(crate) fn start(
     let mut disks = Vec::new();
     let mut threads = Threads { disks: Vec::new(), readers: Vec::new() };
     for (id, store) in stores {
-        let (changes, queue) = channel();
+        let changes = Mailbox::new();
         let vitals = Arc::new(Vitals::default());
         if let Ok(space) = store.space() {
             // The first heartbeat needs these. The writer's first periodic check reports low space.
@@ -166,7 +168,7 @@ pub(crate) fn start(
             leeway: Leeway::Ample,
             damage: DamageTotals::default(),
         };
-        let thread = std::thread::Builder::new().name(format!("disk-{}", id.0)).spawn(move || writer.run(&queue))?;
+        let thread = std::thread::Builder::new().name(format!("disk-{}", id.0)).spawn(move || writer.run())?;
         threads.disks.push((changes, thread));
     }
     Ok((disks, threads))
@@ -176,7 +178,7 @@ impl Threads {
     /// Lets each disk finish its queue and take a last checkpoint, then joins the threads. Drop all [`Disk`]s first.
     pub fn join(self) {
         for (jobs, _) in &self.disks {
-            let _ = jobs.send(Job::Stop);
+            jobs.send(Job::Stop);
         }
         for thread in self.disks.into_iter().map(|(_, thread)| thread).chain(self.readers) {
             // A panic was logged where it happened.
@@ -197,10 +199,10 @@ fn serve_checks(queue: Receiver<ReadJob>, context: &ReadContext) {
 }
 
 /// Punches one disk's holes, until its writer has ended.
-fn serve_punches(queue: Receiver<Punch>, results: &Sender<Job>) {
+fn serve_punches(queue: Receiver<Punch>, results: &Arc<Mailbox<Job>>) {
     for job in queue {
         let result = job.run();
-        let _ = results.send(Job::Punched(job, result));
+        results.send(Job::Punched(job, result));
     }
 }
 
@@ -236,8 +238,7 @@ struct WriterThread {
     vitals: Arc<Vitals>,
     report: Report,
     metrics: Arc<Metrics>,
-    /// Its own queue, for the checkpoint's thread.
-    jobs: Sender<Job>,
+    jobs: Arc<Mailbox<Job>>,
     checkpoint: Option<JoinHandle<()>>,
     last_checkpoint: Instant,
     checkpoint_took: Duration,
@@ -250,17 +251,13 @@ struct WriterThread {
 }
 
 impl WriterThread {
-    fn run(mut self, queue: &Receiver<Job>) {
+    fn run(mut self) {
         let mut chores_at = now();
         let mut unmeasured = 0;
         loop {
             let mut stop = false;
             let mut batch = WriteBatch::default();
-            let mut next = match queue.recv_timeout(CHORES) {
-                Ok(job) => Some(job),
-                Err(RecvTimeoutError::Timeout) => None,
-                Err(RecvTimeoutError::Disconnected) => return,
-            };
+            let mut next = self.jobs.wait(CHORES);
             while let Some(job) = next {
                 match job {
                     Job::Apply(ticket, op, trace) => batch.push(ticket, op, trace),
@@ -268,7 +265,7 @@ impl WriterThread {
                     Job::Punched(job, result) => self.punched(job, &result),
                     Job::Stop => stop = true,
                 }
-                next = if batch.is_full() || stop { None } else { queue.try_recv().ok() };
+                next = if batch.is_full() || stop { None } else { self.jobs.take() };
             }
             if !batch.ops.is_empty() {
                 self.apply(&batch);
@@ -452,7 +449,7 @@ impl WriterThread {
         let jobs = self.jobs.clone();
         let thread = std::thread::Builder::new().name(format!("sync-{}", self.id.0)).spawn(move || {
             let result = job.run();
-            let _ = jobs.send(Job::CheckpointRan(job, result));
+            jobs.send(Job::CheckpointRan(job, result));
         });
         match thread {
             Ok(thread) => self.checkpoint = Some(thread),
