@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 sys.dont_write_bytecode = True
-import usage  # noqa: E402
+import usage
 
 BLOCK = 4096
 DATA_MIB = 256
