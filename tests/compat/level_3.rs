@@ -28,6 +28,7 @@ fn messages_of_level_3_keep_their_encoding() {
     growth(&mut fixtures);
     lost_blocks(&mut fixtures);
     launches(&mut fixtures);
+    copies(&mut fixtures);
     heartbeats(&mut fixtures);
     staging(&mut fixtures);
     replay(&mut fixtures);
@@ -112,6 +113,34 @@ fn inventory(fixtures: &mut Fixtures) {
     let known = KnownFamilies { version: MapVersion(9), families: [(volume, Family::of(volume))].into() };
     fixtures.check("admin.families", &AdminAnswer::Families(known));
     fixtures.check("lost-tail", &[0, 5000, 3 << 30].map(holdfast_wire::lost_tail::encode));
+}
+
+fn copies(fixtures: &mut Fixtures) {
+    use holdfast_types::{ChunkIndex, ChunkKey, Epoch, GroupId, Sequence, SessionId, SnapshotNumber, Term};
+    use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
+    use holdfast_wire::copy::SourceMessage;
+    use holdfast_wire::credential::Caller;
+    use holdfast_wire::group::{GroupBody, KeyRange};
+    let source = KeyRange::volume(VolumeId(3)).first;
+    let chunk = ChunkKey { index: ChunkIndex(4), ..source };
+    fixtures.check("chunk-op.copy", &ChunkOp::Copy { chunk, offset: 5, source, source_offset: 6, length: 7 });
+    let request = ChunkRequest {
+        session: SessionId(1),
+        sequence: Sequence(0),
+        floor: Sequence(0),
+        map_min: MapVersion(2),
+        term: Term(0),
+        snapshot: SnapshotNumber(0),
+        group: GroupId(8),
+        epoch: Epoch(9),
+        contended: false,
+        ends: false,
+        repeated: false,
+        op: ChunkOp::Read { chunk: source, offset: 6, length: 7 },
+    };
+    let read = SourceMessage::Read { token: 10, target: GroupId(11), caller: Caller::Client, request };
+    let answer = SourceMessage::Answer { token: 10, answer: ChunkAnswer::Refused(Refusal::SourceUnread) };
+    fixtures.check("group.source", &[read, answer].map(|message| GroupBody::Source(Box::new(message))));
 }
 
 fn launches(fixtures: &mut Fixtures) {

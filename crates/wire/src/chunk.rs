@@ -172,6 +172,20 @@ pub enum ChunkOp {
         /// The keys.
         range: KeyRange,
     },
+    /// Like `Write`, with bytes that the primary reads from a chunk of the same volume. Each attempt reads them anew.
+    /// Answer: `Done`.
+    Copy {
+        /// The chunk to write.
+        chunk: ChunkKey,
+        /// First byte within that chunk.
+        offset: u32,
+        /// The chunk to read, in any group.
+        source: ChunkKey,
+        /// First byte within that chunk.
+        source_offset: u32,
+        /// Length in bytes, at most [`crate::copy::COPY_BYTES_MAX`].
+        length: u32,
+    },
 }
 
 /// A node adds no more chunks to an `Allocated` answer once it has this many ranges. A chunk has at most half as many
@@ -195,6 +209,7 @@ impl ChunkOp {
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
             | Self::Allocate { chunk, .. }
+            | Self::Copy { chunk, .. }
             | Self::Made { chunk, .. }
             | Self::Read { chunk, .. } => Some(*chunk),
             Self::Delete { .. }
@@ -217,6 +232,7 @@ impl ChunkOp {
             | Self::Delete { .. }
             | Self::DeleteVolume { .. }
             | Self::Allocate { .. }
+            | Self::Copy { .. }
             | Self::Collect { .. } => true,
             Self::Read { .. }
             | Self::Made { .. }
@@ -235,6 +251,7 @@ impl ChunkOp {
             | Self::Zero { chunk, .. }
             | Self::Cut { chunk, .. }
             | Self::Allocate { chunk, .. }
+            | Self::Copy { chunk, .. }
             | Self::Made { chunk, .. }
             | Self::Read { chunk, .. } => chunk.volume,
             Self::Delete { volume, .. }
@@ -355,4 +372,8 @@ pub enum Refusal {
     /// The disk has failed and is leaving its views. Retry with a newer map.
     #[error("disk failure")]
     Io,
+    // ---- feature level 3 ----
+    /// The source of a `Copy` is damaged, or its group has not answered.
+    #[error("the source of the copy cannot be read")]
+    SourceUnread,
 }

@@ -196,6 +196,8 @@ pub enum GroupBody {
     Leaving,
     /// To that disk: the primary has fetched what it needs.
     Released,
+    /// Between the primary that makes a copy and a member of the source's group. The epoch does not matter.
+    Source(Box<crate::copy::SourceMessage>),
 }
 
 /// Maximum blocks in one `Fetch`.

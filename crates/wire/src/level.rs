@@ -158,6 +158,8 @@ pub enum Feature {
     Launches,
     /// Groups get homes again if a metadata restore has brought a volume back into them.
     Refills,
+    /// Storage nodes copy between the files of a volume.
+    Copies,
 }
 
 impl Feature {
@@ -218,6 +220,7 @@ impl Feature {
             Self::NumberedChunks => (Level::V3, "a listing of numbered chunks"),
             Self::Inventories => (Level::V3, "an inventory of stored data"),
             Self::Refills => (Level::V3, "refilling a set of groups"),
+            Self::Copies => (Level::V3, "a copy on the storage nodes"),
             Self::Launches => (Level::V3, "a report of launches"),
         }
     }

@@ -18,6 +18,7 @@ pub mod chunk;
 mod client;
 pub mod codec;
 pub mod compat;
+pub mod copy;
 pub mod credential;
 mod cron;
 pub mod deletion;

@@ -52,6 +52,7 @@ pub(crate) fn from_client(op: &ChunkOp, payload: &Bytes) -> Result<Change, Refus
         ChunkOp::Collect { .. } => Change::Mark,
         ChunkOp::Survey { .. }
         | ChunkOp::List { .. }
+        | ChunkOp::Copy { .. }
         | ChunkOp::Read { .. }
         | ChunkOp::Made { .. }
         | ChunkOp::Highest { .. }

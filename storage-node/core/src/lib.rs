@@ -11,6 +11,7 @@ mod catch_up;
 mod change;
 pub mod combine;
 pub mod contenders;
+mod copier;
 mod facts;
 mod families;
 mod group;

@@ -8,6 +8,7 @@
 use crate::access::NotPermitted;
 use crate::api::{Config, Counters, Effect, Input};
 use crate::catch_up::CatchUp;
+use crate::copier::{Asked, Copier};
 use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
 use crate::low_mark::Leeway;
@@ -20,7 +21,7 @@ use crate::slice::{Slice, Slices};
 use bytes::Bytes;
 use holdfast_types::{DiskId, GroupId, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId};
 use holdfast_wire::admin::{AdminRequest, GroupScrub, HeldByNode, HeldGroup};
-use holdfast_wire::chunk::{ChunkRequest, Refusal};
+use holdfast_wire::chunk::{ChunkOp, Refusal};
 use holdfast_wire::credential::{Caller, MapAccess, Operators};
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
@@ -41,6 +42,7 @@ pub struct StorageCore {
     pub(crate) map: ClusterMap,
     pub(crate) replicas: Replicas,
     pub(crate) node_state: NodeState,
+    copier: Copier,
     acknowledged: MapVersion,
     ticked: Instant,
 }
@@ -77,6 +79,7 @@ impl StorageCore {
             map: ClusterMap::default(),
             replicas: Replicas::new(groups),
             node_state: NodeState::new(slice, shared, scrubs),
+            copier: Copier::default(),
             acknowledged: MapVersion(0),
             ticked: now,
         }
@@ -181,19 +184,20 @@ impl StorageCore {
     pub fn is_idle(&self) -> bool {
         let state = &self.node_state;
         let scrubs = state.scrubs.running().is_some() || state.shared.awaits_scrub_turn();
-        state.active.is_empty() && !scrubs && !state.lacks_map(self.map.version)
+        state.active.is_empty() && self.copier.is_idle() && !scrubs && !state.lacks_map(self.map.version)
     }
 
     /// Takes one input and appends the effects it calls for, in the order they must start.
     pub fn step(&mut self, now: Instant, input: Input, effects: &mut Vec<Effect>) {
         let is_tick = matches!(input, Input::Tick);
+        let first_effect = effects.len();
         match input {
             Input::Tick => self.tick(now, effects),
             Input::Map(update) => self.update(now, update, None, effects),
             Input::MapWithAccess(update, access) => self.update(now, update, Some(*access), effects),
             Input::Request { id, from, request, payload, deadline } => {
-                let (replicas, mut ctx) = self.split(now, effects);
-                route_request(replicas, &mut ctx, id, from, request, &payload, deadline);
+                let (copier, replicas, mut ctx) = self.split_all(now, effects);
+                route_request(copier, replicas, &mut ctx, Asked { id, from, request, deadline }, &payload);
             }
             Input::Cancelled { id } => {
                 let (replicas, mut ctx) = self.split(now, effects);
@@ -237,12 +241,23 @@ impl StorageCore {
         if std::mem::take(&mut self.node_state.is_miscounted) {
             self.recount();
         }
+        let (copier, _, mut ctx) = self.split_all(now, effects);
+        copier.redirect_answers(&mut ctx, first_effect);
         self.acknowledge(effects);
     }
 
     fn split<'a>(&'a mut self, now: Instant, effects: &'a mut Vec<Effect>) -> (&'a mut Replicas, Ctx<'a>) {
+        let (_, replicas, ctx) = self.split_all(now, effects);
+        (replicas, ctx)
+    }
+
+    fn split_all<'a>(
+        &'a mut self,
+        now: Instant,
+        effects: &'a mut Vec<Effect>,
+    ) -> (&'a mut Copier, &'a mut Replicas, Ctx<'a>) {
         let ctx = Ctx { now, config: &self.config, map: &self.map, node_state: &mut self.node_state, effects };
-        (&mut self.replicas, ctx)
+        (&mut self.copier, &mut self.replicas, ctx)
     }
 
     /// Gives up what a halted replica held of the slice's totals.
@@ -271,7 +286,8 @@ impl StorageCore {
     fn tick(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let slept = now.since(self.ticked) > SLEPT;
         self.ticked = now;
-        let (replicas, mut ctx) = self.split(now, effects);
+        let (copier, replicas, mut ctx) = self.split_all(now, effects);
+        copier.tick(&mut ctx);
         ctx.want_map_again();
         scrub_next(replicas, &mut ctx);
         for id in std::mem::take(&mut ctx.node_state.active) {
@@ -320,8 +336,14 @@ impl StorageCore {
     }
 
     fn peer(&mut self, now: Instant, from: NodeId, message: GroupMessage, payload: Bytes, effects: &mut Vec<Effect>) {
-        let (replicas, mut ctx) = self.split(now, effects);
+        let (copier, replicas, mut ctx) = self.split_all(now, effects);
         if message.from.node != from || message.to.node != ctx.config.node {
+            return;
+        }
+        if let GroupBody::Source(source) = message.body {
+            if let Some((asked, payload)) = copier.on_message(&mut ctx, message.from, message.to, *source, payload) {
+                route_request(copier, replicas, &mut ctx, asked, &payload);
+            }
             return;
         }
         let current = ctx.map.view(message.group).map_or(holdfast_types::Epoch(0), |view| view.epoch);
@@ -438,19 +460,15 @@ impl StorageCore {
     }
 }
 
-/// Checks a request against the map, and gives it to its group.
-fn route_request(
-    replicas: &mut Replicas,
-    ctx: &mut Ctx<'_>,
-    id: u64,
-    from: Caller,
-    request: ChunkRequest,
-    payload: &Bytes,
-    deadline: Instant,
-) {
+/// Checks a request against the map, and gives it to its group. A copy first gets its bytes.
+fn route_request(copier: &mut Copier, replicas: &mut Replicas, ctx: &mut Ctx<'_>, asked: Asked, payload: &Bytes) {
+    let Asked { id, from, request, deadline } = asked;
     ctx.node_state.asked(id, request.group, request.session != SessionId::SERVICE);
     if let Err(refusal) = request::check(ctx, from, &request, payload) {
         return ctx.refuse(id, refusal);
+    }
+    if matches!(request.op, ChunkOp::Copy { .. }) {
+        return copier.begin(ctx, Asked { id, from, request, deadline });
     }
     match replicas.current.get_mut(&request.group) {
         Some(group) => group.guard(ctx, |group, ctx| group.request(ctx, id, request, payload, deadline)),

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
+use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::credential::Caller;
+use holdfast_wire::level::Feature;
 
 /// Checks the map version, session, volume and bounds.
 ///
@@ -43,6 +45,11 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         ChunkOp::Zero { chunk, .. } | ChunkOp::Cut { chunk, .. } | ChunkOp::Allocate { chunk, .. } => here(*chunk),
         ChunkOp::Read { chunk, offset, length } => {
             here(*chunk) && within_chunk(*offset, u64::from(*length)) && payload.is_empty()
+        }
+        ChunkOp::Copy { chunk, offset, source, source_offset, length } => {
+            let is_within = [*offset, *source_offset].iter().all(|start| within_chunk(*start, u64::from(*length)));
+            let is_bounded = is_within && (1..=COPY_BYTES_MAX).contains(length) && payload.is_empty();
+            ctx.has(Feature::Copies) && here(*chunk) && source.volume == chunk.volume && is_bounded
         }
         ChunkOp::Delete { .. } | ChunkOp::DeleteVolume { .. } => true,
         ChunkOp::Survey { range } | ChunkOp::Collect { range } | ChunkOp::List { range } => {

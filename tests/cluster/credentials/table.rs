@@ -227,5 +227,6 @@ pub fn to_chunks(chunk: ChunkKey, data: &[u8]) -> Vec<ChunkOp> {
         ChunkOp::Survey { range: KeyRange::versions(chunk) },
         ChunkOp::Collect { range: KeyRange::versions(chunk) },
         ChunkOp::List { range: KeyRange::versions(chunk) },
+        ChunkOp::Copy { chunk, offset: 4096, source: chunk, source_offset: 0, length: 4096 },
     ]
 }

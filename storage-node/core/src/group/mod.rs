@@ -476,6 +476,7 @@ fn to_member(
         | GroupBody::Leaving
         | GroupBody::Released
         | GroupBody::Stale
+        | GroupBody::Source(_)
         | GroupBody::Fetch { .. }
         | GroupBody::Fetched { .. }
         | GroupBody::Checked { .. }
@@ -523,6 +524,7 @@ fn to_primary(
         }
         GroupBody::Leaving => primary.salvage.on_leaving(base, ctx, from),
         GroupBody::Stale
+        | GroupBody::Source(_)
         | GroupBody::Released
         | GroupBody::Operation { .. }
         | GroupBody::Idle { .. }

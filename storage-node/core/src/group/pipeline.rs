@@ -758,7 +758,13 @@ fn ask_promotion(base: &Base, ctx: &mut Ctx<'_>, member: MemberId, asked: &mut I
 
 /// Whether a retry asks for the same as an earlier change. A mark stands in for a change that was already applied.
 pub(crate) fn repeats(retry: &Change, earlier: &Change) -> bool {
-    earlier.as_requested() == *retry || *earlier == Change::Mark
+    match (retry, &earlier.as_requested()) {
+        // The attempts of a copy differ in their bytes if its source has changed between them.
+        (Change::Write { chunk, offset, bytes, .. }, Change::Write { chunk: of, offset: at, bytes: first, .. }) => {
+            (chunk, offset, bytes.len()) == (of, at, first.len())
+        }
+        (_, requested) => requested == retry || *earlier == Change::Mark,
+    }
 }
 
 /// The refusal of a request whose retry has arrived.

@@ -107,6 +107,7 @@ impl Reads {
             }
             ChunkOp::Collect { .. }
             | ChunkOp::Allocate { .. }
+            | ChunkOp::Copy { .. }
             | ChunkOp::Write { .. }
             | ChunkOp::Zero { .. }
             | ChunkOp::Cut { .. }

@@ -429,7 +429,11 @@ fn touches(op: &ChunkOp, group: GroupId, chunk: ChunkKey, client: &Client) -> bo
             chunk.inode == client.inode && chunk.index >= *from && client.group(chunk) == group
         }
         ChunkOp::DeleteVolume { .. } => true,
-        ChunkOp::Allocate { .. } | ChunkOp::Survey { .. } | ChunkOp::Collect { .. } | ChunkOp::List { .. } => {
+        ChunkOp::Allocate { .. }
+        | ChunkOp::Copy { .. }
+        | ChunkOp::Survey { .. }
+        | ChunkOp::Collect { .. }
+        | ChunkOp::List { .. } => {
             unreachable!("not requested")
         }
     }

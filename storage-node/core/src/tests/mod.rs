@@ -4,6 +4,7 @@ mod authority;
 mod brake;
 mod checks;
 mod client;
+mod copies;
 mod discard;
 mod exclusive;
 mod halts;

@@ -52,6 +52,7 @@ pub(super) struct Rig {
     /// Every change that a disk was given.
     pub(super) given: Vec<(DiskId, LocalOp)>,
     pub(super) sent: Vec<GroupMessage>,
+    pub(super) relayed: Vec<Input>,
     pub(super) asked: Vec<Request>,
     pub(super) answers: BTreeMap<u64, ChunkAnswer>,
     /// The requests that disk commands and messages have named.
@@ -89,6 +90,7 @@ impl Rig {
             pending: Vec::new(),
             given: Vec::new(),
             sent: Vec::new(),
+            relayed: Vec::new(),
             asked: Vec::new(),
             answers: BTreeMap::new(),
             served: Vec::new(),
@@ -147,6 +149,7 @@ impl Rig {
                     self.awaited.extend(awaited);
                     self.answers.insert(id, answer);
                 }
+                Effect::Relay(input) => self.relayed.push(*input),
                 Effect::AskView { request, .. } => self.asked.push(request),
                 Effect::Halted { reason, .. } => self.halts.push(reason),
                 Effect::Restart { .. } => self.restarts += 1,
