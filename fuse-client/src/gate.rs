@@ -130,6 +130,7 @@ fn is_exempt(operation: &Operation<'_>) -> bool {
             | Operation::Write { .. }
             | Operation::Seek { .. }
             | Operation::Allocate { .. }
+            | Operation::Copy(_)
             | Operation::TestLock { .. }
             | Operation::SetLock { .. }
             | Operation::Flush { .. }

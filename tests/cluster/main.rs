@@ -11,6 +11,7 @@ mod chaos;
 mod coherence;
 mod console;
 mod console_actions;
+mod copies;
 mod core_panic;
 mod credentials;
 mod disk_space;

@@ -14,7 +14,7 @@ FEATURES = {
     "descriptors": {"open": 4, "close": 4, "dup": 1, "reopen": 1, "tmpfile": 1, "link_fd": 1},
     "files": {"put": 5, "get": 3, "publish": 2},
     "sizes": {"truncate": 3, "fallocate": 4, "find_holes": 2, "stat": 2},
-    "transfers": {"send": 3, "receive": 2, "copy": 4},
+    "transfers": {"send": 3, "receive": 2, "copy": 4, "copy_large": 1},
     "direct": {"direct": 3, "aio": 3},
     "syncs": {"sync": 3, "advise": 1},
     "mappings": {"mmap": 1, "load": 4, "store": 4, "msync": 1, "munmap": 1, "map_privately": 1, "section": 3},
@@ -357,6 +357,20 @@ class Drawer:
         files = {"fd": self._fd(process, os.O_RDONLY), "to": self._fd(process, os.O_WRONLY)}
         how = self._pick("copy_file_range", "copy_file_range", "sendfile", "splice")
         return [call(process, "copy", **files, **self._range(), to_offset=self._offset(), how=how)]
+
+    def draw_copy_large(self, process):
+        """A copy that the storage nodes can make: more than 1 MiB, to the end of a file or beyond it."""
+        source, target = self._fd(process), self._fd(process, os.O_WRONLY)
+        size = self._random.randint(1_100_000, 1_600_000)
+        offset = self._pick(0, 1, 3 << 20)
+        self.emit(call(process, "write", fd=source, offset=offset, size=size, tag=self._tag()))
+        fds = self._reference.slots(process)["fds"]
+        # Repeated copies must not grow a file without bounds.
+        if target not in fds or fds[target][0].size > 6 << 20:
+            return []
+        to_offset = fds[target][0].size + self._pick(0, 0, 1, 100_000)
+        extent = {"offset": offset, "size": size + self._pick(0, 5000), "to_offset": to_offset}
+        return [call(process, "copy", fd=source, to=target, **extent, how="copy_file_range")]
 
     def draw_truncate(self, process):
         file = {"fd": self._fd(process, os.O_WRONLY)} if self._chance(0.5) else self._where(process, self.path(), None)

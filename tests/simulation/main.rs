@@ -2,8 +2,8 @@
 //! and the injected bugs.
 
 use holdfast_simulation::{
-    OUTAGES, REPLAYS, SlowIn, Totals, run, run_crossing, run_exchange, run_host_death, run_outage, run_replay,
-    run_restore, run_small_files, run_turns, run_upgrade, run_with_one_slow,
+    OUTAGES, REPLAYS, SlowIn, Totals, run, run_copies, run_crossing, run_exchange, run_host_death, run_outage,
+    run_replay, run_restore, run_small_files, run_turns, run_upgrade, run_with_one_slow,
 };
 use holdfast_types::InjectedBug;
 
@@ -121,6 +121,18 @@ fn batched_sizes_survive_recalls_and_worker_restarts() {
         };
         let batches: u64 = (1..=4).map(|seed| run(seed).totals.stats.size_batches).sum();
         assert!(batches >= 3, "{hosts} hosts sent only {batches} batches");
+    }
+}
+
+/// A copy on the storage nodes stores its source's bytes, or is declined and undone.
+#[test]
+fn copies_are_whole_or_undone_despite_crashes_truncations_and_recalls() {
+    for seed in 3..=4 {
+        for hosts in [1, 2] {
+            if let Err(failure) = run_copies(seed, hosts) {
+                panic!("seed {seed}, {hosts} hosts: {}", failure.reason);
+            }
+        }
     }
 }
 

@@ -297,6 +297,20 @@ pub enum Call {
         /// Bytes.
         length: u64,
     },
+    /// Has the storage nodes copy the start of a range to the end of a file, or beyond it. Reply: `Written`, once that
+    /// many bytes are durable and the size is committed. Or `Done`: the caller must read and write them itself.
+    Copy {
+        /// The handle to read.
+        source: HandleId,
+        /// First byte to read.
+        source_offset: u64,
+        /// The handle to write. The caller has cleared the file's set-id bits.
+        handle: HandleId,
+        /// First byte to write.
+        offset: u64,
+        /// Bytes wanted.
+        length: u64,
+    },
     /// Finds the first byte of data, or the first hole, at or after a position. A hole consists of whole blocks that
     /// were never written or were zeroed. Reply: `Position`.
     Seek {
@@ -396,6 +410,7 @@ impl Call {
             | Self::SetWriteTime { .. }
             | Self::Zero { .. }
             | Self::Allocate { .. }
+            | Self::Copy { .. }
             | Self::SetXattr { .. }
             | Self::RemoveXattr { .. }
             | Self::SetAcl { .. } => true,

@@ -17,6 +17,7 @@ mod cache;
 pub(crate) mod chunks;
 mod close;
 mod context;
+mod copy;
 pub(crate) mod dispatch;
 pub(crate) mod end;
 mod growth;

@@ -6,6 +6,7 @@ mod batches;
 mod block_map;
 mod caching;
 mod closes;
+mod copies;
 mod delegations;
 mod fake;
 mod fallocate;

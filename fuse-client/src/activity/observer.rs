@@ -115,7 +115,13 @@ impl<S: Service> Service for Observer<S> {
         }
         let is_file_work = matches!(
             request.operation,
-            Open { .. } | Read { .. } | Write { .. } | Fsync { .. } | Allocate { .. } | SetLock { .. }
+            Open { .. }
+                | Read { .. }
+                | Write { .. }
+                | Fsync { .. }
+                | Allocate { .. }
+                | Operation::Copy(_)
+                | SetLock { .. }
         );
         let pid = reply.pid();
         let observed = Observed { reply, operation, inode, is_file_work, lesson, begun, span };

@@ -40,8 +40,8 @@ pub mod op {
     pub const GREATEST: u32 = COPY_FILE_RANGE_64;
 
     /// Opcodes that are answered with `ENOSYS`. The parent module gives the reasons.
-    pub const UNSERVED: [u32; 9] =
-        [BMAP, IOCTL, POLL, NOTIFY_REPLY, COPY_FILE_RANGE, SETUPMAPPING, REMOVEMAPPING, COPY_FILE_RANGE_64, CUSE_INIT];
+    pub const UNSERVED: [u32; 8] =
+        [BMAP, IOCTL, POLL, NOTIFY_REPLY, SETUPMAPPING, REMOVEMAPPING, COPY_FILE_RANGE_64, CUSE_INIT];
 }
 
 /// Feature flags negotiated by INIT.

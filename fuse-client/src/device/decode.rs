@@ -242,6 +242,14 @@ fn file_operation<'a>(
             let length = body.u64()?;
             Operation::Allocate { handle, offset, length, mode: body.u32()? }
         }
+        op::COPY_FILE_RANGE => Operation::Copy(super::protocol::CopyRange {
+            source_handle: body.u64()?,
+            source_offset: body.u64()?,
+            target: InodeId(body.u64()?),
+            handle: body.u64()?,
+            offset: body.u64()?,
+            length: body.u64()?,
+        }),
         op::LSEEK => Operation::Seek { handle: body.u64()?, offset: body.u64()?, whence: body.u32()? },
         other => Operation::Unknown(other),
     })

@@ -16,9 +16,7 @@
 //!
 //! All operations of Linux 6.18 (FUSE 7.45) are served, except these (`abi::op::UNSERVED`), which get `ENOSYS`:
 //!
-//! * `COPY_FILE_RANGE`, `COPY_FILE_RANGE_64`: the data must pass through the client anyway, because two files' chunks
-//!   are in different groups. After the first refusal the kernel copies through its page cache (`splice`), so
-//!   `copy_file_range(2)` works.
+//! * `COPY_FILE_RANGE_64`: the kernel then sends `COPY_FILE_RANGE`, whose 32-bit count is enough.
 //! * `IOCTL`: `chattr`, `lsattr`, `FIEMAP`, `FICLONE` and the like fail with `ENOTTY` or `EOPNOTSUPP`, as on any file
 //!   system that lacks them.
 //! * `POLL`: the kernel reports files as always ready.

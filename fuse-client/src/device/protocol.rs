@@ -213,6 +213,7 @@ pub enum Operation<'a> {
         length: u64,
         mode: u32,
     },
+    Copy(CopyRange),
     Seek {
         handle: u64,
         offset: u64,
@@ -273,4 +274,17 @@ pub struct Listed<'a> {
 pub fn timestamp(seconds: u64, nanos: u32) -> Timestamp {
     // The field is unsigned in the protocol's header and carries a signed number.
     Timestamp { seconds: seconds.cast_signed(), nanos: nanos.min(999_999_999) }
+}
+
+/// The arguments of `copy_file_range(2)`. The request's inode is the source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct CopyRange {
+    pub source_handle: u64,
+    pub source_offset: u64,
+    pub target: InodeId,
+    pub handle: u64,
+    pub offset: u64,
+    /// The kernel has cut it at the source's end.
+    pub length: u64,
 }

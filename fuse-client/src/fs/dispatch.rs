@@ -4,6 +4,7 @@ use super::allocations::{Allocate, Allocations};
 use super::appends::Appends;
 use super::calls::Calls;
 use super::common::Common;
+use super::copies::{Copies, CopyRequest};
 use super::directories::{Directories, DirectoryRead};
 use super::exports::Exports;
 use super::files::{Files, Read};
@@ -40,6 +41,7 @@ pub struct Server {
     files: Arc<Files>,
     writes: Arc<Writes>,
     allocations: Arc<Allocations>,
+    copies: Arc<Copies>,
     locks: Arc<Locks>,
     write_back: Arc<WriteBack>,
 }
@@ -66,6 +68,7 @@ impl Server {
             files: Files::new(common, locks, appends),
             writes: Writes::new(common, appends, write_back),
             allocations: Allocations::new(common),
+            copies: Copies::new(common),
             locks: locks.clone(),
             write_back: write_back.clone(),
         }
@@ -164,6 +167,12 @@ impl Service for Server {
             Operation::Allocate { handle, offset, length, mode } => {
                 let handle = HandleId(handle);
                 self.allocations.allocate(reply, Allocate { inode, caller, handle, offset, length, mode });
+            }
+            Operation::Copy(range) => {
+                self.copies.copy(
+                    reply,
+                    CopyRequest { caller, source: inode, target: self.view.inode_of(range.target), range },
+                );
             }
             Operation::Read { handle, offset, size, fills, .. } => {
                 self.files.read(reply, Read { inode, handle, offset, size, fills });

@@ -9,7 +9,7 @@
 //! | --- | --- |
 //! | `names`, `directories`, `getattr`, `setattr`, `xattrs` | requests on names and attributes |
 //! | `exports` | the lookups that resolve file handles |
-//! | `opens`, `writes`, `allocations`, `files` | requests on open files |
+//! | `opens`, `writes`, `allocations`, `copies`, `files` | requests on open files |
 //! | `locks`, `appends`, `write_back` | lock owners, appends in progress, the kernel's dirty pages |
 //! | `replaced`, `races`, `moves`, `owners`, `mappings`, `wal_index` | what another host can change during a call |
 //! | `replies`, `access_time`, `privileges` | steps that many requests share |
@@ -27,6 +27,7 @@ mod allocations;
 mod appends;
 mod calls;
 mod common;
+mod copies;
 mod directories;
 mod dispatch;
 mod exports;

@@ -222,6 +222,7 @@ fn name(call: &Call) -> &'static str {
         Call::SetWriteTime { .. } => "set-write-time",
         Call::Zero { .. } => "zero",
         Call::Allocate { .. } => "allocate",
+        Call::Copy { .. } => "copy",
         Call::Seek { .. } => "seek",
         Call::ReadDirectory { .. } => "read-directory",
         Call::GetXattr { .. } => "get-xattr",

@@ -217,7 +217,7 @@ impl Tree {
                 Ok(Reply::Opened { handle, attributes, keep_cache: true })
             }
             Call::Release { handle } => self.release(handle),
-            Call::Allocate { .. } => Ok(Reply::Done),
+            Call::Allocate { .. } | Call::Copy { .. } => Ok(Reply::Done),
             Call::Read { .. } | Call::Write { .. } | Call::Zero { .. } | Call::Seek { .. } => self.data(call),
             Call::Fsync { inode, .. } => self.node(inode).map(|_| Reply::Done),
             Call::ReadDirectory { inode, after, limit, plus } => self.list(inode, after, limit, plus),

@@ -29,7 +29,10 @@ impl Kernel {
     /// Drops a file's attributes on I/O through a handle. That changes times and size, so the kernel fetches them
     /// again.
     pub(super) fn used(&mut self, open: &BTreeMap<HandleId, (InodeId, OpenMode)>, call: &Call) {
-        if let Call::Read { handle, .. } | Call::Write { handle, .. } | Call::Zero { handle, .. } = call
+        if let Call::Read { handle, .. }
+        | Call::Write { handle, .. }
+        | Call::Zero { handle, .. }
+        | Call::Copy { handle, .. } = call
             && let Some((inode, _)) = open.get(handle)
         {
             self.0.remove(inode);

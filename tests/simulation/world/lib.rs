@@ -54,6 +54,7 @@ mod upgrade;
 
 pub use bugs::{BUGS, Scenario, scenario_for};
 pub use life::catalogue::Issued;
+pub use run::copies::run_copies;
 pub use run::crossing::run_crossing;
 pub use run::dead_host::{DEAD_HOSTS, run_dead_host};
 pub use run::exchange::run_exchange;

@@ -1,6 +1,7 @@
 //! Drives one run through its phases and checks.
 
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
+pub(super) mod copies;
 pub(super) mod crossing;
 pub(super) mod dead_host;
 pub(super) mod evicted;

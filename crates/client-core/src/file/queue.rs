@@ -1,6 +1,7 @@
 //! The metadata operations of one file. At most one is in flight.
 
 use super::allocating::Allocating;
+use super::copying::{Copying, SentCopy};
 use super::survey::{Survey, Zeroing};
 use crate::call::{Call, CallId, HandleId, Reply};
 use holdfast_wire::chunk::ByteRange;
@@ -28,7 +29,7 @@ pub(crate) enum Op {
     Check {
         left: usize,
     },
-    /// A truncate, or the requests of `fallocate`. Reads and writes wait.
+    /// A truncate, or the requests of `fallocate` or of a copy. Reads and writes wait.
     Change {
         left: usize,
     },
@@ -44,6 +45,7 @@ pub(crate) enum Change {
     },
     Zero(Zeroing),
     Allocate(Allocating),
+    Copy(Copying),
     /// The second half of a call that has punched a hole, or has failed to preallocate.
     Free(Vec<ByteRange>),
 }
@@ -51,7 +53,7 @@ pub(crate) enum Change {
 impl Change {
     fn call(&self) -> Option<CallId> {
         match self {
-            Self::Set { id, .. } | Self::Zero(Zeroing { id, .. }) => Some(*id),
+            Self::Set { id, .. } | Self::Zero(Zeroing { id, .. }) | Self::Copy(Copying { id, .. }) => Some(*id),
             Self::Allocate(allocating) => Some(allocating.id()),
             Self::Free(_) => None,
         }
@@ -88,6 +90,8 @@ pub(crate) enum Then {
     Rename(Box<Call>),
     /// The file gets its first name.
     Link(Box<Call>),
+    /// The file is the source of a copy.
+    Copy(Copying),
     Restart(Box<Call>),
 }
 
@@ -99,6 +103,7 @@ pub(crate) struct OpQueue {
     appends: VecDeque<(CallId, Call)>,
     survey: Option<Box<Survey>>,
     allocating: Option<Box<Allocating>>,
+    copy: Option<Box<SentCopy>>,
     /// A query waits until storage has removed the bytes of a truncate.
     awaits_trim: bool,
 }
@@ -206,6 +211,23 @@ impl OpQueue {
         self.allocating.take_if(|allocating| !allocating.is_waiting()).inspect(|_| self.current = None)
     }
 
+    pub fn begin_copy(&mut self, copy: SentCopy, requests: usize) {
+        self.current = Some(Op::Change { left: requests });
+        self.copy = Some(Box::new(copy));
+    }
+
+    pub fn fail_copy(&mut self) {
+        if let Some(copy) = &mut self.copy {
+            copy.has_failed = true;
+        }
+    }
+
+    /// One request of the copy is over. Returns the copy after the last.
+    pub fn finish_copy_part(&mut self) -> Option<SentCopy> {
+        self.finish_part();
+        self.copy.take_if(|_| self.current.is_none()).map(|copy| *copy)
+    }
+
     /// The bytes that unfinished calls may preallocate.
     pub fn allocating_bytes(&self) -> u64 {
         let waiting =
@@ -218,7 +240,8 @@ impl OpQueue {
         let surveying = self.survey.iter().map(|survey| survey.id());
         let allocating = self.allocating.iter().map(|allocating| allocating.id());
         let appends = self.appends.iter().map(|(id, _)| *id);
-        surveying.chain(allocating).chain(self.changes.iter().filter_map(Change::call)).chain(appends)
+        let copying = self.copy.iter().map(|copy| copy.copying.id);
+        surveying.chain(allocating).chain(copying).chain(self.changes.iter().filter_map(Change::call)).chain(appends)
     }
 
     pub fn is_about_to_free(&self) -> bool {

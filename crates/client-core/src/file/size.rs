@@ -52,6 +52,8 @@ pub(crate) struct SizeState {
     is_reserved: bool,
     /// The last reservation that was requested.
     requested: Requested,
+    /// How often this mount has begun to set the size.
+    truncations: u64,
 }
 
 impl SizeState {
@@ -86,6 +88,10 @@ impl SizeState {
 
     pub fn requested(&self) -> Requested {
         self.requested
+    }
+
+    pub(super) fn truncations(&self) -> u64 {
+        self.truncations
     }
 
     /// Whether the service recovers the size from storage if the session ends.
@@ -167,6 +173,7 @@ impl SizeState {
     pub(super) fn on_set(&mut self, size: Option<u64>, sets_mtime: bool) {
         self.attributes.mtime.take_if(|_| size.is_some() || sets_mtime);
         if let Some(size) = size {
+            self.truncations += 1;
             self.attributes.sparse &= size > 0;
             self.marked_end = self.marked_end.min(size);
         }

@@ -4,8 +4,8 @@ use super::context::{Context, FileData, PendingWrites};
 use super::mount::Mount;
 use super::purpose::{FilePurpose, Purpose, SessionPurpose, StoragePurpose, Tagged};
 use super::{
-    acquire, append, async_ops, atime, blocks, cache, chunks, close, dispatch, growth, guards, lease, lock, lookup,
-    open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size, stage, write, zero,
+    acquire, append, async_ops, atime, blocks, cache, chunks, close, copy, dispatch, growth, guards, lease, lock,
+    lookup, open, pause, prefetch, read, recover, remove, resume, seek, session, setattr, size, stage, write, zero,
 };
 use crate::call::Reply;
 use crate::compat;
@@ -312,6 +312,7 @@ fn of_file(
         FilePurpose::Claim => blocks::on_claimed(&mut cx.requester(), data, space, losses, inode, result),
         FilePurpose::Allocate => blocks::on_counted(&mut cx.requester(), data, space, inode, result),
         FilePurpose::Free => blocks::on_freed(&mut data.files, space, inode, result),
+        FilePurpose::PrepareCopy => copy::on_prepared(&mut cx.sink, &mut data.files, space, inode, result),
         FilePurpose::AwaitTrim => size::on_trimmed(&mut cx.sink, &mut cx.names, data, losses, inode, result.map(drop)),
         FilePurpose::Refresh => size::on_refreshed(&mut cx.requester(), data, losses, inode, result.map(drop)),
         FilePurpose::Close { .. } => close::on_closed(cx, data, space, inode),
@@ -331,9 +332,10 @@ pub(crate) fn storage(
     chunks::send_due(&mut cx.requester(), data);
     let Some(Done { request: done, result }) = done else { return Ok(()) };
     // A write that an earlier recovery has replayed is still in the journal only if it succeeded.
-    let was_stored = matches!((done.tag, &done.op), (StoragePurpose::Replay, ChunkOp::Write { .. }))
-        && !done.is_contended
-        && matches!(result, Err(ClientError::StaleWrite));
+    let was_stored =
+        matches!((done.tag, &done.op), (StoragePurpose::Replay, ChunkOp::Write { .. } | ChunkOp::Copy { .. }))
+            && !done.is_contended
+            && matches!(result, Err(ClientError::StaleWrite));
     journal_change(&mut cx.sink, &mut data.files, &done, result.is_ok() || was_stored);
     match done.tag {
         StoragePurpose::Flush { inode, start, .. } => {
@@ -344,6 +346,7 @@ pub(crate) fn storage(
             staging.on_written(inode, generation, result.is_ok(), &mut cx.sink.journal)
         }
         StoragePurpose::Zero(inode) => zero::on_zeroed(&mut cx.sink, data, losses, inode, result.map(drop)),
+        StoragePurpose::Copy(inode) => copy::on_answer(&mut cx.requester(), data, inode, &done.op, result.is_ok()),
         StoragePurpose::Preallocate(inode, index) => {
             blocks::on_preallocated(&mut cx.requester(), data, space, inode, index, result.map(drop))
         }

@@ -25,7 +25,7 @@ use holdfast_wire::namespace::{NamespaceError, Outcome};
 pub(super) fn needs_map(cluster: &Cluster, files: &Files, call: &Call) -> bool {
     let length = |inode| files.get(inode).map_or(0, |file| file.length());
     !cluster.has_map()
-        && (matches!(call, Call::Zero { .. } | Call::Allocate { .. })
+        && (matches!(call, Call::Zero { .. } | Call::Allocate { .. } | Call::Copy { .. })
             || Need::of(call, files).is_some_and(|need| need.start > Some(length(need.inode))))
 }
 

@@ -4,7 +4,7 @@ use super::mount::Mount;
 use super::purpose::{Purpose, Tagged};
 use super::requester::Requester;
 use super::{
-    atime, blocks, close, guards, lock, lookup, mappings, open, read, remove, repeat, setattr, sync, write, zero,
+    atime, blocks, close, copy, guards, lock, lookup, mappings, open, read, remove, repeat, setattr, sync, write, zero,
 };
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
@@ -189,6 +189,7 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         }
         Call::Zero { .. } => zero::start(cx, data, &mut writes.space, id, call),
         Call::Allocate { .. } => blocks::start(&mut cx.requester(), data, &mut writes.space, id, call),
+        Call::Copy { .. } => copy::start(&mut cx.requester(), data, &writes.losses, id, call),
         Call::Fsync { inode, .. } => {
             mappings::on_sync(&mut data.files, &mut sharing.mappings, inode);
             sync::start(&mut cx.requester(), data, &mut writes.losses, id, call);

@@ -159,6 +159,8 @@ pub(crate) enum FilePurpose {
     Claim,
     Allocate,
     Free,
+    /// The claim or the reservation for a copy.
+    PrepareCopy,
     AwaitTrim,
     Refresh,
     /// `releases`: it also releases a size reservation.
@@ -174,6 +176,7 @@ impl Purpose {
             Self::Session(SessionPurpose::RecoveryRenew | SessionPurpose::Paused) => Some(LEASE_RENEWAL),
             Self::Session(SessionPurpose::Attach | SessionPurpose::Map { is_subscription: true })
             | Self::File(_, FilePurpose::Reserve | FilePurpose::ReserveEnd | FilePurpose::AwaitTrim)
+            | Self::File(_, FilePurpose::PrepareCopy)
             | Self::AwaitOpen(..)
             | Self::Session(SessionPurpose::AwaitGrowth)
             | Self::AwaitLock(_) => Some(LONG_POLL),
@@ -272,6 +275,8 @@ pub(crate) enum StoragePurpose {
     /// A file's content, before its create or truncation is committed.
     Stage(InodeId, Generation),
     Zero(InodeId),
+    /// A part of a copy into this file, or the zeroing of a part that has failed.
+    Copy(InodeId),
     Preallocate(InodeId, ChunkIndex),
     Survey(InodeId, Question),
     /// Whether a write has survived a concurrent truncate.
@@ -293,6 +298,7 @@ impl StoragePurpose {
             Self::Flush { inode, .. }
             | Self::Stage(inode, _)
             | Self::Zero(inode)
+            | Self::Copy(inode)
             | Self::Preallocate(inode, _)
             | Self::Survey(inode, _)
             | Self::Check(inode, _) => Some(inode),

@@ -88,7 +88,9 @@ fn answer_again(cx: &mut Context, data: &mut FileData, space: &mut Space, id: Ca
         Call::Unlink { .. } | Call::RemoveDirectory { .. } | Call::Rename { .. } => {
             remove::on_removed(&mut cx.requester(), data, space, id, None, at, result)
         }
-        Call::SetAcl { .. } | Call::Zero { .. } => cx.sink.complete(id, result.map(|_| Reply::Done)),
+        Call::SetAcl { .. } | Call::Zero { .. } | Call::Copy { .. } => {
+            cx.sink.complete(id, result.map(|_| Reply::Done))
+        }
         Call::SetAttributes { inode, set } if set.mode.is_some() && result.is_ok() => {
             if let Some(file) = data.files.get_mut(*inode) {
                 file.size.on_mode_set();

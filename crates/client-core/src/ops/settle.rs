@@ -6,8 +6,8 @@ use super::mount::Mount;
 use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{
-    async_ops, close, growth, guards, lease, lock, mappings, open, pause, prefetch, recover, remove, resume, session,
-    size, stage, write,
+    async_ops, close, copy, growth, guards, lease, lock, mappings, open, pause, prefetch, recover, remove, resume,
+    session, size, stage, write,
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Space, Sync, Then};
@@ -174,6 +174,7 @@ fn finish_sync(
         Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, data, space, staging, walk, id, *call),
         Then::Link(call) if cx.sink.calls.is_pending(id) => dispatch::link(cx, id, *call),
         Then::Rename(_) | Then::Link(_) => {}
+        Then::Copy(copying) => copy::enqueue(cx.sink, &mut data.files, copying),
         Then::Restart(call) => cx.sink.calls.restart(id, *call),
     }
 }

@@ -4,7 +4,7 @@ use super::batch::SizeBatch;
 use super::context::{FileData, PendingWrites};
 use super::purpose::{FilePurpose, Purpose, StoragePurpose};
 use super::requester::Requester;
-use super::{acquire, append, blocks, cache, chunks, close, setattr, sync, write, zero};
+use super::{acquire, append, blocks, cache, chunks, close, copy, setattr, sync, write, zero};
 use crate::error::ClientError;
 use crate::file::{Buffer, Change, Commit, File, Files, MountLosses, Need, Op, Policy, Space, Step, Then};
 use crate::journal::CachedReply;
@@ -57,6 +57,7 @@ pub(super) fn advance(
         Some(Step::Change(Change::Set { id, set, is_part })) => setattr::run(cx, data, writes, id, inode, set, is_part),
         Some(Step::Change(Change::Zero(zeroing))) => zero::begin(cx, data, inode, zeroing),
         Some(Step::Change(Change::Allocate(allocating))) => blocks::begin(cx, &mut data.files, inode, allocating),
+        Some(Step::Change(Change::Copy(copying))) => copy::begin(cx, data, &mut writes.space, copying),
         Some(Step::Change(Change::Free(ranges))) => blocks::free(cx, &mut data.files, inode, ranges),
         Some(Step::Claim) => blocks::claim(cx, &mut data.files, inode, policy.is_reclaiming),
         Some(Step::Commit) if is_batched => writes.sizes.add(inode),

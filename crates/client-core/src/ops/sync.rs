@@ -71,7 +71,7 @@ pub(super) fn lose(
         match sync.then {
             Then::SyncAll => data.buffer.on_file_synced(sink, sync.id, Some(error.clone())),
             Then::SnapshotFlush => data.buffer.snapshot_flush.on_synced(),
-            Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Link(_) | Then::Restart(_) => {
+            Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Link(_) | Then::Copy(_) | Then::Restart(_) => {
                 sink.report_loss(sync.id, error.clone())
             }
         }

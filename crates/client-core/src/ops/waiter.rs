@@ -65,6 +65,7 @@ fn of_storage(mount: &Mount, purpose: StoragePurpose) -> Option<CallId> {
         }
         StoragePurpose::Stage(inode, _) => of_log(mount).or_else(|| of_file(mount, inode)),
         StoragePurpose::Zero(inode)
+        | StoragePurpose::Copy(inode)
         | StoragePurpose::Preallocate(inode, _)
         | StoragePurpose::Survey(inode, _)
         | StoragePurpose::Check(inode, _) => of_file(mount, inode),

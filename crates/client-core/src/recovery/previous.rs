@@ -230,7 +230,10 @@ impl Recovery {
         self.unanswered -= 1;
         self.unzeroed.extend(op.chunk().filter(|_| is_zeroing).map(|chunk| chunk.inode).zip(error));
         if !is_contended || is_zeroing {
-            let length: usize = payload.iter().map(Bytes::len).sum();
+            let length = match op {
+                ChunkOp::Copy { length, .. } => *length as usize,
+                _ => payload.iter().map(Bytes::len).sum(),
+            };
             let end = start_of(op).filter(|_| is_ok).map_or(0, |(_, start)| start + length as u64);
             self.inheritance.stored.extend(op.chunk().map(|chunk| (sequence, chunk, end)));
         } else if is_ok {
@@ -315,8 +318,8 @@ fn take<K: Ord, V>(map: &mut BTreeMap<K, V>, key: impl FnOnce() -> Option<K>) ->
     if map.is_empty() { None } else { map.remove(&key()?) }
 }
 
-/// The chunk of a write, and its offset in the file.
+/// The chunk of a write or a copy, and its offset in the file.
 fn start_of(op: &ChunkOp) -> Option<(ChunkKey, u64)> {
-    let ChunkOp::Write { chunk, offset, .. } = op else { return None };
+    let (ChunkOp::Write { chunk, offset, .. } | ChunkOp::Copy { chunk, offset, .. }) = op else { return None };
     Some((*chunk, chunk.index.0 * CHUNK_BYTES + u64::from(*offset)))
 }

@@ -36,6 +36,8 @@ const MAP_MISMATCHES_FREE: u32 = 6;
 const DAMAGED_READS_MAX: u32 = 6;
 /// The attempts after which a change that is damaged in transit fails.
 const DAMAGED_WRITES_MAX: u32 = 20;
+/// The attempts after which a copy fails if its source cannot be read. They outlast a change of the source's view.
+const COPY_ATTEMPTS_MAX: u32 = 8;
 
 const _: () = assert!(CHUNK_BYTES <= u32::MAX as u64, "offsets within a chunk travel as u32");
 
@@ -463,6 +465,9 @@ fn judge<T>(
         }
         Refusal::Damaged if request.attempts < DAMAGED_WRITES_MAX => {}
         Refusal::BadBlock | Refusal::Damaged => return fail(ClientError::Damaged),
+        // The target's group works, so these retries do not use its budget.
+        Refusal::SourceUnread if request.attempts < COPY_ATTEMPTS_MAX => return Ok(Verdict::Retry { is_free: true }),
+        Refusal::SourceUnread => return fail(ClientError::Refused { reason: refusal.to_string() }),
         Refusal::NoSpace => return fail(ClientError::NoSpace),
         Refusal::SessionEnded => return Err(End::other("a storage node reports that the session is over")),
         Refusal::Unknown => return violation("the outcome of the write is unknown"),

@@ -113,6 +113,8 @@ pub struct Service {
     pub pool: u64,
     /// Bytes that storage has preallocated.
     pub preallocated: u64,
+    /// Copy requests that have reached a primary.
+    pub copies: u64,
     /// Size commits of files with a block map whose writes were not counted.
     pub recounts: u64,
     /// Reads answered with a wrong byte.
@@ -225,6 +227,7 @@ impl Service {
             stall_early: false,
             making: None,
             preallocated: 0,
+            copies: 0,
             recounts: 0,
         };
         service.make(FileKind::Directory, InodeId(1));
@@ -1039,6 +1042,17 @@ impl Service {
                     *known = (*known).max(end as u64);
                 }
                 (done, Bytes::new())
+            }
+            &ChunkOp::Copy { chunk, offset, source, source_offset, length } => {
+                self.copies += 1;
+                if self.lost_at.is_some_and(|at| (source_offset..source_offset + length).contains(&at)) {
+                    return (ChunkAnswer::Refused(Refusal::SourceUnread), Bytes::new());
+                }
+                let stored = self.chunks.get(&source).and_then(|bytes| bytes.get(source_offset as usize..));
+                let mut bytes = stored.unwrap_or_default().to_vec();
+                bytes.resize(length as usize, 0);
+                let op = ChunkOp::Write { chunk, offset, sums: holdfast_types::checksum::piece_sums(offset, &bytes) };
+                self.chunk(node, &ChunkRequest { op, ..request.clone() }, &bytes)
             }
             ChunkOp::Allocate { .. } if self.full => (ChunkAnswer::Refused(Refusal::NoSpace), Bytes::new()),
             ChunkOp::Allocate { length, .. } => {
