@@ -36,6 +36,7 @@ pub mod guard;
 pub mod health;
 pub mod history;
 pub mod inventory;
+mod key_range;
 pub mod kind;
 pub mod launch;
 pub mod lease;
