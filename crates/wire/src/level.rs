@@ -162,6 +162,8 @@ pub enum Feature {
     Refills,
     /// Hosts that change one directory or append to one file take turns at its write lease.
     Turns,
+    /// Storage nodes copy between the files of a volume.
+    Copies,
 }
 
 impl Feature {
@@ -224,6 +226,7 @@ impl Feature {
             Self::ReadEnvelopes => (Level::V3, "an envelope of reads"),
             Self::Refills => (Level::V3, "refilling a set of groups"),
             Self::Turns => (Level::V3, "taking turns at a lease"),
+            Self::Copies => (Level::V3, "a copy on the storage nodes"),
             Self::Launches => (Level::V3, "a report of launches"),
         }
     }

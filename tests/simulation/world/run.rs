@@ -2,6 +2,7 @@
 
 pub(super) mod busy_hosts;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
+pub(super) mod copies;
 pub(super) mod crossing;
 pub(super) mod dead_host;
 pub(super) mod evicted;
