@@ -6,18 +6,12 @@
 
 #![allow(unsafe_code)]
 
-mod program;
-
-pub use program::release_program_pages;
-
 use std::ffi::{c_char, c_int, c_void};
 use std::ptr::null_mut;
 use std::time::Duration;
 
 /// Freed pages are returned within two such intervals.
 const DECAY_INTERVAL: Duration = Duration::from_secs(2);
-/// A role has started after this many of them.
-const START_INTERVALS: u64 = 3;
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -39,14 +33,9 @@ unsafe extern "C" {
 /// Returns freed pages to the kernel, until its runtime ends. By itself, jemalloc does that only while the process
 /// allocates. Its background threads are no alternative: they start before `main`, and a process with threads cannot
 /// change its namespaces.
-///
-/// Also releases the pages of the program that the role's start has touched.
 pub async fn return_freed_pages() {
-    for interval in 1u64.. {
+    loop {
         tokio::time::sleep_until(holdfast_rpc::next_beat(DECAY_INTERVAL)).await;
-        if interval == START_INTERVALS {
-            release_program_pages();
-        }
         // The index 4096 means all arenas.
         // SAFETY: the name is NUL-terminated, and jemalloc reads and writes nothing through null pointers.
         let errno = unsafe { mallctl(c"arena.4096.decay".as_ptr(), null_mut(), null_mut(), null_mut(), 0) };

@@ -90,9 +90,6 @@ fn run(cli: Cli, arguments: &[OsString]) -> Result<ExitCode> {
         Command::Top(top) => runtime::start(None)?.block_on(top::run(top)),
         Command::Sync { paths } => sync::run(paths),
         Command::Watchdog { detached } => {
-            if detached {
-                allocator::release_program_pages();
-            }
             holdfast_fuse_client::watchdog(detached).context("the mount's watchdog failed")?;
             Ok(ExitCode::SUCCESS)
         }

@@ -4,7 +4,7 @@
 //! unexpectedly.
 
 use crate::args::Mount;
-use crate::{allocator, role, runtime, signals};
+use crate::{role, runtime, signals};
 use anyhow::{Context, Result, bail};
 use holdfast_fuse_client::{Keeper, protection};
 use holdfast_types::escape;
@@ -31,7 +31,6 @@ pub fn foreground(arguments: &[OsString]) -> Result<ExitCode> {
     arguments.insert(at + 1, "--worker".into());
     // Use a single thread: the worker dies with the thread that spawned it.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    allocator::release_program_pages();
     let status =
         runtime.block_on(holdfast_fuse_client::supervise(arguments)).context("cannot start the mount's process")?;
     Ok(ExitCode::from(status))

@@ -94,16 +94,17 @@ fn awaited_file(cx: &mut Context, data: &mut FileData, call: &Call) -> Option<In
 fn data_files(files: &Files, call: &Call) -> impl Iterator<Item = InodeId> + use<> {
     let of = |handle| files.handle(handle).map(|(inode, _)| inode);
     let inodes = match *call {
-        Call::Write { handle, .. } if files.handle(handle).is_some_and(|(_, mode)| mode.append) => None,
+        Call::Write { handle, .. } if files.handle(handle).is_some_and(|(_, mode)| mode.append) => [None, None],
         Call::Write { handle, .. }
         | Call::Read { handle, .. }
         | Call::Seek { handle, .. }
         | Call::Zero { handle, .. }
-        | Call::Allocate { handle, .. } => of(handle),
-        Call::SetAttributes { inode, ref set } => set.size.map(|_| inode),
-        _ => None,
+        | Call::Allocate { handle, .. } => [of(handle), None],
+        Call::Copy { source, handle, .. } => [of(source), of(handle)],
+        Call::SetAttributes { inode, ref set } => [set.size.map(|_| inode), None],
+        _ => [None, None],
     };
-    inodes.into_iter()
+    inodes.into_iter().flatten()
 }
 
 // ---- demand ----
