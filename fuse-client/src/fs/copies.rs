@@ -10,6 +10,7 @@ use crate::cache::Cache;
 use crate::device::protocol::CopyRange;
 use crate::device::{Answer, Caller, Reply};
 use crate::errno;
+use crate::handles::Handles;
 use holdfast_client::{Call, HandleId, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_types::size::MIB;
@@ -20,6 +21,8 @@ use std::sync::Arc;
 const SMALL_BYTES_MAX: u64 = MIB;
 /// The most that one request copies, as for any read or write in Linux.
 const COPIED_BYTES_MAX: u64 = 0x7fff_f000;
+/// The largest page size of the supported machines.
+const PAGE_BYTES_MAX: u64 = 64 * 1024;
 
 /// The arguments of COPY_FILE_RANGE.
 #[derive(Clone, Copy)]
@@ -34,6 +37,7 @@ pub(super) struct CopyRequest {
 pub(super) struct Copies {
     cache: Arc<Cache>,
     calls: Arc<Calls>,
+    handles: Arc<Handles>,
     privileges: Arc<PrivilegeRemover>,
 }
 
@@ -42,12 +46,16 @@ impl Copies {
         Arc::new(Self {
             cache: common.cache.clone(),
             calls: common.calls.clone(),
+            handles: common.handles.clone(),
             privileges: PrivilegeRemover::new(common),
         })
     }
 
     pub fn copy(self: &Arc<Self>, reply: Reply, request: CopyRequest) {
-        if request.range.length <= SMALL_BYTES_MAX {
+        // After the copy, the kernel discards its first page whole, with any store that a mapping has made meanwhile.
+        let shares_page =
+            !request.range.offset.is_multiple_of(PAGE_BYTES_MAX) && self.handles.may_be_mapped(request.target);
+        if request.range.length <= SMALL_BYTES_MAX || shares_page {
             return reply.error(Errno::OPNOTSUPP);
         }
         let changer = self.privileges.changer(request.caller, None);
@@ -88,6 +96,10 @@ impl Copies {
 
     /// Ends a request early. `errno` is the reply if nothing is copied.
     fn finish(&self, reply: Reply, request: CopyRequest, done: u64, errno: Errno) {
+        if errno != Errno::OPNOTSUPP {
+            // An interrupted part may be committed all the same.
+            self.cache.invalidate_attributes(request.target);
+        }
         if done == 0 { reply.error(errno) } else { self.acknowledge(reply, request, done) }
     }
 

@@ -135,6 +135,11 @@ impl Copier {
                 if !matches!(request.op, ChunkOp::Read { .. }) || !ctx.map.nodes.contains_key(&from.node) {
                     return None;
                 }
+                // The answers to repetitions could overflow the stream between the nodes.
+                if self.readers.values().any(|known| (known.token, known.target, known.member) == (token, target, from))
+                {
+                    return None;
+                }
                 self.last_number += 1;
                 let id = READ_IDS + self.last_number;
                 self.readers.insert(id, Reader { token, target, member: from, me });

@@ -1,8 +1,11 @@
 //! What a copy on the storage nodes needs of its source, and does to its target. It counts as a write whose bytes the
 //! mount never has.
 
+use super::Then;
 use super::copying::{Copying, Truncations};
 use super::state::File;
+use crate::call::Call;
+use crate::sink::Calls;
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::{Instant, Timestamp};
 use holdfast_wire::chunk::ByteRange;
@@ -11,7 +14,7 @@ use holdfast_wire::chunk::ByteRange;
 pub(crate) fn truncations(source: &File) -> Option<Truncations> {
     let base = source.base();
     let is_doubtful = source.is_gone() || source.fresh.needs_refresh() || source.fresh.is_unverified();
-    let differs = base.trim_from.is_some() || base.lost_from().is_some();
+    let differs = source.is_truncating() || base.trim_from.is_some() || base.lost_from().is_some();
     let truncations = Truncations { generation: base.generation, cuts: base.cuts, local: source.size.truncations() };
     (!is_doubtful && !differs).then_some(truncations)
 }
@@ -21,7 +24,7 @@ pub(crate) fn awaits_flush(source: &File, copying: &Copying) -> bool {
     source.data.is_pending(copying.source_offset, copying.source_of(copying.range.end))
 }
 
-/// Treats a range's blocks as those of a buffered write. Returns whether the file needs a claim.
+/// Treats a range's blocks as those of a buffered write. Returns whether the file then has holes to count.
 pub(crate) fn want_blocks(target: &mut File, range: ByteRange) -> bool {
     let base = target.base().clone();
     target.blocks.on_write(&base, range);
@@ -53,7 +56,15 @@ pub(crate) fn on_answered(target: &mut File, range: ByteRange, now: Instant) {
     }
 }
 
-/// Calls may see the bytes from now on. A mount that resumes before they are committed cannot replay them.
+/// Calls may see the bytes from now on.
 pub(crate) fn on_complete(target: &mut File, range: ByteRange) {
-    target.retained.add_missing(range.end);
+    target.retained.add_copied(range.end);
+}
+
+/// Whether the end of the session would lose copied bytes that no call will copy again. A call that still waits for its
+/// commit starts again in the next session.
+pub(crate) fn would_be_lost(target: &File, calls: &Calls) -> bool {
+    let is_copy = |id| matches!(calls.get(id), Some(Call::Copy { .. }));
+    target.retained.copied_to() > target.base().size
+        && !target.syncs().iter().any(|sync| matches!(sync.then, Then::Reply(_)) && is_copy(sync.id))
 }

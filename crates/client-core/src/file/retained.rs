@@ -3,7 +3,7 @@
 //! The leader trims such bytes when their session ends, so a mount that resumes must write them again. They share their
 //! memory with the read cache, and the recovery journal does not have them.
 //!
-//! Invariant: every stored byte above the committed size is retained, or lies below `missing_to`.
+//! Invariant: every stored byte above the committed size is retained, or lies below `missing_to` or `copied_to`.
 
 use super::extents::SEGMENT_OVERHEAD;
 use super::kept::Kept;
@@ -16,6 +16,8 @@ pub(crate) struct Retained {
     pieces: Vec<(u64, Bytes)>,
     /// The end of the stored bytes that are not retained.
     missing_to: u64,
+    /// The end of the last copy on the storage nodes.
+    copied_to: u64,
     /// The committed size at the last release.
     released_to: u64,
     cost: u64,
@@ -41,6 +43,16 @@ impl Retained {
     /// Storage has bytes up to `end` that this worker has never had.
     pub(super) fn add_missing(&mut self, end: u64) {
         self.missing_to = self.missing_to.max(end);
+    }
+
+    /// The storage nodes have copied bytes up to `end`. Only the last copy's call can repeat its work.
+    pub(super) fn add_copied(&mut self, end: u64) {
+        let earlier = std::mem::replace(&mut self.copied_to, end);
+        self.add_missing(earlier);
+    }
+
+    pub(super) fn copied_to(&self) -> u64 {
+        self.copied_to
     }
 
     /// A truncate or a hole removes a range.

@@ -243,6 +243,11 @@ impl File {
         self.data.volatile_bytes() + self.size.uncommitted_end().saturating_sub(self.surviving_size())
     }
 
+    /// Whether a truncation is answered, and its commit is not.
+    pub(super) fn is_truncating(&self) -> bool {
+        self.is_truncating
+    }
+
     /// Whether the mount still has every byte that is lost if the session ends now.
     pub fn is_replayable(&self) -> bool {
         self.retained.is_complete_above(self.surviving_size())

@@ -260,7 +260,7 @@ impl Files {
         let is_long_stream = flush.end - flush.start == self.request_bytes
             && flush.end > file.base().size
             && !self.pages.could_hold(flush.end);
-        if is_long_stream {
+        if is_long_stream && self.pages.could_hold(flush.start) {
             self.pages.remove_file(inode);
         }
         file.on_flushed(flush, is_cacheable && !is_long_stream, &mut self.pages);

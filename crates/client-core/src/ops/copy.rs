@@ -1,10 +1,10 @@
 //! `copy_file_range(2)` on the storage nodes.
 //!
 //! ```text
-//! the source is flushed ──▶ blocks and size are reserved ──▶ storage copies ──▶ the size is committed
+//! the source is flushed ──▶ the size is reserved ─────────▶ storage copies ──▶ the size is committed
 //!                                                                 └──a request fails, or the source was cut──▶ undone
 //! ```
-//! * A copy only extends a file whose writes the mount may buffer, and holds that file's queue. So no other host or call
+//! * A copy only extends a file without holes whose writes the mount may buffer, and holds that file's queue. So no other host or call
 //!   sees its bytes before all are stored, and a truncation to the old length undoes it.
 //! * It waits for no other session, because the release of the target's lease waits for it. The source is therefore
 //!   checked only against a lease.
@@ -17,9 +17,7 @@ use super::{atime, cache, chunks, write};
 use crate::call::{Call, CallId, Reply};
 use crate::effect::Expired;
 use crate::error::ClientError;
-use crate::file::{
-    Change, Copying, File, Files, MountLosses, Need, Op, SentCopy, Space, Then, Truncations, copied, counting,
-};
+use crate::file::{Change, Copying, File, Files, MountLosses, Need, Op, SentCopy, Space, Then, Truncations, copied};
 use crate::rpc::StorageRequest;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
@@ -97,8 +95,10 @@ fn is_source_uncut(cx: &mut Requester<'_>, files: &mut Files, copying: &Copying)
 fn may_extend(cx: &Requester<'_>, files: &Files, copying: &Copying) -> bool {
     let is_sound =
         |file: &File| !file.is_gone() && file.base().lost_from().is_none() && file.losses.pending().is_none();
+    // The truncation that undoes a copy would also free preallocated blocks.
+    let is_extended = |file: &File| copying.range.start >= file.length() && !file.base().allocation().is_mapped();
     !write::is_through(&cx.leases, copying.target)
-        && files.get(copying.target).is_some_and(|file| is_sound(file) && copying.range.start >= file.length())
+        && files.get(copying.target).is_some_and(|file| is_sound(file) && is_extended(file))
 }
 
 /// The call has its turn. It gets another after each request to the metadata service.
@@ -125,14 +125,14 @@ pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Spa
         // The charge counts the blocks that are not wanted yet.
         space.charge(need, Some(file), &cx.leases);
     }
+    if copied::want_blocks(file, range) {
+        return give_up(cx.sink, &mut data.files, &copying);
+    }
     let copying = Copying { is_charged: true, ..copying };
-    let mutation = if copied::want_blocks(file, range) {
-        counting::begin_claim(file, false)
-    } else if range.end > file.limit() {
-        file.begin_reserve(range.end, range.end)
-    } else {
+    if range.end <= file.limit() {
         return send(cx, data, copying);
-    };
+    }
+    let mutation = file.begin_reserve(range.end, range.end);
     file.queue.push_front(Change::Copy(copying));
     cx.mutate(mutation, Purpose::File(target, FilePurpose::PrepareCopy));
 }
@@ -145,7 +145,7 @@ fn give_up(sink: &mut Sink, files: &mut Files, copying: &Copying) {
     decline(sink, copying.id);
 }
 
-/// The service has answered the claim or the reservation.
+/// The service has answered the reservation.
 pub(super) fn on_prepared(
     sink: &mut Sink,
     files: &mut Files,
@@ -159,7 +159,6 @@ pub(super) fn on_prepared(
             file.hold_reservation();
             file.limit() >= file.size.requested().least
         }
-        Some(Op::Claim { .. }) => counting::on_counted(file, result).is_ok(),
         _ => false,
     };
     if is_granted {

@@ -41,7 +41,14 @@ pub(super) fn on_query(names: &NameCache, now: Instant, walk: &mut Walk, query: 
 
 /// Whether a listing should bring attributes and leases that the call has not asked for.
 pub(super) fn expects_stats(cx: &Requester<'_>, walk: &Walk, directory: InodeId) -> bool {
-    walk.stats.are_expected(cx.now()) || cx.names.peek(directory).is_some_and(|known| known.size <= DESCRIBED_MAX)
+    // Lookups could not fetch the attributes of a larger directory in bulk later.
+    let plain_sizes = DESCRIBED_MAX + 1..=listed_entries_max(cx.names);
+    walk.stats.are_expected(cx.now()) || cx.names.peek(directory).is_none_or(|known| !plain_sizes.contains(&known.size))
+}
+
+/// The largest directory that is listed to save lookups.
+fn listed_entries_max(names: &NameCache) -> u64 {
+    LISTED_MAX.max(names.listing_entries_max() as u64)
 }
 
 /// A short page to take the place of a large directory's first. The kernel asks for attributes there whatever the
@@ -94,8 +101,7 @@ fn saves_lookups(
     if walk.stats.is_plain(inode) && names.is_complete(inode) {
         return streak >= 2 + size / PLAIN_ENTRIES_PER_LOOKUP;
     }
-    let fits = size <= LISTED_MAX.max(names.listing_entries_max() as u64);
-    is_worth && fits && streak >= 3 + size / ENTRIES_PER_LOOKUP
+    is_worth && size <= listed_entries_max(names) && streak >= 3 + size / ENTRIES_PER_LOOKUP
 }
 
 /// Sends the listings that a walk has paid for.

@@ -143,7 +143,11 @@ pub(super) fn on_fetched(
     if let Err(error) = result {
         data.files.touch(inode);
         for read in reads.into_iter().filter_map(|read| data.files.take_read(read)) {
-            cx.sink.fail(read.id, error.clone());
+            if fetch.prefetch.is_some() {
+                cx.sink.calls.restart(read.id, read.call());
+            } else {
+                cx.sink.fail(read.id, error.clone());
+            }
         }
         return;
     }

@@ -10,7 +10,7 @@
 use super::context::Context;
 use super::recover;
 use crate::call::Reopened;
-use crate::file::{File, Files, retained};
+use crate::file::{File, Files, copied, retained};
 use crate::journal::{Counter, FileRecord, FileState, LostFile};
 use crate::namespace::{AsyncLog, Staging};
 use crate::recovery::{KeptFile, Recovery, Regrant, Replay, SentBatch};
@@ -33,7 +33,7 @@ pub(super) fn collect(
     written: &BTreeSet<InodeId>,
 ) -> Option<Replay> {
     let written_files = || written.iter().filter_map(|inode| files.get(*inode)).filter(|file| !file.is_gone());
-    let lacks_bytes = written_files().any(|file| !file.is_replayable());
+    let lacks_bytes = written_files().any(|file| !file.is_replayable() || copied::would_be_lost(file, &cx.sink.calls));
     // The kernel's write-back cache has changes that the mount has never seen.
     if cx.metadata.cluster.lacks(Feature::Replay) || lacks_bytes || cx.config.kernel_write_back {
         return None;

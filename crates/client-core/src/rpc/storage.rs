@@ -29,6 +29,8 @@ use std::time::Duration;
 const ATTEMPT: Duration = Duration::from_secs(8);
 /// The timeout of a read at another member. A member gives up on its confirmation round a little sooner.
 const MEMBER_ATTEMPT: Duration = Duration::from_millis(500);
+/// The timeout of a prefetch. A stuck group holds up its whole envelope, and the reads that have joined those fetches.
+const PREFETCH_ATTEMPT: Duration = Duration::from_secs(1);
 /// Maps reach clients and nodes at different times, so this many mismatches in a view, which take half a second or
 /// more, cost no retry budget. The limit protects a node that never gets the newer map.
 const MAP_MISMATCHES_FREE: u32 = 6;
@@ -267,7 +269,11 @@ impl<T: Copy> StorageRpc<T> {
         call.route = matches!(pending.op, ChunkOp::Read { .. }).then(|| self.routing.route(node, replica));
         // A call may wait for a retry, and that of a stuck group must not delay it.
         call.is_prefetch = pending.is_prefetch && !repeated;
-        let timeout = if replica == Replica::Member { MEMBER_ATTEMPT } else { ATTEMPT };
+        let timeout = match replica {
+            Replica::Member => MEMBER_ATTEMPT,
+            _ if pending.is_prefetch => PREFETCH_ATTEMPT,
+            _ => ATTEMPT,
+        };
         sink.emit(Effect::SendChunk { ticket, call, deadline: sink.now() + timeout });
     }
 
@@ -332,7 +338,12 @@ impl<T: Copy> StorageRpc<T> {
         }
         request.attempts += 1;
         let service = primary(map, request.group);
-        match judge(request, result, &mut self.suspects_map)? {
+        let verdict = match judge(request, result, &mut self.suspects_map)? {
+            // Nobody may ever want the bytes. A read that has joined the prefetch starts again, alone.
+            Verdict::Retry { .. } if request.is_prefetch => Verdict::Done(Err(ClientError::TimedOut)),
+            verdict => verdict,
+        };
+        match verdict {
             Verdict::Retry { is_free } => {
                 if is_free || is_urgent(&request.tag) || self.retries.may_retry(sink, service, number) {
                     let at = sink.now() + backoff(sink, request.attempts);
@@ -411,7 +422,10 @@ fn falls_back<T>(
     let is_member = replica == Replica::Member;
     match result.as_ref().map(|reply| (&reply.answer, reply.intact)) {
         Ok((ChunkAnswer::Data { .. }, true)) => {
-            if let ChunkOp::Read { length, .. } = request.op {
+            // A prefetch takes as long as its whole envelope.
+            if let ChunkOp::Read { length, .. } = request.op
+                && !request.is_prefetch
+            {
                 routing.on_read(now, node, view.primary.node, length, now.since(sent_at));
             }
             return false;

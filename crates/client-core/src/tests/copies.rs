@@ -1,5 +1,6 @@
 //! Copies on the storage nodes: what they cost, and that one which fails leaves nothing behind.
 
+use super::async_ops::{WRITE, early};
 use super::survival::survivor;
 use super::world::World;
 use crate::{Call, HandleId, Input, Reply};
@@ -50,14 +51,37 @@ fn a_copy_into_a_new_file_costs_one_commit_and_one_request_for_each_mebibyte() {
 }
 
 #[test]
-fn an_unaligned_copy_has_the_buffered_writes_and_leaves_a_hole_before_it() {
+fn an_unaligned_copy_has_the_buffered_writes_and_is_declined_beyond_a_hole() {
     let mut pair = Pair::new(LENGTH);
     pair.world.write(pair.target.1, 0, "head").expect("written");
-    let reply = pair.world.ask(pair.copy(7, MIB + 1));
-    assert_eq!(reply, Ok(Reply::Written { offset: MIB + 1, length: LENGTH as u32 - 7 }));
-    assert!(pair.stored() == [b"head", &vec![0; MIB as usize - 3][..], &pair.content[7..]].concat());
+    assert_eq!(pair.world.ask(pair.copy(7, MIB + 1)), Ok(Reply::Done));
+    assert_eq!(pair.world.ask(pair.copy(7, 9)), Ok(Reply::Written { offset: 9, length: LENGTH as u32 - 7 }));
+    assert!(pair.stored() == [b"head\0\0\0\0\0", &pair.content[7..]].concat());
     let shown = pair.world.stat(pair.target.0);
-    assert_eq!(shown.allocation().bytes(shown.size), 5 * MIB + 2 * 4096);
+    assert_eq!(shown.allocation().bytes(shown.size), 5 * MIB + 4096);
+}
+
+#[test]
+fn a_copy_never_has_what_a_buffered_truncation_has_removed() {
+    let mut world = early(1, true);
+    let (target, handle) = world.create("target");
+    let (inode, source) = world.create("source");
+    world.write(source, 0, vec![7; 50_000]).expect("written");
+    world.ask(Call::Release { handle: source }).expect("closed");
+    world.ask(Call::SyncAll).expect("synced");
+    let Ok(Reply::Opened { handle: source, .. }) = world.ask(Call::Open { inode, mode: WRITE }) else {
+        panic!("not opened")
+    };
+    world.service.stall_early = true;
+    let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
+    world.at_once(Call::SetAttributes { inode, set }).expect("emptied");
+    world.write(source, 60_000, "tail").expect("written");
+    let id = world.start(Call::Copy { source, source_offset: 0, handle, offset: 0, length: 50_000 });
+    world.run_for(Duration::from_millis(100));
+    world.service.stall_early = false;
+    world.wait(id).expect("no error");
+    world.ask(Call::SyncAll).expect("synced");
+    assert!(!world.service.content(target).contains(&7));
 }
 
 #[test]

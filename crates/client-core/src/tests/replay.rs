@@ -177,3 +177,27 @@ fn a_regained_lease_grants_no_lock_that_a_reader_holds() {
     assert_eq!(world.ask(fsync(inode, Some(handle))), DONE);
     assert_eq!(world.service.content(inode), b"new");
 }
+
+#[test]
+fn a_fence_during_a_copy_drops_no_other_files_changes() {
+    for moment in 0..16 {
+        let mut world = early(1, true);
+        let (_, source) = new_file(&mut world, "source", b"the source's bytes");
+        let (_, handle) = new_file(&mut world, "target", b"a ");
+        let (_, log) = new_file(&mut world, "log", b"old");
+        world.ask(Call::SyncAll).expect("durable");
+        world.write(log, 1, &b"NEW"[..]).expect("buffered");
+        let id = world.start(Call::Copy { source, source_offset: 0, handle, offset: 2, length: 100 });
+        for _ in 0..moment {
+            world.happen();
+        }
+        world.cut = true;
+        fence(&mut world, GRANTED);
+        if world.wait(id) == Ok(Reply::Done) {
+            world.write(handle, 2, &b"the source's bytes"[..]).expect("written as the kernel does");
+        }
+        assert_eq!(world.ask(Call::SyncAll), DONE, "at {moment}");
+        let found = ["log", "target"].map(|text| content(&world, text));
+        assert_eq!(found, [Some(b"oNEW".into()), Some(b"a the source's bytes".into())], "at {moment}");
+    }
+}

@@ -4,7 +4,7 @@ use super::async_ops::{ROOT, WRITE, create, made};
 use super::prefetch::{list, remount};
 use super::world::{World, config, name};
 use crate::{Call, Config, HandleId, OpenMode, Reply};
-use holdfast_types::InodeId;
+use holdfast_types::{ChunkIndex, InodeId};
 use holdfast_wire::lease::{ReadRecall, Recalled};
 use holdfast_wire::namespace::{FileKind, NewNode, SetAttributes};
 use std::time::Duration;
@@ -223,4 +223,28 @@ fn a_confirmation_does_not_cover_a_file_that_was_leased_after_it() {
         let skipped = world.service.unconfirmed_reads.iter().filter(|is_unconfirmed| **is_unconfirmed).count();
         assert_eq!(skipped, if is_leased_anew { 0 } else { 3 });
     }
+}
+
+#[test]
+fn a_prefetch_from_a_stuck_group_is_given_up_and_a_read_that_has_joined_it_goes_on() {
+    let (mut world, files) = listed(10, true, config());
+    let group_of = |world: &mut World, inode| world.core.mount().cx.session.group(inode, ChunkIndex(0));
+    let groups: Vec<_> = files.iter().map(|inode| group_of(&mut world, *inode)).collect();
+    let stuck = (3..6).find(|at| !groups[..3].contains(&groups[*at])).expect("a file in another group");
+    world.service.stuck = Some(groups[stuck]);
+    waits(&mut world, files[..3].iter().copied());
+    world.run_for(Duration::from_secs(2));
+    let sent = world.sent_chunks;
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(world.sent_chunks, sent, "a prefetch is still retried");
+
+    let (mut world, files) = listed(10, true, config());
+    world.service.stuck = Some(groups[stuck]);
+    hold_fetches(&mut world, &files);
+    let handle = open(&mut world, files[stuck], OpenMode::default());
+    let id = world.start(Call::Read { handle, offset: 0, length: 4096 });
+    world.service.stuck = None;
+    world.release_reads();
+    let Ok(Reply::Data(data)) = world.wait(id) else { panic!("not read") };
+    assert_eq!(data.into_bytes(), content(files[stuck]));
 }

@@ -145,10 +145,10 @@ fn run_round(sim: &mut Sim, round: usize, other: usize) -> Result<bool, String> 
         sim.advance(Duration::from_millis(1200))?;
         source_handle = open(sim, COPIER, Call::Open { inode: source.inode, mode: OpenMode::default() })?.1;
     }
-    let header = *sim.prng.pick(&[0, 0, 100, 8192]);
+    let header = *sim.prng.pick(&[0, 0, 0, 0, 100, 8192]);
     let (target, handle) = make(sim, COPIER, &format!("target{round}"), header)?;
     let skipped = *sim.prng.pick(&[0, 0, 1, 5000]);
-    let gap = *sim.prng.pick(&[0, 0, 10, 20_000]);
+    let gap = *sim.prng.pick(&[0, 0, 0, 0, 10, 20_000]);
     let offset = target.end() + gap;
     ask(sim, COPIER, Call::GetAttributes { inode: source.inode })?;
     let source_offset = source.start + skipped;
