@@ -11,7 +11,7 @@
 //!   may succeed while others are refused.
 //! * The requests share the frame's deadline, and one that waits delays the reply to all, by 3 s at most. So all changes
 //!   are for one group, and a stuck group delays no other. Reads may be for any of the node's groups, because a mount
-//!   encloses only those that no call has asked for yet.
+//!   encloses only prefetches, which it gives up after a second.
 //! * A node refuses an invalid envelope as unsupported, and so does one that does not know envelopes. No request has
 //!   then had an effect, and the sender sends each alone.
 
