@@ -297,7 +297,7 @@ pub enum Call {
         /// Bytes.
         length: u64,
     },
-    /// Has the storage nodes copy the start of a range to the end of a file, or beyond it. Reply: `Written`, once that
+    /// Has the storage nodes copy the start of a range to the end of a file without holes. Reply: `Written`, once that
     /// many bytes are durable and the size is committed. Or `Done`: the caller must read and write them itself.
     Copy {
         /// The handle to read.

@@ -19,7 +19,7 @@ const ROW_GAP: Duration = Duration::from_millis(25);
 const ROW_MIN: u32 = 3;
 /// A turn that is unused for this long is released.
 pub(crate) const IDLE: Duration = Duration::from_millis(10);
-/// A turn at a file that nobody recalls ends after this long, because other hosts' kernels have an old size meanwhile.
+/// A turn at a file ends after this long even without a recall, because other hosts' kernels have an old size.
 const APPEND_TURN_MAX: Duration = Duration::from_millis(100);
 /// A turn that serves fewer calls is wasted: it costs three commits, and a synchronous change up to two.
 const CALLS_MIN: u32 = 4;
@@ -92,7 +92,7 @@ impl Turns {
         }
     }
 
-    /// The time until now was spent in a call, and not between two.
+    /// A call is still in progress, so its time does not count as a gap between two calls.
     pub fn on_progress(&mut self, inode: InodeId, now: Instant) {
         self.inodes.entry(inode).and_modify(|demand| demand.active_at = now);
     }

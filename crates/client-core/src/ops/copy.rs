@@ -4,8 +4,8 @@
 //! the source is flushed ──▶ the size is reserved ─────────▶ storage copies ──▶ the size is committed
 //!                                                                 └──a request fails, or the source was cut──▶ undone
 //! ```
-//! * A copy only extends a file without holes whose writes the mount may buffer, and holds that file's queue. So no other host or call
-//!   sees its bytes before all are stored, and a truncation to the old length undoes it.
+//! * A copy only extends a file without holes whose writes the mount may buffer, and holds that file's queue. So no
+//!   other host or call sees its bytes before all are stored, and a truncation to the old length undoes it.
 //! * It waits for no other session, because the release of the target's lease waits for it. The source is therefore
 //!   checked only against a lease.
 //! * Whatever goes wrong, the call is *declined*. Its caller then reads and writes, which reports any lasting error.
@@ -154,15 +154,11 @@ pub(super) fn on_prepared(
     result: Result<Outcome, ClientError>,
 ) {
     let Some(file) = files.touch(inode) else { return };
-    let is_granted = match file.queue.finish() {
-        Some(Op::Reserve) if result.is_ok() => {
-            file.hold_reservation();
-            file.limit() >= file.size.requested().least
+    if matches!(file.queue.finish(), Some(Op::Reserve)) && result.is_ok() {
+        file.hold_reservation();
+        if file.limit() >= file.size.requested().least {
+            return file.fresh.on_answer();
         }
-        _ => false,
-    };
-    if is_granted {
-        return file.fresh.on_answer();
     }
     space.on_refused(inode);
     let Some(Change::Copy(copying)) = file.queue.pop() else { unreachable!("a copy stays first in its queue") };

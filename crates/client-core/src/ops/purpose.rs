@@ -172,7 +172,7 @@ pub(crate) enum FilePurpose {
     Claim,
     Allocate,
     Free,
-    /// The claim or the reservation for a copy.
+    /// The reservation for a copy.
     PrepareCopy,
     AwaitTrim,
     Refresh,

@@ -267,7 +267,7 @@ impl<T: Copy> StorageRpc<T> {
         };
         let mut call = ChunkCall::new(node, address, request, pending.payload.clone());
         call.route = matches!(pending.op, ChunkOp::Read { .. }).then(|| self.routing.route(node, replica));
-        // A call may wait for a retry, and that of a stuck group must not delay it.
+        // A call may have joined it by now, and a stuck group in its envelope must not delay that call.
         call.is_prefetch = pending.is_prefetch && !repeated;
         let timeout = match replica {
             Replica::Member => MEMBER_ATTEMPT,
@@ -339,7 +339,7 @@ impl<T: Copy> StorageRpc<T> {
         request.attempts += 1;
         let service = primary(map, request.group);
         let verdict = match judge(request, result, &mut self.suspects_map)? {
-            // Nobody may ever want the bytes. A read that has joined the prefetch starts again, alone.
+            // The program may never open the file. A read that has joined the prefetch starts again, alone.
             Verdict::Retry { .. } if request.is_prefetch => Verdict::Done(Err(ClientError::TimedOut)),
             verdict => verdict,
         };
