@@ -14,8 +14,12 @@ use bytes::Bytes;
 use holdfast_store::{Batch, KeyRange, Pair, StoreError, View};
 use holdfast_types::{SnapshotNumber, VolumeId};
 use holdfast_wire::level::Level;
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
+
+/// How many of its last reads of the table a transaction keeps. An operation's checks read its rows before it does.
+const READS_KEPT: usize = 8;
 
 /// All rows of the hot tables.
 #[derive(Debug, Default)]
@@ -57,12 +61,15 @@ pub(crate) struct Txn<'a> {
     own: Batch,
     /// Removals by stored key, which the command does not read again.
     stored: Batch,
+    /// The last keys that were read from `view`, with their values. The newest is first.
+    read: RefCell<VecDeque<(Vec<u8>, Option<Bytes>)>>,
 }
 
 impl<'a> Txn<'a> {
     /// Starts a transaction over a table and the uncommitted changes of earlier commands.
     pub(crate) fn new(view: &'a dyn View, hot: &'a Hot, earlier: &'a Batch) -> Self {
-        Self { view, hot, earlier, settled: Batch::new(), own: Batch::new(), stored: Batch::new() }
+        let read = RefCell::default();
+        Self { view, hot, earlier, settled: Batch::new(), own: Batch::new(), stored: Batch::new(), read }
     }
 
     /// Returns all of the transaction's changes, with stored keys.
@@ -161,7 +168,14 @@ impl<'a> Txn<'a> {
         if is_hot(key) {
             return Ok(self.hot.rows.get(key).cloned());
         }
-        Ok(self.view.get(key)?)
+        let mut read = self.read.borrow_mut();
+        if let Some((_, value)) = read.iter().find(|(known, _)| known == key) {
+            return Ok(value.clone());
+        }
+        let value = self.view.get(key)?;
+        read.truncate(READS_KEPT - 1);
+        read.push_front((key.to_vec(), value.clone()));
+        Ok(value)
     }
 
     /// A row.
@@ -191,21 +205,28 @@ impl<'a> Txn<'a> {
 
     /// At most `limit` rows of a range, in order.
     pub(crate) fn range(&self, range: KeyRange, limit: usize) -> Applied<Vec<Pair>> {
+        self.range_within(range, &[], limit)
+    }
+
+    /// At most `limit` rows of a range, up to the first that does not begin with `prefix`.
+    fn range_within(&self, range: KeyRange, prefix: &[u8], limit: usize) -> Applied<Vec<Pair>> {
         if limit == 0 || range.is_empty() {
             return Ok(Vec::new());
         }
+        let is_within = |row: &Result<Pair, StoreError>| row.as_ref().map_or(true, |(key, _)| key.starts_with(prefix));
         let member = match &range.start {
             Bound::Included(key) | Bound::Excluded(key) => self.member_in(key)?.map(|member| (key[0], member)),
             Bound::Unbounded => None,
         };
         let Some((table, (volume, member))) = member else {
             let changed = overlay(self.view.range(range.clone()), &[self.earlier, &self.settled, &self.own], &range);
-            return Ok(changed.take(limit).collect::<Result<_, _>>()?);
+            return Ok(changed.take_while(is_within).take(limit).collect::<Result<_, _>>()?);
         };
         let stored = member.stored_range(table, volume, &range);
         let rows =
             member.resolve(volume, range.clone(), overlay(self.view.range(stored.clone()), &[self.earlier], &stored));
-        Ok(overlay(rows, &[&self.settled, &self.own], &range).take(limit).collect::<Result<_, _>>()?)
+        let changed = overlay(rows, &[&self.settled, &self.own], &range);
+        Ok(changed.take_while(is_within).take(limit).collect::<Result<_, _>>()?)
     }
 
     /// At most `limit` stored rows, as the earlier commands have left them.
@@ -224,6 +245,15 @@ impl<'a> Txn<'a> {
     /// At most `limit` rows that begin with a prefix.
     pub(crate) fn prefix(&self, prefix: Vec<u8>, limit: usize) -> Applied<Vec<Pair>> {
         self.range(KeyRange::prefix(prefix), limit)
+    }
+
+    /// As [`Self::prefix`], for a prefix that ends with an inode's number, in a table where most inodes have no rows.
+    ///
+    /// The scan goes on to the next row of up to 255 following inodes. The table's scan cache then knows that those in
+    /// between have none, so removing a directory's files reads the table a few times instead of once for each.
+    pub(crate) fn rows_of_inode(&self, prefix: Vec<u8>, limit: usize) -> Applied<Vec<Pair>> {
+        let end = KeyRange::prefix(prefix[..prefix.len() - 1].to_vec()).end;
+        self.range_within(KeyRange { start: Bound::Included(prefix.clone().into()), end }, &prefix, limit)
     }
 
     /// At most `limit` rows that begin with a prefix and come after a key.
@@ -297,5 +327,45 @@ mod tests {
         assert_eq!(keys(txn.prefix(vec![200], 2).unwrap()), [3, 11]);
         assert_eq!(keys(txn.prefix_after(vec![200], vec![200, 1], 2).unwrap()), [32, 53]);
         assert_eq!(txn.get_raw(&[200, 8]).unwrap(), None);
+    }
+
+    #[test]
+    fn the_rows_of_an_inode_are_those_of_its_prefix() {
+        let mut prng = holdfast_types::prng::Prng::new(1);
+        let inodes = [0u64, 1, 254, 255, 256, 0xffff, 0x1_0000, u64::MAX - 1, u64::MAX];
+        let prefix = |inode: u64| [&[200][..], &inode.to_be_bytes()].concat();
+        let (table, hot, earlier) = (MemoryTable::new(), Hot::default(), Batch::new());
+        for _ in 0..200 {
+            let mut txn = Txn::new(&table, &hot, &earlier);
+            let key = [prefix(*prng.pick(&inodes)), vec![prng.below(3) as u8]].concat();
+            if prng.chance(1, 3) {
+                txn.put_raw(key, Bytes::new())
+            } else {
+                txn.remove(key)
+            }
+            for (inode, limit) in inodes.into_iter().flat_map(|inode| [(inode, 1), (inode, usize::MAX)]) {
+                assert_eq!(txn.rows_of_inode(prefix(inode), limit).unwrap(), txn.prefix(prefix(inode), limit).unwrap());
+            }
+            table.commit(txn.into_batch().unwrap()).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_row_that_is_read_again_costs_no_read_of_the_table() {
+        struct Counted(std::sync::atomic::AtomicU8);
+        impl View for Counted {
+            fn get(&self, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
+                Ok(Some(vec![self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed)].into()))
+            }
+
+            fn range(&self, _: KeyRange) -> holdfast_store::Pairs {
+                Box::new(std::iter::empty())
+            }
+        }
+        let (table, hot, earlier) = (Counted(0.into()), Hot::default(), Batch::new());
+        let mut txn = Txn::new(&table, &hot, &earlier);
+        assert_eq!([1, 2, 1, 3, 2].map(|key| txn.get_raw(&[200, key]).unwrap().unwrap()[0]), [0, 1, 0, 2, 1]);
+        txn.remove(vec![200, 1]);
+        assert_eq!(txn.get_raw(&[200, 1]).unwrap(), None);
     }
 }

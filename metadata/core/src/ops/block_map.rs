@@ -200,7 +200,7 @@ fn on_freed(op: &mut Op<'_, '_>, inode: InodeId) -> Applied<()> {
     if let Some(queued) = op.txn.get::<RecountRow>(&key)? {
         op.txn.put(key, &RecountRow { frees: queued.frees + 1, ..queued });
     }
-    let openers = op.txn.prefix(mark::openers(op.volume, inode), usize::MAX)?;
+    let openers = op.txn.rows_of_inode(mark::openers(op.volume, inode), usize::MAX)?;
     if openers.iter().any(|(key, value)| !value.is_empty() && mark::opener_in(key) != op.session) {
         request_recount(op, inode)?;
     }

@@ -74,11 +74,11 @@ impl Op<'_, '_> {
         if row.stale_bound > 0 || row.bound_sessions().into_iter().any(is_other) {
             return Ok(true);
         }
-        let openers = self.txn.prefix(mark::openers(self.volume, inode), 2)?;
+        let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), 2)?;
         if openers.iter().any(|(key, _)| is_other(mark::opener_in(key))) {
             return Ok(true);
         }
-        let locks = self.txn.prefix(lock::of_inode(self.volume, inode), usize::MAX)?;
+        let locks = self.txn.rows_of_inode(lock::of_inode(self.volume, inode), usize::MAX)?;
         Ok(locks.iter().any(|(key, _)| is_other(SessionId(crate::tables::number_at(key, 3)))))
     }
 

@@ -96,7 +96,7 @@ impl Op<'_, '_> {
 
     /// Removes the locks of a deleted inode. It has no openers, so any lock was left by a client's mistake.
     pub(super) fn forget_locks(&mut self, inode: InodeId) -> Applied<()> {
-        for (key, _) in self.txn.prefix(lock::of_inode(self.volume, inode), usize::MAX)? {
+        for (key, _) in self.txn.rows_of_inode(lock::of_inode(self.volume, inode), usize::MAX)? {
             self.txn.remove(lock::by_session(SessionId(number_at(&key, 3)), self.volume, inode));
             self.txn.remove(key.to_vec());
         }

@@ -237,7 +237,7 @@ impl<'t, 'a> Op<'t, 'a> {
         if open_here {
             self.add_opener(inode, Access::Read)?;
         }
-        let kept = !self.txn.prefix(mark::openers(self.volume, inode), 1)?.is_empty();
+        let kept = !self.txn.rows_of_inode(mark::openers(self.volume, inode), 1)?.is_empty();
         if kept {
             self.txn.put_raw(mark::orphan(self.volume, inode), bytes::Bytes::new());
             self.put_inode(inode, row);
@@ -255,7 +255,7 @@ impl<'t, 'a> Op<'t, 'a> {
             self.volume
         );
         self.txn.remove(inode::key(self.volume, inode));
-        for (key, _) in self.txn.prefix(mark::xattrs(self.volume, inode), usize::MAX)? {
+        for (key, _) in self.txn.rows_of_inode(mark::xattrs(self.volume, inode), usize::MAX)? {
             self.txn.remove(key.to_vec());
         }
         if let Some(holder) = lease_rows::holder(self.txn, self.volume, inode)? {

@@ -43,7 +43,7 @@ pub(crate) fn obstacles(
     if row.kind != FileKind::File || (rule == OpenRule::Shared && intent == Intent::Open(Access::Read)) {
         return Ok(Vec::new());
     }
-    let openers = txn.prefix(mark::openers(volume, inode), usize::MAX)?;
+    let openers = txn.rows_of_inode(mark::openers(volume, inode), usize::MAX)?;
     let openers: Vec<(SessionId, Access)> = openers.iter().map(|(key, value)| mark::held(key, value)).collect();
     // A session that wrote before the guard came keeps its descriptors, and reopens the file to get a delegation.
     let is_reopen = intent == Intent::Open(Access::Write) && openers.contains(&(session, Access::Write));

@@ -39,7 +39,7 @@ impl Op<'_, '_> {
 
     /// The other session that has a file's delegation or write lease.
     pub(super) fn leased_elsewhere(&self, inode: InodeId) -> Applied<Option<SessionId>> {
-        let openers = self.txn.prefix(mark::openers(self.volume, inode), 1)?;
+        let openers = self.txn.rows_of_inode(mark::openers(self.volume, inode), 1)?;
         let delegated = openers.iter().filter(|(_, value)| mark::delegated_since(value).is_some());
         let mut holders =
             delegated.map(|(key, _)| mark::opener_in(key)).chain(lease_rows::holder(self.txn, self.volume, inode)?);
@@ -83,7 +83,7 @@ impl Op<'_, '_> {
         );
         let (Outcome::Attributes { attributes } | Outcome::Created { attributes, .. }) = outcome else { return Ok(()) };
         if opens && attributes.kind == FileKind::File {
-            let openers = self.txn.prefix(mark::openers(self.volume, attributes.inode), 2)?;
+            let openers = self.txn.rows_of_inode(mark::openers(self.volume, attributes.inode), 2)?;
             if let [(_, value)] = &openers[..]
                 && value == mark::WRITES
             {
@@ -135,7 +135,7 @@ impl Op<'_, '_> {
         self.txn.remove(key);
         self.txn.remove(mark::opened(self.session, self.volume, inode));
         let is_orphan = self.txn.get_raw(&mark::orphan(self.volume, inode))?.is_some();
-        if is_orphan && self.txn.prefix(mark::openers(self.volume, inode), 1)?.is_empty() {
+        if is_orphan && self.txn.rows_of_inode(mark::openers(self.volume, inode), 1)?.is_empty() {
             let row = self.inode(inode)?;
             self.txn.remove(mark::orphan(self.volume, inode));
             self.delete_inode(inode, &row)?;

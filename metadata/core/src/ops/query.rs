@@ -83,7 +83,7 @@ pub(crate) fn answer(
         }
         Query::ListXattrs { inode } => {
             find_inode(txn, volume, *inode)?;
-            let rows = txn.prefix(mark::xattrs(volume, *inode), usize::MAX)?;
+            let rows = txn.rows_of_inode(mark::xattrs(volume, *inode), usize::MAX)?;
             Ok(Outcome::Names(rows.iter().map(|(key, _)| Bytes::copy_from_slice(mark::xattr_name(key))).collect()))
         }
         Query::StatVolume => usage(txn, volume, pool, pool_share),

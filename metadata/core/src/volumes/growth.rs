@@ -228,7 +228,7 @@ impl Announcements {
         if self.watchers.is_empty() || (is_leased && !is_turn()) {
             return Vec::new();
         }
-        let rows = cx.look(|txn| txn.prefix(mark::openers(volume, inode), usize::MAX)).unwrap_or_default();
+        let rows = cx.look(|txn| txn.rows_of_inode(mark::openers(volume, inode), usize::MAX)).unwrap_or_default();
         let openers = rows.iter().map(|(key, value)| mark::held(key, value));
         openers.filter(|(session, _)| self.watchers.contains_key(session)).collect()
     }

@@ -127,7 +127,7 @@ impl Inspector<'_> {
     fn openers(&self, txn: &Txn<'_>, volume: VolumeId, inode: InodeId) -> Applied<Vec<Held>> {
         let lease: Option<LeaseRow> = txn.get(&lease::key(volume, inode))?;
         let mut held = Vec::new();
-        for (key, value) in txn.prefix(mark::openers(volume, inode), HOLDERS_MAX)? {
+        for (key, value) in txn.rows_of_inode(mark::openers(volume, inode), HOLDERS_MAX)? {
             let (session, access) = mark::held(&key, &value);
             let opened = txn.get_raw(&mark::opened(session, volume, inode))?;
             held.push(self.held(session, Holding::Open(access), opened.and_then(|row| mark::stamp_of(&row))));

@@ -77,7 +77,7 @@ fn touched(op: &Op<'_, '_>, regain: &Regain, held_volume: bool) -> Applied<BTree
 
 /// Whether another session runs a file, or uses it as shared memory.
 fn is_guarded_elsewhere(op: &Op<'_, '_>, inode: InodeId) -> Applied<bool> {
-    for (key, _) in op.txn.prefix(mark::openers(op.volume, inode), usize::MAX)? {
+    for (key, _) in op.txn.rows_of_inode(mark::openers(op.volume, inode), usize::MAX)? {
         let session = mark::opener_in(&key);
         let opened = op.txn.get_raw(&mark::opened(session, op.volume, inode))?;
         if session != op.session && opened.is_some_and(|value| mark::guard_in(&value).is_some()) {
@@ -89,7 +89,7 @@ fn is_guarded_elsewhere(op: &Op<'_, '_>, inode: InodeId) -> Applied<bool> {
 
 /// Whether another session has an inode leased, reserved or open for writing.
 fn is_written_elsewhere(op: &Op<'_, '_>, inode: InodeId, row: &InodeRow) -> Applied<bool> {
-    let openers = op.txn.prefix(mark::openers(op.volume, inode), usize::MAX)?;
+    let openers = op.txn.rows_of_inode(mark::openers(op.volume, inode), usize::MAX)?;
     let opens = openers.iter().map(|(key, value)| mark::held(key, value));
     let writers = opens.filter(|(_, access)| *access == Access::Write).map(|(session, _)| session);
     let holder = lease_rows::holder(op.txn, op.volume, inode)?;
