@@ -11,7 +11,7 @@ use crate::tables::members::{self, MembersRow};
 use crate::tables::{Row, applied};
 use crate::txn::Txn;
 use holdfast_store::Batch;
-use holdfast_types::{LogIndex, Term};
+use holdfast_types::{LogIndex, ShardId, Term};
 use raft::StateRole;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType};
 
@@ -21,8 +21,19 @@ const RUN_BYTES_MAX: usize = 4 << 20;
 const RUN_COMMANDS_MAX: usize = 1024;
 
 impl<M: Machine> Replica<M> {
+    /// Applies the committed entries, unless they may wait. Those of shard 0 never do: shard 1's leader reads them.
+    pub(super) fn apply_due(&mut self, events: &mut Vec<Event>, counters: &mut Counters) {
+        let may_wait = self.shard != ShardId::CLUSTER && self.other_leader().is_some();
+        let entries = self.unapplied.take(may_wait);
+        let Some(last) = entries.last().filter(|_| self.halted.is_none()) else { return };
+        self.apply_all(&entries, events, counters);
+        if self.halted.is_none() {
+            self.node.advance_apply_to(last.index);
+        }
+    }
+
     /// Applies committed entries in order. Halts the replica at the first entry that cannot be applied.
-    pub(super) fn apply_all(&mut self, entries: &[Entry], events: &mut Vec<Event>, counters: &mut Counters) {
+    fn apply_all(&mut self, entries: &[Entry], events: &mut Vec<Event>, counters: &mut Counters) {
         let mut run = Batch::new();
         let mut run_commands = 0;
         let mut outcomes = Vec::new();

@@ -16,6 +16,7 @@ mod ready;
 mod snapshot;
 mod succession;
 mod transfer;
+mod unapplied;
 
 use crate::api::{Config, Counters, Effect, HaltCause, HardState, LogRecord, RecoveredShard, StartError};
 use crate::command::{Command, Proposal};
@@ -40,6 +41,7 @@ use slog::{Discard, Logger, o};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use succession::Succession;
+use unapplied::Unapplied;
 
 /// In ticks: the heartbeat interval (100 ms), and the shortest and longest election timeout (500 ms and 1 s).
 const HEARTBEAT_TICKS: usize = 2;
@@ -83,6 +85,7 @@ pub(crate) struct Replica<M> {
     table: Arc<dyn Table>,
     hot: Hot,
     applied: AppliedRow,
+    unapplied: Unapplied,
     tables_persisted: LogIndex,
     tables_persisting: bool,
     applied_bytes: u64,
@@ -141,6 +144,7 @@ impl<M: Machine> Replica<M> {
             table,
             hot,
             applied,
+            unapplied: Unapplied::default(),
             tables_persisted: applied.index,
             tables_persisting: false,
             applied_bytes: 0,
@@ -259,6 +263,7 @@ impl<M: Machine> Replica<M> {
             return;
         }
         self.ticks += 1;
+        self.unapplied.tick();
         self.tick_raft();
         self.reads.ask_again(self.ticks);
         self.tick_snapshots(effects);

@@ -21,6 +21,7 @@ impl<M: Machine> Replica<M> {
         counters: &mut Counters,
     ) {
         loop {
+            self.apply_due(events, counters);
             if self.halted.is_some() {
                 return self.tell_halt(effects, events, counters);
             }
@@ -107,15 +108,9 @@ impl<M: Machine> Replica<M> {
         }
         let messages = ready.take_persisted_messages();
         self.in_flight.push_back(InFlight { ticket: self.ticket, number: ready.number(), messages, done, restarted });
-        let committed = ready.take_committed_entries();
+        self.unapplied.extend(ready.take_committed_entries());
         self.node.advance_append_async(ready);
-        if let Some(last) = committed.last() {
-            let last = last.index;
-            self.apply_all(&committed, events, counters);
-            if self.halted.is_none() {
-                self.node.advance_apply_to(last);
-            }
-        }
+        self.apply_due(events, counters);
         self.reads.serve(self.applied.index, events, counters);
     }
 

@@ -11,6 +11,7 @@
 //! * The leader keeps the entries after a snapshot until the follower has caught up.
 
 use super::transfer::{Receiving, Sending};
+use super::unapplied::Unapplied;
 use super::{Event, Replica, members_of};
 use crate::api::{Counters, Effect, LogPosition, StartError};
 use crate::error::Fail;
@@ -193,6 +194,7 @@ impl<M: Machine> Replica<M> {
             .filter(|row| row.at() == at)
             .ok_or_else(|| Fail::Broken("the snapshot's rows do not match its declared log position".into()))?;
         self.applied = row;
+        self.unapplied = Unapplied::default();
         self.tables_persisted = at.index;
         self.applied_bytes = 0;
         self.hot = Hot::load(&*self.table)?;

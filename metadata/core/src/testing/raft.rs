@@ -263,6 +263,35 @@ fn the_same_seed_gives_the_same_run() {
 }
 
 #[test]
+fn a_follower_acknowledges_at_once_and_applies_at_its_tick_or_when_it_leads() {
+    for is_elected in [false, true] {
+        let mut world = World::formed(3, 3);
+        let (s, _) = world.attach();
+        world.run(10);
+        let leader = world.leader(ShardId::VOLUMES).unwrap();
+        let applied = |world: &World| [1, 2, 3].map(|id| world.core(id).shards()[1].applied.0);
+        let before = applied(&world)[0];
+        for number in 0..5 {
+            let mutation = world.mutation(s, create(ROOT, &format!("d{number}"), NewNode::Directory, false));
+            let request = world.ask_as(leader, Caller::Client, mutation);
+            world.deliver();
+            assert!(world.take(request).is_some_and(|answer| answer.result.is_ok()));
+        }
+        assert_eq!(applied(&world).iter().filter(|index| **index == before).count(), 2);
+        if is_elected {
+            world.step(leader, Input::Leave);
+            world.deliver();
+            let successor = world.leader(ShardId::VOLUMES).filter(|id| *id != leader).expect("another leads");
+            assert!(applied(&world)[successor as usize - 1] > before + 5);
+        } else {
+            world.run(1);
+            assert!(applied(&world).iter().all(|index| *index >= before + 4), "{:?}", applied(&world));
+        }
+        world.check();
+    }
+}
+
+#[test]
 fn concurrent_reads_share_one_round() {
     let mut world = World::formed(3, 3);
     let (s, _) = world.attach();
