@@ -156,7 +156,7 @@ pub struct Limits {
     pub leases_per_session: usize,
     /// Maximum read leases across all sessions.
     pub leases: usize,
-    /// Cooldown after a recall, during which the inode is not leased: frequently changed data is not worth caching.
+    /// The longest that an inode gets no lease after a recall: frequently changed data is not worth caching.
     pub cooldown: Duration,
     /// How long an inode gets no write lease after one was recalled. Two hosts that take turns thus cause few recalls.
     pub contended: Duration,

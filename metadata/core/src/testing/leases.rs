@@ -320,6 +320,24 @@ fn data_lease_lasts_until_another_session_opens_for_writing() {
     world.check();
 }
 
+/// Without the lease, each path through the directory would cost two queries.
+#[test]
+fn a_directory_is_leased_again_at_once_after_one_change_but_not_while_it_keeps_changing() {
+    let mut world = World::formed(3, 3);
+    let (writer, reader) = two_holders(&mut world);
+    let (mut recalled, mut leased) = (0, Vec::new());
+    for round in 0..10 {
+        leased.push(lookup(&mut world, reader, "absent").is_some());
+        let made = begin(&mut world, writer, mkdir(&format!("d{round}")), vec![ROOT]);
+        recalled = renew(&mut world, reader, recalled).last().map_or(recalled, |(number, _)| *number);
+        renew(&mut world, reader, recalled);
+        renew(&mut world, writer, 0);
+        world.until("it is made", |world| world.answer(made).is_some());
+    }
+    assert!(leased[..2] == [true; 2] && leased.iter().filter(|is| **is).count() <= 5, "{leased:?}");
+    world.check();
+}
+
 #[test]
 fn alternating_directory_writers_avoid_repeated_recalls() {
     let mut world = World::formed(3, 3);

@@ -58,14 +58,6 @@ impl Change {
     }
 }
 
-/// A pause in the grants of an inode that changed while other sessions held leases on it.
-#[derive(Debug)]
-struct Cooldown {
-    until: u64,
-    /// The only session that changes the inode, which is exempt. `None` if there are several.
-    by: Option<SessionId>,
-}
-
 /// The changes of one term.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
@@ -76,7 +68,6 @@ pub(super) struct Changes {
     /// The entries that are being changed. One mutation at a time changes an entry, since the inode that it names
     /// determines what else the mutation changes.
     names: BTreeSet<(VolumeId, InodeId, FileName)>,
-    cooldowns: BTreeMap<Place, Cooldown>,
     term: u64,
 }
 
@@ -88,7 +79,7 @@ impl Changes {
     /// The number of entries in all tables.
     #[cfg(test)]
     pub(super) fn records(&self) -> usize {
-        self.changing.len() + self.granting.len() + self.names.len() + self.cooldowns.len()
+        self.changing.len() + self.granting.len() + self.names.len()
     }
 
     /// An empty change for the caller to fill in.
@@ -159,45 +150,6 @@ impl Changes {
     pub(super) fn is_granting_other(&self, session: SessionId, place: Place) -> bool {
         self.granting.get(&place).is_some_and(|by| by.iter().any(|by| *by != session))
     }
-
-    // ---- cooldowns ----
-
-    /// Whether an inode is in its cooldown.
-    pub(super) fn is_cooling(&self, place: Place, now: u64) -> bool {
-        self.cooldowns.get(&place).is_some_and(|cooldown| cooldown.until > now)
-    }
-
-    /// Whether a cooldown keeps a session from getting a lease on an inode.
-    pub(super) fn is_cooling_for(&self, session: SessionId, place: Place, now: u64) -> bool {
-        self.cooldowns.get(&place).is_some_and(|cooldown| cooldown.until > now && cooldown.by != Some(session))
-    }
-
-    /// Starts the cooldown of an inode whose leases a session's change recalls.
-    pub(super) fn start_cooldown(&mut self, place: Place, by: SessionId, until: u64) {
-        let is_only_writer = self.cooldowns.get(&place).is_none_or(|before| before.by == Some(by));
-        self.cooldowns.insert(place, Cooldown { until, by: is_only_writer.then_some(by) });
-    }
-
-    /// Handles a change that recalls nothing. Sessions that change an inode in turns would recall it from each other
-    /// every time, so its cooldown lasts for as long as they do.
-    pub(super) fn extend_cooldown(&mut self, place: Place, by: SessionId, now: u64, until: u64) {
-        if let Some(cooldown) = self.cooldowns.get_mut(&place).filter(|cooldown| cooldown.until > now) {
-            cooldown.by = cooldown.by.filter(|before| *before == by);
-            if cooldown.by.is_none() {
-                cooldown.until = until;
-            }
-        }
-    }
-
-    /// Drops the cooldowns that only the changes of sessions which are gone have caused.
-    pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool) {
-        self.cooldowns.retain(|_, cooldown| cooldown.by.is_none_or(&exists));
-    }
-
-    /// Expires cooldowns.
-    pub(super) fn tick(&mut self, now: u64) {
-        self.cooldowns.retain(|_, cooldown| cooldown.until > now);
-    }
 }
 
 /// Removes one mention of a session from an inode's list, and the list if it is then empty.
@@ -208,22 +160,5 @@ fn remove_one(lists: &mut BTreeMap<Place, Vec<SessionId>>, place: Place, session
     }
     if list.is_empty() {
         lists.remove(&place);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_cooldown_ends_with_the_session_that_caused_it() {
-        let [writer, reader, next] = [1, 2, 3].map(SessionId);
-        let place = Place { volume: VolumeId(1), inode: InodeId(5) };
-        let mut changes = Changes::default();
-        changes.start_cooldown(place, writer, 20);
-        changes.retain(|session| session != reader);
-        assert!(changes.is_cooling_for(next, place, 1));
-        changes.retain(|session| session == next);
-        assert!(!changes.is_cooling_for(next, place, 1));
     }
 }

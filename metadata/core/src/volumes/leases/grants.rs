@@ -1,6 +1,7 @@
 //! Decides which read leases come with an answer.
 
 use super::changes::{Change, Changes};
+use super::cooldowns::Cooldowns;
 use super::decision::Decisions;
 use super::table::LeaseTable;
 use super::view::{Place, View};
@@ -18,6 +19,7 @@ use std::collections::BTreeSet;
 pub(crate) struct Grants<'a, 'd> {
     pub(super) table: &'a mut LeaseTable,
     pub(super) changes: &'a Changes,
+    pub(super) cooldowns: &'a Cooldowns,
     pub(super) view: &'a View<'a>,
     pub(super) out: &'a mut Decisions<'d>,
 }
@@ -137,11 +139,11 @@ impl Grants<'_, '_> {
         self.table.grant(self.view, session, place.volume, grant, self.out)
     }
 
-    /// Whether a session may cache an inode: it is not changing, and has not just changed. No other session can
+    /// Whether a session may cache an inode: it is not changing, and does not keep changing. No other session can
     /// change it without a recall while this one has its write lease.
     fn is_stable(&self, session: SessionId, place: Place) -> bool {
         let is_holder = || self.table.holder(self.view, place, Rights::CHANGE).is_some_and(|of| of.session == session);
-        if self.changes.is_cooling_for(session, place, self.view.ticks) && !is_holder() {
+        if self.cooldowns.is_paused_for(session, place, self.view.ticks) && !is_holder() {
             return false;
         }
         !self.changes.is_changing_for(session, place) || self.view.config.bugs.has(InjectedBug::GrantedWhileChanging)

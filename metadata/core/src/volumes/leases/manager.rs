@@ -13,6 +13,7 @@
 
 use super::changes::{Change, Changes};
 use super::conflicts::{ANY_WRITER, FromReaders, FromWriter, Target, Use, conflict, uses};
+use super::cooldowns::Cooldowns;
 use super::decision::{Decision, Decisions, Visibility};
 use super::grants::Grants;
 use super::queue::{MutationId, MutationRequest, WaitQueue, WaitingMutation, WaitingQuery};
@@ -51,6 +52,7 @@ pub(crate) struct RenewalRequest {
 pub(crate) struct LeaseManager {
     table: LeaseTable,
     changes: Changes,
+    cooldowns: Cooldowns,
     queue: WaitQueue,
     turns: Turns,
 }
@@ -223,7 +225,7 @@ impl LeaseManager {
         inodes.retain(|inode| {
             let place = Place { volume, inode: *inode };
             !self.table.is_contended(place)
-                && !self.changes.is_cooling_for(session, place, view.ticks)
+                && !self.cooldowns.is_cooling_for(session, place, view.ticks)
                 && !self.changes.is_changing_for(session, place)
                 && self.table.conflicts(view, session, volume, Scope::Inode(*inode), Rights::CACHE_NAMES).all(is_old)
                 && !is_withheld(session, place)
@@ -329,17 +331,17 @@ impl LeaseManager {
             let leases = self.table.conflicts(view, exempt, place.volume, place.inode.into(), Rights::CACHE_NAMES);
             let readers: Vec<Lease> = leases.filter(|lease| !lease.rights.has(ANY_WRITER)).collect();
             if readers.is_empty() {
-                self.changes.extend_cooldown(place, change.by, now, cooldown_end);
+                self.cooldowns.extend(place, change.by, now, cooldown_end);
                 continue;
             }
             // A directory that changes again during its cooldown is recalled whole.
-            let entry = change.only_entry_of(place.inode).filter(|_| !self.changes.is_cooling(place, now));
+            let entry = change.only_entry_of(place.inode).filter(|_| !self.cooldowns.is_cooling(place, now));
             recalls.extend(
                 readers
                     .into_iter()
                     .map(|lease| RecallRequest { entry: entry.cloned(), ..RecallRequest::all_of(lease) }),
             );
-            self.changes.start_cooldown(place, change.by, cooldown_end);
+            self.cooldowns.start(place, change.by, now, cooldown_end);
         }
         out.counters.recalls += u64::from(!recalls.is_empty());
         let mut awaited = self.table.recall(view, recalls, Some(change.by), out);
@@ -373,7 +375,7 @@ impl LeaseManager {
 
     /// Grants read leases with an answer.
     pub(crate) fn grants<'a, 'd>(&'a mut self, view: &'a View<'a>, out: &'a mut Decisions<'d>) -> Grants<'a, 'd> {
-        Grants { table: &mut self.table, changes: &self.changes, view, out }
+        Grants { table: &mut self.table, changes: &self.changes, cooldowns: &self.cooldowns, view, out }
     }
 
     /// Turns the write leases that a session has just released into read leases, unless a mutation waits for them.
@@ -497,6 +499,7 @@ impl LeaseManager {
     pub(crate) fn begin_term(&mut self, view: &View<'_>, wall: Timestamp) {
         self.table.begin_term(view, wall);
         self.changes = Changes::in_term(view.replica.term().0);
+        self.cooldowns = Cooldowns::default();
     }
 
     /// Handles a renewal in this term.
@@ -536,12 +539,12 @@ impl LeaseManager {
     pub(crate) fn drop_ended_sessions(&mut self, view: &View<'_>) {
         let exists = |session| view.volume_of(session).is_some();
         self.table.retain(exists);
-        self.changes.retain(exists);
+        self.cooldowns.retain(exists);
     }
 
     /// Expires leases and cooldowns. Returns how many sessions have lost their leases.
     pub(crate) fn tick_leases(&mut self, now: u64) -> u64 {
-        self.changes.tick(now);
+        self.cooldowns.expire(now);
         self.table.expire_leases(now)
     }
 
@@ -556,7 +559,7 @@ impl LeaseManager {
     /// The number of entries in all tables.
     #[cfg(test)]
     pub(crate) fn records(&self) -> usize {
-        self.table.records() + self.changes.records() + self.turns.records()
+        self.table.records() + self.changes.records() + self.cooldowns.records() + self.turns.records()
     }
 
     /// The waiting mutations, in order.

@@ -16,6 +16,7 @@
 
 mod changes;
 mod conflicts;
+mod cooldowns;
 mod decision;
 mod grants;
 mod manager;

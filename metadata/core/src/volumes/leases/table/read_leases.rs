@@ -270,6 +270,9 @@ impl ReadLeases {
 
     /// Removes records that are void, some at a time.
     fn sweep(&mut self) {
+        if self.held.len() == self.sessions.values().map(|holder| holder.count).sum::<usize>() {
+            return;
+        }
         let from = self.swept.map_or(Bound::Unbounded, Bound::Excluded);
         let looked: Vec<_> =
             self.held.range((from, Bound::Unbounded)).take(SWEPT_PER_TICK).map(|(k, l)| (*k, *l)).collect();

@@ -1,0 +1,125 @@
+//! Keeps an inode from being leased again and again while a host is changing it.
+//!
+//! ```text
+//! recall ──▶ pause: no read lease for other sessions ──▶ rest of the cooldown: no write lease for them ──▶ forgotten
+//! ```
+//! The first recall causes no pause, because most directories on a path change only now and then. Each recall that
+//! follows soon makes the pause longer, up to the whole cooldown. The pause of an inode that several sessions change
+//! is the whole cooldown at once. All times are in ticks.
+
+use super::view::Place;
+use holdfast_types::SessionId;
+use std::collections::BTreeMap;
+
+/// Each pause is this many times the last, so that a busy inode costs only a few recalls before the longest pause.
+const PAUSE_GROWTH: u64 = 4;
+
+#[derive(Debug)]
+struct Cooldown {
+    since: u64,
+    until: u64,
+    pause: u64,
+    /// The only session that changes the inode, which is exempt. `None` if there are several.
+    by: Option<SessionId>,
+}
+
+impl Cooldown {
+    fn excludes(&self, session: SessionId, now: u64) -> bool {
+        self.until > now && self.by != Some(session)
+    }
+}
+
+/// The inodes that have changed lately while other sessions held read leases on them.
+#[derive(Debug, Default)]
+pub(super) struct Cooldowns {
+    places: BTreeMap<Place, Cooldown>,
+}
+
+impl Cooldowns {
+    #[cfg(test)]
+    pub(super) fn records(&self) -> usize {
+        self.places.len()
+    }
+
+    /// Whether an inode is in its cooldown.
+    pub(super) fn is_cooling(&self, place: Place, now: u64) -> bool {
+        self.places.get(&place).is_some_and(|cooldown| cooldown.until > now)
+    }
+
+    /// Whether a session gets no write lease on an inode.
+    pub(super) fn is_cooling_for(&self, session: SessionId, place: Place, now: u64) -> bool {
+        self.places.get(&place).is_some_and(|cooldown| cooldown.excludes(session, now))
+    }
+
+    /// Whether a session gets no read lease on an inode.
+    pub(super) fn is_paused_for(&self, session: SessionId, place: Place, now: u64) -> bool {
+        let is_paused = |cooldown: &Cooldown| cooldown.by.is_none() || cooldown.since + cooldown.pause > now;
+        self.places.get(&place).is_some_and(|cooldown| cooldown.excludes(session, now) && is_paused(cooldown))
+    }
+
+    /// Starts the cooldown of an inode whose leases a session's change recalls.
+    pub(super) fn start(&mut self, place: Place, by: SessionId, now: u64, until: u64) {
+        let before = self.places.get(&place);
+        let is_only_writer = before.filter(|before| before.until > now).is_none_or(|before| before.by == Some(by));
+        let pause = before.map_or(0, |before| (before.pause * PAUSE_GROWTH).max(1).min(until - now));
+        self.places.insert(place, Cooldown { since: now, until, pause, by: is_only_writer.then_some(by) });
+    }
+
+    /// Handles a change that recalls nothing. Sessions that change an inode in turns would recall it from each other
+    /// every time, so its cooldown lasts for as long as they do.
+    pub(super) fn extend(&mut self, place: Place, by: SessionId, now: u64, until: u64) {
+        if let Some(cooldown) = self.places.get_mut(&place).filter(|cooldown| cooldown.until > now) {
+            cooldown.by = cooldown.by.filter(|before| *before == by);
+            if cooldown.by.is_none() {
+                cooldown.until = until;
+            }
+        }
+    }
+
+    /// Drops the cooldowns that only the changes of sessions which are gone have caused.
+    pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool) {
+        self.places.retain(|_, cooldown| cooldown.by.is_none_or(&exists));
+    }
+
+    /// Forgets cooldowns. One outlasts its pause, so that the recall which follows still finds it.
+    pub(super) fn expire(&mut self, now: u64) {
+        self.places.retain(|_, cooldown| cooldown.until + cooldown.pause > now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::{InodeId, VolumeId};
+
+    const PLACE: Place = Place { volume: VolumeId(1), inode: InodeId(5) };
+    const WRITER: SessionId = SessionId(1);
+    const READER: SessionId = SessionId(2);
+
+    #[test]
+    fn a_cooldown_ends_with_the_session_that_caused_it() {
+        let next = SessionId(3);
+        let mut cooldowns = Cooldowns::default();
+        cooldowns.start(PLACE, WRITER, 0, 20);
+        cooldowns.retain(|session| session != READER);
+        assert!(cooldowns.is_cooling_for(next, PLACE, 1));
+        cooldowns.retain(|session| session == next);
+        assert!(!cooldowns.is_cooling_for(next, PLACE, 1));
+    }
+
+    #[test]
+    fn the_pause_grows_while_an_inode_keeps_changing_and_is_forgotten_afterwards() {
+        let mut cooldowns = Cooldowns::default();
+        let mut recalls = Vec::new();
+        for now in (0..70).chain(200..201) {
+            cooldowns.expire(now);
+            if !cooldowns.is_paused_for(READER, PLACE, now) {
+                recalls.push(now);
+                cooldowns.start(PLACE, WRITER, now, now + 20);
+            }
+            assert!(!cooldowns.is_paused_for(WRITER, PLACE, now));
+        }
+        assert_eq!(recalls, [0, 1, 2, 6, 22, 42, 62, 200]);
+        assert!(!cooldowns.is_paused_for(READER, PLACE, 200) && cooldowns.is_cooling_for(READER, PLACE, 200));
+    }
+}
