@@ -23,8 +23,9 @@ pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
         holdfast_faults::follow(plan.clone())?;
     }
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    if let Some(most) = workers_max(role).filter(|_| std::env::var_os("TOKIO_WORKER_THREADS").is_none()) {
-        builder.worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(most));
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    if let Some(most) = workers_max(role, cores).filter(|_| std::env::var_os("TOKIO_WORKER_THREADS").is_none()) {
+        builder.worker_threads(cores.min(most));
     }
     let runtime = builder.enable_all().build()?;
     if role.is_some() {
@@ -35,10 +36,12 @@ pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
 
 /// The limit on a role's worker threads, each of which has a stack and an allocator cache. Without a limit there is one
 /// per core. Chosen by eye: a metadata server and a mount each run one state machine behind their connections.
-fn workers_max(role: Option<&str>) -> Option<usize> {
+fn workers_max(role: Option<&str>, cores: usize) -> Option<usize> {
     match role? {
         "mount" => Some(8),
-        "metadata" | "csi" | "docker-plugin" | "failover-controller" => Some(4),
+        // Each message would wake a second worker, which on a small host only takes the core of a log thread.
+        "metadata" => Some((cores / 2).clamp(1, 4)),
+        "csi" | "docker-plugin" | "failover-controller" => Some(4),
         "host" => Some(1),
         _ => None,
     }
