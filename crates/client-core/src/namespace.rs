@@ -8,6 +8,7 @@ mod changes;
 mod directory;
 pub(crate) mod learn;
 mod predict;
+mod recent;
 mod small_files;
 mod staging;
 mod stats;

@@ -13,9 +13,9 @@ use super::state::File;
 use crate::call::{Call, CallId, HandleId, Reply};
 use crate::config::Config;
 use bytes::Bytes;
-use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::size::KIB;
 use holdfast_types::{Generation, InodeId};
+use holdfast_wire::blocks::whole_blocks;
 use holdfast_wire::namespace::Attributes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -378,7 +378,7 @@ impl Reads {
 
     /// Adds a fetch of all of a file that is not in use, which the caller sends. Reads join it like any other.
     pub fn prefetch(&mut self, file: &Attributes, view: View, version: u64) -> u64 {
-        self.prefetch_bytes += file.size.next_multiple_of(BLOCK_BYTES);
+        self.prefetch_bytes += whole_blocks(file.size);
         let prefetch = Some(Prefetch { version, confirms: None });
         self.add(Fetch { prefetch, ..Fetch::new(file, view, 0, file.size) })
     }
@@ -400,7 +400,7 @@ impl Reads {
             self.ahead_bytes = self.ahead_bytes.saturating_sub(fetch.range.end - fetch.range.start);
         }
         if fetch.prefetch.is_some() {
-            self.prefetch_bytes -= fetch.range.end.next_multiple_of(BLOCK_BYTES);
+            self.prefetch_bytes -= whole_blocks(fetch.range.end);
         }
         let waiting = std::mem::take(&mut fetch.waiting).into_iter();
         let Some(bytes) = bytes else { return Some((fetch, waiting.map(|(read, ..)| read).collect())) };

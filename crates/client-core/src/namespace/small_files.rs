@@ -9,8 +9,9 @@
 //! All limits were chosen by eye.
 
 use super::cache::NameCache;
-use holdfast_types::limits::BLOCK_BYTES;
+use super::recent::Recent;
 use holdfast_types::{InodeId, Instant};
+use holdfast_wire::blocks::whole_blocks;
 use holdfast_wire::namespace::FileKind;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -32,8 +33,6 @@ const RUNS_MAX: usize = 8;
 const QUEUED_MAX: usize = 16_384;
 /// The most reads between two looks at a directory whose queue is empty.
 const REFILL_READS_MAX: u64 = 256;
-/// The most directories that are remembered as entered.
-const ENTERED_MAX: usize = 256;
 /// The most entries that a search of the following directories looks at, and the fewest reads between two searches.
 const SEARCHED_MAX: usize = 2048;
 const SEARCH_READS_MIN: u64 = 16;
@@ -126,7 +125,7 @@ pub(crate) struct SmallFiles {
     credit: u64,
     /// The newest is first.
     runs: VecDeque<Run>,
-    entered: VecDeque<InodeId>,
+    entered: Recent,
     /// The number of reads from which the following directories may be searched again.
     search_at: u64,
     unread: Unread,
@@ -180,9 +179,8 @@ impl SmallFiles {
             Some(place) => self.runs.remove(place)?,
             None => Run { directory, ..Run::default() },
         };
-        if run.reads == 0 && !self.entered.contains(&directory) {
-            self.entered.push_front(directory);
-            self.entered.truncate(ENTERED_MAX);
+        if run.reads == 0 {
+            self.entered.add(directory);
         }
         run.reads += 1;
         run.is_out_of_order |= read.inode < run.last;
@@ -232,7 +230,7 @@ impl SmallFiles {
         while self.credit > 0 && batch.room_bytes > 0 && self.unread.bytes < unread_bytes_max {
             let Some(inode) = files.find(|inode| !self.unread.files.contains_key(inode)) else { return };
             let Some(size) = (batch.size_of)(inode) else { continue };
-            let bytes = size.next_multiple_of(BLOCK_BYTES);
+            let bytes = whole_blocks(size);
             let patience = PATIENCE_READS_MAX.min(PATIENCE_READS_MIN + self.unread.files.len() as u64 + others);
             self.unread.add(inode, bytes, self.reads + patience);
             self.credit -= 1;
@@ -255,13 +253,13 @@ impl SmallFiles {
                 left -= entries.len();
                 entries.sort_unstable_by_key(|(inode, _)| *inode);
                 let of_kind = |wanted| entries.iter().filter(move |(_, kind)| *kind == wanted).map(|(of, _)| *of);
-                if directory == start || !self.entered.contains(&directory) {
+                if directory == start || !self.entered.contains(directory) {
                     files.extend(of_kind(FileKind::File));
                 }
                 let is_ahead = |child: &InodeId| {
                     (directory != top || Some(*child) > below)
                         && names.is_complete(*child)
-                        && !self.entered.contains(child)
+                        && !self.entered.contains(*child)
                 };
                 stack.extend(of_kind(FileKind::Directory).rev().filter(is_ahead));
             }

@@ -3,20 +3,18 @@
 //! There are two signs of it: the kernel asks for attributes after the first page, or lookups follow a plain listing.
 //! Once the kernel has the attributes, it gives no sign. So a sign holds for as long as new listings follow.
 
+use super::recent::Recent;
 use holdfast_types::{InodeId, Instant};
-use std::collections::VecDeque;
 use std::time::Duration;
 
 /// A sign ends this long after the last listing. As for a walk.
 const GAP: Duration = Duration::from_secs(1);
-/// The most directories that are remembered as listed plainly. By eye.
-const PLAIN_MAX: usize = 256;
 
 #[derive(Default)]
 pub(crate) struct Stats {
     expected_until: Instant,
-    /// The directories that were listed without attributes, the newest first.
-    plain: VecDeque<InodeId>,
+    /// The directories that were listed without attributes.
+    plain: Recent,
 }
 
 impl Stats {
@@ -39,20 +37,17 @@ impl Stats {
 
     /// The mount asks for a directory's names alone.
     pub fn on_plain_listing(&mut self, directory: InodeId) {
-        if !self.is_plain(directory) {
-            self.plain.push_front(directory);
-            self.plain.truncate(PLAIN_MAX);
-        }
+        self.plain.add(directory);
     }
 
     pub fn is_plain(&self, directory: InodeId) -> bool {
-        self.plain.contains(&directory)
+        self.plain.contains(directory)
     }
 
     /// Lookups have made the mount ask for the attributes of a directory's entries.
     pub fn on_lookups(&mut self, directory: InodeId, now: Instant) {
         if self.is_plain(directory) {
-            self.plain.retain(|other| *other != directory);
+            self.plain.remove(directory);
             self.on_sign(now);
         }
     }

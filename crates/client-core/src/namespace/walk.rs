@@ -3,6 +3,7 @@
 //! A program *visits* a directory by listing it, or by a few lookups in a row. Each visit of a walk pays for a few
 //! listings, so prefetching stops soon after the walk does. All limits were chosen by eye.
 
+use super::recent::Recent;
 use super::stats::Stats;
 use holdfast_types::{InodeId, Instant};
 use std::collections::{BTreeSet, VecDeque};
@@ -18,16 +19,16 @@ const RUNS_MAX: usize = 8;
 const CREDIT_PER_VISIT: usize = 4;
 const CREDIT_MAX: usize = 64;
 const IN_FLIGHT_MAX: usize = 16;
-/// The most directories in each list of a walk.
-const REMEMBERED_MAX: usize = 256;
+/// The most directories that wait to be listed ahead.
+const AHEAD_MAX: usize = 256;
 
 #[derive(Default)]
 pub(crate) struct Walk {
     pub stats: Stats,
-    visited: VecDeque<InodeId>,
+    visited: Recent,
     visited_at: Instant,
-    /// The directories that the program has listed, or that were listed ahead of it. The newest is first.
-    listed: VecDeque<InodeId>,
+    /// The directories that the program has listed, or that were listed ahead of it.
+    listed: Recent,
     /// The directories of the last lookups, each with their number.
     runs: VecDeque<(InodeId, u32)>,
     /// Subdirectories that the walk may reach, the likeliest first.
@@ -44,7 +45,7 @@ impl Walk {
     /// A program begins to list a directory. Returns whether that is a new visit.
     pub fn on_listing(&mut self, directory: InodeId, now: Instant) -> bool {
         let is_new = self.visit(directory, now);
-        remember(&mut self.listed, directory);
+        self.listed.add(directory);
         if is_new {
             self.stats.on_new_listing(now);
         }
@@ -67,7 +68,7 @@ impl Walk {
             let stats = std::mem::take(&mut self.stats);
             *self = Self { stats, runs, in_flight, ..Self::default() };
         }
-        if !remember(&mut self.visited, directory) {
+        if !self.visited.add(directory) {
             return false;
         }
         self.visited_at = now;
@@ -81,15 +82,15 @@ impl Walk {
     pub fn add_ahead(&mut self, directory: InodeId, mut subdirectories: Vec<InodeId>) {
         // Listings are in the order of creation, as inode numbers mostly are.
         subdirectories.sort_unstable();
-        subdirectories.truncate(REMEMBERED_MAX);
-        if self.visited.front() == Some(&directory) {
+        subdirectories.truncate(AHEAD_MAX);
+        if self.visited.iter().next() == Some(directory) {
             for inode in subdirectories.into_iter().rev() {
                 self.ahead.push_front(inode);
             }
         } else {
             self.ahead.extend(subdirectories);
         }
-        self.ahead.truncate(REMEMBERED_MAX);
+        self.ahead.truncate(AHEAD_MAX);
     }
 
     /// The next directory to list ahead, of those that are `is_wanted`.
@@ -99,16 +100,16 @@ impl Walk {
         }
         let mut ahead = std::iter::from_fn(|| self.ahead.pop_front());
         let next = ahead
-            .find(|inode| !self.in_flight.contains(inode) && !self.visited.contains(inode) && is_wanted(*inode))?;
+            .find(|inode| !self.in_flight.contains(inode) && !self.visited.contains(*inode) && is_wanted(*inode))?;
         self.credit -= 1;
-        remember(&mut self.listed, next);
+        self.listed.add(next);
         Some(next)
     }
 
     /// The listed directories of a walk that has listed this one.
     pub fn listed_with(&self, directory: InodeId, now: Instant) -> impl Iterator<Item = InodeId> + '_ {
-        let is_part = self.is_active(now) && self.listed.contains(&directory);
-        self.listed.iter().copied().take_while(move |_| is_part)
+        let is_part = self.is_active(now) && self.listed.contains(directory);
+        self.listed.iter().take_while(move |_| is_part)
     }
 
     // ---- listings that only fill the cache ----
@@ -124,14 +125,4 @@ impl Walk {
     pub fn on_answer(&mut self, directory: InodeId) {
         self.in_flight.remove(&directory);
     }
-}
-
-/// Returns whether the directory is new to the list.
-fn remember(list: &mut VecDeque<InodeId>, directory: InodeId) -> bool {
-    let is_new = !list.contains(&directory);
-    if is_new {
-        list.push_front(directory);
-        list.truncate(REMEMBERED_MAX);
-    }
-    is_new
 }
