@@ -26,7 +26,8 @@ use std::collections::BTreeMap;
 
 /// The most requests in an envelope: an eighth of the operations that a group has in flight.
 pub const REQUESTS_MAX: usize = 64;
-/// The largest payload of a request or its answer in an envelope. Chosen by eye: above it, the bytes cost far more than the frame.
+/// The largest payload of a request or its answer in an envelope. Chosen by eye: above it, the bytes cost far more
+/// than the frame.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The largest payload of an envelope or its reply.
 pub const ENVELOPE_BYTES_MAX: usize = 1 << 20;

@@ -87,19 +87,39 @@ fn an_envelope_that_breaks_a_rule_is_refused() {
     }
 }
 
+fn damage(prng: &mut Prng, message: &[u8]) -> Vec<u8> {
+    let (mut message, at) = (message.to_vec(), prng.below(message.len() as u64) as usize);
+    match prng.below(3) {
+        0 => message.truncate(at),
+        1 => message[at] ^= 1 << prng.below(8),
+        _ => message[at] = prng.below(256) as u8,
+    }
+    message
+}
+
+#[test]
+fn a_damaged_reply_to_reads_is_refused_or_divides_its_whole_payload() {
+    let (mut prng, mut opened) = (Prng::new(1), 0);
+    for _ in 0..5000 {
+        let count = prng.between(1, 4) as usize;
+        let data = |n| (ChunkAnswer::Data { sums: vec![u32::MAX] }, vec![n as u8; prng.below(200) as usize].into());
+        let (message, payload) = seal_read_answers((0..count).map(data).collect());
+        let Ok(found) = read_answers(&damage(&mut prng, &message), &payload, count) else { continue };
+        opened += 1;
+        assert_eq!((found.len(), seal_read_answers(found).1), (count, payload));
+    }
+    assert!((100..4500).contains(&opened), "{opened} were opened");
+}
+
 #[test]
 fn a_damaged_envelope_is_refused_or_keeps_every_rule() {
     let (mut prng, mut opened) = (Prng::new(1), 0);
     for _ in 0..5000 {
-        let call: Vec<_> = (0..prng.between(1, 4)).map(|n| write(0, n, prng.below(200) as usize)).collect();
+        let (reads, count) = (prng.chance(1, 2), prng.between(1, 4));
+        let request = |n, bytes| if reads { read(n as u32, bytes) } else { write(0, n, bytes) };
+        let call: Vec<_> = (0..count).map(|n| request(n, prng.below(200) as usize)).collect();
         let (message, payload) = seal(&call);
-        let (mut message, at) = (message.to_vec(), prng.below(message.len() as u64) as usize);
-        match prng.below(3) {
-            0 => message.truncate(at),
-            1 => message[at] ^= 1 << prng.below(8),
-            _ => message[at] = prng.below(256) as u8,
-        }
-        let Ok(found) = open(&message, payload.clone()) else { continue };
+        let Ok(found) = open(&damage(&mut prng, &message), payload.clone()) else { continue };
         opened += 1;
         assert_eq!(seal(&found).1, payload);
         assert!(found.iter().all(|(enclosed, part)| enclosed.payload_bytes() == part.len()));

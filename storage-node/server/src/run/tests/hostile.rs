@@ -9,7 +9,7 @@ const EXTREMES: [u64; 12] =
 
 /// An operation on any inode but the one that [`chunk`] names.
 fn operation(prng: &mut Prng) -> (ChunkOp, Bytes) {
-    let kind = prng.below(14);
+    let kind = prng.below(15);
     let inode = InodeId(*prng.pick(&[3, u64::MAX]));
     let generation = Generation(*prng.pick(&[0, u64::MAX]));
     let born = *prng.pick(&[0, 0, u64::MAX]);
@@ -34,6 +34,7 @@ fn operation(prng: &mut Prng) -> (ChunkOp, Bytes) {
         10 => ChunkOp::Survey { range: KeyRange { first: chunk, last } },
         11 => ChunkOp::Collect { range: KeyRange { first: chunk, last } },
         12 => ChunkOp::List { range: KeyRange { first: chunk, last } },
+        13 => ChunkOp::Copy { chunk, offset, source: last, source_offset: number() as u32, length },
         _ => ChunkOp::End { volume, inode, generation, from, session: SESSION },
     };
     (op, Bytes::new())
