@@ -8,7 +8,8 @@
 //!   [`Table::persist`]; a power loss may lose later commits.
 //! * The data lives in a subdirectory `content-N`, and the file `CURRENT` names the active one. A replacement is built
 //!   in its own directory, persisted, and activated by renaming a new `CURRENT` into place.
-//! * Range scans go through a cache (`scan_cache`), so that they do not step over the same dead rows again.
+//! * Range scans go through a cache (`scan_cache`), so that they do not step over the same dead rows again. So do
+//!   point reads, except those of a snapshot.
 //! * [`FjallConfig`] bounds the caches, the memtables and the open files.
 //!
 //! fjall silently treats corruption in the unsealed part of its journal as a torn tail. The table then holds fewer
@@ -55,7 +56,7 @@ const FILE_BYTES: u64 = 16 << 20;
 const BLOCK_BYTES: usize = 4 << 10;
 /// How many blocks of the last flushed memtable each commit reads into the cache.
 const READ_BACK: usize = 8;
-/// The scan cache gets one part in this many of the cache size. Of 64 MiB, that holds about 10,000 small rows.
+/// Scans get one part in this many of the cache size, and point reads another. Of 64 MiB, that holds about 10,000 rows.
 const SCAN_CACHE_PART: u64 = 16;
 /// How often a stalled writer checks whether flushing and compaction have caught up.
 const FLUSH_PAUSE: Duration = Duration::from_millis(2);
@@ -199,7 +200,7 @@ impl Content {
         journals::check(&path)?;
         let scan_bytes = config.cache_bytes / SCAN_CACHE_PART;
         let database = Database::builder(&path)
-            .cache_size(config.cache_bytes - scan_bytes)
+            .cache_size(config.cache_bytes - 2 * scan_bytes)
             .max_cached_files(Some(config.files_open_max.max(10)))
             .worker_threads(config.worker_threads.max(1))
             .open()?;
@@ -336,7 +337,8 @@ impl Drop for Content {
 impl View for FjallTable {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         // Read through a snapshot: fjall exposes a batch key by key while applying it, but commits must be atomic.
-        self.shared.live().snapshot().get(key)
+        let content = self.shared.live();
+        content.scans.get(key, || content.snapshot().get(key))
     }
 
     fn range(&self, range: KeyRange) -> Pairs {

@@ -6,8 +6,10 @@
 //! updates it. A scan reads the table only where no earlier scan has, so it steps over a dead row at most once while
 //! the range stays cached. Ranges in which many rows have died are the last to be evicted.
 //!
-//! The cache is only in memory and has a size limit. A scan returns the same rows with it as without it.
+//! It also keeps the results of the last point reads. The cache is only in memory and has a size limit. A read returns
+//! the same rows with it as without it.
 
+mod rows;
 mod scan;
 mod segments;
 mod state;
@@ -27,7 +29,7 @@ pub(crate) struct ScanCache {
 }
 
 impl ScanCache {
-    /// An empty cache that uses at most `bytes_max` of memory.
+    /// An empty cache that uses at most `bytes_max` of memory for scans, and as much for point reads.
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self { state: Arc::new(State::new(bytes_max)) }
     }
@@ -39,6 +41,22 @@ impl ScanCache {
         write: impl FnOnce() -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         self.state.commit(batch, write)
+    }
+
+    /// The present value of a key. Calls `read` for it, unless it is known.
+    pub(crate) fn get(
+        &self,
+        key: &[u8],
+        read: impl FnOnce() -> Result<Option<Bytes>, StoreError>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        // Read the version first: a commit that starts in between then makes it stale.
+        let version = self.state.version();
+        if let Some(value) = self.state.rows_at(version, |rows| rows.get(key)).flatten() {
+            return Ok(value);
+        }
+        let value = read()?;
+        self.state.rows_at(version, |rows| rows.record(key, value.as_deref()));
+        Ok(value)
     }
 
     /// Calls `take` for a snapshot of the table. The result's scans use the cache until the next commit.

@@ -14,12 +14,8 @@ use bytes::Bytes;
 use holdfast_store::{Batch, KeyRange, Pair, StoreError, View};
 use holdfast_types::{SnapshotNumber, VolumeId};
 use holdfast_wire::level::Level;
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-
-/// How many of its last reads of the table a transaction keeps. An operation's checks read its rows before it does.
-const READS_KEPT: usize = 8;
 
 /// All rows of the hot tables.
 #[derive(Debug, Default)]
@@ -61,15 +57,12 @@ pub(crate) struct Txn<'a> {
     own: Batch,
     /// Removals by stored key, which the command does not read again.
     stored: Batch,
-    /// The last keys that were read from `view`, with their values. The newest is first.
-    read: RefCell<VecDeque<(Vec<u8>, Option<Bytes>)>>,
 }
 
 impl<'a> Txn<'a> {
     /// Starts a transaction over a table and the uncommitted changes of earlier commands.
     pub(crate) fn new(view: &'a dyn View, hot: &'a Hot, earlier: &'a Batch) -> Self {
-        let read = RefCell::default();
-        Self { view, hot, earlier, settled: Batch::new(), own: Batch::new(), stored: Batch::new(), read }
+        Self { view, hot, earlier, settled: Batch::new(), own: Batch::new(), stored: Batch::new() }
     }
 
     /// Returns all of the transaction's changes, with stored keys.
@@ -168,14 +161,7 @@ impl<'a> Txn<'a> {
         if is_hot(key) {
             return Ok(self.hot.rows.get(key).cloned());
         }
-        let mut read = self.read.borrow_mut();
-        if let Some((_, value)) = read.iter().find(|(known, _)| known == key) {
-            return Ok(value.clone());
-        }
-        let value = self.view.get(key)?;
-        read.truncate(READS_KEPT - 1);
-        read.push_front((key.to_vec(), value.clone()));
-        Ok(value)
+        Ok(self.view.get(key)?)
     }
 
     /// A row.
@@ -348,24 +334,5 @@ mod tests {
             }
             table.commit(txn.into_batch().unwrap()).unwrap();
         }
-    }
-
-    #[test]
-    fn a_row_that_is_read_again_costs_no_read_of_the_table() {
-        struct Counted(std::sync::atomic::AtomicU8);
-        impl View for Counted {
-            fn get(&self, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
-                Ok(Some(vec![self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed)].into()))
-            }
-
-            fn range(&self, _: KeyRange) -> holdfast_store::Pairs {
-                Box::new(std::iter::empty())
-            }
-        }
-        let (table, hot, earlier) = (Counted(0.into()), Hot::default(), Batch::new());
-        let mut txn = Txn::new(&table, &hot, &earlier);
-        assert_eq!([1, 2, 1, 3, 2].map(|key| txn.get_raw(&[200, key]).unwrap().unwrap()[0]), [0, 1, 0, 2, 1]);
-        txn.remove(vec![200, 1]);
-        assert_eq!(txn.get_raw(&[200, 1]).unwrap(), None);
     }
 }

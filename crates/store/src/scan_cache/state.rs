@@ -1,8 +1,9 @@
-//! Keeps the segments in step with the table's commits, across threads.
+//! Keeps the segments and rows in step with the table's commits, across threads.
 //!
-//! The segments describe exactly one version of the table. A scan may read or add segments only while that is the
-//! version of its snapshot. During a commit no version is current, and scans read the table without waiting.
+//! They describe exactly one version of the table. A reader may use or add to them only while that is the version of
+//! its snapshot. During a commit no version is current, and readers go to the table without waiting.
 
+use super::rows::Rows;
 use super::segments::Segments;
 use crate::table::{Batch, StoreError};
 use parking_lot::Mutex;
@@ -11,7 +12,7 @@ use parking_lot::Mutex;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Version(u64);
 
-/// The segments and their version.
+/// The segments, the rows and their version.
 #[derive(Debug)]
 pub(super) struct State {
     /// The last version issued. Held during a commit, so that the table and the segments see commits in one order.
@@ -25,11 +26,13 @@ struct Current {
     /// `None` during a commit.
     version: Option<Version>,
     segments: Segments,
+    rows: Rows,
 }
 
 impl State {
     pub(super) fn new(bytes_max: usize) -> Self {
-        let current = Current { version: Some(Version(0)), segments: Segments::new(bytes_max) };
+        let current =
+            Current { version: Some(Version(0)), segments: Segments::new(bytes_max), rows: Rows::new(bytes_max) };
         Self { committing: Mutex::new(Version(0)), current: std::sync::Mutex::new(current) }
     }
 
@@ -40,12 +43,20 @@ impl State {
 
     /// Calls `access` if no commit has started since `version`.
     pub(super) fn at<T>(&self, version: Option<Version>, access: impl FnOnce(&mut Segments) -> T) -> Option<T> {
-        let version = version?;
-        let mut current = self.current.lock().ok()?;
-        (current.version == Some(version)).then(|| access(&mut current.segments))
+        self.lock_at(version).map(|mut current| access(&mut current.segments))
     }
 
-    /// Calls `write`, which must commit `batch` to the table, and applies the batch to the segments.
+    /// As [`Self::at`], for the rows.
+    pub(super) fn rows_at<T>(&self, version: Option<Version>, access: impl FnOnce(&mut Rows) -> T) -> Option<T> {
+        self.lock_at(version).map(|mut current| access(&mut current.rows))
+    }
+
+    fn lock_at(&self, version: Option<Version>) -> Option<std::sync::MutexGuard<'_, Current>> {
+        let version = version?;
+        self.current.lock().ok().filter(|current| current.version == Some(version))
+    }
+
+    /// Calls `write`, which must commit `batch` to the table, and applies the batch to the segments and rows.
     pub(super) fn commit(
         &self,
         batch: &Batch,
@@ -59,9 +70,11 @@ impl State {
             if was_exact && result.is_ok() {
                 for (key, value) in batch.iter() {
                     current.segments.change(key, value.map(AsRef::as_ref));
+                    current.rows.change(key, value.map(AsRef::as_ref));
                 }
             } else {
                 current.segments.clear();
+                current.rows.clear();
             }
             last.0 += 1;
             current.version = Some(*last);

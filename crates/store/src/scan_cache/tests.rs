@@ -245,6 +245,31 @@ fn scans_return_the_same_rows_as_the_table() {
 }
 
 #[test]
+fn point_reads_return_the_tables_rows_and_repeated_ones_do_not_reach_it() {
+    for (bytes_max, reads_expected) in [(0, 3000..4000), (2000, 1000..3000), (1 << 20, 16..600)] {
+        let (table, mut prng, mut reads) = (Counted::new(bytes_max), Prng::new(1), 0);
+        for round in 0..4000 {
+            let key = key(1, prng.below(16));
+            if prng.chance(1, 8) {
+                table.set(key, prng.chance(1, 2).then_some(round));
+                continue;
+            }
+            let found = table.cache.get(&key, || table.table.get(&key).inspect(|_| reads += 1));
+            assert_eq!(found.unwrap(), table.table.get(&key).unwrap(), "round {round}");
+        }
+        assert!(reads_expected.contains(&reads), "{reads} reads with {bytes_max} bytes");
+    }
+}
+
+#[test]
+fn a_point_read_that_a_commit_overtakes_is_not_cached() {
+    let (table, key) = (Counted::new(1 << 20), key(1, 1));
+    let overtaken = table.cache.get(&key, || table.table.get(&key).inspect(|_| table.set(key.clone(), Some(1))));
+    assert_eq!(overtaken.unwrap(), None);
+    assert!(table.cache.get(&key, || table.table.get(&key)).unwrap().is_some());
+}
+
+#[test]
 fn long_scan_returns_every_row_and_caches_only_its_beginning() {
     let table = Counted::new(16 << 20);
     for number in 0..5000 {
