@@ -273,8 +273,18 @@ impl<M: Machine> Replica<M> {
         if self.succession.is_campaign_due(&self.node.raft, self.ticks) {
             self.node.raft.election_elapsed = self.election_ticks;
         }
-        self.gate.tick(&mut self.node.raft);
+        if self.is_logging_snapshot() {
+            self.node.raft.election_elapsed += 1;
+        } else {
+            self.gate.tick(&mut self.node.raft);
+        }
         self.draw_election();
+    }
+
+    /// Whether the log is being restarted after a snapshot. Until then, Raft's applied index lies before the log's start.
+    /// A campaign would read the entries after it, and panic.
+    fn is_logging_snapshot(&self) -> bool {
+        self.in_flight.iter().any(|write| write.restarted.is_some())
     }
 
     /// A server's port is closed.
@@ -313,7 +323,8 @@ impl<M: Machine> Replica<M> {
             return;
         }
         self.heard.insert(from.0, self.ticks);
-        if self.succession.outranks(&self.node.raft, self.ticks, &message) {
+        let campaigns_too_soon = message.get_msg_type() == MessageType::MsgTimeoutNow && self.is_logging_snapshot();
+        if campaigns_too_soon || self.succession.outranks(&self.node.raft, self.ticks, &message) {
             return;
         }
         match self.gate.screen(&mut self.node.raft, &mut message) {

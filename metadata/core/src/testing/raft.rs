@@ -247,6 +247,33 @@ fn crash_during_snapshot_install_is_recovered() {
 }
 
 #[test]
+fn a_follower_survives_the_loss_of_its_leader_while_it_logs_a_snapshot() {
+    let mut world = World::new(3, 3, |config| config.limits = small_logs());
+    let (s, _) = world.attach();
+    let leader = world.leader(ShardId::VOLUMES).unwrap();
+    let behind = (1..=3).find(|id| *id != leader && world.leader(ShardId::CLUSTER) != Some(*id)).unwrap();
+    world.isolated.insert(behind);
+    for n in 0..40 {
+        world.create(s, ROOT, &format!("n{n}"), NewNode::File);
+    }
+    world.isolated.clear();
+    let is_last = |message: &PeerMessage| matches!(message, PeerMessage::Snapshot(part) if part.last && part.shard == ShardId::VOLUMES);
+    let is_last_next = |world: &mut World| world.messages.front().is_some_and(|(_, _, message)| is_last(message));
+    while !is_last_next(&mut world) {
+        world.tick_servers();
+        world.deliver_while(|world| !is_last_next(world));
+    }
+    // From now on, no write to a log completes.
+    world.chaos = Some(holdfast_types::prng::Prng::new(1));
+    let installed = world.core(behind).counters().snapshots_installed;
+    world.deliver_while(|world| world.core(behind).counters().snapshots_installed == installed);
+    assert!(world.core(behind).counters().snapshots_installed > installed);
+    world.step(behind, Input::ServerExited { server: holdfast_types::ServerId(leader) });
+    (0..30).for_each(|_| world.tick_servers());
+    assert_eq!(world.halted(behind), None);
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
     let trace = || {
         let mut world = World::formed(3, 3);
