@@ -238,6 +238,10 @@ impl<'a> Txn<'a> {
     /// The scan goes on to the next row of up to 255 following inodes. The table's scan cache then knows that those in
     /// between have none, so removing a directory's files reads the table a few times instead of once for each.
     pub(crate) fn rows_of_inode(&self, prefix: Vec<u8>, limit: usize) -> Applied<Vec<Pair>> {
+        if self.member_in(&prefix)?.is_some() {
+            // Each scan would step over the other members' rows again.
+            return self.prefix(prefix, limit);
+        }
         let end = KeyRange::prefix(prefix[..prefix.len() - 1].to_vec()).end;
         self.range_within(KeyRange { start: Bound::Included(prefix.clone().into()), end }, &prefix, limit)
     }

@@ -3,7 +3,7 @@
 use super::log::position;
 use super::members::is_member;
 use super::{Event, Outcome, Replica};
-use crate::api::Counters;
+use crate::api::{Counters, HaltCause};
 use crate::command::{Command, Proposal};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
@@ -25,7 +25,9 @@ impl<M: Machine> Replica<M> {
     pub(super) fn apply_due(&mut self, events: &mut Vec<Event>, counters: &mut Counters) {
         let may_wait = self.shard != ShardId::CLUSTER && self.other_leader().is_some();
         let entries = self.unapplied.take(may_wait);
-        let Some(last) = entries.last().filter(|_| self.halted.is_none()) else { return };
+        // The table of a replica that has diverged is sound, and a backup of it must have all that was committed.
+        let is_able = self.halted.is_none() || matches!(self.halt_cause, HaltCause::Diverged);
+        let Some(last) = entries.last().filter(|_| is_able) else { return };
         self.apply_all(&entries, events, counters);
         if self.halted.is_none() {
             self.node.advance_apply_to(last.index);
