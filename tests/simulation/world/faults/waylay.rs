@@ -294,6 +294,10 @@ impl Sim {
         if view.is_none_or(|view| view.primary.node != self.nodes[at].id || view.syncing.is_empty()) {
             return;
         }
+        // A scenario that checks a file's content itself keeps it out of the record, and expects no other write to it.
+        if self.setup.directed && !self.record.handles.values().any(|inode| *inode == chunk.inode) {
+            return;
+        }
         let writes = |client: usize| {
             let is_live = self.clients[client].script.state == State::Live;
             Some((client, self.clients[client].script.handle_of(chunk.inode).filter(|_| is_live)?))
