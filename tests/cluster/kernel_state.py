@@ -135,7 +135,7 @@ def getxattr_returns_the_newest_acl(a, b):
     fd = os.open(f"{a}/newest", os.O_RDONLY)
     os.getxattr(fd, "system.posix_acl_access")
     yield
-    # The leader grants no lease in the second after a change.
+    # The leader may grant no lease in the second after a change.
     for reader in 1001, 1002, 1003:
         change_and_read(reader)
     time.sleep(1.2)
@@ -221,7 +221,7 @@ def a_working_directory_keeps_its_path_beside_lookups_of_the_old_one(a, b):
     one, two = "lookups/one/job", "lookups/two/job"
     with subprocess.Popen(["cat"], cwd=f"{a}/{one}", stdin=subprocess.PIPE) as worker:
         for old, new in [(one, two), (two, one)] * 3:
-            # The leader grants no lease in the second after a change.
+            # The leader may grant no lease in the second after a change.
             time.sleep(1.2)
             move(old, new)
             eventually(lambda new=new: os.readlink(f"/proc/{worker.pid}/cwd") == f"{a}/{new}")
