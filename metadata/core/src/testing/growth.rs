@@ -202,3 +202,16 @@ fn a_request_ends_before_its_deadline_and_with_its_session() {
     let refusal = shared.world.take(shared.request).map(outcome);
     assert!(matches!(refusal, Some(Err(MetadataError::SessionEnded { .. }))), "{refusal:?}");
 }
+
+#[test]
+fn a_deposed_leader_does_not_end_a_session_that_its_successor_has_admitted() {
+    let mut world = World::formed(3, 3);
+    let old = world.leader(VOLUMES).unwrap();
+    let (session, _) = world.open(Default::default());
+    world.isolated.insert(old);
+    let query = envelope(VOLUMES, session, Request::Query(Query::AwaitGrowth { seen: LogIndex(0) }));
+    let request = world.ask_until(old, Caller::Client, query, PATIENCE);
+    world.until("it answers", |world| world.answer(request).is_some());
+    let refusal = world.take(request).map(outcome);
+    assert!(matches!(refusal, Some(Err(MetadataError::NotLeader { .. }))), "{refusal:?}");
+}

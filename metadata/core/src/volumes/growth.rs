@@ -15,6 +15,7 @@
 use super::context::VolumesContext;
 use super::leases::{LeaseTable, Place};
 use super::leasing::view;
+use super::pending::ReadFor;
 use crate::api::ticks;
 use crate::ops::{find_inode, lease_rows};
 use crate::replies::Waiter;
@@ -24,7 +25,7 @@ use holdfast_wire::growth::{GROWN_FILES_MAX, Growth};
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Response};
-use holdfast_wire::namespace::{Attributes, Outcome};
+use holdfast_wire::namespace::{Attributes, Outcome, Query};
 use holdfast_wire::open::Access;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -126,9 +127,12 @@ pub(super) struct Announcements {
 impl Announcements {
     /// Takes a session's request, which confirms the announcements up to `seen`.
     pub(super) fn watch(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, session: SessionId, seen: LogIndex) {
-        let admitted = cx.require(Feature::GrowthAnnouncements).and_then(|()| cx.session_state(session));
-        if let Err(error) = admitted {
+        if let Err(error) = cx.require(Feature::GrowthAnnouncements) {
             return cx.refuse(waiter.asker, error);
+        }
+        if cx.session_state(session).is_err() {
+            // The refusal ends the mount. A deposed leader lacks the sessions that its successor has admitted.
+            return cx.read(ReadFor::Query(waiter, session, Query::AwaitGrowth { seen }));
         }
         let is_new = !self.watchers.contains_key(&session);
         let volume = cx.volumes.machine.sessions()[&session].volume;
