@@ -66,6 +66,8 @@ const FLUSH_PAUSE: Duration = Duration::from_millis(2);
 pub struct FjallConfig {
     /// Size of the block cache and the scan cache together, in bytes.
     pub cache_bytes: u64,
+    /// Whether a part of that holds the results of point reads. Off for a caller that caches rows itself.
+    pub caches_rows: bool,
     /// A memtable is flushed when it reaches this size, or earlier in a small table. Two or three exist at a time.
     pub memtable_bytes: u64,
     /// Maximum open files, at least 10.
@@ -77,7 +79,13 @@ pub struct FjallConfig {
 impl Default for FjallConfig {
     /// Small enough to run a whole cluster in one process. Chosen by eye.
     fn default() -> Self {
-        Self { cache_bytes: 32 << 20, memtable_bytes: 8 << 20, files_open_max: 64, worker_threads: 1 }
+        Self {
+            cache_bytes: 32 << 20,
+            caches_rows: true,
+            memtable_bytes: 8 << 20,
+            files_open_max: 64,
+            worker_threads: 1,
+        }
     }
 }
 
@@ -199,8 +207,9 @@ impl Content {
         let path = content_path(path, number);
         journals::check(&path)?;
         let scan_bytes = config.cache_bytes / SCAN_CACHE_PART;
+        let row_bytes = if config.caches_rows { scan_bytes } else { 0 };
         let database = Database::builder(&path)
-            .cache_size(config.cache_bytes - 2 * scan_bytes)
+            .cache_size(config.cache_bytes - scan_bytes - row_bytes)
             .max_cached_files(Some(config.files_open_max.max(10)))
             .worker_threads(config.worker_threads.max(1))
             .open()?;
@@ -227,7 +236,7 @@ impl Content {
         let memtable_bytes_max = config.memtable_bytes;
         let memtable_bytes = AtomicU64::new(memtable_limit(keyspace.disk_space(), memtable_bytes_max));
         let open = Some(Open { keyspace, database });
-        let scans = ScanCache::new(usize::try_from(scan_bytes).unwrap_or(usize::MAX));
+        let scans = ScanCache::new(scan_bytes as usize, row_bytes as usize);
         Ok(Self { open, path, number, retired, memtable_bytes, memtable_bytes_max, flushing, flushed, scans })
     }
 

@@ -29,9 +29,9 @@ pub(crate) struct ScanCache {
 }
 
 impl ScanCache {
-    /// An empty cache that uses at most `bytes_max` of memory for scans, and as much for point reads.
-    pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { state: Arc::new(State::new(bytes_max)) }
+    /// An empty cache that uses at most this much memory for scans and for point reads.
+    pub(crate) fn new(scan_bytes: usize, row_bytes: usize) -> Self {
+        Self { state: Arc::new(State::new(scan_bytes, row_bytes)) }
     }
 
     /// Calls `write`, which must commit `batch` to the table, and updates the cache.

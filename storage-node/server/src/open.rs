@@ -82,7 +82,8 @@ fn open_disk(config: &Config, disk: &DiskConfig, backend: IoBackend) -> Result<S
         StoreOptions { row_cache_bytes: row_cache_bytes as usize, ..StoreOptions::for_disk(directory.space()?) };
     // Even opening the index needs space.
     drop(Ballast::open(directory.clone(), options.ballast_bytes));
-    let tables = FjallConfig { cache_bytes: config.cache.0 - row_cache_bytes, ..FjallConfig::default() };
+    let tables =
+        FjallConfig { cache_bytes: config.cache.0 - row_cache_bytes, caches_rows: false, ..FjallConfig::default() };
     let table = Arc::new(FjallTable::open(&disk.path.join(INDEX), tables)?);
     if let Err(error) = holdfast_journal::private::make_private(&disk.path) {
         tracing::warn!(%error, "other local users may be able to read this disk; give it to the node's user");

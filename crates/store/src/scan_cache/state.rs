@@ -30,9 +30,9 @@ struct Current {
 }
 
 impl State {
-    pub(super) fn new(bytes_max: usize) -> Self {
+    pub(super) fn new(scan_bytes: usize, row_bytes: usize) -> Self {
         let current =
-            Current { version: Some(Version(0)), segments: Segments::new(bytes_max), rows: Rows::new(bytes_max) };
+            Current { version: Some(Version(0)), segments: Segments::new(scan_bytes), rows: Rows::new(row_bytes) };
         Self { committing: Mutex::new(Version(0)), current: std::sync::Mutex::new(current) }
     }
 

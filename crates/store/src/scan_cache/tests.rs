@@ -75,7 +75,7 @@ impl DoubleEndedIterator for CountedPairs {
 
 impl Counted {
     fn new(bytes_max: usize) -> Self {
-        Self { table: MemoryTable::new(), cache: ScanCache::new(bytes_max), work: Arc::default() }
+        Self { table: MemoryTable::new(), cache: ScanCache::new(bytes_max, bytes_max), work: Arc::default() }
     }
 
     fn set(&self, key: Bytes, value: Option<u64>) {
