@@ -18,8 +18,10 @@ pub(crate) struct Zeroing {
     pub offset: u64,
     pub length: u64,
     pub mode: ZeroMode,
-    /// It may extend a contended file, and has yet to ask for the reservation that holds other hosts' appends back.
+    /// The file is contended. A range that passes its end needs the reservation that holds other hosts' appends back.
     pub needs_end: bool,
+    /// The file's size when that reservation was last asked for.
+    pub asked_at: Option<u64>,
 }
 
 /// A question to one group.

@@ -39,7 +39,7 @@ pub(super) fn start(cx: &mut Context, data: &mut FileData, space: &mut Space, id
     }
     let file = data.files.touch(inode).expect("a handle keeps its file");
     // If the previous worker has zeroed the range, only the count, the size or the time is left.
-    let whole = Zeroing { id, offset, length, mode, needs_end: is_through && mode == ZeroMode::Extend && length > 0 };
+    let whole = Zeroing { id, offset, length, mode, needs_end: is_through && length > 0, asked_at: None };
     let zeroing = match repeated {
         Some(None) => {
             free_next(file, whole);
@@ -62,11 +62,9 @@ pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId,
         return;
     }
     let Some(file) = data.files.get_mut(inode) else { return };
-    let wanted = zeroing.offset + zeroing.length;
-    if zeroing.needs_end && wanted > file.limit() {
-        // An append between the zeroing and the size commit would stay in the middle of the range.
-        file.queue.push_front(Change::Zero(Zeroing { needs_end: false, ..zeroing }));
-        let mutation = file.begin_reserve(wanted, 0);
+    if let Some(bound) = missing_reservation(file, zeroing) {
+        file.queue.push_front(Change::Zero(Zeroing { asked_at: Some(file.length()), ..zeroing }));
+        let mutation = file.begin_reserve(bound, 0);
         return cx.mutate(mutation, Purpose::File(inode, FilePurpose::Reserve));
     }
     let end = (zeroing.offset + zeroing.length).min(file.stored_end());
@@ -80,6 +78,27 @@ pub(super) fn begin(cx: &mut Requester<'_>, data: &mut FileData, inode: InodeId,
     file.queue.begin_survey(survey);
     for question in questions {
         chunks::ask_allocated(cx, data, inode, generation, question, StoragePurpose::Survey(inode, question));
+    }
+}
+
+/// The size reservation to ask for, so that no other host extends the file while the range is zeroed.
+///
+/// The leader grants less near the volume's limit, and nothing if another host has meanwhile written past the bound. Only
+/// in the second case is it asked again.
+fn missing_reservation(file: &File, zeroing: Zeroing) -> Option<u64> {
+    let size = file.length();
+    let end = zeroing.offset + zeroing.length;
+    if !zeroing.needs_end || zeroing.asked_at == Some(size) {
+        return None;
+    }
+    match zeroing.mode {
+        // An append between the zeroing and the size commit would stay in the middle of the range.
+        ZeroMode::Extend => (end > file.limit()).then_some(end),
+        // A write across the end would lose only its part below the size.
+        ZeroMode::KeepSize => {
+            let crosses_end = zeroing.offset < size && size < end;
+            (crosses_end && file.limit() <= size).then_some(end.min(size + CHUNK_BYTES))
+        }
     }
 }
 

@@ -148,3 +148,24 @@ fn a_write_beyond_a_gap_is_flushed_when_an_extension_has_spared_it_the_claim() {
     assert_eq!(content.len(), 32_768);
     assert_eq!(content[20_000..20_100], [8; 100]);
 }
+
+#[test]
+fn a_punch_across_the_end_zeroes_all_or_none_of_another_hosts_append() {
+    let mut raced = 0;
+    for moment in 0..16 {
+        let mut world = uncached(1);
+        let (inode, handle) = written(&mut world);
+        let call = world.start(Call::Zero { handle, offset: 50, length: 1 << 20, mode: ZeroMode::KeepSize });
+        for _ in 0..moment {
+            world.happen();
+        }
+        let is_punched = world.service.content(inode)[50] == 0;
+        let appended = append_elsewhere(&mut world, inode);
+        assert_eq!(world.wait(call), Ok(Reply::Done));
+        if appended.is_some() && !is_punched {
+            assert_eq!(world.service.content(inode)[50..], [0; 5050], "the append came first, at {moment}");
+            raced += u32::from(moment > 1);
+        }
+    }
+    assert!(raced > 0, "no append came between the refresh and the reservation");
+}
