@@ -8,6 +8,7 @@ use super::callers::Delivery;
 use super::invalidate::{TIMEOUT_MARGIN, TIMEOUT_MAX};
 use super::overtaken::{LastChange, Recipient};
 use super::size::KernelSize;
+use bytes::Bytes;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind};
 use parking_lot::Mutex;
@@ -48,6 +49,8 @@ struct Inode {
     /// The last attributes sent for a directory, pipe, socket or device. A program can use one that another host has
     /// removed, and nothing keeps it at the metadata service.
     last: Option<Box<Attributes>>,
+    /// The access ACL of such an inode, as this host has last read or set it.
+    last_acl: Option<Bytes>,
     /// The ctime that was sent last.
     ctime: Option<Timestamp>,
     /// The owner that the kernel has, unless it may have another.
@@ -67,6 +70,7 @@ const UNKNOWN: Inode = Inode {
     set_ids: false,
     wal_index: false,
     last: None,
+    last_acl: None,
     ctime: None,
     owner: None,
     acls: Acls::MaybeOutdated,
@@ -271,6 +275,18 @@ impl Known {
         if let Some(last) = self.inodes.lock().get_mut(&inode).and_then(|known| known.last.as_mut()) {
             last.xattrs = true;
         }
+    }
+
+    /// Records an inode's access ACL, or that it has none.
+    pub fn saw_acl(&self, inode: InodeId, acl: Option<Bytes>) {
+        if let Some(known) = self.inodes.lock().get_mut(&inode).filter(|known| known.last.is_some()) {
+            known.last_acl = acl;
+        }
+    }
+
+    /// The last access ACL of an inode that is neither a file nor a link.
+    pub fn last_acl(&self, inode: InodeId) -> Option<Bytes> {
+        self.inodes.lock().get(&inode)?.last_acl.clone()
     }
 
     /// Keeps the last attributes of a deleted inode until the kernel forgets it.

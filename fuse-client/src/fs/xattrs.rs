@@ -75,14 +75,19 @@ impl Xattrs {
     fn set_acl(&self, reply: Reply, inode: InodeId, default: bool, value: Option<&[u8]>, clear_set_group_id: bool) {
         let value = value.map(Bytes::copy_from_slice);
         let removes = value.is_none();
+        let access = (!default).then(|| value.clone());
         let call = Call::SetAcl { inode, default, value, clear_set_group_id };
         let calls = self.calls.clone();
         let cache = self.cache.clone();
         self.owners.if_still_owner(reply, inode, Right::Owner, move |reply| {
             calls.ask_all(reply, call, move |reply, result| match result {
-                Ok(_) if removes => reply.done(),
                 Ok(_) => {
-                    cache.known().gained_xattr(inode);
+                    if let Some(acl) = access {
+                        cache.known().saw_acl(inode, acl);
+                    }
+                    if !removes {
+                        cache.known().gained_xattr(inode);
+                    }
                     reply.done();
                 }
                 // Removing an absent ACL succeeds.
@@ -100,12 +105,26 @@ impl Xattrs {
         if is_acl {
             self.cache.reads_acl(&*self.volume, inode);
         }
+        let is_access = name == ACCESS;
         let replaced = self.replaced.clone();
+        let cache = self.cache.clone();
         self.calls.ask_all(reply, call, move |reply, result| match result {
-            Ok(Answered::Bytes(value)) => reply.finish(sized(value, size)),
+            Ok(Answered::Bytes(value)) => {
+                if is_access {
+                    cache.known().saw_acl(inode, Some(Bytes::copy_from_slice(&value)));
+                }
+                reply.finish(sized(value, size));
+            }
             Ok(_) => unexpected(reply),
+            Err(ClientError::Namespace(NamespaceError::NoAttribute)) if is_access => {
+                cache.known().saw_acl(inode, None);
+                reply.error(Errno::NODATA);
+            }
             // The kernel reads the ACL of a removed working directory before each lookup in it.
-            Err(error) if is_acl && replaced.last_of_removed(inode, &error).is_some() => reply.error(Errno::NODATA),
+            Err(error) if is_acl && replaced.last_of_removed(inode, &error).is_some() => {
+                let acl = acl_of_removed(&cache, inode).filter(|_| is_access);
+                reply.finish(acl.ok_or(Errno::NODATA).and_then(|acl| sized(acl, size)));
+            }
             Err(error) if replaced.was_without_xattrs(inode, &error) => reply.error(Errno::NODATA),
             Err(error) if is_acl && is_gone(&error) => {
                 replaced.fail_check(reply, inode, &error, sized(Acl::of_mode(LINKABLE).bytes(), size))
@@ -147,6 +166,12 @@ impl Xattrs {
             reply.finish(result.map(|_| Answer::Done).map_err(|error| errno_of_xattr(&error, refusal)));
         });
     }
+}
+
+/// The last access ACL of a removed inode, with the changes that a later `chmod` has made to it.
+fn acl_of_removed(cache: &Cache, inode: InodeId) -> Option<Bytes> {
+    let acl = Acl::parse(&cache.known().last_acl(inode)?)?.with_mode(cache.known().last_of(inode)?.mode);
+    (!acl.is_minimal()).then(|| acl.bytes())
 }
 
 /// Converts a duration in `holdfast.open_wait` to seconds, the only form that the metadata service accepts.
