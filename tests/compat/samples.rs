@@ -462,7 +462,7 @@ fn responses() -> Named<Response> {
         ),
         ("fenced", Response::Fenced { version: MapVersion(61) }),
         ("map-unchanged", Response::Map(MapUpdate::Unchanged)),
-        ("map-full", Response::Map(MapUpdate::Full(Box::new(map())))),
+        ("map-full", Response::Map(MapUpdate::Full(map().into()))),
         ("map-delta", Response::Map(MapUpdate::Delta(Box::new(delta())))),
         ("heard", Response::Heard { version: MapVersion(60), now }),
         ("view", Response::View { group: GroupId(1), view: view(), version: MapVersion(60) }),

@@ -298,3 +298,43 @@ fn the_name_cache_does_not_revoke_a_size_reservation() {
 fn a_run_waits_for_a_scrub_that_includes_a_returned_member() {
     run(3969, None, 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
 }
+
+/// Four times the mounts cost each one no more, and one mount's start or end costs the same and wakes no other.
+#[test]
+fn no_work_grows_with_the_other_mounts() {
+    let [few, many] = [50, 200].map(|mounts| scale::run(Size { nodes: 6, mounts }, Default::default));
+    for (small, large) in [(few.mount_one, many.mount_one), (few.unmount_one, many.unmount_one)] {
+        let exact =
+            |counts: Counts| [counts.mount_requests, counts.node_requests, counts.server_rows, counts.node_rows];
+        assert_eq!((exact(small), large.woken), (exact(large), 0));
+        assert!(large.mount_bytes <= small.mount_bytes + 50, "only the numbers are longer: {small:?}, {large:?}");
+    }
+    let phases = |of: Phases| [of.create, of.mount_all, of.idle, of.failover, of.unmount_all];
+    for (small, large) in phases(few).into_iter().zip(phases(many)) {
+        assert_at_most_times(4, small, large);
+    }
+    // The health check reads each volume and session once a second.
+    assert!(many.idle.server_rows - few.idle.server_rows <= 150 * 10 * PERIOD.as_secs(), "{few}{many}");
+}
+
+/// Four times the nodes cost at most four times as much, and a node visits only what a change names.
+#[test]
+fn work_is_linear_in_the_nodes() {
+    let [few, many] = [16, 64].map(|nodes| scale::run(Size { nodes, mounts: 10 }, Default::default));
+    assert_eq!(many.groups, 4 * few.groups);
+    let phases = |of: Phases| [of.mount_all, of.idle, of.mount_one, of.unmount_one, of.failover, of.unmount_all];
+    for (small, large) in phases(few).into_iter().zip(phases(many)) {
+        assert_at_most_times(4, small, large);
+    }
+    assert_eq!([many.mount_one.node_rows, many.unmount_one.node_rows], [63, 63], "one row on each running node");
+    let groups_of_a_node = 3 * many.groups as u64 / 64;
+    assert!(many.lose_node.node_rows <= 63 * 2 * groups_of_a_node, "{many}");
+}
+
+/// Allows a fifth more, for longer numbers and the node that has stopped.
+fn assert_at_most_times(factor: u64, small: Counts, large: Counts) {
+    let all =
+        |of: Counts| [of.mount_requests, of.mount_bytes, of.node_requests, of.node_bytes, of.server_rows, of.node_rows];
+    let is_linear = all(small).into_iter().zip(all(large)).all(|(small, large)| 5 * large <= 6 * factor * small);
+    assert!(is_linear, "{small:?}\n{large:?}");
+}

@@ -33,6 +33,7 @@ cargo xtask kubernetes [--steps STEP,...] [--sidecars DIR] [--holdfast FILE]
                                         the packages on a real Kubernetes of four nodes, which fail under PostgreSQL; --help says more
 cargo xtask fuzz [--minutes 10]         each cargo-fuzz target for that long; needs `cargo install --locked cargo-fuzz` and g++
 cargo xtask sim --seeds N --from S      the simulator (its other switches are passed on: --bugs, ...)
+cargo xtask scale [NODES[:MOUNTS] ...]  the real cores of up to 10,000 mounts: requests, bytes and visited rows of each phase
 cargo xtask cluster [--metadata 3] [--storage 3] [--replicas 3] [--namespaces] [--power-loss]
                                         a cluster of separate processes to break by hand, removed at Ctrl-C
 cargo xtask failover [--runs 5] [--only WORD] [--json FILE] [--page FILE]
@@ -78,6 +79,7 @@ fn task() -> Result<bool> {
         "posix" => test(&target, &[vec!["--only".into(), "posix".into()], rest].concat()),
         "test" => test(&target, &rest),
         "sim" => Ok(build(&["sim"])? && pass_on(&target.join("release/sim"), &rest)?),
+        "scale" => Ok(build(&["scale"])? && pass_on(&target.join("release/scale"), &rest)?),
         "upgrade-test" if rest.is_empty() => upgrade_test(),
         "fuzz" => fuzz::run(&target, &rest),
         "oracle" => oracle(&target, &rest),

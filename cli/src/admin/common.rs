@@ -45,7 +45,7 @@ pub async fn ask_status_v2(cluster: &Cluster) -> Result<ClusterStatusV2, Request
 pub async fn ask_map(cluster: &Cluster) -> Result<ClusterMap> {
     match cluster.request(ShardId::CLUSTER, Request::GetMap { have: MapVersion(0), wait: false }, LEADER_TIMEOUT).await
     {
-        Ok(Response::Map(MapUpdate::Full(map))) => Ok(*map),
+        Ok(Response::Map(MapUpdate::Full(map))) => Ok(std::sync::Arc::unwrap_or_clone(map)),
         Ok(Response::Map(MapUpdate::Unchanged | MapUpdate::Delta(_))) => Ok(ClusterMap::default()),
         Ok(other) => bail!("the leader sent an unexpected response: {other:?}"),
         Err(error @ RequestError::Unavailable { .. }) => {

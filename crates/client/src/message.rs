@@ -66,7 +66,8 @@ impl Message {
             Reason::AsyncBatch | Reason::Namespace => Purpose::Namespace,
         };
         let is_held = matches!(purpose, Purpose::Attach | Purpose::Await)
-            || matches!(request, Request::Renew { wait: true, .. } | Request::GetMap { wait: true, .. });
+            || matches!(request, Request::Renew { wait: true, .. })
+            || matches!(request, Request::GetMap { wait: true, have } if have.0 > 0);
         Self {
             to: PeerIdentity { role: Role::Metadata, id: server.0 },
             name,

@@ -29,7 +29,7 @@ pub async fn revoke(cluster: &Cluster, name: &str) -> Result<Vec<ServerId>, Requ
     let (_, index) = cluster.request_at(ShardId::CLUSTER, revoke, FENCE_TIMEOUT).await?;
     let map = Request::GetMap { have: MapVersion(0), wait: false };
     let servers = match cluster.request(ShardId::CLUSTER, map, FENCE_TIMEOUT).await? {
-        Response::Map(MapUpdate::Full(map)) => map.servers,
+        Response::Map(MapUpdate::Full(map)) => map.servers.clone(),
         other => return Err(unexpected(&other)),
     };
     cluster.learn(&servers);

@@ -42,7 +42,7 @@ pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> O
         )),
         // It knows only the default set, whose groups are numbered from 0.
         Ok(Response::Map(MapUpdate::Full(map))) if map.added.is_some() => {
-            Some(Ok(Response::Map(MapUpdate::Full(Box::new(ClusterMap { added: None, ..(**map).clone() })))))
+            Some(Ok(Response::Map(MapUpdate::Full(ClusterMap { added: None, ..(**map).clone() }.into()))))
         }
         Ok(Response::Map(MapUpdate::Delta(delta))) => {
             let mut delta = delta.clone();

@@ -81,8 +81,7 @@ mod tests {
 
     #[test]
     fn only_newer_updates_count_and_a_release_is_reported() {
-        let full =
-            |version| MapUpdate::Full(Box::new(ClusterMap { version: MapVersion(version), ..Default::default() }));
+        let full = |version| MapUpdate::Full(ClusterMap { version: MapVersion(version), ..Default::default() }.into());
         let delta = |from, to| {
             MapUpdate::Delta(Box::new(MapDelta { from: MapVersion(from), to: MapVersion(to), ..Default::default() }))
         };

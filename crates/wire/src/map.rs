@@ -14,6 +14,7 @@ use serde::ser::SerializeTuple;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 /// The members that serve a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -131,7 +132,7 @@ pub struct ClusterMap {
     /// For each group, the disks that must keep their replicas: the group's homes and, until a move is complete, its
     /// former homes. A disk that is neither here nor in the view may delete its replica.
     pub homes: Vec<Vec<(NodeId, DiskId)>>,
-    /// Live sessions.
+    /// Live sessions. A mount that follows the map gets none.
     pub sessions: BTreeMap<SessionId, SessionGrant>,
     /// The highest session id assigned so far.
     pub session_newest: SessionId,
@@ -337,13 +338,20 @@ pub struct MapDelta {
     pub service_term: Term,
 }
 
+impl MapDelta {
+    /// Whether it changes nodes, views or homes.
+    pub fn changes_routes(&self) -> bool {
+        !(self.nodes.is_empty() && self.nodes_removed.is_empty() && self.views.is_empty() && self.homes.is_empty())
+    }
+}
+
 /// The answer to a request for the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MapUpdate {
     /// The requester's map is current.
     Unchanged,
-    /// The full map.
-    Full(Box<ClusterMap>),
+    /// The full map. All who get it share one copy.
+    Full(Arc<ClusterMap>),
     /// The changes since the requester's version.
     Delta(Box<MapDelta>),
 }

@@ -83,7 +83,8 @@ pub enum Request {
         /// The session.
         session: SessionId,
     },
-    /// Fetches the map if it is newer than `have`. Answer: `Map`.
+    /// Fetches the map if it is newer than `have`. Answer: `Map`. A client that waits or has a map gets no sessions,
+    /// and only a change of nodes, views or homes ends its wait.
     GetMap {
         /// The requester's map version.
         have: MapVersion,

@@ -176,7 +176,7 @@ impl Default for Limits {
             chunk_requests_in_flight: 64,
             chunk_requests_per_term: u32::MAX,
             proposals_waiting: 10_000,
-            map_deltas: 256,
+            map_deltas: 8192,
             rows_per_command: 512,
             moves_per_node: 8,
             // About 50 bytes each.

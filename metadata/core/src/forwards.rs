@@ -9,6 +9,7 @@ use holdfast_wire::credential::CredentialId;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::snapshot::{Seal, SnapshotRequest};
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -30,12 +31,24 @@ pub(crate) enum ShardRequest {
     Seal(Box<Seal>),
 }
 
+/// What a request is about. At most one request about each subject is in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Fence(SessionId),
+    Lead(Term),
+    Server(ServerId),
+    Bind(SessionId, CredentialId),
+    Pause(u64),
+}
+
 impl ShardRequest {
-    /// Whether the two must not be in flight together.
-    fn duplicates(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Arrived(server, _), Self::Arrived(other, _)) => server == other,
-            _ => self == other,
+    fn subject(&self) -> Subject {
+        match self {
+            Self::Fence(session) => Subject::Fence(*session),
+            Self::Lead(term) => Subject::Lead(*term),
+            Self::Arrived(server, _) => Subject::Server(*server),
+            Self::Bind(session, credential) => Subject::Bind(*session, *credential),
+            Self::Seal(seal) => Subject::Pause(seal.pause),
         }
     }
 
@@ -55,13 +68,14 @@ impl ShardRequest {
 struct Forward {
     request: ShardRequest,
     /// The tick of the last attempt.
-    sent: Option<u64>,
+    sent: u64,
 }
 
 /// The unanswered requests to shard 0.
 pub(crate) struct Forwards {
     me: ServerId,
     waiting: BTreeMap<u64, Forward>,
+    ids: BTreeMap<Subject, u64>,
     next: u64,
     /// Attempts addressed to this server, until the core delivers them.
     local: VecDeque<(u64, Envelope)>,
@@ -71,48 +85,53 @@ impl Forwards {
     pub(crate) fn new(me: ServerId, seed: u64) -> Self {
         // Start at a random id, or a late reply to an earlier process could confirm another session's fence.
         let next = holdfast_types::prng::mix(seed) >> 1;
-        Self { me, waiting: BTreeMap::new(), next, local: VecDeque::new() }
+        Self { me, waiting: BTreeMap::new(), ids: BTreeMap::new(), next, local: VecDeque::new() }
     }
 
     /// Sends a request, unless the same one is in flight.
     pub(crate) fn ask(&mut self, request: ShardRequest, cluster: &Replica<Cluster>, tick: u64, out: &mut Vec<Effect>) {
-        if self.waiting.values().any(|forward| forward.request.duplicates(&request)) {
-            return;
-        }
-        self.waiting.insert(self.next, Forward { request, sent: None });
+        let Entry::Vacant(entry) = self.ids.entry(request.subject()) else { return };
+        let id = *entry.insert(self.next);
         self.next += 1;
-        self.send_due(cluster, tick, out);
+        self.waiting.insert(id, Forward { request, sent: tick });
+        self.send(id, cluster, tick, out);
     }
 
     /// Stops repeating the seal of a pause.
     pub(crate) fn cancel_seal(&mut self, pause: u64) {
-        self.waiting.retain(|_, forward| !matches!(&forward.request, ShardRequest::Seal(seal) if seal.pause == pause));
+        if let Some(id) = self.ids.remove(&Subject::Pause(pause)) {
+            self.waiting.remove(&id);
+        }
     }
 
     /// Stops repeating all requests.
     pub(crate) fn clear(&mut self) {
         self.waiting.clear();
+        self.ids.clear();
     }
 
-    /// Sends the requests that are new or have had no answer for a while.
+    /// Repeats the requests that have had no answer for a while.
     pub(crate) fn send_due(&mut self, cluster: &Replica<Cluster>, tick: u64, out: &mut Vec<Effect>) {
+        let due = self.waiting.iter().filter(|(_, forward)| tick >= forward.sent + FORWARD_AGAIN_TICKS);
+        for id in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.send(id, cluster, tick, out);
+        }
+    }
+
+    fn send(&mut self, id: u64, cluster: &Replica<Cluster>, tick: u64, out: &mut Vec<Effect>) {
+        let Some(forward) = self.waiting.get_mut(&id) else { return };
         // If its replica of shard 0 has halted, this server learns of no leader, so it tries each voter in turn.
         let leader = cluster.leader().or_else(|| {
             let voters = cluster.halted().map(|_| cluster.members().voters)?;
             let turn = (tick / FORWARD_AGAIN_TICKS) as usize % voters.len().max(1);
             voters.get(turn).copied().map(ServerId).filter(|id| *id != self.me)
         });
-        for (&id, forward) in &mut self.waiting {
-            if forward.sent.is_some_and(|sent| tick < sent + FORWARD_AGAIN_TICKS) {
-                continue;
-            }
-            forward.sent = Some(tick);
-            let envelope = forward.request.clone().envelope();
-            match leader {
-                Some(to) if to == self.me => self.local.push_back((id, envelope)),
-                Some(to) => out.push(Effect::Send { to, message: PeerMessage::Forward { id, envelope } }),
-                None => {}
-            }
+        forward.sent = tick;
+        let envelope = forward.request.clone().envelope();
+        match leader {
+            Some(to) if to == self.me => self.local.push_back((id, envelope)),
+            Some(to) => out.push(Effect::Send { to, message: PeerMessage::Forward { id, envelope } }),
+            None => {}
         }
     }
 
@@ -128,7 +147,9 @@ impl Forwards {
             (ShardRequest::Seal(_), _)
             | (ShardRequest::Fence(_), Ok(Response::Fenced { .. }))
             | (ShardRequest::Lead(_) | ShardRequest::Arrived(..) | ShardRequest::Bind(..), Ok(Response::Done)) => {
-                self.waiting.remove(&id).map(|forward| forward.request)
+                let request = self.waiting.remove(&id)?.request;
+                self.ids.remove(&request.subject());
+                Some(request)
             }
             _ => None,
         }

@@ -38,6 +38,7 @@ pub mod inspect;
 pub mod invariants;
 mod leftovers;
 mod logical;
+mod long_polls;
 mod machine;
 mod monitor;
 mod ops;
@@ -48,10 +49,12 @@ pub mod report;
 mod requests;
 pub mod restore;
 mod screen;
+mod session_table;
 mod tables;
 #[cfg(test)]
 mod testing;
 mod txn;
+mod visits;
 mod volumes;
 
 pub use crate::core::MetadataCore;

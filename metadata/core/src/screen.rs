@@ -9,6 +9,7 @@ use holdfast_wire::health::{Health, volume_in};
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{Answer, Request, Response};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The unanswered requests of issued credentials whose answers describe the whole cluster.
 #[derive(Debug, Default)]
@@ -47,7 +48,9 @@ impl Screen {
 
 fn screen(response: &mut Response, cluster: &Cluster, sees: impl Fn(VolumeId) -> bool) {
     match response {
-        Response::Map(MapUpdate::Full(map)) => map.sessions.retain(|_, grant| sees(grant.volume)),
+        Response::Map(MapUpdate::Full(map)) if !map.sessions.is_empty() => {
+            Arc::make_mut(map).sessions.retain(|_, grant| sees(grant.volume));
+        }
         Response::Map(MapUpdate::Delta(delta)) => delta.sessions_opened.retain(|(_, grant)| sees(grant.volume)),
         Response::Volumes(volumes) => volumes.retain(|record| sees(record.id)),
         Response::Status(status) => status.sessions.retain(|session| sees(session.volume)),

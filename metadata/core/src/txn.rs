@@ -6,13 +6,15 @@
 //! * Hot tables are held entirely in memory, so the few rows that every mutation touches cost no read.
 
 use crate::error::{Applied, Fail};
-use crate::tables::Row;
+use crate::session_table::SessionTable;
 use crate::tables::hot::{HOT, is_hot};
 use crate::tables::level::{self, LevelRow};
+use crate::tables::session::{self, SessionRow};
 use crate::tables::versions::{self, MemberRow};
+use crate::tables::{Row, number_at};
 use bytes::Bytes;
 use holdfast_store::{Batch, KeyRange, Pair, StoreError, View};
-use holdfast_types::{SnapshotNumber, VolumeId};
+use holdfast_types::{SessionId, SnapshotNumber, VolumeId};
 use holdfast_wire::level::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -21,27 +23,46 @@ use std::ops::Bound;
 #[derive(Debug, Default)]
 pub(crate) struct Hot {
     rows: BTreeMap<Bytes, Bytes>,
+    /// The volume of each session row.
+    sessions: SessionTable<VolumeId>,
 }
 
 impl Hot {
     /// Loads the hot rows from a table.
     pub(crate) fn load(view: &dyn View) -> Result<Self, StoreError> {
-        let mut rows = BTreeMap::new();
+        let mut hot = Self::default();
         for prefix in HOT {
             for pair in view.range(KeyRange::prefix(vec![*prefix])) {
                 let (key, value) = pair?;
-                rows.insert(key, value);
+                hot.set(&key, Some(&value));
             }
         }
-        Ok(Self { rows })
+        Ok(hot)
     }
 
     /// Applies a batch that is about to be committed.
     pub(crate) fn follow(&mut self, batch: &Batch) {
         for (key, value) in batch.iter().filter(|(key, _)| is_hot(key)) {
-            match value {
-                Some(value) => self.rows.insert(key.clone(), value.clone()),
-                None => self.rows.remove(key),
+            self.set(key, value);
+        }
+    }
+
+    /// The sessions that scans have visited so far.
+    pub(crate) fn visited(&self) -> u64 {
+        self.sessions.visited()
+    }
+
+    fn set(&mut self, key: &Bytes, value: Option<&Bytes>) {
+        match value {
+            Some(value) => self.rows.insert(key.clone(), value.clone()),
+            None => self.rows.remove(key),
+        };
+        if key[0] == session::SESSION {
+            let id = SessionId(number_at(key, 0));
+            // The state machine decodes the same row, and halts if it cannot.
+            match value.and_then(|value| decode::<SessionRow>(key, value).ok()) {
+                Some(row) => self.sessions.insert(id, row.volume),
+                None => self.sessions.remove(&id),
             };
         }
     }
@@ -167,6 +188,21 @@ impl<'a> Txn<'a> {
     /// A row.
     pub(crate) fn get<R: Row>(&self, key: &[u8]) -> Applied<Option<R>> {
         self.get_raw(key)?.map(|bytes| decode(key, &bytes)).transpose()
+    }
+
+    /// The attached and ending sessions of a volume, ascending.
+    pub(crate) fn sessions_of(&self, volume: VolumeId) -> Applied<Vec<(SessionId, SessionRow)>> {
+        let all = KeyRange::prefix(vec![session::SESSION]);
+        let changed = [self.earlier, &self.settled, &self.own].into_iter().flat_map(|batch| batch.range(&all));
+        // The index lacks the rows of this batch. Those that it has are listed under their own volumes.
+        let new = changed.map(|(key, _)| SessionId(number_at(key, 0))).filter(|id| !self.hot.sessions.contains_key(id));
+        let ids: BTreeSet<SessionId> = self.hot.sessions.of(volume).map(|(id, _)| id).chain(new).collect();
+        let mut sessions = Vec::new();
+        for id in ids {
+            let row = self.get::<SessionRow>(&session::key(id))?;
+            sessions.extend(row.filter(|row| row.volume == volume).map(|row| (id, row)));
+        }
+        Ok(sessions)
     }
 
     /// The feature level at which this command of shard 1 is applied.

@@ -26,13 +26,20 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// Follows an update of the map, which has just been applied.
-    pub(crate) fn update(&mut self, map: &ClusterMap, access: Option<MapAccess>) {
+    /// Follows an update of the map, which has just been applied and has ended these sessions.
+    pub(crate) fn update<'a>(
+        &mut self,
+        map: &ClusterMap,
+        access: Option<MapAccess>,
+        ended: impl Iterator<Item = &'a SessionId>,
+    ) {
         if let Some(MapAccess { owners, operators, .. }) = access {
-            self.owners.extend(owners);
+            self.owners.extend(owners.into_iter().filter(|(session, _)| map.sessions.contains_key(session)));
             self.operators = operators;
         }
-        self.owners.retain(|session, _| map.sessions.contains_key(session));
+        for session in ended {
+            self.owners.remove(session);
+        }
     }
 
     pub(crate) fn operators(&self) -> &Operators {

@@ -22,6 +22,7 @@ pub mod local;
 mod low_mark;
 mod node;
 mod node_state;
+mod own_groups;
 mod pace;
 mod plan;
 mod replicas;

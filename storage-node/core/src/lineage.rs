@@ -38,13 +38,15 @@ impl Lineage {
         node: NodeId,
         disks: &[(DiskId, Incarnation)],
         map: &ClusterMap,
+        placed: &BTreeSet<GroupId>,
         last: impl Fn(DiskId, GroupId) -> Option<OpNumber>,
     ) -> NodeEvidence {
         let of_disk = |&(disk, incarnation): &(DiskId, Incarnation)| {
             let me = MemberId { node, disk, incarnation };
             let mut named = BTreeSet::new();
             let mut groups = Vec::new();
-            for (group, view) in map.groups().filter(|(_, view)| !view.in_sync.contains(&me)) {
+            let views = placed.iter().filter_map(|group| Some((*group, map.view(*group)?)));
+            for (group, view) in views.filter(|(_, view)| !view.in_sync.contains(&me)) {
                 let listed = view.members().find(|member| (member.node, member.disk) == (node, disk));
                 named.extend(listed.map(|member| member.incarnation));
                 if listed.is_some() || map.homes_of(group).contains(&(node, disk)) {
@@ -82,7 +84,9 @@ mod tests {
             (1..1000).map(|record| IncarnationRecord { incarnation: Incarnation(record), closed: false }).collect();
         let number = |group: GroupId| OpNumber { epoch: Epoch(1), count: OpCount(u64::from(group.0)) };
         let lineage = Lineage::new(MapVersion(9), [(disk, records)]);
-        let evidence = lineage.evidence(node, &[(disk, Incarnation(1000))], &map, |_, group| Some(number(group)));
+        let placed = (0..4).map(GroupId).collect();
+        let evidence =
+            lineage.evidence(node, &[(disk, Incarnation(1000))], &map, &placed, |_, group| Some(number(group)));
         assert_eq!(evidence.map_seen, MapVersion(9));
         let evidence = evidence.disk(disk).unwrap();
         assert!(evidence.record(Incarnation(7)).is_some() && evidence.record(Incarnation(999)).is_some());

@@ -1,7 +1,7 @@
 //! The state machine of one slice of a node: holds the cluster map and routes each input to its group.
 //!
 //! * Nothing is served before the first map.
-//! * A tick visits only groups with pending work.
+//! * A tick visits only groups with pending work, and a delta only the groups and sessions that it names.
 //! * The slice acknowledges a map once it has no pending operation of any session that has ended as of that map.
 //! * Every handler of a group runs under [`Group::guard`].
 
@@ -13,13 +13,14 @@ use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
 use crate::low_mark::Leeway;
 use crate::node_state::{Ctx, NodeState};
+use crate::own_groups::OwnGroups;
 use crate::replicas::Replicas;
 use crate::request;
 use crate::scrub::Scrubs;
 use crate::shared_limits::{Next, SharedLimits};
 use crate::slice::{Slice, Slices};
 use bytes::Bytes;
-use holdfast_types::{DiskId, GroupId, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId};
+use holdfast_types::{DiskId, GroupId, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId, VolumeId};
 use holdfast_wire::admin::{AdminRequest, GroupScrub, HeldByNode, HeldGroup};
 use holdfast_wire::chunk::{ChunkOp, Refusal};
 use holdfast_wire::credential::{Caller, MapAccess, Operators};
@@ -29,7 +30,8 @@ use holdfast_wire::group::{GroupBody, GroupMessage};
 use holdfast_wire::level::Feature;
 use holdfast_wire::map::{ClusterMap, MapUpdate, View};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A longer gap between ticks means that this node was paused. Twenty times the tick interval.
@@ -42,9 +44,22 @@ pub struct StorageCore {
     pub(crate) map: ClusterMap,
     pub(crate) replicas: Replicas,
     pub(crate) node_state: NodeState,
+    own_groups: OwnGroups,
+    /// The version of the last map that changed more than sessions and rights.
+    routes_version: MapVersion,
+    /// The groups and sessions that updates of the map have visited.
+    rows_visited: u64,
     copier: Copier,
     acknowledged: MapVersion,
     ticked: Instant,
+}
+
+/// What an update of the map has changed.
+struct Named {
+    /// The groups whose views or homes may differ.
+    groups: BTreeSet<GroupId>,
+    /// The sessions that have ended, with their volumes.
+    ended: BTreeMap<SessionId, VolumeId>,
 }
 
 impl StorageCore {
@@ -79,6 +94,9 @@ impl StorageCore {
             map: ClusterMap::default(),
             replicas: Replicas::new(groups),
             node_state: NodeState::new(slice, shared, scrubs),
+            own_groups: OwnGroups::default(),
+            routes_version: MapVersion(0),
+            rows_visited: 0,
             copier: Copier::default(),
             acknowledged: MapVersion(0),
             ticked: now,
@@ -88,6 +106,16 @@ impl StorageCore {
     /// The version of the current map, or 0 if there is none.
     pub fn map_version(&self) -> MapVersion {
         self.map.version
+    }
+
+    /// The version of the last map that changed more than sessions and rights.
+    pub fn routes_version(&self) -> MapVersion {
+        self.routes_version
+    }
+
+    /// The groups and sessions that updates of the map have visited.
+    pub fn rows_visited(&self) -> u64 {
+        self.rows_visited
     }
 
     /// The current map.
@@ -153,7 +181,7 @@ impl StorageCore {
                 None => self.replicas.stored.get(&(disk, id)).map_or_else(OpNumber::default, |state| state.last),
             };
         let own = |disk, id| self.node_state.slice.owns(id).then(|| last(disk, id));
-        self.config.lineage.evidence(self.config.node, &self.config.disks, &self.map, own)
+        self.config.lineage.evidence(self.config.node, &self.config.disks, &self.map, self.own_groups.all(), own)
     }
 
     /// Chunks discarded so far from groups that moved elsewhere.
@@ -302,36 +330,53 @@ impl StorageCore {
     }
 
     fn update(&mut self, now: Instant, update: MapUpdate, mut access: Option<MapAccess>, effects: &mut Vec<Effect>) {
-        let sessions_before = self.map.sessions.clone();
         let is_full = matches!(update, MapUpdate::Full(_));
-        match update {
-            MapUpdate::Unchanged => return,
-            MapUpdate::Full(map) if map.version <= self.map.version || self.config.lineage.predates(&map) => return,
-            MapUpdate::Full(map) => self.map = *map,
-            MapUpdate::Delta(delta) if delta.to <= self.map.version => return,
-            MapUpdate::Delta(delta) => {
-                let fits = delta.views.iter().all(|(group, _)| self.map.view(*group).is_some());
-                if !fits || !self.map.apply(&delta) {
-                    let (_, mut ctx) = self.split(now, effects);
-                    return ctx.want_map(delta.to);
-                }
-            }
-        }
+        let Some(Named { groups, ended }) = self.take_map(now, update, effects) else { return };
+        self.rows_visited += (groups.len() + ended.len()) as u64;
         if let Some(access) = &mut access {
             self.node_state.families.update(is_full, std::mem::take(&mut access.families));
         }
-        self.node_state.access.update(&self.map, access);
-        let mut ended = BTreeMap::new();
-        for (session, grant) in sessions_before.iter().filter(|(session, _)| !self.map.sessions.contains_key(session)) {
-            if self.node_state.slice.index == 0 {
-                effects.push(Effect::SessionEnded(*session));
-            }
-            ended.insert(*session, grant.volume);
+        self.node_state.access.update(&self.map, access, ended.keys());
+        if self.node_state.slice.index == 0 {
+            effects.extend(ended.keys().copied().map(Effect::SessionEnded));
         }
+        self.own_groups.follow(self.config.node, &self.map, &groups);
         let (replicas, mut ctx) = self.split(now, effects);
-        replicas.enter_views(&mut ctx);
+        replicas.enter_views(&mut ctx, &groups);
         if !ended.is_empty() {
             replicas.with_each(&mut ctx, |group, ctx| group.sessions_ended(ctx, &ended));
+        }
+    }
+
+    /// Applies an update to the map. `None` if it is old, or does not fit.
+    fn take_map(&mut self, now: Instant, update: MapUpdate, effects: &mut Vec<Effect>) -> Option<Named> {
+        match update {
+            MapUpdate::Unchanged => None,
+            MapUpdate::Full(map) if map.version <= self.map.version || self.config.lineage.predates(&map) => None,
+            MapUpdate::Full(map) => {
+                let before = std::mem::replace(&mut self.map, Arc::unwrap_or_clone(map));
+                self.routes_version = self.map.version;
+                self.rows_visited += self.map.sessions.len() as u64;
+                let ended = before.sessions.iter().filter(|(session, _)| !self.map.sessions.contains_key(session));
+                let ended = ended.map(|(session, grant)| (*session, grant.volume)).collect();
+                Some(Named { groups: self.map.groups().map(|(group, _)| group).collect(), ended })
+            }
+            MapUpdate::Delta(delta) if delta.to <= self.map.version => None,
+            MapUpdate::Delta(delta) => {
+                let with_volume = |session: &SessionId| Some((*session, self.map.session(*session)?.volume));
+                let ended = delta.sessions_ended.iter().filter_map(with_volume).collect();
+                let fits = delta.views.iter().all(|(group, _)| self.map.view(*group).is_some());
+                if !fits || !self.map.apply(&delta) {
+                    self.split(now, effects).1.want_map(delta.to);
+                    return None;
+                }
+                if delta.changes_routes() {
+                    self.routes_version = self.map.version;
+                }
+                self.rows_visited += delta.sessions_opened.len() as u64;
+                let homes = delta.homes.iter().map(|(group, _)| *group);
+                Some(Named { groups: delta.views.iter().map(|(group, _)| *group).chain(homes).collect(), ended })
+            }
         }
     }
 

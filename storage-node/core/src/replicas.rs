@@ -47,11 +47,11 @@ impl Replicas {
         }
     }
 
-    /// Every group enters the epoch of its view.
-    pub(crate) fn enter_views(&mut self, ctx: &mut Ctx<'_>) {
+    /// Each of these groups enters the epoch of its view.
+    pub(crate) fn enter_views(&mut self, ctx: &mut Ctx<'_>, groups: &BTreeSet<GroupId>) {
         let slice = ctx.node_state.slice;
         let map = ctx.map;
-        for (id, view) in map.groups().filter(|(id, _)| slice.owns(*id)) {
+        for (id, view) in groups.iter().filter(|id| slice.owns(**id)).filter_map(|id| Some((*id, map.view(*id)?))) {
             let me = listed(ctx.config, view).filter(|me| !self.failed.contains(&me.disk));
             self.place(ctx, id, me);
             for group in self.former.get_mut(&id).into_iter().flat_map(BTreeMap::values_mut) {

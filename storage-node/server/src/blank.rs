@@ -69,7 +69,7 @@ async fn fetch_map(control: &Control, node: NodeId) -> ClusterMap {
             );
         }
         match control.ask(Request::GetMap { have: MapVersion(0), wait: false }, PATIENCE, PATIENCE).await {
-            Ok(Response::Map(MapUpdate::Full(map))) => return *map,
+            Ok(Response::Map(MapUpdate::Full(map))) => return std::sync::Arc::unwrap_or_clone(map),
             // A removed node gets no map. Its heartbeat is refused too, which tells the operator why.
             Ok(Response::Map(MapUpdate::Unchanged)) | Err(MetadataError::Invalid { .. }) => {
                 return ClusterMap::default();

@@ -112,7 +112,7 @@ mod tests {
         let disk = tempfile::tempdir().expect("a directory");
         let directories = vec![disk.path().join("away"), disk.path().to_path_buf()];
         let file = Arc::new(FamiliesFile::open(directories.clone()));
-        let update = MapUpdate::Full(Box::new(ClusterMap { version: MapVersion(7), ..ClusterMap::default() }));
+        let update = MapUpdate::Full(ClusterMap { version: MapVersion(7), ..ClusterMap::default() }.into());
         file.take(&update, &[Family::of(VolumeId(1))]).await;
         file.saved.subscribe().wait_for(|saved| *saved == MapVersion(7)).await.expect("saved");
         let stored = FamiliesFile::open(directories).newest();

@@ -303,7 +303,7 @@ impl Machine {
                 self.shell.start(effect);
             }
             if self.shell.map_version() < self.core.map_version() {
-                self.shell.map_changed(self.core.map(), self.core.operators());
+                self.shell.map_changed(&self.core);
             }
             if ticks {
                 for news in self.core.catching_up(now()) {

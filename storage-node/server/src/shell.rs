@@ -14,12 +14,11 @@ use crate::status::SharedStatus;
 use crate::timings::{Answered, RequestTimings};
 use holdfast_storage_core::combine::Acknowledgements;
 use holdfast_storage_core::local::LocalError;
-use holdfast_storage_core::{Awaited, CatchUp, Effect, Input, Moment, Scrubbed};
+use holdfast_storage_core::{Awaited, CatchUp, Effect, Input, Moment, Scrubbed, StorageCore};
 use holdfast_types::{DiskId, Incarnation, MapVersion, MemberId, NodeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
-use holdfast_wire::credential::Operators;
 use holdfast_wire::group::ScrubResult;
-use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -65,12 +64,16 @@ impl Shell {
     }
 
     /// Publishes the core's new map, unless another slice was first.
-    pub fn map_changed(&mut self, map: &ClusterMap, operators: &Operators) {
+    pub fn map_changed(&mut self, core: &StorageCore) {
         let _publishing = self.publishing.lock();
+        let map = core.map();
         if map.version <= self.map_version() {
             return;
         }
-        self.operators_file.take(operators, &self.runtime);
+        self.operators_file.take(core.operators(), &self.runtime);
+        if core.routes_version() <= self.map_version() {
+            return self.shared_status.map_version.store(map.version.0, Ordering::Release);
+        }
         self.peers.learn(map);
         // A slice that sees this version goes on at once, and needs the addresses.
         self.shared_status.map_version.store(map.version.0, Ordering::Release);

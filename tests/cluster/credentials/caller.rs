@@ -67,7 +67,7 @@ impl<'a> Caller<'a> {
 
     pub fn map(&self) -> ClusterMap {
         match self.send(&Envelope::outside(ShardId::CLUSTER, Request::GetMap { have: MapVersion(0), wait: false })) {
-            Ok(Response::Map(MapUpdate::Full(map))) => *map,
+            Ok(Response::Map(MapUpdate::Full(map))) => std::sync::Arc::unwrap_or_clone(map),
             other => panic!("no map: {other:?}"),
         }
     }

@@ -43,6 +43,7 @@ mod replicas;
 mod restore;
 mod run;
 mod rush;
+pub mod scale;
 mod script;
 mod setup;
 mod slices;

@@ -135,7 +135,7 @@ pub fn unexpected(response: &Response) -> RequestError {
 
 pub async fn ask_map(cluster: &Cluster) -> Result<ClusterMap, RequestError> {
     match ask(cluster, Request::GetMap { have: MapVersion(0), wait: false }).await? {
-        Response::Map(MapUpdate::Full(map)) => Ok(*map),
+        Response::Map(MapUpdate::Full(map)) => Ok(std::sync::Arc::unwrap_or_clone(map)),
         other => Err(unexpected(&other)),
     }
 }

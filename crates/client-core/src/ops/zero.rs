@@ -95,7 +95,7 @@ fn missing_reservation(file: &File, zeroing: Zeroing) -> Option<u64> {
         // An append between the zeroing and the size commit would stay in the middle of the range.
         ZeroMode::Extend => (end > file.limit()).then_some(end),
         // A write across the end would lose only its part below the size.
-        ZeroMode::KeepSize => {
+        ZeroMode::KeepSize | ZeroMode::Clear => {
             let crosses_end = zeroing.offset < size && size < end;
             (crosses_end && file.limit() <= size).then_some(end.min(size + CHUNK_BYTES))
         }

@@ -5,9 +5,12 @@ use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::Request;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 pub(crate) struct Cluster {
-    map: ClusterMap,
+    map: Arc<ClusterMap>,
+    /// The newest version that is known to have the routes of `map`.
+    version: MapVersion,
     servers: Vec<ServerId>,
     /// Indices into `servers`, by shard.
     leaders: [usize; 2],
@@ -21,7 +24,7 @@ fn slot(shard: ShardId) -> usize {
 
 impl Cluster {
     pub fn new(servers: Vec<ServerId>) -> Self {
-        Self { map: ClusterMap::default(), servers, leaders: [0; 2], is_fetching: false }
+        Self { map: Arc::default(), version: MapVersion(0), servers, leaders: [0; 2], is_fetching: false }
     }
 
     pub fn map(&self) -> &ClusterMap {
@@ -87,30 +90,37 @@ impl Cluster {
         })
     }
 
-    /// The request that waits for a newer map.
+    /// The request that waits for newer routes.
     pub fn subscribe(&self) -> Request {
-        Request::GetMap { have: self.map.version, wait: self.has_map() }
+        Request::GetMap { have: self.version, wait: true }
     }
 
     /// The request for the current map, unless one is in flight.
     pub fn fetch(&mut self) -> Option<Request> {
-        (!std::mem::replace(&mut self.is_fetching, true))
-            .then_some(Request::GetMap { have: self.map.version, wait: false })
+        (!std::mem::replace(&mut self.is_fetching, true)).then_some(Request::GetMap { have: self.version, wait: false })
     }
 
-    /// Returns whether the map has advanced.
+    /// Returns whether the routes may have changed.
     pub fn on_map(&mut self, update: Option<MapUpdate>, is_subscription: bool) -> bool {
         self.is_fetching &= is_subscription;
-        let before = self.map.version;
         match update {
-            Some(MapUpdate::Full(map)) if map.version > before => {
-                self.map = *map;
+            Some(MapUpdate::Full(map)) if map.version > self.version => {
+                self.version = map.version;
+                self.map = map;
                 self.learn_servers();
+                true
             }
-            Some(MapUpdate::Delta(delta)) => _ = self.map.apply(&delta),
-            _ => {}
+            Some(MapUpdate::Delta(delta)) if delta.from <= self.version && self.version < delta.to => {
+                if delta.changes_routes() {
+                    let map = Arc::make_mut(&mut self.map);
+                    map.version = self.version;
+                    map.apply(&delta);
+                }
+                self.version = delta.to;
+                delta.changes_routes()
+            }
+            _ => false,
         }
-        self.map.version > before
     }
 
     /// Adopts the map's servers, and keeps the presumed leaders.
@@ -124,7 +134,7 @@ impl Cluster {
 
     #[cfg(test)]
     pub fn map_mut(&mut self) -> &mut ClusterMap {
-        &mut self.map
+        Arc::make_mut(&mut self.map)
     }
 }
 

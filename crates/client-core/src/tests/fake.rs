@@ -538,7 +538,7 @@ impl Service {
             }
             Request::OpenSession { .. } => Response::SessionOpened { session: SESSION, volume, map_min: MapVersion(1) },
             Request::GetMap { have, .. } if *have < self.map.version => {
-                Response::Map(MapUpdate::Full(Box::new(self.map.clone())))
+                Response::Map(MapUpdate::Full(self.map.clone().into()))
             }
             Request::GetMap { wait: true, .. } => return None,
             Request::GetMap { .. } => Response::Map(MapUpdate::Unchanged),

@@ -16,7 +16,7 @@ use crate::tables::level::ensure_known;
 use crate::tables::number_at;
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View as TableView};
-use holdfast_types::{GroupId, NodeId, ServerId, SessionId, VolumeId};
+use holdfast_types::{GroupId, NodeId, ServerId, SessionId};
 use holdfast_wire::metadata::Response;
 
 impl Machine for Cluster {
@@ -24,7 +24,6 @@ impl Machine for Cluster {
         let mut machine = Self { events: EventList::load(view)?, ..Self::default() };
         machine.deleted = DeletedVolumes::load(view)?;
         machine.families = Families::load(view)?;
-        machine.credentials = Credentials::load(view)?;
         machine.schedules = Schedules::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
@@ -47,9 +46,10 @@ impl Machine for Cluster {
             let (key, value) = pair?;
             machine.live.insert(SessionId(number_at(&key, 0)), decode(&key, &value)?);
         }
+        machine.credentials = Credentials::load(view, |session| machine.live.contains_key(&session))?;
         for pair in pairs(rows::VOLUME) {
             let (key, value) = pair?;
-            machine.volumes.insert(VolumeId(number_at(&key, 0)), decode(&key, &value)?);
+            machine.volumes.put(decode(&key, &value)?);
         }
         for pair in pairs(rows::SERVER) {
             let (key, value) = pair?;

@@ -8,10 +8,11 @@ use crate::health::Observation;
 use crate::replica::gate::LogEnd;
 use crate::replica::{Replica, Token};
 use crate::replies::{self, Asker, Replies};
+use crate::session_table::SessionTable;
 use crate::tables::session::SessionRow;
 use crate::tables::versions::FamilyRow;
 use crate::tables::volume::DroppedRow;
-use holdfast_types::{LogIndex, SessionId, VolumeId};
+use holdfast_types::{LogIndex, VolumeId};
 use holdfast_wire::health::Health;
 use holdfast_wire::metadata::{MetadataError, Response};
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ pub(crate) struct ClusterContext<'a> {
     pub(crate) builds: &'a Builds,
     pub(crate) replica: &'a mut Replica<Cluster>,
     /// The sessions in this server's replica of shard 1, which may be stale.
-    pub(crate) sessions: &'a BTreeMap<SessionId, SessionRow>,
+    pub(crate) sessions: &'a SessionTable<SessionRow>,
     /// The deleted volumes in that replica.
     pub(crate) dropped: &'a BTreeMap<VolumeId, DroppedRow>,
     /// Shard 1's copies of the families, as applied on this server.

@@ -5,6 +5,7 @@
 //! * A valid administrator without an expiry always remains.
 //! * Lifetimes count the time in which the metadata service runs. No wall clock is involved.
 
+use super::owners::Owners;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::tables::credential::{self as rows, CreatorRow, CredentialRow, OwnerRow, UptimeRow};
@@ -23,14 +24,12 @@ use std::collections::BTreeMap;
 
 /// The revoked and expired credentials that keep their rows, so that a refusal can name them.
 const RETIRED_KEPT: usize = 4096;
-/// The ended sessions that keep their owners: as many as the event list can tell of.
-const ENDED_OWNERS_KEPT: usize = 4096;
 
 /// The credentials in shard 0's state.
 #[derive(Debug)]
 pub(crate) struct Credentials {
     all: BTreeMap<CredentialId, CredentialRow>,
-    owners: BTreeMap<SessionId, OwnerRow>,
+    pub(super) owners: Owners,
     publications: BTreeMap<VolumeId, BTreeMap<String, Publication>>,
     creators: BTreeMap<VolumeId, String>,
     uptime_ms: u64,
@@ -57,14 +56,17 @@ impl Default for Credentials {
 }
 
 impl Credentials {
-    pub(super) fn load(view: &dyn View) -> Applied<Self> {
+    pub(super) fn load(view: &dyn View, is_live: impl Fn(SessionId) -> bool) -> Applied<Self> {
         let mut loaded = Self::default();
         for pair in view.range(KeyRange::between(vec![rows::CREDENTIAL], vec![rows::UPTIME + 1])) {
             let (key, value) = pair?;
             let number = || number_at(&key, 0);
             match key[0] {
                 rows::CREDENTIAL => drop(loaded.all.insert(CredentialId(number()), decode(&key, &value)?)),
-                rows::OWNER => drop(loaded.owners.insert(SessionId(number()), decode(&key, &value)?)),
+                rows::OWNER => {
+                    let session = SessionId(number());
+                    loaded.owners.load(session, decode(&key, &value)?, is_live(session));
+                }
                 rows::PUBLICATION => {
                     let (volume, node) = rows::published_in(&key);
                     loaded.publications.entry(volume).or_default().insert(node, decode(&key, &value)?);
@@ -99,7 +101,7 @@ impl Credentials {
 
     /// Who opened a session. `None` if it was opened at feature level 1, or ended long ago.
     pub(crate) fn owner(&self, session: SessionId) -> Option<OwnerRow> {
-        self.owners.get(&session).copied()
+        self.owners.get(session)
     }
 
     /// A node's publication of a volume.
@@ -261,23 +263,6 @@ impl Credentials {
         if let Some(row) = self.all.get_mut(&id) {
             row.standing = standing;
             txn.put(rows::key(id), row);
-        }
-    }
-
-    /// Records a session's owner, unless it has one. `live` has the live sessions.
-    pub(super) fn bind<T>(
-        &mut self,
-        txn: &mut Txn<'_>,
-        session: SessionId,
-        owner: OwnerRow,
-        live: &BTreeMap<SessionId, T>,
-    ) {
-        txn.put(rows::owner(session), &*self.owners.entry(session).or_insert(owner));
-        if self.owners.len() > live.len() + ENDED_OWNERS_KEPT
-            && let Some(oldest) = self.owners.keys().copied().find(|session| !live.contains_key(session))
-        {
-            self.owners.remove(&oldest);
-            txn.remove(rows::owner(oldest));
         }
     }
 

@@ -1,4 +1,8 @@
 //! Requests that wait until every storage node refuses a session.
+//!
+//! A fence holds in a group once every member has acknowledged both the fence and the group's current view. A member
+//! that was removed meanwhile then has no peer left that would accept its operations. Any later view comes with a newer
+//! map, so the leader checks each of the volume's groups until it holds there, and never again.
 
 use super::liveness::Liveness;
 use super::{Cluster, snapshots};
@@ -7,35 +11,45 @@ use crate::replica::Replica;
 use crate::replies::{Asker, Waiter};
 use crate::tables::cluster::GroupRow;
 use holdfast_types::limits::{DRIFT_MARGIN, NODE_TTL};
-use holdfast_types::{InjectedBug, Instant, MapVersion, NodeId, SessionId, SetId, VolumeId};
+use holdfast_types::{GroupId, InjectedBug, Instant, MapVersion, NodeId, SessionId, VolumeId};
 use holdfast_wire::metadata::MetadataError;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// A request that waits until storage nodes enforce a session's fence.
 #[derive(Debug)]
-struct FenceWaiter {
+struct Fence {
     waiter: Waiter,
     /// `NONE` if the request waits for a change of rights, which concerns the nodes outside all views too.
     session: SessionId,
     /// A map version that includes the fence. `None` until the fence is committed.
     version: Option<MapVersion>,
-    /// The session's volume, if known. A fault in another set, or another volume's stuck write, then delays nothing.
+    /// The session's volume, if known. A fault in other groups, or another volume's stuck write, then delays nothing.
     volume: Option<VolumeId>,
+    /// The groups in which it does not hold yet.
+    groups: Range<GroupId>,
 }
 
-/// The waiting requests, in arrival order.
+/// The waiting requests.
 #[derive(Debug, Default)]
 pub(super) struct Fences {
-    waiting: Vec<FenceWaiter>,
+    waiting: BTreeMap<Asker, Fence>,
+    uncommitted: BTreeSet<Asker>,
+    /// The requests that may have advanced.
+    due: BTreeSet<Asker>,
+    /// The others, by the node whose heartbeat they wait for.
+    blocked: BTreeMap<NodeId, Vec<Asker>>,
+    /// The number of changes of groups when all were last due.
+    views: u64,
 }
 
 impl Fences {
-    /// The senders of all waiting requests.
-    pub(super) fn askers(&self) -> impl ExactSizeIterator<Item = Asker> + '_ {
-        self.waiting.iter().map(|fence| fence.waiter.asker)
+    /// All waiting requests.
+    pub(super) fn waiters(&self) -> impl ExactSizeIterator<Item = Waiter> + '_ {
+        self.waiting.values().map(|fence| fence.waiter)
     }
 
-    /// Queues a request. A retry replaces the earlier request. `volume` is the session's, if shard 1 knows it.
+    /// Queues a request. `volume` is the session's, if shard 1 knows it.
     pub(super) fn add(
         &mut self,
         replica: &Replica<Cluster>,
@@ -51,67 +65,126 @@ impl Fences {
             }
             return Err(MetadataError::Invalid { reason: format!("no session {session} was ever opened") });
         }
-        self.waiting.retain(|fence| fence.waiter.asker != waiter.asker);
         let volume = replica.machine.live.get(&session).map(|row| row.grant.volume).or(volume);
-        self.waiting.push(FenceWaiter { waiter, session, version: None, volume });
+        self.queue(Fence { waiter, session, version: None, volume, groups: groups_of(&replica.machine, volume) });
         Ok(())
     }
 
     /// Queues a request whose change of rights is in the current map. `volume` is the only one that it concerns.
     pub(super) fn add_committed(&mut self, machine: &Cluster, waiter: Waiter, volume: Option<VolumeId>) {
-        self.waiting.push(FenceWaiter { waiter, session: SessionId::NONE, version: Some(machine.version()), volume });
+        let groups = groups_of(machine, volume);
+        self.queue(Fence { waiter, session: SessionId::NONE, version: Some(machine.version()), volume, groups });
+    }
+
+    /// A retry only extends the deadline. With a newer version it might never end, while other sessions come and go.
+    fn queue(&mut self, fence: Fence) {
+        let asker = fence.waiter.asker;
+        if let Some(known) = self.waiting.get_mut(&asker) {
+            known.waiter = fence.waiter;
+            return;
+        }
+        let next = if fence.version.is_some() { &mut self.due } else { &mut self.uncommitted };
+        next.insert(asker);
+        self.waiting.insert(asker, fence);
     }
 
     /// Notes which fences are committed, and returns the sessions whose fence is not.
     pub(super) fn uncommitted(&mut self, machine: &Cluster) -> Vec<SessionId> {
         let mut wanted = BTreeSet::new();
-        for fence in self.waiting.iter_mut().filter(|fence| fence.version.is_none()) {
+        for asker in std::mem::take(&mut self.uncommitted) {
+            let Some(fence) = self.waiting.get_mut(&asker) else { continue };
             if machine.live.contains_key(&fence.session) {
                 wanted.insert(fence.session);
+                self.uncommitted.insert(asker);
             } else {
                 // The session has already ended, so the current version includes its fence.
                 fence.version = Some(machine.version());
+                self.due.insert(asker);
             }
         }
         wanted.into_iter().collect()
     }
 
+    /// Notes a node's heartbeat.
+    pub(super) fn hear(&mut self, node: NodeId) {
+        self.due.extend(self.blocked.remove(&node).unwrap_or_default());
+    }
+
     /// Takes the requests whose fence the storage nodes enforce, each with a map version that includes it.
     pub(super) fn take_enforced(&mut self, live: Liveness<'_>) -> Vec<(Asker, MapVersion)> {
-        let mut settled = BTreeMap::new();
-        let mut is_enforced =
-            |version, volume| *settled.entry((version, volume)).or_insert_with(|| is_settled(live, version, volume));
-        let is_everywhere = |version, volume| {
-            let mut present = live.machine.present().map(|(node, _)| *node);
-            present.all(|node| {
-                live.is_silent(node) || live.heard().get(&node).is_some_and(|at| at.acknowledged_for(volume) >= version)
-            })
-        };
-        let done = self.waiting.extract_if(.., |fence| {
-            fence.version.is_some_and(|at| {
-                is_enforced(at, fence.volume) && (fence.session != SessionId::NONE || is_everywhere(at, fence.volume))
-            })
-        });
-        done.filter_map(|fence| Some((fence.waiter.asker, fence.version?))).collect()
+        if std::mem::replace(&mut self.views, live.machine.groups.changes()) != self.views {
+            self.unblock_all();
+        }
+        let mut enforced = Vec::new();
+        for asker in std::mem::take(&mut self.due) {
+            let Some(fence) = self.waiting.get_mut(&asker) else { continue };
+            let Some(version) = fence.version else { continue };
+            if let Some(node) = fence.advance(live, version) {
+                self.blocked.entry(node).or_default().push(asker);
+            } else {
+                self.waiting.remove(&asker);
+                enforced.push((asker, version));
+            }
+        }
+        enforced
     }
 
-    /// Takes the requests that have reached their deadline, each with the reason.
+    /// Takes the requests that have reached their deadline, each with the reason. Call this on every tick.
     pub(super) fn take_due(&mut self, live: Liveness<'_>, now: Instant) -> Vec<(Asker, String)> {
-        let due = self.waiting.extract_if(.., |fence| fence.waiter.is_due(now));
-        due.map(|fence| (fence.waiter.asker, unsettled(live, fence.version, fence.volume))).collect()
+        // A node's silence ends some waits.
+        self.unblock_all();
+        let late: Vec<Asker> = self.waiters().filter(|waiter| waiter.is_due(now)).map(|waiter| waiter.asker).collect();
+        let late = late.into_iter().filter_map(|asker| self.waiting.remove(&asker));
+        late.map(|mut fence| (fence.waiter.asker, fence.reason(live))).collect()
+    }
+
+    fn unblock_all(&mut self) {
+        self.due.extend(std::mem::take(&mut self.blocked).into_values().flatten());
     }
 }
 
-fn set_of(machine: &Cluster, volume: Option<VolumeId>) -> Option<SetId> {
-    snapshots::record(machine, volume?).map(|record| SetId::of(record.family()))
+impl Fence {
+    /// Passes the groups in which the fence holds. Returns a node that it still waits for.
+    fn advance(&mut self, live: Liveness<'_>, version: MapVersion) -> Option<NodeId> {
+        let has = |node, needed| live.heard().get(&node).is_some_and(|at| at.acknowledged_for(self.volume) >= needed);
+        let end = self.groups.end;
+        for (group, row) in live.machine.groups.starting_at(self.groups.start).take_while(|(group, _)| *group < end) {
+            self.groups.start = group;
+            for (node, needed) in acknowledgements_needed(row, version) {
+                let needed = if live.config.bugs.has(InjectedBug::PeersNotAwaited) { version } else { needed };
+                // A primary that may acknowledge alone stops by itself once it loses contact, so wait out its timeout.
+                let has_stopped = || {
+                    live.machine.min_in_sync(group) == 1
+                        && live.silent_for(node) > ticks(NODE_TTL) + ticks(DRIFT_MARGIN)
+                };
+                if !has(node, needed) && !has_stopped() {
+                    return Some(node);
+                }
+            }
+        }
+        self.groups.start = end;
+        if self.session != SessionId::NONE {
+            return None;
+        }
+        live.machine.present().map(|(node, _)| *node).find(|node| !live.is_silent(*node) && !has(*node, version))
+    }
+
+    /// Why it is not enforced yet.
+    fn reason(&mut self, live: Liveness<'_>) -> String {
+        let Some(version) = self.version else { return "the fence is not committed yet".into() };
+        match self.advance(live, version) {
+            Some(node) if !self.groups.is_empty() => format!("storage node {node} has not acknowledged the fence yet"),
+            Some(_) | None => "a storage node has not acknowledged the change yet".into(),
+        }
+    }
 }
 
-/// Whether all storage nodes refuse the volume's sessions that ended at or before `version`.
-///
-/// That holds once every member of every view in its set has acknowledged both `version` and its current view. A
-/// member that was removed meanwhile then has no peer left that would accept its operations.
-fn is_settled(live: Liveness<'_>, version: MapVersion, volume: Option<VolumeId>) -> bool {
-    first_unsettled(live, version, volume).is_none()
+/// The groups of a volume's chunks, or all groups if the volume is unknown.
+fn groups_of(machine: &Cluster, volume: Option<VolumeId>) -> Range<GroupId> {
+    match volume.and_then(|volume| snapshots::record(machine, volume)).map(|record| machine.range_of(record.family())) {
+        Some(range) => range.set.group(0)..range.set.group(range.groups),
+        None => GroupId(0)..GroupId(u32::MAX),
+    }
 }
 
 /// The map version that each node of a group must have acknowledged before a fence in map `version` holds there.
@@ -120,34 +193,4 @@ pub(super) fn acknowledgements_needed(
     version: MapVersion,
 ) -> impl Iterator<Item = (NodeId, MapVersion)> + '_ {
     row.view.members().map(move |member| (member.node, version.max(row.changed)))
-}
-
-fn first_unsettled(live: Liveness<'_>, version: MapVersion, volume: Option<VolumeId>) -> Option<NodeId> {
-    let machine = live.machine;
-    let set = set_of(machine, volume);
-    for (group, row) in machine.groups.iter().filter(|(group, _)| set.is_none_or(|set| group.set() == set)) {
-        for (node, needed) in acknowledgements_needed(row, version) {
-            let needed = if live.config.bugs.has(InjectedBug::PeersNotAwaited) { version } else { needed };
-            let heard = live.heard().get(&node);
-            if heard.is_some_and(|heard| heard.acknowledged_for(volume) >= needed) {
-                continue;
-            }
-            // A primary that may acknowledge alone stops by itself once it loses contact, so wait out its timeout.
-            let needs_no_peer = machine.min_in_sync(group) == 1;
-            if needs_no_peer && live.silent_for(node) > ticks(NODE_TTL) + ticks(DRIFT_MARGIN) {
-                continue;
-            }
-            return Some(node);
-        }
-    }
-    None
-}
-
-fn unsettled(live: Liveness<'_>, version: Option<MapVersion>, volume: Option<VolumeId>) -> String {
-    let node = version.and_then(|version| first_unsettled(live, version, volume));
-    match node {
-        Some(node) => format!("storage node {node} has not acknowledged the fence yet"),
-        None if version.is_some() => "a storage node has not acknowledged the change yet".into(),
-        None => "the fence is not committed yet".into(),
-    }
 }

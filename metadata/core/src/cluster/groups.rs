@@ -5,6 +5,7 @@
 use super::placement::Place;
 use crate::command::home;
 use crate::tables::cluster::GroupRow;
+use crate::visits::Visits;
 use holdfast_types::limits::GROUPS_MAX;
 use holdfast_types::{GroupId, GroupRange, NodeId, SetId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ pub(crate) struct Groups {
     rows: BTreeMap<GroupId, GroupRow>,
     index: Index,
     changes: u64,
+    visits: Visits,
 }
 
 /// The number of groups on a disk.
@@ -70,12 +72,12 @@ impl Groups {
 
     /// The groups from this id on, ascending.
     pub(super) fn starting_at(&self, first: GroupId) -> impl Iterator<Item = (GroupId, &GroupRow)> {
-        self.rows.range(first..).map(|(group, row)| (*group, row))
+        self.visits.of(self.rows.range(first..)).map(|(group, row)| (*group, row))
     }
 
     /// The groups of a set, ascending.
     pub(super) fn in_set(&self, set: SetId) -> impl DoubleEndedIterator<Item = (GroupId, &GroupRow)> {
-        self.rows.range(set.group(0)..set.group(GROUPS_MAX)).map(|(group, row)| (*group, row))
+        self.visits.of(self.rows.range(set.group(0)..set.group(GROUPS_MAX))).map(|(group, row)| (*group, row))
     }
 
     /// The number of groups in a set.
@@ -97,6 +99,11 @@ impl Groups {
     /// The number of row changes since this server started. Results derived from the rows stay valid until it rises.
     pub(super) fn changes(&self) -> u64 {
         self.changes
+    }
+
+    /// The rows that scans have visited so far.
+    pub(super) fn visited(&self) -> u64 {
+        self.visits.count()
     }
 
     /// The groups that have a home, former home or member on a node.
@@ -121,9 +128,9 @@ impl Groups {
 
     fn rows_of<'a>(
         &'a self,
-        groups: impl Iterator<Item = &'a GroupId>,
+        groups: impl DoubleEndedIterator<Item = &'a GroupId> + 'a,
     ) -> impl Iterator<Item = (GroupId, &'a GroupRow)> {
-        groups.map(|group| (*group, &self.rows[group]))
+        self.visits.of(groups).map(|group| (*group, &self.rows[group]))
     }
 }
 

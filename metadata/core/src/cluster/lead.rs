@@ -15,7 +15,7 @@ use super::runs::Now;
 use super::scheduling;
 use super::status::with_sessions;
 use super::steps::blocked_groups;
-use super::subscribers::{Known, Subscribers};
+use super::subscribers::{Known, Part, Subscribers};
 use super::uptime::Uptime;
 use crate::api::Caller;
 use crate::command::{AccessCommand, ClusterCommand, Command, SnapshotCommand, ViewChange, ViewStep};
@@ -110,6 +110,8 @@ pub(crate) struct ClusterLead {
     membership: Membership,
     retention: Retention,
     uptime: Uptime,
+    /// The next drive looks for a volume whose removal is complete.
+    may_forget_volume: bool,
     /// The names of the credentials that have expired, until the monitor takes them.
     expired: Vec<String>,
 }
@@ -117,7 +119,7 @@ pub(crate) struct ClusterLead {
 impl ClusterLead {
     /// The number of requests waiting for fences.
     pub(crate) fn fences_waiting(&self) -> usize {
-        self.fences.askers().len()
+        self.fences.waiters().len()
     }
 
     /// Each storage node's last heartbeat, or `None` if this server does not lead.
@@ -238,8 +240,13 @@ impl ClusterLead {
                 }
             }
             Request::GetMap { have, wait } | Request::GetMapV2 { have, wait } => {
-                let have = Known { version: have, with_access: matches!(request, Request::GetMapV2 { .. }) };
-                self.read(cx, ReadFor::Map { waiter, have, wait });
+                let part = match request {
+                    Request::GetMapV2 { .. } => Part::Access,
+                    // Only a mount follows the map. A tool fetches it once.
+                    _ if !is_storage && (wait || have.0 > 0) => Part::Routes,
+                    _ => Part::Sessions,
+                };
+                self.read(cx, ReadFor::Map { waiter, have: Known { version: have, part }, wait });
             }
             Request::Heartbeat(heartbeat) => self.heartbeat(cx, asker, heartbeat, None),
             Request::HeartbeatV2 { heartbeat, extensions } => self.heartbeat(cx, asker, heartbeat, Some(extensions)),
@@ -401,6 +408,7 @@ impl ClusterLead {
             Err(error) => return cx.refuse(asker, MetadataError::Invalid { reason: error.to_string() }),
         };
         let extras = extensions.as_ref().map(Extras::of).unwrap_or_default();
+        self.fences.hear(heartbeat.node);
         if let Err(error) = self.nodes.hear(cx, heartbeat, evidence, extras) {
             return cx.refuse(asker, error);
         }
@@ -565,6 +573,7 @@ impl ClusterLead {
                 if work == Work::Retention {
                     self.retention.log_purges(cx);
                 }
+                self.may_forget_volume |= work == Work::VolumeGone;
                 self.in_flight.remove(&work);
                 self.nodes.check_all();
             }
@@ -683,8 +692,9 @@ impl ClusterLead {
 
     fn deposed(&mut self, cx: &mut ClusterContext<'_>) {
         let hint = cx.replica.leader();
-        for asker in std::mem::take(&mut self.fences).askers().chain(self.subscribers.take_all()) {
-            cx.refuse(asker, MetadataError::NotLeader { hint });
+        let subscribers = std::mem::take(&mut self.subscribers);
+        for waiter in std::mem::take(&mut self.fences).waiters().chain(subscribers.waiters()) {
+            cx.refuse(waiter.asker, MetadataError::NotLeader { hint });
         }
         // Commands and reads in flight each get their own completion event, so `purposes` and `reads` stay.
         self.in_flight.clear();
@@ -697,6 +707,7 @@ impl ClusterLead {
     /// Answers the requests that have reached their deadline, and counts the nodes' silence.
     pub(crate) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         self.subscribers.tick(cx);
+        self.may_forget_volume = true;
         for (asker, reason) in self.fences.take_due(self.nodes.liveness(cx), cx.clock.now()) {
             cx.refuse(asker, MetadataError::Unavailable { reason });
         }
@@ -743,9 +754,11 @@ impl ClusterLead {
         if !self.is_ready(cx) {
             return;
         }
-        let sessions = self.fences.uncommitted(&cx.replica.machine);
-        if !sessions.is_empty() && !self.in_flight.contains(&Work::Fence) {
-            self.propose_work(cx, Work::Fence, ClusterCommand::Fence { sessions });
+        if !self.in_flight.contains(&Work::Fence) {
+            let sessions = self.fences.uncommitted(&cx.replica.machine);
+            if !sessions.is_empty() {
+                self.propose_work(cx, Work::Fence, ClusterCommand::Fence { sessions });
+            }
         }
         for (asker, version) in self.fences.take_enforced(self.nodes.liveness(cx)) {
             cx.answer(asker, None, Ok(Response::Fenced { version }));
@@ -758,10 +771,10 @@ impl ClusterLead {
         {
             self.propose_work(cx, Work::Snapshot, ClusterCommand::Snapshot(command));
         }
-        if !self.in_flight.contains(&Work::VolumeGone) {
-            let done = |volume| cx.dropped.get(volume) == Some(&DroppedRow::Done);
-            let gone = cx.replica.machine.volumes.iter().find(|(volume, row)| row.deleting && done(volume));
-            if let Some(volume) = gone.map(|(volume, _)| *volume) {
+        if std::mem::take(&mut self.may_forget_volume) && !self.in_flight.contains(&Work::VolumeGone) {
+            let is_done = |volume: &VolumeId| cx.dropped.get(volume) == Some(&DroppedRow::Done);
+            let gone = cx.replica.machine.volumes.deleting().map(|row| row.record.id).find(is_done);
+            if let Some(volume) = gone {
                 self.propose_work(cx, Work::VolumeGone, ClusterCommand::VolumeGone { volume });
             }
         }

@@ -1,13 +1,18 @@
 //! Publishes the cluster map, either whole or as the changes since a version.
 
 use super::Cluster;
-use holdfast_types::{GroupId, MapVersion, SetId};
-use holdfast_wire::map::{AddedGroups, ClusterMap, GroupSet, MapUpdate};
-use std::collections::BTreeSet;
+use holdfast_types::{GroupId, MapVersion, SessionId, SetId};
+use holdfast_wire::map::{AddedGroups, ClusterMap, GroupSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Cluster {
     /// The complete map.
     pub(crate) fn whole_map(&self) -> ClusterMap {
+        ClusterMap { sessions: self.live.iter().map(|(id, row)| (*id, row.grant)).collect(), ..self.routes() }
+    }
+
+    /// The map without its sessions, as mounts get it.
+    pub(super) fn routes(&self) -> ClusterMap {
         let of_set = |set| {
             let (views, homes) = self.groups.in_set(set).map(|(_, row)| (row.view.clone(), row.kept())).unzip();
             GroupSet { views, homes }
@@ -22,7 +27,7 @@ impl Cluster {
             nodes: self.present().map(|(id, row)| (*id, row.record.clone())).collect(),
             views,
             homes,
-            sessions: self.live.iter().map(|(id, row)| (*id, row.grant)).collect(),
+            sessions: BTreeMap::new(),
             session_newest: self.settings.session_newest,
             service_term: self.settings.service_term,
             servers: self.addresses(),
@@ -32,18 +37,21 @@ impl Cluster {
 
     /// The groups whose view or homes changed after map version `have`, or `None` if that is no longer known.
     pub(super) fn groups_changed_since(&self, have: MapVersion) -> Option<BTreeSet<GroupId>> {
-        if have == self.settings.version { Some(BTreeSet::new()) } else { self.deltas.groups_since(have) }
+        let mut groups = BTreeSet::new();
+        for delta in self.deltas.routes_since(have, self.version())? {
+            groups.extend(delta.views.iter().map(|(group, _)| *group));
+            groups.extend(delta.homes.iter().map(|(group, _)| *group));
+        }
+        Some(groups)
     }
 
-    /// The update that brings a peer from version `have` to the newest.
-    pub(crate) fn map_since(&self, have: MapVersion, kept: usize) -> MapUpdate {
-        if have == self.settings.version {
-            return MapUpdate::Unchanged;
+    /// The sessions that opened or ended after map version `have`, or `None` if that is no longer known.
+    pub(crate) fn sessions_changed_since(&self, have: MapVersion) -> Option<BTreeSet<SessionId>> {
+        let mut sessions = BTreeSet::new();
+        for delta in self.deltas.all_since(have, self.version())? {
+            sessions.extend(delta.sessions_opened.iter().map(|(session, _)| *session));
+            sessions.extend(&delta.sessions_ended);
         }
-        let delta = if have.0 == 0 || have > self.settings.version { None } else { self.deltas.since(have, kept) };
-        match delta {
-            Some(delta) => MapUpdate::Delta(Box::new(delta)),
-            None => MapUpdate::Full(Box::new(self.whole_map())),
-        }
+        Some(sessions)
     }
 }

@@ -31,6 +31,7 @@ mod liveness;
 pub(crate) mod map;
 mod membership;
 mod nodes;
+mod owners;
 mod parameters;
 mod path_times;
 mod paths;
@@ -57,15 +58,15 @@ mod subscribers;
 mod takeover_model;
 mod uptime;
 pub(crate) mod views;
+mod volume_table;
 mod volumes;
 mod watch;
 
 use crate::command::{NodeChange, ViewChange, ViewStep, home};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
-use crate::tables::cluster::{
-    self as rows, GroupRow, LastWritableRow, LiveRow, NodeRow, ServerRow, SettingsRow, VolumeEntryRow,
-};
+use crate::session_table::{InVolume, SessionTable};
+use crate::tables::cluster::{self as rows, GroupRow, LastWritableRow, LiveRow, NodeRow, ServerRow, SettingsRow};
 use crate::tables::level::ensure_known;
 use crate::tables::session::superseding;
 use crate::txn::Txn;
@@ -89,6 +90,7 @@ use holdfast_wire::snapshot::Snapshot;
 use parameters::{NewSession, NewVolume};
 use schedules::Schedules;
 use std::collections::BTreeMap;
+use volume_table::VolumeTable;
 
 /// Shard 0's state machine.
 #[derive(Debug, Default)]
@@ -96,8 +98,8 @@ pub(crate) struct Cluster {
     pub(crate) settings: SettingsRow,
     pub(crate) nodes: BTreeMap<NodeId, NodeRow>,
     pub(crate) groups: Groups,
-    pub(crate) live: BTreeMap<SessionId, LiveRow>,
-    pub(crate) volumes: BTreeMap<VolumeId, VolumeEntryRow>,
+    pub(crate) live: SessionTable<LiveRow>,
+    pub(crate) volumes: VolumeTable,
     pub(crate) deleted: DeletedVolumes,
     pub(crate) families: Families,
     pub(crate) servers: BTreeMap<ServerId, ServerRow>,
@@ -108,7 +110,18 @@ pub(crate) struct Cluster {
     deltas: Deltas,
 }
 
+impl InVolume for LiveRow {
+    fn volume(&self) -> VolumeId {
+        self.grant.volume
+    }
+}
+
 impl Cluster {
+    /// The sessions, volumes and groups that scans have visited since the state was loaded.
+    pub(crate) fn visited(&self) -> u64 {
+        self.live.visited() + self.volumes.visited() + self.groups.visited()
+    }
+
     /// Version of the map.
     pub(crate) fn version(&self) -> MapVersion {
         self.settings.version
@@ -178,9 +191,9 @@ impl Cluster {
         }
         let opened =
             |session, row: &LiveRow| Response::SessionOpened { session, volume: record.clone(), map_min: row.opened };
-        let same_volume = || self.live.iter().filter(|(_, row)| row.grant.volume == record.id);
+        let same_volume = || self.live.of(record.id);
         if let Some((session, row)) = same_volume().find(|(_, row)| row.nonce == nonce) {
-            return Ok(opened(*session, row));
+            return Ok(opened(session, row));
         }
         if let Some(by) = same_volume().filter_map(|(_, row)| superseding(&row.client, client)).max() {
             return Err(Fail::Refused(MetadataError::Superseded { by }));
@@ -204,6 +217,7 @@ impl Cluster {
             context.counters.fences += ended.len() as u64;
             for session in &ended {
                 txn.remove(rows::live(*session));
+                self.credentials.owners.end(*session);
             }
             self.publish(txn, context, Change { ended, ..Change::default() });
         }

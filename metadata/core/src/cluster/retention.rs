@@ -184,8 +184,7 @@ impl Retention {
 
     /// Waits for the volumes that are being removed now.
     fn await_purges(&mut self, cx: &ClusterContext<'_>) {
-        let deleting = cx.replica.machine.volumes.iter().filter(|(_, row)| row.deleting);
-        self.await_volumes(cx, deleting.map(|(id, _)| *id).collect());
+        self.await_volumes(cx, cx.replica.machine.volumes.deleting().map(|row| row.record.id).collect());
     }
 
     fn await_volumes(&mut self, cx: &ClusterContext<'_>, mut volumes: BTreeSet<VolumeId>) {

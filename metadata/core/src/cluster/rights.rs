@@ -9,6 +9,7 @@ use super::{Cluster, standby_rules};
 use crate::command::AccessCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
+use crate::session_table::{InVolume, SessionTable};
 use crate::tables::credential::{CredentialRow, OwnerRow};
 use crate::txn::Txn;
 use holdfast_types::{MapVersion, SessionId, VolumeId};
@@ -205,13 +206,12 @@ impl Cluster {
         self.may_mount(by, asked, client, read_only).map_err(Fail::Refused)?;
         let volume = &standby_rules::admit(self, by, volume, client, read_only)?;
         let id = self.mountable(volume).map(|record| record.id);
-        let earlier = self.live.iter().find(|(_, row)| row.nonce == nonce && Some(row.grant.volume) == id);
-        let own = || self.owned().filter(|(_, owner)| owner.credential == by).count();
-        match earlier.map(|(session, _)| self.credentials.owner(*session)) {
+        let earlier = id.and_then(|id| self.live.of(id).find(|(_, row)| row.nonce == nonce));
+        match earlier.map(|(session, _)| self.credentials.owner(session)) {
             Some(owner) if owner.map_or(by.is_issued(), |owner| owner.credential != by) => {
                 return Err(Fail::Refused(denied("this nonce has opened a session of another credential")));
             }
-            None if by.is_issued() && own() >= SESSIONS_MAX => {
+            None if by.is_issued() && self.credentials.owners.has_at_least(by, SESSIONS_MAX) => {
                 let reason =
                     format!("a credential has at most {SESSIONS_MAX} sessions; create another for more mounts");
                 return Err(invalid(reason));
@@ -227,7 +227,7 @@ impl Cluster {
 
     fn bind(&mut self, txn: &mut Txn<'_>, session: SessionId, credential: CredentialId) {
         if let Some(SessionGrant { volume, read_only }) = self.live.get(&session).map(|row| row.grant) {
-            self.credentials.bind(txn, session, OwnerRow { credential, volume, read_only }, &self.live);
+            self.credentials.owners.bind(txn, session, OwnerRow { credential, volume, read_only }, self.live.len());
         }
     }
 
@@ -249,10 +249,10 @@ impl Cluster {
     }
 
     /// `Done` if this replica refuses a credential, and none of shard 1's `sessions` is that credential's.
-    pub(crate) fn is_released<T>(
+    pub(crate) fn is_released<T: InVolume>(
         &self,
         name: &str,
-        sessions: &BTreeMap<SessionId, T>,
+        sessions: &SessionTable<T>,
     ) -> Result<Response, MetadataError> {
         let is_idle =
             |id| sessions.keys().all(|at| self.credentials.owner(*at).is_none_or(|owner| owner.credential != id));

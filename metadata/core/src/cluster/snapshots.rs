@@ -51,7 +51,7 @@ pub(super) fn apply(
 
 /// Removes the volumes that are being purged from their families, and from the standbys.
 pub(super) fn follow_purges(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>) {
-    let purged = cluster.volumes.values().filter(|row| row.deleting).map(|row| (row.record.family(), row.record.id));
+    let purged = cluster.volumes.deleting().map(|row| (row.record.family(), row.record.id));
     for (family, volume) in purged.collect::<Vec<_>>() {
         leave(cluster, txn, context, family, volume);
         cluster.schedules.remove_standby(txn, volume);
@@ -66,7 +66,7 @@ pub(crate) fn record(cluster: &Cluster, id: VolumeId) -> Option<VolumeRecord> {
 
 /// A volume's sessions that can write, ascending.
 pub(crate) fn writers(cluster: &Cluster, volume: VolumeId) -> impl Iterator<Item = SessionId> + '_ {
-    cluster.live.iter().filter(move |(_, row)| row.grant.volume == volume && !row.grant.read_only).map(|(id, _)| *id)
+    cluster.live.of(volume).filter(|(_, row)| !row.grant.read_only).map(|(id, _)| id)
 }
 
 fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request: &Seal) -> Applied<()> {
@@ -236,7 +236,7 @@ fn require_free(cluster: &Cluster, snapshot: &Snapshot) -> Applied<()> {
 }
 
 pub(super) fn require_unmounted(cluster: &Cluster, id: VolumeId, name: String) -> Applied<()> {
-    match cluster.live.values().filter(|row| row.grant.volume == id).count() as u32 {
+    match cluster.live.of(id).count() as u32 {
         0 => Ok(()),
         sessions => Err(Fail::Refused(MetadataError::Busy { name, sessions })),
     }

@@ -8,6 +8,7 @@ use super::slow::{Slow, is_far_slower};
 use super::space::space;
 use super::{Cluster, sets};
 use crate::health::{Absence, DiskFacts, Observation};
+use crate::session_table::SessionTable;
 use crate::tables::cluster::{GroupRow, NodeRow};
 use crate::tables::session::{Phase, SessionRow};
 use holdfast_types::{GroupId, MemberId, NodeId, SessionId, SetId};
@@ -15,7 +16,6 @@ use holdfast_wire::admin::{ClusterStatus, DiskStatus, SessionState, SessionStatu
 use holdfast_wire::health::GroupState;
 use holdfast_wire::map::KERNEL_LABEL;
 use holdfast_wire::metadata::DiskState;
-use std::collections::BTreeMap;
 
 /// Maximum degraded groups listed in a status.
 const DEGRADED_SHOWN: usize = 32;
@@ -95,7 +95,7 @@ fn absence(live: Liveness<'_>, node: NodeId) -> Absence {
 pub(super) fn with_sessions(
     status: ClusterStatus,
     machine: &Cluster,
-    sessions: &BTreeMap<SessionId, SessionRow>,
+    sessions: &SessionTable<SessionRow>,
 ) -> ClusterStatus {
     let listed = machine.live.iter().map(|(id, row)| SessionStatus {
         id: *id,
@@ -112,7 +112,7 @@ pub(super) fn with_sessions(
 }
 
 /// A session's state according to this server's replica of shard 1.
-fn session_standing(sessions: &BTreeMap<SessionId, SessionRow>, session: SessionId) -> SessionState {
+fn session_standing(sessions: &SessionTable<SessionRow>, session: SessionId) -> SessionState {
     let Some(row) = sessions.get(&session) else { return SessionState::Attaching };
     match (&row.phase, row.parked) {
         (Phase::Ending { reason }, _) => SessionState::Ending { reason: reason.to_string() },

@@ -1,63 +1,126 @@
-//! Requests that wait for the next version of the cluster map.
+//! Answers requests for the cluster map, and holds those that wait for its next version.
+//!
+//! * A mount needs only the routes. It gets no sessions, and no change of sessions ends its wait.
+//! * A whole map is built once, and shared by all who get it.
 
 use super::context::ClusterContext;
-use crate::replies::{Asker, Waiter};
+use super::{Cluster, deltas};
+use crate::long_polls::LongPolls;
+use crate::replies::Waiter;
 use holdfast_types::MapVersion;
-use holdfast_wire::map::MapUpdate;
+use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::Response;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What a subscriber needs of the map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Part {
+    /// Nodes, views and homes: for a mount.
+    Routes,
+    /// The sessions too: for a tool, or a storage node of release 0.1.0.
+    Sessions,
+    /// The credentials and families too: for a storage node.
+    Access,
+}
+
+impl Part {
+    /// The version at which it last changed.
+    fn changed(self, machine: &Cluster) -> MapVersion {
+        match self {
+            Self::Routes => machine.deltas.routes_changed(machine.version()),
+            Self::Sessions | Self::Access => machine.version(),
+        }
+    }
+}
 
 /// What a subscriber has, and what it asked for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Known {
     pub(super) version: MapVersion,
-    /// It is a storage node, which also needs the credentials.
-    pub(super) with_access: bool,
+    pub(super) part: Part,
 }
 
 /// The waiting requests, each with the version that its sender has.
 #[derive(Debug, Default)]
 pub(super) struct Subscribers {
-    waiting: Vec<(Waiter, Known)>,
-    /// The version that was last sent.
-    told: MapVersion,
+    waiting: LongPolls<Part, MapVersion>,
+    /// The change of each part that was last sent.
+    told: BTreeMap<Part, MapVersion>,
+    /// The last whole map of each part.
+    whole: BTreeMap<Part, Arc<ClusterMap>>,
 }
 
 impl Subscribers {
-    /// Answers a request for the map. With `wait`, holds it while the sender's version is current.
+    /// Answers a request for the map. With `wait`, holds it while the sender's part is current.
     pub(super) fn ask(&mut self, cx: &mut ClusterContext<'_>, waiter: Waiter, have: Known, wait: bool) {
-        let update = cx.replica.machine.map_since(have.version, cx.config.limits.map_deltas);
-        if update == MapUpdate::Unchanged && wait && !waiter.is_due(cx.clock.now()) {
-            return self.waiting.push((waiter, have));
+        let machine = &cx.replica.machine;
+        let is_current = (have.part.changed(machine)..=machine.version()).contains(&have.version);
+        if is_current && wait && !waiter.is_due(cx.clock.now()) {
+            return self.waiting.push(have.part, waiter, have.version);
         }
-        let response = if have.with_access {
-            let access = Box::new(cx.replica.machine.access_for(&update));
-            Response::MapV2(update, access)
-        } else {
-            Response::Map(update)
-        };
+        let response = self.response(cx, have);
         cx.answer(waiter.asker, None, Ok(response));
     }
 
-    /// Sends a new map version to the subscribers.
+    /// Sends each part that has changed to its subscribers.
     pub(super) fn publish(&mut self, cx: &mut ClusterContext<'_>) {
-        let version = cx.replica.machine.version();
-        if std::mem::replace(&mut self.told, version) != version {
-            for (waiter, have) in std::mem::take(&mut self.waiting) {
-                self.ask(cx, waiter, have, false);
+        for part in [Part::Access, Part::Sessions, Part::Routes] {
+            let changed = part.changed(&cx.replica.machine);
+            if self.told.insert(part, changed) == Some(changed) {
+                continue;
+            }
+            let mut built = BTreeMap::new();
+            for (waiter, version) in self.waiting.take_if(part, |version| *version < changed) {
+                let response = built.entry(version).or_insert_with(|| self.response(cx, Known { version, part }));
+                cx.answer(waiter.asker, None, Ok(response.clone()));
             }
         }
     }
 
-    /// Answers the requests that have reached their deadline.
+    /// Answers the requests that have reached their deadline. A mount learns the current version, so that a server
+    /// which has restarted since the routes last changed need not send it the whole map.
     pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
-        let now = cx.clock.now();
-        for (waiter, _) in self.waiting.extract_if(.., |(waiter, _)| waiter.is_due(now)) {
-            cx.answer(waiter.asker, None, Ok(Response::Map(MapUpdate::Unchanged)));
+        while let Some((part, waiter, version)) = self.waiting.pop_due(cx.clock.now()) {
+            let update = self.update(cx, Known { version, part });
+            cx.answer(waiter.asker, None, Ok(Response::Map(update)));
         }
     }
 
-    /// Takes the senders of all waiting requests.
-    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Asker> + '_ {
-        self.waiting.drain(..).map(|(waiter, _)| waiter.asker)
+    /// All waiting requests.
+    pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
+        self.waiting.waiters()
+    }
+
+    fn response(&mut self, cx: &ClusterContext<'_>, have: Known) -> Response {
+        let update = self.update(cx, have);
+        if have.part == Part::Access {
+            let access = Box::new(cx.replica.machine.access_for(&update));
+            Response::MapV2(update, access)
+        } else {
+            Response::Map(update)
+        }
+    }
+
+    /// The update that brings a subscriber to the newest version of its part.
+    fn update(&mut self, cx: &ClusterContext<'_>, have: Known) -> MapUpdate {
+        let machine = &cx.replica.machine;
+        let version = machine.version();
+        if have.version == version {
+            return MapUpdate::Unchanged;
+        }
+        let newer = match have.part {
+            Part::Routes => machine.deltas.routes_since(have.version, version),
+            Part::Sessions | Part::Access => machine.deltas.all_since(have.version, version),
+        };
+        if let Some(newer) = newer.filter(|newer| have.version.0 > 0 && newer.len() <= cx.config.limits.map_deltas) {
+            return MapUpdate::Delta(Box::new(deltas::merge(newer, have.version, version)));
+        }
+        if let Some(map) = self.whole.get(&have.part).filter(|map| map.version >= have.part.changed(machine)) {
+            return MapUpdate::Full(Arc::clone(map));
+        }
+        let map = Arc::new(if have.part == Part::Routes { machine.routes() } else { machine.whole_map() });
+        self.whole.insert(have.part, Arc::clone(&map));
+        MapUpdate::Full(map)
     }
 }

@@ -24,11 +24,6 @@ const DESCRIBED_MAX: usize = 1000;
 const DESCRIBED_BYTES: usize = 256 * 1024;
 
 impl Cluster {
-    /// Volumes whose limits or policy were changed.
-    pub(crate) fn limited(&self) -> impl Iterator<Item = &VolumeRecord> {
-        self.volumes.values().filter(|row| !row.deleting && row.record.limits_version > 0).map(|row| &row.record)
-    }
-
     /// The volume with this name, unless it is being deleted.
     pub(crate) fn volume_named(&self, name: &str) -> Option<&VolumeRecord> {
         self.named(name).map(|row| &row.record)
@@ -41,13 +36,12 @@ impl Cluster {
     }
 
     pub(crate) fn named(&self, name: &str) -> Option<&VolumeEntryRow> {
-        self.volumes.values().find(|row| !row.deleting && row.record.name == name)
+        self.volumes.named(name)
     }
 
-    /// Like `named`, but mutable. Refuses if there is no such volume.
-    fn named_mut(&mut self, name: &str) -> Applied<&mut VolumeEntryRow> {
-        let named = self.volumes.values_mut().find(|row| !row.deleting && row.record.name == name);
-        named.ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: name.into() }))
+    /// A copy of the row with this name, to be changed. Refuses if there is no such volume.
+    fn to_change(&self, name: &str) -> Applied<VolumeEntryRow> {
+        self.named(name).cloned().ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: name.into() }))
     }
 
     /// A volume in use, by its name.
@@ -62,12 +56,9 @@ impl Cluster {
         limit: u32,
         is_seen: impl Fn(VolumeId) -> bool,
     ) -> Vec<VolumeFacts> {
-        let mut rows: Vec<&VolumeEntryRow> =
-            self.volumes.values().filter(|row| !row.deleting && row.record.name.as_str() > after).collect();
-        rows.retain(|row| is_seen(row.record.id));
-        rows.sort_unstable_by(|a, b| a.record.name.cmp(&b.record.name));
         let mut bytes = 0;
-        rows.into_iter()
+        (self.volumes.named_after(after))
+            .filter(|row| is_seen(row.record.id))
             .take((limit as usize).clamp(1, DESCRIBED_MAX))
             .take_while(|row| {
                 let fits = bytes < DESCRIBED_BYTES;
@@ -131,36 +122,36 @@ impl Cluster {
         labels: &Labels,
     ) -> Applied<Response> {
         sound(check_labels(labels))?;
-        let row = self.volumes.get_mut(&volume).filter(|row| !row.deleting);
-        let row = row.ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: format!("of id {volume}") }))?;
+        let row = self.volumes.get(&volume).filter(|row| !row.deleting).cloned();
+        let mut row = row.ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: format!("of id {volume}") }))?;
         if row.labels_version == version {
             row.labels_version += 1;
             row.labels = labels.clone();
-            txn.put(rows::volume(row.record.id), row);
+            self.put_volume(txn, row.clone());
         }
-        Ok(Response::VolumeFacts(vec![facts(row)]))
+        Ok(Response::VolumeFacts(vec![facts(&row)]))
     }
 
     pub(super) fn set_open_policy(&mut self, txn: &mut Txn<'_>, name: &str, open: OpenPolicy) -> Applied<Response> {
         wait_is_sound(open)?;
-        let row = self.named_mut(name)?;
+        let mut row = self.to_change(name)?;
         if row.record.open != open {
             row.record.open = open;
             row.record.limits_version += 1;
-            txn.put(rows::volume(row.record.id), row);
+            self.put_volume(txn, row.clone());
         }
-        Ok(Response::Volume(row.record.clone()))
+        Ok(Response::Volume(row.record))
     }
 
     pub(super) fn limit_volume(&mut self, txn: &mut Txn<'_>, name: &str, limits: Limits) -> Applied<Response> {
-        let row = self.named_mut(name)?;
+        let mut row = self.to_change(name)?;
         if row.record.limits() != limits {
             row.record.bytes_max = limits.bytes;
             row.record.inodes_max = limits.inodes;
             row.record.limits_version += 1;
-            txn.put(rows::volume(row.record.id), row);
+            self.put_volume(txn, row.clone());
         }
-        Ok(Response::Volume(row.record.clone()))
+        Ok(Response::Volume(row.record))
     }
 
     /// Deletes a volume. With a reading of the retention clock, it keeps the data of any but an inline volume.
@@ -183,7 +174,7 @@ impl Cluster {
         }
         let entry = row.clone();
         standbys::fence_follower(self, txn, context, id);
-        let sessions = self.live.values().filter(|row| row.grant.volume == id).count() as u32;
+        let sessions = self.live.of(id).count() as u32;
         if sessions > 0 {
             return Err(Fail::Refused(MetadataError::Busy { name: name.into(), sessions }));
         }
@@ -250,7 +241,7 @@ impl Cluster {
 
     pub(super) fn put_volume(&mut self, txn: &mut Txn<'_>, row: VolumeEntryRow) {
         txn.put(rows::volume(row.record.id), &row);
-        self.volumes.insert(row.record.id, row);
+        self.volumes.put(row);
     }
 }
 

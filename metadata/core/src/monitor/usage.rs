@@ -9,19 +9,14 @@ use crate::volumes::Volumes;
 use holdfast_store::Batch;
 use holdfast_types::{SetId, VolumeId};
 use holdfast_wire::health::VolumeUse;
-use std::collections::BTreeMap;
 
 /// The usage of all volumes, or of the one with this name. Leaves out a volume whose row is unreadable.
 pub(crate) fn usage(cluster: &Cluster, volumes: &Replica<Volumes>, name: Option<&str>) -> Vec<VolumeUse> {
-    let mut sessions: BTreeMap<VolumeId, u32> = BTreeMap::new();
-    for row in cluster.live.values() {
-        *sessions.entry(row.grant.volume).or_default() += 1;
-    }
-    let wanted =
-        cluster.volumes.values().filter(|row| !row.deleting && name.is_none_or(|name| name == row.record.name));
+    let all = name.is_none().then(|| cluster.volumes.values().filter(|row| !row.deleting));
+    let wanted = all.into_iter().flatten().chain(name.and_then(|name| cluster.named(name)));
     let described = wanted.filter_map(|entry| {
         let (bytes, inodes) = used(volumes, entry.record.id)?;
-        let sessions = sessions.get(&entry.record.id).copied().unwrap_or(0);
+        let sessions = cluster.live.of(entry.record.id).count() as u32;
         Some(VolumeUse { record: entry.record.clone(), bytes, inodes, sessions })
     });
     described.collect()

@@ -519,7 +519,7 @@ fn nodes(machine: &Cluster, newest: Option<&ClusterMap>) -> BTreeMap<NodeId, Nod
 /// most shard 0's newest, it was deleted during the backup, and its rows have yet to be removed. A higher id is a live
 /// volume that shard 0 had not applied yet: in a backup that no leader confirmed, shard 0 may lag shard 1.
 fn volumes(machine: &Cluster, survey: &Survey) -> BTreeMap<VolumeId, VolumeEntryRow> {
-    let mut entries = machine.volumes.clone();
+    let mut entries: BTreeMap<_, _> = machine.volumes.values().map(|row| (row.record.id, row.clone())).collect();
     for (id, record) in survey.volumes.iter().filter(|(id, _)| !machine.deleted.rows().contains_key(id)) {
         let deleting = id.serial() <= machine.settings.volume_newest;
         entries.entry(*id).or_insert_with(|| VolumeEntryRow {

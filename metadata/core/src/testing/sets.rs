@@ -112,7 +112,7 @@ fn a_large_pool_gives_new_volumes_more_groups_and_old_mounts_can_use_them() {
         let homes = map.homes.iter().flatten().filter(|place| place.0 == node).count();
         assert!((160..=180).contains(&homes), "{node} has {homes} of 1536 homes");
     }
-    let full = |map| Response::Map(MapUpdate::Full(Box::new(map)));
+    let full = |map| Response::Map(MapUpdate::Full(map.into()));
     assert_eq!(as_released(full(map.clone())), Ok(full(ClusterMap { added: None, ..map.clone() })));
     assert!(map.views.len() == 512 && as_released(opened(large)).is_ok());
     assert!(as_released(opened(scratch)).unwrap_err().to_string().contains("upgrade this host"));

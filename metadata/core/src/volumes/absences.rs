@@ -389,9 +389,7 @@ pub(super) fn check(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord, clai
     let Some(watch) = watch_of(txn, &absent)? else {
         return Err(refusal(format_args!("session {} ended over a day ago, or has already resumed", previous.0)));
     };
-    let rows = txn.prefix(vec![session::SESSION], usize::MAX)?;
-    let others: Vec<SessionRow> = rows.iter().map(|(key, value)| decode(key, value)).collect::<Applied<_>>()?;
-    let mut attached = others.iter().filter(|row| row.volume == volume);
+    let mut attached = txn.sessions_of(volume)?.into_iter().map(|(_, row)| row);
     if let Some(row) = attached.find(|row| row.phase == Phase::Attached && (row.client.exclusive || client.exclusive)) {
         let ClientRecord { host, mount_point, .. } = &row.client;
         return Err(refusal(format_args!("the volume is mounted at {host}:{mount_point}, and one mount is exclusive")));

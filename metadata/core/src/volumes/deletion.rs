@@ -6,9 +6,8 @@
 //! (in use) ──DropVolume──▶ Rows ──DropStep…──▶ Chunks ──Dropped──▶ Done
 //! ```
 
-use super::rows::rows;
 use crate::error::{Applied, Fail};
-use crate::tables::session::{self, SessionRow};
+use crate::tables::session;
 use crate::tables::volume::{self, DroppedRow};
 use crate::tables::{Key, absence, blocks, lock, mark, purge, versions};
 use crate::txn::Txn;
@@ -28,8 +27,7 @@ const OWN: &[u8] = &[
 ];
 
 pub(super) fn drop_volume(txn: &mut Txn<'_>, volume: VolumeId) -> Applied<Response> {
-    let in_use = rows::<SessionRow>(txn, Key::of(session::SESSION).done(), usize::MAX)?;
-    if in_use.iter().any(|(_, row)| row.volume == volume) {
+    if !txn.sessions_of(volume)?.is_empty() {
         return Err(Fail::Wait);
     }
     let key = volume::dropped(volume);

@@ -17,6 +17,7 @@ use super::leases::{LeaseTable, Place};
 use super::leasing::view;
 use super::pending::ReadFor;
 use crate::api::ticks;
+use crate::long_polls::LongPolls;
 use crate::ops::{find_inode, lease_rows};
 use crate::replies::Waiter;
 use crate::tables::mark;
@@ -27,7 +28,7 @@ use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Answer, Response};
 use holdfast_wire::namespace::{Attributes, Outcome, Query};
 use holdfast_wire::open::Access;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The longest that an answer is held. Half of the first attempt of a mutation, so that the mount does not resend it.
@@ -118,6 +119,10 @@ impl Held {
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     watchers: BTreeMap<SessionId, Watcher>,
+    /// The watchers with an announcement that is not due yet, and perhaps some more.
+    announcing: BTreeSet<SessionId>,
+    /// The deadlines of the watchers' requests, including answered ones.
+    deadlines: LongPolls<SessionId, ()>,
     held: Vec<Held>,
     /// The last announced size of each file, with what tells it from an equal size before a truncation. An overwrite
     /// commits the same size again.
@@ -143,6 +148,8 @@ impl Announcements {
         // A request that a retry has replaced.
         watcher.announce(cx);
         watcher.request = Some(waiter);
+        self.deadlines.take(session);
+        self.deadlines.push(session, waiter, ());
         if is_new {
             // It may have missed sizes under another leader, or before this request arrived.
             for inode in cx.volumes.machine.contended_files(session, volume) {
@@ -160,6 +167,7 @@ impl Announcements {
         } else {
             watcher.announce_by(cx.ticks + ticks(BACKGROUND_DELAY));
             watcher.announce_if_due(cx);
+            self.announcing.insert(session);
         }
         for held in self.held.extract_if(.., |held| held.awaited.is_empty()) {
             held.send(cx);
@@ -203,6 +211,7 @@ impl Announcements {
                     continue;
                 }
                 watcher.announce_by(cx.ticks + ticks(BACKGROUND_DELAY));
+                self.announcing.insert(session);
                 access == Access::Write && !resized.is_end_awaited
             } else {
                 resized.is_truncation()
@@ -249,22 +258,24 @@ impl Announcements {
             }
             held.send(cx);
         }
-        for watcher in self.watchers.values_mut() {
-            watcher.announce_if_due(cx);
+        while let Some((session, ..)) = self.deadlines.pop_due(now) {
+            self.announcing.insert(session);
         }
+        self.announcing.retain(|session| {
+            let Some(watcher) = self.watchers.get_mut(session) else { return false };
+            watcher.announce_if_due(cx);
+            // Its next request adds it again.
+            watcher.request.is_some() && watcher.due.is_some()
+        });
         if tick.is_multiple_of(ticks(FORGET_EVERY)) {
             self.announced.clear();
         }
     }
 
-    /// Forgets the sessions that are gone.
-    pub(super) fn drop_ended_sessions(&mut self, cx: &mut VolumesContext<'_>) {
-        let rows = cx.volumes.machine.sessions();
-        let ended: Vec<_> = self.watchers.keys().copied().filter(|session| !rows.contains_key(session)).collect();
-        for session in ended {
-            if let Some(mut watcher) = self.watchers.remove(&session) {
-                watcher.announce(cx);
-            }
+    /// Forgets a session that is gone.
+    pub(super) fn remove_session(&mut self, cx: &mut VolumesContext<'_>, session: SessionId) {
+        if let Some(mut watcher) = self.watchers.remove(&session) {
+            watcher.announce(cx);
         }
     }
 

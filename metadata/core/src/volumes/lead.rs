@@ -11,6 +11,7 @@ use super::holders::Inspector;
 use super::inspections::Inspection;
 use super::leases::{Change, LeaseManager, MutationId, MutationRequest, RenewalRequest, Visibility, WaitingQuery};
 use super::leasing::{Leasing, view};
+use super::limits::LimitCopier;
 use super::liveness::Liveness;
 use super::locks::LockWaits;
 use super::measuring::Measuring;
@@ -28,7 +29,6 @@ use crate::error::{Applied, Fail};
 use crate::machine::Output;
 use crate::replica::{Event, Outcome, describe};
 use crate::replies::{self, Waiter};
-use crate::tables::volume::{self, VolumeRow};
 use crate::txn::Txn;
 use holdfast_store::Batch;
 use holdfast_types::limits::NAME_BYTES_MAX;
@@ -38,7 +38,6 @@ use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{self, Query};
-use holdfast_wire::open::OpenRule;
 use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::snapshot::SnapshotRequest;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,8 +47,7 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub(crate) struct VolumesLead {
     leasing: Leasing,
-    /// The version of each volume's limits that this shard has applied.
-    limits: BTreeMap<VolumeId, u64>,
+    limits: LimitCopier,
     lock_waits: LockWaits,
     open_waits: OpenWaits,
     announcements: Announcements,
@@ -164,8 +162,8 @@ impl VolumesLead {
             let reason = format!("the instance name must be 1 to {NAME_BYTES_MAX} bytes long");
             return cx.refuse(waiter.asker, MetadataError::Invalid { reason });
         }
-        for (session, _) in cx.volumes.machine.sessions().iter().filter(|(_, row)| by.is(row)) {
-            self.waiting.request_end(cx, *session);
+        for (session, _) in cx.volumes.machine.sessions().of(by.volume).filter(|(_, row)| by.is(row)) {
+            self.waiting.request_end(cx, session);
         }
         let Superseded { volume, instance, generation } = by.clone();
         let command = VolumesCommand::RaiseGeneration { volume, instance, generation };
@@ -217,11 +215,10 @@ impl VolumesLead {
             }
             Event::Leading => {
                 cx.liveness.begin(cx.ticks);
-                self.waiting.follow_takeovers(cx);
                 let wall = cx.stamp();
                 self.leasing.with_leases(cx, |leases, view, _| leases.begin_term(view, wall));
                 self.leasing.advance_mutations(cx, &self.lock_waits);
-                self.waiting.begin();
+                self.waiting.begin(cx);
                 self.cleaner.rescan();
             }
             Event::Deposed => self.deposed(cx),
@@ -232,21 +229,34 @@ impl VolumesLead {
                     self.cleaner.rescan();
                 }
                 self.lock_waits.wake_lock_waits(cx, changed.locks);
-                if changed.openers || changed.sessions {
+                if changed.openers || !changed.sessions.is_empty() {
                     self.open_waits.decide_open_waits(cx);
                     self.answer_freed_queries(cx);
                     self.leasing.advance_mutations(cx, &self.lock_waits);
                 }
-                if changed.sessions {
-                    self.announcements.drop_ended_sessions(cx);
-                    self.waiting.look_again();
-                    self.leasing.with_leases(cx, |leases, view, _| leases.drop_ended_sessions(view));
-                    self.leasing.advance_mutations(cx, &self.lock_waits);
-                    self.waiting.follow_takeovers(cx);
-                    self.tell_sessions(cx);
+                if !changed.sessions.is_empty() {
+                    self.follow_sessions(cx, &changed.sessions);
                 }
             }
         }
+    }
+
+    /// Follows the sessions whose rows were written or removed.
+    fn follow_sessions(&mut self, cx: &mut VolumesContext<'_>, changed: &BTreeMap<SessionId, VolumeId>) {
+        let rows = cx.volumes.machine.sessions();
+        let gone: BTreeSet<SessionId> = changed.keys().copied().filter(|id| !rows.contains_key(id)).collect();
+        if !gone.is_empty() {
+            for session in &gone {
+                self.announcements.remove_session(cx, *session);
+            }
+            self.leasing.with_leases(cx, |leases, _, _| leases.drop_ended_sessions(&gone));
+            self.leasing.advance_mutations(cx, &self.lock_waits);
+        }
+        for (session, volume) in changed {
+            self.leasing.tell_session(cx, *session);
+            self.waiting.session_changed(cx, *session, *volume);
+        }
+        self.limits.look_again();
     }
 
     /// Handles the outcome of a command that this server has proposed.
@@ -271,14 +281,8 @@ impl VolumesLead {
             (Purpose::Answer(asker), Outcome::Lost | Outcome::Wait) => cx.refuse(asker, lost()),
             (Purpose::Snapshot(number), outcome) => self.snapshotting.on_proposed(cx, number, outcome),
             (Purpose::Attach(session), outcome) => self.waiting.attach_proposed(cx, session, outcome),
-            (Purpose::End(leaving), Outcome::Applied(_)) => {
-                self.waiting.end_applied(leaving);
-                self.tell_sessions(cx);
-            }
-            (Purpose::Raise(waiter, by), Outcome::Applied(_)) => {
-                self.waiting.raise_applied(waiter, by);
-                self.tell_sessions(cx);
-            }
+            (Purpose::End(leaving), Outcome::Applied(_)) => self.waiting.end_applied(cx, leaving),
+            (Purpose::Raise(waiter, by), Outcome::Applied(_)) => self.waiting.raise_applied(cx, waiter, by),
             (Purpose::Revive { waiter, session, seen, wait }, Outcome::Applied(_)) => {
                 cx.read(ReadFor::Renewal { waiter, session, seen, wait });
             }
@@ -289,7 +293,7 @@ impl VolumesLead {
                 cx.refuse(waiter.asker, lost());
             }
             (Purpose::Own(work), _) => {
-                self.waiting.look_again();
+                self.waiting.work_done(cx, work);
                 self.cleaner.work_done(work);
             }
         }
@@ -499,7 +503,7 @@ impl VolumesLead {
         self.measuring.tick(cx);
         self.snapshotting.tick(cx);
         self.following.tick(cx);
-        self.tick_limits(cx);
+        self.limits.tick(cx, &mut self.leasing);
         self.leasing.tick_renewals(cx);
         self.waiting.tick_waiting(cx, |cx| {
             [
@@ -511,37 +515,6 @@ impl VolumesLead {
         });
         self.cleaner.tick();
         self.waiting.look_again();
-    }
-
-    /// Copies changed volume limits from this server's replica of shard 0 into shard 1.
-    fn tick_limits(&mut self, cx: &mut VolumesContext<'_>) {
-        let nothing = Batch::new();
-        let txn = Txn::new(&**cx.volumes.table(), cx.volumes.hot(), &nothing);
-        let mut newer = Vec::new();
-        for record in cx.cluster.machine.limited() {
-            let known = self.limits.get(&record.id).copied();
-            if known == Some(record.limits_version) {
-                continue;
-            }
-            // The next reader of the table reports a read error.
-            let row: Option<VolumeRow> = txn.get(&volume::key(record.id)).unwrap_or_default();
-            // A volume that was never attached gets its limits when its root is created.
-            let Some(row) = row else { continue };
-            newer.push((record.clone(), row.record.limits_version >= record.limits_version));
-        }
-        for (record, done) in newer {
-            if done {
-                self.limits.insert(record.id, record.limits_version);
-                if record.open.rule == OpenRule::Exclusive {
-                    self.leasing.with_leases(cx, |leases, view, out| leases.recall_for_policy(view, record.id, out));
-                }
-            } else {
-                let volume = record.id;
-                let version = record.limits_version;
-                let command = VolumesCommand::Limit { volume, version, limits: record.limits(), open: record.open };
-                cx.propose_own(Work::Limit(volume), command);
-            }
-        }
     }
 
     /// Follows shard 0's feature level, and advances session changes and chunk removal.
@@ -561,12 +534,6 @@ impl VolumesLead {
             self.leasing.submit(cx, &self.lock_waits, request);
         }
         self.recounter.drive(cx);
-    }
-
-    /// Answers the pending renewals, ends and generation raises that now have a result.
-    fn tell_sessions(&mut self, cx: &mut VolumesContext<'_>) {
-        self.leasing.tell_sessions(cx);
-        self.waiting.tell_sessions(cx);
     }
 
     /// Handles a storage node's answer, or the request's failure.

@@ -14,6 +14,7 @@ use super::pending::{Purpose, ReadFor, Work};
 use crate::api::Effect;
 use crate::command::LeaseStep;
 use crate::compat::leases::{Renewal, command_for, has_unseen_event};
+use crate::long_polls::LongPolls;
 use crate::machine::Output;
 use crate::replies::Waiter;
 use crate::tables::session::Phase;
@@ -22,14 +23,6 @@ use holdfast_wire::lease::{Grant, Leased, Rights};
 use holdfast_wire::metadata::{Event, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// A renewal that waits for an event.
-#[derive(Debug)]
-struct Renewing {
-    waiter: Waiter,
-    session: SessionId,
-    seen: u64,
-}
 
 /// What a snapshot asks of a session.
 #[derive(Debug)]
@@ -44,7 +37,8 @@ struct SnapshotEvent {
 #[derive(Debug, Default)]
 pub(super) struct Leasing {
     leases: LeaseManager,
-    renewing: Vec<Renewing>,
+    /// Each with the number of the last event that its session has seen.
+    renewing: LongPolls<SessionId, u64>,
     inspections: Inspections,
     requests: BTreeMap<SessionId, SnapshotEvent>,
 }
@@ -61,7 +55,7 @@ impl Leasing {
 
     /// The pending renewals and inspections.
     pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
-        self.renewing.iter().map(|renewing| renewing.waiter).chain(self.inspections.waiters())
+        self.renewing.waiters().chain(self.inspections.waiters())
     }
 
     /// Queues an administrator's request. If it lists locks, asks the holders of write leases to record theirs.
@@ -275,56 +269,52 @@ impl Leasing {
             && !self.inspections.has_unsent(session)
             && self.requests.get(&session).is_none_or(|event| event.is_sent);
         if hold && !has_unseen_event(row, seen) && !waiter.is_due(cx.now) {
-            self.renewing.push(Renewing { waiter, session, seen });
+            self.renewing.push(session, waiter, seen);
         } else {
-            self.answer_renewal(cx, &Renewing { waiter, session, seen });
+            self.answer_renewal(cx, waiter, session, seen);
         }
     }
 
-    fn answer_renewal(&mut self, cx: &mut VolumesContext<'_>, renewing: &Renewing) {
-        let asker = renewing.waiter.asker;
-        if let Err(error) = cx.session_state(renewing.session) {
+    fn answer_renewal(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, session: SessionId, seen: u64) {
+        let asker = waiter.asker;
+        if let Err(error) = cx.session_state(session) {
             return cx.refuse(asker, error);
         }
-        let recalls = self.with_leases(cx, |leases, view, _| leases.send_recalls(view, renewing.session));
-        let grant = self.table().grant_to_send(&view(cx), renewing.session);
-        let mut requests = Vec::from_iter(self.inspections.send(renewing.session));
-        if let Some(event) = self.requests.get_mut(&renewing.session) {
+        let recalls = self.with_leases(cx, |leases, view, _| leases.send_recalls(view, session));
+        let grant = self.table().grant_to_send(&view(cx), session);
+        let mut requests = Vec::from_iter(self.inspections.send(session));
+        if let Some(event) = self.requests.get_mut(&session) {
             requests.push(event.numbered.clone());
             event.is_sent = true;
         }
         let renewal = Renewal { grant, recalls, requests, now: cx.stamp() };
-        cx.answer(asker, None, Ok(renewal.into_response(renewing.seen)));
-    }
-
-    /// Answers the pending renewals that `is_due` selects.
-    fn answer_renewals(
-        &mut self,
-        cx: &mut VolumesContext<'_>,
-        is_due: impl Fn(&VolumesContext<'_>, &Renewing) -> bool,
-    ) {
-        let due: Vec<Renewing> = self.renewing.extract_if(.., |renewing| is_due(cx, renewing)).collect();
-        for renewing in &due {
-            self.answer_renewal(cx, renewing);
-        }
+        cx.answer(asker, None, Ok(renewal.into_response(seen)));
     }
 
     /// Answers the pending renewals of sessions. That delivers their recalls, and a live session renews again.
     pub(super) fn wake_renewals(&mut self, cx: &mut VolumesContext<'_>, sessions: &[SessionId]) {
-        self.answer_renewals(cx, |_, renewing| sessions.contains(&renewing.session));
+        for &session in sessions {
+            for (waiter, seen) in self.renewing.take(session) {
+                self.answer_renewal(cx, waiter, session, seen);
+            }
+        }
     }
 
-    /// Answers the pending renewals that now have a result.
-    pub(super) fn tell_sessions(&mut self, cx: &mut VolumesContext<'_>) {
-        self.answer_renewals(cx, |cx, renewing| {
-            let row = cx.volumes.machine.sessions().get(&renewing.session);
-            row.is_none_or(|row| row.phase != Phase::Attached || has_unseen_event(row, renewing.seen))
-        });
+    /// Answers a session's pending renewals if the change of its row gives them a result.
+    pub(super) fn tell_session(&mut self, cx: &mut VolumesContext<'_>, session: SessionId) {
+        let row = cx.volumes.machine.sessions().get(&session);
+        let has_result =
+            |seen: &u64| row.is_none_or(|row| row.phase != Phase::Attached || has_unseen_event(row, *seen));
+        for (waiter, seen) in self.renewing.take_if(session, has_result) {
+            self.answer_renewal(cx, waiter, session, seen);
+        }
     }
 
     /// Answers the pending renewals that have reached their deadline.
     pub(super) fn tick_renewals(&mut self, cx: &mut VolumesContext<'_>) {
-        self.answer_renewals(cx, |cx, renewing| renewing.waiter.is_due(cx.now));
+        while let Some((session, waiter, seen)) = self.renewing.pop_due(cx.now) {
+            self.answer_renewal(cx, waiter, session, seen);
+        }
     }
 
     /// The delegation that comes with the answer to a session's mutation.

@@ -20,6 +20,7 @@ pub(crate) mod lead;
 mod leases;
 mod leasing;
 mod lengths;
+mod limits;
 pub(crate) mod liveness;
 mod locks;
 mod logged_leases;
@@ -46,6 +47,7 @@ use crate::command::{Command, FamilyCommand, Trimmed, VolumesCommand};
 use crate::compat;
 use crate::error::{Applied, Fail};
 use crate::machine::{Context, Machine, Output};
+use crate::session_table::{InVolume, SessionTable};
 use crate::tables::inode::{self, InodeRow};
 use crate::tables::lease::{self, LeaseRow};
 use crate::tables::level::{self, LevelRow};
@@ -70,7 +72,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Shard 1's state machine. Its state is the table, and it caches the decoded rows that the leader reads often.
 #[derive(Debug, Default)]
 pub(crate) struct Volumes {
-    sessions: BTreeMap<SessionId, SessionRow>,
+    sessions: SessionTable<SessionRow>,
     dropped: BTreeMap<VolumeId, DroppedRow>,
     families: BTreeMap<VolumeId, FamilyRow>,
     short_of_room: bool,
@@ -86,14 +88,20 @@ pub(crate) struct Volumes {
 /// What has changed since the leader last looked.
 #[derive(Debug, Default)]
 pub(crate) struct Changed {
-    /// Sessions.
-    pub(crate) sessions: bool,
+    /// The sessions whose rows were written or removed, with their volumes.
+    pub(crate) sessions: BTreeMap<SessionId, VolumeId>,
     /// The purge, trim or length recovery queues.
     pub(crate) queues: bool,
     /// Open records or write leases.
     pub(crate) openers: bool,
     /// The scopes in which locks were set or released.
     pub(crate) locks: BTreeSet<lock::LockScope>,
+}
+
+impl InVolume for SessionRow {
+    fn volume(&self) -> VolumeId {
+        self.volume
+    }
 }
 
 impl Volumes {
@@ -103,7 +111,7 @@ impl Volumes {
     }
 
     /// Sessions that are attached or ending.
-    pub(crate) fn sessions(&self) -> &BTreeMap<SessionId, SessionRow> {
+    pub(crate) fn sessions(&self) -> &SessionTable<SessionRow> {
         &self.sessions
     }
 
@@ -176,8 +184,10 @@ impl Volumes {
     fn follow_session(&mut self, session: SessionId, row: Option<SessionRow>) {
         if let Some(old) = self.sessions.remove(&session) {
             self.leases.remove_of(session, old.volume, Scope::Volume, Rights::VOLUME);
+            self.changed.sessions.insert(session, old.volume);
         }
         let Some(row) = row else { return };
+        self.changed.sessions.insert(session, row.volume);
         if row.lease.is_held() {
             let grant = Grant { scope: Scope::Volume, rights: Rights::VOLUME, seq: row.lease.seq_before_recall() };
             self.leases.insert(row.volume, session, grant);
@@ -202,7 +212,6 @@ impl Volumes {
     }
 
     fn follow_row(&mut self, key: &[u8], value: Option<&bytes::Bytes>) -> Applied<()> {
-        self.changed.sessions |= key[0] == session::SESSION;
         if key[0] == lock::LOCK {
             self.changed.locks.insert(lock::place(key));
         }

@@ -461,12 +461,11 @@ impl Cleaner {
 /// Removes the rows of volumes that shard 0 has deleted.
 fn drive_dropping(cx: &mut VolumesContext<'_>) {
     let rows = cx.config.limits.rows_per_command as u32;
-    let deleting = cx.cluster.machine.volumes.iter().filter(|(_, row)| row.deleting).map(|(volume, _)| *volume);
+    let deleting = cx.cluster.machine.volumes.deleting().map(|row| row.record.id);
     for volume in deleting.collect::<Vec<_>>() {
         match cx.volumes.machine.dropped().get(&volume) {
             None => {
-                let in_use = cx.volumes.machine.sessions().values().any(|row| row.volume == volume);
-                if !in_use {
+                if !cx.volumes.machine.sessions().has_any(volume) {
                     cx.propose_own(Work::Drop(volume), VolumesCommand::DropVolume { volume });
                 }
             }

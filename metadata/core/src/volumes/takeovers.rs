@@ -85,34 +85,26 @@ impl Takeovers {
         self.end_requests.retain(|_, end_request| now <= end_request.seen + WISH_TICKS);
     }
 
-    /// After a session change, tracks the newly ending sessions and reports those that are gone.
-    pub(super) fn follow_takeovers(&mut self, cx: &mut VolumesContext<'_>) {
-        if !cx.liveness.is_leading() {
-            return;
-        }
-        let rows = cx.volumes.machine.sessions();
+    /// After a change of a session's row, tracks it if it is ending, and reports it if it is gone.
+    pub(super) fn follow(&mut self, cx: &mut VolumesContext<'_>, session: SessionId) {
         let now = cx.now;
-        let Self { end_requests, ending } = self;
-        for (session, row) in rows {
+        if let Some(row) = cx.volumes.machine.sessions().get(&session) {
             if let Phase::Ending { reason } = &row.phase
-                && !ending.contains_key(session)
+                && !self.ending.contains_key(&session)
             {
-                let (by, since) =
-                    end_requests.remove(session).map_or((None, now), |end_request| (end_request.by, end_request.since));
+                let end_request = self.end_requests.remove(&session);
+                let (by, since) = end_request.map_or((None, now), |end_request| (end_request.by, end_request.since));
                 let volume = row.volume;
                 let client = row.client.clone();
                 let reason = reason.clone();
-                ending.insert(*session, Ending { volume, client, reason, by, since });
+                self.ending.insert(session, Ending { volume, client, reason, by, since });
             }
-        }
-        let gone: Vec<SessionId> = ending.keys().filter(|session| !rows.contains_key(session)).copied().collect();
-        for session in gone {
-            let Some(Ending { volume, client, reason, by, since }) = ending.remove(&session) else { continue };
-            if let Some(cause) = cause(&reason) {
-                let reason = reason.to_string();
-                let takeover = Takeover { volume, session, client, by, cause, reason, took: now.since(since) };
-                cx.out.push(Effect::Report(Report::TakenOver(Box::new(takeover))));
-            }
+        } else if let Some(Ending { volume, client, reason, by, since }) = self.ending.remove(&session)
+            && let Some(cause) = cause(&reason)
+        {
+            let reason = reason.to_string();
+            let takeover = Takeover { volume, session, client, by, cause, reason, took: now.since(since) };
+            cx.out.push(Effect::Report(Report::TakenOver(Box::new(takeover))));
         }
     }
 }

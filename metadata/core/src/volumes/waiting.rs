@@ -9,10 +9,12 @@
 //! ```
 //! * A holder that renews is never fenced, however long it takes to release the lease.
 //! * A new leader restarts every timer.
+//! * An event drives only its own volume, and a tick only the volumes that wait for something.
 //! * A silent session is parked. It loses nothing until another session needs what it holds, or a day has passed.
 
 mod attaching;
 mod endings;
+mod unmatched;
 
 use super::context::VolumesContext;
 use super::generations::Superseded;
@@ -21,25 +23,26 @@ use super::pending::{Leaving, Work};
 use super::takeovers::{Claim, Takeovers};
 use crate::api::{TICK, ticks};
 use crate::command::VolumesCommand;
+use crate::long_polls::LongPolls;
 use crate::replica::Outcome;
 use crate::replies::Waiter;
-use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
+use crate::tables::session::{Phase, SessionRow};
 use attaching::Newcomers;
 use endings::Endings;
+use holdfast_types::limits::SESSION_TTL;
 use holdfast_types::{SessionId, VolumeId};
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::resume::Resume;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use unmatched::{Mismatch, Unmatched};
 
 /// A session that is parked for longer ends even if its resources are not wanted.
 const PARKED_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a volume's only active session waits before the parked ones are ended. No other host has replaced the
 /// silent ones, so the wait is long enough for an operator on duty to repair a network outage.
 const ONE_ACTIVE_TICKS: u64 = ticks(Duration::from_secs(5 * 60));
-/// A session that was opened but has not attached within this time is ended.
-const UNATTACHED_TICKS_MAX: u64 = ticks(Duration::from_secs(60));
 /// Ticks between scans for silent and unattached sessions.
 const LOOK_TICKS: u64 = 20;
 
@@ -49,16 +52,20 @@ pub(super) type Blockers = [(BTreeMap<SessionId, Claim>, Wanted); 4];
 /// The leader's in-memory state of sessions.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    /// Something has happened that sessions may depend on.
-    look: bool,
+    /// The volumes that the next drive looks at.
+    due: BTreeSet<VolumeId>,
+    /// The volumes that wait for time to pass, or for work outside their sessions.
+    unsettled: BTreeSet<VolumeId>,
+    /// No session falls silent before this tick.
+    heard_until: u64,
     newcomers: Newcomers,
-    leaving: Vec<Leaving>,
+    /// Requests waiting until a session is gone, each with [`Leaving::forced`].
+    leaving: LongPolls<SessionId, bool>,
     /// Requests waiting until the sessions of lower generations are fenced.
     raising: Vec<(Waiter, Superseded)>,
     /// Sessions that every storage node now refuses.
     fenced: BTreeSet<SessionId>,
-    /// Sessions that are live in shard 0 but not attached here, with the tick at which that was first seen.
-    unattached: BTreeMap<SessionId, u64>,
+    unmatched: Unmatched,
     /// Volumes with all sessions but one parked, with the tick at which that began.
     one_active_since: BTreeMap<VolumeId, u64>,
     endings: Endings,
@@ -68,20 +75,36 @@ pub(super) struct Waiting {
 
 impl Waiting {
     /// Restarts every timer when this server becomes leader.
-    pub(super) fn begin(&mut self) {
+    pub(super) fn begin(&mut self, cx: &mut VolumesContext<'_>) {
         self.one_active_since.clear();
-        self.look = true;
+        let sessions: Vec<_> = cx.volumes.machine.sessions().iter().map(|(id, row)| (*id, row.volume)).collect();
+        for (session, volume) in sessions {
+            self.takeovers.follow(cx, session);
+            self.due.insert(volume);
+        }
     }
 
-    /// Makes the next drive look at all sessions.
+    /// Makes the next drive look at all volumes that wait for something.
     pub(super) fn look_again(&mut self) {
-        self.look = true;
+        self.due.extend(&self.unsettled);
+    }
+
+    /// Handles the end of one of the leader's own commands.
+    pub(super) fn work_done(&mut self, cx: &VolumesContext<'_>, work: Work) {
+        match work {
+            Work::Recall(session) | Work::Grant(session) | Work::EndStep(session) => {
+                self.due.extend(cx.volumes.machine.sessions().get(&session).map(|row| row.volume));
+            }
+            // A newcomer may wait for these.
+            Work::Cleaned | Work::Family(_) | Work::Level => self.look_again(),
+            _ => {}
+        }
     }
 
     /// All waiting requests.
     pub(super) fn waiters(&self) -> impl Iterator<Item = Waiter> + '_ {
-        let leaving = self.leaving.iter().map(|leaving| leaving.waiter);
-        self.newcomers.waiters().chain(leaving).chain(self.raising.iter().map(|(waiter, _)| *waiter))
+        let raising = self.raising.iter().map(|(waiter, _)| *waiter);
+        self.newcomers.waiters().chain(self.leaving.waiters()).chain(raising)
     }
 
     /// Records that a session is alive.
@@ -98,8 +121,8 @@ impl Waiting {
         session: SessionId,
         command: VolumesCommand,
     ) {
-        self.look = true;
         self.newcomers.attach_request(cx, waiter, session, command);
+        self.due.extend(self.newcomers.volume_of(session));
     }
 
     /// Queues a session that asks to take the place of one that was ended for silence.
@@ -110,13 +133,13 @@ impl Waiting {
         session: SessionId,
         resume: Box<Resume>,
     ) {
-        self.look = true;
         self.newcomers.resume_request(cx, &mut self.endings, waiter, session, resume);
+        self.due.extend(self.newcomers.volume_of(session));
     }
 
     /// Handles the outcome of a proposed attach or resume.
     pub(super) fn attach_proposed(&mut self, cx: &mut VolumesContext<'_>, session: SessionId, outcome: Outcome) {
-        self.look = true;
+        self.due.extend(self.newcomers.volume_of(session));
         self.newcomers.attach_proposed(cx, &mut self.endings, session, outcome);
     }
 
@@ -129,38 +152,46 @@ impl Waiting {
     pub(super) fn end_for_snapshot(&mut self, cx: &VolumesContext<'_>, session: SessionId) {
         self.takeovers.request_end(cx, session, None, cx.now);
         self.endings.end_if_silent(session, EndReason::Displaced(Wanted::Snapshot));
-        self.look = true;
     }
 
-    /// Reports the takeovers that a session change has completed.
-    pub(super) fn follow_takeovers(&mut self, cx: &mut VolumesContext<'_>) {
-        self.takeovers.follow_takeovers(cx);
+    /// Follows a change of a session's row, or its removal.
+    pub(super) fn session_changed(&mut self, cx: &mut VolumesContext<'_>, session: SessionId, volume: VolumeId) {
+        if cx.liveness.is_leading() {
+            self.due.insert(volume);
+            self.takeovers.follow(cx, session);
+            // The next periodic look acts on a mismatch. Until then, shard 0 may catch up.
+            self.unmatched.compare(cx, session);
+        }
+        if !cx.volumes.machine.sessions().contains_key(&session) {
+            self.fenced.remove(&session);
+            for (waiter, _) in self.leaving.take(session) {
+                cx.answer(waiter.asker, None, Ok(Response::Done));
+            }
+            self.answer_raises(cx, volume);
+        }
     }
 
     /// Waits for an ended session's release, which may already be complete.
-    pub(super) fn end_applied(&mut self, leaving: Leaving) {
-        self.leaving.push(leaving);
+    pub(super) fn end_applied(&mut self, cx: &mut VolumesContext<'_>, Leaving { waiter, session, forced }: Leaving) {
+        if cx.volumes.machine.sessions().contains_key(&session) {
+            self.leaving.push(session, waiter, forced);
+        } else {
+            cx.answer(waiter.asker, None, Ok(Response::Done));
+        }
     }
 
     /// Waits for the admitted sessions of lower generations to be fenced. New ones are already refused.
-    pub(super) fn raise_applied(&mut self, waiter: Waiter, by: Superseded) {
+    pub(super) fn raise_applied(&mut self, cx: &mut VolumesContext<'_>, waiter: Waiter, by: Superseded) {
+        let volume = by.volume;
         self.raising.push((waiter, by));
+        self.answer_raises(cx, volume);
     }
 
-    /// Answers the pending ends and generation raises that now have a result.
-    pub(super) fn tell_sessions(&mut self, cx: &mut VolumesContext<'_>) {
-        let (kept, done): (Vec<_>, Vec<_>) = std::mem::take(&mut self.leaving)
-            .into_iter()
-            .partition(|leaving| cx.volumes.machine.sessions().contains_key(&leaving.session));
-        self.leaving = kept;
-        for Leaving { waiter, .. } in done {
-            cx.answer(waiter.asker, None, Ok(Response::Done));
-        }
-        let (kept, done): (Vec<_>, Vec<_>) = std::mem::take(&mut self.raising)
-            .into_iter()
-            .partition(|(_, by)| cx.volumes.machine.sessions().values().any(|row| by.is(row)));
-        self.raising = kept;
-        for (waiter, _) in done {
+    /// Answers a volume's generation raises that no session holds up any more.
+    fn answer_raises(&mut self, cx: &mut VolumesContext<'_>, volume: VolumeId) {
+        let sessions = cx.volumes.machine.sessions();
+        let is_done = |by: &Superseded| by.volume == volume && !sessions.of(volume).any(|(_, row)| by.is(row));
+        for (waiter, _) in self.raising.extract_if(.., |(_, by)| is_done(by)).collect::<Vec<_>>() {
             cx.answer(waiter.asker, None, Ok(Response::Done));
         }
     }
@@ -172,10 +203,7 @@ impl Waiting {
         wanted: impl FnOnce(&VolumesContext<'_>) -> Blockers,
     ) {
         let now = cx.now;
-        let (due, kept): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.leaving).into_iter().partition(|l| l.waiter.is_due(now));
-        self.leaving = kept;
-        for Leaving { waiter, forced, .. } in due {
+        while let Some((_, waiter, forced)) = self.leaving.pop_due(now) {
             if forced {
                 let reason = "the session has ended, but its locks and open files are not released yet".into();
                 cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
@@ -195,9 +223,13 @@ impl Waiting {
         }
         self.newcomers.tick_attaching(cx);
         if cx.ticks.is_multiple_of(LOOK_TICKS) && cx.volumes.is_ready_to_lead() {
-            self.look_at_silence(cx);
+            if cx.ticks >= self.heard_until {
+                self.look_at_silence(cx);
+            }
             self.look_who_is_wanted(cx, wanted(cx));
-            self.look_at_shard_0(cx);
+            let mut sessions = self.unmatched.changed_in_shard_0(cx);
+            sessions.extend(self.unmatched.all());
+            self.reconcile(cx, sessions);
         }
     }
 
@@ -206,17 +238,17 @@ impl Waiting {
         let stamp = cx.stamp().as_nanos();
         let over =
             |row: &SessionRow| row.parked.is_some_and(|since| stamp - since.as_nanos() > PARKED_MAX.as_nanos() as i128);
-        let live = || cx.volumes.machine.sessions().iter().filter(|(_, row)| row.phase == Phase::Attached);
-        let parked: Vec<_> = live()
-            .filter(|(session, row)| row.parked.is_none() && cx.is_session_silent(**session, row))
-            .map(|(session, _)| (*session, true))
-            .collect();
-        let ended: Vec<_> =
-            live().filter(|(_, row)| over(row)).map(|(session, _)| (*session, EndReason::Expired)).collect();
-        self.to_park = parked;
-        for (session, reason) in ended {
-            self.endings.end_if_silent(session, reason);
+        self.to_park.clear();
+        let mut ticks_left = ticks(SESSION_TTL);
+        for (session, row) in cx.volumes.machine.sessions().iter().filter(|(_, row)| row.phase == Phase::Attached) {
+            if over(row) {
+                self.endings.end_if_silent(*session, EndReason::Expired);
+            } else if row.parked.is_none() {
+                self.to_park.extend(cx.is_session_silent(*session, row).then_some((*session, true)));
+                ticks_left = ticks_left.min(cx.liveness.ticks_left(*session, cx.ticks));
+            }
         }
+        self.heard_until = cx.ticks + ticks_left.saturating_sub(cx.hasty_ticks());
         let rows = cx.volumes.machine.sessions();
         cx.liveness.retain(|session| rows.contains_key(&session));
     }
@@ -238,92 +270,80 @@ impl Waiting {
     /// Handles a change in shard 0. A session fenced by an administrator ends at once, because a caller is waiting.
     pub(super) fn sessions_changed(&mut self, cx: &mut VolumesContext<'_>) {
         if cx.volumes.is_ready_to_lead() {
-            self.look_at_shard_0(cx);
+            let sessions = self.unmatched.changed_in_shard_0(cx);
+            self.reconcile(cx, sessions);
         }
     }
 
-    /// Reconciles the sessions that only one of the two shards knows. This server's shard 0 may be stale, but an ended
-    /// session stays ended.
-    fn look_at_shard_0(&mut self, cx: &mut VolumesContext<'_>) {
-        let cluster = &cx.cluster.machine;
-        let rows = cx.volumes.machine.sessions();
-        let over =
-            |session: &SessionId| *session <= cluster.settings.session_newest && !cluster.live.contains_key(session);
-        let fenced: Vec<_> = rows
-            .iter()
-            .filter(|(session, row)| row.phase == Phase::Attached && over(session))
-            .map(|(session, _)| (*session, EndReason::Fenced))
-            .collect();
-        let unattached: Vec<SessionId> =
-            cluster.live.keys().filter(|session| !rows.contains_key(session)).copied().collect();
-        let now = cx.ticks;
-        let since = std::mem::take(&mut self.unattached);
-        for session in unattached {
-            let seen = since.get(&session).copied().unwrap_or(now);
-            self.unattached.insert(session, seen);
-            if is_ended(cx, session) {
-                cx.forward_fence(session);
-            } else if now > seen + UNATTACHED_TICKS_MAX && !self.newcomers.contains(session) {
-                self.endings.end(session, EndReason::NeverAttached);
+    /// Ends these sessions in one shard if the other has ended them, or if they never attached.
+    fn reconcile(&mut self, cx: &mut VolumesContext<'_>, sessions: BTreeSet<SessionId>) {
+        for session in sessions {
+            match self.unmatched.compare(cx, session) {
+                Some(Mismatch::Fenced) => {
+                    self.takeovers.request_end(cx, session, None, cx.now);
+                    self.endings.end(session, EndReason::Fenced);
+                }
+                Some(Mismatch::Ended) => cx.forward_fence(session),
+                Some(Mismatch::Unattached) if !self.newcomers.contains(session) => {
+                    self.endings.end(session, EndReason::NeverAttached);
+                }
+                Some(Mismatch::Unattached) | None => {}
             }
-        }
-        self.look |= !fenced.is_empty();
-        for (session, _) in &fenced {
-            self.takeovers.request_end(cx, *session, None, cx.now);
-        }
-        for (session, reason) in fenced {
-            self.endings.end(session, reason);
         }
     }
 
     /// Advances attaching, recalling and ending as far as currently possible.
     pub(super) fn drive_sessions(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing) {
-        if !std::mem::take(&mut self.look) {
-            return;
-        }
         self.drive_lists(cx);
-        if cx.volumes.machine.sessions().is_empty() && self.newcomers.all().next().is_none() {
-            return;
-        }
-        let mut volumes: BTreeMap<VolumeId, Vec<(SessionId, SessionRow)>> = BTreeMap::new();
-        for (session, row) in cx.volumes.machine.sessions() {
-            volumes.entry(row.volume).or_default().push((*session, row.clone()));
-        }
-        self.one_active_since.retain(|volume, _| volumes.contains_key(volume));
-        let wanted: BTreeSet<VolumeId> = self.newcomers.all().map(|(_, volume)| volume).collect();
-        for (volume, rows) in &volumes {
-            if let [(session, row)] = rows.as_slice()
-                && row.phase == Phase::Attached
-                && !wanted.contains(volume)
-                // With the lease, a dead host's session would hold up snapshots and mounts.
-                && !cx.is_session_silent(*session, row)
-            {
-                leasing.with_leases(cx, |leases, view, out| leases.grant_volume(view, *session, out));
+        for volume in std::mem::take(&mut self.due) {
+            if self.drive_volume(cx, leasing, volume) {
+                self.unsettled.insert(volume);
+            } else {
+                self.unsettled.remove(&volume);
             }
-            for (session, _) in rows.iter().filter(|(_, row)| matches!(row.phase, Phase::Ending { .. })) {
-                self.drive_ending(cx, *session);
-            }
-            self.end_parked(cx, *volume, rows);
-        }
-        let waiting: Vec<SessionId> = self.newcomers.all().map(|(session, _)| session).collect();
-        for session in waiting {
-            self.newcomers.drive_attaching(cx, leasing, &mut self.endings, &mut self.takeovers, session, &volumes);
         }
         self.drive_lists(cx);
     }
 
+    /// Returns whether the volume still waits for something.
+    fn drive_volume(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing, volume: VolumeId) -> bool {
+        let rows: Vec<_> = cx.volumes.machine.sessions().of(volume).map(|(id, row)| (id, row.clone())).collect();
+        let newcomers = self.newcomers.of(volume);
+        let mut waits = !newcomers.is_empty();
+        if let [(session, row)] = rows.as_slice()
+            && row.phase == Phase::Attached
+            && newcomers.is_empty()
+        {
+            waits |= !row.lease.is_held() && row.parked.is_none();
+            // With the lease, a dead host's session would hold up snapshots and mounts.
+            if !cx.is_session_silent(*session, row) {
+                leasing.with_leases(cx, |leases, view, out| leases.grant_volume(view, *session, out));
+            }
+        }
+        for (session, _) in rows.iter().filter(|(_, row)| matches!(row.phase, Phase::Ending { .. })) {
+            self.drive_ending(cx, *session);
+            waits = true;
+        }
+        waits |= self.end_parked(cx, volume, &rows);
+        for session in newcomers {
+            self.newcomers.drive_attaching(cx, leasing, &mut self.endings, &mut self.takeovers, session, &rows);
+        }
+        waits
+    }
+
     /// Ends long-parked sessions if one active session remains, so that it need not wait a day for the volume lease.
-    fn end_parked(&mut self, cx: &VolumesContext<'_>, volume: VolumeId, rows: &[(SessionId, SessionRow)]) {
+    /// Returns whether time alone may bring that about.
+    fn end_parked(&mut self, cx: &VolumesContext<'_>, volume: VolumeId, rows: &[(SessionId, SessionRow)]) -> bool {
         let (parked, heard): (Vec<_>, Vec<_>) =
             rows.iter().filter(|(_, row)| row.phase == Phase::Attached).partition(|(_, row)| row.parked.is_some());
         let has_one_active = matches!(heard.as_slice(), [(session, row)] if !cx.is_session_silent(*session, row));
         if !has_one_active || parked.is_empty() {
             self.one_active_since.remove(&volume);
-            return;
+            return heard.len() == 1 && !parked.is_empty();
         }
         let since = *self.one_active_since.entry(volume).or_insert(cx.ticks);
         if cx.ticks < since + ONE_ACTIVE_TICKS {
-            return;
+            return true;
         }
         let by = heard.first().map(|(session, _)| *session);
         let begun = cx.now - TICK * (cx.ticks - since) as u32;
@@ -334,6 +354,7 @@ impl Waiting {
             self.takeovers.request_end(cx, *session, by, begun);
             self.endings.end_if_silent(*session, EndReason::Displaced(Wanted::VolumeLease));
         }
+        true
     }
 
     fn drive_lists(&mut self, cx: &mut VolumesContext<'_>) {
@@ -361,17 +382,9 @@ impl Waiting {
 
     /// Records shard 0's confirmation that all storage nodes enforce a session's fence.
     pub(super) fn session_fenced(&mut self, cx: &VolumesContext<'_>, session: SessionId) {
-        self.fenced.insert(session);
-        self.look = true;
-        // Forget the sessions that are already gone.
-        let rows = cx.volumes.machine.sessions();
-        self.fenced.retain(|session| rows.contains_key(session));
+        if let Some(row) = cx.volumes.machine.sessions().get(&session) {
+            self.fenced.insert(session);
+            self.due.insert(row.volume);
+        }
     }
-}
-
-/// Whether a session is known to have ended.
-fn is_ended(cx: &VolumesContext<'_>, id: SessionId) -> bool {
-    let floor = cx.look(|txn| txn.get::<EndedFloorRow>(&session::ended_floor())).unwrap_or_default();
-    let below = floor.is_some_and(|row| id <= row.floor) && !cx.volumes.machine.sessions().contains_key(&id);
-    below || cx.look(|txn| txn.get_raw(&session::ended(id))).is_ok_and(|row| row.is_some())
 }

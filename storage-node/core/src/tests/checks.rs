@@ -55,7 +55,7 @@ fn core(limits: Limits) -> StorageCore {
 fn serving(limits: Limits) -> StorageCore {
     let mut core = core(limits);
     step(&mut core, Input::LeaderHeard { sent_at: NOW });
-    let effects = step(&mut core, Input::Map(MapUpdate::Full(Box::new(map(1)))));
+    let effects = step(&mut core, Input::Map(MapUpdate::Full(map(1).into())));
     finish(&mut core, effects);
     assert_eq!(core.primary_of().collect::<Vec<_>>(), [(GroupId(0), true)]);
     core
@@ -157,7 +157,7 @@ fn another_incarnation_of_the_disk_serves_nothing() {
         scrubbed: Vec::new(),
     };
     let mut core = StorageCore::new(config, Vec::new(), NOW);
-    step(&mut core, Input::Map(MapUpdate::Full(Box::new(map(1)))));
+    step(&mut core, Input::Map(MapUpdate::Full(map(1).into())));
     let (op, payload) = write(0, b"x");
     let effects = ask(&mut core, 1, request(op), payload);
     assert!(matches!(refusal(&effects), Refusal::WrongEpoch { current: Epoch(0), .. }));
@@ -357,7 +357,7 @@ fn a_disk_in_its_grace_refuses_fallocate_and_takes_writes() {
     let mut at_level_2 = map(1);
     at_level_2.version = at_level_2.version.next();
     at_level_2.feature_level = 2;
-    let effects = step(&mut core, Input::Map(MapUpdate::Full(Box::new(at_level_2))));
+    let effects = step(&mut core, Input::Map(MapUpdate::Full(at_level_2.into())));
     finish(&mut core, effects);
     let change = |core: &mut StorageCore, id, (op, payload)| {
         ask(core, id, ChunkRequest { sequence: Sequence(id), ..request(op) }, payload)
@@ -396,7 +396,7 @@ fn a_failed_disk_serves_nothing_more() {
 fn many_idle_groups_cost_nothing_when_time_passes() {
     let mut core = core(Limits::default());
     step(&mut core, Input::LeaderHeard { sent_at: NOW });
-    let effects = step(&mut core, Input::Map(MapUpdate::Full(Box::new(map(256)))));
+    let effects = step(&mut core, Input::Map(MapUpdate::Full(map(256).into())));
     finish(&mut core, effects);
     step(&mut core, Input::Tick);
     assert_eq!(core.node_state.active.len(), 0, "all 256 are at rest");
@@ -412,7 +412,7 @@ fn a_session_serves_only_its_credential_and_the_service_only_current_servers() {
     let newer = ClusterMap { version: MapVersion(10), servers: [(ServerId(2), "m2:1".into())].into(), ..map(1) };
     let operators = Operators { revoked: vec![CredentialId::CLIENT], ..Operators::default() };
     let access = Box::new(MapAccess { owners: vec![(SessionId(3), own)], operators, ..MapAccess::default() });
-    step(&mut core, Input::MapWithAccess(MapUpdate::Full(Box::new(newer)), access));
+    step(&mut core, Input::MapWithAccess(MapUpdate::Full(newer.into()), access));
     // Session 4 is from before the upgrade, and has no owner.
     for (id, (from, session, is_admitted)) in (1..).zip([
         (Caller::Issued(own), SessionId(3), true),

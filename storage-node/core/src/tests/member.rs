@@ -156,7 +156,7 @@ fn an_older_map_does_not_revive_a_fenced_session() {
     let mut rig = in_sync();
     let older = rig.map.clone();
     rig.end_session();
-    rig.step(Input::Map(MapUpdate::Full(Box::new(older))));
+    rig.step(Input::Map(MapUpdate::Full(older.into())));
     assert!(rig.core.map().session(SESSION).is_none());
 }
 

@@ -166,7 +166,7 @@ impl Rig {
     /// Delivers `map` as a new version.
     pub(super) fn publish(&mut self) {
         self.map.version = self.map.version.next();
-        self.step(Input::Map(MapUpdate::Full(Box::new(self.map.clone()))));
+        self.step(Input::Map(MapUpdate::Full(self.map.clone().into())));
     }
 
     pub(super) fn enter(&mut self, view: View) {

@@ -47,7 +47,7 @@ fn one_member(version: u64) -> ClusterMap {
 }
 
 fn full(map: ClusterMap) -> Input {
-    Input::Map(MapUpdate::Full(Box::new(map)))
+    Input::Map(MapUpdate::Full(map.into()))
 }
 
 fn chunks_of(group: GroupId) -> impl Iterator<Item = ChunkKey> {

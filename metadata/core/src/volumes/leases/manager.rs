@@ -536,10 +536,11 @@ impl LeaseManager {
     }
 
     /// Forgets the sessions that are gone.
-    pub(crate) fn drop_ended_sessions(&mut self, view: &View<'_>) {
-        let exists = |session| view.volume_of(session).is_some();
-        self.table.retain(exists);
-        self.cooldowns.retain(exists);
+    pub(crate) fn drop_ended_sessions(&mut self, gone: &BTreeSet<SessionId>) {
+        for session in gone {
+            self.table.remove_session(*session);
+        }
+        self.cooldowns.retain(|session| !gone.contains(&session));
     }
 
     /// Expires leases and cooldowns. Returns how many sessions have lost their leases.

@@ -180,10 +180,10 @@ impl LeaseTable {
 
     /// Takes all read leases in a volume.
     pub(super) fn all_read_leases(view: &View<'_>, volume: VolumeId) -> Vec<RecallRequest> {
-        let rows = view.machine().sessions().iter().filter(|(_, row)| row.volume == volume && uses_read_leases(row));
+        let rows = view.machine().sessions().of(volume).filter(|(_, row)| uses_read_leases(row));
         let request =
             |holder| RecallRequest { holder, volume, scope: Scope::Volume, rights: Rights::READ, entry: None };
-        rows.map(|(session, _)| request(*session)).collect()
+        rows.map(|(session, _)| request(session)).collect()
     }
 
     // ---- grants ----
@@ -333,9 +333,9 @@ impl LeaseTable {
         self.read_leases.begin(view.ticks, holders.map(|(session, _)| *session));
     }
 
-    /// Drops the leases of the sessions that are gone.
-    pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool) {
-        self.read_leases.retain(exists);
+    /// Drops the leases of a session that is gone.
+    pub(super) fn remove_session(&mut self, session: SessionId) {
+        self.read_leases.remove_session(session);
     }
 
     /// Expires leases. Returns how many sessions have lost theirs.

@@ -15,6 +15,7 @@ use crate::error::Fail;
 use crate::replica::Outcome;
 use crate::replies::{Asker, Waiter};
 use crate::report::Report;
+use crate::session_table::{InVolume, SessionTable};
 use crate::tables::session::{Phase, SessionRow, superseding};
 use crate::txn::Txn;
 use crate::volumes::absences;
@@ -32,7 +33,6 @@ use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError};
 use holdfast_wire::resume::Resume;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a newcomer waits for a live session that excludes it, because umount(8) returns before the mount has
@@ -56,6 +56,12 @@ struct Attaching {
     proposed: bool,
 }
 
+impl InVolume for Attaching {
+    fn volume(&self) -> VolumeId {
+        self.volume
+    }
+}
+
 /// The session for which others must make way.
 struct Newcomer<'a> {
     session: SessionId,
@@ -66,13 +72,18 @@ struct Newcomer<'a> {
 /// The sessions waiting to attach.
 #[derive(Debug, Default)]
 pub(super) struct Newcomers {
-    attaching: BTreeMap<SessionId, Attaching>,
+    attaching: SessionTable<Attaching>,
 }
 
 impl Newcomers {
-    /// Each session, with its volume.
-    pub(super) fn all(&self) -> impl Iterator<Item = (SessionId, VolumeId)> + '_ {
-        self.attaching.iter().map(|(session, attaching)| (*session, attaching.volume))
+    /// The sessions that wait to attach to a volume.
+    pub(super) fn of(&self, volume: VolumeId) -> Vec<SessionId> {
+        self.attaching.of(volume).map(|(session, _)| session).collect()
+    }
+
+    /// The volume that a session waits for.
+    pub(super) fn volume_of(&self, session: SessionId) -> Option<VolumeId> {
+        self.attaching.get(&session).map(|attaching| attaching.volume)
     }
 
     pub(super) fn contains(&self, session: SessionId) -> bool {
@@ -184,7 +195,7 @@ impl Newcomers {
         }
     }
 
-    /// Attaches a session, or deals with the sessions that block it.
+    /// Attaches a session, or deals with the sessions that block it. `others` are those of its volume.
     pub(super) fn drive_attaching(
         &mut self,
         cx: &mut VolumesContext<'_>,
@@ -192,21 +203,19 @@ impl Newcomers {
         endings: &mut Endings,
         takeovers: &mut Takeovers,
         session: SessionId,
-        volumes: &BTreeMap<VolumeId, Vec<(SessionId, SessionRow)>>,
+        others: &[(SessionId, SessionRow)],
     ) {
         let Some(attaching) = self.attaching.get(&session) else { return };
         if attaching.proposed || !following::is_current(cx, attaching.volume) {
             return;
         }
-        let none = Vec::new();
-        let others = volumes.get(&attaching.volume).unwrap_or(&none);
         let is_attached = others.iter().any(|(other, _)| *other == session);
         let client = attaching.client.clone();
         let Attaching { volume, since, asked, .. } = *attaching;
         let mut clear = true;
         // A superseded newcomer must not disturb other sessions: `apply` refuses it.
         let is_superseded = is_superseded(cx, attaching.volume, &client);
-        let others = if is_attached || is_superseded || attaching.is_refused { &none } else { others };
+        let others = if is_attached || is_superseded || attaching.is_refused { &[] } else { others };
         if let Some(error) = others.iter().find_map(|(other, row)| excluded_by(cx, *other, row, attaching)) {
             let asker = attaching.waiter.asker;
             self.attaching.remove(&session);
@@ -217,7 +226,9 @@ impl Newcomers {
             |(other, row): &(SessionId, SessionRow)| excludes(row, &client) && !cx.is_session_silent(*other, row);
         if others.iter().any(may_stay) {
             // End no session for a newcomer that may still be refused.
-            self.attaching.entry(session).and_modify(|attaching| attaching.since = cx.ticks);
+            if let Some(attaching) = self.attaching.get_mut(&session) {
+                attaching.since = cx.ticks;
+            }
             return;
         }
         let newcomer = Newcomer { session, client: &client, asked };

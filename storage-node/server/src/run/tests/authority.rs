@@ -155,7 +155,7 @@ impl State {
                 Response::Map(MapUpdate::Unchanged)
             }
             Request::GetMap { .. } | Request::GetMapV2 { .. } => {
-                Response::Map(MapUpdate::Full(Box::new(self.map.clone())))
+                Response::Map(MapUpdate::Full(self.map.clone().into()))
             }
             Request::Promote { group, epoch, member } => {
                 let view = &self.map.views[group.0 as usize];

@@ -95,6 +95,10 @@ pub(super) struct ReadLeases {
     unrenewed: BTreeSet<SessionId>,
     recall_last: u64,
     began: u64,
+    /// No lease or recall expires up to this tick.
+    valid_until: u64,
+    /// Some records may be void.
+    has_void: bool,
     swept: Option<(VolumeId, InodeId, SessionId)>,
 }
 
@@ -180,6 +184,7 @@ impl ReadLeases {
         let holder = self.sessions.entry(session).or_default();
         holder.renewed = now;
         holder.expired = false;
+        self.valid_until = self.valid_until.min(now + LEASE_TICKS);
     }
 
     /// Ends the leases that a session was asked for in its recalls up to a number.
@@ -206,6 +211,7 @@ impl ReadLeases {
             let Some(pending) = holder.recalls.pop_front() else { break };
             if pending.recall.scope == Scope::Volume {
                 holder.next_epoch();
+                self.has_void = true;
             }
             let Some(Place { volume, inode }) = pending.place else { continue };
             if self.held.remove(&(volume, inode, session)).is_some_and(|grant| grant.epoch == holder.epoch) {
@@ -236,10 +242,10 @@ impl ReadLeases {
         self.sessions.get(&session).is_some_and(|holder| !holder.recalls.is_empty())
     }
 
-    /// Drops the sessions that are gone.
-    pub(super) fn retain(&mut self, exists: impl Fn(SessionId) -> bool) {
-        self.sessions.retain(|session, _| exists(*session));
-        self.unrenewed.retain(|session| exists(*session));
+    /// Drops a session that is gone.
+    pub(super) fn remove_session(&mut self, session: SessionId) {
+        self.has_void |= self.sessions.remove(&session).is_some_and(|holder| holder.count > 0);
+        self.unrenewed.remove(&session);
     }
 
     /// Expires leases and recalls. Returns how many sessions have lost their leases.
@@ -247,6 +253,13 @@ impl ReadLeases {
         if now > self.began + LEASE_TICKS {
             self.unrenewed.clear();
         }
+        let expired = if now > self.valid_until { self.expire(now) } else { 0 };
+        self.sweep();
+        expired
+    }
+
+    /// Visits every holder, and finds the next tick at which that is needed.
+    fn expire(&mut self, now: u64) -> u64 {
         let mut expired = 0;
         for holder in self.sessions.values_mut().filter(|h| !h.expired && now > h.renewed + LEASE_TICKS) {
             // By its own clock the client has dropped all leases, and it does so before it accepts another renewal.
@@ -264,13 +277,19 @@ impl ReadLeases {
         for (session, number) in over {
             self.acknowledge(session, number);
         }
-        self.sweep();
+        let ends = self.sessions.values().filter(|holder| !holder.expired).flat_map(|holder| {
+            holder.recalls.front().map(|pending| pending.until).into_iter().chain([holder.renewed + LEASE_TICKS])
+        });
+        self.valid_until = ends.min().unwrap_or(u64::MAX);
+        self.has_void |= expired > 0;
         expired
     }
 
     /// Removes records that are void, some at a time.
     fn sweep(&mut self) {
-        if self.held.len() == self.sessions.values().map(|holder| holder.count).sum::<usize>() {
+        self.has_void =
+            self.has_void && self.held.len() != self.sessions.values().map(|holder| holder.count).sum::<usize>();
+        if !self.has_void {
             return;
         }
         let from = self.swept.map_or(Bound::Unbounded, Bound::Excluded);
