@@ -1,8 +1,8 @@
-//! Failover of a leader that has granted read and write leases to many sessions. The sessions are real clients with their own
-//! connections, but without a kernel mount.
+//! A cluster with many sessions: the failover of its leader, and its status. The sessions are real clients with their own
+//! connections, and only the last test gives them kernel mounts.
 
 use holdfast_client::{Call, Client, ClusterFile, MountOptions, Notice, OpenMode, Reply};
-use holdfast_tests::{Cluster, Options, can_mount, note, report};
+use holdfast_tests::{Cluster, Options, Wanted, can_mount, note, report};
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL, SESSION_TTL};
 use holdfast_types::{FileName, InodeId, ShardId};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
@@ -10,6 +10,7 @@ use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::namespace::{Labels, Limits, NewNode};
 use holdfast_wire::open::OpenPolicy;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::io::Write;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
@@ -143,14 +144,18 @@ async fn fill(file: ClusterFile, of: usize) -> (usize, Sessions) {
     (of, sessions)
 }
 
-/// Creates all volumes in order, each with its sessions.
-async fn fill_all(file: &ClusterFile, volumes: usize) -> Vec<Sessions> {
+async fn create_volumes(file: &ClusterFile, volumes: usize) {
     let cluster = holdfast_client::Cluster::connect(file).expect("a certificate");
     for number in 0..volumes {
         let (limits, open, labels) = (Limits::default(), OpenPolicy::default(), Labels::new());
         let request = Request::CreateVolume { name: volume(number), limits, open, labels };
         cluster.request(ShardId::CLUSTER, request, LIMIT).await.expect("created");
     }
+}
+
+/// Creates all volumes in order, each with its sessions.
+async fn fill_all(file: &ClusterFile, volumes: usize) -> Vec<Sessions> {
+    create_volumes(file, volumes).await;
     let mut all = Vec::new();
     for from in (0..volumes).step_by(AT_ONCE) {
         let some = (from..volumes.min(from + AT_ONCE)).map(|number| fill(file.clone(), number));
@@ -269,4 +274,45 @@ fn status_is_quick_with_a_thousand_volumes_and_sessions() {
     }
     assert_eq!(cluster.status().expect("a status")["sessions"], sessions.len());
     lives.shutdown_background();
+}
+
+/// Each mount has its own volume, supervisor and worker. The long run takes about 15 GiB of memory.
+#[test]
+fn many_kernel_mounts_keep_their_files_across_a_failover() {
+    if !can_mount("many_sessions::many_kernel_mounts_keep_their_files_across_a_failover", &[]) {
+        return;
+    }
+    let count = if report::long() { 1000 } else { AT_ONCE };
+    allow_descriptors();
+    let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
+    let file = ClusterFile::load(&cluster.file()).expect("readable");
+    runtime(1).block_on(create_volumes(&file, count));
+    let begun = Instant::now();
+    for from in (0..count).step_by(AT_ONCE) {
+        for number in from..from + AT_ONCE {
+            cluster.prepare_mount_of(&Wanted { volume: &volume(number), ..Wanted::default() }).expect("prepared");
+            cluster.mounted(number).process().start().expect("started");
+        }
+        (from..from + AT_ONCE).for_each(|number| cluster.mounted(number).wait_ready().expect("mounted"));
+    }
+    note(&format!("{count} kernel mounts started in {:.1} s", begun.elapsed().as_secs_f64()));
+    let append_everywhere = |cluster: &mut Cluster| {
+        let begun = Instant::now();
+        for number in 0..count {
+            let path = cluster.mounted(number).path().join("log");
+            let mut log = std::fs::File::options().create(true).append(true).open(path).expect("opened");
+            writeln!(log, "{number}").and_then(|()| log.sync_all()).expect("durable");
+        }
+        begun.elapsed().as_secs_f64()
+    };
+    let before = append_everywhere(&mut cluster);
+    let leader = cluster.leader_of(1).expect("a leader exists");
+    cluster.server(&leader).expect("there").kill().expect("killed");
+    let after = append_everywhere(&mut cluster);
+    note(&format!("a synced append on each in turn took {before:.1} s, and {after:.1} s across the leader's death"));
+    for number in 0..count {
+        let mount = cluster.mounted(number);
+        assert_eq!(std::fs::read_to_string(mount.path().join("log")).expect("read"), format!("{number}\n{number}\n"));
+        mount.unmount().expect("unmounted");
+    }
 }

@@ -1,6 +1,7 @@
 //! Tests of the simulator itself, and directed scenarios. The `sim` binary (`cargo xtask sim`) runs the random seeds
 //! and the injected bugs.
 
+use holdfast_simulation::scale::{self, Counts, PERIOD, Phases, Size};
 use holdfast_simulation::{
     OUTAGES, REPLAYS, SlowIn, Totals, run, run_busy_hosts, run_copies, run_crossing, run_exchange, run_host_death,
     run_outage, run_replay, run_restore, run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow,

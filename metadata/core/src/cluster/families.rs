@@ -4,7 +4,7 @@ use crate::error::Applied;
 use crate::tables::snapshot::{self, SnapshotRow, TreeRow};
 use crate::txn::{Txn, decode};
 use holdfast_store::{KeyRange, View};
-use holdfast_types::VolumeId;
+use holdfast_types::{MapVersion, VolumeId};
 use holdfast_wire::family::Family;
 use holdfast_wire::snapshot::{Snapshot, split_name};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +19,7 @@ const NONCES_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct Families {
     trees: BTreeMap<VolumeId, TreeRow>,
+    by_version: BTreeSet<(MapVersion, VolumeId)>,
     snapshots: BTreeMap<VolumeId, SnapshotRow>,
     /// The listed snapshots, by their volume's name and their own.
     named: BTreeMap<String, BTreeMap<String, VolumeId>>,
@@ -31,6 +32,7 @@ impl Families {
         for pair in view.range(KeyRange::prefix(vec![snapshot::TREE])) {
             let (key, value) = pair?;
             let row: TreeRow = decode(&key, &value)?;
+            all.by_version.insert((row.family.version, row.family.id));
             all.trees.insert(row.family.id, row);
         }
         for pair in view.range(KeyRange::prefix(vec![snapshot::SNAPSHOT])) {
@@ -46,6 +48,11 @@ impl Families {
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Family> {
         self.trees.values().map(|row| &row.family)
+    }
+
+    /// The families that have changed after a map version.
+    pub(super) fn changed_since(&self, version: MapVersion) -> impl Iterator<Item = &Family> {
+        self.by_version.range((version.next(), VolumeId(0))..).map(|(_, id)| &self.trees[id].family)
     }
 
     /// Whether a request with this nonce has made a clone or a rollback in a family.
@@ -90,7 +97,11 @@ impl Families {
 
     /// Stores a family, or removes it if it is empty.
     pub(super) fn put_family(&mut self, txn: &mut Txn<'_>, family: Family, nonce: Option<u128>) {
-        let mut nonces = self.trees.remove(&family.id).map_or_else(Vec::new, |row| row.nonces);
+        let mut nonces = Vec::new();
+        if let Some(old) = self.trees.remove(&family.id) {
+            self.by_version.remove(&(old.family.version, family.id));
+            nonces = old.nonces;
+        }
         if family.is_empty() {
             return txn.remove(snapshot::tree(family.id));
         }
@@ -98,6 +109,7 @@ impl Families {
         nonces.drain(..nonces.len().saturating_sub(NONCES_MAX));
         let row = TreeRow { family, nonces };
         txn.put(snapshot::tree(row.family.id), &row);
+        self.by_version.insert((row.family.version, row.family.id));
         self.trees.insert(row.family.id, row);
     }
 

@@ -301,7 +301,7 @@ impl Cluster {
         };
         let owner = |session| Some((session, self.credentials.owner(session)?.credential));
         let since = if let MapUpdate::Delta(delta) = update { delta.from } else { MapVersion(0) };
-        let families = self.families.all().filter(|family| family.version > since).cloned().collect();
+        let families = self.families.changed_since(since).cloned().collect();
         MapAccess {
             owners: sessions.into_iter().filter_map(owner).collect(),
             operators: self.credentials.operators(),

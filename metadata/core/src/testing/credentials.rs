@@ -224,7 +224,7 @@ fn revocation_waits_for_storage_nodes_and_survives_the_leader() {
     world.storage.get_mut(&2).unwrap().deaf = false;
     assert!(matches!(outside(&mut world, Caller::Admin, revocation("app")), Ok(Response::Fenced { .. })));
     outside(&mut world, Caller::Admin, Request::AwaitRevocation { name: "app".into() }).unwrap();
-    assert!(world.core(world.leader(VOLUMES).unwrap()).volumes.machine.sessions().is_empty());
+    assert!(world.core(world.leader(VOLUMES).unwrap()).volumes.machine.sessions().keys().next().is_none());
     world.start(leader);
     world.run(2 * SECOND);
     for server in 1..=3 {
@@ -275,7 +275,7 @@ fn only_its_own_valid_credential_resumes_a_mount() {
     let [own, other] = ["own", "other"].map(|name| issue(&mut world, name, mounts(MAIN, false, false)));
     let (previous, client) = (mount(&mut world, own, "main"), ClientRecord::default());
     world.command(1, VolumesCommand::End { sessions: vec![(previous, EndReason::Expired)] });
-    world.until("it is released", |world| world.core(1).volumes.machine.sessions().is_empty());
+    world.until("it is released", |world| world.core(1).volumes.machine.sessions().keys().next().is_none());
     let [(own_session, volume), (other_session, _)] =
         [own, other].map(|from| open(&mut world, from, "main", &client, false).unwrap());
     let resume = Request::Resume(Box::new(Resume {
@@ -396,7 +396,7 @@ fn a_node_plugin_reaches_what_is_published_to_it_and_what_it_created() {
     else {
         panic!()
     };
-    assert_eq!((status.sessions.len(), map.sessions.into_keys().collect()), (1, vec![session]));
+    assert_eq!((status.sessions.len(), map.sessions.keys().copied().collect()), (1, vec![session]));
 
     let if_label = Some(("attachment".to_owned(), "earlier".to_owned()));
     outside(

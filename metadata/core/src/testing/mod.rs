@@ -49,6 +49,7 @@ mod sources;
 mod staging;
 mod standbys;
 mod storage;
+mod subscribers;
 mod targets;
 mod views;
 

@@ -112,7 +112,7 @@ fn a_large_pool_gives_new_volumes_more_groups_and_old_mounts_can_use_them() {
         let homes = map.homes.iter().flatten().filter(|place| place.0 == node).count();
         assert!((160..=180).contains(&homes), "{node} has {homes} of 1536 homes");
     }
-    let full = |map| Response::Map(MapUpdate::Full(map.into()));
+    let full = |map: ClusterMap| Response::Map(MapUpdate::Full(map.into()));
     assert_eq!(as_released(full(map.clone())), Ok(full(ClusterMap { added: None, ..map.clone() })));
     assert!(map.views.len() == 512 && as_released(opened(large)).is_ok());
     assert!(as_released(opened(scratch)).unwrap_err().to_string().contains("upgrade this host"));
@@ -346,4 +346,19 @@ fn a_purge_in_a_blocked_set_delays_an_early_purge_only_for_a_while() {
     assert_eq!(deleted::listed(&mut world).len(), 1, "the purge may still free enough");
     work(&mut world, 40);
     assert!(deleted::listed(&mut world).is_empty());
+}
+
+#[test]
+fn a_fence_waits_only_for_the_groups_of_its_volume() {
+    let mut world = World::new(3, 12, |config| config.groups = 2).when_formed();
+    create(&mut world, "large", None).unwrap();
+    let map = world.map();
+    let in_main: BTreeSet<u64> = map.views[..2].iter().flat_map(|view| view.members()).map(|at| at.node.0).collect();
+    let other = (1..=12).find(|node| !in_main.contains(node)).unwrap();
+    let sessions = ["main", "large"].map(|volume| mount(&mut world, volume).0);
+    world.storage.get_mut(&other).unwrap().deaf = true;
+    let asked = sessions.map(|session| super::fences::begin_fence(&mut world, session));
+    world.run(30);
+    let answers = asked.map(|asked| world.take(asked).map(|answer| answer.result));
+    assert!(matches!(answers, [Some(Ok(Response::Fenced { .. })), None]), "{answers:?}");
 }

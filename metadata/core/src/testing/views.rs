@@ -323,7 +323,8 @@ fn map_is_served_whole_as_deltas_and_on_change() {
         Response::Map(update) => update,
         other => panic!("{other:?}"),
     };
-    let MapUpdate::Full(mut mine) = get(&mut world, MapVersion(0)) else { panic!() };
+    let MapUpdate::Full(mine) = get(&mut world, MapVersion(0)) else { panic!() };
+    let mut mine = (*mine).clone();
     assert_eq!(get(&mut world, mine.version), MapUpdate::Unchanged);
     let leader = world.leader(CLUSTER).unwrap();
     let waiting = envelope(CLUSTER, SessionId::NONE, Request::GetMap { have: mine.version, wait: true });
@@ -341,7 +342,7 @@ fn map_is_served_whole_as_deltas_and_on_change() {
         .unwrap();
     let MapUpdate::Delta(delta) = get(&mut world, mine.version) else { panic!() };
     assert!(mine.apply(&delta));
-    assert_eq!(*mine, world.map(), "changes lead where the whole map is");
+    assert_eq!(mine, world.map(), "changes lead where the whole map is");
 }
 
 #[test]
