@@ -33,8 +33,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
-/// Connections to one storage node: enough that a large write does not hold up a small read.
+/// Most connections to one storage node: enough that a large write does not hold up a small read.
 const STORAGE_LANES: usize = 3;
+/// A connection to a storage node is closed after this long without a call. That outlasts the pauses of a program that
+/// syncs every 30 s, and costs any other one handshake a minute at most.
+const STORAGE_UNUSED_MAX: Duration = Duration::from_secs(60);
 /// Maximum bytes in flight per connection.
 const STORAGE_LANE_BYTES: u64 = 32 << 20;
 /// Delay before an immediate failure is reported, which prevents tight retry loops.
@@ -225,8 +228,13 @@ impl Sockets {
             Failure::Unreachable
         })?;
         let expected = Expect::Exactly(PeerIdentity { role: Role::Storage, id: node.get() });
-        let options =
-            PeerOptions { lanes: STORAGE_LANES, local: true, bytes_max: STORAGE_LANE_BYTES, ..PeerOptions::default() };
+        let options = PeerOptions {
+            lanes: STORAGE_LANES,
+            close_unused_after: Some(STORAGE_UNUSED_MAX),
+            local: true,
+            bytes_max: STORAGE_LANE_BYTES,
+            ..PeerOptions::default()
+        };
         let peer = Peer::new(self.identity.clone(), holdfast_rpc::Transport::Tls, vec![parsed], expected, options);
         storage.insert(node, (address.to_owned(), peer.clone()));
         Ok(peer)

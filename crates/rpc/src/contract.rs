@@ -13,6 +13,7 @@ use std::time::Duration;
 
 mod envelopes;
 mod faults;
+mod lanes;
 mod order;
 mod strangers;
 mod traffic;

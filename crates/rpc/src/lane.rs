@@ -1,7 +1,7 @@
 //! A lane: one connection to a peer at a time, opened on demand and reopened after it is lost.
 //!
 //! ```text
-//! Idle ──first frame──▶ Pausing ──▶ Dialling ──▶ Up ──lost──▶ Idle
+//! Idle ──first frame──▶ Pausing ──▶ Dialling ──▶ Up ──lost or unused──▶ Idle
 //!                                       └─failed─▶ Idle (the next attempt waits out a longer pause)
 //! ```
 //!
@@ -9,6 +9,9 @@
 //! * Each connection attempt has its own [`Shared`]. Queued frames complete or fail with it, so none is sent twice.
 //! * A call to an unreachable peer succeeds or fails with the next attempt, at most [`PeerOptions::pause_most`] later.
 //!   Callers can therefore fail over quickly, and a dead peer costs one attempt per pause, however many callers it has.
+//! * Closing an unused connection fails no call and causes no pause. A call either is registered first and keeps the
+//!   connection open, or goes to the next one.
+//! * An idle lane has no timer. Its task sleeps until a frame is queued.
 //! * A peer whose build has no protocol level in common with ours is not dialled again for [`INCOMPATIBLE_PAUSE`].
 //!   Meanwhile calls fail immediately, with an error that names both builds.
 
@@ -123,6 +126,29 @@ impl Lane {
     /// Whether a newer connection attempt has replaced `shared`.
     pub fn is_renewed(&self, shared: &Arc<Shared>) -> bool {
         !Arc::ptr_eq(shared, &self.shared())
+    }
+
+    /// Whether the lane has a connection that is past its hello.
+    pub fn is_up(&self) -> bool {
+        self.current.lock().peer().is_some()
+    }
+
+    /// Returns once it has closed the connection for [`PeerOptions::close_unused_after`].
+    async fn close_when_unused(&self) {
+        let Some(limit) = self.target.options.close_unused_after else { return std::future::pending().await };
+        while let Err(left) = self.renew_if_unused(limit) {
+            tokio::time::sleep(left).await;
+        }
+    }
+
+    /// Closes and replaces the connection under one lock, so that a call that finds it closed also finds it renewed.
+    fn renew_if_unused(&self, limit: Duration) -> Result<(), Duration> {
+        let mut current = self.current.lock();
+        current.close_if_unused(limit)?;
+        if !self.stopping.load(Ordering::SeqCst) {
+            *current = fresh(&self.target, &self.units, &self.dropped_casts);
+        }
+        Ok(())
     }
 
     /// Ends an attempt or a connection. New calls go to the next attempt.
@@ -298,12 +324,26 @@ impl Driver {
             Ok(connection) => {
                 self.failing_since = None;
                 self.warned = false;
-                let began = Instant::now();
-                connection.run(lane.target.options.handler.as_deref(), |end| lane.renew(&shared, &end)).await;
-                if began.elapsed() > lane.target.options.pause_most {
+                self.run_connection(connection, &shared).await;
+            }
+        }
+    }
+
+    /// Runs a connection until it is lost or unused. Only a loss delays the next attempt.
+    async fn run_connection(&mut self, connection: Connection, shared: &Arc<Shared>) {
+        let lane = self.lane.clone();
+        let options = &lane.target.options;
+        let began = Instant::now();
+        tokio::select! {
+            () = connection.run(options.handler.as_deref(), |end| lane.renew(shared, &end)) => {
+                if began.elapsed() > options.pause_most {
                     self.backoff.reset();
                 }
                 self.not_before = Instant::now() + self.backoff.failed();
+            }
+            () = lane.close_when_unused() => {
+                tracing::debug!(peer = %shared.name(), connection = shared.id(), "closed an unused connection");
+                self.backoff.reset();
             }
         }
     }

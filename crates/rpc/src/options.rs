@@ -8,10 +8,15 @@ use std::time::Duration;
 /// Connection options of a [`crate::Peer`].
 #[derive(Clone)]
 pub struct PeerOptions {
-    /// Number of connections. Frames are ordered within a lane, but not across lanes. Default: 1.
+    /// Most connections. A further one is opened only when each open one has a call in flight. Frames are ordered within
+    /// a lane, but not across lanes. Default: 1.
     pub lanes: usize,
     /// Connect and reconnect immediately, without waiting for a call. Default: false.
     pub keep_connected: bool,
+    /// Close a connection that has carried no call or one-way message for this long. Heartbeats do not count. The next
+    /// call opens a new one at once. Excludes `keep_connected` and `handler`, because the server could not reach us in
+    /// between. Default: never.
+    pub close_unused_after: Option<Duration>,
     /// Try the server's local Unix socket first. Applies only if one specific peer is expected. Default: false.
     pub local: bool,
     /// Time for one attempt, hello included. Default: 2 s.
@@ -37,6 +42,7 @@ impl Default for PeerOptions {
         Self {
             lanes: 1,
             keep_connected: false,
+            close_unused_after: None,
             local: false,
             connect_timeout: Duration::from_secs(2),
             pause_least: Duration::from_millis(20),

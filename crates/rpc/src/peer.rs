@@ -12,9 +12,10 @@ use crate::table::{Completion, Draft, Response};
 use bytes::Bytes;
 use holdfast_wire::build::Build;
 use holdfast_wire::frame::TraceContext;
+use std::cmp::Reverse;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -31,7 +32,7 @@ pub struct Request {
     pub deadline: Duration,
     /// The trace that it belongs to.
     pub trace: TraceContext,
-    /// The lane to use. `None` picks the least loaded one.
+    /// The lane to use. `None` picks the least loaded one, and an open one if it can.
     pub lane: Option<usize>,
 }
 
@@ -43,7 +44,6 @@ pub struct Peer {
 
 struct Inner {
     lanes: Vec<Arc<Lane>>,
-    next: AtomicUsize,
     dropped_casts: Arc<AtomicU64>,
 }
 
@@ -65,7 +65,8 @@ impl Peer {
     /// Prepares to call the process at one of `addresses`; connects when there is something to send.
     ///
     /// # Panics
-    /// Outside of a tokio runtime, and when `addresses` is empty or `options.lanes` is 0.
+    /// Outside of a tokio runtime, when `addresses` is empty or `options.lanes` is 0, and when `options` has
+    /// `close_unused_after` together with `keep_connected` or `handler`.
     pub fn new(
         identity: Identity,
         transport: Transport,
@@ -87,6 +88,8 @@ impl Peer {
     ) -> Self {
         assert!(!addresses.is_empty(), "a peer without an address");
         assert!(options.lanes > 0, "a peer without lanes");
+        let is_called_back = options.keep_connected || options.handler.is_some();
+        assert!(options.close_unused_after.is_none() || !is_called_back, "a peer that must stay connected would close");
         let name = match expected {
             Expect::Exactly(peer) => peer.to_string(),
             Expect::Role(_) | Expect::Anyone => format!("{expected} at {}", addresses[0]),
@@ -102,7 +105,7 @@ impl Peer {
         let name = name.into();
         let target = Arc::new(Target { identity, transport, addresses, names, expected, name, options, bounds });
         let lanes = (0..lanes).map(|n| Lane::start(target.clone(), seed + n as u64, dropped_casts.clone())).collect();
-        Self { inner: Arc::new(Inner { lanes, next: AtomicUsize::new(0), dropped_casts }) }
+        Self { inner: Arc::new(Inner { lanes, dropped_casts }) }
     }
 
     /// Calls and waits for the answer. Dropping the future cancels the call.
@@ -248,15 +251,16 @@ impl Peer {
         }
     }
 
+    /// Among equally loaded lanes, takes the first open one. So a further lane opens only when the open ones are busy,
+    /// and falls out of use when the load drops.
     fn lane(&self, lane: Option<usize>) -> &Arc<Lane> {
         let lanes = &self.inner.lanes;
         match lane {
             Some(n) => &lanes[n % lanes.len()],
             None if lanes.len() == 1 => &lanes[0],
             None => {
-                let first = self.inner.next.fetch_add(1, Ordering::Relaxed);
-                let turn = (0..lanes.len()).map(|n| &lanes[first.wrapping_add(n) % lanes.len()]);
-                turn.rev().max_by_key(|lane| lane.units.available_permits()).expect("a peer has lanes")
+                let best = lanes.iter().min_by_key(|lane| Reverse((lane.units.available_permits(), lane.is_up())));
+                best.expect("a peer has lanes")
             }
         }
     }

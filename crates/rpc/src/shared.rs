@@ -183,25 +183,41 @@ impl Shared {
         let mut table = self.table.lock();
         if matches!(table.phase, Phase::Waiting) {
             table.phase = Phase::Up;
+            table.used = Instant::now();
         }
     }
 
     /// Fails all pending calls. Later calls fail immediately.
     pub fn close(&self, end: &End) {
-        let ((calls, queue), writer) = {
-            let mut table = self.table.lock();
-            if matches!(table.phase, Phase::Closed(_)) {
-                return;
-            }
-            (table.close(end), table.writer.take())
-        };
+        self.close_locked(self.table.lock(), end);
+    }
+
+    /// Closes the connection if it has been unused for `limit`, which fails no call. Otherwise returns the least time
+    /// until it can have been.
+    pub fn close_if_unused(&self, limit: Duration) -> Result<(), Duration> {
+        let table = self.table.lock();
+        let unused_for = table.unused_since().ok_or(limit)?.elapsed();
+        if unused_for < limit {
+            return Err(limit - unused_for);
+        }
+        self.close_locked(table, &End::Closed("unused".into()));
+        Ok(())
+    }
+
+    fn close_locked(&self, mut table: MutexGuard<'_, Table>, end: &End) {
+        if matches!(table.phase, Phase::Closed(_)) {
+            return;
+        }
+        let (calls, queue) = table.close(end);
+        let writer = table.writer.take();
+        drop(table);
         let casts = queue.iter().filter(|out| out.header.kind == FrameKind::OneWay).count();
         self.dropped_casts.fetch_add(casts as u64, Ordering::Relaxed);
         drop((queue, writer));
         self.stop();
         for call in calls {
             let error = self.ended(end, call.sent);
-            call.completion.run(Err(error));
+            call.complete(Err(error));
         }
     }
 
@@ -297,13 +313,13 @@ impl Shared {
     /// Completes a call with its response. Ignores responses to cancelled or expired calls.
     pub fn answered(&self, request: u64, result: Result<Response, Refusal>) {
         let Some(call) = self.table.lock().remove(request) else { return };
-        call.completion.run(result.map_err(|refusal| RpcError::Refused { peer: self.name(), refusal }));
+        call.complete(result.map_err(|refusal| RpcError::Refused { peer: self.name(), refusal }));
     }
 
     /// Queues a one-way message.
     pub fn cast(&self, kind: u16, message: Bytes, payload: Bytes, trace: TraceContext) -> Result<(), CastError> {
         check_lengths(&message, payload.len())?;
-        let table = self.table.lock();
+        let mut table = self.table.lock();
         if matches!(table.phase, Phase::Closed(_)) {
             return Err(CastError::NotConnected);
         }
@@ -311,6 +327,7 @@ impl Shared {
             self.dropped_casts.fetch_add(1, Ordering::Relaxed);
             return Err(CastError::Full);
         }
+        table.used = Instant::now();
         let mut header = self.header(FrameKind::OneWay, kind, 0);
         header.trace = trace;
         self.put(table, Out { header, deadline: None, message, payload: payload.into() });
@@ -537,7 +554,7 @@ impl Shared {
             }
             for call in expired {
                 let error = RpcError::Deadline { peer: self.name(), sent: call.sent, waited: call.waited };
-                call.completion.run(Err(error));
+                call.complete(Err(error));
             }
             buffers::POOL.release_idle(now);
             if let Some(reason) = self.check_silence() {

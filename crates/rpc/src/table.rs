@@ -82,12 +82,20 @@ pub(crate) type Returned = Box<(RpcError, Draft, Completion, OwnedSemaphorePermi
 
 /// A call that waits for its answer.
 pub(crate) struct Call {
-    pub completion: Completion,
+    completion: Completion,
     deadline: Instant,
     pub waited: Duration,
     pub sent: bool,
     /// The call's share of the in-flight limit, released when it completes.
-    _permit: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
+}
+
+impl Call {
+    /// Releases the call's share first, so that the caller's next call finds the lane free.
+    pub fn complete(self, result: Result<Response, RpcError>) {
+        drop(self.permit);
+        self.completion.run(result);
+    }
 }
 
 /// Why a connection is over.
@@ -119,6 +127,8 @@ pub(crate) struct Table {
     /// The peer's requests that we have not answered yet.
     pub serving: BTreeSet<u64>,
     pub draining: bool,
+    /// When the connection came up, one of our calls ended, or we queued a one-way message.
+    pub used: Instant,
 }
 
 impl Table {
@@ -134,6 +144,7 @@ impl Table {
             armed: None,
             serving: BTreeSet::new(),
             draining: false,
+            used: Instant::now(),
         }
     }
 
@@ -147,7 +158,7 @@ impl Table {
     ) -> (u64, bool) {
         self.request_last += 1;
         let request = self.request_last;
-        self.calls.insert(request, Call { completion, deadline, waited, sent: false, _permit: permit });
+        self.calls.insert(request, Call { completion, deadline, waited, sent: false, permit });
         self.deadlines.insert((deadline, request));
         (request, self.armed.is_none_or(|armed| deadline < armed))
     }
@@ -190,10 +201,17 @@ impl Table {
         self.writer.as_ref().is_some_and(|writer| !writer.is_idle() || !self.queue.is_empty() || self.is_drained())
     }
 
+    /// Since when the connection has carried only heartbeats. `None` while a call is in flight or a frame is unsent.
+    pub fn unused_since(&self) -> Option<Instant> {
+        let is_sent = self.queue.is_empty() && self.writer.as_ref().is_some_and(|writer| writer.is_idle());
+        (self.calls.is_empty() && is_sent).then_some(self.used)
+    }
+
     pub fn remove(&mut self, request: u64) -> Option<Call> {
         let call = self.calls.remove(&request)?;
         let listed = self.deadlines.remove(&(call.deadline, request));
         assert!(listed, "call {request} has no deadline");
+        self.used = Instant::now();
         Some(call)
     }
 
