@@ -2,7 +2,8 @@
 //! connections, and only the last test gives them kernel mounts.
 
 use holdfast_client::{Call, Client, ClusterFile, MountOptions, Notice, OpenMode, Reply};
-use holdfast_tests::{Cluster, Options, Wanted, can_mount, note, report};
+use holdfast_tests::mount::Wanted;
+use holdfast_tests::{Cluster, Options, can_mount, note, report};
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL, SESSION_TTL};
 use holdfast_types::{FileName, InodeId, ShardId};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};

@@ -82,8 +82,8 @@ impl Subscribers {
     /// which has restarted since the routes last changed need not send it the whole map.
     pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         while let Some((part, waiter, version)) = self.waiting.pop_due(cx.clock.now()) {
-            let update = self.update(cx, Known { version, part });
-            cx.answer(waiter.asker, None, Ok(Response::Map(update)));
+            let response = self.response(cx, Known { version, part });
+            cx.answer(waiter.asker, None, Ok(response));
         }
     }
 

@@ -405,7 +405,7 @@ impl World {
                 if !self.unled.contains(&node) && !self.mapless.contains(&node) {
                     let map = Box::new(self.authority.map.clone());
                     self.nodes[node].heard_map = true;
-                    self.step(node, Input::Map(MapUpdate::Full(map)));
+                    self.step(node, Input::Map(MapUpdate::Full(map.into())));
                 }
             }
             Event::Deliver { link, connection, message, payload } => {
