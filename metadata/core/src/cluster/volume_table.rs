@@ -15,7 +15,6 @@ pub(crate) struct VolumeTable {
     deleting: BTreeSet<VolumeId>,
     /// The volumes in use whose limits or policy were changed.
     limited: BTreeSet<VolumeId>,
-    changes: u64,
     visits: Visits,
 }
 
@@ -34,7 +33,6 @@ impl VolumeTable {
     }
 
     pub(super) fn remove(&mut self, id: &VolumeId) {
-        self.changes += 1;
         let Some(row) = self.rows.remove(id) else { return };
         if self.names.get(&row.record.name) == Some(id) {
             self.names.remove(&row.record.name);
@@ -83,11 +81,6 @@ impl VolumeTable {
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &VolumeEntryRow> {
         self.visits.of(self.rows.values())
-    }
-
-    /// The number of changes since the table was loaded. Results derived from the rows stay valid until it rises.
-    pub(crate) fn changes(&self) -> u64 {
-        self.changes
     }
 
     /// The rows that scans have visited so far.

@@ -5,7 +5,7 @@ use super::leasing::Leasing;
 use super::pending::Work;
 use crate::command::VolumesCommand;
 use crate::tables::volume::{self, VolumeRow};
-use holdfast_types::VolumeId;
+use holdfast_types::{LogIndex, VolumeId};
 use holdfast_wire::open::OpenRule;
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 pub(super) struct LimitCopier {
     /// The version of each volume's limits that this shard has applied.
     applied: BTreeMap<VolumeId, u64>,
-    /// The changes of shard 0's volumes at the last look that left nothing to do.
-    settled: Option<u64>,
+    /// Shard 0's applied index at the last look that left nothing to do.
+    settled: Option<LogIndex>,
 }
 
 impl LimitCopier {
@@ -25,10 +25,10 @@ impl LimitCopier {
     }
 
     pub(super) fn tick(&mut self, cx: &mut VolumesContext<'_>, leasing: &mut Leasing) {
-        let volumes = &cx.cluster.machine.volumes;
-        if self.settled.replace(volumes.changes()) == self.settled {
+        if self.settled.replace(cx.cluster.applied_index()) == self.settled {
             return;
         }
+        let volumes = &cx.cluster.machine.volumes;
         self.applied.retain(|volume, _| volumes.contains_key(volume));
         for record in volumes.limited().map(|row| &row.record) {
             let volume = record.id;
