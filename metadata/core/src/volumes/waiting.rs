@@ -90,11 +90,13 @@ impl Waiting {
     }
 
     /// Handles the end of one of the leader's own commands.
-    pub(super) fn work_done(&mut self, cx: &VolumesContext<'_>, work: Work) {
+    pub(super) fn work_done(&mut self, cx: &mut VolumesContext<'_>, work: Work) {
         match work {
             Work::Recall(session) | Work::Grant(session) | Work::EndStep(session) => {
                 self.due.extend(cx.volumes.machine.sessions().get(&session).map(|row| row.volume));
             }
+            // A session that was refused has no row, and counts as a mount until shard 0 has ended it too.
+            Work::End if cx.volumes.is_ready_to_lead() => self.reconcile(cx, self.unmatched.all().collect()),
             // A newcomer may wait for these.
             Work::Cleaned | Work::Family(_) | Work::Level => self.look_again(),
             _ => {}
@@ -176,6 +178,9 @@ impl Waiting {
         if cx.volumes.machine.sessions().contains_key(&session) {
             self.leaving.push(session, waiter, forced);
         } else {
+            if cx.volumes.is_ready_to_lead() {
+                self.reconcile(cx, [session].into());
+            }
             cx.answer(waiter.asker, None, Ok(Response::Done));
         }
     }
