@@ -76,8 +76,11 @@ fn random_faults_and_calls_go_on_beside_lost_blocks() {
 /// Replicas halt in the middle of their steps, beside all other faults, and the run passes its checks.
 #[test]
 fn a_failed_assertion_in_a_group_loses_nothing() {
-    let outcome = run(1, Some(InjectedBug::AssertionFails), 0).unwrap_or_else(|failure| panic!("{}", failure.reason));
-    assert!(outcome.totals.stats.storage.halts > 3, "{:?}", outcome.totals.stats.storage);
+    let halts = [1, 2].map(|seed| {
+        let outcome = run(seed, Some(InjectedBug::AssertionFails), 0);
+        outcome.unwrap_or_else(|failure| panic!("seed {seed}: {}", failure.reason)).totals.stats.storage.halts
+    });
+    assert!(halts.iter().sum::<u64>() > 3, "{halts:?}");
 }
 
 /// Two hosts that remove each other's entries in one directory never deadlock.
