@@ -12,10 +12,11 @@ pub(crate) fn now() -> holdfast_types::Instant {
 
 /// The host's wall clock at the time 0 of [`now`]. `None` if it shows a time before 1970.
 pub(crate) fn host_epoch() -> Option<holdfast_types::Timestamp> {
-    // The thread may be preempted between the two clocks, which only makes a sample too early.
-    let sample = || {
-        let wall = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).ok()?;
-        Some(i128::try_from(wall.as_nanos()).ok()? - i128::from(now().0))
-    };
-    (0..3).filter_map(|_| sample()).max().map(holdfast_types::Timestamp::from_nanos)
+    let mut is_valid = true;
+    let epoch = holdfast_types::time::wall_epoch(|| {
+        let wall = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+        is_valid &= wall.is_ok();
+        (holdfast_types::Timestamp::from_nanos(wall.unwrap_or_default().as_nanos().cast_signed()), now())
+    });
+    is_valid.then_some(epoch)
 }

@@ -65,6 +65,17 @@ impl Timestamp {
     }
 }
 
+/// The wall clock at the monotonic time 0. `read` reads the wall clock, and then the monotonic one.
+///
+/// The thread may be preempted between the two, which only makes a sample too early. So the latest of three counts.
+pub fn wall_epoch(mut read: impl FnMut() -> (Timestamp, Instant)) -> Timestamp {
+    let mut sample = || {
+        let (wall, now) = read();
+        wall.as_nanos() - i128::from(now.0)
+    };
+    Timestamp::from_nanos(sample().max(sample()).max(sample()))
+}
+
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{:09}", self.seconds, self.nanos)
@@ -80,5 +91,18 @@ mod tests {
         let t = Timestamp::from_nanos(-1);
         assert_eq!((t.seconds, t.nanos), (-1, 999_999_999));
         assert_eq!(t.as_nanos(), -1);
+    }
+
+    #[test]
+    fn a_pause_between_the_two_clocks_does_not_move_the_epoch() {
+        for mut pauses in [[0, 8, 8], [8, 0, 8], [8, 8, 0]].map(IntoIterator::into_iter) {
+            let mut now = 0;
+            let epoch = wall_epoch(|| {
+                let wall = Timestamp::from_nanos(1000 + i128::from(now));
+                now += pauses.next().expect("three samples");
+                (wall, Instant(now))
+            });
+            assert_eq!(epoch.as_nanos(), 1000);
+        }
     }
 }

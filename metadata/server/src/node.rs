@@ -450,8 +450,12 @@ impl Machine {
     }
 
     fn step(&mut self, trigger: Trigger, input: Input) {
+        self.step_at(now(), trigger, input);
+    }
+
+    fn step_at(&mut self, now: holdfast_types::Instant, trigger: Trigger, input: Input) {
         let begun = std::time::Instant::now();
-        self.core.step(now(), input, &mut self.effects);
+        self.core.step(now, input, &mut self.effects);
         self.metrics.stage("step", begun.elapsed());
         let header = self.timings.stepped(trigger, begun, &self.effects[self.headers.len()..]);
         self.headers.resize(self.effects.len(), header);
@@ -460,7 +464,11 @@ impl Machine {
     fn tick(&mut self, ticks: u32) {
         self.drop_cancelled();
         for _ in 0..ticks {
-            self.step(Trigger::Other, Input::Tick { wall: wall() });
+            // Both times must be of one instant. Otherwise the core's stamps lag, and mounts distrust their own clocks.
+            let epoch = holdfast_types::time::wall_epoch(|| (wall(), now()));
+            let now = now();
+            let wall = Timestamp::from_nanos(epoch.as_nanos() + i128::from(now.0));
+            self.step_at(now, Trigger::Other, Input::Tick { wall });
         }
         self.activity.ticked(ticks);
         if self.timings.has_waiting_caller() {
