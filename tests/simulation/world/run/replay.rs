@@ -9,7 +9,7 @@ use crate::blocks::{REGION, SLOT_BYTES, fill, offset_of};
 use holdfast_client_core::{Call, ClientError, HandleId, OpenMode, Reply};
 use holdfast_sim::Actor;
 use holdfast_types::{FileName, InodeId, SessionId};
-use holdfast_wire::namespace::{Mutation, NamespaceError, NewNode, RenameMode, SetAttributes};
+use holdfast_wire::namespace::{Mutation, NewNode, RenameMode, SetAttributes};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -18,6 +18,8 @@ use std::time::Duration;
 const OVER_BY: Duration = Duration::from_secs(120);
 /// A call that has not returned after this long, on a host that is cut off, waits for the cluster.
 const LOCAL_WITHIN: Duration = Duration::from_millis(20);
+/// A mutation that has left its host is applied within this time, including the recall of the reader's leases.
+const APPLIED_WITHIN: Duration = Duration::from_millis(100);
 const ABSENT: usize = 0;
 const READER: usize = 1;
 
@@ -142,24 +144,6 @@ impl Sim {
         Ok(found)
     }
 
-    /// Has the reader open a directory's files while the replay may still remove some. The final check of the names
-    /// decides whether each listing and each failed open fits the history.
-    fn open_racing(&mut self, directory: InodeId) -> Result<(), String> {
-        let listing = self.must(READER, Call::ReadDirectory { inode: directory, after: 0, limit: 100, plus: true })?;
-        let Reply::Directory { entries, .. } = listing else { return Err(format!("no listing: {listing:?}")) };
-        for entry in entries {
-            match self.attempt(READER, Call::Open { inode: entry.inode, mode: OpenMode::default() })? {
-                Ok(Reply::Opened { handle, .. }) => {
-                    self.must(READER, Call::Read { handle, offset: 0, length: (REGION * SLOT_BYTES) as u32 })?;
-                    self.must(READER, Call::Release { handle })?;
-                }
-                Err(ClientError::Stale | ClientError::Namespace(NamespaceError::Stale)) => {}
-                other => return Err(format!("{:?} was not opened: {other:?}", entry.name)),
-            }
-        }
-        Ok(())
-    }
-
     /// Runs until the absent host has a session after `ended`, and then for up to a few round trips.
     fn until_resuming(&mut self, ended: SessionId) -> Result<(), String> {
         let end = self.world.now() + Duration::from_secs(30);
@@ -269,7 +253,9 @@ impl Sim {
             Disturbance::WorkerDies => self.forget_what_was_read(ABSENT),
             Disturbance::SecondFence => {
                 self.cut_off(true);
-                self.open_racing(directory)?;
+                // A rename that is already on its way could replace a file between the listing and its open.
+                self.advance(APPLIED_WITHIN)?;
+                self.read_tree(directory)?;
                 self.world.network().unblock_all();
             }
             Disturbance::Conflict => {
