@@ -21,7 +21,8 @@ use crate::snapshots;
 use crate::status::{finish, status};
 use holdfast_volume::OpenPolicy;
 use holdfast_volume::{
-    Attachment, BYTES_MAX, Clones, Cluster, Condition, Conditions, Limits, Schedule, VolumeFacts, VolumeSpec, Volumes,
+    Attachment, BYTES_MAX, Clones, Cluster, Condition, Conditions, Limits, Rates, Schedule, VolumeFacts, VolumeSpec,
+    Volumes,
 };
 use std::collections::HashMap;
 use tonic::{Request, Response, Status, async_trait};
@@ -110,6 +111,7 @@ impl<C: Cluster> ControllerService<C> {
             replicas: parameters.replicas,
             open: mutable.opened(parameters.opened(OpenPolicy::default())),
             schedule: schedule.map_err(Status::invalid_argument)?,
+            rates: mutable.rates.after(parameters.rates.after(Rates::default())),
             parameters: parameters.written,
             ephemeral_on: None,
         };
@@ -221,8 +223,9 @@ impl<C: Cluster> ControllerService<C> {
         let name = params::required("volume_id", &request.volume_id)?;
         // Without parameters nothing changes, but the volume must still exist.
         let wanted = params::mutable_parameters(&request.mutable_parameters)?;
-        // First, because it may find the request invalid.
+        // First, because these may find the request invalid.
         self.volumes.set_schedule(name, |before| wanted.scheduled(before)).await.map_err(status)?;
+        self.volumes.set_rates(name, &wanted.rates).await.map_err(status)?;
         let change = |before: Limits| Limits { inodes: wanted.inodes.unwrap_or(before.inodes), ..before };
         self.volumes.set_limits(name, change).await.map_err(status)?;
         self.volumes.set_open(name, |before| wanted.opened(before)).await.map_err(status)?;

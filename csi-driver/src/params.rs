@@ -6,7 +6,7 @@ use crate::proto::{CapacityRange, Topology, TopologyRequirement, VolumeCapabilit
 use crate::root::Root;
 use holdfast_config::{Size, Span};
 use holdfast_volume::{Access, Capacity, VolumeError};
-use holdfast_volume::{OPEN_WAIT_MAX, OpenPolicy, OpenRule, Schedule, parse_replicas};
+use holdfast_volume::{OPEN_WAIT_MAX, OpenPolicy, OpenRule, RateChange, Schedule, parse_replicas};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
@@ -26,6 +26,8 @@ const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
 const POD: &str = "csi.storage.k8s.io/pod.uid";
 /// The parameters of a volume's schedule, in the order of [`Schedule::parse`].
 const SCHEDULE: [&str; 3] = ["snapshotSchedule", "backupSchedule", "backupTarget"];
+/// The parameters of a volume's rate limits, in the order of [`holdfast_volume::RATE_OPTIONS`].
+const RATES: [&str; 5] = ["writeRate", "readRate", "requestRate", "changeRate", "burst"];
 /// The longest accepted pod id in bytes; Kubernetes uses 36.
 const POD_BYTES_MAX: usize = 64;
 /// The longest name in bytes, which is the specification's limit for strings.
@@ -152,6 +154,8 @@ pub(crate) struct Parameters {
     pub(crate) open: Option<OpenRule>,
     /// Seconds that open(2) waits for a live node.
     pub(crate) open_wait: Option<u16>,
+    /// The rate limits.
+    pub(crate) rates: RateChange,
     /// The parameters as given, without those that the orchestrator adds.
     pub(crate) written: BTreeMap<String, String>,
 }
@@ -177,9 +181,9 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
                 Some(wait) => read.open_wait = Some(wait),
                 None => return invalid(format!("parameter openWait: {text:?} is not 0 to {OPEN_WAIT_MAX} seconds")),
             },
-            (key, ..) if Root::KEYS.contains(&key) || SCHEDULE.contains(&key) => {}
+            (key, ..) if Root::KEYS.contains(&key) || SCHEDULE.contains(&key) || RATES.contains(&key) => {}
             _ => {
-                let more = [Root::KEYS, SCHEDULE].concat().join(", ");
+                let more = [&Root::KEYS[..], &SCHEDULE, &RATES].concat().join(", ");
                 return invalid(format!(
                     "unknown parameter {key:?}; the parameters are inodes, open, openWait, replicas, {more}"
                 ));
@@ -188,6 +192,8 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
         read.written.insert(key.clone(), value.clone());
     }
     Root::parse(given).map_err(Status::invalid_argument)?;
+    let rates = RateChange::parse(RATES, |key| given.get(key));
+    read.rates = rates.map_err(|reason| Status::invalid_argument(format!("parameter {reason}")))?;
     // A target may belong to rules that another class gives.
     let [snapshots, backups, _] = SCHEDULE.map(|key| given.get(key).map(String::as_str));
     Schedule::parse(snapshots, backups, None).map_err(Status::invalid_argument)?;

@@ -10,7 +10,7 @@ use crate::users::is_elsewhere;
 use crate::volumes::{Created, Failure, Takeover, Usage, Use, Used, User, Volume, Volumes};
 use holdfast_mounts::gate::Gates;
 use holdfast_volume::{
-    Attachment, Capacity, Clones, Cluster, Launcher, MountHow, Mounts, Schedule, Snapshot, Snapshots, Source,
+    Attachment, Capacity, Clones, Cluster, Launcher, MountHow, Mounts, Rates, Schedule, Snapshot, Snapshots, Source,
     VolumeError, VolumeFacts, VolumeSpec, snapshot_id, volume_name,
 };
 use holdfast_wire::admin::{SessionState, SessionStatus};
@@ -101,6 +101,7 @@ impl<C: Cluster> ClusterVolumes<C> {
             open,
             from,
             schedule,
+            rates: Rates::of(&facts.labels).unwrap_or_default(),
         })
     }
 
@@ -210,6 +211,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
             replicas: wanted.replicas,
             open: OpenPolicy { rule: wanted.open.unwrap_or_default(), ..OpenPolicy::default() },
             schedule: wanted.schedule.clone().unwrap_or_default(),
+            rates: wanted.rates.after(Rates::default()),
             parameters: parameters
                 .map(|(name, value)| (name.to_owned(), value))
                 .into_iter()

@@ -4,6 +4,7 @@ use crate::error::CallError;
 use crate::options::Wanted;
 use crate::volumes::Volume;
 use holdfast_config::Size;
+use holdfast_volume::describe_rates;
 use holdfast_wire::schedule::Schedule;
 
 /// Checks an existing volume against the requested options. Omitted options match any value.
@@ -30,6 +31,10 @@ pub(crate) fn as_wanted(present: &Volume, wanted: &Wanted) -> Result<(), CallErr
     }
     if let Some(from) = wanted.from.clone().filter(|_| present.from != wanted.from) {
         return differs("from", present.from.clone().unwrap_or_else(|| "none".into()), from);
+    }
+    let rates = wanted.rates.after(present.rates);
+    if rates != present.rates {
+        return differs("rates", describe_rates(&present.rates), describe_rates(&rates));
     }
     let Some(Schedule { snapshots, backups }) = &wanted.schedule else { return Ok(()) };
     if let Some(rules) = snapshots.as_ref().filter(|_| present.schedule.snapshots != *snapshots) {

@@ -4,6 +4,7 @@
 //! a volume that two hosts write to.
 
 use holdfast_config::{Size, nearest};
+use holdfast_volume::{RATE_OPTIONS, RateChange};
 use holdfast_wire::open::OpenRule;
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::snapshot::split_name;
@@ -11,8 +12,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// Options in the order of the documentation.
-const KNOWN: [&str; 9] =
-    ["size", "replicas", "access", "read-only", "open", "from", "snapshots", "backups", "backup-target"];
+fn known() -> Vec<&'static str> {
+    let own = ["size", "replicas", "access", "read-only", "open", "from", "snapshots", "backups", "backup-target"];
+    [&own[..], &RATE_OPTIONS].concat()
+}
 
 /// How many hosts may use a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,6 +65,8 @@ pub struct Wanted {
     pub from: Option<String>,
     /// The snapshots and backups that the cluster takes.
     pub schedule: Option<Schedule>,
+    /// The rate limits.
+    pub rates: RateChange,
 }
 
 /// Why options are refused.
@@ -71,7 +76,7 @@ pub enum OptionError {
     #[error(
         "unknown option {given:?}{} Options are {}",
         .nearest.map_or(".".into(), |nearest| format!("; did you mean {nearest:?}?")),
-        KNOWN.join(", ")
+        known().join(", ")
     )]
     Unknown {
         /// The given name.
@@ -92,6 +97,9 @@ pub enum OptionError {
     /// The schedule is invalid.
     #[error("{0}")]
     Schedule(String),
+    /// A rate limit is invalid.
+    #[error("option {0}")]
+    Rate(String),
 }
 
 impl Wanted {
@@ -130,10 +138,14 @@ impl Wanted {
                     let schedule = Schedule::parse(given("snapshots"), given("backups"), given("backup-target"));
                     wanted.schedule = Some(schedule.map_err(OptionError::Schedule)?);
                 }
+                name if RATE_OPTIONS.contains(&name) => {
+                    let rates = RateChange::parse(RATE_OPTIONS, |name| options.get(name));
+                    wanted.rates = rates.map_err(OptionError::Rate)?;
+                }
                 _ => {
                     return Err(OptionError::Unknown {
                         given: name.clone(),
-                        nearest: nearest(name, KNOWN.into_iter()),
+                        nearest: nearest(name, known().into_iter()),
                     });
                 }
             }
@@ -181,6 +193,7 @@ mod tests {
             ("snapshots", "hourly=2,daily=7"),
             ("backups", "daily=1"),
             ("backup-target", "far"),
+            ("read-rate", "1MiB/s"),
         ]);
         let wanted = Wanted {
             size_bytes: Some(20 << 30),
@@ -190,6 +203,7 @@ mod tests {
             open: Some(OpenRule::Exclusive),
             from: Some("db@nightly".into()),
             schedule: Schedule::parse(Some("hourly=2,daily=7"), Some("daily=1"), Some("far")).ok(),
+            rates: RateChange { limits: [None, Some(Some(1 << 20)), None, None], burst: None },
         };
         assert_eq!(all, Ok(wanted));
         assert_eq!(parse(&[("read-only", "")]).expect("a flag").read_only, Some(true));

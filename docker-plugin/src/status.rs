@@ -25,6 +25,9 @@ pub struct Status {
     /// The rules of its scheduled backups.
     #[serde(skip_serializing_if = "Option::is_none")]
     backups: Option<String>,
+    /// Its rate limits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rates: Option<String>,
     /// This host's containers with an open request.
     containers_here: usize,
     /// Its mounts on all hosts.
@@ -78,6 +81,7 @@ impl Status {
             from: volume.from.clone(),
             snapshots: volume.schedule.snapshots.as_ref().map(ToString::to_string),
             backups: volume.schedule.backups.as_ref().map(|(rules, _)| rules.to_string()),
+            rates: volume.rates.limits_any().then(|| holdfast_volume::describe_rates(&volume.rates)),
             containers_here,
             mounted_by: usage.users.into_iter().map(by).collect(),
         }

@@ -4,6 +4,7 @@
 use crate::options::{Access, Wanted};
 use holdfast_volume::VolumeError;
 use holdfast_wire::open::OpenRule;
+use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
 use std::error::Error;
 use std::future::Future;
@@ -28,6 +29,8 @@ pub struct Volume {
     pub from: Option<String>,
     /// The snapshots and backups that the cluster takes.
     pub schedule: Schedule,
+    /// Its rate limits.
+    pub rates: Rates,
 }
 
 /// A mount of a volume, on any host.

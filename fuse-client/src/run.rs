@@ -390,6 +390,7 @@ async fn disconnected(mounted: Mounted, fs: &Shared<Client>, mut stopped: watch:
             let mount = mounted.mount.clone();
             let fs = fs.clone();
             // Unmounting writes back dirty mapped pages, so it may wait for the cluster.
+            fs.volume().stopping();
             match timeout(FLUSH_DEADLINE, apart(move || take_down(&mount, &fs))).await {
                 Ok(result) => {
                     if let Err(error) = result.and_then(|done| Ok(done?)) {

@@ -46,6 +46,7 @@ mod partitions;
 mod positions;
 mod power_loss;
 mod process_loss;
+mod rates;
 mod rebuild;
 mod released_data;
 mod replicas;

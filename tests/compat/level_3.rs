@@ -26,6 +26,7 @@ fn messages_of_level_3_keep_their_encoding() {
     guards(&mut fixtures);
     conditional_removals(&mut fixtures);
     growth(&mut fixtures);
+    rate_limits(&mut fixtures);
     lost_blocks(&mut fixtures);
     launches(&mut fixtures);
     copies(&mut fixtures);
@@ -219,4 +220,20 @@ fn growth(fixtures: &mut Fixtures) {
     fixtures.check("envelope.await-growth", &crate::samples::envelope(await_growth));
     let grown = Outcome::Grown(Growth { through: LogIndex(950), sizes: vec![(InodeId(500), 4096)] });
     fixtures.check("answer.grown", &crate::samples::answer(Ok(Response::Outcome(grown))));
+}
+
+fn rate_limits(fixtures: &mut Fixtures) {
+    use holdfast_wire::ceiling::{VolumeRates, VolumesInUse};
+    use holdfast_wire::metadata::Event;
+    use holdfast_wire::rates::{Allowance, Rates, Resource, Share, Spent};
+
+    let spent = Spent { id: 7, amounts: Resource::ALL.into_iter().zip(1..).collect() };
+    let allowance = Allowance::from([(Resource::Changes, Share { credit: 5, wait_us: 600 })]);
+    let rates = Rates::default().with(Resource::ReadBytes, Some(1 << 20)).with_burst(std::time::Duration::ZERO);
+    let volume = holdfast_types::VolumeId(3);
+    fixtures.check("query.spent", &Query::Spent(spent));
+    fixtures.check("outcome.allowed", &Outcome::Allowed(allowance.clone()));
+    fixtures.check("event.limited", &Event::Limited(allowance));
+    fixtures.check("extension.volumes-in-use", &VolumesInUse([volume].into()));
+    fixtures.check("extension.volume-rates", &VolumeRates([(volume, rates)].into()));
 }

@@ -190,20 +190,24 @@ async fn snapshot_calls_have_the_specified_codes_and_pages() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_class_schedules_snapshots_that_can_be_restored() -> Result<()> {
-    let Some(world) = world("snapshots::a_class_schedules_snapshots_that_can_be_restored") else { return Ok(()) };
+async fn a_class_sets_rates_and_schedules_snapshots_that_can_be_restored() -> Result<()> {
+    let Some(world) = world("snapshots::a_class_sets_rates_and_schedules_snapshots_that_can_be_restored") else {
+        return Ok(());
+    };
     let mut a = world.connect("a");
-    let parameters = words(&[("snapshotSchedule", "daily=2")]);
+    let parameters = words(&[("snapshotSchedule", "daily=2"), ("writeRate", "1MiB/s"), ("burst", "2s")]);
     a.controller.create_volume(CreateVolumeRequest { parameters, ..create("scheduled", SIZE) }).await?;
     let name = until("the first snapshot", LIMIT, || {
         let (all, _) = world.cluster.admin_json(&["snapshot", "list", "scheduled", "--json"], LIMIT)?;
         ensure!(all[0]["name"].is_string(), "{all}");
         Ok(format!("scheduled@{}", all[0]["name"].as_str().unwrap_or_default()))
     })?;
-    let mutable_parameters = words(&[("snapshotSchedule", "none")]);
+    let mutable_parameters = words(&[("snapshotSchedule", "none"), ("changeRate", "50")]);
     let request =
         ControllerModifyVolumeRequest { volume_id: "scheduled".into(), mutable_parameters, ..Default::default() };
     a.controller.controller_modify_volume(request).await?;
+    let settings = world.cluster.admin(&["volume", "list", "--long"])?;
+    assert!(settings.contains(" write_rate=1048576 change_rate=50 burst_ms=2000"), "{settings}");
     a.controller.create_volume(restore("unscheduled", &name)).await?;
     assert_eq!(code(a.controller.delete_snapshot(deletion(&name)).await), Code::FailedPrecondition);
     assert!(!world.cluster.admin(&["schedule", "list"])?.contains("daily=2"));

@@ -8,6 +8,12 @@ use holdfast_simulation::{
 };
 use holdfast_types::InjectedBug;
 
+/// Limits hold for the sum of the hosts, also where they take one lease from each other.
+#[test]
+fn three_hosts_share_a_rate_limit() {
+    holdfast_simulation::run_limited_hosts(1).unwrap_or_else(|failure| panic!("{}", failure.reason));
+}
+
 /// A seed that fails must fail again when it is replayed.
 #[test]
 fn the_same_seed_gives_the_same_run() {

@@ -11,6 +11,7 @@
 //! | `--losses` | lets all replicas of some blocks rot |
 //! | `--swarm` | aims a few kinds of call and fault at a few blocks |
 //! | `--rush` | has all clients append to one log or change one directory at once, so that they take turns |
+//! | `--rates` | sets, changes and removes rate limits, and takes snapshots |
 //! | `--life` | has an operator that gives every administrative command |
 
 use holdfast_simulation::{
@@ -56,6 +57,7 @@ const SNAPSHOTS: Kind = ("--snapshots", run_with_snapshots);
 const LOSSES: Kind = ("--losses", run_with_losses);
 const SWARM: Kind = ("--swarm", run_swarm);
 const RUSH: Kind = ("--rush", run_rushes);
+const RATES: Kind = ("--rates", holdfast_simulation::run_with_rates);
 const LIFE: Kind = ("--life", run_life);
 
 impl Options {
@@ -104,7 +106,8 @@ fn options() -> Result<Options, String> {
             "--keep-going" => options.keep_going = true,
             "--notes" => options.notes = true,
             other => {
-                let kind = [UPGRADE, SNAPSHOTS, LOSSES, SWARM, RUSH, LIFE].into_iter().find(|(flag, _)| *flag == other);
+                let kind =
+                    [UPGRADE, SNAPSHOTS, LOSSES, SWARM, RUSH, RATES, LIFE].into_iter().find(|(flag, _)| *flag == other);
                 options.kind = kind.ok_or_else(|| format!("unknown option {other:?}"))?;
             }
         }

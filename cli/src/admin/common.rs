@@ -9,7 +9,7 @@ use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus};
 use holdfast_wire::level::Feature;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Request, Response};
-use holdfast_wire::namespace::VolumeRecord;
+use holdfast_wire::namespace::{VolumeFacts, VolumeRecord};
 use holdfast_wire::upgrade::ClusterStatusV2;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -60,6 +60,22 @@ pub async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeRecord>> {
     match cluster.request(ShardId::CLUSTER, Request::ListVolumes, LEADER_TIMEOUT).await? {
         Response::Volumes(volumes) => Ok(volumes),
         other => unexpected_response(&other),
+    }
+}
+
+/// All volumes with their labels.
+pub async fn labelled_volumes(cluster: &Cluster) -> Result<Vec<VolumeFacts>> {
+    /// The most that the leader lists at once.
+    const PAGE_VOLUMES: u32 = 1000;
+    let mut all: Vec<VolumeFacts> = Vec::new();
+    loop {
+        let after = all.last().map(|last| last.record.name.clone()).unwrap_or_default();
+        let request = Request::DescribeVolumes { after, limit: PAGE_VOLUMES };
+        match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
+            Response::VolumeFacts(page) if page.is_empty() => return Ok(all),
+            Response::VolumeFacts(page) => all.extend(page),
+            other => return unexpected_response(&other),
+        }
     }
 }
 

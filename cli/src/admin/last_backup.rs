@@ -2,20 +2,17 @@
 //!
 //! The time only rises. It stays if that backup is removed from its repository.
 
-use super::common::{LEADER_TIMEOUT, unexpected_response};
+use super::common::labelled_volumes;
 use super::{names, schedule};
 use anyhow::Result;
 use holdfast_backup::Origin;
 use holdfast_client::Cluster;
-use holdfast_types::{ShardId, Timestamp, VolumeId};
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_types::{Timestamp, VolumeId};
 use holdfast_wire::namespace::Labels;
 use std::collections::BTreeMap;
 
 /// Its value is when the backup's snapshot was taken, in seconds since 1970.
 const LABEL: &str = "holdfast.io/backed-up";
-/// The most that the leader lists at once.
-const PAGE_VOLUMES: u32 = 1000;
 
 /// Records a complete backup, unless its volume is deleted or has a newer one.
 pub async fn record(cluster: &Cluster, origin: &Origin) -> Result<()> {
@@ -31,18 +28,8 @@ pub async fn record(cluster: &Cluster, origin: &Origin) -> Result<()> {
 
 /// The recorded times of all volumes that have one.
 pub async fn all(cluster: &Cluster) -> Result<BTreeMap<VolumeId, Timestamp>> {
-    let mut times = BTreeMap::new();
-    let mut after = String::new();
-    loop {
-        let request = Request::DescribeVolumes { after, limit: PAGE_VOLUMES };
-        let mut page = match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await? {
-            Response::VolumeFacts(page) => page,
-            other => return unexpected_response(&other),
-        };
-        times.extend(page.iter().filter_map(|facts| Some((facts.record.id, read(&facts.labels)?))));
-        let Some(last) = page.pop() else { return Ok(times) };
-        after = last.record.name;
-    }
+    let volumes = labelled_volumes(cluster).await?;
+    Ok(volumes.iter().filter_map(|facts| Some((facts.record.id, read(&facts.labels)?))).collect())
 }
 
 fn read(labels: &Labels) -> Option<Timestamp> {

@@ -22,6 +22,7 @@ mod metadata;
 mod names;
 mod output;
 mod progress;
+mod rates;
 mod recover;
 mod remedies;
 mod schedule;

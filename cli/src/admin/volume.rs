@@ -6,13 +6,14 @@ use super::output::Output;
 use super::remedies::{self, Known};
 use super::sessions::SessionReport;
 use super::status::{FindingReport, finding_lines};
-use super::{deleted, names, schedule, snapshot};
+use super::{deleted, names, rates, schedule, snapshot};
 use crate::args::{Limit, LimitArguments, NewVolume, VolumeCommand};
 use anyhow::{Context, Result};
 use holdfast_client::ClusterFile;
 use holdfast_client::{Cluster, Snapshots};
 use holdfast_config::Size;
 use holdfast_types::{ShardId, VolumeId, escape, readable};
+use holdfast_volume::{Rates, describe_rates};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::health::Finding;
 use holdfast_wire::health::{Health, VolumeUse};
@@ -46,6 +47,9 @@ pub struct VolumeReport {
     /// `None`: the cluster's number.
     pub replicas: Option<u32>,
     pub groups: u32,
+    /// `None`: unknown, because the credential may not read labels.
+    #[serde(serialize_with = "rates::serialize")]
+    pub rates: Option<Rates>,
 }
 
 /// Runs a volume subcommand.
@@ -69,8 +73,9 @@ pub async fn run(
             return super::copy::import(file, &directory, &name, replicas, output).await;
         }
         VolumeCommand::Rollback(which) => snapshot::roll_back(cluster, &which, prompt, output).await?,
-        VolumeCommand::Limit { name, limits } => {
-            let volume = report(limit(cluster, name, limits).await?).await;
+        VolumeCommand::Limit { name, limits, rates } => {
+            let rates = Some(rates::change(cluster, &name, &rates.change()).await?);
+            let volume = VolumeReport { rates, ..report(limit(cluster, name, limits).await?).await };
             output.print(&volume, volume.settings())?;
         }
         VolumeCommand::Open { name, open } => {
@@ -87,8 +92,10 @@ pub async fn run(
         }
         // Scripts read these lines.
         VolumeCommand::List { long, .. } => {
-            let line = |volume: &VolumeRecord| {
-                if long { VolumeReport::new(volume, None).settings() } else { escape::name(&volume.name).into_owned() }
+            let rates = if long { rates::of_volumes(cluster, None).await } else { BTreeMap::new() };
+            let line = |record: &VolumeRecord| {
+                let volume = VolumeReport { rates: rates.get(&record.id).copied(), ..VolumeReport::new(record, None) };
+                if long { volume.settings() } else { escape::name(&record.name).into_owned() }
             };
             output.print(&(), volumes(cluster).await?.iter().map(line).collect::<Vec<_>>().join("\n"))?;
         }
@@ -122,6 +129,7 @@ pub async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> 
     let open = new.open.after(open);
     let mut labels = Labels::new();
     schedule::after(cluster, Schedule::default(), &new.schedule).await?.write(&mut labels);
+    rates::after(cluster, Rates::default(), &new.rates.change()).await?.write(&mut labels);
     if let Some(origin) = origin {
         return Ok(Snapshots::of(cluster, LEADER_TIMEOUT)
             .clone_volume(origin.id, &new.name, limits, open, labels)
@@ -148,8 +156,9 @@ pub async fn list(cluster: &Cluster) -> Result<Vec<VolumeReport>> {
     Ok(with_usage(cluster, &volumes(cluster).await?, None).await)
 }
 
-/// Adds the usage to records. `name` is given if there is only that one.
+/// Adds the usage and the rate limits to records. `name` is given if there is only that one.
 async fn with_usage(cluster: &Cluster, records: &[VolumeRecord], name: Option<String>) -> Vec<VolumeReport> {
+    let rates = rates::of_volumes(cluster, name.as_deref()).await;
     let is_current = |answer: &AdminAnswer| matches!(answer, AdminAnswer::Usage { current: true, .. });
     let (usage, current) = match ask_all(cluster, AdminRequest::Usage { name }, is_current).await.answers.pop() {
         Some(AdminAnswer::Usage { volumes, current }) => (volumes, current),
@@ -159,7 +168,8 @@ async fn with_usage(cluster: &Cluster, records: &[VolumeRecord], name: Option<St
     let report = |record: &VolumeRecord| {
         // Shard 1's leader may not have heard of a new volume yet.
         let unused = current.then(|| VolumeUse { record: record.clone(), bytes: 0, inodes: 0, sessions: 0 });
-        VolumeReport::new(record, usage.get(&record.id).or(unused.as_ref()))
+        let volume = VolumeReport::new(record, usage.get(&record.id).or(unused.as_ref()));
+        VolumeReport { rates: rates.get(&record.id).copied(), ..volume }
     };
     records.iter().map(report).collect()
 }
@@ -228,6 +238,7 @@ async fn info(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
             snapshots.last().map(|last| format!(", the newest is {}", last.name)).unwrap_or_default()
         ),
     ];
+    lines.extend(volume.rates.filter(Rates::limits_any).map(|rates| format!("rates     {}", describe_rates(&rates))));
     lines.extend(volume.family.map(|id| format!("clone     in the family of the volume with id {id}")));
     lines.extend(tasks.iter().map(|task| format!("schedule  {}", task.summary())));
     lines.push(format!("mounts    {}", mounts.len()));
@@ -300,6 +311,7 @@ impl VolumeReport {
             family: record.origin.map(|(family, _)| family.0),
             replicas: record.replicas(),
             groups: record.groups,
+            rates: None,
         }
     }
 
@@ -311,15 +323,16 @@ impl VolumeReport {
         share(self.inodes_used, self.inodes_limit, |inodes| inodes.to_string())
     }
 
-    /// The name, limits, open policy and own number of replicas as one line, for scripts.
+    /// The name, limits, open policy, own number of replicas and rate limits as one line, for scripts.
     fn settings(&self) -> String {
         let shown = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
         let name = escape::name(&self.name);
         let bytes = shown(self.bytes_limit);
         let inodes = shown(self.inodes_limit);
         let replicas = self.replicas.map(|replicas| format!(" replicas={replicas}")).unwrap_or_default();
+        let rates = self.rates.filter(Rates::limits_any).map(|rates| format!(" {rates}")).unwrap_or_default();
         format!(
-            "{name} bytes={bytes} inodes={inodes} open={} open_wait={}{replicas}",
+            "{name} bytes={bytes} inodes={inodes} open={} open_wait={}{replicas}{rates}",
             self.open, self.open_wait_seconds
         )
     }

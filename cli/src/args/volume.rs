@@ -4,9 +4,11 @@ use super::snapshot::{ScheduleArguments, SnapshotName};
 use clap::{Args, Subcommand};
 use holdfast_config::{Size, Span};
 use holdfast_types::sets::parse_replicas;
+use holdfast_volume::{RateChange, Resource, parse_burst, parse_rate};
 use holdfast_wire::deletion::RETENTION_SECONDS_MAX;
 use holdfast_wire::open::{OPEN_WAIT_MAX, OpenPolicy, OpenRule};
 use std::str::FromStr;
+use std::time::Duration;
 
 /// A volume's limits.
 #[derive(Clone, Copy, Debug, Args)]
@@ -17,6 +19,38 @@ pub struct LimitArguments {
     /// Maximum number of inodes (files, directories and symbolic links), or `none` for no limit.
     #[arg(long, value_name = "N", value_parser = limit::<u64>)]
     pub inodes: Option<Limit<u64>>,
+}
+
+/// A volume's rate limits. Each holds for the sum of its mounts.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct RateArguments {
+    /// Bytes that programs may write, such as `10MiB/s`, or `none`.
+    #[arg(long, value_name = "RATE", value_parser = |text: &str| rate(Resource::WriteBytes, text))]
+    write_rate: Option<Limit<u64>>,
+    /// Bytes that programs may read, except from the kernel's cache.
+    #[arg(long, value_name = "RATE", value_parser = |text: &str| rate(Resource::ReadBytes, text))]
+    read_rate: Option<Limit<u64>>,
+    /// Reads, writes, lookups and pages of listings, such as `500/s`, or `none`.
+    #[arg(long, value_name = "RATE", value_parser = |text: &str| rate(Resource::Requests, text))]
+    request_rate: Option<Limit<u64>>,
+    /// Changes of names and attributes: creates, removals, renames, `chmod` and the like.
+    #[arg(long, value_name = "RATE", value_parser = |text: &str| rate(Resource::Changes, text))]
+    change_rate: Option<Limit<u64>>,
+    /// How much unused time the volume may save up under its rates, and spend at once. By default 1s, at most 1h.
+    #[arg(long, value_name = "DURATION", value_parser = parse_burst)]
+    burst: Option<Duration>,
+}
+
+impl RateArguments {
+    /// The settings that are given.
+    pub fn change(self) -> RateChange {
+        let limits = [self.write_rate, self.read_rate, self.request_rate, self.change_rate];
+        RateChange { limits: limits.map(|given| given.map(|Limit(limit)| limit)), burst: self.burst }
+    }
+}
+
+fn rate(resource: Resource, text: &str) -> Result<Limit<u64>, String> {
+    parse_rate(resource, text).map(Limit)
 }
 
 /// A number, or `none`.
@@ -71,6 +105,8 @@ pub struct NewVolume {
     #[command(flatten)]
     pub limits: LimitArguments,
     #[command(flatten)]
+    pub rates: RateArguments,
+    #[command(flatten)]
     pub open: OpenArguments,
     #[command(flatten)]
     pub schedule: ScheduleArguments,
@@ -105,12 +141,14 @@ pub enum VolumeCommand {
         #[command(flatten)]
         open: OpenArguments,
     },
-    /// Change a volume's limits. Takes effect within a second; data already stored is kept.
+    /// Change a volume's limits. Sizes take effect within a second and rates within four; stored data is kept.
     Limit {
         /// Name of the volume.
         name: String,
         #[command(flatten)]
         limits: LimitArguments,
+        #[command(flatten)]
+        rates: RateArguments,
     },
     /// List the volumes, one per line.
     List {

@@ -10,6 +10,7 @@ use holdfast_wire::lease::{Grant, ReadRecall, Recall, Recalled, Release, Rights,
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Answer, Event, Request, Response};
 use holdfast_wire::namespace::{Attributes, Mutation, Query};
+use holdfast_wire::rates::Allowance;
 use holdfast_wire::resume::Resumed;
 
 /// The answer to an attach or a resume.
@@ -33,6 +34,8 @@ pub(crate) struct Renewal {
     /// The numbers of a snapshot's newest requests.
     pub flush: Option<u64>,
     pub pause: Option<u64>,
+    /// Empty if the volume has no rate limit.
+    pub allowance: Allowance,
     pub time: Timestamp,
 }
 
@@ -96,10 +99,12 @@ impl Adapter {
         let mut directives: Vec<Directive> = recalls.into_iter().map(read_recall).map(Directive::Recall).collect();
         let mut flush = None;
         let mut pause = None;
+        let mut allowance = Allowance::new();
         for (number, event) in events {
             match event {
                 Event::Flush => flush = flush.max(Some(number)),
                 Event::Pause => pause = pause.max(Some(number)),
+                Event::Limited(shares) => allowance = shares,
                 Event::RecordLocks => directives.push(Directive::RecordLocks(number)),
                 _ if !self.see(number) => {}
                 Event::GrantVolume => {
@@ -120,7 +125,7 @@ impl Adapter {
         } else if holds_volume && volume.is_none() && sent_at > self.volume_released_at {
             directives.push(Directive::Grant(self.volume_grant()));
         }
-        Some(Renewal { directives, flush, pause, time: now })
+        Some(Renewal { directives, flush, pause, allowance, time: now })
     }
 
     /// A renewal that acknowledges the recalls of read leases up to `recalled`, and offers to return `unused`.

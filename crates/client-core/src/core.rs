@@ -100,13 +100,14 @@ impl ClientCore {
                 pause::flush(&mut mount.data.files, &mut mount.data.buffer.snapshot_flush, event)
             }
             Input::Raised { event } => mount.growth.on_raised(event),
+            Input::Stopping => mount.throttle.on_stopping(),
             Input::Tick => {}
         }
         Ok(())
     }
 
     fn on_timer(&mut self, timer: Timer) {
-        let Mount { cx, data, writes, sharing, growth, .. } = &mut self.mount;
+        let Mount { cx, data, writes, sharing, growth, throttle, .. } = &mut self.mount;
         match timer {
             Timer::RetryMetadata(number) => cx.metadata.send(&mut cx.sink, number),
             Timer::RetryStorage(number) => data.storage.on_retry_timer(cx.sink.now(), number),
@@ -130,6 +131,7 @@ impl ClientCore {
             Timer::Space => writes.space.request_query(),
             Timer::Leases => lease::release_idle(cx, data, sharing),
             Timer::Turn(inode) => turns::release_if_due(cx, data, inode),
+            Timer::Throttle => crate::ops::throttle::on_timer(&mut cx.sink, throttle),
             // The end of the step sends it.
             Timer::Batch => {}
         }

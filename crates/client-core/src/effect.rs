@@ -57,6 +57,8 @@ pub enum Input {
         /// The answer, its bytes already checked against their sums.
         result: Result<ChunkReply, Failure>,
     },
+    /// The mount is about to be taken down within a deadline. The kernel's dirty pages then pass the rate limits.
+    Stopping,
     /// Time has passed: at least once when the time of `SetTimer` is reached.
     Tick,
     /// The kernel cache is empty, as `Notice::VolumeRecalled` with this event asked.

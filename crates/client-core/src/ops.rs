@@ -49,6 +49,7 @@ mod size;
 mod small_files;
 mod stage;
 pub(crate) mod sync;
+pub(crate) mod throttle;
 pub(crate) mod turns;
 pub(crate) mod waiter;
 mod write;

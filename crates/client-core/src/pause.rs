@@ -105,6 +105,8 @@ impl Pause {
 pub(crate) struct SnapshotFlush {
     /// The number of the newest request.
     number: u64,
+    /// The kernel is writing back its dirty pages.
+    awaits_kernel: bool,
     /// The kernel has written back its dirty pages, and the leader has not been told yet.
     is_syncing: bool,
     /// The syncs of files that are not finished, also those for earlier requests.
@@ -117,6 +119,7 @@ impl SnapshotFlush {
         let is_new = number > self.number;
         if is_new {
             self.number = number;
+            self.awaits_kernel = true;
             self.is_syncing = false;
         }
         is_new
@@ -126,7 +129,12 @@ impl SnapshotFlush {
         number == self.number
     }
 
+    pub fn awaits_kernel(&self) -> bool {
+        self.awaits_kernel
+    }
+
     pub fn await_syncs(&mut self, syncs: usize) {
+        self.awaits_kernel = false;
         self.is_syncing = true;
         self.syncs += syncs;
     }

@@ -52,6 +52,8 @@ pub(crate) enum Timer {
     AwaitGrowth,
     /// A batch has lingered long enough.
     Batch,
+    /// A wait under the rate limits is over.
+    Throttle,
 }
 
 /// Calls that were answered from the caches on a shared volume.

@@ -31,6 +31,7 @@ mod seek;
 mod sharing;
 mod small_files;
 mod survival;
+mod throttle;
 mod turns;
 mod waiters;
 mod world;

@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, RequestError};
 use holdfast_types::ShardId;
 use holdfast_wire::credential::{Credential, CredentialId};
-use holdfast_wire::level::Feature;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{Request, Response};
 use std::time::Duration;
 
@@ -12,10 +12,18 @@ use std::time::Duration;
 /// # Errors
 /// [`RequestError`].
 pub async fn has_credentials(cluster: &Cluster, timeout: Duration) -> Result<bool, RequestError> {
+    Ok(feature_level(cluster, timeout).await?.has(Feature::Credentials))
+}
+
+/// The cluster's feature level.
+///
+/// # Errors
+/// [`RequestError`].
+pub async fn feature_level(cluster: &Cluster, timeout: Duration) -> Result<Level, RequestError> {
     match cluster.request(ShardId::CLUSTER, Request::StatusV2, timeout).await {
-        Ok(Response::StatusV2(status)) => Ok(status.level.has(Feature::Credentials)),
+        Ok(Response::StatusV2(status)) => Ok(status.level),
         Ok(other) => Err(unexpected(&other)),
-        Err(RequestError::Unsupported { .. }) => Ok(false),
+        Err(RequestError::Unsupported { .. }) => Ok(Level::V1),
         Err(error) => Err(error),
     }
 }

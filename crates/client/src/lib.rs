@@ -26,7 +26,7 @@ mod waits;
 
 pub use cluster::{Asked, Cluster, RequestError};
 pub use cluster_file::{ClusterFile, ClusterFileError, MetadataAddress, TlsFiles};
-pub use credentials::{has_credentials, list_credentials};
+pub use credentials::{feature_level, has_credentials, list_credentials};
 pub use holdfast_client_core::{
     CAPABILITY_XATTR, Call, CallId, ClientError, Config, Data, Durability, Expired, GrownFile, HandleId, LostFile,
     Notice, OpenMode, PageLease, Privileges, Reopened, Reply, Seek, ZeroMode, recovery_journal,

@@ -298,6 +298,11 @@ impl Client {
         self.shared.step(self.shared.lock(), Input::Raised { event });
     }
 
+    /// The mount is about to be taken down within a deadline. The kernel's dirty pages then pass the rate limits.
+    pub fn stopping(&self) {
+        self.shared.step(self.shared.lock(), Input::Stopping);
+    }
+
     /// Whether the session is live, as far as this mount knows.
     pub fn is_attached(&self) -> bool {
         self.shared.lock().core.is_attached()

@@ -2,6 +2,7 @@
 //!
 //! This crate is pure: it does no I/O and reads no clock.
 
+pub mod bucket;
 pub mod checksum;
 pub mod escape;
 pub mod fault;

@@ -88,6 +88,7 @@ impl<'a, C: Cluster> Clones<'a, C> {
                 format!("a clone has its source's number of replicas ({has}); ask for that number, or for none");
             return Err(VolumeError::Invalid { reason });
         }
+        self.volumes.check_rates(&spec.rates).await?;
         let labels = Ledger::new(name, self.volumes.driver(), spec).with_source(source).into_labels();
         let limits = Limits { bytes, inodes: spec.inodes };
         match self.volumes.cluster().clone_volume(snapshot.id, name, limits, spec.open, labels).await {

@@ -1,11 +1,12 @@
 //! The plugins' interface to the cluster.
 
 use crate::error::VolumeError;
-use holdfast_client::{RequestError, Snapshots, has_credentials, list_credentials};
+use holdfast_client::{RequestError, Snapshots, feature_level, has_credentials, list_credentials};
 use holdfast_types::{InstanceGeneration, ShardId, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
 use holdfast_wire::credential::{Publication, Scope, Standing};
 use holdfast_wire::health::Health;
+use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
@@ -175,8 +176,13 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         text: String,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
+    /// The cluster's feature level.
+    fn level(&self) -> impl Future<Output = Result<Level, Refusal>> + Send;
+
     /// Whether the upgrade from release 0.1.0 is finalized.
-    fn is_finalized(&self) -> impl Future<Output = Result<bool, Refusal>> + Send;
+    fn is_finalized(&self) -> impl Future<Output = Result<bool, Refusal>> + Send {
+        async { Ok(self.level().await?.has(Feature::Credentials)) }
+    }
 
     /// Whether a node has a valid credential of its own.
     fn has_credential(&self, node: &str) -> impl Future<Output = Result<bool, Refusal>> + Send;
@@ -376,8 +382,8 @@ impl Cluster for holdfast_client::Cluster {
         }
     }
 
-    async fn is_finalized(&self) -> Result<bool, Refusal> {
-        Ok(has_credentials(self, PATIENCE).await?)
+    async fn level(&self) -> Result<Level, Refusal> {
+        Ok(feature_level(self, PATIENCE).await?)
     }
 
     async fn has_credential(&self, node: &str) -> Result<bool, Refusal> {

@@ -9,6 +9,7 @@ use holdfast_types::{
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SessionState, SessionStatus};
 use holdfast_wire::credential::Publication;
 use holdfast_wire::health::Health;
+use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::snapshot::{NewSnapshot, Snapshot};
@@ -348,8 +349,8 @@ impl Cluster for FakeCluster {
         .await
     }
 
-    async fn is_finalized(&self) -> Result<bool, Refusal> {
-        self.ask(|_| Ok(true)).await
+    async fn level(&self) -> Result<Level, Refusal> {
+        self.ask(|_| Ok(Level::NEWEST)).await
     }
 
     async fn has_credential(&self, _: &str) -> Result<bool, Refusal> {

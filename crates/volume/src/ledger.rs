@@ -59,6 +59,7 @@ impl Ledger {
         labels.insert(NAME_LABEL.into(), spec.name.clone());
         labels.insert(PARAMETERS.into(), parameters_text(&spec.parameters));
         spec.schedule.write(&mut labels);
+        spec.rates.write(&mut labels);
         if let Some(node) = &spec.ephemeral_on {
             labels.insert(INLINE_LABEL.into(), node.clone());
         }

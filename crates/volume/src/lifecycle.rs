@@ -5,12 +5,15 @@ use crate::cluster::{Cluster, PAGE, Refusal};
 use crate::condition::Conditions;
 use crate::error::VolumeError;
 use crate::ledger::Ledger;
+use crate::rates::RateChange;
 use crate::spec::{Capacity, NODES_PREFIX, Source, VolumeSpec, volume_name};
 use crate::turns::{Turn, Turns};
 use holdfast_types::SetId;
 use holdfast_wire::admin::{SessionStatus, StoragePlace};
+use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
 use std::collections::BTreeMap;
 
@@ -149,6 +152,7 @@ impl<C: Cluster> Volumes<C> {
                 return Ok(facts);
             }
             self.check_schedule(&spec.schedule).await?;
+            self.check_rates(&spec.rates).await?;
             let labels = Ledger::new(&name, self.driver, spec).into_labels();
             let created = match self.own_replicas(spec).await? {
                 Some(own) => self.cluster.create_replicated(&name, spec.limits(), spec.open, labels, own).await,
@@ -334,6 +338,36 @@ impl<C: Cluster> Volumes<C> {
                 return Ok(());
             }
         }
+    }
+
+    /// Changes a volume's rate limits.
+    ///
+    /// # Errors
+    /// [`VolumeError::NoVolume`], [`VolumeError::Invalid`] before the upgrade is finalized.
+    pub async fn set_rates(&self, name: &str, change: &RateChange) -> Result<(), VolumeError> {
+        let _turn = self.turn(name).await?;
+        loop {
+            let mut facts = self.get(name).await?;
+            let before = Rates::of(&facts.labels).unwrap_or_default();
+            let after = change.after(before);
+            if after == before {
+                return Ok(());
+            }
+            self.check_rates(&after).await?;
+            after.write(&mut facts.labels);
+            if self.relabel(&facts, Ledger::of(&facts)).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Refuses limits that the cluster would store but not enforce.
+    pub(crate) async fn check_rates(&self, rates: &Rates) -> Result<(), VolumeError> {
+        if !rates.limits_any() {
+            return Ok(());
+        }
+        let level = self.cluster.level().await.map_err(|refusal| refusal.about(""))?;
+        level.require(Feature::RateLimits).map_err(|error| VolumeError::Invalid { reason: error.to_string() })
     }
 
     /// Refuses a schedule that the cluster would store but not run.

@@ -4,6 +4,7 @@ use crate::error::VolumeError;
 use holdfast_types::limits::VOLUME_NAME_BYTES_MAX;
 use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -94,6 +95,8 @@ pub struct VolumeSpec {
     pub open: OpenPolicy,
     /// Its snapshots and backups, which the cluster takes.
     pub schedule: Schedule,
+    /// Its rate limits.
+    pub rates: Rates,
     /// The orchestrator's further parameters. A repeated request must match them.
     pub parameters: BTreeMap<String, String>,
     /// For an inline volume, the node of its pod.

@@ -1,5 +1,5 @@
-//! Compatibility with release 0.1.0, which speaks only protocol level 1. Needed while [`Build::THIS`] speaks that
-//! level.
+//! Compatibility with the releases that speak only protocol level 1 or 2. Needed while [`Build::THIS`] speaks those
+//! levels.
 
 use crate::admin::ClusterStatus;
 use crate::build::Build;
@@ -27,6 +27,13 @@ pub fn request_for(server: &Build, request: Request) -> Request {
 pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> Option<Result<Response, MetadataError>> {
     let invalid = |reason| Some(Err(MetadataError::Invalid { reason }));
     match result {
+        Ok(renewed @ Response::Renewed { events, .. }) if events.iter().any(|(_, event)| !knows(caller, event)) => {
+            let mut renewed = renewed.clone();
+            if let Response::Renewed { events, .. } = &mut renewed {
+                events.retain(|(_, event)| knows(caller, event));
+            }
+            Some(Ok(renewed))
+        }
         _ if caller.speaks(Level::V2) => None,
         Err(error @ (MetadataError::Denied { .. } | MetadataError::SnapshotExists { .. })) => {
             invalid(error.to_string())
@@ -50,15 +57,17 @@ pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> O
             delta.homes.retain(|(group, _)| group.set() == SetId::DEFAULT);
             Some(Ok(Response::Map(MapUpdate::Delta(delta))))
         }
-        // The snapshot fails, and names this mount.
-        Ok(renewed @ Response::Renewed { .. }) => {
-            let mut renewed = renewed.clone();
-            if let Response::Renewed { events, .. } = &mut renewed {
-                events.retain(|(_, event)| !matches!(event, Event::Flush | Event::Pause));
-            }
-            Some(Ok(renewed))
-        }
         _ => None,
+    }
+}
+
+fn knows(caller: &Build, event: &Event) -> bool {
+    match event {
+        // Without these the snapshot fails, and names this mount.
+        Event::Flush | Event::Pause => caller.speaks(Level::V2),
+        // Only the servers' ceilings hold this mount.
+        Event::Limited(_) => caller.speaks(Level::V3),
+        Event::RecallVolume | Event::GrantVolume | Event::Ended { .. } | Event::RecordLocks => true,
     }
 }
 

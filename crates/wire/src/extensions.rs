@@ -28,6 +28,10 @@ pub mod tag {
     pub const PATH_TIMES: u16 = 21;
     /// [`crate::history::Watermark`]
     pub const WATERMARK: u16 = 22;
+    /// [`crate::ceiling::VolumesInUse`]
+    pub const VOLUMES_IN_USE: u16 = 23;
+    /// [`crate::ceiling::VolumeRates`]
+    pub const VOLUME_RATES: u16 = 24;
     /// [`crate::health::Health`]
     pub const HEALTH: u16 = 80;
     /// [`crate::health::DiskReports`]

@@ -164,6 +164,8 @@ pub enum Feature {
     Turns,
     /// Storage nodes copy between the files of a volume.
     Copies,
+    /// Limits on a volume's bytes, requests and namespace changes per second.
+    RateLimits,
 }
 
 impl Feature {
@@ -227,6 +229,7 @@ impl Feature {
             Self::Refills => (Level::V3, "refilling a set of groups"),
             Self::Turns => (Level::V3, "taking turns at a lease"),
             Self::Copies => (Level::V3, "a copy on the storage nodes"),
+            Self::RateLimits => (Level::V3, "a rate limit"),
             Self::Launches => (Level::V3, "a report of launches"),
         }
     }

@@ -515,6 +515,9 @@ pub enum Event {
     /// Start no further change, commit everything, release the size reservations, then send [`Query::Paused`].
     /// Numbered like `RecordLocks`.
     Pause,
+    // ---- protocol level 3 ----
+    /// The volume has rate limits. Every answer to a renewal repeats it while it has. Its number is 0.
+    Limited(crate::rates::Allowance),
 }
 
 /// The result of a successful request.

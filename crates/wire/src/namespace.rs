@@ -362,6 +362,8 @@ pub enum Query {
         /// The session's kernel has the sizes that were announced up to this index.
         seen: LogIndex,
     },
+    /// Charges the volume's rate limits. Needs feature level 3. Answer: `Allowed`.
+    Spent(crate::rates::Spent),
 }
 
 impl Query {
@@ -381,6 +383,7 @@ impl Query {
             | Self::AwaitLock { inode, .. } => Some(*inode),
             Self::StatVolume
             | Self::AwaitGrowth { .. }
+            | Self::Spent(_)
             | Self::ListLeases
             | Self::LocksRecorded { .. }
             | Self::Flushed { .. }
@@ -774,6 +777,26 @@ impl Mutation {
         }
     }
 
+    /// The changes of names and attributes in it, as [`crate::rates::Resource::Changes`] counts them.
+    pub fn changes(&self) -> u64 {
+        match self {
+            Self::AsyncOps { changes, .. } => changes.len() as u64,
+            Self::Create { .. }
+            | Self::CreateUnnamed { .. }
+            | Self::Link { .. }
+            | Self::Unlink { .. }
+            | Self::RemoveDirectory { .. }
+            | Self::RemoveFoundDirectory { .. }
+            | Self::Rename { .. }
+            | Self::SetXattr { .. }
+            | Self::RemoveXattr { .. }
+            | Self::SetAcl { .. } => 1,
+            // Writes, `fallocate` and truncations can cause each other mutation, some of them several times.
+            Self::SetAttributes { set, .. } => u64::from(set.size.is_none() && !set.only_clears_set_ids()),
+            _ => 0,
+        }
+    }
+
     /// Whether it is a rename that leaves a whiteout, which release 0.1.0 cannot decode.
     pub fn leaves_whiteout(&self) -> bool {
         matches!(self, Self::Rename { mode: RenameMode::Whiteout { .. }, .. })
@@ -955,6 +978,8 @@ pub enum Outcome {
         /// The attributes of the directory or file.
         attributes: Attributes,
     },
+    /// Of `Spent`. Needs feature level 3.
+    Allowed(crate::rates::Allowance),
 }
 
 impl Outcome {
@@ -982,6 +1007,7 @@ impl Outcome {
             | Self::Leases(_)
             | Self::Unpaused { .. }
             | Self::Grown(_)
+            | Self::Allowed(_)
             | Self::SizesCommitted(_)
             | Self::Staged { .. }
             | Self::Conflict(_) => (None, None, &[]),

@@ -68,6 +68,8 @@ fn misspelt_parameters_fail_and_orchestrator_parameters_pass() {
         ("rootMode", "0790"),
         ("rootMode", "17777"),
         ("snapshotSchedule", "daily"),
+        ("writeRate", "10"),
+        ("burst", "soon"),
         ("backupSchedule", "daily=0"),
         ("replicas", "0"),
         ("replicas", "8"),

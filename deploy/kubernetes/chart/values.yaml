@@ -87,7 +87,7 @@ csi:
   driverName: csi.holdfast.io
   # The `--root-dir` of the kubelets.
   kubeletDirectory: /var/lib/kubelet
-  # Lets a VolumeAttributesClass change `inodes`, `open`, `openWait` and the schedule, if the API server serves it as storage.k8s.io/v1beta1.
+  # Lets a VolumeAttributesClass change `inodes`, `open`, `openWait`, the rate limits and the schedule, if the API server serves it as storage.k8s.io/v1beta1.
   volumeAttributesClasses: true
   # The snapshotter sidecar and the volumeSnapshotClasses: true, false, or auto if the cluster has the snapshot CRDs.
   snapshots: auto

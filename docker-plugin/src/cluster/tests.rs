@@ -31,6 +31,7 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
         open: Some(OpenRule::Exclusive),
         from: None,
         schedule: Schedule::parse(Some("daily=7"), None, None).ok(),
+        rates: holdfast_volume::RateChange { limits: [Some(Some(1 << 20)), None, None, None], burst: None },
     };
     assert_eq!(host.create("db", &wanted).await.expect("answered"), Created::New);
     // An identical request also succeeds: it may be a retry after a lost answer, or a race with another host.
@@ -45,6 +46,7 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
         open: OpenRule::Exclusive,
         from: None,
         schedule: wanted.schedule.clone().expect("read"),
+        rates: Rates::default().with(holdfast_volume::Resource::WriteBytes, Some(1 << 20)),
     };
     assert_eq!(host.find("db").await.expect("answered"), Some(volume.clone()));
     assert_eq!(host.list().await.expect("answered"), [volume]);
@@ -69,6 +71,7 @@ async fn admin_volumes_are_shared_and_other_orchestrators_volumes_are_foreign() 
         open: OpenRule::Shared,
         from: None,
         schedule: Schedule::default(),
+        rates: Rates::default(),
     };
     assert_eq!(host.list().await.expect("answered"), [made]);
     let error = host.find("pvc").await.expect_err("not ours").to_string();

@@ -176,6 +176,7 @@ async fn an_existing_volume_is_reused_unless_options_conflict() {
         open: OpenRule::Shared,
         from: None,
         schedule: Default::default(),
+        rates: Default::default(),
     };
     served.memory.state.lock().volumes.insert("made".into(), made);
     served.must("Create", json!({ "Name": "made" })).await;

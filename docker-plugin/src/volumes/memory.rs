@@ -91,6 +91,7 @@ impl Volumes for Memory {
             open: wanted.open.unwrap_or_default(),
             from: wanted.from.clone(),
             schedule: wanted.schedule.clone().unwrap_or_default(),
+            rates: wanted.rates.after(holdfast_volume::Rates::default()),
         };
         let mut state = self.call("create", name)?;
         if state.volumes.contains_key(name) {

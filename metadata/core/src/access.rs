@@ -22,6 +22,7 @@ use holdfast_wire::metadata::{ClientRecord, Envelope, MetadataError, Request};
 use holdfast_wire::namespace::{Labels, Mutation, NamespaceError, VolumeRecord};
 use holdfast_wire::open::Access;
 use holdfast_wire::permission::{Roles, denial, lacks_role};
+use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -175,14 +176,14 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         }
         Request::DescribeVolume { name } => door.keeps_off_internal(name).and_then(|()| door.sees(|| id_of(name))),
         Request::CreateVolume { name, labels, .. } | Request::CreateReplicated { name, labels, .. } => {
-            door.keeps_off_internal(name).and_then(|()| door.keeps_inline(labels)).and_then(|()| door.schedules(labels))
+            door.keeps_off_internal(name).and_then(|()| door.keeps_inline(labels)).and_then(|()| door.acts_on(labels))
         }
         Request::DeleteVolume { name, seen } => door.deletes(name, seen),
         Request::LabelVolume { volume, labels, .. } => {
-            door.manages(|| Ok(*volume)).and_then(|()| door.keeps_inline(labels)).and_then(|()| door.schedules(labels))
+            door.manages(|| Ok(*volume)).and_then(|()| door.keeps_inline(labels)).and_then(|()| door.acts_on(labels))
         }
         Request::Snapshot(request) => match &**request {
-            SnapshotRequest::Clone { labels, .. } => door.schedules(labels),
+            SnapshotRequest::Clone { labels, .. } => door.acts_on(labels),
             // Every role that may send the others reaches all that they can name.
             _ => Ok(()),
         },
@@ -387,6 +388,12 @@ impl Door<'_> {
             )));
         }
         Ok(())
+    }
+
+    /// Checks the labels that the cluster acts on.
+    fn acts_on(&self, labels: &Labels) -> Result<(), MetadataError> {
+        Rates::of(labels).map_err(|reason| MetadataError::Invalid { reason })?;
+        self.schedules(labels)
     }
 
     /// Checks the schedule in a volume's labels. It makes the cluster take snapshots, so it needs the role for those.

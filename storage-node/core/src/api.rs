@@ -6,6 +6,7 @@ use crate::low_mark::Leeway;
 use bytes::Bytes;
 use holdfast_types::limits;
 use holdfast_types::{DiskId, GroupId, Incarnation, InjectedBugs, Instant, MapVersion, NodeId, SessionId};
+use holdfast_wire::ceiling::VolumeRates;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::credential::{Caller, MapAccess};
 use holdfast_wire::group::{GroupMessage, ScrubResult};
@@ -236,6 +237,8 @@ pub enum Input {
     },
     /// Whether the metadata leader can free space by purging deleted volumes. Writes to a nearly full disk then wait.
     Reclaimable(bool),
+    /// The rate limits in the answer to a heartbeat. A volume that it leaves out has none.
+    Rates(VolumeRates),
     /// From [`Effect::Relay`]: a slice has found that the disk failed.
     DiskFailed {
         /// Which disk.

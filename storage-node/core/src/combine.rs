@@ -6,6 +6,7 @@
 use crate::slice::Slices;
 use holdfast_types::MapVersion;
 use holdfast_wire::admin::{GroupScrub, HeldByNode};
+use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
 
@@ -41,6 +42,11 @@ pub fn open_fences(slices: impl IntoIterator<Item = Option<OpenFences>>) -> Opti
     };
     let slices: Vec<OpenFences> = slices.into_iter().collect::<Option<_>>()?;
     slices.into_iter().reduce(add).filter(|node| !node.volumes.is_empty())
+}
+
+/// The volumes whose rate limits the node needs, from those of each slice. `None` if there are none.
+pub fn volumes_in_use(slices: impl IntoIterator<Item = VolumesInUse>) -> Option<VolumesInUse> {
+    Some(VolumesInUse(slices.into_iter().flat_map(|slice| slice.0).collect())).filter(|node| !node.0.is_empty())
 }
 
 /// The node's evidence, from that of each slice.

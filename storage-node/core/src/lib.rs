@@ -25,6 +25,7 @@ mod node_state;
 mod own_groups;
 mod pace;
 mod plan;
+mod rates;
 mod replicas;
 mod request;
 mod scrub;

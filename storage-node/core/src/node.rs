@@ -22,6 +22,7 @@ use crate::slice::{Slice, Slices};
 use bytes::Bytes;
 use holdfast_types::{DiskId, GroupId, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId, VolumeId};
 use holdfast_wire::admin::{AdminRequest, GroupScrub, HeldByNode, HeldGroup};
+use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::chunk::{ChunkOp, Refusal};
 use holdfast_wire::credential::{Caller, MapAccess, Operators};
 use holdfast_wire::evidence::NodeEvidence;
@@ -154,6 +155,11 @@ impl StorageCore {
         is_known.then_some(OpenFences { map: self.map.version, volumes })
     }
 
+    /// The volumes whose rate limits this slice needs.
+    pub fn volumes_in_use(&self) -> VolumesInUse {
+        self.node_state.served.in_use()
+    }
+
     /// The current map, and the last operation number of each group on each disk.
     pub fn held(&self) -> HeldByNode {
         let none = OpNumber::default();
@@ -253,6 +259,7 @@ impl StorageCore {
                 self.node_state.leader_heard = self.node_state.leader_heard.max(Some(sent_at));
             }
             Input::Reclaimable(is) => self.node_state.reclaimable = is,
+            Input::Rates(rates) => self.node_state.served.learn(&rates, now),
             Input::DiskFailed { disk } => {
                 let (replicas, mut ctx) = self.split(now, effects);
                 replicas.fail_disk(&mut ctx, disk);
@@ -337,6 +344,9 @@ impl StorageCore {
             self.node_state.families.update(is_full, std::mem::take(&mut access.families));
         }
         self.node_state.access.update(&self.map, access, ended.keys());
+        for session in ended.keys() {
+            self.node_state.shared.ceilings(|ceilings| ceilings.forget(*session));
+        }
         if self.node_state.slice.index == 0 {
             effects.extend(ended.keys().copied().map(Effect::SessionEnded));
         }

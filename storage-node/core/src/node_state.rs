@@ -5,6 +5,7 @@ use crate::api::{Awaited, Config, Counters, Effect};
 use crate::families::Families;
 use crate::local::{LocalCommand, Ticket};
 use crate::low_mark::Leeway;
+use crate::rates::ServedVolumes;
 use crate::scrub::Scrubs;
 use crate::shared_limits::SharedLimits;
 use crate::slice::Slice;
@@ -32,6 +33,7 @@ pub(crate) struct NodeState {
     next_token: u64,
     pub(crate) access: Access,
     pub(crate) families: Families,
+    pub(crate) served: ServedVolumes,
     /// The group and disk of each disk command in flight.
     pub(crate) owners: BTreeMap<Ticket, (GroupId, DiskId)>,
     /// Unanswered requests: the group, and whether a client sent it.

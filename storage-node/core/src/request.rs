@@ -10,7 +10,7 @@ use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::level::Feature;
 
-/// Checks the map version, session, volume and bounds.
+/// Checks the map version, session, volume, bounds and ceiling.
 ///
 /// # Errors
 /// The refusal to send. If the request implies a newer map, that map is also fetched.
@@ -59,7 +59,11 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         ChunkOp::Highest { .. } | ChunkOp::End { .. } => payload.is_empty(),
         ChunkOp::Allocated { from, upto, .. } => from <= upto && payload.is_empty(),
     };
-    if sound { Ok(()) } else { Err(Refusal::Malformed) }
+    if !sound {
+        return Err(Refusal::Malformed);
+    }
+    let Some(grant) = ctx.map.session(request.session).filter(|_| ctx.has(Feature::RateLimits)) else { return Ok(()) };
+    ctx.node_state.served.admit(&mut ctx.node_state.shared, grant.volume, request, payload.len(), ctx.now)
 }
 
 /// Checks that the session is live, belongs to the sender, and may perform this operation on this volume.

@@ -1,11 +1,12 @@
 //! The limits of a whole node, which are the only state that its slices share: request bytes, resync slots, scrubs,
-//! and the [`Pace`] and progress of copies.
+//! the sessions' ceilings, and the [`Pace`] and progress of copies.
 //!
 //! These limits cannot be divided. One stuck group would use up its slice's part of the bytes or slots, a lone scrub
 //! would get a fraction of the rate, and a window of one chunk per slice would flood a slow disk.
 //!
 //! * The lock is held for one call, and no other lock is taken under it. An undivided node has no lock and no atomic.
-//! * While nothing is being copied, a client's request takes no lock unless it meets a damaged block.
+//! * While nothing is being copied, a client's request takes no lock unless it meets a damaged block or its volume has
+//!   rate limits.
 //! * A slice that waits for a resync slot or the scrub turn is not idle, and asks again on every tick.
 //! * Slices that start copies at the same instant may each exceed the window by one chunk.
 
@@ -15,6 +16,7 @@ use crate::pace::{Pace, Turn};
 use crate::scrub::{Budgets, Due, ScrubTurn};
 use crate::slice::{Slice, Slices};
 use holdfast_types::{GroupId, Instant, NodeId};
+use holdfast_wire::ceiling::Ceilings;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,6 +32,7 @@ struct State {
     resync_slots: BTreeMap<GroupId, Option<NodeId>>,
     scrub_turn: ScrubTurn,
     scrub_budgets: Budgets,
+    ceilings: Ceilings,
 }
 
 impl State {
@@ -175,6 +178,11 @@ impl SharedLimits {
     /// Calls the scrub budgets of the node's disks.
     pub(crate) fn scrub_budgets<T>(&mut self, call: impl FnOnce(&mut Budgets) -> T) -> T {
         self.state(|state| call(&mut state.scrub_budgets))
+    }
+
+    /// Calls the ceilings of the node's sessions.
+    pub(crate) fn ceilings<T>(&mut self, call: impl FnOnce(&mut Ceilings) -> T) -> T {
+        self.state(|state| call(&mut state.ceilings))
     }
 
     /// Calls the node's pace.

@@ -80,6 +80,7 @@ impl Slices {
             | Input::ScrubNow
             | Input::Space { .. }
             | Input::Reclaimable(_)
+            | Input::Rates(_)
             | Input::DiskFailed { .. } => Route::All,
         }
     }

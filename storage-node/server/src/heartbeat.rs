@@ -140,6 +140,9 @@ impl Beat {
         if let Some(open) = owner.open_fences() {
             extensions.set(&open);
         }
+        if let Some(in_use) = owner.volumes_in_use() {
+            extensions.set(&in_use);
+        }
         if let Some(watermark) = self.watermark_file.newest() {
             extensions.set(&watermark);
         }
@@ -166,7 +169,12 @@ impl Beat {
                 }
                 if let Some(owner) = self.owner.upgrade() {
                     let reclaimable = matches!(extensions.get(), Ok(Some(Reclaimable)));
-                    owner.submit([Input::LeaderHeard { sent_at }, Input::Reclaimable(reclaimable)]);
+                    let rates = extensions.get().ok().flatten().unwrap_or_default();
+                    owner.submit([
+                        Input::LeaderHeard { sent_at },
+                        Input::Reclaimable(reclaimable),
+                        Input::Rates(rates),
+                    ]);
                 }
                 if version.0 > self.shared_status.map_version.load(Ordering::Relaxed) {
                     let runtime = tokio::runtime::Handle::current();

@@ -19,6 +19,7 @@ use crate::shell::{Shell, log_catching_up};
 use holdfast_rpc::{Cork, TraceContext};
 use holdfast_storage_core::{Effect, Input, Route, Slices, StorageCore, combine};
 use holdfast_wire::admin::{GroupScrub, HeldByNode};
+use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
 use parking_lot::Mutex;
@@ -250,6 +251,11 @@ impl Owner {
     /// The node's open fences, for a heartbeat.
     pub fn open_fences(&self) -> Option<OpenFences> {
         combine::open_fences(self.look_at_all(StorageCore::open_fences))
+    }
+
+    /// The volumes whose rate limits the node needs, for a heartbeat.
+    pub fn volumes_in_use(&self) -> Option<VolumesInUse> {
+        combine::volumes_in_use(self.look_at_all(StorageCore::volumes_in_use))
     }
 
     /// What the node knows and holds, for an administrator.

@@ -136,6 +136,7 @@ fn without_times(outcome: &Outcome) -> Outcome {
         | Outcome::Staged { .. }
         | Outcome::Leases(_)
         | Outcome::Grown(_)
+        | Outcome::Allowed(_)
         | Outcome::Unpaused { .. }
         | Outcome::Aborted) => other,
     }

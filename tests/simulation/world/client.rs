@@ -380,8 +380,8 @@ impl Sim {
                 self.record.asked(now, (session, sequence), mutation)?;
                 What::Mutation(session, sequence)
             }
-            // Its answer is advisory, and not a linearizable read.
-            Request::Query(Query::AwaitGrowth { .. }) => What::Other,
+            // Their answers are advisory, and not linearizable reads.
+            Request::Query(Query::AwaitGrowth { .. } | Query::Spent(_)) => What::Other,
             Request::Query(query) => {
                 let invoked = self.record.order();
                 let query = query.clone();

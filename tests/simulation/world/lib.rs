@@ -67,6 +67,7 @@ pub use run::lost_block::{run_lost_block, run_with_losses};
 pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
 pub use run::power_cut::{Survivors, run_power_cut};
+pub use run::rates::{run_limited_hosts, run_with_rates};
 pub use run::replay::{REPLAYS, run_replay};
 pub use run::restore::run_restore;
 pub use run::rollback::run_with_rollbacks;

@@ -1413,6 +1413,7 @@ impl Names {
             Query::ListXattrs { inode } => Ok(Outcome::Names(find(inode)?.xattrs.keys().cloned().collect())),
             Query::StatVolume
             | Query::AwaitGrowth { .. }
+            | Query::Spent(_)
             | Query::LocksRecorded { .. }
             | Query::Flushed { .. }
             | Query::Paused { .. } => Ok(Outcome::Done),

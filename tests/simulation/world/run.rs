@@ -18,6 +18,7 @@ pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod outage;
 pub(super) mod power_cut;
+pub(crate) mod rates;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod replay;
 pub(super) mod restore;
@@ -60,6 +61,8 @@ const SLICE: Duration = Duration::from_millis(50);
 const SNAPSHOTS_ONE_IN: u64 = 7;
 /// Likewise for swarms.
 const SWARMS_ONE_IN: u64 = 13;
+/// Likewise for rate limits.
+const RATES_ONE_IN: u64 = 17;
 
 /// A run that passed.
 #[derive(Clone, Debug)]
@@ -117,6 +120,9 @@ pub fn run(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, 
     }
     if bug.map_or(seed % SWARMS_ONE_IN == SWARMS_ONE_IN - 1, needs_swarm) {
         return swarm::run_swarm(seed, bug, keep);
+    }
+    if seed % RATES_ONE_IN == RATES_ONE_IN - 1 {
+        return rates::run_with_rates(seed, bug, keep);
     }
     if seed % SNAPSHOTS_ONE_IN == SNAPSHOTS_ONE_IN - 1 || bug.is_some_and(needs_snapshots) {
         return snapshots::run_with_snapshots(seed, bug, keep);

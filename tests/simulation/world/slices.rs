@@ -53,6 +53,9 @@ impl Cores {
         if let Some(open) = combine::open_fences(self.all.iter().map(StorageCore::open_fences)) {
             extensions.set(&open);
         }
+        if let Some(in_use) = combine::volumes_in_use(self.all.iter().map(StorageCore::volumes_in_use)) {
+            extensions.set(&in_use);
+        }
         extensions
     }
 

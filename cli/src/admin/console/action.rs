@@ -211,7 +211,9 @@ mod tests {
     fn a_limit_needs_the_name_unless_the_volume_is_known_to_fit() {
         let asked = |query, used| {
             let command = action(Kind::ResizeVolume, query).expect("valid").command;
-            let AdminCommand::Volume(VolumeCommand::Limit { name, limits }) = command else { panic!("{command:?}") };
+            let AdminCommand::Volume(VolumeCommand::Limit { name, limits, .. }) = command else {
+                panic!("{command:?}")
+            };
             let volume = VolumeReport {
                 id: 1,
                 name,
@@ -225,6 +227,7 @@ mod tests {
                 family: None,
                 replicas: None,
                 groups: 1,
+                rates: None,
             };
             Confirmation::of_limits(&volume, limits).map_or("", |asked| asked.consequence)
         };

@@ -74,7 +74,7 @@ impl Changes {
 
     /// The confirmation of a command that is destructive only in the cluster's present state.
     async fn confirmation(&self, command: &AdminCommand) -> Result<Option<Confirmation>> {
-        let AdminCommand::Volume(VolumeCommand::Limit { name, limits }) = command else { return Ok(None) };
+        let AdminCommand::Volume(VolumeCommand::Limit { name, limits, .. }) = command else { return Ok(None) };
         let record = volume::named(&self.cluster, name).await?;
         Ok(Confirmation::of_limits(&volume::described(&self.cluster, &record).await, *limits))
     }
@@ -86,7 +86,7 @@ async fn perform(file: Arc<ClusterFile>, cluster: Cluster, command: AdminCommand
         AdminCommand::Volume(VolumeCommand::Create(new)) => {
             format!("created volume {}", volume::create(&cluster, &new).await?.name)
         }
-        AdminCommand::Volume(VolumeCommand::Limit { name, limits }) => {
+        AdminCommand::Volume(VolumeCommand::Limit { name, limits, .. }) => {
             let record = volume::limit(&cluster, name, limits).await?;
             let bytes = record.bytes_max.map_or("none".into(), readable::bytes);
             let inodes = record.inodes_max.map_or("none".into(), |inodes| inodes.to_string());

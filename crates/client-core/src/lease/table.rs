@@ -407,6 +407,11 @@ impl Leases {
         }
     }
 
+    /// Whether the recall of the volume lease waits for the kernel.
+    pub fn is_invalidating(&self) -> bool {
+        self.volume.is_some_and(|lease| lease.invalidating.is_some())
+    }
+
     /// The release of a drained lease is sent. Returns the lease.
     pub fn release(&mut self, scope: Scope) -> Option<Lease> {
         let lease = self.get(scope)?;

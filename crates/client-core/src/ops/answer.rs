@@ -52,11 +52,11 @@ fn of_session(
     answer: Answer,
     leased: Option<Leased>,
 ) -> Result<(), End> {
-    let Mount { cx, data, writes, sharing, growth, .. } = mount;
+    let Mount { cx, data, writes, sharing, growth, throttle, .. } = mount;
     match purpose {
         SessionPurpose::Open => session::on_opened(cx, &mut sharing.locks, answer.result)?,
         SessionPurpose::Attach => session::on_attached(cx, &mut writes.space, sent_at, answer)?,
-        SessionPurpose::Renew { .. } => session::on_renewed(cx, data, writes, sharing, sent_at, answer)?,
+        SessionPurpose::Renew { .. } => session::on_renewed(cx, data, writes, sharing, throttle, sent_at, answer)?,
         SessionPurpose::PollRecalls => session::on_polled(cx, data, sharing, answer),
         SessionPurpose::Detach => return Err(End::other("unmounted")),
         SessionPurpose::Map { is_subscription } => {
@@ -100,6 +100,7 @@ fn of_session(
         SessionPurpose::ListLeases => cx.recovery.on_leases(lease::listed_in(&answer).collect()),
         SessionPurpose::LocksRecorded | SessionPurpose::Flushed => {}
         SessionPurpose::AwaitGrowth => growth::on_answer(&mut cx.sink, &cx.leases, &data.files, growth, answer.result),
+        SessionPurpose::Spent => super::throttle::on_answer(&mut cx.sink, throttle, &answer.result),
         SessionPurpose::Paused => pause::on_answer(
             &cx.config,
             &mut cx.sink,

@@ -71,7 +71,7 @@ pub(super) fn enqueue(sink: &mut Sink, files: &mut Files, copying: Copying) {
     }
 }
 
-fn decline(sink: &mut Sink, id: CallId) {
+pub(super) fn decline(sink: &mut Sink, id: CallId) {
     sink.complete(id, Ok(Reply::Done));
 }
 

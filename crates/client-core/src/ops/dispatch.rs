@@ -5,7 +5,7 @@ use super::purpose::{Purpose, Tagged};
 use super::requester::Requester;
 use super::{
     atime, blocks, close, copy, guards, lock, lookup, mappings, open, read, remove, repeat, setattr, small_files, sync,
-    turns, write, zero,
+    throttle, turns, write, zero,
 };
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
@@ -50,7 +50,7 @@ pub(crate) fn on_timeout(
     locks: &mut Locks,
     id: CallId,
 ) {
-    if sink.calls.take_was_paused(id) {
+    if sink.calls.take_was_held(id) {
         return sink.timer_in(PAUSE_PATIENCE, Timer::Call(id));
     }
     // A call that waits for another host's close does not wait for the cluster.
@@ -104,14 +104,15 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
             };
         }
         _ if !cx.session.is_attached() || cx.is_recovering() => return cx.sink.calls.park(WaitFor::Session, id, call),
-        _ if writes.pause.holds_calls() && call.is_change() => return cx.sink.calls.pause(id, call),
+        _ if writes.pause.holds_calls() && call.is_change() => return cx.sink.calls.hold(WaitFor::Unpause, id, call),
         _ if blocks::needs_map(&cx.metadata.cluster, &data.files, &call) => {
             return cx.sink.calls.park(WaitFor::Map, id, call);
         }
         _ => {}
     }
     if !repeat::answer(cx, data, &mut writes.space, &mut writes.losses, id, &call)
-        && let Some(call) = turns::admit(cx, data, id, call)
+        && let Some(call) = throttle::admit(mount, id, call)
+        && let Some(call) = turns::admit(&mut mount.cx, &mut mount.data, id, call)
     {
         route(mount, id, call);
     }
@@ -197,6 +198,8 @@ fn route(mount: &mut Mount, id: CallId, call: Call) {
         }
         Call::Zero { .. } => zero::start(cx, data, &mut writes.space, id, call),
         Call::Allocate { .. } => blocks::start(&mut cx.requester(), data, &mut writes.space, id, call),
+        // Its caller then reads and writes, in pieces that the limits can pace.
+        Call::Copy { .. } if mount.throttle.limits_data() => copy::decline(&mut cx.sink, id),
         Call::Copy { .. } => copy::start(&mut cx.requester(), data, &writes.losses, id, call),
         Call::Fsync { inode, .. } => {
             mappings::on_sync(&mut data.files, &mut sharing.mappings, inode);

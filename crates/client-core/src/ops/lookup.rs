@@ -157,6 +157,7 @@ pub(super) fn reply(
             | Outcome::Aborted
             | Outcome::Leases(_)
             | Outcome::Grown(_)
+            | Outcome::Allowed(_)
             | Outcome::Unpaused { .. } => {
                 return Err(ClientError::Protocol { detail: "an answer that no call waits for" });
             }

@@ -4,6 +4,7 @@ use super::context::{Context, FileData, PendingWrites, Sharing};
 use crate::config::Config;
 use crate::file::GrowthWatch;
 use crate::namespace::{SmallFiles, Walk};
+use crate::throttle::Throttle;
 use holdfast_types::Instant;
 
 pub(crate) struct Mount {
@@ -14,6 +15,7 @@ pub(crate) struct Mount {
     pub walk: Walk,
     pub small_files: SmallFiles,
     pub growth: GrowthWatch,
+    pub throttle: Throttle,
 }
 
 impl Mount {
@@ -25,6 +27,7 @@ impl Mount {
             walk: Walk::default(),
             small_files: SmallFiles::new(config.read_cache_bytes),
             growth: GrowthWatch::default(),
+            throttle: Throttle::default(),
             cx: Context::new(config, now, seed),
         }
     }

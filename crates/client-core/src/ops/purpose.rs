@@ -133,6 +133,8 @@ pub(crate) enum SessionPurpose {
     AwaitGrowth,
     Flushed,
     Paused,
+    /// A report under the rate limits.
+    Spent,
 }
 
 impl SessionPurpose {
@@ -143,6 +145,7 @@ impl SessionPurpose {
             | Self::RecoveryRenew
             | Self::PollRecalls
             | Self::ReportUses
+            | Self::Spent
             | Self::Detach => Reason::Session,
             Self::Map { .. } => Reason::Map,
             Self::Attach => Reason::Attach,
@@ -212,7 +215,7 @@ impl Purpose {
         matches!(
             self,
             Self::Session(Renew { .. } | RecoveryRenew | PollRecalls | ReportUses | Release(_))
-                | Self::Session(SessionPurpose::AwaitGrowth | Flushed | Paused)
+                | Self::Session(SessionPurpose::AwaitGrowth | SessionPurpose::Spent | Flushed | Paused)
                 | Self::RecordOpen(_)
                 | Self::Guard { .. }
                 | Self::AsyncBatch

@@ -11,6 +11,7 @@ use crate::lease::{Phase, Session, TurnStage};
 use crate::lock::Locks;
 use crate::rpc::{MetadataRpc, backoff};
 use crate::sink::{Timer, WaitFor};
+use crate::throttle::Throttle;
 use holdfast_types::limits::LEASE_RENEWAL;
 use holdfast_types::{Instant, LogIndex, Term};
 use holdfast_wire::end_reason::EndReason;
@@ -114,6 +115,7 @@ pub(super) fn on_renewed(
     data: &mut FileData,
     writes: &mut PendingWrites,
     sharing: &mut Sharing,
+    throttle: &mut Throttle,
     sent_at: Instant,
     answer: Answer,
 ) -> Result<(), End> {
@@ -137,6 +139,7 @@ pub(super) fn on_renewed(
         &mut writes.pause,
         &renewal,
     );
+    super::throttle::on_renewal(&mut cx.sink, throttle, &renewal.allowance);
     for directive in renewal.directives {
         match directive {
             Directive::Grant(grant) => {

@@ -7,7 +7,7 @@ use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{
     async_ops, close, copy, growth, guards, lease, lock, mappings, open, pause, prefetch, recover, remove, resume,
-    session, size, stage, write,
+    session, size, stage, throttle, write,
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Space, Sync, Then};
@@ -23,6 +23,7 @@ pub(crate) fn run(mount: &mut Mount) {
     loop {
         // No call begins during a recovery, and its end wakes them all.
         advance_recovery(mount);
+        throttle::make_exceptions(mount);
         // Calls come before files, so that the flushes and commits of this round cover their writes.
         drain(mount);
         admit_writers(mount);
@@ -41,7 +42,9 @@ pub(crate) fn run(mount: &mut Mount) {
         // A lease looks drained unless the hand-over of its locks has begun.
         settle_locks(mount);
         lease::settle(&mut mount.cx, &mut mount.data.files, &mount.sharing);
-        // That has restarted the reads of released files, and woken the calls that waited for leases.
+        // That has restarted the reads of released files, and woken the calls that waited for leases. It may also have
+        // begun a recall that waits for the kernel.
+        throttle::make_exceptions(mount);
         drain(mount);
         send_background(mount);
         if !mount.data.files.has_touched() {
@@ -75,6 +78,7 @@ fn send_background(mount: &mut Mount) {
 
 /// The steps that need a mount at rest. None of them touches a file or wakes a call.
 fn finish(mount: &mut Mount) {
+    throttle::report(mount);
     let Mount { cx, data, writes, sharing, growth, .. } = mount;
     // A snapshot counts on the report that everything is committed.
     pause::settle(&mut cx.requester(), &data.files, &mut data.buffer.snapshot_flush, &mut writes.pause);

@@ -48,6 +48,7 @@ fn of_metadata(mount: &Mount, purpose: &Purpose) -> Option<CallId> {
         Purpose::Guard { inode, caller: None, .. } => parked(mount, &WaitFor::Guard(inode)),
         Purpose::HandOver(..) => parked(mount, &WaitFor::LockDecider),
         Purpose::Session(SessionPurpose::Acquire) => parked(mount, &WaitFor::Leases),
+        Purpose::Session(SessionPurpose::Spent) => parked(mount, &WaitFor::Allowance),
         Purpose::Space => newest(mount, mount.data.buffer.waiting()),
         Purpose::AccessTimes => unmount(mount),
         Purpose::Session(_)

@@ -40,6 +40,8 @@ pub(crate) enum WaitFor {
     LockDecider,
     /// The mount pauses for a snapshot.
     Unpause,
+    /// The volume is at one of its rate limits.
+    Allowance,
 }
 
 /// An open that waits for another host's close.
@@ -58,8 +60,10 @@ struct Pending {
     /// It may have taken effect, unless the ended session never got as far as this sequence.
     doubt: Option<Sequence>,
     open_wait: Option<OpenWait>,
-    /// A snapshot has delayed it.
-    was_paused: bool,
+    /// A snapshot or a rate limit has delayed it.
+    was_held: bool,
+    /// It has passed the rate limits.
+    has_begun: bool,
 }
 
 #[derive(Default)]
@@ -77,7 +81,8 @@ pub(crate) struct Calls {
 impl Calls {
     pub fn begin(&mut self, id: CallId, request: u64, call: &Call) {
         self.newest_request = self.newest_request.max(request);
-        let pending = Pending { call: call.clone(), request, doubt: None, open_wait: None, was_paused: false };
+        let pending =
+            Pending { call: call.clone(), request, doubt: None, open_wait: None, was_held: false, has_begun: false };
         let old = self.pending.insert(id, pending);
         assert!(old.is_none(), "{id:?} is in use");
     }
@@ -126,14 +131,23 @@ impl Calls {
         self.parked.entry(reason).or_default().push((id, call));
     }
 
-    pub fn pause(&mut self, id: CallId, call: Call) {
-        self.pending.entry(id).and_modify(|pending| pending.was_paused = true);
-        self.park(WaitFor::Unpause, id, call);
+    /// Parks a call although the cluster is well, so that the wait does not count against its timeout.
+    pub fn hold(&mut self, reason: WaitFor, id: CallId, call: Call) {
+        self.pending.entry(id).and_modify(|pending| pending.was_held = true);
+        self.park(reason, id, call);
     }
 
-    /// Returns true once after each [`Self::pause`].
-    pub fn take_was_paused(&mut self, id: CallId) -> bool {
-        self.pending.get_mut(&id).is_some_and(|pending| std::mem::take(&mut pending.was_paused))
+    /// Returns true once after each [`Self::hold`].
+    pub fn take_was_held(&mut self, id: CallId) -> bool {
+        self.pending.get_mut(&id).is_some_and(|pending| std::mem::take(&mut pending.was_held))
+    }
+
+    pub fn has_begun(&self, id: CallId) -> bool {
+        self.pending.get(&id).is_some_and(|pending| pending.has_begun)
+    }
+
+    pub fn set_begun(&mut self, id: CallId) {
+        self.pending.entry(id).and_modify(|pending| pending.has_begun = true);
     }
 
     pub fn parked(&self, reason: &WaitFor) -> &[(CallId, Call)] {

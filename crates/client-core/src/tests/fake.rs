@@ -20,6 +20,7 @@ use holdfast_wire::namespace::{
     Staged, VolumeRecord, VolumeUsage,
 };
 use holdfast_wire::open::{Access, OpenPolicy};
+use holdfast_wire::rates::{Allowance, Spent};
 use holdfast_wire::replay::Regained;
 use holdfast_wire::resume::{Claim, Resumed, UseReport};
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,6 +73,9 @@ pub struct Service {
     pub inspection: (u64, u64),
     /// The flush or pause that the leader asks for, and the newest that the session has confirmed.
     pub snapshot: Option<(u64, Event)>,
+    /// What each renewal and each report of spending is told, and those reports.
+    pub allowance: Allowance,
+    pub spent: Vec<Spent>,
     pub confirmed: u64,
     /// The `map_min` that the end of a pause brings, and that of the last data request.
     pub map_min: (MapVersion, MapVersion),
@@ -187,6 +191,8 @@ impl Service {
             turns: None,
             inspection: (0, 0),
             snapshot: None,
+            allowance: Allowance::new(),
+            spent: Vec::new(),
             confirmed: 0,
             map_min: (MapVersion(1), MapVersion(0)),
             holds_map: false,
@@ -560,6 +566,7 @@ impl Service {
                         return None;
                     }
                 }
+                events.extend((!self.allowance.is_empty()).then(|| (0, Event::Limited(self.allowance.clone()))));
                 let recalls = self.recalls.clone();
                 let wanted = self.wanted();
                 Response::Renewed { events, recalls, wanted, holds_volume: self.holds_volume, now: self.now }
@@ -612,6 +619,10 @@ impl Service {
                     return Some(Err(MetadataError::Unavailable { reason: "paused".into() }));
                 }
                 Response::Outcome(Outcome::Unpaused { map_min: self.map_min.0 })
+            }
+            Request::Query(Query::Spent(spent)) => {
+                self.spent.push(spent.clone());
+                Response::Outcome(Outcome::Allowed(self.allowance.clone()))
             }
             Request::Query(Query::LocksRecorded { number }) => {
                 self.inspection.1 = *number;
@@ -671,6 +682,7 @@ impl Service {
                 .map(|v| Outcome::Bytes(v.clone()))
                 .ok_or(NamespaceError::NoAttribute),
             Query::AwaitGrowth { .. } => unreachable!("only a mount with a kernel asks"),
+            Query::Spent(_) => unreachable!("answered above"),
             Query::ListLeases => Ok(Outcome::Leases(self.regained_leases.clone())),
             Query::StatVolume => {
                 let bytes_max = self.bytes_max;

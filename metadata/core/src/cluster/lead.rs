@@ -25,6 +25,7 @@ use crate::replies::{Asker, Waiter};
 use crate::tables::volume::DroppedRow;
 use holdfast_types::{Epoch, GroupId, NodeId, ServerId, VolumeId};
 use holdfast_wire::admin::{RebuildStatus, StoragePlace};
+use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::credential::{CredentialId, Role, Scope};
 use holdfast_wire::deletion::Reclaimable;
 use holdfast_wire::events::ClusterEvent;
@@ -82,7 +83,7 @@ enum ReadFor {
         wait: bool,
     },
     Heard(Asker),
-    HeardV2(Asker),
+    HeardV2(Asker, VolumesInUse),
     /// The sender seems to be ahead of this server, which only a confirmed leader can tell.
     Ahead(Asker, Box<(Heartbeat, NodeEvidence)>),
     View(Asker, GroupId),
@@ -412,7 +413,8 @@ impl ClusterLead {
         if let Err(error) = self.nodes.hear(cx, heartbeat, evidence, extras) {
             return cx.refuse(asker, error);
         }
-        self.read(cx, if extensions.is_some() { ReadFor::HeardV2(asker) } else { ReadFor::Heard(asker) });
+        let in_use = extensions.map(|extensions| extensions.get().ok().flatten().unwrap_or_default());
+        self.read(cx, in_use.map_or(ReadFor::Heard(asker), |in_use| ReadFor::HeardV2(asker, in_use)));
     }
 
     /// Restarts the groups that wait for an operator, if their recovery risks no more than `risk`.
@@ -584,7 +586,7 @@ impl ClusterLead {
         let asker = match &read {
             ReadFor::Map { waiter, .. } => waiter.asker,
             ReadFor::Heard(asker)
-            | ReadFor::HeardV2(asker)
+            | ReadFor::HeardV2(asker, _)
             | ReadFor::Ahead(asker, _)
             | ReadFor::StatusV2(asker)
             | ReadFor::View(asker, _)
@@ -605,8 +607,11 @@ impl ClusterLead {
         let response = match read {
             ReadFor::Map { waiter, have, wait } => return self.subscribers.ask(cx, waiter, have, wait),
             ReadFor::Heard(_) => Response::Heard { version: machine.version(), now: cx.clock.stamp() },
-            ReadFor::HeardV2(_) => {
+            ReadFor::HeardV2(_, in_use) => {
                 let mut extensions = Extensions::default();
+                if let Some(rates) = machine.rates_of(&in_use) {
+                    extensions.set(&rates);
+                }
                 if self.retention.is_reclaimable(machine) {
                     extensions.set(&Reclaimable);
                 }

@@ -37,6 +37,7 @@ mod path_times;
 mod paths;
 pub(crate) mod placement;
 mod progress;
+mod rates;
 mod rebuild;
 mod retention;
 pub(crate) mod rights;

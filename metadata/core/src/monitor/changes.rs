@@ -14,6 +14,7 @@ use holdfast_wire::credential::{NewCredential, Scope, Standing};
 use holdfast_wire::health::{CLUSTER, volume_subject};
 use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::Limits;
+use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::{self, ScheduleRequest};
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -49,6 +50,7 @@ impl Changes {
         if matches!(request, Request::LabelVolume { .. })
             && !is_administrator(from, cluster)
             && !changes_schedule(request, cluster)
+            && !changes_rates(request, cluster)
         {
             return;
         }
@@ -159,6 +161,11 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
             let snapshots = snapshots.map_or_else(|| "none".into(), |rules| rules.to_string());
             let backups = backups.map_or_else(|| "none".into(), |(rules, target)| format!("{rules} to {target}"));
             ("schedule_set", volume_of(volume)?, format!("now has snapshots {snapshots} and backups {backups}"))
+        }
+        Request::LabelVolume { volume, labels, .. } if changes_rates(request, cluster) => {
+            let rates = Some(Rates::of(labels).ok()?).filter(Rates::limits_any);
+            let rates = rates.map_or_else(|| "no rate limit".into(), |rates| rates.to_string());
+            ("volume_limited", volume_of(volume)?, format!("now has {rates}"))
         }
         Request::Snapshot(request) => of_snapshot(request, cluster)?,
         Request::Schedule(request) => of_schedules(request, cluster)?,
@@ -293,6 +300,11 @@ fn of_snapshot(request: &SnapshotRequest, cluster: &Cluster) -> Option<(&'static
 fn changes_schedule(request: &Request, cluster: &Cluster) -> bool {
     let Request::LabelVolume { volume, labels, .. } = request else { return false };
     cluster.volumes.get(volume).is_some_and(|row| Schedule::of(&row.labels) != Schedule::of(labels))
+}
+
+fn changes_rates(request: &Request, cluster: &Cluster) -> bool {
+    let Request::LabelVolume { volume, labels, .. } = request else { return false };
+    cluster.volumes.get(volume).is_some_and(|row| Rates::of(&row.labels) != Rates::of(labels))
 }
 
 /// What a new credential is, or `None` if its volume does not exist.

@@ -88,8 +88,9 @@ pub(crate) fn answer(
         }
         Query::StatVolume => usage(txn, volume, pool, pool_share),
         Query::LocksRecorded { .. } | Query::Flushed { .. } | Query::Paused { .. } => Ok(Outcome::Done),
-        // The leader answers this from its memory.
+        // The leader answers these from its memory.
         Query::AwaitGrowth { .. } => Ok(Outcome::Grown(Growth::default())),
+        Query::Spent(_) => Ok(Outcome::Allowed(holdfast_wire::rates::Allowance::new())),
         Query::ListLeases => {
             let rows = txn.prefix(lease::all_of(session), usize::MAX)?;
             // A new worker would take a turn for a whole write lease. Its journal has the turns that it needs.

@@ -33,6 +33,7 @@ mod opens;
 mod partitions;
 mod purges;
 mod raft;
+mod rates;
 mod rebuild;
 mod released;
 mod restore;

@@ -84,6 +84,9 @@ impl VolumesLead {
         if let Some(release) = compat::leases::release_in(&request) {
             return self.leasing.with_leases(cx, |leases, _, out| leases.release(session, release, waiter, out));
         }
+        if let Err(error) = self.leasing.meters().check_ceiling(cx, session, &request) {
+            return cx.refuse(waiter.asker, error);
+        }
         match request {
             Request::Mutate(mutation) => {
                 if let Err(error) = mutation.features().try_for_each(|feature| cx.require(feature)) {
@@ -93,6 +96,10 @@ impl VolumesLead {
                 self.mutate(cx, waiter, MutationRequest { session, sequence, command, bypassed, has_rival: false });
             }
             Request::Query(Query::AwaitGrowth { seen }) => self.announcements.watch(cx, waiter, session, seen),
+            Request::Query(Query::Spent(spent)) => {
+                let allowed = self.leasing.meters().charge(cx, session, &spent).map(namespace::Outcome::Allowed);
+                cx.answer(waiter.asker, None, allowed.map(Response::Outcome));
+            }
             Request::Query(query) => cx.read(ReadFor::Query(waiter, session, query)),
             Request::Renew { seen, wait, recalled, unused } => {
                 let release = compat::leases::release_in_renewal(recalled);
@@ -248,6 +255,7 @@ impl VolumesLead {
         if !gone.is_empty() {
             for session in &gone {
                 self.announcements.remove_session(cx, *session);
+                self.leasing.meters().remove_session(*session);
             }
             self.leasing.with_leases(cx, |leases, _, _| leases.drop_ended_sessions(&gone));
             self.leasing.advance_mutations(cx, &self.lock_waits);
@@ -504,6 +512,7 @@ impl VolumesLead {
         self.snapshotting.tick(cx);
         self.following.tick(cx);
         self.limits.tick(cx, &mut self.leasing);
+        self.leasing.meters().tick(cx);
         self.leasing.tick_renewals(cx);
         self.waiting.tick_waiting(cx, |cx| {
             [

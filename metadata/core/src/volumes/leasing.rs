@@ -10,6 +10,7 @@ use super::leases::{
     WaitingQuery,
 };
 use super::locks::LockWaits;
+use super::meters::Meters;
 use super::pending::{Purpose, ReadFor, Work};
 use crate::api::Effect;
 use crate::command::LeaseStep;
@@ -33,7 +34,8 @@ struct SnapshotEvent {
     is_sent: bool,
 }
 
-/// The lease manager, and the pending renewals whose answers deliver its recalls and the requests of inspections.
+/// The lease manager, and the pending renewals whose answers deliver its recalls, the requests of inspections and the
+/// allowances under rate limits.
 #[derive(Debug, Default)]
 pub(super) struct Leasing {
     leases: LeaseManager,
@@ -41,11 +43,16 @@ pub(super) struct Leasing {
     renewing: LongPolls<SessionId, u64>,
     inspections: Inspections,
     requests: BTreeMap<SessionId, SnapshotEvent>,
+    meters: Meters,
 }
 
 impl Leasing {
     pub(super) fn manager(&self) -> &LeaseManager {
         &self.leases
+    }
+
+    pub(super) fn meters(&mut self) -> &mut Meters {
+        &mut self.meters
     }
 
     /// Who holds which rights.
@@ -267,6 +274,7 @@ impl Leasing {
         let hold = wait
             && !self.table().has_recalls_to_send(&view(cx), session)
             && !self.inspections.has_unsent(session)
+            && !self.meters.has_news(cx, session)
             && self.requests.get(&session).is_none_or(|event| event.is_sent);
         if hold && !has_unseen_event(row, seen) && !waiter.is_due(cx.now) {
             self.renewing.push(session, waiter, seen);
@@ -287,6 +295,7 @@ impl Leasing {
             requests.push(event.numbered.clone());
             event.is_sent = true;
         }
+        requests.extend(self.meters.tell(cx, session));
         let renewal = Renewal { grant, recalls, requests, now: cx.stamp() };
         cx.answer(asker, None, Ok(renewal.into_response(seen)));
     }

@@ -25,6 +25,7 @@ pub(crate) mod liveness;
 mod locks;
 mod logged_leases;
 mod measuring;
+mod meters;
 mod opens;
 pub(crate) mod pending;
 mod purge;

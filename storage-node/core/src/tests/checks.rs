@@ -444,3 +444,29 @@ fn only_an_unknown_operator_at_a_node_without_a_map_is_told_to_try_again() {
     assert!(matches!(mapless.permit(Caller::Client, &request), Err(NotPermitted::Denied(_))));
     assert!(matches!(serving(Limits::default()).permit(operator, &request), Err(NotPermitted::Denied(_))));
 }
+
+#[test]
+fn a_session_that_ignores_its_volumes_limit_meets_the_ceiling() {
+    use holdfast_wire::ceiling::VolumeRates;
+    use holdfast_wire::rates::{Rates, Resource};
+
+    let mut core = serving(Limits::default());
+    let at_level_3 = ClusterMap { version: MapVersion(10), feature_level: 3, ..map(1) };
+    let effects = step(&mut core, Input::Map(MapUpdate::Full(at_level_3.into())));
+    finish(&mut core, effects);
+    let mut id = 0;
+    let mut is_refused = |core: &mut StorageCore, session| {
+        id += 1;
+        let read = request(ChunkOp::Read { chunk: chunk(), offset: 0, length: 1 << 20 });
+        let effects = ask(core, id, ChunkRequest { session: SessionId(session), ..read }, Bytes::new());
+        matches!(effects[..], [Effect::Answer { answer: ChunkAnswer::Refused(Refusal::NotServing { .. }), .. }])
+    };
+    assert!(core.volumes_in_use().0.is_empty() && !is_refused(&mut core, 3));
+    assert_eq!(core.volumes_in_use().0, [VOLUME].into());
+    let rates = Rates::default().with(Resource::ReadBytes, Some(1 << 20));
+    step(&mut core, Input::Rates(VolumeRates([(VOLUME, rates)].into())));
+    assert_eq!((0..400).filter(|_| !is_refused(&mut core, 3)).count(), 256 + 62 + 1);
+    assert!(!is_refused(&mut core, 4), "another session has its own ceiling");
+    step(&mut core, Input::Rates(VolumeRates::default()));
+    assert!(!is_refused(&mut core, 3));
+}

@@ -1,6 +1,7 @@
 //! The operator's commands on volumes and snapshots. They run one at a time, because they share one mount.
 
 use super::{await_pool, draw_repertoire, is_hostile};
+use crate::run::rates::{draw_rates, limit};
 use crate::snapshots::album::{Content, Member};
 use crate::snapshots::hands::{Hands, unexpected};
 use crate::snapshots::plan::{delete, pick};
@@ -182,6 +183,9 @@ impl Keeper {
                 let bytes = *hands.prng.pick(&[None, Some(100 << 10), Some(16 << 20)]);
                 let limits = Limits { bytes, inodes: *hands.prng.pick(&[None, Some(3), Some(20)]) };
                 hands.album().excuses.limited.insert(volume.id);
+                let rates = draw_rates(&mut hands.prng);
+                let facts = hands.describe(&volume.name).await?;
+                hands.command(limit(facts, rates)).await?;
                 hands.command(Request::LimitVolume { name: volume.name, limits }).await?;
             }
             (Command::SetOpenPolicy, _, Some(volume), _) => {
