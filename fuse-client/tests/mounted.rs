@@ -401,7 +401,7 @@ fn elsewhere_writes(volume: &Memory, inode: InodeId, bytes: &'static [u8]) {
         panic!("opens")
     };
     let data = bytes::Bytes::from_static(bytes);
-    volume.elsewhere(Call::Write { handle, offset: 0, data, clear_set_ids: false }).expect("writes");
+    volume.elsewhere(Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false }).expect("writes");
     volume.elsewhere(Call::Release { handle }).expect("closes");
 }
 

@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -52,7 +53,7 @@ fn two_hosts_together_keep_to_each_limit() {
     note(&format!("two hosts' appends, reads and changes as a ratio to their limits: {ratios:.2?}"));
     assert!(ratios.iter().all(|ratio| *ratio < 1.2), "{ratios:?}");
 
-    let (info, _) = cluster.admin_json(&["volume", "info", "main"], LIMIT).expect("described");
+    let (info, _) = cluster.admin_json(&["volume", "info", "main", "--json"], LIMIT).expect("described");
     assert_eq!((info["rates"]["change_rate"].as_u64(), info["rates"]["request_rate"].as_u64()), (Some(25), None));
     let refusal = cluster.admin(&["volume", "limit", "main", "--write-rate", "10"]).expect_err("no unit");
     assert!(format!("{refusal:#}").contains("such as 10MiB/s"), "{refusal:#}");
@@ -81,4 +82,38 @@ fn a_second_host_and_a_snapshot_do_not_wait_for_a_limited_writer() {
     limit(&cluster, &["--write-rate", "none"]);
     writer.join().expect("it ends").expect("written");
     assert_eq!(std::fs::metadata(&seen).expect("seen").len(), 256 * MIB as u64);
+}
+
+#[test]
+fn a_snapshot_and_a_stop_do_not_wait_for_the_kernels_dirty_pages() {
+    if !can_mount("rates::a_snapshot_and_a_stop_do_not_wait_for_the_kernels_dirty_pages", &["dd"]) {
+        return;
+    }
+    let mut cluster = small_cluster();
+    limit(&cluster, &["--write-rate", "64KiB/s"]);
+    let mount = cluster.mount_on("client", "exclusive,writeback_cache").expect("mounted");
+    let at = cluster.mounted(mount).path().to_path_buf();
+    // Another process writes, because each child of this one would close the file, which waits for the limit.
+    let dirty = |name: &str| {
+        let mut command = Command::new("dd");
+        command.args(["if=/dev/zero", "bs=64K", "count=128", "status=none"]).arg(format!("of={name}"));
+        let writer = command.current_dir(&at).spawn().expect("started");
+        let length = || Ok(std::fs::metadata(at.join(name))?.len());
+        // The kernel decides how much it keeps dirty. The limit allows all of it in two minutes.
+        until("dirty pages", LIMIT, || Ok(anyhow::ensure!(length()? >= MIB as u64, "too few"))).expect("in time");
+        (writer, length().unwrap_or_else(|error: anyhow::Error| panic!("{error}")))
+    };
+    let (mut first, in_snapshot) = dirty("first");
+    cluster.admin(&["snapshot", "create", "main", "s"]).expect("taken");
+    let (mut second, at_stop) = dirty("second");
+    cluster.mounted(mount).process().terminate(LIMIT / 2).expect("it stops in time");
+    for writer in [&mut first, &mut second] {
+        writer.wait().expect("it ends");
+    }
+
+    let mount = cluster.mount().expect("mounted again");
+    for (name, written) in [("first", in_snapshot), ("second", at_stop)] {
+        let stored = std::fs::metadata(cluster.mounted(mount).path().join(name)).expect("found").len();
+        assert!(stored >= written, "{name} has {stored} of {written} bytes");
+    }
 }

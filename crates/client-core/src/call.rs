@@ -255,6 +255,8 @@ pub enum Call {
         data: Bytes,
         /// The writer lacks the privilege to keep set-id bits.
         clear_set_ids: bool,
+        /// The kernel is writing back pages, so the program's call has returned.
+        from_cache: bool,
     },
     /// Sets the time of an open file's last write ([`crate::Config::kernel_write_back`]), to be committed with its size.
     /// Reply: `Done`, at once.

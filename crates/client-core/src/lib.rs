@@ -3,7 +3,7 @@
 //! A shell passes [`Input`]s and the time to [`ClientCore`] and carries out the [`Effect`]s. The same core runs in
 //! `holdfast-client` and in the simulator. Imports run in one direction:
 //! ```text
-//! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock ─▶ pause, throttle, rpc ─▶ compat ─▶ lease ─▶ sink ─▶ journal
+//! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock ─▶ throttle ─▶ pause, rpc ─▶ compat ─▶ lease ─▶ sink ─▶ journal
 //! ```
 //! Invariants:
 //! * Every accepted call is completed exactly once.

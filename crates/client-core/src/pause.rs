@@ -129,6 +129,11 @@ impl SnapshotFlush {
         number == self.number
     }
 
+    /// The leader asks for no flush any more.
+    pub fn on_withdrawn(&mut self) {
+        self.awaits_kernel = false;
+    }
+
     pub fn awaits_kernel(&self) -> bool {
         self.awaits_kernel
     }

@@ -4,6 +4,7 @@
 //! waiting calls are woken then, so no later call overtakes them.
 
 use crate::call::Call;
+use crate::rpc::Fetched;
 use holdfast_types::Instant;
 use holdfast_types::prng::Prng;
 use holdfast_wire::rates::{Allowance, Resource, Spent};
@@ -12,12 +13,12 @@ use std::time::Duration;
 
 /// How long a small amount may stay unreported. The leader gives more credit to a mount that it knows to be at work.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// The interval at which calls pass that the kernel may be waiting for. Short against a recall's patience, and long
-/// enough to keep the programs that run meanwhile from making a large debt.
+/// The interval at which the calls pass whose locks the kernel is waiting for. Short against a recall's patience.
 const EXCEPTION_EVERY: Duration = Duration::from_millis(5);
-/// What a stopping mount writes beyond its limits: more than a kernel keeps dirty for one FUSE mount on a host with
-/// 64 GiB, and less than the servers' ceilings allow at once.
-const STOPPING_BYTES: u64 = 128 << 20;
+/// Reads and writes pass that often this many times in a row: enough for the pieces of the longest atomic append.
+const QUICK_EXCEPTIONS: u32 = 64;
+/// Their interval after that, which keeps a program from making a large debt during a long recall.
+const SLOW_EXCEPTION_EVERY: Duration = Duration::from_millis(100);
 
 /// What a call costs of each resource that it needs.
 pub(crate) fn costs(call: &Call) -> impl Iterator<Item = (Resource, u64)> + use<> {
@@ -41,6 +42,13 @@ struct Account {
     /// The amount in the report in flight.
     reported: u64,
     waits_until: Option<Instant>,
+    /// What the mount may still fetch from storage without a charge of its own, because calls have paid for it.
+    prepaid: u64,
+}
+
+/// The most that is prepaid: twice the longest read-ahead, or the requests for it and for many small files.
+fn prepaid_max(resource: Resource) -> u64 {
+    if resource.is_bytes() { 16 << 20 } else { 1024 }
 }
 
 impl Account {
@@ -54,9 +62,11 @@ pub(crate) struct Throttle {
     accounts: BTreeMap<Resource, Account>,
     is_reporting: bool,
     reported_at: Instant,
-    excepts_from: Instant,
-    /// What is left of [`STOPPING_BYTES`].
-    stopping_bytes: u64,
+    /// When calls last passed as exceptions: those that move data, and the others.
+    excepted_at: [Instant; 2],
+    /// How often in a row those that move data have.
+    exceptions: u32,
+    is_stopping: bool,
 }
 
 impl Throttle {
@@ -76,9 +86,19 @@ impl Throttle {
 
     pub fn charge(&mut self, costs: impl Iterator<Item = (Resource, u64)>) {
         for (resource, amount) in costs {
-            self.accounts.entry(resource).and_modify(|account| account.unreported += amount);
-            if resource == Resource::WriteBytes {
-                self.stopping_bytes = self.stopping_bytes.saturating_sub(amount);
+            if let Some(account) = self.accounts.get_mut(&resource) {
+                account.unreported += amount;
+                account.prepaid = (account.prepaid + amount).min(prepaid_max(resource));
+            }
+        }
+    }
+
+    /// Charges the reads from storage that no call has paid for, such as a read-ahead that was of no use.
+    pub fn on_fetched(&mut self, Fetched { requests, bytes }: Fetched) {
+        for (resource, amount) in [(Resource::Requests, requests), (Resource::ReadBytes, bytes)] {
+            if let Some(account) = self.accounts.get_mut(&resource) {
+                account.unreported += amount.saturating_sub(account.prepaid);
+                account.prepaid = account.prepaid.saturating_sub(amount);
             }
         }
     }
@@ -87,7 +107,8 @@ impl Throttle {
     pub fn on_allowance(&mut self, allowance: &Allowance, now: Instant) {
         self.accounts.retain(|resource, _| allowance.contains_key(resource));
         for (resource, share) in allowance {
-            let account = self.accounts.entry(*resource).or_default();
+            let new = || Account { prepaid: prepaid_max(*resource), ..Account::default() };
+            let account = self.accounts.entry(*resource).or_insert_with(new);
             account.credit = share.credit;
             account.waits_until = (share.wait_us > 0).then(|| now + Duration::from_micros(share.wait_us));
         }
@@ -127,21 +148,35 @@ impl Throttle {
         self.accounts.values_mut().for_each(|account| account.reported = 0);
     }
 
-    /// From when calls may pass again although they are not admitted.
-    pub fn excepts_from(&self) -> Instant {
-        self.excepts_from
+    /// From when a call may pass as an exception.
+    pub fn excepts_from(&self, call: &Call) -> Instant {
+        let is_slow = moves_data(call) && self.exceptions >= QUICK_EXCEPTIONS;
+        self.excepted_at[usize::from(moves_data(call))] + if is_slow { SLOW_EXCEPTION_EVERY } else { EXCEPTION_EVERY }
     }
 
-    pub fn on_excepted(&mut self, now: Instant) {
-        self.excepts_from = now + EXCEPTION_EVERY;
+    pub fn on_excepted(&mut self, call: &Call, now: Instant) {
+        let before = std::mem::replace(&mut self.excepted_at[usize::from(moves_data(call))], now);
+        if moves_data(call) && before != now {
+            let is_in_a_row = now.since(before) < 2 * SLOW_EXCEPTION_EVERY;
+            self.exceptions = if is_in_a_row { self.exceptions.saturating_add(1) } else { 0 };
+        }
     }
 
     pub fn on_stopping(&mut self) {
-        self.stopping_bytes = STOPPING_BYTES;
+        self.is_stopping = true;
     }
 
-    /// Whether the kernel's last dirty pages may still be on their way.
+    /// Whether the mount is being taken down within a deadline.
     pub fn is_stopping(&self) -> bool {
-        self.stopping_bytes > 0
+        self.is_stopping
     }
+
+    /// The state that the next session starts with.
+    pub fn after_session(&self) -> Self {
+        Self { is_stopping: self.is_stopping, ..Self::default() }
+    }
+}
+
+pub(crate) fn moves_data(call: &Call) -> bool {
+    matches!(call, Call::Read { .. } | Call::Write { .. })
 }

@@ -131,7 +131,7 @@ impl Client {
 
     /// [`Call::Write`]
     pub async fn write(&self, handle: HandleId, offset: u64, data: Bytes) -> Result<u32, ClientError> {
-        let call = Call::Write { handle, offset, data, clear_set_ids: false };
+        let call = Call::Write { handle, offset, data, clear_set_ids: false, from_cache: false };
         expect!(self, call, Reply::Written { length, .. } => length)
     }
 

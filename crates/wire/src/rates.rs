@@ -51,7 +51,7 @@ impl Resource {
         matches!(self, Self::WriteBytes | Self::ReadBytes)
     }
 
-    /// The valid limits. At the lowest rate of bytes, the largest call of a kernel takes 16 s.
+    /// The valid limits. The lowest rate of bytes catches a missing unit, and pays for a write of 1 MiB in 16 s.
     pub fn range(self) -> RangeInclusive<u64> {
         if self.is_bytes() { 64 << 10..=1 << 40 } else { 1..=1_000_000_000 }
     }

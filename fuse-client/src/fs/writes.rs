@@ -179,6 +179,7 @@ impl Writes {
             offset: write.offset,
             data: write.data.clone(),
             clear_set_ids: write.clears_set_ids,
+            from_cache: write.from_cache,
         };
         let this = self.clone();
         self.calls.ask_all(reply, call, move |reply, result| match result {

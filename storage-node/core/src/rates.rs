@@ -1,10 +1,10 @@
 //! Learns the rate limits of the volumes that a slice serves, and holds their sessions to the node's ceilings.
 //!
 //! Each heartbeat names the volumes in use, and its answer has their limits. So a node knows only the limits that it
-//! needs, and a volume's first requests pass for one round of that.
+//! needs.
 
 use crate::shared_limits::SharedLimits;
-use holdfast_types::limits::NODE_HEARTBEAT;
+use holdfast_types::limits::{NODE_HEARTBEAT, SESSION_RENEWAL};
 use holdfast_types::{Instant, VolumeId};
 use holdfast_wire::ceiling::{self, VOLUMES_IN_USE_MAX, VolumeRates, VolumesInUse};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
@@ -17,10 +17,15 @@ const IN_USE: Duration = NODE_HEARTBEAT.saturating_mul(4);
 /// The same for a volume with limits, so that a pause between floods does not make the node forget them.
 const LIMITED_IN_USE: Duration = Duration::from_secs(600);
 
+/// The time from learning that a volume has limits to enforcing them. Its mounts learn of them with their next renewals,
+/// and until then would use up the slack that their buffers need.
+const GRACE: Duration = SESSION_RENEWAL.saturating_add(Duration::from_secs(2));
+
 #[derive(Debug)]
 struct Served {
     last_request: Instant,
-    rates: Option<Rates>,
+    /// With the time from which they are enforced.
+    rates: Option<(Rates, Instant)>,
 }
 
 /// The volumes that a slice has lately served.
@@ -44,7 +49,7 @@ impl ServedVolumes {
     ) -> Result<(), Refusal> {
         let served = self.volumes.entry(volume).or_insert(Served { last_request: now, rates: None });
         served.last_request = now;
-        let Some(rates) = &served.rates else { return Ok(()) };
+        let Some((rates, _)) = served.rates.as_ref().filter(|(_, from)| now >= *from) else { return Ok(()) };
         let request_itself = (Resource::Requests, 1);
         let costs: &[(Resource, u64)] = match request.op {
             ChunkOp::Write { .. } => &[request_itself, (Resource::WriteBytes, payload_bytes as u64)],
@@ -67,7 +72,8 @@ impl ServedVolumes {
     /// Takes the answer to a heartbeat, and forgets the volumes that are no longer in use.
     pub(crate) fn learn(&mut self, VolumeRates(all): &VolumeRates, now: Instant) {
         self.volumes.retain(|volume, served| {
-            served.rates = all.get(volume).copied();
+            let from = served.rates.map_or(now + GRACE, |(_, from)| from);
+            served.rates = all.get(volume).map(|rates| (*rates, from));
             now.since(served.last_request) < if served.rates.is_some() { LIMITED_IN_USE } else { IN_USE }
         });
     }

@@ -188,7 +188,7 @@ impl Sim {
         }
         self.logs.records += 1;
         let data = record(number + 1, draw_words(prng));
-        Some(Call::Write { handle, offset: 0, data, clear_set_ids: false })
+        Some(Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false })
     }
 
     /// The first step in creating a new log, unless a mount is already creating one.

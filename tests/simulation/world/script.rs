@@ -310,7 +310,7 @@ impl Script {
         }
         self.filling = Some((handle, true));
         let data = Bytes::from(fill(number + 1, 0..self.prng.between(1, 4)));
-        Some(Call::Write { handle, offset: 0, data, clear_set_ids: false })
+        Some(Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false })
     }
 
     fn handle(&mut self) -> Option<HandleId> {
@@ -320,7 +320,7 @@ impl Script {
     fn draw_write(&mut self, number: u64) -> Option<Call> {
         let (handle, run) = (self.handle()?, self.run());
         let data = Bytes::from(fill(number + 1, run.clone()));
-        Some(Call::Write { handle, offset: offset_of(run.start), data, clear_set_ids: false })
+        Some(Call::Write { handle, offset: offset_of(run.start), data, clear_set_ids: false, from_cache: false })
     }
 
     fn draw_read(&mut self) -> Option<Call> {

@@ -35,6 +35,9 @@ pub(super) fn on_renewal(
             flush(files, snapshot_flush, event)
         }
     }
+    if renewal.flush.is_none() {
+        snapshot_flush.on_withdrawn();
+    }
     let held_calls = pause.holds_calls();
     pause.on_renewal(renewal.pause);
     match (held_calls, pause.holds_calls()) {

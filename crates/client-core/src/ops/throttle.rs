@@ -1,14 +1,15 @@
 //! Holds calls back under the volume's rate limits, and reports what they spend.
 //!
-//! A call waits before it begins, so no flush or commit ever waits for a limit. But the kernel holds locks for a call
-//! that waits. While a recall or a snapshot waits for the kernel, such calls pass as exceptions. They are charged too.
+//! A call waits before it begins, so no flush or commit ever waits for a limit. But while a recall, a snapshot or the
+//! end of the mount waits for the kernel, two kinds of call pass as exceptions: the pages that the kernel writes back,
+//! at once, and at intervals the calls for which it holds a lock that is needed.
 
 use super::mount::Mount;
 use super::purpose::SessionPurpose;
 use crate::call::{Call, CallId};
 use crate::sink::{Sink, Timer, WaitFor};
-use crate::throttle::{Throttle, costs};
-use holdfast_types::InodeId;
+use crate::throttle::{Throttle, costs, moves_data};
+use holdfast_types::Instant;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::namespace::{Outcome, Query};
 use holdfast_wire::rates::{Allowance, Resource};
@@ -45,53 +46,65 @@ fn charge(mount: &mut Mount, id: CallId, call: &Call) {
     mount.cx.sink.calls.set_begun(id);
 }
 
-/// Starts the waiting calls that a recall, a snapshot or the end of the mount may depend on.
+/// Starts the waiting calls that the kernel is awaited for.
 pub(super) fn make_exceptions(mount: &mut Mount) {
-    if !mount.cx.sink.calls.parked(&WaitFor::Allowance).iter().any(|(_, call)| is_awaited(mount, call)) {
+    let now = mount.cx.now();
+    let held = mount.cx.sink.calls.parked(&WaitFor::Allowance);
+    let times: Vec<Option<Instant>> = held.iter().map(|(_, call)| excepted_from(mount, call)).collect();
+    if times.iter().all(Option::is_none) {
         return;
     }
-    let now = mount.cx.now();
-    if now < mount.throttle.excepts_from() {
-        return mount.cx.sink.timer_at(mount.throttle.excepts_from(), Timer::Throttle);
-    }
-    mount.throttle.on_excepted(now);
-    for (id, call) in mount.cx.sink.calls.unpark(&WaitFor::Allowance) {
-        if !is_awaited(mount, &call) {
-            mount.cx.sink.calls.park(WaitFor::Allowance, id, call);
-        } else if mount.cx.sink.calls.is_pending(id) {
-            charge(mount, id, &call);
-            mount.cx.sink.calls.restart(id, call);
+    for ((id, call), from) in mount.cx.sink.calls.unpark(&WaitFor::Allowance).into_iter().zip(times) {
+        if !mount.cx.sink.calls.is_pending(id) {
+            continue;
         }
+        if from.is_none_or(|from| now < from) {
+            mount.cx.sink.calls.park(WaitFor::Allowance, id, call);
+            from.into_iter().for_each(|at| mount.cx.sink.timer_at(at, Timer::Throttle));
+            continue;
+        }
+        mount.throttle.on_excepted(&call, now);
+        // One of these passes for each cached name of its directory. That debt could stop the volume for minutes.
+        if moves_data(&call) || !mount.cx.leases.is_invalidating() {
+            charge(mount, id, &call);
+        }
+        mount.cx.sink.calls.set_begun(id);
+        mount.cx.sink.calls.restart(id, call);
     }
 }
 
-fn is_awaited(mount: &Mount, call: &Call) -> bool {
+/// From when a waiting call may pass. `None` if nothing depends on it.
+fn excepted_from(mount: &Mount, call: &Call) -> Option<Instant> {
     let Mount { cx, data, sharing, throttle, .. } = mount;
-    let is_recalled = |inode: InodeId| sharing.mappings.delayed_recall(inode).is_some_and(|due| !due.is_written_back);
-    let is_file_awaited =
-        |handle| cx.leases.is_invalidating() || data.files.handle(handle).is_some_and(|(inode, _)| is_recalled(inode));
-    cx.session.is_leaving()
-        || match call {
-            Call::Write { handle, .. } => {
-                is_file_awaited(*handle) || data.buffer.snapshot_flush.awaits_kernel() || throttle.is_stopping()
-            }
-            Call::Read { handle, .. } | Call::Zero { handle, .. } | Call::Allocate { handle, .. } => {
-                is_file_awaited(*handle)
-            }
-            // The kernel holds the file's lock for these, and writes back its times with its pages.
-            Call::SetAttributes { inode, .. }
-            | Call::SetXattr { inode, .. }
-            | Call::RemoveXattr { inode, .. }
-            | Call::SetAcl { inode, .. }
-            | Call::Link { inode, .. } => is_recalled(*inode) || data.buffer.snapshot_flush.awaits_kernel(),
-            _ => false,
-        }
+    let inode = match call {
+        Call::Read { handle, .. }
+        | Call::Write { handle, .. }
+        | Call::Zero { handle, .. }
+        | Call::Allocate { handle, .. } => data.files.handle(*handle).map(|(inode, _)| inode),
+        Call::SetAttributes { inode, .. }
+        | Call::SetXattr { inode, .. }
+        | Call::RemoveXattr { inode, .. }
+        | Call::SetAcl { inode, .. }
+        | Call::Link { inode, .. } => Some(*inode),
+        _ => None,
+    };
+    let file_recall = inode.and_then(|inode| sharing.mappings.delayed_recall(inode));
+    let is_recalled = cx.leases.is_invalidating() || file_recall.is_some_and(|recall| !recall.is_written_back);
+    let is_flushing = data.buffer.snapshot_flush.awaits_kernel() || throttle.is_stopping();
+    match call {
+        _ if cx.session.is_leaving() => Some(cx.now()),
+        Call::Write { from_cache: true, .. } if is_recalled || is_flushing => Some(cx.now()),
+        // The kernel writes back a file's times with its pages.
+        Call::SetAttributes { .. } if is_flushing => Some(throttle.excepts_from(call)),
+        _ => is_recalled.then(|| throttle.excepts_from(call)),
+    }
 }
 
 /// Sends the next report, if one is due.
 pub(super) fn report(mount: &mut Mount) {
-    let Mount { cx, throttle, .. } = mount;
+    let Mount { cx, data, throttle, .. } = mount;
     let now = cx.now();
+    throttle.on_fetched(data.storage.take_fetched());
     if cx.session.is_live()
         && let Some(spent) = throttle.begin_report(cx.sink.prng(), now)
     {

@@ -82,6 +82,13 @@ enum Choice {
     InTurn,
 }
 
+/// A sum of reads.
+#[derive(Default)]
+pub(crate) struct Fetched {
+    pub requests: u64,
+    pub bytes: u64,
+}
+
 impl<T> StorageRequest<T> {
     pub fn new(group: GroupId, op: ChunkOp, payload: Vec<Bytes>, is_contended: bool, tag: T) -> Self {
         Self {
@@ -154,6 +161,7 @@ enum Verdict {
 }
 
 pub(crate) struct StorageRpc<T> {
+    fetched: Fetched,
     requests: BTreeMap<u64, StorageRequest<T>>,
     by_ticket: BTreeMap<Ticket, u64>,
     last_number: u64,
@@ -171,6 +179,7 @@ pub(crate) struct StorageRpc<T> {
 impl<T: Copy> StorageRpc<T> {
     pub fn new(config: &Config) -> Self {
         Self {
+            fetched: Fetched::default(),
             requests: BTreeMap::new(),
             by_ticket: BTreeMap::new(),
             last_number: 0,
@@ -192,9 +201,18 @@ impl<T: Copy> StorageRpc<T> {
         if request.is_journaled_at_start() {
             request.journal(journal, self.must_wait(&request) && !request.is_zeroing());
         }
+        if let ChunkOp::Read { length, .. } = request.op {
+            self.fetched.requests += 1;
+            self.fetched.bytes += u64::from(length);
+        }
         let sequence = request.sequence.filter(|_| request.is_contended);
         self.add(request);
         sequence
+    }
+
+    /// The reads that were started since the last call.
+    pub fn take_fetched(&mut self) -> Fetched {
+        std::mem::take(&mut self.fetched)
     }
 
     /// Starts a change of the previous worker. Call it in the order of their sequences.

@@ -63,7 +63,9 @@ fn changes_are_answered_at_once_and_made_in_their_order() {
     for file in ["a", "b", "c"] {
         let (inode, handle) = made(world.at_once(create(directory, file, NewNode::File, Some(WRITE))));
         let handle = handle.expect("opened");
-        world.at_once(Call::Write { handle, offset: 0, data: file.into(), clear_set_ids: false }).expect("written");
+        world
+            .at_once(Call::Write { handle, offset: 0, data: file.into(), clear_set_ids: false, from_cache: false })
+            .expect("written");
         let at = holdfast_types::Timestamp { seconds: 5, nanos: 6 };
         let set = SetAttributes { mode: Some(0o600), mtime: Some(SetTime::At(at)), ..SetAttributes::default() };
         world.at_once(Call::Release { handle }).expect("closed");

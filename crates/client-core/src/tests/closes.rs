@@ -247,7 +247,10 @@ fn a_small_file_that_is_rewritten_in_a_loop_is_never_empty() {
         let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
         ask(&mut world, Call::SetAttributes { inode, set });
         assert_eq!((world.stat(inode).size, world.read(handle, 0, 100)), (0, Ok(Vec::new())));
-        ask(&mut world, Call::Write { handle, offset: 0, data: content(round).into(), clear_set_ids: false });
+        ask(
+            &mut world,
+            Call::Write { handle, offset: 0, data: content(round).into(), clear_set_ids: false, from_cache: false },
+        );
         assert!(!close(&mut world, handle));
     }
     assert_always(&mut world, "f", &[Some(&content(19)), Some(&content(20))]);

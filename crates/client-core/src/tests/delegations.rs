@@ -21,7 +21,7 @@ pub fn delegated(seed: u64) -> (World, InodeId, HandleId) {
 }
 
 fn write(handle: HandleId, offset: u64, byte: u8) -> Call {
-    Call::Write { handle, offset, data: vec![byte; 100].into(), clear_set_ids: false }
+    Call::Write { handle, offset, data: vec![byte; 100].into(), clear_set_ids: false, from_cache: false }
 }
 
 #[test]

@@ -186,7 +186,7 @@ fn writers_wait_when_the_buffer_is_full_and_memory_stays_bounded() {
         .map(|i| {
             let part = data.slice(i * 128 * KIB as usize..(i + 1) * 128 * KIB as usize);
             let offset = i as u64 * 128 * KIB;
-            let id = world.start(Call::Write { handle, offset, data: part, clear_set_ids: false });
+            let id = world.start(Call::Write { handle, offset, data: part, clear_set_ids: false, from_cache: false });
             assert!(world.core.buffered_bytes() <= 4 * MIB + 64 * KIB);
             id
         })
@@ -282,8 +282,9 @@ fn random_operation(
             // Two overlapping writes at once: the later one wins, whatever the network does.
             let first = random_bytes(prng, length);
             let second = random_bytes(prng, length);
-            let ids = [first, second.clone()]
-                .map(|data| world.start(Call::Write { handle: *handle, offset, data, clear_set_ids: false }));
+            let ids = [first, second.clone()].map(|data| {
+                world.start(Call::Write { handle: *handle, offset, data, clear_set_ids: false, from_cache: false })
+            });
             let sync = world.start(Call::Fsync { inode, handle: None, data_only: false });
             for id in ids {
                 world.wait(id).expect("write");
@@ -452,7 +453,15 @@ fn appends_go_to_the_end_one_after_the_other() {
         let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("open") };
         world.write(first, 0, &b"start:"[..]).expect("write");
         let ids: Vec<_> = (0..50u8)
-            .map(|i| world.start(Call::Write { handle, offset: 0, data: vec![i; 7].into(), clear_set_ids: false }))
+            .map(|i| {
+                world.start(Call::Write {
+                    handle,
+                    offset: 0,
+                    data: vec![i; 7].into(),
+                    clear_set_ids: false,
+                    from_cache: false,
+                })
+            })
             .collect();
         for id in ids {
             world.wait(id).expect("append");
@@ -504,7 +513,7 @@ fn set_id_bits_that_are_set_after_a_write_stay_when_it_is_published() {
     world.mount();
     let (inode, handle) = world.create("a");
     let set = |mode| SetAttributes { mode: Some(mode), ..SetAttributes::default() };
-    let write = || Call::Write { handle, offset: 0, data: b"abc"[..].into(), clear_set_ids: true };
+    let write = || Call::Write { handle, offset: 0, data: b"abc"[..].into(), clear_set_ids: true, from_cache: false };
     world.ask(Call::SetAttributes { inode, set: set(0o4755) }).expect("set");
     world.ask(write()).expect("buffered");
     assert_eq!(world.stat(inode).mode, 0o755, "an unprivileged write clears them");

@@ -167,7 +167,9 @@ fn small_files_far_below_a_limit_wait_for_nothing_and_lose_nothing() {
         let mut write = |number: u8| {
             let (inode, handle) = world.create(&format!("f{number}"));
             let data = vec![number; 10_000].into();
-            world.at_once(Call::Write { handle, offset: 0, data, clear_set_ids: false }).expect("buffered");
+            world
+                .at_once(Call::Write { handle, offset: 0, data, clear_set_ids: false, from_cache: false })
+                .expect("buffered");
             world.run_for(Duration::from_millis(2));
             world.ask(Call::Release { handle }).expect("closed");
             inode
@@ -204,7 +206,13 @@ fn two_files_beyond_a_limit_do_not_wait_for_each_other() {
     let handles = ["a", "b"].map(|name| world.create(name).1);
     world.run_for(Duration::from_millis(100));
     for handle in handles {
-        let write = Call::Write { handle, offset: 0, data: vec![1; 2 * MIB as usize].into(), clear_set_ids: false };
+        let write = Call::Write {
+            handle,
+            offset: 0,
+            data: vec![1; 2 * MIB as usize].into(),
+            clear_set_ids: false,
+            from_cache: false,
+        };
         world.at_once(write).expect("buffered");
     }
     assert_eq!(world.ask(Call::SyncAll).err(), Some(NamespaceError::Quota.into()));

@@ -333,8 +333,13 @@ fn writes_that_were_answered_outlive_ten_kills_under_loss() {
             }
             let start = prng.below(290_000);
             let length = prng.between(1, 10_000);
-            let call =
-                Call::Write { handle, offset: start, data: vec![round; length as usize].into(), clear_set_ids: false };
+            let call = Call::Write {
+                handle,
+                offset: start,
+                data: vec![round; length as usize].into(),
+                clear_set_ids: false,
+                from_cache: false,
+            };
             let under_way = world.start(call);
             if prng.chance(1, 2) {
                 world.run_for(Duration::from_millis(prng.below(1500)));
@@ -404,7 +409,7 @@ fn a_new_worker_does_not_wait_to_resume_at_level_1() {
 }
 
 fn write_call(handle: HandleId, offset: u64, data: Vec<u8>) -> Call {
-    Call::Write { handle, offset, data: data.into(), clear_set_ids: false }
+    Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false }
 }
 
 /// Starts a contended write of 300 sevens to a new file, and runs until storage has it.

@@ -34,7 +34,11 @@ fn mounted(config: Config, service: Service) -> (World, InodeId, HandleId) {
 }
 
 fn write(handle: HandleId, data: &'static str) -> Call {
-    Call::Write { handle, offset: 0, data: data.into(), clear_set_ids: false }
+    Call::Write { handle, offset: 0, data: data.into(), clear_set_ids: false, from_cache: false }
+}
+
+fn write_back(handle: HandleId, data: &'static str) -> Call {
+    Call::Write { handle, offset: 0, data: data.into(), clear_set_ids: false, from_cache: true }
 }
 
 fn start_held(world: &mut World, call: Call) -> CallId {
@@ -102,14 +106,14 @@ fn a_pause_does_not_wait_for_a_held_write() {
 /// `begin` makes the mount wait for the kernel, and `end` is the kernel's answer.
 fn assert_excepted(mut world: World, handle: HandleId, begin: impl FnOnce(&mut World), end: impl FnOnce(&mut World)) {
     allow(&mut world, [(Resource::WriteBytes, CLOSED)]);
-    let held = start_held(&mut world, write(handle, "new"));
+    let held = start_held(&mut world, write_back(handle, "new"));
     begin(&mut world);
-    let next = world.start(write(handle, "next"));
-    assert_eq!(world.completed.get(&next), None, "exceptions are paced");
-    world.run_for(SECOND / 5);
-    assert!([held, next].iter().all(|id| matches!(world.completed.get(id), Some(Ok(_)))));
+    let next = world.start(write_back(handle, "next"));
+    assert!(world.core.mount().cx.sink.calls.parked(&crate::sink::WaitFor::Allowance).is_empty());
+    // Under a lease that drains, they go to storage first.
+    world.wait(held).and(world.wait(next)).expect("written");
     end(&mut world);
-    start_held(&mut world, write(handle, "end"));
+    start_held(&mut world, write_back(handle, "end"));
     world.step(Input::Tick);
     world.run_for(SECOND);
     assert_eq!(total(&world, Resource::WriteBytes), 7, "exceptions are charged");
@@ -157,9 +161,42 @@ fn writes_pass_while_a_snapshot_waits_for_the_kernel() {
 fn a_stopping_mount_takes_the_kernels_last_writes() {
     let (mut world, inode, handle) = mounted(config(), Service::new());
     allow(&mut world, [(Resource::WriteBytes, CLOSED)]);
-    let held = start_held(&mut world, write(handle, "new"));
+    let held = [write(handle, "own"), write_back(handle, "new")].map(|call| start_held(&mut world, call));
     world.step(Input::Stopping);
-    assert!(matches!(world.completed.get(&held), Some(Ok(_))));
+    assert_eq!(held.map(|id| world.completed.contains_key(&id)), [false, true]);
+    world.step(Input::Cancel { id: held[0] });
     world.ask(Call::Unmount).expect("unmounted");
     assert_eq!(world.service.content(inode), b"new");
+}
+
+#[test]
+fn a_long_recall_lets_few_writes_pass_and_makes_no_debt_of_names() {
+    let (mut world, _, handle) = mounted(config(), Service::new());
+    allow(&mut world, [(Resource::WriteBytes, CLOSED), (Resource::Changes, CLOSED)]);
+    let held = start_held(&mut world, create(ROOT, "g", NewNode::File, None));
+    world.service.events.push((1, Event::RecallVolume));
+    world.run_until("the recall", |world| world.notices.contains(&Notice::VolumeRecalled { event: 1 }));
+    world.wait(held).expect("created");
+    let end = world.now + 5 * SECOND;
+    let mut writes = 0;
+    while world.now < end {
+        world.ask(write(handle, "new")).expect("written");
+        writes += 1;
+    }
+    assert!((100..120).contains(&writes), "{writes}");
+    assert_eq!(total(&world, Resource::Changes), 0);
+}
+
+#[test]
+fn fetches_that_no_call_pays_for_are_charged() {
+    use crate::rpc::Fetched;
+    let mut throttle = crate::throttle::Throttle::default();
+    let now = holdfast_types::Instant(0) + TOLD;
+    throttle.on_allowance(&[(Resource::ReadBytes, OPEN)].into(), now);
+    for _ in 0..100 {
+        throttle.charge([(Resource::ReadBytes, 1 << 20)].into_iter());
+        throttle.on_fetched(Fetched { requests: 1, bytes: 2 << 20 });
+    }
+    let spent = throttle.begin_report(&mut holdfast_types::prng::Prng::new(1), now).expect("a report");
+    assert_eq!(spent.amounts[&Resource::ReadBytes] >> 20, 200 - 15);
 }

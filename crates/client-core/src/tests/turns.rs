@@ -22,7 +22,7 @@ fn contended(seed: u64) -> World {
 }
 
 fn write(handle: HandleId, byte: u8, length: usize) -> Call {
-    Call::Write { handle, offset: 0, data: vec![byte; length].into(), clear_set_ids: false }
+    Call::Write { handle, offset: 0, data: vec![byte; length].into(), clear_set_ids: false, from_cache: false }
 }
 
 /// A mount with a turn at a log, which has five records of ten bytes. The last two are buffered.

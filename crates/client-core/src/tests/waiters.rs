@@ -32,7 +32,9 @@ fn an_fsync_waits_for_the_messages_of_its_file() {
     let (inode, handle) = make(&mut world, "file", NewNode::File, Some(WRITE));
     world.ask(Call::Fsync { inode, handle, data_only: false }).expect("the create is committed");
     let data = Bytes::from_static(b"bytes");
-    world.ask(Call::Write { handle: handle.expect("open"), offset: 0, data, clear_set_ids: false }).expect("buffered");
+    world
+        .ask(Call::Write { handle: handle.expect("open"), offset: 0, data, clear_set_ids: false, from_cache: false })
+        .expect("buffered");
     assert!(waiters(&mut world, fsync(inode)).contains(&Some(CALL)));
 }
 

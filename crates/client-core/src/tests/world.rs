@@ -462,7 +462,7 @@ impl World {
     }
 
     pub fn write(&mut self, handle: HandleId, offset: u64, data: impl Into<Bytes>) -> Result<Reply, ClientError> {
-        self.ask(Call::Write { handle, offset, data: data.into(), clear_set_ids: false })
+        self.ask(Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false })
     }
 
     pub fn read(&mut self, handle: HandleId, offset: u64, length: u32) -> Result<Vec<u8>, ClientError> {

@@ -81,13 +81,14 @@ fn a_session_that_ignores_the_limit_meets_the_ceiling() {
     limit(&mut world, Some(1));
     let leader = world.leader(VOLUMES).unwrap();
     let lookup = Query::Lookup { parent: InodeId::ROOT, name: FileName::new(b"none".as_slice()).unwrap() };
-    let is_served = |_: &u32| {
+    let is_served = |world: &mut World| {
         let lookup = envelope(VOLUMES, session, Request::Query(lookup.clone()));
         let request = world.ask_until(leader, Caller::Client, lookup, Duration::from_secs(3));
         world.deliver();
         !matches!(world.take(request).expect("answered").result, Err(MetadataError::Unavailable { .. }))
     };
-    assert_eq!((0..5000).filter(is_served).count(), 4096 + 62 + 1);
+    assert!((0..100).all(|_| is_served(&mut world)) && is_told(&mut world, session), "it is told first");
+    assert_eq!((0..5000).filter(|_| is_served(&mut world)).count(), 4096 + 62 + 1);
     assert!(is_told(&mut world, session), "it can still renew");
 }
 

@@ -116,6 +116,7 @@ impl VolumesLead {
                 }
             }
             Request::Attach { volume, client, read_only } => {
+                self.leasing.meters().on_attach(session);
                 self.waiting.attach(cx, waiter, session, VolumesCommand::Attach { session, volume, client, read_only });
             }
             Request::Resume(resume) => self.waiting.resume(cx, waiter, session, resume),

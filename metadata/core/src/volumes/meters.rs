@@ -122,7 +122,10 @@ impl Meters {
 
     /// The event for the answer to a session's renewal, if its volume has limits.
     pub(super) fn tell(&mut self, cx: &VolumesContext<'_>, session: SessionId) -> Option<(u64, Event)> {
-        let (volume, rates) = limits_of(cx, session)?;
+        let Some((volume, rates)) = limits_of(cx, session) else {
+            self.remove_session(session);
+            return None;
+        };
         self.told.insert(session);
         let mut unused = Meter::default();
         let meter = self.meters.get_mut(&volume).unwrap_or(&mut unused);
@@ -142,12 +145,19 @@ impl Meters {
             Request::Query(Query::Lookup { .. } | Query::ReadDirectory { .. }) => (Resource::Requests, 1),
             _ => return Ok(()),
         };
-        let Some((_, rates)) = limits_of(cx, session) else { return Ok(()) };
+        // A mount that does not know of the limits yet would use up the slack that its buffered changes need.
+        let known = self.told.contains(&session).then(|| limits_of(cx, session));
+        let Some((_, rates)) = known.flatten() else { return Ok(()) };
         let admitted = self.ceilings.admit(session, &rates, &[cost], cx.now);
         admitted.map_err(|resource| MetadataError::Unavailable { reason: ceiling::refusal(resource) })
     }
 
-    /// Forgets a session that is gone. Its volume keeps its debts.
+    /// A session attaches, or attaches again with a new worker, which knows nothing of the limits.
+    pub(super) fn on_attach(&mut self, session: SessionId) {
+        self.told.remove(&session);
+    }
+
+    /// Forgets a session that is gone or has no limits. Its volume keeps its debts.
     pub(super) fn remove_session(&mut self, session: SessionId) {
         self.told.remove(&session);
         self.ceilings.forget(session);

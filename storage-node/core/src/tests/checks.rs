@@ -455,18 +455,22 @@ fn a_session_that_ignores_its_volumes_limit_meets_the_ceiling() {
     let effects = step(&mut core, Input::Map(MapUpdate::Full(at_level_3.into())));
     finish(&mut core, effects);
     let mut id = 0;
-    let mut is_refused = |core: &mut StorageCore, session| {
+    let mut is_refused = |core: &mut StorageCore, session, seconds| {
         id += 1;
         let read = request(ChunkOp::Read { chunk: chunk(), offset: 0, length: 1 << 20 });
-        let effects = ask(core, id, ChunkRequest { session: SessionId(session), ..read }, Bytes::new());
-        matches!(effects[..], [Effect::Answer { answer: ChunkAnswer::Refused(Refusal::NotServing { .. }), .. }])
+        let request = ChunkRequest { session: SessionId(session), ..read };
+        let (now, from, mut effects) = (NOW + Duration::from_secs(seconds), super::sender(&request), Vec::new());
+        let deadline = now + Duration::from_secs(30);
+        core.step(now, Input::Request { id, from, request, payload: Bytes::new(), deadline }, &mut effects);
+        format!("{effects:?}").contains("read-rate")
     };
-    assert!(core.volumes_in_use().0.is_empty() && !is_refused(&mut core, 3));
+    assert!(core.volumes_in_use().0.is_empty() && !is_refused(&mut core, 3, 0));
     assert_eq!(core.volumes_in_use().0, [VOLUME].into());
     let rates = Rates::default().with(Resource::ReadBytes, Some(1 << 20));
     step(&mut core, Input::Rates(VolumeRates([(VOLUME, rates)].into())));
-    assert_eq!((0..400).filter(|_| !is_refused(&mut core, 3)).count(), 256 + 62 + 1);
-    assert!(!is_refused(&mut core, 4), "another session has its own ceiling");
-    step(&mut core, Input::Rates(VolumeRates::default()));
-    assert!(!is_refused(&mut core, 3));
+    assert!((0..400).all(|_| !is_refused(&mut core, 3, 4)), "the mount may not know of the limit yet");
+    assert_eq!((0..400).filter(|_| !is_refused(&mut core, 3, 6)).count(), 256 + 62 + 1);
+    assert!(!is_refused(&mut core, 4, 6), "another session has its own ceiling");
+    core.step(NOW + Duration::from_secs(6), Input::Rates(VolumeRates::default()), &mut Vec::new());
+    assert!(!is_refused(&mut core, 3, 6));
 }

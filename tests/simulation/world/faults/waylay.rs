@@ -280,7 +280,7 @@ impl Sim {
     ) {
         let data = fill(self.record.calls.len() as u64 + 1, slots.clone()).into();
         let offset = offset_of(slots.start);
-        self.call(client, APART, Call::Write { handle, offset, data, clear_set_ids: false });
+        self.call(client, APART, Call::Write { handle, offset, data, clear_set_ids: false, from_cache: false });
         self.call(client, APART, Call::Fsync { inode, handle: None, data_only: true });
     }
 

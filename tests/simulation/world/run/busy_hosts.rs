@@ -101,9 +101,13 @@ pub fn run_busy_hosts(seed: u64) -> Result<Outcome, Failure> {
                 inode,
                 set: SetAttributes { uid: Some(number as u32), ..SetAttributes::default() },
             },
-            false => {
-                Call::Write { handle: handles[host], offset: 0, data: record(number + 1, 16), clear_set_ids: false }
-            }
+            false => Call::Write {
+                handle: handles[host],
+                offset: 0,
+                data: record(number + 1, 16),
+                clear_set_ids: false,
+                from_cache: false,
+            },
         })?;
         let name = |number: u64| FileName::new(format!("f{number}").as_bytes()).expect("a valid name");
         let [Reply::Created { ref attributes, .. }] =

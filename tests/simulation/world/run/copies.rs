@@ -99,7 +99,11 @@ fn make(sim: &mut Sim, host: usize, name: &str, length: u64) -> Result<(Model, H
     let start = if length > 0 && sim.prng.chance(1, 2) { CHUNK_BYTES - sim.prng.between(1, 60 * KIB) } else { 0 };
     let mut bytes = vec![0; length as usize];
     sim.prng.fill(&mut bytes);
-    ask(sim, host, Call::Write { handle, offset: start, data: bytes.clone().into(), clear_set_ids: false })?;
+    ask(
+        sim,
+        host,
+        Call::Write { handle, offset: start, data: bytes.clone().into(), clear_set_ids: false, from_cache: false },
+    )?;
     Ok((Model { inode, name, start, bytes }, handle))
 }
 

@@ -40,7 +40,8 @@ impl Sim {
         let range = offset as usize..offset as usize + data.len();
         content.resize(content.len().max(range.end), 0);
         content[range].copy_from_slice(&data);
-        self.must(ABSENT, Call::Write { handle, offset, data: data.into(), clear_set_ids: false }).map(drop)
+        self.must(ABSENT, Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false })
+            .map(drop)
     }
 
     /// Takes a snapshot that may fence, and reads it. The end of the run reads it again.

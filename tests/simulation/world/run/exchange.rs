@@ -69,7 +69,13 @@ impl Sim {
         let (files, handles): (Vec<InodeId>, Vec<HandleId>) = made.unzip();
         self.each(hosts, |sim, host| {
             let value = sim.record.calls.len() as u64 + 1;
-            Call::Write { handle: handles[host], offset: 0, data: fill(value, 0..1).into(), clear_set_ids: false }
+            Call::Write {
+                handle: handles[host],
+                offset: 0,
+                data: fill(value, 0..1).into(),
+                clear_set_ids: false,
+                from_cache: false,
+            }
         })?;
         let first = self.record.calls.len();
         for host in 0..hosts {

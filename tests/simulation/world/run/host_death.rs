@@ -100,7 +100,10 @@ impl Scenario<'_> {
             let range = offset as usize..offset as usize + data.len();
             content.resize(content.len().max(range.end), 0);
             content[range].copy_from_slice(&data);
-            self.ask(WRITER, Call::Write { handle, offset, data: data.into(), clear_set_ids: false })?;
+            self.ask(
+                WRITER,
+                Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false },
+            )?;
             self.pause()?;
         }
         Ok(())

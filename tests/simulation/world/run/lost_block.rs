@@ -136,7 +136,13 @@ impl<'a> Story<'a> {
     }
 
     fn write(&mut self, member: &str, offset: u64, bytes: Vec<u8>) -> Result<Option<ClientError>, String> {
-        self.change(member, |handle| Call::Write { handle, offset, data: bytes.clone().into(), clear_set_ids: false })
+        self.change(member, |handle| Call::Write {
+            handle,
+            offset,
+            data: bytes.clone().into(),
+            clear_set_ids: false,
+            from_cache: false,
+        })
     }
 
     fn fill(&mut self, member: &str, block: u64, byte: u8) -> Result<(), String> {

@@ -101,7 +101,8 @@ impl Sim {
 
     fn write_slot(&mut self, host: usize, handle: HandleId, slot: u64) -> Result<(), String> {
         let data = fill(self.record.calls.len() as u64 + 1, slot..slot + 1).into();
-        self.must(host, Call::Write { handle, offset: offset_of(slot), data, clear_set_ids: false }).map(drop)
+        self.must(host, Call::Write { handle, offset: offset_of(slot), data, clear_set_ids: false, from_cache: false })
+            .map(drop)
     }
 
     /// Writes a file's first slot durably, and closes it.

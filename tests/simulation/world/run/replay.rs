@@ -75,7 +75,7 @@ impl Sim {
         slots: Range<u64>,
     ) -> Result<Option<Waiting>, String> {
         let (offset, data) = (offset_of(slots.start), fill(self.record.calls.len() as u64 + 1, slots));
-        let write = Call::Write { handle, offset, data: data.clone().into(), clear_set_ids: false };
+        let write = Call::Write { handle, offset, data: data.clone().into(), clear_set_ids: false, from_cache: false };
         let waiting = self.change(tree, &[text], write)?.err();
         if let Some(content) = tree.files.entry(name(text)).or_insert(Some(Vec::new())) {
             let range = offset as usize..offset as usize + data.len();

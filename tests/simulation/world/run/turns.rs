@@ -37,7 +37,11 @@ impl Turns {
         let (begun, slot) = (sim.world.now(), self.slots);
         let data = fill(sim.record.calls.len() as u64 + 1, slot..slot + 1).into();
         let handle = self.handles[host];
-        call(sim, host, Call::Write { handle, offset: slot * SLOT_BYTES, data, clear_set_ids: false })?;
+        call(
+            sim,
+            host,
+            Call::Write { handle, offset: slot * SLOT_BYTES, data, clear_set_ids: false, from_cache: false },
+        )?;
         self.slots += 1;
         Ok(sim.world.now().since(begun))
     }
@@ -83,7 +87,11 @@ fn append_at_once(sim: &mut Sim) -> Result<(), String> {
             if newest[host].is_none_or(|call| sim.record.calls[call].returned.is_some()) {
                 let number = sim.record.calls.len();
                 let data = record(number as u64 + 1, 16);
-                sim.call(host, 0, Call::Write { handle: handles[host], offset: 0, data, clear_set_ids: false });
+                sim.call(
+                    host,
+                    0,
+                    Call::Write { handle: handles[host], offset: 0, data, clear_set_ids: false, from_cache: false },
+                );
                 newest[host] = Some(number);
             }
         }

@@ -412,7 +412,7 @@ impl Hands {
             _ => {
                 let data = fill(number, run);
                 node.write(offset, &data);
-                Call::Write { handle, offset, data: data.into(), clear_set_ids: false }
+                Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false }
             }
         };
         self.call(call).await?;
