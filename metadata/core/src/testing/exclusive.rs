@@ -41,6 +41,30 @@ fn exclusive_conflict_refuses_the_newcomer_only() {
     }
 }
 
+/// Until shard 0 has ended a session, it counts as a mount and keeps its volume from being deleted.
+#[test]
+fn a_session_that_never_attached_is_fenced_as_soon_as_its_end_is_applied() {
+    let mut world = World::formed(3, 3);
+    let holder = attach(&mut world, client(true), &[]).unwrap();
+    // The leader also looks for such sessions once a second. It cannot do so just in time in each round.
+    for _ in 0..3 {
+        let (detached, _) = world.open(client(false));
+        world.call(ShardId::VOLUMES, detached, Request::Detach).unwrap();
+        world.run(2);
+        assert!(!world.map().sessions.contains_key(&detached), "after its detach");
+
+        let (refused, request) = begin_attach_as(&mut world, client(true), PATIENCE);
+        world.until("it is refused", |world| {
+            renew(world, holder, 0).unwrap();
+            world.answer(request).is_some()
+        });
+        assert!(matches!(world.take(request).unwrap().result, Err(MetadataError::MountedElsewhere { .. })));
+        world.run(2);
+        assert!(!world.map().sessions.contains_key(&refused), "after its refusal");
+    }
+    world.check();
+}
+
 #[test]
 fn silent_sessions_are_fenced_in_exclusive_conflicts() {
     let mut world = World::formed(3, 3);
