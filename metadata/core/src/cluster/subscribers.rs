@@ -1,7 +1,7 @@
 //! Answers requests for the cluster map, and holds those that wait for its next version.
 //!
 //! * A mount needs only the routes. It gets no sessions, and no change of sessions ends its wait.
-//! * A whole map is built once, and shared by all who get it.
+//! * A whole map is built once, and shared by all who get it until it is outdated.
 
 use super::context::ClusterContext;
 use super::{Cluster, deltas};
@@ -25,6 +25,14 @@ pub(super) enum Part {
 }
 
 impl Part {
+    /// The part whose map it gets. Credentials and families travel beside the map.
+    fn of_map(self) -> Self {
+        match self {
+            Self::Routes => Self::Routes,
+            Self::Sessions | Self::Access => Self::Sessions,
+        }
+    }
+
     /// The version at which it last changed.
     fn changed(self, machine: &Cluster) -> MapVersion {
         match self {
@@ -47,7 +55,7 @@ pub(super) struct Subscribers {
     waiting: LongPolls<Part, MapVersion>,
     /// The change of each part that was last sent.
     told: BTreeMap<Part, MapVersion>,
-    /// The last whole map of each part.
+    /// The whole maps that were built, under [`Part::of_map`].
     whole: BTreeMap<Part, Arc<ClusterMap>>,
 }
 
@@ -70,6 +78,7 @@ impl Subscribers {
             if self.told.insert(part, changed) == Some(changed) {
                 continue;
             }
+            self.whole.retain(|of, map| *of != part.of_map() || map.version >= changed);
             let mut built = BTreeMap::new();
             for (waiter, version) in self.waiting.take_if(part, |version| *version < changed) {
                 let response = built.entry(version).or_insert_with(|| self.response(cx, Known { version, part }));
@@ -116,11 +125,12 @@ impl Subscribers {
         if let Some(newer) = newer.filter(|newer| have.version.0 > 0 && newer.len() <= cx.config.limits.map_deltas) {
             return MapUpdate::Delta(Box::new(deltas::merge(newer, have.version, version)));
         }
-        if let Some(map) = self.whole.get(&have.part).filter(|map| map.version >= have.part.changed(machine)) {
+        let part = have.part.of_map();
+        if let Some(map) = self.whole.get(&part).filter(|map| map.version >= part.changed(machine)) {
             return MapUpdate::Full(Arc::clone(map));
         }
-        let map = Arc::new(if have.part == Part::Routes { machine.routes() } else { machine.whole_map() });
-        self.whole.insert(have.part, Arc::clone(&map));
+        let map = Arc::new(if part == Part::Routes { machine.routes() } else { machine.whole_map() });
+        self.whole.insert(part, Arc::clone(&map));
         MapUpdate::Full(map)
     }
 }

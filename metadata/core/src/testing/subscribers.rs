@@ -42,6 +42,15 @@ fn mounts_share_one_map_without_sessions_and_a_tool_gets_them() {
 }
 
 #[test]
+fn the_leader_keeps_a_whole_map_only_until_it_is_outdated() {
+    let mut world = World::formed(3, 3);
+    let map = Arc::downgrade(&whole(&mut world, false));
+    assert!(map.upgrade().is_some());
+    world.open(Default::default());
+    assert!(map.upgrade().is_none());
+}
+
+#[test]
 fn only_a_change_of_routes_ends_a_mounts_wait() {
     let mut world = World::new(3, 3, |config| config.limits.map_deltas = 4).when_formed();
     let mut mine = (*whole(&mut world, true)).clone();

@@ -53,11 +53,14 @@ impl Resized<'_> {
     }
 }
 
+/// The request of each watcher that has one.
+type Requests = LongPolls<SessionId, ()>;
+
 /// A session that has asked for announcements in this term.
 #[derive(Debug)]
 struct Watcher {
+    session: SessionId,
     volume: VolumeId,
-    request: Option<Waiter>,
     /// The files whose sizes it has not confirmed, each with the index of its last change.
     unconfirmed: BTreeMap<InodeId, LogIndex>,
     /// The tick from which its request is to be answered with those.
@@ -80,16 +83,20 @@ impl Watcher {
         self.due = Some(self.due.map_or(tick, |due| due.min(tick)));
     }
 
-    /// Answers its request, if an announcement is due or the request is about to time out.
-    fn announce_if_due(&mut self, cx: &mut VolumesContext<'_>) {
-        let is_due = self.due.is_some_and(|due| due <= cx.ticks);
-        if self.request.is_some_and(|request| is_due || request.is_due(cx.now)) {
-            self.announce(cx);
+    fn announce_if_due(&mut self, cx: &mut VolumesContext<'_>, requests: &mut Requests) {
+        if self.due.is_some_and(|due| due <= cx.ticks) {
+            self.announce(cx, requests);
         }
     }
 
-    fn announce(&mut self, cx: &mut VolumesContext<'_>) {
-        let Some(request) = self.request.take() else { return };
+    /// Answers its request, if it has one.
+    fn announce(&mut self, cx: &mut VolumesContext<'_>, requests: &mut Requests) {
+        for (request, ()) in requests.take(self.session) {
+            self.answer(cx, request);
+        }
+    }
+
+    fn answer(&mut self, cx: &mut VolumesContext<'_>, request: Waiter) {
         // A file may have been deleted since. The next read reports a table error.
         let size = |inode: &InodeId| cx.look(|txn| find_inode(txn, self.volume, *inode)).ok().map(|row| row.size);
         let sizes = self.unconfirmed.keys().filter_map(|inode| Some((*inode, size(inode)?))).collect();
@@ -121,8 +128,7 @@ pub(super) struct Announcements {
     watchers: BTreeMap<SessionId, Watcher>,
     /// The watchers with an announcement that is not due yet, and perhaps some more.
     announcing: BTreeSet<SessionId>,
-    /// The deadlines of the watchers' requests, including answered ones.
-    deadlines: LongPolls<SessionId, ()>,
+    requests: Requests,
     held: Vec<Held>,
     /// The last announced size of each file, with what tells it from an equal size before a truncation. An overwrite
     /// commits the same size again.
@@ -141,15 +147,13 @@ impl Announcements {
         }
         let is_new = !self.watchers.contains_key(&session);
         let volume = cx.volumes.machine.sessions()[&session].volume;
-        let new = || Watcher { volume, request: None, unconfirmed: BTreeMap::new(), due: None, missed: None };
+        let new = || Watcher { session, volume, unconfirmed: BTreeMap::new(), due: None, missed: None };
         let watcher = self.watchers.entry(session).or_insert_with(new);
         watcher.missed.take_if(|missed| *missed <= seen);
         watcher.unconfirmed.retain(|_, changed| *changed > seen);
         // A request that a retry has replaced.
-        watcher.announce(cx);
-        watcher.request = Some(waiter);
-        self.deadlines.take(session);
-        self.deadlines.push(session, waiter, ());
+        watcher.announce(cx, &mut self.requests);
+        self.requests.push(session, waiter, ());
         if is_new {
             // It may have missed sizes under another leader, or before this request arrived.
             for inode in cx.volumes.machine.contended_files(session, volume) {
@@ -163,10 +167,10 @@ impl Announcements {
             watcher.due = None;
         } else if is_new || watcher.missed.is_some() || self.held.iter().any(|held| held.awaited.contains_key(&session))
         {
-            watcher.announce(cx);
+            watcher.announce(cx, &mut self.requests);
         } else {
             watcher.announce_by(cx.ticks + ticks(BACKGROUND_DELAY));
-            watcher.announce_if_due(cx);
+            watcher.announce_if_due(cx, &mut self.requests);
             self.announcing.insert(session);
         }
         for held in self.held.extract_if(.., |held| held.awaited.is_empty()) {
@@ -220,7 +224,7 @@ impl Announcements {
                 watcher.unconfirmed.get(&file.inode).filter(|_| is_needed_now && watcher.missed.is_none())
             {
                 awaited.insert(session, *changed);
-                watcher.announce(cx);
+                watcher.announce(cx, &mut self.requests);
             }
         }
         awaited
@@ -258,14 +262,14 @@ impl Announcements {
             }
             held.send(cx);
         }
-        while let Some((session, ..)) = self.deadlines.pop_due(now) {
-            self.announcing.insert(session);
+        while let Some((session, request, ())) = self.requests.pop_due(now) {
+            self.watchers.get_mut(&session).expect("a request leaves with its watcher").answer(cx, request);
         }
         self.announcing.retain(|session| {
             let Some(watcher) = self.watchers.get_mut(session) else { return false };
-            watcher.announce_if_due(cx);
-            // Its next request adds it again.
-            watcher.request.is_some() && watcher.due.is_some()
+            watcher.announce_if_due(cx, &mut self.requests);
+            // If it is overdue, the watcher has no request. Its next one gets the announcement.
+            watcher.due.is_some_and(|due| due > tick)
         });
         if tick.is_multiple_of(ticks(FORGET_EVERY)) {
             self.announced.clear();
@@ -275,7 +279,7 @@ impl Announcements {
     /// Forgets a session that is gone.
     pub(super) fn remove_session(&mut self, cx: &mut VolumesContext<'_>, session: SessionId) {
         if let Some(mut watcher) = self.watchers.remove(&session) {
-            watcher.announce(cx);
+            watcher.announce(cx, &mut self.requests);
         }
     }
 
@@ -284,6 +288,6 @@ impl Announcements {
         for held in self.held {
             held.send(cx);
         }
-        self.watchers.into_values().filter_map(|watcher| watcher.request).collect()
+        self.requests.waiters().collect()
     }
 }
