@@ -314,7 +314,7 @@ impl MetadataCore {
         self.counters
     }
 
-    /// The sessions, volumes and groups that scans in memory have visited. It restarts when a snapshot is installed.
+    /// The rows that scans in memory have visited. It restarts when a snapshot is installed.
     pub fn rows_visited(&self) -> u64 {
         self.cluster.machine.visited() + self.volumes.machine.sessions().visited() + self.volumes.hot().visited()
     }

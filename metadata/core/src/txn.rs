@@ -25,6 +25,8 @@ pub(crate) struct Hot {
     rows: BTreeMap<Bytes, Bytes>,
     /// The volume of each session row.
     sessions: SessionTable<VolumeId>,
+    /// The number of rows of ended sessions.
+    ended: usize,
 }
 
 impl Hot {
@@ -53,10 +55,13 @@ impl Hot {
     }
 
     fn set(&mut self, key: &Bytes, value: Option<&Bytes>) {
-        match value {
+        let old = match value {
             Some(value) => self.rows.insert(key.clone(), value.clone()),
             None => self.rows.remove(key),
         };
+        if key[0] == session::ENDED {
+            self.ended = self.ended + usize::from(value.is_some()) - usize::from(old.is_some());
+        }
         if key[0] == session::SESSION {
             let id = SessionId(number_at(key, 0));
             // The state machine decodes the same row, and halts if it cannot.
@@ -203,6 +208,17 @@ impl<'a> Txn<'a> {
             sessions.extend(row.filter(|row| row.volume == volume).map(|row| (id, row)));
         }
         Ok(sessions)
+    }
+
+    /// The number of rows of ended sessions.
+    pub(crate) fn ended_sessions(&self) -> Applied<usize> {
+        let all = KeyRange::prefix(vec![session::ENDED]);
+        let changed = [self.earlier, &self.settled, &self.own].into_iter().flat_map(|batch| batch.range(&all));
+        let mut count = self.hot.ended;
+        for key in changed.map(|(key, _)| key).collect::<BTreeSet<_>>() {
+            count = count + usize::from(self.get_raw(key)?.is_some()) - usize::from(self.hot.rows.contains_key(key));
+        }
+        Ok(count)
     }
 
     /// The feature level at which this command of shard 1 is applied.

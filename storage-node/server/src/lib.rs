@@ -37,6 +37,7 @@ mod run;
 mod scrub_file;
 mod servers_file;
 mod service;
+mod session_links;
 mod shell;
 mod status;
 mod timings;

@@ -1,6 +1,7 @@
 //! The requests that wait for an answer from the core.
 
 use crate::reply::Reply;
+use crate::session_links::SessionLinks;
 use holdfast_rpc::Link;
 use holdfast_types::SessionId;
 use parking_lot::Mutex;
@@ -22,7 +23,7 @@ pub(crate) struct Requests {
     next: AtomicU64,
     waiting: Mutex<BTreeMap<u64, Waiting>>,
     /// Connections that a session's requests came over.
-    links: Mutex<BTreeMap<SessionId, Vec<Link>>>,
+    links: Mutex<SessionLinks<Link>>,
 }
 
 impl Requests {
@@ -32,12 +33,7 @@ impl Requests {
         let mut first = None;
         if session != SessionId::SERVICE {
             let link = respond.link();
-            let mut links = self.links.lock();
-            let known = links.entry(session).or_default();
-            if !known.contains(&link) {
-                known.push(link);
-                first = Some(session);
-            }
+            first = self.links.lock().insert(session, link.id(), link).then_some(session);
         }
         self.waiting.lock().insert(id, Waiting { respond, arrived, first });
         id
@@ -49,13 +45,7 @@ impl Requests {
     pub fn take(&self, id: u64, admitted: bool) -> Option<(Reply, Instant)> {
         let Waiting { respond, arrived, first } = self.waiting.lock().remove(&id)?;
         if let Some(session) = first.filter(|_| !admitted) {
-            let link = respond.link();
-            let mut links = self.links.lock();
-            let known = links.entry(session).or_default();
-            known.retain(|other| *other != link);
-            if known.is_empty() {
-                links.remove(&session);
-            }
+            self.links.lock().remove(session, respond.link().id());
         }
         Some((respond, arrived))
     }
@@ -73,16 +63,13 @@ impl Requests {
 
     /// The session is over: its connections are dropped.
     pub fn end_session(&self, session: SessionId) {
-        for link in self.links.lock().remove(&session).unwrap_or_default() {
+        for link in self.links.lock().remove_session(session) {
             link.close();
         }
     }
 
     /// Forgets a connection that has closed.
     pub fn forget_link(&self, link: &Link) {
-        self.links.lock().retain(|_, links| {
-            links.retain(|known| known != link);
-            !links.is_empty()
-        });
+        self.links.lock().remove_link(link.id());
     }
 }

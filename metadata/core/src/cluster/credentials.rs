@@ -20,7 +20,7 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::scheduler;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The revoked and expired credentials that keep their rows, so that a refusal can name them.
 const RETIRED_KEPT: usize = 4096;
@@ -29,6 +29,10 @@ const RETIRED_KEPT: usize = 4096;
 #[derive(Debug)]
 pub(crate) struct Credentials {
     all: BTreeMap<CredentialId, CredentialRow>,
+    /// The valid administrators and observers that are not built in.
+    operators: BTreeMap<CredentialId, Role>,
+    /// The valid credentials that expire, by the uptime at which they do.
+    expiries: BTreeSet<(u64, CredentialId)>,
     pub(super) owners: Owners,
     publications: BTreeMap<VolumeId, BTreeMap<String, Publication>>,
     creators: BTreeMap<VolumeId, String>,
@@ -50,8 +54,8 @@ impl Default for Credentials {
             (CredentialId::CLIENT, built_in(Caller::Client, Scope::Client)),
             (CredentialId::ADMIN, built_in(Caller::Admin, Scope::Administrator)),
         ];
-        let (owners, publications, creators) = Default::default();
-        Self { all: all.into(), owners, publications, creators, uptime_ms: 0 }
+        let (operators, expiries, owners, publications, creators) = Default::default();
+        Self { all: all.into(), operators, expiries, owners, publications, creators, uptime_ms: 0 }
     }
 }
 
@@ -62,7 +66,7 @@ impl Credentials {
             let (key, value) = pair?;
             let number = || number_at(&key, 0);
             match key[0] {
-                rows::CREDENTIAL => drop(loaded.all.insert(CredentialId(number()), decode(&key, &value)?)),
+                rows::CREDENTIAL => loaded.insert(CredentialId(number()), decode(&key, &value)?),
                 rows::OWNER => {
                     let session = SessionId(number());
                     loaded.owners.load(session, decode(&key, &value)?, is_live(session));
@@ -78,6 +82,28 @@ impl Credentials {
             }
         }
         Ok(loaded)
+    }
+
+    /// Adds a credential in memory, or replaces its row.
+    fn insert(&mut self, id: CredentialId, row: CredentialRow) {
+        self.remove(id);
+        if row.standing == Standing::Valid {
+            let role = row.scope.role();
+            if id.is_issued() && matches!(role, Role::Administrator | Role::Observer) {
+                self.operators.insert(id, role);
+            }
+            self.expiries.extend(row.expires_ms.map(|at| (at, id)));
+        }
+        self.all.insert(id, row);
+    }
+
+    fn remove(&mut self, id: CredentialId) -> Option<CredentialRow> {
+        let row = self.all.remove(&id)?;
+        self.operators.remove(&id);
+        if let Some(at) = row.expires_ms {
+            self.expiries.remove(&(at, id));
+        }
+        Some(row)
     }
 
     /// A credential, whatever its standing.
@@ -130,10 +156,9 @@ impl Credentials {
 
     /// What storage nodes need to know besides the owners of sessions.
     pub(super) fn operators(&self) -> Operators {
-        let roles = self.valid().filter(|(id, _)| id.is_issued()).map(|(id, row)| (id, row.scope.role()));
         let built_in = self.all().take_while(|(id, _)| !id.is_issued());
         Operators {
-            issued: roles.filter(|(_, role)| matches!(role, Role::Administrator | Role::Observer)).collect(),
+            issued: self.operators.iter().map(|(id, role)| (*id, *role)).collect(),
             revoked: built_in.filter(|(_, row)| row.standing != Standing::Valid).map(|(id, _)| id).collect(),
         }
     }
@@ -145,7 +170,7 @@ impl Credentials {
 
     /// The uptime at which the next credential expires.
     pub(super) fn next_expiry_ms(&self) -> Option<u64> {
-        self.valid().filter_map(|(_, row)| row.expires_ms).min()
+        self.expiries.first().map(|(at, _)| *at)
     }
 
     /// Creates a credential, or finds the one that an earlier attempt created.
@@ -180,7 +205,7 @@ impl Credentials {
         let extensions = Extensions::default();
         let row = CredentialRow { name, scope, standing, created, expires_ms, nonce, extensions };
         txn.put(rows::key(id), &row);
-        self.all.insert(id, row);
+        self.insert(id, row);
         Ok(id)
     }
 
@@ -188,7 +213,7 @@ impl Credentials {
     pub(super) fn appoint_scheduler(&mut self, txn: &mut Txn<'_>, context: &Context<'_>) -> Option<CredentialId> {
         let previous = self.named(scheduler::CREDENTIAL).map(|(id, _)| id);
         if let Some(id) = previous {
-            self.all.remove(&id);
+            self.remove(id);
             txn.remove(rows::key(id));
         }
         let row = CredentialRow {
@@ -202,7 +227,7 @@ impl Credentials {
         };
         let id = CredentialId::issued(context.index, &row.scope);
         txn.put(rows::key(id), &row);
-        self.all.insert(id, row);
+        self.insert(id, row);
         previous
     }
 
@@ -257,12 +282,13 @@ impl Credentials {
         let retired = || self.all().filter(|(id, row)| id.is_issued() && row.standing != Standing::Valid);
         let oldest = retired().next().map(|(id, _)| id).filter(|_| retired().count() >= RETIRED_KEPT);
         if let Some(oldest) = oldest {
-            self.all.remove(&oldest);
+            self.remove(oldest);
             txn.remove(rows::key(oldest));
         }
-        if let Some(row) = self.all.get_mut(&id) {
+        if let Some(mut row) = self.remove(id) {
             row.standing = standing;
-            txn.put(rows::key(id), row);
+            txn.put(rows::key(id), &row);
+            self.insert(id, row);
         }
     }
 

@@ -3,6 +3,7 @@
 use crate::error::Applied;
 use crate::tables::snapshot::{self, SnapshotRow, TreeRow};
 use crate::txn::{Txn, decode};
+use crate::visits::Visits;
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{MapVersion, VolumeId};
 use holdfast_wire::family::Family;
@@ -24,6 +25,7 @@ pub(crate) struct Families {
     /// The listed snapshots, by their volume's name and their own.
     named: BTreeMap<String, BTreeMap<String, VolumeId>>,
     pending: BTreeSet<VolumeId>,
+    visits: Visits,
 }
 
 impl Families {
@@ -47,7 +49,12 @@ impl Families {
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Family> {
-        self.trees.values().map(|row| &row.family)
+        self.visits.of(self.trees.values()).map(|row| &row.family)
+    }
+
+    /// The families that scans have visited so far.
+    pub(super) fn visited(&self) -> u64 {
+        self.visits.count()
     }
 
     /// The families that have changed after a map version.

@@ -61,7 +61,7 @@ impl GroupRow {
 impl Cluster {
     /// Storage nodes that are not gone.
     pub(crate) fn present(&self) -> impl Iterator<Item = (&NodeId, &NodeRow)> {
-        self.nodes.iter().filter(|(_, row)| row.place != StoragePlace::Gone)
+        self.node_visits.of(self.nodes.iter()).filter(|(_, row)| row.place != StoragePlace::Gone)
     }
 
     /// Whether a node was permanently removed.

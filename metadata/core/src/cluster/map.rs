@@ -1,7 +1,7 @@
 //! Publishes the cluster map, either whole or as the changes since a version.
 
 use super::Cluster;
-use holdfast_types::{GroupId, MapVersion, SessionId, SetId};
+use holdfast_types::{GroupId, MapVersion, SessionId, SetId, VolumeId};
 use holdfast_wire::map::{AddedGroups, ClusterMap, GroupSet};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,5 +53,11 @@ impl Cluster {
             sessions.extend(&delta.sessions_ended);
         }
         Some(sessions)
+    }
+
+    /// The families that have changed after a version. `None` if that is not known, as after a family's removal.
+    pub(crate) fn families_changed_since(&self, have: MapVersion) -> Option<Vec<VolumeId>> {
+        let is_known = self.deltas.all_since(have, self.version()).is_some();
+        is_known.then(|| self.families.changed_since(have).map(|family| family.id).collect())
     }
 }

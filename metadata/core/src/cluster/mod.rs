@@ -71,6 +71,7 @@ use crate::tables::cluster::{self as rows, GroupRow, LastWritableRow, LiveRow, N
 use crate::tables::level::ensure_known;
 use crate::tables::session::superseding;
 use crate::txn::Txn;
+use crate::visits::Visits;
 use credentials::Credentials;
 use deleted::DeletedVolumes;
 use deltas::{Change, Deltas};
@@ -109,6 +110,7 @@ pub(crate) struct Cluster {
     pub(crate) schedules: Schedules,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
     deltas: Deltas,
+    node_visits: Visits,
 }
 
 impl InVolume for LiveRow {
@@ -120,7 +122,8 @@ impl InVolume for LiveRow {
 impl Cluster {
     /// The sessions, volumes and groups that scans have visited since the state was loaded.
     pub(crate) fn visited(&self) -> u64 {
-        self.live.visited() + self.volumes.visited() + self.groups.visited()
+        let tables = [self.live.visited(), self.volumes.visited(), self.groups.visited(), self.families.visited()];
+        tables.iter().sum::<u64>() + self.node_visits.count()
     }
 
     /// Version of the map.

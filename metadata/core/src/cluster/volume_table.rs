@@ -4,6 +4,7 @@ use crate::tables::cluster::VolumeEntryRow;
 use crate::visits::Visits;
 use holdfast_types::VolumeId;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::{Bound, Index, RangeFrom};
 
 /// The volumes that are in use or being removed.
@@ -15,6 +16,7 @@ pub(crate) struct VolumeTable {
     deleting: BTreeSet<VolumeId>,
     /// The volumes in use whose limits or policy were changed.
     limited: BTreeSet<VolumeId>,
+    limits_digest: u64,
     visits: Visits,
 }
 
@@ -27,7 +29,10 @@ impl VolumeTable {
             self.deleting.insert(id);
         } else {
             self.names.insert(row.record.name.clone(), id);
-            self.limited.extend((row.record.limits_version > 0).then_some(id));
+            if row.record.limits_version > 0 {
+                self.limited.insert(id);
+                self.limits_digest ^= digest(&row);
+            }
         }
         self.rows.insert(id, row);
     }
@@ -38,7 +43,9 @@ impl VolumeTable {
             self.names.remove(&row.record.name);
         }
         self.deleting.remove(id);
-        self.limited.remove(id);
+        if self.limited.remove(id) {
+            self.limits_digest ^= digest(&row);
+        }
     }
 
     pub(crate) fn get(&self, id: &VolumeId) -> Option<&VolumeEntryRow> {
@@ -74,6 +81,17 @@ impl VolumeTable {
         self.visits.of(self.limited.iter()).map(|id| &self.rows[id])
     }
 
+    /// A volume that is among [`Self::limited`].
+    pub(crate) fn get_limited(&self, id: &VolumeId) -> Option<&VolumeEntryRow> {
+        self.limited.contains(id).then(|| &self.rows[id])
+    }
+
+    /// A hash of the ids and limit versions of [`Self::limited`]. Unlike a count of changes, it is still comparable after
+    /// a snapshot has replaced the table.
+    pub(crate) fn limits_digest(&self) -> u64 {
+        self.limits_digest
+    }
+
     /// The volumes from an id on, ascending.
     pub(crate) fn range(&self, ids: RangeFrom<VolumeId>) -> impl Iterator<Item = (&VolumeId, &VolumeEntryRow)> {
         self.visits.of(self.rows.range(ids))
@@ -87,6 +105,10 @@ impl VolumeTable {
     pub(crate) fn visited(&self) -> u64 {
         self.visits.count()
     }
+}
+
+fn digest(row: &VolumeEntryRow) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((row.record.id.0, row.record.limits_version))
 }
 
 impl Index<&VolumeId> for VolumeTable {

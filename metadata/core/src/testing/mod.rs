@@ -40,6 +40,7 @@ mod restore;
 mod resumes;
 mod rollback;
 mod room;
+mod scans;
 mod schedules;
 mod sessions;
 mod sets;

@@ -438,7 +438,7 @@ fn unattached_sessions_leave_bounded_state() {
     }
     let table = world.table(leader, VOLUMES);
     let rows = holdfast_store::View::range(&table, holdfast_store::KeyRange::prefix(vec![0x10])).count();
-    assert!((1000..1100).contains(&rows), "{rows}");
+    assert_eq!(rows, 1024);
     world.create(s, ROOT, "f", NewNode::File);
     world.check();
 }

@@ -6,6 +6,7 @@ use crate::cluster::snapshots;
 use crate::command::{FamilyChange, FamilyCommand, VolumesCommand};
 use holdfast_types::{MapVersion, VolumeId};
 use holdfast_wire::family::{Family, branch};
+use std::collections::BTreeSet;
 
 /// The stored rows that a sweep examines in one tick. By eye: a tenth of the leader's time.
 const SWEPT_ROWS: u32 = 2048;
@@ -15,15 +16,17 @@ const SWEPT_ROWS: u32 = 2048;
 pub(super) struct Following {
     /// The map version at which it last looked.
     seen: Option<MapVersion>,
+    /// The families in which the two shards may differ.
+    unsettled: BTreeSet<VolumeId>,
+    /// The next drive looks at those.
+    is_due: bool,
 }
 
 impl Following {
     /// Sweeps some rows, and makes the next drive look again: a command may have had to wait.
     pub(super) fn tick(&mut self, cx: &mut VolumesContext<'_>) {
-        self.seen = None;
-        let families = cx.volumes.machine.families();
-        let due = families.values().find(|row| row.sweep.is_some() || row.rows_swept < row.family.releases());
-        if let Some(family) = due.map(|row| row.family.id) {
+        self.is_due = true;
+        if let Some(family) = cx.volumes.machine.first_unswept() {
             cx.propose_own(
                 Work::Sweep,
                 VolumesCommand::Family(Box::new(FamilyCommand::Sweep { family, rows: SWEPT_ROWS })),
@@ -31,28 +34,51 @@ impl Following {
         }
     }
 
+    /// Makes a later drive look at families that have changed in shard 1.
+    pub(super) fn look_at(&mut self, families: BTreeSet<VolumeId>) {
+        // The first drive of a term looks at all.
+        if self.seen.is_some() {
+            self.unsettled.extend(families);
+        }
+    }
+
     /// Proposes the families that have changed, except those whose snapshot is about to be committed.
     pub(super) fn drive(&mut self, cx: &mut VolumesContext<'_>, is_sealing: impl Fn(VolumeId) -> bool) {
         let cluster = &cx.cluster.machine;
-        let known = cx.volumes.machine.families();
-        if self.seen.replace(cluster.version()) == Some(cluster.version()) || cx.volumes.machine.level() < cx.level() {
+        let seen = self.seen.replace(cluster.version());
+        if seen != self.seen {
+            self.is_due = true;
+            if let Some(changed) = seen.and_then(|seen| cluster.families_changed_since(seen)) {
+                self.unsettled.extend(changed);
+            } else {
+                self.unsettled.extend(cluster.families.all().map(|family| family.id));
+                self.unsettled.extend(cx.volumes.machine.families().keys());
+            }
+        }
+        if !std::mem::take(&mut self.is_due) || cx.volumes.machine.level() < cx.level() {
             return;
         }
-        let is_newer = |family: &&Family| known.get(&family.id).is_none_or(|row| row.family.version < family.version);
-        // Shard 0 forgets a family with its last member.
-        let emptied = known.values().map(|row| &row.family).filter(|family| {
-            !family.is_empty() && family.version < cluster.version() && cluster.families.get(family.id).is_none()
-        });
-        let emptied = emptied.map(|family| family.emptied(cluster.version()));
-        let changed = cluster.families.all().filter(is_newer).cloned().chain(emptied);
-        let changes: Vec<FamilyChange> =
-            changed.filter(|family| !is_sealing(family.id)).map(|family| change(cx, family)).collect();
-        for change in changes {
-            cx.propose_own(
-                Work::Family(change.family.id),
-                VolumesCommand::Family(Box::new(FamilyCommand::Follow(change))),
-            );
+        for id in std::mem::take(&mut self.unsettled) {
+            let Some(family) = newer(cx, id) else { continue };
+            self.unsettled.insert(id);
+            if !is_sealing(id) {
+                let command = FamilyCommand::Follow(change(cx, family));
+                cx.propose_own(Work::Family(id), VolumesCommand::Family(Box::new(command)));
+            }
         }
+    }
+}
+
+/// A family as shard 0 has it, if shard 1 has yet to follow that.
+fn newer(cx: &VolumesContext<'_>, id: VolumeId) -> Option<Family> {
+    let cluster = &cx.cluster.machine;
+    let known = cx.volumes.machine.families().get(&id).map(|row| &row.family);
+    match cluster.families.get(id) {
+        Some(family) => known.is_none_or(|known| known.version < family.version).then(|| family.clone()),
+        // Shard 0 forgets a family with its last member.
+        None => known
+            .filter(|known| !known.is_empty() && known.version < cluster.version())
+            .map(|known| known.emptied(cluster.version())),
     }
 }
 

@@ -236,6 +236,9 @@ impl VolumesLead {
                 if changed.queues {
                     self.cleaner.rescan();
                 }
+                let families = changed.families.iter().filter_map(|id| cx.volumes.machine.families().get(id));
+                self.limits.look_at(families.flat_map(|row| row.family.volumes().keys().copied()));
+                self.following.look_at(changed.families);
                 self.lock_waits.wake_lock_waits(cx, changed.locks);
                 if changed.openers || !changed.sessions.is_empty() {
                     self.open_waits.decide_open_waits(cx);
@@ -265,7 +268,7 @@ impl VolumesLead {
             self.leasing.tell_session(cx, *session);
             self.waiting.session_changed(cx, *session, *volume);
         }
-        self.limits.look_again();
+        self.limits.look_at(changed.values().copied());
     }
 
     /// Handles the outcome of a command that this server has proposed.

@@ -76,6 +76,8 @@ pub(crate) struct Volumes {
     sessions: SessionTable<SessionRow>,
     dropped: BTreeMap<VolumeId, DroppedRow>,
     families: BTreeMap<VolumeId, FamilyRow>,
+    /// The families that have rows to sweep.
+    unswept: BTreeSet<VolumeId>,
     short_of_room: bool,
     level: Option<Level>,
     /// Files in length recovery, with the session that was writing each.
@@ -91,6 +93,8 @@ pub(crate) struct Volumes {
 pub(crate) struct Changed {
     /// The sessions whose rows were written or removed, with their volumes.
     pub(crate) sessions: BTreeMap<SessionId, VolumeId>,
+    /// The families whose rows were written or removed.
+    pub(crate) families: BTreeSet<VolumeId>,
     /// The purge, trim or length recovery queues.
     pub(crate) queues: bool,
     /// Open records or write leases.
@@ -119,6 +123,11 @@ impl Volumes {
     /// This shard's copies of the families.
     pub(crate) fn families(&self) -> &BTreeMap<VolumeId, FamilyRow> {
         &self.families
+    }
+
+    /// The first family that has rows to sweep.
+    pub(crate) fn first_unswept(&self) -> Option<VolumeId> {
+        self.unswept.first().copied()
     }
 
     /// Volumes that were deleted.
@@ -196,6 +205,17 @@ impl Volumes {
         self.sessions.insert(session, row);
     }
 
+    fn follow_family(&mut self, family: VolumeId, row: Option<FamilyRow>) {
+        self.changed.families.insert(family);
+        self.families.remove(&family);
+        self.unswept.remove(&family);
+        let Some(row) = row else { return };
+        if row.sweep.is_some() || row.rows_swept < row.family.releases() {
+            self.unswept.insert(family);
+        }
+        self.families.insert(family, row);
+    }
+
     fn follow_opener(&mut self, key: &[u8], value: Option<&bytes::Bytes>) {
         let (volume, inode) = mark::opened_in(key);
         let session = mark::opener_in(key);
@@ -231,10 +251,10 @@ impl Volumes {
                 level::ensure_known(found)?;
                 self.level = Some(found);
             }
-            (versions::FAMILY, Some(value)) => {
-                drop(self.families.insert(VolumeId(number_at(key, 0)), decode(key, value)?))
+            (versions::FAMILY, value) => {
+                let row = value.map(|value| decode(key, value)).transpose()?;
+                self.follow_family(VolumeId(number_at(key, 0)), row);
             }
-            (versions::FAMILY, None) => drop(self.families.remove(&VolumeId(number_at(key, 0)))),
             (mark::SHORT_OF_ROOM, value) => self.short_of_room = value.is_some(),
             (lease::LEASE, Some(value)) => {
                 let LeaseRow { session, seq, .. } = decode(key, value)?;

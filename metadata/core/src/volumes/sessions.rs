@@ -312,9 +312,10 @@ fn make_stale(
 
 /// Keeps the table of ended sessions small.
 fn forget_oldest(txn: &mut Txn<'_>) -> Applied<()> {
-    let ended = txn.prefix(Key::of(session::ENDED).done(), ENDED_KEPT + 2)?;
-    if ended.len() > ENDED_KEPT {
-        let (key, _) = &ended[0];
+    if txn.ended_sessions()? <= ENDED_KEPT {
+        return Ok(());
+    }
+    if let Some((key, _)) = txn.prefix(Key::of(session::ENDED).done(), 1)?.first() {
         // A restore may have set the floor far above these sessions.
         let before: EndedFloorRow = txn.get(&session::ended_floor())?.unwrap_or_default();
         let floor = before.floor.max(SessionId(number_at(key, 0)));
