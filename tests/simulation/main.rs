@@ -323,6 +323,11 @@ fn no_work_grows_with_the_other_mounts() {
     for (small, large) in phases(few).into_iter().zip(phases(many)) {
         assert_at_most_times(4, small, large);
     }
+    // In one period, an idle mount renews its session three times and its wait for a newer map once.
+    assert_eq!(many.idle.mount_requests, 200 * (3 + 1));
+    assert_eq!(many.unmount_last.server_rows, few.unmount_last.server_rows, "the ended sessions are not read");
+    // Each mount asks for the free space, and those of one tick share a scan of the nodes.
+    assert!(many.mount_all.server_rows - few.mount_all.server_rows <= 150 * 4, "{few}{many}");
     // The health check reads each volume and session once a second.
     assert!(many.idle.server_rows - few.idle.server_rows <= 150 * 10 * PERIOD.as_secs(), "{few}{many}");
 }

@@ -23,6 +23,8 @@ use std::time::Duration;
 
 /// How long the cluster is left idle, and how long it gets for a failover. Each mount renews several times.
 pub const PERIOD: Duration = Duration::from_secs(10);
+/// How long after its start a mount without writes has stopped asking for the free space.
+const SETTLING: Duration = Duration::from_secs(35);
 /// The longest that any phase may take.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -76,7 +78,7 @@ pub fn run(size: Size, clock: fn() -> Duration) -> Phases {
         cluster.wait(PERIOD);
     });
     let mount_all = cluster.count(|cluster| cluster.call(0..size.mounts, &Call::Mount));
-    cluster.wait(PERIOD);
+    cluster.wait(SETTLING);
     let idle = cluster.count(|cluster| cluster.wait(PERIOD));
     let mount_one = cluster.count(|cluster| cluster.call(size.mounts..size.mounts + 1, &Call::Mount));
     let unmount_one = cluster.count(|cluster| cluster.call(size.mounts..size.mounts + 1, &Call::Unmount));
@@ -87,8 +89,10 @@ pub fn run(size: Size, clock: fn() -> Duration) -> Phases {
         assert!(cluster.mounts.have_all_renewed(), "a mount has not found the new leader");
     });
     let unmount_all = cluster.count(|cluster| cluster.call(0..size.mounts, &Call::Unmount));
+    cluster.call(size.mounts..size.mounts + 1, &Call::Mount);
+    let unmount_last = cluster.count(|cluster| cluster.call(size.mounts..size.mounts + 1, &Call::Unmount));
     let groups = cluster.nodes.groups();
-    Phases { groups, create, lose_node, mount_all, idle, mount_one, unmount_one, failover, unmount_all }
+    Phases { groups, create, lose_node, mount_all, idle, mount_one, unmount_one, failover, unmount_all, unmount_last }
 }
 
 fn volume_name(number: usize) -> String {

@@ -14,9 +14,11 @@
 //!   lowered meanwhile. Below feature level 2 they may not, so `close` waits as on a shared mount.
 //! * The session has a share of the pool ([`VolumeUsage::pool_share`]), to which overwrites are charged too. The share
 //!   is not reserved, so it is not trusted while the pool is low: nearly full, or filling fast.
+//! * An idle mount does not ask for the free space. Its grants are then outdated, and cover nothing until the answer to
+//!   the query that its next write causes.
 //! * Doubtful bytes count twice. That costs speed near the limit and never an error, because only the cluster refuses.
 
-use super::filling::Filling;
+use super::filling::{self, Filling};
 use super::reclaim::Reclaim;
 use super::state::File;
 use super::table::Files;
@@ -40,6 +42,9 @@ const POOL_LOW_BYTES: u64 = 2048 * MIB;
 const SHARE_LOW_BYTES: u64 = 256 * MIB;
 /// A shared mount renews after each recall, and asks for the free space at most this often.
 const QUERY_PAUSE: Duration = Duration::from_secs(1);
+/// A mount is idle once it has for this long written nothing and had no file open for writing. By eye: the first write
+/// afterwards may take a round trip, which a program that writes every few seconds should not pay.
+const IDLE_AFTER: Duration = Duration::from_secs(30);
 /// The pause before the next query while the service has no share to give yet.
 const NO_SHARE_PAUSE: Duration = Duration::from_millis(250);
 
@@ -149,8 +154,15 @@ pub(crate) struct Space {
     charged: BTreeMap<InodeId, u64>,
     closers: BTreeMap<InodeId, Vec<Closer>>,
     is_query_due: bool,
+    /// A renewal calls for a query, unless the mount is idle.
+    is_refresh_due: bool,
     query: Option<Query>,
+    /// When the last query was sent, or left out.
     queried_at: Instant,
+    /// The first of the renewals that have found the mount without writes, up to the last one.
+    unused_since: Option<Instant>,
+    /// A renewal has gone without a query since the last answer.
+    is_outdated: bool,
     timer: Instant,
     /// How much of the pool's charges had reached storage: samples from the last [`POOL_LAG`], and one before.
     stored: VecDeque<(Instant, u128)>,
@@ -206,7 +218,9 @@ impl Space {
     pub fn covers(&self, need: Need, file: Option<&File>, leases: &Leases) -> bool {
         let grows = file.is_none_or(|file| need.is_beyond(file));
         let fits = || self.volume.charged + u128::from(self.growth(need, file)) <= self.volume.granted;
-        (!grows || !self.counts_volume(leases) || fits()) && (!self.is_exclusive || need.pool_bytes <= self.pool.left())
+        let fits_volume = !grows || !self.counts_volume(leases) || (fits() && !self.is_outdated);
+        let pool_left = if self.is_outdated { 0 } else { self.pool.left() };
+        fits_volume && (!self.is_exclusive || need.pool_bytes <= pool_left)
     }
 
     /// Charges a need, covered or not. Returns whether it was.
@@ -220,6 +234,8 @@ impl Space {
             *charged = need.end.max(*charged);
         }
         self.is_query_due |= (growth > 0 && self.volume.charged > self.volume.low) || self.pool.charged > self.pool.low;
+        self.is_query_due |= self.is_outdated && self.query.is_none();
+        self.unused_since = None;
         is_covered
     }
 
@@ -227,7 +243,7 @@ impl Space {
     /// needs `may_overdraw`: a service that can exceed a lowered limit.
     pub fn promise(&mut self, file: &mut File, end: u64, leases: &Leases, is_limited: bool, may_overdraw: bool) {
         let inode = file.inode();
-        let is_unlimited = !self.is_limited && !is_limited;
+        let is_unlimited = !self.is_outdated && !self.is_limited && !is_limited;
         let may = match self.counts_volume(leases) {
             true => is_unlimited || may_overdraw,
             false => is_unlimited && leases.is_held(inode) && leases.covers(inode, Rights::CHANGE),
@@ -275,7 +291,7 @@ impl Space {
     // ---- closing ----
 
     fn is_pool_ample(&self) -> bool {
-        !self.is_pool_low && self.pool.charged <= self.pool.granted
+        !self.is_outdated && !self.is_pool_low && self.pool.charged <= self.pool.granted
     }
 
     /// Whether a file flushes without delay: a `close` waits for it, or the pool may soon refuse it.
@@ -331,11 +347,27 @@ impl Space {
     }
 
     pub fn on_renewal(&mut self, leases: &Leases, now: Instant) {
-        self.is_query_due |= leases.has(Scope::Volume, Rights::COUNT_QUOTA) || now >= self.queried_at + QUERY_PAUSE;
+        self.is_refresh_due |= leases.has(Scope::Volume, Rights::COUNT_QUOTA) || now >= self.queried_at + QUERY_PAUSE;
+    }
+
+    /// Repeats the query for a renewal, unless the mount is idle.
+    fn refresh(&mut self, files: &Files, buffered: u64, now: Instant) {
+        if buffered > 0 || files.iter().any(|file| file.open.has_writers()) {
+            self.unused_since = None;
+        }
+        if now.since(*self.unused_since.get_or_insert(now)) < IDLE_AFTER {
+            self.is_query_due = true;
+        } else {
+            self.is_outdated = true;
+            self.queried_at = now;
+        }
     }
 
     /// Returns whether to send a query. To be called at the end of a step, when the files show all that was charged.
     pub fn begin_query(&mut self, files: &Files, buffered: u64, cache_epoch: u64, now: Instant) -> bool {
+        if std::mem::take(&mut self.is_refresh_due) {
+            self.refresh(files, buffered, now);
+        }
         if !self.is_query_due || self.query.is_some() {
             return false;
         }
@@ -364,6 +396,10 @@ impl Space {
         let Some(query) = self.query.take() else { return };
         let Some(usage) = usage else { return };
         let now = sink.now();
+        if std::mem::take(&mut self.is_outdated) {
+            // It takes a second answer to tell how fast the pool fills.
+            sink.timer_in(filling::STEP, Timer::Space);
+        }
         if query.cache_epoch == cache_epoch {
             // Without a limit, reservations and holes take nothing.
             let free = if usage.is_limited() { usage.bytes_free } else { u64::MAX };

@@ -119,6 +119,8 @@ pub struct Service {
     /// The volume's limit, and bytes that storage takes yet.
     pub bytes_max: u64,
     pub pool: u64,
+    /// Queries for the free space that have arrived.
+    pub space_queries: u64,
     /// Bytes that storage has preallocated.
     pub preallocated: u64,
     /// Copy requests that have reached a primary.
@@ -219,6 +221,7 @@ impl Service {
             refuses_zeroing: false,
             bytes_max: u64::MAX,
             pool: u64::MAX,
+            space_queries: 0,
             damaged: 0,
             lost_at: None,
             now: Timestamp { seconds: 1000, nanos: 0 },
@@ -630,6 +633,7 @@ impl Service {
             }
             Request::Query(query) => {
                 self.queries += 1;
+                self.space_queries += u64::from(*query == Query::StatVolume);
                 return Some(self.query(query).map(Response::Outcome).map_err(MetadataError::from));
             }
             other => panic!("a client does not ask {other:?}"),

@@ -112,6 +112,72 @@ fn no_closed_file_is_lost_while_other_hosts_fill_a_large_pool_fast() {
     }
 }
 
+/// A mount that has written files, and then nothing for a minute.
+fn idle(exclusive: bool, room: (u64, u64)) -> World {
+    let mut world = mounted(4, exclusive, room);
+    for name in ["first", "second"] {
+        let (_, handle) = world.create(name);
+        world.write(handle, 0, vec![1; 5000]).expect("written");
+        world.ask(Call::Release { handle }).expect("released");
+        world.run_for(Duration::from_millis(100));
+    }
+    world.run_for(Duration::from_secs(60));
+    world
+}
+
+#[test]
+fn a_mount_asks_for_the_free_space_only_while_it_may_write() {
+    let queries_in_a_minute = |world: &mut World| {
+        let before = world.service.space_queries;
+        world.run_for(Duration::from_secs(60));
+        world.service.space_queries - before
+    };
+    let mut world = idle(false, (u64::MAX, u64::MAX));
+    assert_eq!(queries_in_a_minute(&mut world), 0);
+    let (_, handle) = world.create("log");
+    world.run_for(Duration::from_secs(60));
+    assert!(queries_in_a_minute(&mut world) >= 17, "one for each renewal");
+    world
+        .at_once(Call::Write { handle, offset: 0, data: vec![1; 5000].into(), clear_set_ids: false })
+        .expect("buffered");
+}
+
+#[test]
+fn the_first_file_after_idleness_is_refused_if_the_space_has_gone_meanwhile() {
+    for exclusive in [false, true] {
+        let mut world = idle(exclusive, (u64::MAX, 100_000 * MIB));
+        world.service.pool = 0;
+        let (_, handle) = world.create("f");
+        let written = world.write(handle, 0, vec![1; 5000]);
+        assert!(written.is_err() || !exclusive, "an exclusive mount fails the write");
+        assert!(written.and_then(|_| world.ask(Call::Flush { handle })).is_err());
+
+        let mut world = idle(exclusive, (u64::MAX, u64::MAX));
+        world.service.bytes_max = 20_000;
+        let (_, handle) = world.create("f");
+        assert_eq!(world.write(handle, 0, vec![1; 50_000]), Err(NamespaceError::Quota.into()));
+    }
+}
+
+#[test]
+fn after_idleness_close_waits_for_the_data_until_a_pool_that_has_shrunk_proves_steady() {
+    let close_waits = |world: &mut World, name: &str| {
+        let (inode, handle) = world.create(name);
+        world.write(handle, 0, vec![1; 5000]).expect("written");
+        world.ask(Call::Flush { handle }).expect("closed");
+        world.core.mount().data.files.get(inode).expect("in use").data.is_clean()
+    };
+    for (pool, waits) in [(99_000 * MIB, false), (5_000 * MIB, true)] {
+        let mut world = idle(false, (u64::MAX, 100_000 * MIB));
+        world.service.pool = pool;
+        assert!(close_waits(&mut world, "before the answer"));
+        world.run_for(Duration::from_millis(100));
+        assert_eq!(close_waits(&mut world, "after one answer"), waits);
+        world.run_for(Duration::from_millis(1_100));
+        assert!(!close_waits(&mut world, "after two answers"));
+    }
+}
+
 #[test]
 fn writes_that_were_acknowledged_before_a_lower_limit_was_known_are_stored() {
     for exclusive in [false, true] {

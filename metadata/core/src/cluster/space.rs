@@ -2,6 +2,7 @@
 //!
 //! * Shard 0's leader computes it from heartbeats and sends it to all other servers once a second. Shard 1's leader
 //!   needs it for `statfs(2)`, and the next leader needs it until it has heard from every node.
+//! * It visits every node for that, so it answers all questions of one tick with one measurement of each range.
 //! * Each byte is stored on `replicas` disks. A disk receives writes in proportion to the groups placed on it, so the
 //!   available space is what can be written until the first disk is full.
 //! * A volume's figures depend on its set's number of replicas, and on the disks that its own groups are on.
@@ -15,6 +16,7 @@ use crate::api::{Effect, ticks};
 use holdfast_types::{GroupRange, NodeId, ServerId, VolumeId};
 use holdfast_wire::metadata::DiskState;
 use holdfast_wire::peer::{PeerMessage, PoolSpace};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -33,6 +35,8 @@ pub(crate) struct Space {
     /// The same for the other ranges that a volume may have.
     others: Vec<(GroupRange, PoolSpace)>,
     said: u64,
+    /// What this server has measured since the last tick.
+    measured: RefCell<Vec<(GroupRange, Option<PoolSpace>)>>,
     /// The bytes in all replicas of deleted volumes.
     deleted: u64,
 }
@@ -62,7 +66,8 @@ impl Space {
         self.others = spaces;
     }
 
-    /// As leader of shard 0, sends the current value to the other servers when it is due.
+    /// Drops the last tick's measurements. As leader of shard 0, sends the current value to the other servers when it
+    /// is due.
     pub(crate) fn tick(
         &mut self,
         machine: &Cluster,
@@ -71,6 +76,7 @@ impl Space {
         now: u64,
         out: &mut Vec<Effect>,
     ) {
+        self.measured.get_mut().clear();
         // The first value goes out at once: until then, each `close` waits for its data.
         if self.known.is_some() && now < self.said + SAY_TICKS {
             return;
@@ -88,6 +94,17 @@ impl Space {
                 out.push(Effect::Send { to, message: PeerMessage::Spaces(self.others.clone()) });
             }
         }
+    }
+
+    /// A range's space, as it was when it was first asked for in this tick.
+    fn measure(&self, machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, range: GroupRange) -> Option<PoolSpace> {
+        let mut measured = self.measured.borrow_mut();
+        if let Some((_, found)) = measured.iter().find(|(of, _)| *of == range) {
+            return *found;
+        }
+        let found = space(machine, heard, range);
+        measured.push((range, found));
+        found
     }
 }
 
@@ -123,11 +140,11 @@ impl PoolGauge<'_> {
         self.measure().map_or(0, |space| space.available / 2 / sessions.max(1) as u64)
     }
 
-    /// The current value if this server leads shard 0 and has heard from all live nodes, or else the last one.
+    /// This tick's value if this server leads shard 0 and has heard from all live nodes, or else the last one.
     fn measure(&self) -> Option<PoolSpace> {
         let other = || self.stored.others.iter().find(|(range, _)| *range == self.range).map(|(_, space)| *space);
         let known = || if self.range == self.machine.formed() { self.stored.known } else { other() };
-        self.heard.and_then(|heard| space(self.machine, heard, self.range)).or_else(known)
+        self.heard.and_then(|heard| self.stored.measure(self.machine, heard, self.range)).or_else(known)
     }
 }
 

@@ -16,7 +16,7 @@ pub struct Counts {
     pub node_requests: u64,
     /// The bytes of those requests and their answers.
     pub node_bytes: u64,
-    /// The sessions, volumes and groups that the metadata servers have scanned, and the rows read from their tables.
+    /// The rows that the metadata servers have scanned in memory, or read from their tables.
     pub server_rows: u64,
     /// The groups and sessions that storage nodes have visited for new maps.
     pub node_rows: u64,
@@ -60,6 +60,8 @@ pub struct Phases {
     pub failover: Counts,
     /// All mounts end at once.
     pub unmount_all: Counts,
+    /// One mount ends after all those.
+    pub unmount_last: Counts,
 }
 
 impl fmt::Display for Phases {
@@ -79,6 +81,7 @@ impl fmt::Display for Phases {
             ("unmount one", self.unmount_one),
             ("failover", self.failover),
             ("unmount all", self.unmount_all),
+            ("unmount one more", self.unmount_last),
         ] {
             let Counts {
                 mount_requests, mount_bytes, woken, node_requests, node_bytes, server_rows, node_rows, ..
