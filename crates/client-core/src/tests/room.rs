@@ -138,7 +138,7 @@ fn a_mount_asks_for_the_free_space_only_while_it_may_write() {
     world.run_for(Duration::from_secs(60));
     assert!(queries_in_a_minute(&mut world) >= 17, "one for each renewal");
     world
-        .at_once(Call::Write { handle, offset: 0, data: vec![1; 5000].into(), clear_set_ids: false })
+        .at_once(Call::Write { handle, offset: 0, data: vec![1; 5000].into(), clear_set_ids: false, from_cache: false })
         .expect("buffered");
 }
 
