@@ -23,6 +23,16 @@ fn limit(cluster: &Cluster, flags: &[&str]) -> String {
     cluster.admin(&[&["volume", "limit", "main"], flags].concat()).expect("limited")
 }
 
+/// Waits until a file has 1 MiB, and returns its length.
+fn await_first_mib(path: &Path) -> u64 {
+    let length = || {
+        let length = std::fs::metadata(path)?.len();
+        anyhow::ensure!(length >= MIB as u64, "only {length} bytes are written");
+        Ok(length)
+    };
+    until("the first writes", LIMIT, length).expect("in time")
+}
+
 /// The calls per second that two hosts make together.
 fn rate(call: impl Fn(usize, u64) + Sync) -> f64 {
     let begun = Instant::now();
@@ -71,8 +81,7 @@ fn a_second_host_and_a_snapshot_do_not_wait_for_a_limited_writer() {
     let mut file = File::create(&path).expect("created");
     // The limit allows this in 70 minutes.
     let writer = std::thread::spawn(move || (0..256).try_for_each(|_| file.write_all(&vec![7; MIB])));
-    let has_begun = || Ok(anyhow::ensure!(std::fs::metadata(&path)?.len() >= MIB as u64, "too little is written"));
-    until("the first write", LIMIT, has_begun).expect("in time");
+    await_first_mib(&path);
     let second = cluster.mount().expect("mounted beside it");
     let seen = cluster.mounted(second).path().join("f");
     assert!(std::fs::metadata(&seen).expect("seen").len() >= MIB as u64);
@@ -98,10 +107,8 @@ fn a_snapshot_and_a_stop_do_not_wait_for_the_kernels_dirty_pages() {
         let mut command = Command::new("dd");
         command.args(["if=/dev/zero", "bs=64K", "count=128", "status=none"]).arg(format!("of={name}"));
         let writer = command.current_dir(&at).spawn().expect("started");
-        let length = || Ok(std::fs::metadata(at.join(name))?.len());
         // The kernel decides how much it keeps dirty. The limit allows all of it in two minutes.
-        until("dirty pages", LIMIT, || Ok(anyhow::ensure!(length()? >= MIB as u64, "too few"))).expect("in time");
-        (writer, length().unwrap_or_else(|error: anyhow::Error| panic!("{error}")))
+        (writer, await_first_mib(&at.join(name)))
     };
     let (mut first, in_snapshot) = dirty("first");
     cluster.admin(&["snapshot", "create", "main", "s"]).expect("taken");
