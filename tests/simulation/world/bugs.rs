@@ -62,7 +62,7 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::AsyncChangesNotAwaited, 2),
     (InjectedBug::ReturnedBeforeFlush, 4),
     (InjectedBug::DelegationIgnored, 1),
-    (InjectedBug::DirectoryReleasedBeforeCommit, 3),
+    (InjectedBug::DirectoryReleasedBeforeCommit, 2),
     (InjectedBug::RenamedChildKeepsLease, 2),
     (InjectedBug::LocksNotHandedOver, 1),
     (InjectedBug::LeaseFromReceipt, 3),
@@ -85,6 +85,6 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::OlderVersionsSkipped, 4),
     (InjectedBug::ForkNotCompared, 1),
     (InjectedBug::LostBlockStopsResync, 3),
-    (InjectedBug::RestoreTrustsBackup, 4),
-    (InjectedBug::LeftoversKept, 1),
+    (InjectedBug::RestoreTrustsBackup, 2),
+    (InjectedBug::LeftoversKept, 15),
 ];
