@@ -389,13 +389,13 @@ async fn disconnected(mounted: Mounted, fs: &Shared<Client>, mut stopped: watch:
         _ = stopped.wait_for(|stop| *stop), if !is_cut_off(mounted.session.channel().descriptor()) => {
             let mount = mounted.mount.clone();
             let fs = fs.clone();
-            // Unmounting writes back dirty mapped pages, so it may wait for the cluster.
             let client = fs.volume().clone();
             tokio::spawn(async move {
                 // Until then, programs may still write. They would make more dirty pages than the servers take in time.
                 tokio::time::sleep(BUSY_PATIENCE).await;
                 client.stopping();
             });
+            // Unmounting writes back dirty mapped pages, so it may wait for the cluster.
             match timeout(FLUSH_DEADLINE, apart(move || take_down(&mount, &fs))).await {
                 Ok(result) => {
                     if let Err(error) = result.and_then(|done| Ok(done?)) {

@@ -16,20 +16,18 @@ use holdfast_wire::rates::{Allowance, Resource};
 
 /// Returns a call that may begin, and parks any other.
 pub(super) fn admit(mount: &mut Mount, id: CallId, call: Call) -> Option<Call> {
-    let calls = &mut mount.cx.sink.calls;
-    if !mount.throttle.limits_any() || calls.has_begun(id) {
-        calls.set_begun(id);
-        return Some(call);
+    if mount.throttle.limits_any() && !mount.cx.sink.calls.has_begun(id) {
+        if !mount.throttle.admits(&call) {
+            mount.cx.sink.calls.hold(WaitFor::Allowance, id, call);
+            return None;
+        }
+        charge(mount, &call);
     }
-    if !mount.throttle.admits(&call) {
-        calls.hold(WaitFor::Allowance, id, call);
-        return None;
-    }
-    charge(mount, id, &call);
+    mount.cx.sink.calls.set_begun(id);
     Some(call)
 }
 
-fn charge(mount: &mut Mount, id: CallId, call: &Call) {
+fn charge(mount: &mut Mount, call: &Call) {
     // The kernel asks for whole pages, also at the end of a file. Another host may have extended that since.
     let readable = match call {
         Call::Read { handle, offset, .. } => {
@@ -43,7 +41,6 @@ fn charge(mount: &mut Mount, id: CallId, call: &Call) {
         (resource, if resource == Resource::ReadBytes { amount.min(readable) } else { amount })
     };
     mount.throttle.charge(costs(call).map(exact));
-    mount.cx.sink.calls.set_begun(id);
 }
 
 /// Starts the waiting calls that the kernel is awaited for.
@@ -66,7 +63,7 @@ pub(super) fn make_exceptions(mount: &mut Mount) {
         mount.throttle.on_excepted(&call, now);
         // One of these passes for each cached name of its directory. That debt could stop the volume for minutes.
         if moves_data(&call) || !mount.cx.leases.is_invalidating() {
-            charge(mount, id, &call);
+            charge(mount, &call);
         }
         mount.cx.sink.calls.set_begun(id);
         mount.cx.sink.calls.restart(id, call);

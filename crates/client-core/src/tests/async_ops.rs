@@ -1,7 +1,7 @@
 //! Changes that are answered before the service has made them: at once, in order, and never lost but with the session.
 
 use super::fake::Service;
-use super::world::{World, config, name};
+use super::world::{World, config, name, write_at};
 use crate::{Call, Config, HandleId, Notice, OpenMode, Reply};
 use holdfast_types::InodeId;
 use holdfast_wire::metadata::Event;
@@ -63,9 +63,7 @@ fn changes_are_answered_at_once_and_made_in_their_order() {
     for file in ["a", "b", "c"] {
         let (inode, handle) = made(world.at_once(create(directory, file, NewNode::File, Some(WRITE))));
         let handle = handle.expect("opened");
-        world
-            .at_once(Call::Write { handle, offset: 0, data: file.into(), clear_set_ids: false, from_cache: false })
-            .expect("written");
+        world.at_once(write_at(handle, 0, file)).expect("written");
         let at = holdfast_types::Timestamp { seconds: 5, nanos: 6 };
         let set = SetAttributes { mode: Some(0o600), mtime: Some(SetTime::At(at)), ..SetAttributes::default() };
         world.at_once(Call::Release { handle }).expect("closed");

@@ -1,7 +1,7 @@
 //! What a crash of the host leaves of closed files: the old or the new content, and a new file whole or absent.
 
 use super::async_ops::{ROOT, WRITE, early, make, rename};
-use super::world::{World, name};
+use super::world::{World, name, write_at};
 use crate::{Call, ClientError, HandleId, Input, Notice, Reply};
 use holdfast_types::size::{KIB, MIB};
 use holdfast_types::{GroupId, InodeId};
@@ -247,10 +247,7 @@ fn a_small_file_that_is_rewritten_in_a_loop_is_never_empty() {
         let set = SetAttributes { size: Some(0), ..SetAttributes::default() };
         ask(&mut world, Call::SetAttributes { inode, set });
         assert_eq!((world.stat(inode).size, world.read(handle, 0, 100)), (0, Ok(Vec::new())));
-        ask(
-            &mut world,
-            Call::Write { handle, offset: 0, data: content(round).into(), clear_set_ids: false, from_cache: false },
-        );
+        ask(&mut world, write_at(handle, 0, content(round)));
         assert!(!close(&mut world, handle));
     }
     assert_always(&mut world, "f", &[Some(&content(19)), Some(&content(20))]);

@@ -1,7 +1,7 @@
 //! Files that this session has to itself beside others.
 
 use super::fake::Service;
-use super::world::{World, config, name};
+use super::world::{World, config, name, write_at};
 use crate::{Call, Config, HandleId, OpenMode, Reply};
 use holdfast_types::InodeId;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub fn delegated(seed: u64) -> (World, InodeId, HandleId) {
 }
 
 fn write(handle: HandleId, offset: u64, byte: u8) -> Call {
-    Call::Write { handle, offset, data: vec![byte; 100].into(), clear_set_ids: false, from_cache: false }
+    write_at(handle, offset, vec![byte; 100])
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::sharing::uncached;
 use super::survival::survivor;
-use super::world::World;
+use super::world::{World, write_at};
 use crate::{Call, ClientError, HandleId, Input, Reply, ZeroMode};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::NamespaceError;
@@ -140,13 +140,7 @@ fn a_write_beyond_a_gap_is_flushed_when_an_extension_has_spared_it_the_claim() {
     let mut world = uncached(1);
     let (inode, handle) = written(&mut world);
     // The write still waits for the attributes when the extension overtakes it.
-    let write = world.start(Call::Write {
-        handle,
-        offset: 20_000,
-        data: vec![8; 100].into(),
-        clear_set_ids: false,
-        from_cache: false,
-    });
+    let write = world.start(write_at(handle, 20_000, vec![8; 100]));
     let extension = world.start(extend(handle, 32_768, 0));
     assert_eq!(world.wait(write), Ok(Reply::Written { offset: 20_000, length: 100 }));
     assert_eq!(world.wait(extension), Ok(Reply::Done));

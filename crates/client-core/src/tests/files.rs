@@ -1,7 +1,7 @@
 //! Data: what is read is what was written, what is acknowledged is durable.
 
 use super::fake::Service;
-use super::world::{World, config, name};
+use super::world::{World, config, name, write_at};
 use crate::{Call, ClientError, HandleId, Input, OpenMode, Reply, ZeroMode};
 use bytes::Bytes;
 use holdfast_types::limits::WRITEBACK_DELAY;
@@ -452,17 +452,7 @@ fn appends_go_to_the_end_one_after_the_other() {
         let mode = OpenMode { append: true, ..OpenMode::default() };
         let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode }) else { panic!("open") };
         world.write(first, 0, &b"start:"[..]).expect("write");
-        let ids: Vec<_> = (0..50u8)
-            .map(|i| {
-                world.start(Call::Write {
-                    handle,
-                    offset: 0,
-                    data: vec![i; 7].into(),
-                    clear_set_ids: false,
-                    from_cache: false,
-                })
-            })
-            .collect();
+        let ids: Vec<_> = (0..50u8).map(|i| world.start(write_at(handle, 0, vec![i; 7]))).collect();
         for id in ids {
             world.wait(id).expect("append");
         }

@@ -2,7 +2,7 @@
 
 use super::async_ops::{ROOT, WRITE, create, early, made};
 use super::fake::Service;
-use super::world::{World, config, name};
+use super::world::{World, config, name, write_at};
 use crate::{Call, CallId, ClientError, Config, HandleId, Input, Notice, Reply};
 use holdfast_types::{InodeId, MapVersion, Sequence};
 use holdfast_wire::end_reason::EndReason;
@@ -28,7 +28,7 @@ fn ask(world: &mut World, number: u64, event: Event) {
 }
 
 fn write(handle: HandleId, data: &'static str) -> Call {
-    Call::Write { handle, offset: 0, data: data.into(), clear_set_ids: false, from_cache: false }
+    write_at(handle, 0, data)
 }
 
 fn assert_waits(world: &mut World, id: CallId, time: Duration) {
@@ -143,9 +143,7 @@ fn a_flush_ends_although_a_writer_goes_on() {
         if world.service.confirmed == 1 {
             break;
         }
-        world
-            .at_once(Call::Write { handle, offset: 3, data: "new".into(), clear_set_ids: false, from_cache: false })
-            .expect("buffered");
+        world.at_once(write_at(handle, 3, "new")).expect("buffered");
         world.run_for(Duration::from_micros(100));
     }
     assert!(world.service.chunks.iter().any(|(key, bytes)| key.inode == inode && bytes.starts_with(b"old")));

@@ -1,7 +1,7 @@
 //! Volumes and pools that run full.
 
 use super::fake::Service;
-use super::world::{World, config};
+use super::world::{World, config, write_at};
 use crate::{Call, Config};
 use holdfast_types::prng::Prng;
 use holdfast_types::size::MIB;
@@ -137,9 +137,7 @@ fn a_mount_asks_for_the_free_space_only_while_it_may_write() {
     let (_, handle) = world.create("log");
     world.run_for(Duration::from_secs(60));
     assert!(queries_in_a_minute(&mut world) >= 17, "one for each renewal");
-    world
-        .at_once(Call::Write { handle, offset: 0, data: vec![1; 5000].into(), clear_set_ids: false, from_cache: false })
-        .expect("buffered");
+    world.at_once(write_at(handle, 0, vec![1; 5000])).expect("buffered");
 }
 
 #[test]
@@ -272,13 +270,7 @@ fn two_files_beyond_a_limit_do_not_wait_for_each_other() {
     let handles = ["a", "b"].map(|name| world.create(name).1);
     world.run_for(Duration::from_millis(100));
     for handle in handles {
-        let write = Call::Write {
-            handle,
-            offset: 0,
-            data: vec![1; 2 * MIB as usize].into(),
-            clear_set_ids: false,
-            from_cache: false,
-        };
+        let write = write_at(handle, 0, vec![1; 2 * MIB as usize]);
         world.at_once(write).expect("buffered");
     }
     assert_eq!(world.ask(Call::SyncAll).err(), Some(NamespaceError::Quota.into()));

@@ -1,7 +1,7 @@
 //! Another host comes: caching stops, and starts again when it has gone.
 
 use super::fake::{GROUPS, Service};
-use super::world::{World, config, name};
+use super::world::{World, config, name, write_at};
 use crate::{Call, ClientError, Config, HandleId, Input, Notice, OpenMode, Reply};
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{ChunkIndex, GroupId, InodeId};
@@ -141,9 +141,7 @@ fn alone_again_it_caches_again_and_believes_nothing_older() {
     world.run_for(Duration::from_millis(100));
     world.stat(inode);
     world.at_once(Call::GetAttributes { inode }).expect("cached now");
-    world
-        .at_once(Call::Write { handle, offset: 3, data: b"two"[..].into(), clear_set_ids: false, from_cache: false })
-        .expect("buffered");
+    world.at_once(write_at(handle, 3, &b"two"[..])).expect("buffered");
     // Unlinked while open, although the service forgot the opener when caching began.
     world.service.inodes.get_mut(&inode).expect("there").opener = false;
     world.ask(Call::Unlink { parent: InodeId::ROOT, name: name("a") }).expect("unlink");
@@ -247,13 +245,7 @@ fn appends_go_where_the_end_is_when_their_turn_comes() {
             for part in 0..2 {
                 let data = vec![2 * round + part; 10];
                 want.extend_from_slice(&data);
-                world.start(Call::Write {
-                    handle,
-                    offset: 0,
-                    data: data.into(),
-                    clear_set_ids: false,
-                    from_cache: false,
-                });
+                world.start(write_at(handle, 0, data));
             }
             world.run_until("both are committed", |w| w.service.inodes[&inode].attributes.size == want.len() as u64);
             assert_eq!(world.service.content(inode), want);
@@ -275,8 +267,7 @@ fn no_size_is_reported_beyond_an_unfinished_append() {
         // The record lies in two chunks, of which the first one's group does not answer.
         let volume = world.core.mount().cx.session.volume().id;
         world.service.stuck = Some(GroupId::of(volume, inode, ChunkIndex(1), GROUPS));
-        let append =
-            Call::Write { handle: log, offset: 0, data: vec![7; 20].into(), clear_set_ids: false, from_cache: false };
+        let append = write_at(log, 0, vec![7; 20]);
         let append = world.start(append);
         world.write(handle, 0, vec![1; 5]).expect("elsewhere in the file");
         world.run_for(Duration::from_secs(10));
@@ -295,21 +286,14 @@ fn a_write_on_top_of_one_that_waits_goes_to_what_others_left_before_it() {
         world.write(handle, 0, &b"hello"[..]).expect("write");
         world.run_until("nothing is held beyond the end", |w| w.service.inodes[&inode].bound == 0);
         // The answer that gives room for this one is still on its way when another host cuts the file to nothing.
-        let first = world.start(Call::Write {
-            handle,
-            offset: 0,
-            data: vec![1; 1000].into(),
-            clear_set_ids: false,
-            from_cache: false,
-        });
+        let first = world.start(write_at(handle, 0, vec![1; 1000]));
         world.run_until("room is given", |w| w.service.inodes[&inode].bound > 0);
         world.service.index += 1;
         let row = world.service.inodes.get_mut(&inode).expect("there");
         row.attributes.generation = row.attributes.generation.next();
         row.attributes.size = 0;
         row.bound = 0;
-        let over =
-            Call::Write { handle, offset: 300, data: vec![2; 100].into(), clear_set_ids: false, from_cache: false };
+        let over = write_at(handle, 300, vec![2; 100]);
         let over = world.start(over);
         world.wait(over).expect("written");
         assert_eq!(
@@ -391,13 +375,7 @@ fn what_is_written_before_it_is_known_what_others_left_goes_to_what_they_left() 
         world.service.events.push((1, Event::GrantVolume));
         world.run_until("caching", |w| w.notices.contains(&Notice::VolumeGranted));
         let read = read_first.then(|| world.start(Call::Read { handle, offset: 0, length: 100 }));
-        let write = world.start(Call::Write {
-            handle,
-            offset: 2,
-            data: b"XY"[..].into(),
-            clear_set_ids: false,
-            from_cache: false,
-        });
+        let write = world.start(write_at(handle, 2, &b"XY"[..]));
         world.service.holds_volume = false;
         world.service.events.push((2, Event::RecallVolume));
         world.run_until("the notice", |w| w.notices.contains(&Notice::VolumeRecalled { event: 2 }));
@@ -430,13 +408,7 @@ fn an_append_that_has_its_place_does_not_wait_for_other_files_flushes() {
     world.hold_chunks = true;
     let sent = world.sent_chunks;
     for handle in [other, handle] {
-        world.start(Call::Write {
-            handle,
-            offset: 0,
-            data: vec![8; 10].into(),
-            clear_set_ids: false,
-            from_cache: false,
-        });
+        world.start(write_at(handle, 0, vec![8; 10]));
         world.run_for(Duration::from_millis(100));
     }
     assert_eq!(world.sent_chunks - sent, 2);
@@ -465,13 +437,7 @@ fn a_write_across_the_end_reaches_storage_whole() {
     let mut world = uncached(1);
     let (_, handle) = world.create("f");
     world.write(handle, 0, vec![1; 100]).expect("written");
-    let write = world.start(Call::Write {
-        handle,
-        offset: 50,
-        data: vec![2; 100].into(),
-        clear_set_ids: false,
-        from_cache: false,
-    });
+    let write = world.start(write_at(handle, 50, vec![2; 100]));
     let stored = |world: &World| world.service.chunks.values().flatten().filter(|byte| **byte == 2).count();
     world.run_until("storage to have some of it", |world| stored(world) > 0);
     assert_eq!(stored(&world), 100);
@@ -484,23 +450,11 @@ fn overwrites_in_flight_do_not_keep_other_hosts_from_the_end() {
     let (inode, plain, log) = appender(&mut world);
     let set = SetAttributes { size: Some(CHUNK_BYTES), ..SetAttributes::default() };
     world.ask(Call::SetAttributes { inode, set }).expect("longer");
-    let append = world.start(Call::Write {
-        handle: log,
-        offset: 0,
-        data: vec![3; 10].into(),
-        clear_set_ids: false,
-        from_cache: false,
-    });
+    let append = world.start(write_at(log, 0, vec![3; 10]));
     world.run_until("storage to have the append", |w| w.service.chunks.len() == 2);
     let volume = world.core.mount().cx.session.volume().id;
     world.service.stuck = Some(GroupId::of(volume, inode, ChunkIndex(0), GROUPS));
-    world.start(Call::Write {
-        handle: plain,
-        offset: 0,
-        data: vec![4; 10].into(),
-        clear_set_ids: false,
-        from_cache: false,
-    });
+    world.start(write_at(plain, 0, vec![4; 10]));
     world.wait(append).expect("appended");
     assert_eq!(world.service.inodes[&inode].bound, 0);
 }

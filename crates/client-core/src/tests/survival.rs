@@ -1,7 +1,7 @@
 //! A new core takes over from one whose process is killed, and no caller notices.
 
 use super::fake::Service;
-use super::world::{World, config, name};
+use super::world::{World, config, name, write_at};
 use crate::recovery_journal::{Change, Kind};
 use crate::{Call, CallId, ClientError, Config, Durability, HandleId, Input, Notice, OpenMode, Reply, ZeroMode};
 use holdfast_types::prng::Prng;
@@ -333,13 +333,7 @@ fn writes_that_were_answered_outlive_ten_kills_under_loss() {
             }
             let start = prng.below(290_000);
             let length = prng.between(1, 10_000);
-            let call = Call::Write {
-                handle,
-                offset: start,
-                data: vec![round; length as usize].into(),
-                clear_set_ids: false,
-                from_cache: false,
-            };
+            let call = write_at(handle, start, vec![round; length as usize]);
             let under_way = world.start(call);
             if prng.chance(1, 2) {
                 world.run_for(Duration::from_millis(prng.below(1500)));
@@ -409,7 +403,7 @@ fn a_new_worker_does_not_wait_to_resume_at_level_1() {
 }
 
 fn write_call(handle: HandleId, offset: u64, data: Vec<u8>) -> Call {
-    Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false }
+    write_at(handle, offset, data)
 }
 
 /// Starts a contended write of 300 sevens to a new file, and runs until storage has it.

@@ -2,7 +2,7 @@
 
 use super::async_ops::{ROOT, create};
 use super::fake::Service;
-use super::world::{World, config};
+use super::world::{World, config, write_at};
 use crate::{Call, CallId, Config, HandleId, Input, Notice, Reply};
 use holdfast_types::InodeId;
 use holdfast_wire::metadata::Event;
@@ -34,7 +34,7 @@ fn mounted(config: Config, service: Service) -> (World, InodeId, HandleId) {
 }
 
 fn write(handle: HandleId, data: &'static str) -> Call {
-    Call::Write { handle, offset: 0, data: data.into(), clear_set_ids: false, from_cache: false }
+    write_at(handle, 0, data)
 }
 
 fn write_back(handle: HandleId, data: &'static str) -> Call {

@@ -1,7 +1,7 @@
 //! Turns at the end of a file and in a directory, as the mount sees them.
 
 use super::fake::Service;
-use super::world::{World, config, name};
+use super::world::{World, config, name, write_at};
 use crate::{Call, Config, HandleId, OpenMode, PageLease, Reply, Seek};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{NewNode, SetAttributes};
@@ -22,7 +22,7 @@ fn contended(seed: u64) -> World {
 }
 
 fn write(handle: HandleId, byte: u8, length: usize) -> Call {
-    Call::Write { handle, offset: 0, data: vec![byte; length].into(), clear_set_ids: false, from_cache: false }
+    write_at(handle, 0, vec![byte; length])
 }
 
 /// A mount with a turn at a log, which has five records of ten bytes. The last two are buffered.

@@ -92,6 +92,10 @@ pub fn config() -> Config {
     Config { async_ops_max: 0, ..Config::new("main", ClientRecord::default(), servers, 99) }
 }
 
+pub fn write_at(handle: HandleId, offset: u64, data: impl Into<Bytes>) -> Call {
+    Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false }
+}
+
 pub fn name(text: &str) -> FileName {
     FileName::new(text.as_bytes()).expect("a name")
 }
@@ -462,7 +466,7 @@ impl World {
     }
 
     pub fn write(&mut self, handle: HandleId, offset: u64, data: impl Into<Bytes>) -> Result<Reply, ClientError> {
-        self.ask(Call::Write { handle, offset, data: data.into(), clear_set_ids: false, from_cache: false })
+        self.ask(write_at(handle, offset, data))
     }
 
     pub fn read(&mut self, handle: HandleId, offset: u64, length: u32) -> Result<Vec<u8>, ClientError> {
