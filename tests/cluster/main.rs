@@ -57,6 +57,7 @@ mod runbooks;
 mod schedules;
 mod scrub;
 mod self_healing;
+mod shards;
 mod shared_tree;
 mod slow;
 mod small_files;

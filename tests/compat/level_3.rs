@@ -37,6 +37,7 @@ fn messages_of_level_3_keep_their_encoding() {
     inventory(&mut fixtures);
     read_envelopes(&mut fixtures);
     repositories(&mut fixtures);
+    crate::shards::check(&mut fixtures);
     crate::standby::check(&mut fixtures);
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
     fixtures.check("set-attributes.relative-mode", &set);

@@ -10,6 +10,7 @@ mod level_3;
 mod samples;
 mod schedules;
 mod sets;
+mod shards;
 mod snapshots;
 mod standby;
 

@@ -132,7 +132,7 @@ pub fn map() -> ClusterMap {
         homes: vec![vec![(NodeId(1), DiskId(2))], vec![]],
         sessions: [(SessionId(10), grant)].into(),
         session_newest: SessionId(11),
-        service_term: Term(4),
+        service_terms: Term(4).into(),
         servers: [(ServerId(1), "10.0.0.1:4101".to_owned())].into(),
         added: None,
     }
@@ -158,7 +158,7 @@ fn delta() -> MapDelta {
         sessions_opened: vec![(SessionId(10), SessionGrant { volume: VolumeId(4), read_only: true })],
         sessions_ended: vec![SessionId(9)],
         session_newest: SessionId(11),
-        service_term: Term(4),
+        service_terms: Term(4).into(),
     }
 }
 

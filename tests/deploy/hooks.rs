@@ -195,3 +195,27 @@ fn the_chart_takes_only_numbers_for_rotations() {
         assert!(format!("{refusal:#}").contains("--set ca.rotate=1"), "{refusal:#}");
     }
 }
+
+#[test]
+fn helm_adds_a_metadata_shard() -> Result<()> {
+    if !can_run("hooks::helm_adds_a_metadata_shard") {
+        return Ok(());
+    }
+    let chart = objects(&[SIZES, "--set=metadata.shards=2"]);
+    let is_new = |pod: &Pod<'_>| (4..=6).any(|ordinal| pod.name == format!("holdfast-metadata-{ordinal}"));
+    let (new, first): (Vec<_>, Vec<_>) = Pod::all(&chart).into_iter().partition(is_new);
+    assert_eq!(new.len(), 3);
+    let mut release = Release::install(&chart)?;
+    first.iter().for_each(|pod| release.kubelets.start(pod, &pod.name));
+    release.kubelets.wait_healthy();
+    // The second run finds nothing left to do.
+    (0..2).try_for_each(|_| release.upgrade("metadata.shards=2").map(drop))?;
+    new.iter().for_each(|pod| release.kubelets.start(pod, &pod.name));
+    release.kubelets.wait_healthy();
+    let status: Value = serde_json::from_str(&release.admin("cluster", "status --json")?)?;
+    assert_eq!(status["shards"][1]["servers"], json!([4, 5, 6]), "{status}");
+    assert_eq!(status["shards"][1]["takes_volumes"], true, "{status}");
+    let refusal = format!("{:#}", release.upgrade("metadata.shards=1").expect_err("refused"));
+    assert!(refusal.contains("set metadata.shards back to 2"), "{refusal}");
+    Ok(())
+}

@@ -9,6 +9,7 @@
 //! | `--upgrade` | starts with the previous release, and upgrades it during the faults |
 //! | `--snapshots` | takes snapshots |
 //! | `--losses` | lets all replicas of some blocks rot |
+//! | `--shards` | is a life with three metadata shards |
 //! | `--swarm` | aims a few kinds of call and fault at a few blocks |
 //! | `--rush` | has all clients append to one log or change one directory at once, so that they take turns |
 //! | `--rates` | sets, changes and removes rate limits, and takes snapshots |
@@ -55,6 +56,7 @@ const PLAIN: Kind = ("", run);
 const UPGRADE: Kind = ("--upgrade", run_upgrade);
 const SNAPSHOTS: Kind = ("--snapshots", run_with_snapshots);
 const LOSSES: Kind = ("--losses", run_with_losses);
+const SHARDS: Kind = ("--shards", holdfast_simulation::run_with_shards);
 const SWARM: Kind = ("--swarm", run_swarm);
 const RUSH: Kind = ("--rush", run_rushes);
 const RATES: Kind = ("--rates", holdfast_simulation::run_with_rates);
@@ -106,8 +108,9 @@ fn options() -> Result<Options, String> {
             "--keep-going" => options.keep_going = true,
             "--notes" => options.notes = true,
             other => {
-                let kind =
-                    [UPGRADE, SNAPSHOTS, LOSSES, SWARM, RUSH, RATES, LIFE].into_iter().find(|(flag, _)| *flag == other);
+                let kind = [UPGRADE, SNAPSHOTS, LOSSES, SHARDS, SWARM, RUSH, RATES, LIFE]
+                    .into_iter()
+                    .find(|(flag, _)| *flag == other);
                 options.kind = kind.ok_or_else(|| format!("unknown option {other:?}"))?;
             }
         }
@@ -220,7 +223,7 @@ fn seeds(options: &Options) -> bool {
 
 /// The events that this kind of run must produce, and has not.
 fn missing(options: &Options, totals: &Totals) -> Vec<&'static str> {
-    if options.is(SWARM) {
+    if options.is(SWARM) || options.is(SHARDS) {
         return Vec::new();
     }
     if options.is(RUSH) {

@@ -194,6 +194,7 @@ fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
         steps.push(Step::exits("whole lives", &[&program, "--life", "--seeds", seeds, "--from", "1"]));
     }
     if context.extent == Extent::Long {
+        steps.push(Step::exits("lives with three shards", &[&program, "--shards", "--seeds", "1000", "--from", "1"]));
         steps.push(Step::exits("rolling upgrades", &[&program, "--upgrade", "--seeds", "1000", "--from", "1"]));
     }
     Ok(steps)

@@ -1,31 +1,27 @@
 //! `holdfast admin metadata backup | restore | verify`.
 //!
 //! ```text
-//! backup:   get the index of shard 1's leader ──▶ a server that has applied it holds a snapshot of that table
-//!           get the index of shard 0's leader ──▶ the same server holds a snapshot of that table too
-//!           copy the rows ──▶ FILE.….new ──sync, rename──▶ FILE
-//! restore:  check that no metadata server runs ──▶ verify FILE ──▶ query storage nodes ──▶ write the data directory
+//! backup:   servers hold snapshots of all tables (`held_tables`) ──copy the rows──▶ FILE.….new ──sync, rename──▶ FILE
+//! restore:  check that no metadata server runs ──▶ verify FILE ──▶ query storage nodes ──▶ write the data directories
 //! ```
 
 use super::clock::{date, now};
-use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status};
+use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT};
 use super::compat;
+use super::held_tables::HeldTables;
 use super::output::Output;
 use super::progress::Progress;
 use super::stored_data::{self, Nodes};
 use crate::args::MetadataCommand;
-use crate::error::format_chain;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use bytes::Bytes;
 use holdfast_client::{Cluster, ClusterFile};
-use holdfast_metadata_server::backup::{Head, Totals, Writer};
+use holdfast_metadata_server::backup::{Head, Totals};
 use holdfast_metadata_server::config::Config;
 use holdfast_metadata_server::restore::Before;
 use holdfast_metadata_server::{format, restore};
-use holdfast_types::{LogIndex, MapVersion, NodeId, ServerId, ShardId, Term};
-use holdfast_wire::admin::{AdminAnswer, AdminRequest, HeldByNode, HeldTable};
+use holdfast_types::{LogIndex, MapVersion, NodeId, ServerId, Term};
+use holdfast_wire::admin::{AdminAnswer, AdminRequest, HeldByNode};
 use holdfast_wire::map::ClusterMap;
-use holdfast_wire::metadata::Request;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use serde_json::json;
@@ -35,15 +31,7 @@ use std::io::{BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime};
-use tokio::time::Instant;
-
-/// How long a server may take to reach the leader's index. A slower one is still catching up, or is partitioned.
-const BEHIND_MAX: Duration = Duration::from_secs(15);
-/// Polling interval while a server is behind.
-const BEHIND_PAUSE: Duration = Duration::from_millis(20);
-/// Attempts to fetch one page of rows.
-const ATTEMPTS: u32 = 5;
+use std::time::SystemTime;
 
 /// Runs `backup` or `restore`, which can start without a leader. Returns `None` for any other command.
 pub async fn run(
@@ -81,8 +69,7 @@ async fn backup(
         "cannot write the backup: {} exists; choose a new file name",
         to.display()
     );
-    let (head, totals) =
-        take(file, cluster, unconfirmed, async |head, held| copy(cluster, head, held, to).await).await?;
+    let (head, totals) = take(file, cluster, unconfirmed, async |head, held| copy(head, held, to).await).await?;
     eprintln!("{}", summary(&head, totals, to));
     output.print(&facts(&head, totals, to), "")?;
     Ok(ExitCode::SUCCESS)
@@ -90,133 +77,50 @@ async fn backup(
 
 /// Writes a backup into an open file.
 pub async fn write_metadata(file: &ClusterFile, cluster: &Cluster, to: &File) -> Result<Totals> {
-    let write = async |head: &Head, held| {
-        let (mut out, totals) = rows(cluster, head, held, BufWriter::with_capacity(1 << 20, to)).await?;
+    let write = async |head: &Head, held: &HeldTables<'_>| {
+        let (mut out, totals) = held.write(head, BufWriter::with_capacity(1 << 20, to)).await?;
         Ok(out.flush().map(|()| totals)?)
     };
     Ok(take(file, cluster, None, write).await?.1)
 }
 
-/// Takes a backup from the first server that can provide one. Followers are tried first, as they have less load.
+/// Takes a backup, and has `write` store it.
 async fn take(
     file: &ClusterFile,
     cluster: &Cluster,
     unconfirmed: Option<ServerId>,
-    write: impl AsyncFnOnce(&Head, [HeldTable; 2]) -> Result<Totals>,
+    write: impl AsyncFnOnce(&Head, &HeldTables<'_>) -> Result<Totals>,
 ) -> Result<(Head, Totals)> {
     let created = now();
-    let servers = match unconfirmed {
-        Some(server) => vec![server],
-        None => sources(cluster).await?,
+    let held = HeldTables::hold(cluster, unconfirmed).await?;
+    let (server, at) = held.first();
+    let copied = async {
+        let head = Head {
+            cluster: file.cluster,
+            created,
+            release: env!("CARGO_PKG_VERSION").into(),
+            rows_format: format::of_level(compat::level_of(cluster, server, LEADER_TIMEOUT).await?),
+            server,
+            confirmed: unconfirmed.is_none(),
+            at,
+        };
+        let totals = write(&head, &held).await?;
+        Ok((head, totals))
     };
-    let mut refusals = Vec::new();
-    for server in servers {
-        match hold_tables(cluster, server, unconfirmed.is_none()).await {
-            Ok(held) => {
-                let head = Head {
-                    cluster: file.cluster,
-                    created,
-                    release: env!("CARGO_PKG_VERSION").into(),
-                    rows_format: format::of_level(compat::level_of(cluster, server, LEADER_TIMEOUT).await?),
-                    server,
-                    confirmed: unconfirmed.is_none(),
-                    at: held.map(|table| (table.index, table.term)),
-                };
-                let copied = write(&head, held).await;
-                release_snapshots(cluster, server, held[1].backup).await;
-                return Ok((head, copied?));
-            }
-            Err(error) => refusals.push(format!("metadata server {}: {}", server.0, format_chain(&error))),
-        }
-    }
-    bail!("no backup was taken: {}", refusals.join("; "))
-}
-
-/// The reachable voters, with the leaders last.
-async fn sources(cluster: &Cluster) -> Result<Vec<ServerId>> {
-    // Use the leader's list: the cluster file may be outdated.
-    let status = ask_status(cluster)
-        .await
-        .context("cannot take a backup without a leader; if the quorum is lost, use --unconfirmed ID")?;
-    let known = status.metadata.iter().filter(|server| server.place == holdfast_wire::admin::ServerPlace::Voter);
-    let known: BTreeMap<ServerId, String> = known.map(|server| (server.id, server.address.clone())).collect();
-    cluster.learn(&known);
-    let mut sources = Vec::new();
-    for id in known.into_keys() {
-        if let Some(AdminAnswer::Server(server)) =
-            cluster.ask_server(id, AdminRequest::ServerStatus, PROBE_TIMEOUT).await
-            && server.halted.is_none()
-        {
-            let led = server.shards.iter().filter(|shard| shard.leader == Some(id)).count();
-            sources.push((led, id));
-        }
-    }
-    sources.sort_unstable();
-    Ok(sources.into_iter().map(|(_, id)| id).collect())
-}
-
-/// Makes a server hold snapshots of both tables, each at least as new as its leader's state when queried.
-async fn hold_tables(cluster: &Cluster, server: ServerId, confirmed: bool) -> Result<[HeldTable; 2]> {
-    let volumes = Request::InspectInodes { inodes: Vec::new() };
-    let at_least = confirm(cluster, ShardId::VOLUMES, volumes, confirmed).await?;
-    let volumes = hold(cluster, server, AdminRequest::BackupBegin { at_least }).await?;
-    let backup = volumes.backup;
-    match hold_cluster_table(cluster, server, backup, confirmed).await {
-        Ok(cluster_table) => Ok([cluster_table, volumes]),
-        Err(error) => {
-            release_snapshots(cluster, server, backup).await;
-            Err(error)
-        }
-    }
-}
-
-/// Adds the snapshot of shard 0 to a backup that holds shard 1.
-async fn hold_cluster_table(cluster: &Cluster, server: ServerId, backup: u64, confirmed: bool) -> Result<HeldTable> {
-    // The shard 0 state that the volumes depend on was committed before them, so a leader confirmed now has it.
-    let at_least = confirm(cluster, ShardId::CLUSTER, Request::ListVolumes, confirmed).await?;
-    hold(cluster, server, AdminRequest::BackupJoin { backup, at_least }).await
-}
-
-/// Releases the snapshots. If the request is lost, the server releases them after a timeout.
-async fn release_snapshots(cluster: &Cluster, server: ServerId, backup: u64) {
-    let _ = cluster.ask_server(server, AdminRequest::BackupEnd { backup }, SERVER_TIMEOUT).await;
-}
-
-/// The log index of a shard's confirmed leader, or 0 for an unconfirmed backup.
-async fn confirm(cluster: &Cluster, shard: ShardId, read: Request, confirmed: bool) -> Result<LogIndex> {
-    if !confirmed {
-        return Ok(LogIndex(0));
-    }
-    Ok(cluster.request_at(shard, read, LEADER_TIMEOUT).await?.1)
-}
-
-async fn hold(cluster: &Cluster, server: ServerId, request: AdminRequest) -> Result<HeldTable> {
-    let begun = Instant::now();
-    loop {
-        match cluster.ask_server(server, request.clone(), SERVER_TIMEOUT).await {
-            Some(AdminAnswer::Held(held)) => return Ok(held),
-            Some(AdminAnswer::Behind { .. }) if begun.elapsed() < BEHIND_MAX => {
-                tokio::time::sleep(BEHIND_PAUSE).await;
-            }
-            Some(AdminAnswer::Behind { applied }) => {
-                bail!("it has applied the log only up to {applied} and did not catch up in time")
-            }
-            Some(AdminAnswer::Refused(reason)) => bail!("{reason}"),
-            Some(other) => bail!("it sent an unexpected response: {other:?}"),
-            None => bail!("it does not answer"),
-        }
-    }
+    let copied = copied.await;
+    held.release().await;
+    copied
 }
 
 /// Copies the held tables into a file, which gets its final name once it is complete and durable.
-async fn copy(cluster: &Cluster, head: &Head, held: [HeldTable; 2], to: &Path) -> Result<Totals> {
+async fn copy(head: &Head, held: &HeldTables<'_>, to: &Path) -> Result<Totals> {
     if to.as_os_str() == "-" {
-        let (_, totals) = rows(cluster, head, held, BufWriter::new(std::io::stdout())).await?;
+        let (_, totals) = held.write(head, BufWriter::new(std::io::stdout())).await?;
         return Ok(totals);
     }
     let (file, partial) = create_partial(to)?;
     let result = async {
-        let (file, totals) = rows(cluster, head, held, BufWriter::with_capacity(1 << 20, file)).await?;
+        let (file, totals) = held.write(head, BufWriter::with_capacity(1 << 20, file)).await?;
         let file = file.into_inner().map_err(|error| anyhow!("{error}"))?;
         file.sync_all()?;
         publish(&partial, to)?;
@@ -255,61 +159,17 @@ fn publish(partial: &Path, to: &Path) -> std::io::Result<()> {
     }
 }
 
-async fn rows<W: Write>(cluster: &Cluster, head: &Head, held: [HeldTable; 2], out: W) -> Result<(W, Totals)> {
-    let progress = Progress::new("copying tables, in KiB");
-    let mut writer = Writer::begin(out, head)?;
-    for (shard, table) in [ShardId::CLUSTER, ShardId::VOLUMES].into_iter().zip(held) {
-        let mut after = Bytes::new();
-        let mut bytes = 0;
-        loop {
-            let request = AdminRequest::BackupRows { backup: table.backup, shard, after: after.clone() };
-            let (rows, last) = page(cluster, head.server, request).await?;
-            writer.rows(shard, &rows)?;
-            bytes += rows.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum::<u64>();
-            progress.at(shard.0.into(), bytes >> 10, (table.bytes >> 10).max(bytes >> 10));
-            match rows.last() {
-                Some((key, _)) if !last => after = key.clone(),
-                Some(_) | None => break,
-            }
-        }
-    }
-    progress.end();
-    Ok(writer.finish()?)
-}
-
-/// Fetches a page of rows, and whether it is the last. The request is idempotent.
-async fn page(cluster: &Cluster, server: ServerId, request: AdminRequest) -> Result<(Vec<(Bytes, Bytes)>, bool)> {
-    for _ in 0..ATTEMPTS {
-        match cluster.ask_server(server, request.clone(), SERVER_TIMEOUT).await {
-            Some(AdminAnswer::Rows { rows, last }) => return Ok((rows, last)),
-            Some(AdminAnswer::Refused(reason)) => bail!("metadata server {}: {reason}", server.0),
-            Some(other) => bail!("metadata server {} sent an unexpected response: {other:?}", server.0),
-            None => {}
-        }
-    }
-    bail!("metadata server {} stopped responding; take the backup again", server.0)
-}
-
-/// Restores a backup into the data directory of a stopped server.
+/// Restores a backup into the data directories of stopped servers, whose configurations are `at`.
 async fn run_restore(
     file: &ClusterFile,
     cluster: &Cluster,
     from: &Path,
-    config: &Path,
+    at: &[PathBuf],
     lost: &BTreeSet<NodeId>,
     accept_unknown: bool,
     output: Output,
 ) -> Result<ExitCode> {
-    let at = config;
-    let config = Config::read(config)?;
-    ensure!(
-        config.cluster_id() == file.cluster,
-        "{} belongs to cluster {}, but --cluster names cluster {}; use the files of one cluster",
-        at.display(),
-        config.cluster,
-        file.cluster
-    );
-    restore::check_directory(&config)?;
+    let configs = at.iter().map(|at| read_config(file, at)).collect::<Result<Vec<_>>>()?;
     ensure_stopped(cluster, cluster.servers()).await?;
     let length = std::fs::metadata(from).map(|meta| meta.len() >> 10).unwrap_or(0);
     let verified = Progress::new("verifying, in KiB");
@@ -342,7 +202,7 @@ async fn run_restore(
     };
     let (volumes, inodes) = survey.totals();
     let list: restore::Lister<'_> = &mut |member, group, range| nodes.list(member, group, range);
-    let outcome = restore::restore(&config, from, &head, survey, plan, can_list.then_some(list), &mut |bytes| {
+    let outcome = restore::restore(&configs, from, &head, survey, plan, can_list.then_some(list), &mut |bytes| {
         written.at(0, bytes >> 10, length)
     })?;
     written.end();
@@ -351,7 +211,8 @@ async fn run_restore(
         "backup": facts(&head, totals, from),
         "volumes": volumes,
         "inodes": inodes,
-        "server": config.id,
+        "server": configs.iter().min_by_key(|config| config.shards()).map(|config| config.id),
+        "servers": configs.iter().map(|config| config.id).collect::<Vec<_>>(),
         "volumes_deleted": outcome.deleted,
         "sessions_ended": outcome.sessions,
         "groups_compared": outcome.compared.len(),
@@ -364,12 +225,26 @@ async fn run_restore(
         "files_extended": outcome.files_extended,
         "files_dropped": outcome.files_dropped,
     });
-    output.print(&result, format!("{first}\n{}", next_steps(&outcome, config.id, at).join("\n")))?;
+    output.print(&result, format!("{first}\n{}", next_steps(&outcome, &configs, at).join("\n")))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// What a restore has decided, and what the operator does next. `at` is the configuration of the server `id`.
-fn next_steps(outcome: &restore::Outcome, id: u64, at: &Path) -> Vec<String> {
+/// Reads the configuration of a server to restore, and checks its directory.
+fn read_config(file: &ClusterFile, at: &Path) -> Result<Config> {
+    let config = Config::read(at)?;
+    ensure!(
+        config.cluster_id() == file.cluster,
+        "{} belongs to cluster {}, but --cluster names cluster {}; use the files of one cluster",
+        at.display(),
+        config.cluster,
+        file.cluster
+    );
+    restore::check_directory(&config)?;
+    Ok(config)
+}
+
+/// What a restore has decided, and what the operator does next. `at` has the paths of the `configs`.
+fn next_steps(outcome: &restore::Outcome, configs: &[Config], at: &[PathBuf]) -> Vec<String> {
     let mut lines = Vec::new();
     match outcome.learned_from {
         Some(node) => lines.push(format!("group placement comes from the cluster map of storage node {}", node.0)),
@@ -399,14 +274,18 @@ fn next_steps(outcome: &restore::Outcome, id: u64, at: &Path) -> Vec<String> {
         "a backup holds no keys: once the server runs, run `holdfast admin ca import` where `init` was run".into(),
     );
     lines.push(format!("{} earlier sessions were ended: mount their volumes again", outcome.sessions));
+    for (config, at) in configs.iter().zip(at) {
+        let of = if configs.len() > 1 { format!(" of shard {}", config.shards()[1].0) } else { String::new() };
+        lines.push(format!(
+            "metadata server {} is now the only metadata server{of}; copy its directory to its host, then start it:",
+            config.id
+        ));
+        lines.push(format!("holdfast metadata --config {}", at.display()));
+    }
+    let shard = if configs.len() > 1 { " --shard N" } else { "" };
     lines.push(format!(
-        "metadata server {} is now the only metadata server; copy its directory to its host, then start it:",
-        id
+        "then add each further server with an id that was never used: holdfast admin metadata add ID HOST:PORT{shard}"
     ));
-    lines.push(format!("holdfast metadata --config {}", at.display()));
-    lines.push(
-        "then add each further server with an id that was never used: holdfast admin metadata add ID HOST:PORT".into(),
-    );
     lines.push("then check for data written or removed after the backup: holdfast admin fsck".into());
     lines
 }

@@ -6,7 +6,7 @@ use super::sessions::{SessionReport, age, seconds_since};
 use crate::args::SOURCE_PREFIX;
 use anyhow::{Context, Result, bail};
 use holdfast_client::Cluster;
-use holdfast_types::{FileName, InodeId, SessionId, ShardId, VolumeId};
+use holdfast_types::{FileName, InodeId, SessionId, VolumeId};
 use holdfast_wire::admin::{HOLDERS_MAX, Held, Holders, Holding, SessionStatus};
 use holdfast_wire::lock::{LockKind, LockSpace};
 use holdfast_wire::metadata::{Request, Response};
@@ -277,7 +277,7 @@ impl Found {
         let mut lookup = Lookup::ask(cluster).await?;
         let volume = names::resolve(cluster, &mut lookup.names, &name).await?;
         let answer =
-            cluster.request(ShardId::VOLUMES, Request::ListHolders { volume, path: names }, LEADER_TIMEOUT).await;
+            cluster.request(volume.shard(), Request::ListHolders { volume, path: names }, LEADER_TIMEOUT).await;
         let answer = answer.with_context(|| format!("{} of volume {name}", path.display()))?;
         let Response::Holders(found) = answer else { return unexpected_response(&answer) };
         lookup.ask_sessions(cluster).await?;
@@ -310,7 +310,7 @@ impl Found {
             let mut after = InodeId(0);
             loop {
                 let request = Request::ListLocks { volume, after, limit: INODES_PER_REQUEST };
-                let answer = cluster.request(ShardId::VOLUMES, request, LEADER_TIMEOUT).await?;
+                let answer = cluster.request(volume.shard(), request, LEADER_TIMEOUT).await?;
                 let Response::Holders(more) = answer else { return unexpected_response(&answer) };
                 let Some(last) = more.last() else { break };
                 after = last.inode;

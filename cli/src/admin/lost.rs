@@ -10,7 +10,7 @@ use anyhow::Result;
 use holdfast_client::Cluster;
 use holdfast_metadata_server::health::Code;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
-use holdfast_types::{InodeId, NodeId, ShardId, SnapshotNumber as Layer, VolumeId};
+use holdfast_types::{InodeId, NodeId, SnapshotNumber as Layer, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, DamagedChunk, InodeFacts, InodeVersions};
 use holdfast_wire::family::{Family, Readers};
 use holdfast_wire::health::{Finding, volume_subject};
@@ -88,10 +88,12 @@ pub(super) async fn find(cluster: &Cluster, map: &ClusterMap, patience: Duration
     }
     let lost = on_all_members(map, &damaged_chunks(cluster, map, patience.min(SERVER_TIMEOUT)).await);
     let mut by_member: BTreeMap<VolumeId, BTreeMap<InodeId, BTreeSet<u64>>> = BTreeMap::new();
-    for page in lost.chunks(CHUNKS_PER_REQUEST) {
+    let by_shard = lost.chunk_by(|one, next| one.chunk.volume.shard() == next.chunk.volume.shard());
+    for page in by_shard.flat_map(|chunks| chunks.chunks(CHUNKS_PER_REQUEST)) {
+        let shard = page[0].chunk.volume.shard();
         let inodes = page.iter().map(|lost| (lost.chunk.volume, lost.chunk.inode)).collect();
         let InodeVersions { families, inodes } =
-            match cluster.request(ShardId::VOLUMES, Request::InspectVersions { inodes }, SERVER_TIMEOUT).await? {
+            match cluster.request(shard, Request::InspectVersions { inodes }, SERVER_TIMEOUT).await? {
                 Response::InodeVersions(found) => found,
                 other => return unexpected_response(&other),
             };

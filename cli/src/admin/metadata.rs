@@ -1,18 +1,21 @@
 //! `holdfast admin metadata`: adds, removes and replaces metadata servers.
 
 use super::backup;
-use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status};
+use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status, ask_status_v2};
 use super::output::Output;
 use super::remedies::{self, Replaced};
 use crate::args::MetadataCommand;
 use crate::setup::{layout, signing};
 use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
+use holdfast_metadata_server::disk;
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
 use holdfast_wire::authority::Holder;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::Request;
+use holdfast_wire::shards::{NewServer, ShardList};
 use serde_json::json;
 use std::path::Path;
 use std::process::ExitCode;
@@ -43,12 +46,14 @@ pub async fn run(
     let directory = layout::directory_of(path)?;
     update_local_files(&directory, path, file, &records(cluster).await?)?;
     match command {
-        MetadataCommand::Add { id, address } => {
-            join(&directory, path, file, cluster, Joining { id, address: &address, replaces: None }, output).await
+        MetadataCommand::Add { id, address, shard } => {
+            join(&directory, path, file, cluster, Joining { id, address: &address, shard, replaces: None }, output)
+                .await
         }
         MetadataCommand::Replace { old, new, address } => {
             let (id, address) = successor(&directory, cluster, old, new, address).await?;
-            let joining = Joining { id, address: &address, replaces: Some(old) };
+            let shard = cluster.shards(LEADER_TIMEOUT).await?.shard_of(ServerId(old));
+            let joining = Joining { id, address: &address, shard, replaces: Some(old) };
             join(&directory, path, file, cluster, joining, output).await
         }
         MetadataCommand::Remove { id } => {
@@ -145,16 +150,14 @@ pub async fn add(
     path: &Path,
     here: ClusterFile,
     cluster: &Cluster,
-    id: u64,
-    address: &str,
+    new: NewServer,
     replaces: Option<u64>,
 ) -> Result<()> {
-    let request =
-        Request::AddServer { server: ServerId(id), address: address.to_owned(), replaces: replaces.map(ServerId) };
-    cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await?;
+    let (id, address) = (new.server.0, new.address.clone());
+    cluster.request(ShardId::CLUSTER, new.request(replaces.map(ServerId)), LEADER_TIMEOUT).await?;
     // The replaced server stays listed until it is removed: it still votes, and clients may need to reach it.
     let mut servers: Vec<MetadataAddress> = here.metadata.into_iter().filter(|s| s.id != id).collect();
-    servers.push(MetadataAddress { id, address: address.to_owned() });
+    servers.push(MetadataAddress { id, address });
     layout::rewrite(path, &servers)
 }
 
@@ -162,8 +165,27 @@ pub async fn add(
 struct Joining<'a> {
     id: u64,
     address: &'a str,
+    shard: ShardId,
     /// The server that is removed once this one votes.
     replaces: Option<u64>,
+}
+
+/// Whether a new server begins its shard's log. A repeated command must decide as the first one did, because two
+/// founders would make two logs.
+async fn is_founder(cluster: &Cluster, directory: &Path, server: ServerId, shard: ShardId) -> Result<bool> {
+    if shard == ShardId::VOLUMES {
+        return Ok(false);
+    }
+    let status = ask_status_v2(cluster).await?;
+    status.level.require(Feature::Shards)?;
+    let shards: ShardList = status.extensions.get()?.unwrap_or_default();
+    let Some(known) = shards.0.iter().find(|known| known.id == shard) else { return Ok(true) };
+    if known.servers == [server] {
+        return Ok(true);
+    }
+    let start =
+        std::fs::read_to_string(directory.join(format!("metadata-{}", server.0)).join("data").join(disk::START));
+    Ok(known.servers.contains(&server) && start.is_ok_and(|text| text == disk::Start::Form.text()))
 }
 
 /// Prepares a new server's directory and asks the leader to add the server.
@@ -175,18 +197,27 @@ async fn join(
     joining: Joining<'_>,
     output: Output,
 ) -> Result<ExitCode> {
-    let Joining { id, address, replaces } = joining;
+    let Joining { id, address, shard, replaces } = joining;
     check_new(cluster, id).await?;
+    let founds = is_founder(cluster, directory, ServerId(id), shard).await?;
+    let new = NewServer { server: ServerId(id), address: address.to_owned(), shard, founds };
     let here = current(file, cluster).await?;
     let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Metadata, id }).await?;
-    let config = layout::add_metadata(directory, &here, id, address, &issued)?;
+    let config = layout::add_metadata(directory, &here, &new, &issued)?;
     let at_address = here.metadata.iter().find(|other| other.address == address).map(|other| other.id);
-    add(path, here, cluster, id, address, replaces).await?;
+    add(path, here, cluster, new, replaces).await?;
     let config = config.display().to_string();
     let holder = |id| Holder::Metadata(ServerId(id));
     let replaced = replaces.map(|old| Replaced { server: holder(old), gives_address: at_address == Some(old) });
     let start = remedies::start_of_new(cluster, directory, holder(id), address, replaced).await;
     let mut text = format!("metadata server {id} can now join; {start}");
+    if founds {
+        text += &format!(
+            "\nit is the first server of shard {0}, which takes new volumes once it has three, or as many as shard 1; \
+             add them with --shard {0}",
+            shard.0
+        );
+    }
     if let Some(old) = replaces {
         text += &format!(
             "\nserver {old} is removed once server {id} votes; then run `admin metadata remove {old}` to update the local files\n\
@@ -194,7 +225,7 @@ async fn join(
         );
     }
     output.print(
-        &json!({ "id": id, "address": address, "place": "joining", "config": config, "replaces": replaces }),
+        &json!({ "id": id, "address": address, "shard": shard, "place": "joining", "config": config, "replaces": replaces }),
         text,
     )?;
     Ok(ExitCode::SUCCESS)

@@ -14,6 +14,7 @@ mod credential;
 mod deleted;
 mod events;
 mod fsck;
+mod held_tables;
 mod holders;
 mod in_pods;
 mod last_backup;

@@ -1,7 +1,7 @@
 //! `holdfast admin sessions` and `holdfast admin fence`: lists the mounts of volumes, and ends their sessions.
 
 use super::clock::now;
-use super::common::{ask_map, ask_status, print_table, unexpected_response};
+use super::common::{LEADER_TIMEOUT, ask_map, ask_status, print_table, unexpected_response};
 use super::confirm::Prompt;
 use super::names;
 use super::output::Output;
@@ -130,14 +130,26 @@ fn selects(which: &SessionFilter, volume: Option<&String>, host: &str, instance:
 }
 
 /// The sessions that were ended for silence, and whose mounts may still resume.
-async fn resumable(cluster: &Cluster) -> Result<Vec<Resumable>> {
+async fn resumable(cluster: &Cluster, shards: &[ShardId]) -> Result<Vec<Resumable>> {
     if !ask_map(cluster).await?.level().has(Feature::Resume) {
         return Ok(Vec::new());
     }
-    match cluster.request(ShardId::VOLUMES, Request::ListResumable, FENCE_TIMEOUT).await? {
-        Response::Resumable(ended) => Ok(ended),
-        other => unexpected_response(&other),
+    let mut all = Vec::new();
+    for shard in shards {
+        match cluster.request(*shard, Request::ListResumable, FENCE_TIMEOUT).await? {
+            Response::Resumable(ended) => all.extend(ended),
+            other => return unexpected_response(&other),
+        }
     }
+    Ok(all)
+}
+
+/// The shards that may hold the selected sessions. A fence of one volume must not wait for the others' shards.
+async fn shards_of(cluster: &Cluster, which: &SessionFilter) -> Result<Vec<ShardId>> {
+    let all = cluster.shards(LEADER_TIMEOUT).await?.ids();
+    let Some(name) = which.volume.as_ref().filter(|_| all.len() > 1) else { return Ok(all) };
+    let named = names::of_volumes(cluster).await?.into_iter().find(|(_, other)| other == name);
+    Ok(named.map_or(all, |(volume, _)| vec![volume.shard()]))
 }
 
 /// Shows sessions.
@@ -181,8 +193,9 @@ pub async fn fence(
     if ids.is_empty() && !has_filter {
         bail!("no sessions selected; give session ids (see `holdfast admin sessions`), --volume, --host or --instance");
     }
+    let shards = shards_of(cluster, which).await?;
     // Listed first, so that a mount that resumes meanwhile is on one of the two lists.
-    let resumable = if has_filter { resumable(cluster).await? } else { Vec::new() };
+    let resumable = if has_filter { resumable(cluster, &shards).await? } else { Vec::new() };
     let (ClusterStatus { sessions: found, .. }, names) = find(cluster, which).await?;
     let resumable = resumable.iter().filter(|Resumable { session, volume, client }| {
         let is_named = ids.is_empty() || ids.contains(&session.0);
@@ -208,7 +221,9 @@ pub async fn fence(
     let mut fences = JoinSet::new();
     for (session, status) in selected {
         let cluster = cluster.clone();
-        fences.spawn(async move { (session, status, fence_one(&cluster, session).await) });
+        // An ended session no longer names its volume.
+        let shards = status.as_ref().map_or_else(|| shards.clone(), |status| vec![status.volume.shard()]);
+        fences.spawn(async move { (session, status, fence_one(&cluster, session, &shards).await) });
     }
     let mut code = ExitCode::SUCCESS;
     let mut results = Vec::new();
@@ -246,13 +261,16 @@ pub async fn fence(
 }
 
 /// Fences data writes first, which involves every storage node, and then namespace changes.
-async fn fence_one(cluster: &Cluster, session: SessionId) -> Result<()> {
+async fn fence_one(cluster: &Cluster, session: SessionId, shards: &[ShardId]) -> Result<()> {
     match cluster.request(ShardId::CLUSTER, Request::FenceSession { session }, FENCE_TIMEOUT).await? {
         Response::Fenced { .. } => {}
         other => return unexpected_response(&other),
     }
-    match cluster.request(ShardId::VOLUMES, Request::EndSession { session }, FENCE_TIMEOUT).await? {
-        Response::Done => Ok(()),
-        other => unexpected_response(&other),
+    for shard in shards {
+        match cluster.request(*shard, Request::EndSession { session }, FENCE_TIMEOUT).await? {
+            Response::Done => {}
+            other => return unexpected_response(&other),
+        }
     }
+    Ok(())
 }

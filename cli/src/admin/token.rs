@@ -10,8 +10,9 @@ use holdfast_client::{Cluster, ClusterFile};
 use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::token::Token;
-use holdfast_types::{NodeId, ServerId};
+use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Holder, Invitation};
+use holdfast_wire::shards::NewServer;
 use serde_json::json;
 use std::path::Path;
 use std::process::ExitCode;
@@ -55,7 +56,8 @@ pub async fn run(
     let address = &known.context("the metadata servers have changed; run this command again")?.address;
     let token = Token::encode(server.0, address, &bearer.complete(certified))?;
     if let Joiner::Metadata { id, address } = &joiner {
-        metadata::add(path, here.clone(), cluster, *id, address, None).await?;
+        let new = NewServer { server: ServerId(*id), address: address.clone(), shard: ShardId::VOLUMES, founds: false };
+        metadata::add(path, here.clone(), cluster, new, None).await?;
     }
     eprintln!("holdfast: this token works once, within {expires}; on the new host, give it to: holdfast join DIR");
     output.print(&json!({ "token": token, "expires_seconds": lifetime, "server": server.0 }), &token)?;

@@ -215,6 +215,9 @@ pub enum MetadataCommand {
         id: u64,
         /// The HOST:PORT that the server will listen on (UDP).
         address: String,
+        /// The shard of volumes that it holds. A number that no server has yet adds that shard. Needs feature level 3.
+        #[arg(long, value_name = "N", default_value = "1", value_parser = holdfast_types::shards::parse_shard)]
+        shard: holdfast_types::ShardId,
     },
     /// Remove a metadata server permanently.
     Remove {
@@ -243,20 +246,21 @@ pub enum MetadataCommand {
         /// The file to create, or `-` for standard output.
         file: PathBuf,
         /// Back up this server's state without confirming with a leader that it is current. Use this when the quorum is
-        /// lost. The most recently acknowledged changes may be missing.
+        /// lost. The most recently acknowledged changes may be missing. Each other shard comes from its most advanced
+        /// server that answers.
         #[arg(long, value_name = "ID")]
         unconfirmed: Option<u64>,
     },
     /// Restore a backup after the metadata servers are lost.
     ///
-    /// Writes the data directory of one server, which runs alone until you add others. The storage nodes keep their
+    /// Writes the data directory of one server of each shard, which runs alone until you add others. The storage nodes keep their
     /// data, and are queried for their cluster maps and replicas.
     Restore {
         /// The backup file.
         file: PathBuf,
-        /// The config.toml of the server to restore. Its data directory must be empty.
-        #[arg(long, value_name = "FILE")]
-        config: PathBuf,
+        /// The config.toml of the server to restore. Its data directory must be empty. Give one for each shard.
+        #[arg(long, value_name = "FILE", required = true)]
+        config: Vec<PathBuf>,
         /// A lost storage node that is not to be queried. Can be repeated.
         #[arg(long, value_name = "ID")]
         without_storage: Vec<u64>,

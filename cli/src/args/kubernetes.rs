@@ -51,9 +51,12 @@ pub struct HelmServers {
     /// An empty directory in memory, for the cluster's files.
     #[arg(long, value_name = "DIR")]
     pub scratch: PathBuf,
-    /// Number of metadata servers.
+    /// Number of metadata servers in each shard.
     #[arg(long, value_name = "N")]
     pub metadata: u32,
+    /// Number of metadata shards for volumes.
+    #[arg(long, value_name = "N", default_value = "1", value_parser = holdfast_types::shards::parse_shard)]
+    pub shards: holdfast_types::ShardId,
     /// Number of storage nodes.
     #[arg(long, value_name = "N")]
     pub storage: u32,

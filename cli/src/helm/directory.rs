@@ -12,6 +12,8 @@ use holdfast_client::ClusterFile;
 use holdfast_config::Span;
 use holdfast_kubernetes::hooks::{Files, Kubernetes};
 use holdfast_metadata_server::SEED;
+use holdfast_metadata_server::config::Config;
+use holdfast_types::ShardId;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -79,6 +81,10 @@ impl<'a> Directory<'a> {
             wanted.rotations == HelmRotations::default(),
             "a new cluster has no authority to rotate; set ca.rotate, ca.finish and ca.force to 0"
         );
+        ensure!(
+            wanted.shards.0 == 1,
+            "a new cluster has one shard; set metadata.shards to 1, and raise it once the cluster runs"
+        );
         let sizes =
             Sizes { metadata: wanted.metadata, storage: wanted.storage, replicas: REPLICAS.min(wanted.storage) };
         let places = layout::Places::Pods(&self.pods);
@@ -118,6 +124,16 @@ impl<'a> Directory<'a> {
             ids.extend(ordinal.map(|ordinal| (ordinal, id)));
         }
         Ok(ids)
+    }
+
+    /// The shard in each metadata pod's configuration, by ordinal.
+    pub fn shards(&self) -> Result<BTreeMap<u64, ShardId>> {
+        let mut shards = BTreeMap::new();
+        for path in layout::servers(&self.path, "metadata")? {
+            let config: Config = toml::from_str(&std::fs::read_to_string(path)?)?;
+            shards.extend(Pods::ordinal(&config.address).map(|ordinal| (ordinal, config.shards()[1])));
+        }
+        Ok(shards)
     }
 
     /// Writes `ca/` back.

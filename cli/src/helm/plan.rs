@@ -8,6 +8,7 @@
 
 use crate::setup::pods;
 use anyhow::{Result, bail, ensure};
+use holdfast_types::ShardId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The state of a server that is in the cluster.
@@ -118,9 +119,38 @@ impl Servers {
     }
 }
 
+/// The metadata pods that `shards` shards of `replicas` servers need beyond the `configured` ones, each with its shard.
+/// The pods of a shard have consecutive ordinals.
+pub fn new_shard_pods(
+    configured: &BTreeMap<u64, ShardId>,
+    replicas: u64,
+    shards: ShardId,
+) -> Result<Vec<(u64, ShardId)>> {
+    let first =
+        configured.iter().rev().find(|(_, shard)| **shard == ShardId::VOLUMES).map_or(0, |(ordinal, _)| *ordinal);
+    ensure!(first == replicas, "metadata.replicas cannot change after the install; set it back to {first}");
+    let last = configured.values().max().copied().unwrap_or(ShardId::VOLUMES);
+    ensure!(last <= shards, "a metadata shard cannot be removed; set metadata.shards back to {}", last.0);
+    let pods = (replicas + 1..=replicas * u64::from(shards.0)).filter(|ordinal| !configured.contains_key(ordinal));
+    Ok(pods.map(|ordinal| (ordinal, ShardId(ordinal.div_ceil(replicas) as u32))).collect())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shards_are_only_added_and_keep_their_size() {
+        let pods = |count: u64| (1..=count).map(|ordinal| (ordinal, ShardId(ordinal.div_ceil(3) as u32))).collect();
+        let plan = |count, replicas, shards| new_shard_pods(&pods(count), replicas, ShardId(shards));
+        assert_eq!(plan(3, 3, 1).expect("allowed"), []);
+        assert_eq!(
+            plan(5, 3, 3).expect("allowed"),
+            [(6, 2), (7, 3), (8, 3), (9, 3)].map(|(pod, to)| (pod, ShardId(to)))
+        );
+        assert!(plan(6, 5, 2).expect_err("refused").to_string().contains("set it back to 3"));
+        assert!(plan(6, 3, 1).expect_err("refused").to_string().contains("back to 2"));
+    }
 
     fn running(count: u64) -> Servers {
         let configured = (1..=count).map(|id| (id, id)).collect();

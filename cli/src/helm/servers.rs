@@ -7,7 +7,7 @@
 
 use super::authority;
 use super::directory::Directory;
-use super::plan::{Change, Servers, State};
+use super::plan::{Change, Servers, State, new_shard_pods};
 use crate::args::HelmServers;
 use crate::setup::pods::Pods;
 use crate::setup::{layout, signing};
@@ -18,6 +18,7 @@ use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, StoragePlace};
 use holdfast_wire::metadata::Request;
+use holdfast_wire::shards::NewServer;
 use std::time::Duration;
 
 /// How long the leader may take to answer, and one server.
@@ -31,14 +32,16 @@ pub async fn reconcile(kubernetes: &Kubernetes, wanted: &HelmServers) -> Result<
     let metadata = directory.configured("metadata")?;
     let storage = directory.configured("storage")?;
     // A StatefulSet must reach the highest ordinal, also if servers before it were removed by hand.
-    let [last_metadata, last] = [&metadata, &storage].map(|ids| ids.keys().next_back().copied().unwrap_or_default());
-    ensure!(
-        !directory.has_authority() || last_metadata == u64::from(wanted.metadata),
-        "metadata.replicas cannot change after the install; set it back to {last_metadata}"
-    );
+    let last = storage.keys().next_back().copied().unwrap_or_default();
+    // Without the authority, an operator adds the metadata servers.
+    let new_pods = match directory.has_authority() {
+        true => new_shard_pods(&directory.shards()?, wanted.metadata.into(), wanted.shards)?,
+        false => Vec::new(),
+    };
     // First, because a new server does not run before the hook has ended, and would miss the rotation.
     authority::reconcile(&directory, wanted.rotations).await?;
     let is_unchanged = last == u64::from(wanted.storage)
+        && new_pods.is_empty()
         && !metadata.values().any(|id| wanted.replace_metadata.contains(id))
         && !storage.values().any(|id| wanted.replace_storage.contains(id));
     let cluster = Cluster::connect(&directory.cluster_file()?)?;
@@ -54,6 +57,7 @@ pub async fn reconcile(kubernetes: &Kubernetes, wanted: &HelmServers) -> Result<
     for old in &wanted.replace_metadata {
         release.apply("metadata", release.replacement(release.metadata().await?, *old).await?).await?;
     }
+    release.add_shards(new_pods, wanted.metadata.into()).await?;
     for old in &wanted.replace_storage {
         release.apply("storage", release.replacement(release.storage().await?, *old).await?).await?;
     }
@@ -156,7 +160,7 @@ impl Release<'_> {
             );
             match change {
                 Change::Add { ordinal, id } => {
-                    self.configure(kind, ordinal, id).await?;
+                    self.configure(kind, ordinal, id, None).await?;
                     self.directory.save().await?;
                     // A pod is left only if its former node was removed and Helm then did not scale down.
                     self.kubernetes.delete_pod(&self.directory.pods().name(kind, ordinal)).await?;
@@ -169,8 +173,9 @@ impl Release<'_> {
         Ok(())
     }
 
-    /// Gives a pod the configuration and certificate of a new server, in the unpacked directory only.
-    async fn configure(&self, kind: &str, ordinal: u64, id: u64) -> Result<()> {
+    /// Gives a pod the configuration and certificate of a new server, in the unpacked directory only. A metadata server
+    /// joins the shard of the pod's former server, unless `new` describes it.
+    async fn configure(&self, kind: &str, ordinal: u64, id: u64, new: Option<NewServer>) -> Result<()> {
         let path = self.directory.path();
         let address = self.directory.pods().address(kind, ordinal);
         let mut file = self.directory.cluster_file()?;
@@ -181,13 +186,33 @@ impl Release<'_> {
             layout::rewrite(&path.join(layout::CLUSTER_FILE), &file.metadata)?;
         }
         if former != Some(id) {
-            let add = if kind == "metadata" { layout::add_metadata } else { layout::add_storage };
             let who = PeerIdentity { role: if kind == "metadata" { Role::Metadata } else { Role::Storage }, id };
-            add(path, &file, id, &address, &signing::obtain(&self.cluster, path, file.cluster, who).await?)?;
+            let issued = signing::obtain(&self.cluster, path, file.cluster, who).await?;
+            if kind == "metadata" {
+                let shard = self.directory.shards()?.remove(&ordinal).unwrap_or(ShardId::VOLUMES);
+                let new = new.unwrap_or(NewServer { server: ServerId(id), address, shard, founds: false });
+                layout::add_metadata(path, &file, &new, &issued)?;
+            } else {
+                layout::add_storage(path, &file, id, &address, &issued)?;
+            }
             former.map_or(Ok(()), |former| layout::retire(path, kind, former))?;
         }
         println!("pod {} is {kind} server {id}", self.directory.pods().name(kind, ordinal));
         Ok(())
+    }
+
+    /// Announces the servers of new shards, and configures their pods. They join once Helm has started those.
+    async fn add_shards(&self, pods: Vec<(u64, ShardId)>, replicas: u64) -> Result<()> {
+        for (ordinal, shard) in &pods {
+            let address = self.directory.pods().address("metadata", *ordinal);
+            let founds = (ordinal - 1) % replicas == 0;
+            let new = NewServer { server: ServerId(*ordinal), address, shard: *shard, founds };
+            // The request comes first: a run that is interrupted before the Secret is saved repeats it.
+            let added = self.request(new.clone().request(None)).await;
+            added.with_context(|| format!("cannot add metadata shard {}", shard.0))?;
+            self.configure("metadata", *ordinal, *ordinal, Some(new)).await?;
+        }
+        if pods.is_empty() { Ok(()) } else { self.directory.save().await }
     }
 
     async fn remove(&self, id: u64) -> Result<()> {
@@ -213,7 +238,7 @@ impl Release<'_> {
         let claim = pods.claim(kind, ordinal);
         let is_resumed = self.directory.configured(kind)?.get(&ordinal) == Some(&new);
         // This may fail, and so comes before the step that cannot be undone.
-        self.configure(kind, ordinal, new).await?;
+        self.configure(kind, ordinal, new, None).await?;
         if !is_resumed {
             self.kubernetes.delete_claim(&claim).await?;
         }

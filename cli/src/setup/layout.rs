@@ -24,8 +24,9 @@ use holdfast_metadata_server::disk;
 use holdfast_rpc::ca::{self, Authority, Issued};
 use holdfast_rpc::{PeerIdentity, Role};
 use holdfast_storage_server::config as storage;
-use holdfast_types::ClusterId;
+use holdfast_types::{ClusterId, ShardId};
 use holdfast_wire::authority::{Holder, Invitation, LIFETIME_DEFAULT, Validity};
+use holdfast_wire::shards::NewServer;
 use std::io::Write;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::DirBuilderExt;
@@ -225,6 +226,7 @@ pub(super) fn metadata_config(
     holdfast_metadata_server::config::Config {
         cluster: cluster.to_string(),
         id: server.id,
+        shard: None,
         address: server.address.clone(),
         data: "data".into(),
         authority: "ca.pem".into(),
@@ -380,21 +382,34 @@ impl Ports {
 
 /// Writes the directory of a metadata server that joins an existing cluster, and returns its configuration's path.
 /// Overwrites a directory that was prepared earlier if its server has never started.
-pub fn add_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str, issued: &Issued) -> Result<PathBuf> {
+pub fn add_metadata(directory: &Path, file: &ClusterFile, new: &NewServer, issued: &Issued) -> Result<PathBuf> {
+    let id = new.server.0;
     let at = directory.join(format!("metadata-{id}"));
     ensure!(
         !at.join("data").join("IDENTITY").exists(),
         "{} belongs to a server that has already run; choose another id",
         at.display()
     );
-    write_metadata(&at, toml::from_str(&joining_metadata(directory, file, id, address)?)?, issued)
+    let mut config: holdfast_metadata_server::config::Config =
+        toml::from_str(&joining_metadata(directory, file, id, &new.address)?)?;
+    config.shard = (new.shard != ShardId::VOLUMES).then_some(new.shard.0);
+    let start = if new.founds { disk::Start::Form } else { disk::Start::Join };
+    if let Some(allowed) = &mut config.first_start {
+        allowed.how = start;
+    }
+    write_metadata(&at, config, start, issued)
 }
 
-fn write_metadata(at: &Path, mut config: holdfast_metadata_server::config::Config, issued: &Issued) -> Result<PathBuf> {
+fn write_metadata(
+    at: &Path,
+    mut config: holdfast_metadata_server::config::Config,
+    start: disk::Start,
+    issued: &Issued,
+) -> Result<PathBuf> {
     write_certificate(at, issued)?;
     if Pods::of_address(&config.address).is_none() {
         choose_port(&mut config.telemetry_address)?;
-        disk::prepare(&at.join("data"), disk::Start::Join)?;
+        disk::prepare(&at.join("data"), start)?;
     }
     write(&at.join("config.toml"), &toml::to_string(&config)?).map(|()| at.join("config.toml"))
 }
@@ -411,7 +426,10 @@ pub(super) fn choose_port(telemetry_address: &mut String) -> Result<()> {
 pub fn write_joined(at: &Path, Invitation { holder, config }: &Invitation, issued: &Issued) -> Result<String> {
     Ok(match holder {
         Holder::Metadata(_) => {
-            format!("holdfast metadata --config {}", write_metadata(at, toml::from_str(config)?, issued)?.display())
+            format!(
+                "holdfast metadata --config {}",
+                write_metadata(at, toml::from_str(config)?, disk::Start::Join, issued)?.display()
+            )
         }
         Holder::Storage(_) => {
             format!("holdfast storage --config {}", write_storage(at, toml::from_str(config)?, issued)?.display())
@@ -431,6 +449,7 @@ pub fn joining_metadata(directory: &Path, file: &ClusterFile, id: u64, address: 
     let text = std::fs::read_to_string(template).with_context(|| format!("cannot read {}", template.display()))?;
     let mut config: holdfast_metadata_server::config::Config = toml::from_str(&text)?;
     config.id = id;
+    config.shard = None;
     config.address = address.to_owned();
     config.data = "data".into();
     config.authority = "ca.pem".into();

@@ -124,7 +124,14 @@ mod tests {
         let node = issued(holdfast_rpc::Role::Storage);
         let server = issued(holdfast_rpc::Role::Metadata);
         layout::add_storage(folder.path(), &file, 4, &pods.address("storage", 4), &node).expect("added");
-        layout::add_metadata(folder.path(), &file, 4, &pods.address("metadata", 4), &server).expect("added");
+        let (server_id, shard) = (holdfast_types::ServerId(4), holdfast_types::ShardId::VOLUMES);
+        let new = holdfast_wire::shards::NewServer {
+            server: server_id,
+            address: pods.address("metadata", 4),
+            shard,
+            founds: false,
+        };
+        layout::add_metadata(folder.path(), &file, &new, &server).expect("added");
         let list = pack(folder.path()).expect("pack the Secrets");
         let key = std::fs::read_to_string(folder.path().join("ca/ca.key")).expect("the file exists");
         let has_key = |n: usize| list["items"][n].to_string().contains(key.lines().nth(1).expect("a key"));

@@ -5,11 +5,13 @@ use crate::transport::{Member, Transport};
 use holdfast_client_core::Failure;
 use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::ca::{Applicant, Issued};
+use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::{LogIndex, NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{Application, AuthorityAnswer, AuthorityRequest, Certified, Holder};
 use holdfast_wire::build::{Build, Incompatible};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
+use holdfast_wire::shards::ShardList;
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -28,8 +30,8 @@ const AUTHORITY_PAUSE: Duration = Duration::from_millis(50);
 pub struct Cluster {
     transport: Arc<dyn Transport>,
     servers: Arc<RwLock<Vec<ServerId>>>,
-    /// Index into `servers` of the server that last answered.
-    favourite: Arc<AtomicUsize>,
+    /// For each shard, the index into `servers` of the server that last answered.
+    favourites: Arc<[AtomicUsize; SHARDS_MAX as usize + 1]>,
 }
 
 /// A request in flight. Resolves to the response and the log index that the response reflects.
@@ -80,7 +82,7 @@ impl Cluster {
         let transport = crate::transport::connect(file).map_err(RequestError::Identity)?;
         let servers = file.metadata.iter().map(|m| m.server()).collect();
         let servers = Arc::new(RwLock::new(servers));
-        Ok(Self { transport: transport.into(), servers, favourite: Arc::default() })
+        Ok(Self { transport: transport.into(), servers, favourites: Arc::default() })
     }
 
     /// Sends a request to a shard's leader, retrying until it answers or `timeout` has passed.
@@ -92,6 +94,22 @@ impl Cluster {
     /// [`RequestError`].
     pub async fn request(&self, shard: ShardId, request: Request, timeout: Duration) -> Result<Response, RequestError> {
         Ok(self.request_at(shard, request, timeout).await?.0)
+    }
+
+    /// The shards of volumes that have servers, with those servers. Empty if there is only shard 1.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn shards(&self, timeout: Duration) -> Result<ShardList, RequestError> {
+        let status = match self.request(ShardId::CLUSTER, Request::StatusV2, timeout).await {
+            Ok(Response::StatusV2(status)) => status,
+            Ok(other) => return Err(RequestError::Malformed(format!("an unexpected response: {other:?}"))),
+            // Release 0.1.0 knows neither the request nor further shards.
+            Err(RequestError::Unsupported { .. }) => return Ok(ShardList::default()),
+            Err(error) => return Err(error),
+        };
+        let list = status.extensions.get().map_err(|error| RequestError::Malformed(error.to_string()))?;
+        Ok(list.unwrap_or_default())
     }
 
     /// Like [`Cluster::request`], and also returns the log index that the response reflects. For a read, every change
@@ -112,7 +130,8 @@ impl Cluster {
     ) -> Result<(Response, LogIndex), RequestError> {
         let started = tokio::time::Instant::now();
         let mut servers = self.servers();
-        let mut at = self.favourite.load(Ordering::Relaxed) % servers.len();
+        let favourite = &self.favourites[shard.0.min(SHARDS_MAX) as usize];
+        let mut at = favourite.load(Ordering::Relaxed) % servers.len();
         let mut pause = Duration::from_millis(20);
         // Servers whose build cannot serve the request, the latest such error, and the attempts since the first one.
         let mut unfit = BTreeSet::new();
@@ -126,7 +145,7 @@ impl Cluster {
             let detail = match answer {
                 Ok(answer) => match answer.result {
                     Ok(response) => {
-                        self.favourite.store(at, Ordering::Relaxed);
+                        favourite.store(at, Ordering::Relaxed);
                         return Ok((response, answer.applied));
                     }
                     Err(MetadataError::NotLeader { hint }) => {
@@ -182,7 +201,7 @@ impl Cluster {
     ) -> Result<(ServerId, AuthorityAnswer), RequestError> {
         let started = tokio::time::Instant::now();
         let servers = self.servers();
-        let mut at = self.favourite.load(Ordering::Relaxed);
+        let mut at = self.favourites[0].load(Ordering::Relaxed);
         loop {
             let server = servers[at % servers.len()];
             let asked = self.transport.admin(server, AdminRequest::Authority(request.clone()), timeout.min(ATTEMPT));

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
     /// Keeps the session current. No call causes it.
+    /// Shard 1 stands for the shard of the mount's volume.
     Upkeep(ShardId),
     /// Keeps the map current. No call causes it.
     Map,
@@ -59,7 +60,7 @@ impl Message {
             _ => (request.into(), None),
         };
         let purpose = match reason {
-            Reason::Session => Purpose::Upkeep(envelope.shard),
+            Reason::Session => Purpose::Upkeep(envelope.shard.min(ShardId::VOLUMES)),
             Reason::Map => Purpose::Map,
             Reason::Attach => Purpose::Attach,
             Reason::AwaitProgram | Reason::AwaitEvent => Purpose::Await,

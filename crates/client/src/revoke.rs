@@ -33,7 +33,9 @@ pub async fn revoke(cluster: &Cluster, name: &str) -> Result<Vec<ServerId>, Requ
         other => return Err(unexpected(&other)),
     };
     cluster.learn(&servers);
-    cluster.request(ShardId::VOLUMES, Request::AwaitRevocation { name: name.into() }, FENCE_TIMEOUT).await?;
+    for shard in cluster.shards(FENCE_TIMEOUT).await?.ids() {
+        cluster.request(shard, Request::AwaitRevocation { name: name.into() }, FENCE_TIMEOUT).await?;
+    }
     let waits: JoinSet<_> = servers.into_keys().map(|server| lags(cluster.clone(), server, index)).collect();
     let mut behind: Vec<ServerId> = waits.join_all().await.into_iter().flatten().collect();
     behind.sort_unstable();

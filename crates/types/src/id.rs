@@ -100,17 +100,11 @@ impl InodeId {
     pub const ROOT: Self = Self(1);
 }
 
-impl ShardId {
-    /// The shard that holds nodes, views, the cluster map, session ids and the list of volumes.
-    pub const CLUSTER: Self = Self(0);
-    /// The shard that holds the namespaces of all volumes.
-    pub const VOLUMES: Self = Self(1);
-}
-
 impl SessionId {
     /// No session: reads by administrators, and requests that open one.
     pub const NONE: Self = Self(0);
-    /// The metadata service's own session, for purging. Never listed, never fenced.
+    /// The metadata service's own session, for purging. Never listed, never fenced. Towards the storage nodes, each
+    /// shard has one ([`ShardId::session`]).
     pub const SERVICE: Self = Self(u64::MAX);
 }
 

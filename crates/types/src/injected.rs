@@ -90,6 +90,8 @@ pub enum InjectedBug {
     QueuedBehindRecall,
     /// The truncated tail of a file is recorded as trimmed but is not removed.
     TrimSkipped,
+    /// A shard takes the sessions of other shards for its own, and ends them because they never attach to it.
+    OtherShardsSessionsEnded,
     /// A restore takes the snapshots from the backup, although the storage nodes know that some are gone.
     RestoreTrustsBackup,
     /// The chunks of a file that was open without a name stay in the snapshots that left it out, and in their clones.
@@ -102,6 +104,8 @@ pub enum InjectedBug {
     AcknowledgeBeforeDurable,
     /// A primary accepts a change below its session's floor, so a late duplicate undoes later changes.
     FloorIgnored,
+    /// A primary compares every shard's trims with the term of shard 1, so another shard's deposed leader still trims.
+    OneTermForAllShards,
     /// A backup accepts operations from an old epoch.
     OldEpochAccepted,
     /// A backup serves reads without asking the other members whether it is still in the view.

@@ -13,6 +13,7 @@ pub mod name;
 pub mod prng;
 pub mod readable;
 pub mod sets;
+pub mod shards;
 pub mod size;
 pub mod time;
 mod units;

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! group id    bits 16-18 set     bits 0-15 number within the set
-//! volume id   bits 48-50 set     bits 43-47 n + 1     bits 0-42 serial number
+//! volume id   bits 48-50 set     bits 43-47 n + 1     bits 40-42 shard - 1     bits 0-39 serial number
 //! ```
 //! A volume id without upper bits uses the groups that the pool was formed with. Snapshots and clones have such ids,
 //! but their chunks carry the id of their family. All ids stay below 2^53, which JSON numbers hold exactly.
@@ -16,7 +16,8 @@ use crate::prng::mix;
 use serde::{Deserialize, Serialize};
 
 /// The bits of a volume's serial number.
-pub const SERIAL_BITS: u32 = 43;
+pub const SERIAL_BITS: u32 = 40;
+const VOLUME_SIZE_SHIFT: u32 = SERIAL_BITS + crate::shards::SHARD_BITS;
 const VOLUME_SET_SHIFT: u32 = 48;
 const GROUP_SET_SHIFT: u32 = GROUPS_MAX.ilog2();
 const _: () = assert!(REPLICAS_MAX < 8, "a set takes three bits of an id");
@@ -68,7 +69,7 @@ impl GroupRange {
     /// The groups of a family's chunks, in a pool that was formed with `formed` groups.
     pub fn of(family: VolumeId, formed: u32) -> Self {
         let set = family.0 >> VOLUME_SET_SHIFT;
-        let size = (family.0 >> SERIAL_BITS) as u32 % 32;
+        let size = (family.0 >> VOLUME_SIZE_SHIFT) as u32 % 32;
         if set > REPLICAS_MAX as u64 || !(1..=GROUP_SET_SHIFT + 1).contains(&size) {
             return Self { set: SetId::DEFAULT, groups: formed };
         }
@@ -81,7 +82,7 @@ impl GroupRange {
             return serial;
         }
         let size = u64::from(self.groups.ilog2() + 1);
-        VolumeId((u64::from(self.set.0) << VOLUME_SET_SHIFT) | (size << SERIAL_BITS) | serial.0)
+        VolumeId((u64::from(self.set.0) << VOLUME_SET_SHIFT) | (size << VOLUME_SIZE_SHIFT) | serial.0)
     }
 
     /// Its groups, ascending.

@@ -357,7 +357,7 @@ impl Cluster for holdfast_client::Cluster {
         let instance = instance.to_owned();
         let generation = InstanceGeneration(generation);
         let request = Request::RaiseGeneration { volume: of, instance, generation };
-        match self.request(ShardId::VOLUMES, request, FENCE_PATIENCE).await? {
+        match self.request(of.shard(), request, FENCE_PATIENCE).await? {
             Response::Done => Ok(()),
             other => odd(&other),
         }

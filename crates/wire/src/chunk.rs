@@ -25,8 +25,8 @@ pub struct ChunkRequest {
     /// client sets it if an earlier read of the file confirmed this epoch and its lease has excluded other writers ever
     /// since (docs/design.md, "Reads"). The value is the lease's term, for diagnosis only.
     ///
-    /// In a request of the metadata service, it is the term in which the sender leads shard 1. A term below the map's
-    /// `service_term` is refused.
+    /// In a request of the metadata service, it is the term in which the sender leads its shard. A term below that
+    /// shard's in the map's `service_terms` is refused.
     pub term: Term,
     /// In a request of the metadata service about a [`crate::family::Family`]: for a purge, the layer in which the file
     /// was deleted; otherwise a layer on the branch of the volume that is meant. A session's layer is in the map.

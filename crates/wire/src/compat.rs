@@ -5,14 +5,17 @@ use crate::admin::ClusterStatus;
 use crate::build::Build;
 use crate::extensions::Extensions;
 use crate::level::Level;
-use crate::map::{ClusterMap, MapUpdate};
+use crate::map::{ClusterMap, MapDelta, MapUpdate};
 use crate::metadata::{Event, MetadataError, Request, Response};
 use crate::upgrade::ClusterStatusV2;
-use holdfast_types::SetId;
+use holdfast_types::{SetId, ShardId};
 use std::collections::BTreeMap;
 
 /// The refusal of `fsck` of release 0.1.0 once groups were added. It would look for chunks in the wrong groups.
 pub const OLD_FSCK: &str = "fsck of release 0.1.0 cannot check a pool that has gained groups; use the new binary";
+
+/// The refusal of a released `fsck` or metadata backup once there are several shards. It would see only one of them.
+pub const OLD_TOOL: &str = "this release does not know the cluster's further metadata shards; use the new binary";
 
 /// Converts a request to a form that `server` understands, if one exists. The level 1 form drops the extensions.
 pub fn request_for(server: &Build, request: Request) -> Request {
@@ -25,6 +28,33 @@ pub fn request_for(server: &Build, request: Request) -> Request {
 
 /// Converts a result to a form that `caller` can decode and act on. `None` if it needs no conversion.
 pub fn result_for(caller: &Build, result: &Result<Response, MetadataError>) -> Option<Result<Response, MetadataError>> {
+    let first = result.as_ref().ok().filter(|_| !caller.speaks(Level::V3)).and_then(with_one_shard);
+    for_level(caller, first.as_ref().unwrap_or(result)).or(first)
+}
+
+/// Converts a response for a release that knows only shard 1.
+fn with_one_shard(response: &Response) -> Option<Result<Response, MetadataError>> {
+    let update = match response {
+        Response::SessionOpened { volume, .. } if volume.id.shard() != ShardId::VOLUMES => {
+            let (name, shard) = (&volume.name, volume.id.shard().0);
+            let reason =
+                format!("{name:?} is in metadata shard {shard}, which this release cannot use; upgrade this host");
+            return Some(Err(MetadataError::Invalid { reason }));
+        }
+        Response::Map(MapUpdate::Full(map)) => {
+            let service_terms = map.service_terms.released()?;
+            MapUpdate::Full(ClusterMap { service_terms, ..(**map).clone() }.into())
+        }
+        Response::Map(MapUpdate::Delta(delta)) => {
+            let service_terms = delta.service_terms.released()?;
+            MapUpdate::Delta(MapDelta { service_terms, ..(**delta).clone() }.into())
+        }
+        _ => return None,
+    };
+    Some(Ok(Response::Map(update)))
+}
+
+fn for_level(caller: &Build, result: &Result<Response, MetadataError>) -> Option<Result<Response, MetadataError>> {
     let invalid = |reason| Some(Err(MetadataError::Invalid { reason }));
     match result {
         Ok(renewed @ Response::Renewed { events, .. }) if events.iter().any(|(_, event)| !knows(caller, event)) => {

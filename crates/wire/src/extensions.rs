@@ -32,6 +32,12 @@ pub mod tag {
     pub const VOLUMES_IN_USE: u16 = 23;
     /// [`crate::ceiling::VolumeRates`]
     pub const VOLUME_RATES: u16 = 24;
+    /// [`crate::shards::HeldShard`]
+    pub const HELD_SHARD: u16 = 40;
+    /// [`crate::shards::ShardWitness`]
+    pub const SHARD_WITNESS: u16 = 41;
+    /// [`crate::shards::ShardList`]
+    pub const SHARD_LIST: u16 = 42;
     /// [`crate::health::Health`]
     pub const HEALTH: u16 = 80;
     /// [`crate::health::DiskReports`]

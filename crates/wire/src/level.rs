@@ -166,6 +166,8 @@ pub enum Feature {
     Copies,
     /// Limits on a volume's bytes, requests and namespace changes per second.
     RateLimits,
+    /// More than one shard holds volumes.
+    Shards,
 }
 
 impl Feature {
@@ -230,6 +232,7 @@ impl Feature {
             Self::Turns => (Level::V3, "taking turns at a lease"),
             Self::Copies => (Level::V3, "a copy on the storage nodes"),
             Self::RateLimits => (Level::V3, "a rate limit"),
+            Self::Shards => (Level::V3, "a further metadata shard"),
             Self::Launches => (Level::V3, "a report of launches"),
         }
     }

@@ -59,6 +59,7 @@ pub mod resume;
 mod roles;
 pub mod schedule;
 pub mod scheduler;
+pub mod shards;
 pub mod snapshot;
 mod space;
 pub mod squash;

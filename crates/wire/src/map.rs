@@ -6,8 +6,9 @@
 //! * A session id at or below `session_newest` that is not in `sessions` has ended permanently.
 
 use crate::level::Level;
+use crate::shards::ServiceTerms;
 use holdfast_types::{
-    DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, Term, VolumeId,
+    DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, VolumeId,
 };
 use serde::de::{self, SeqAccess, Visitor};
 use serde::ser::SerializeTuple;
@@ -136,8 +137,8 @@ pub struct ClusterMap {
     pub sessions: BTreeMap<SessionId, SessionGrant>,
     /// The highest session id assigned so far.
     pub session_newest: SessionId,
-    /// The term of the newest shard 1 leader that has announced chunk removals. It fences earlier leaders' removals.
-    pub service_term: Term,
+    /// The shards that hold volumes, and the terms that fence their leaders' chunk removals.
+    pub service_terms: ServiceTerms,
     /// The metadata servers with their `HOST:PORT`. Empty until the first leader has recorded them.
     pub servers: BTreeMap<ServerId, String>,
     /// `None` while the pool has only the groups that it was formed with.
@@ -251,7 +252,7 @@ impl ClusterMap {
             self.sessions.remove(session);
         }
         self.session_newest = self.session_newest.max(delta.session_newest);
-        self.service_term = self.service_term.max(delta.service_term);
+        self.service_terms.merge(&delta.service_terms);
         self.version = delta.to;
         true
     }
@@ -265,8 +266,8 @@ impl Serialize for ClusterMap {
         let replicas = if self.added.is_some() { self.replicas | HAS_ADDED } else { self.replicas };
         let mut fields = serializer.serialize_tuple(2 + usize::from(self.added.is_some()))?;
         fields.serialize_element(&(self.version, self.feature_level, replicas, self.min_in_sync))?;
-        let Self { nodes, views, homes, sessions, session_newest, service_term, servers, .. } = self;
-        fields.serialize_element(&(nodes, views, homes, sessions, session_newest, service_term, servers))?;
+        let Self { nodes, views, homes, sessions, session_newest, service_terms, servers, .. } = self;
+        fields.serialize_element(&(nodes, views, homes, sessions, session_newest, service_terms, servers))?;
         if let Some(added) = &self.added {
             fields.serialize_element(added)?;
         }
@@ -293,7 +294,7 @@ impl<'de> Visitor<'de> for MapVisitor {
         let short = |parts| <A::Error as de::Error>::invalid_length(parts, &self);
         let (version, feature_level, flagged, min_in_sync): (_, _, u32, _) =
             parts.next_element()?.ok_or_else(|| short(0))?;
-        let (nodes, views, homes, sessions, session_newest, service_term, servers) =
+        let (nodes, views, homes, sessions, session_newest, service_terms, servers) =
             parts.next_element()?.ok_or_else(|| short(1))?;
         let added = if flagged & HAS_ADDED == 0 { None } else { Some(parts.next_element()?.ok_or_else(|| short(2))?) };
         Ok(ClusterMap {
@@ -306,7 +307,7 @@ impl<'de> Visitor<'de> for MapVisitor {
             homes,
             sessions,
             session_newest,
-            service_term,
+            service_terms,
             servers,
             added,
         })
@@ -334,8 +335,8 @@ pub struct MapDelta {
     pub sessions_ended: Vec<SessionId>,
     /// The highest session id assigned by `to`.
     pub session_newest: SessionId,
-    /// The map's `service_term` at `to`.
-    pub service_term: Term,
+    /// The service terms that have risen.
+    pub service_terms: ServiceTerms,
 }
 
 impl MapDelta {

@@ -436,6 +436,8 @@ pub enum Request {
         /// The node that sends the report.
         reporter: NodeId,
     },
+    /// `AddServer` for any shard, also a new one. Answer: `Done`.
+    AddToShard(Box<crate::shards::NewServer>),
 }
 
 /// The request that creates a volume. Without `replicas`, the volume has the cluster's number.

@@ -74,6 +74,12 @@ pub enum PeerMessage {
     Events(Vec<crate::events::ClusterEvent>),
     /// Like `Space`, for the volumes that do not use the groups that the pool was formed with.
     Spaces(Vec<(holdfast_types::GroupRange, PoolSpace)>),
+
+    // ---- protocol level 3 ----
+    /// From the leader of a shard to shard 0's leader, unless that holds the same shard.
+    Report(crate::shards::ShardReport),
+    /// A report was lost, so the next one must be whole.
+    ReportMissed,
 }
 
 /// Some rows of a snapshot. The receiver accepts parts only in order, and the sender resends unacknowledged ones.

@@ -67,6 +67,7 @@ impl Request {
             | Self::AwaitRevocation { .. }
             | Self::PublishVolume { .. } => Roles::PROVISION,
             Self::AddServer { .. }
+            | Self::AddToShard(_)
             | Self::RemoveServer { .. }
             | Self::PlaceStorage { .. }
             | Self::RecoverGroups { .. }

@@ -196,7 +196,8 @@ impl SnapshotRequest {
     /// The shard that answers it.
     pub fn shard(&self) -> ShardId {
         match self {
-            Self::Create(_) | Self::Measure { .. } => ShardId::VOLUMES,
+            Self::Create(new) => new.volume.shard(),
+            Self::Measure { family, .. } => family.shard(),
             Self::Seal(_) | Self::List { .. } | Self::Delete { .. } | Self::Clone { .. } | Self::Rollback { .. } => {
                 ShardId::CLUSTER
             }

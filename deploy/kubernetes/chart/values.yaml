@@ -34,8 +34,10 @@ priority:
 extraEnv: []
 
 metadata:
-  # 1, 3 or 5. It cannot change after the install.
+  # The servers of each shard: 1, 3 or 5. It cannot change after the install.
   replicas: 3
+  # Shards of volumes, up to 8. Raise it once the cluster runs; it cannot fall. Each server needs a node of its own.
+  shards: 1
   # The ids of servers whose disks are gone. An upgrade deletes their claims and starts new servers in their pods.
   replace: []
   volume:

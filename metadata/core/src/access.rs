@@ -221,6 +221,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         | Request::LeadVolumes { .. }
         | Request::ServerArrived { .. }
         | Request::AddServer { .. }
+        | Request::AddToShard(_)
         | Request::RemoveServer { .. }
         | Request::PlaceStorage { .. }
         | Request::RecoverGroups { .. }
@@ -264,7 +265,7 @@ impl Door<'_> {
     fn session(&self, session: SessionId) -> Result<Option<OwnerRow>, MetadataError> {
         let machine = &self.cluster.machine;
         let owner = machine.credentials.owner(session);
-        if session == SessionId::NONE || session == SessionId::SERVICE {
+        if session == SessionId::NONE || session.is_service() {
             // Shard 1 refuses these as invalid.
             Ok(None)
         } else if session > machine.settings.session_newest {

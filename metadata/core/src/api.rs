@@ -14,6 +14,7 @@ use bytes::Bytes;
 use holdfast_store::Table;
 use holdfast_types::fault::{DiskFault, FaultKind};
 use holdfast_types::limits::{GROUPS_MAX, REPLICAS_MAX};
+use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::{
     ClusterId, GroupId, InjectedBugs, Instant, LogIndex, MemberId, NodeId, ServerId, ShardId, Term, Timestamp,
 };
@@ -44,8 +45,11 @@ pub struct Config {
     pub id: ServerId,
     /// The cluster.
     pub cluster: ClusterId,
-    /// The founding servers, including this one. They vote in every shard until its table records a membership. Empty
-    /// for a joining server, which learns the membership from the leader's snapshot.
+    /// The shard of volumes that this server holds beside shard 0.
+    pub shard: ShardId,
+    /// The founding servers of that shard, including this one. They vote in it until its table records a membership, and
+    /// those of shard 1 also in shard 0. Empty for a joining server, which learns the membership from the leader's
+    /// snapshot.
     pub voters: Vec<ServerId>,
     /// The founding servers with their addresses (`HOST:PORT`), to record in shard 0. If empty, none are recorded.
     pub servers: Vec<(ServerId, String)>,
@@ -81,6 +85,7 @@ impl Config {
         Self {
             id,
             cluster,
+            shard: ShardId::VOLUMES,
             voters,
             servers: Vec::new(),
             listed: Vec::new(),
@@ -114,6 +119,9 @@ pub(crate) fn validate(config: &Config) -> Result<(), StartError> {
     }
     if config.id.0 == 0 || (!voters.is_empty() && !voters.contains(&config.id)) {
         return fault("this server's id must be one of the voters, and must not be 0");
+    }
+    if !config.shard.holds_volumes() {
+        return fault(&format!("the shard must be 1 to {SHARDS_MAX}"));
     }
     if !config.groups.is_power_of_two() || config.groups > GROUPS_MAX {
         return fault("the number of groups must be a power of two, at most 65,536");
@@ -249,7 +257,7 @@ pub struct RecoveredShard {
 pub struct Recovered {
     /// Shard 0.
     pub cluster: RecoveredShard,
-    /// Shard 1.
+    /// The shard of volumes.
     pub volumes: RecoveredShard,
     /// What the last [`Effect::PersistHistory`] or the last clean stop wrote.
     pub history: History,
@@ -494,7 +502,7 @@ pub enum Effect {
         /// The last entry to discard.
         base: LogPosition,
     },
-    /// Send a request without payload to a storage node as session `SERVICE`, then send [`Input::ChunkDone`].
+    /// Send a request without payload to a storage node in this shard's session, then send [`Input::ChunkDone`].
     /// Changes with the same floor are a batch, and may share an envelope.
     Chunk {
         /// The job id, returned in `ChunkDone`.

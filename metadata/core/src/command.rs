@@ -8,7 +8,7 @@ use crate::tables::purge::Content;
 use crate::tables::schedule::ProgressRow;
 use holdfast_types::{
     DiskId, Epoch, Generation, GroupId, GroupRange, InodeId, InstanceGeneration, LogIndex, MemberId, NodeId, Sequence,
-    ServerId, SessionId, SetId, SnapshotNumber, Term, Timestamp, VolumeId,
+    ServerId, SessionId, SetId, ShardId, SnapshotNumber, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::chunk::ByteRange;
@@ -24,6 +24,7 @@ use holdfast_wire::namespace::{Labels, Limits, Mutation, VolumeRecord};
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::resume::{Resume, UseReport};
 use holdfast_wire::scheduler::{Target, Task};
+use holdfast_wire::shards::NewServer;
 use holdfast_wire::snapshot::Seal;
 use holdfast_wire::standby::StandbyChange;
 use serde::{Deserialize, Serialize};
@@ -255,6 +256,19 @@ pub(crate) enum ClusterCommand {
     Schedule(ScheduleCommand),
     /// Changes the sets of groups.
     Sets(SetCommand),
+    /// Concerns a shard after the first. Feature level 3.
+    Shards(ShardCommand),
+}
+
+/// A change that concerns a shard after the first.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ShardCommand {
+    /// Starts adding a server to a shard, or a shard with its first server.
+    AddServer(NewServer),
+    /// `ServiceLeads` for this shard.
+    Leads { shard: ShardId, term: Term },
+    /// Applies a command that creates a volume, and puts the volume into this shard.
+    Place { shard: ShardId, create: Box<ClusterCommand> },
 }
 
 /// Shard 0's commands about sets of groups. Feature level 2.
@@ -271,6 +285,16 @@ pub(crate) enum SetCommand {
 }
 
 impl ClusterCommand {
+    /// Whether it creates a volume that begins a family.
+    pub(crate) fn creates_family(&self) -> bool {
+        matches!(
+            self,
+            Self::CreateVolume { .. }
+                | Self::Sets(SetCommand::CreateVolume { .. })
+                | Self::Access(AccessCommand::CreateNodeVolume { .. })
+        )
+    }
+
     /// Whether it may begin to remove a volume's contents.
     pub(crate) fn may_purge(&self) -> bool {
         matches!(

@@ -23,12 +23,13 @@ use crate::peers::{self, Addressing, Peers};
 use crate::replica::{Event, Replica, Token};
 use crate::replies::{Asker, Replies, Waiter};
 use crate::screen::Screen;
+use crate::shard_facts::{Reporter, Reports, ShardFacts};
 use crate::volumes::Volumes;
 use crate::volumes::context::VolumesContext;
 use crate::volumes::lead::VolumesLead;
 use crate::volumes::liveness::Liveness;
 use crate::volumes::pending::{Pending, Work};
-use holdfast_types::{Instant, MapVersion, ServerId, SessionId, ShardId, Timestamp};
+use holdfast_types::{Instant, MapVersion, ServerId, SessionId, ShardId, Timestamp, prng};
 use holdfast_wire::admin::{AdminRequest, RebuildStatus, ShardStatus};
 use holdfast_wire::events::EventPage;
 use holdfast_wire::health::{Finding, VolumeUse};
@@ -43,7 +44,7 @@ const FORWARD_PATIENCE: Duration = Duration::from_secs(10);
 /// The ticks between two summations of the deleted volumes' bytes.
 const DELETED_TICKS: u64 = 10;
 
-/// The metadata service on one server. Owns both shards' raft nodes and state machines.
+/// The metadata service on one server. Owns the Raft nodes and state machines of shard 0 and of one shard of volumes.
 pub struct MetadataCore {
     config: Config,
     pub(crate) clock: Clock,
@@ -63,6 +64,8 @@ pub struct MetadataCore {
     postponed: Vec<Postponed>,
     screen: Screen,
     forwards: Forwards,
+    reports: Reports,
+    reporter: Reporter,
     peers: Peers,
     handover: Handover,
     room: DiskSpace,
@@ -87,7 +90,7 @@ impl MetadataCore {
     pub fn new(config: Config, recovered: Recovered, now: Instant) -> Result<Self, StartError> {
         validate(&config)?;
         let mut cluster = Replica::new(ShardId::CLUSTER, &config, recovered.cluster)?;
-        let mut volumes = Replica::new(ShardId::VOLUMES, &config, recovered.volumes)?;
+        let mut volumes = Replica::new(config.shard, &config, recovered.volumes)?;
         let admission = ServerAdmission::new(&config, recovered.history, Shards(&mut cluster, &mut volumes), now)?;
         Ok(Self {
             builds: Builds::new(config.id, config.build),
@@ -107,6 +110,8 @@ impl MetadataCore {
             replies: Replies::default(),
             postponed: Vec::new(),
             screen: Screen::default(),
+            reports: Reports::default(),
+            reporter: Reporter::default(),
             peers: Peers::default(),
             handover: Handover::default(),
             room: DiskSpace::default(),
@@ -191,6 +196,7 @@ impl MetadataCore {
         for (asker, shard) in self.replies.take_redirects() {
             self.refuse(asker, shard, MetadataError::NotLeader { hint: self.other_leader(shard) });
         }
+        self.reporter.drive(&self.cluster, &self.volumes, self.clock.ticks(), &mut self.out);
         self.peers.tell_addresses(&self.cluster, &self.admission, &mut self.out);
         peers::add_incarnations(&self.cluster.machine, &mut self.out);
         self.monitor.note_takeovers(&self.out, &self.cluster.machine, self.clock);
@@ -231,14 +237,28 @@ impl MetadataCore {
         self.config.id
     }
 
-    /// Each shard's leader, term and progress, for status and tests.
+    /// The shard of volumes that this server holds.
+    pub fn shard(&self) -> ShardId {
+        self.config.shard
+    }
+
+    /// Whether the cluster has had a server of a second shard of volumes.
+    pub fn is_sharded(&self) -> bool {
+        self.cluster.machine.is_sharded()
+    }
+
+    /// The leader, term and progress of shard 0 and of [`Self::shard`], for status and tests.
     pub fn shards(&self) -> [ShardStatus; 2] {
         [self.cluster.status(), self.volumes.status()]
     }
 
     /// Whether this server leads a shard, as far as it knows.
     pub fn leads(&self, shard: ShardId) -> bool {
-        if shard == ShardId::CLUSTER { self.cluster.is_leader() } else { self.volumes.is_leader() }
+        if shard == ShardId::CLUSTER {
+            self.cluster.is_leader()
+        } else {
+            shard == self.shard() && self.volumes.is_leader()
+        }
     }
 
     /// The shard's leader, if it is known and is another server. A leaving server stays until then, because its
@@ -250,7 +270,7 @@ impl MetadataCore {
     /// Why a shard has stopped applying, if one has.
     pub fn halted(&self) -> Option<String> {
         let first = self.cluster.halted().map(|halted| (ShardId::CLUSTER, halted));
-        let halted = first.or_else(|| self.volumes.halted().map(|halted| (ShardId::VOLUMES, halted)));
+        let halted = first.or_else(|| self.volumes.halted().map(|halted| (self.shard(), halted)));
         halted.map(|(shard, (index, reason))| format!("{shard} at {index}: {reason}"))
     }
 
@@ -259,7 +279,7 @@ impl MetadataCore {
         self.cluster.machine.level()
     }
 
-    /// The feature level that shard 1 has applied here. It follows [`Self::level`].
+    /// The feature level that the shard of volumes has applied here. It follows [`Self::level`].
     pub fn volumes_level(&self) -> Level {
         self.volumes.machine.level()
     }
@@ -306,7 +326,16 @@ impl MetadataCore {
 
     /// The usage of all volumes or of one, as applied here.
     pub fn usage(&self, name: Option<&str>) -> Vec<VolumeUse> {
-        monitor::usage(&self.cluster.machine, &self.volumes, name)
+        monitor::usage(&self.cluster.machine, self.facts(), name)
+    }
+
+    /// Whether no other server knows the usage of all volumes better.
+    pub fn is_usage_current(&self) -> bool {
+        self.leads(if self.is_sharded() { ShardId::CLUSTER } else { self.shard() })
+    }
+
+    fn facts(&self) -> ShardFacts<'_> {
+        ShardFacts::new(&self.volumes, &self.reports, self.clock.ticks())
     }
 
     /// The event counts since this server started.
@@ -386,13 +415,15 @@ impl MetadataCore {
             &mut self.out,
         );
         self.deliver_locally();
+        self.reports.tick(self.cluster.is_leader(), tick);
+        self.peers.check_shard(&self.config, &self.cluster.machine, &mut self.out);
         self.on_cluster(ClusterLead::record_servers);
         self.room.report(me, &self.cluster.machine, tick, &mut self.out);
         if let Some(short) = self.room.flag_change(me, &self.volumes, tick) {
             self.on_volumes(|_, cx| cx.propose_own(Work::Room, VolumesCommand::Room { short }));
         }
         if tick.is_multiple_of(DELETED_TICKS) {
-            self.space.set_deleted(monitor::deleted_replicas(&self.cluster.machine, &self.volumes));
+            self.space.set_deleted(monitor::deleted_replicas(&self.cluster.machine, self.facts()));
         }
         self.space.tick(&self.cluster.machine, self.cluster_lead.heard(), me, tick, &mut self.out);
         self.tick_monitor();
@@ -405,17 +436,20 @@ impl MetadataCore {
     }
 
     fn tick_monitor(&mut self) {
-        let has_leaders = self.cluster.leader().is_some() && self.volumes.leader().is_some();
+        // Shard 0's leader reports on the further shards.
+        let is_covered = self.shard() != ShardId::VOLUMES;
+        let has_leaders = self.cluster.leader().is_some() && (is_covered || self.volumes.leader().is_some());
         let running = || Condition::Running { has_leaders, waiting: self.waiting() };
         let condition = self.halted().map_or_else(running, Condition::Halted);
-        let sources = Sources { cluster: &self.cluster, volumes: &self.volumes, room: &self.room, clock: self.clock };
+        let shards = ShardFacts::new(&self.volumes, &self.reports, self.clock.ticks());
+        let sources = Sources { cluster: &self.cluster, shards, room: &self.room, clock: self.clock };
         let mut seen = None;
         if self.monitor.tick(condition, sources, &mut self.out) {
             self.on_cluster(|lead, cx| seen = Some(lead.observe(cx)));
         }
         if let Some(seen) = seen {
-            let sources =
-                Sources { cluster: &self.cluster, volumes: &self.volumes, room: &self.room, clock: self.clock };
+            let shards = ShardFacts::new(&self.volumes, &self.reports, self.clock.ticks());
+            let sources = Sources { cluster: &self.cluster, shards, room: &self.room, clock: self.clock };
             self.monitor.look(seen, sources, &mut self.out);
         }
     }
@@ -426,7 +460,10 @@ impl MetadataCore {
     }
 
     fn awaits_successor(&self, shard: ShardId) -> bool {
-        if shard == ShardId::CLUSTER { self.cluster.awaits_successor() } else { self.volumes.awaits_successor() }
+        if shard == ShardId::CLUSTER {
+            return self.cluster.awaits_successor();
+        }
+        shard == self.shard() && self.volumes.awaits_successor()
     }
 
     fn resume_postponed(&mut self) {
@@ -485,9 +522,18 @@ impl MetadataCore {
     /// Checks that the caller may make a request, and that this server can take it.
     fn admit(&self, from: Caller, envelope: &mut Envelope) -> Result<(), MetadataError> {
         let waiting_max = self.config.limits.proposals_waiting;
-        let is_cluster = envelope.shard == ShardId::CLUSTER;
-        let unable = if is_cluster { unable(&self.cluster, waiting_max) } else { unable(&self.volumes, waiting_max) };
+        let unable = match envelope.shard {
+            ShardId::CLUSTER => unable(&self.cluster, waiting_max),
+            shard if shard == self.shard() => unable(&self.volumes, waiting_max),
+            shard => Some(MetadataError::NotLeader { hint: self.server_of(shard) }),
+        };
         access::admit(&self.cluster, from, envelope, unable)
+    }
+
+    /// A server to ask about a shard that this one does not hold. The choice varies, because that server may be down.
+    fn server_of(&self, shard: ShardId) -> Option<ServerId> {
+        let voters = self.cluster.machine.voters_of(shard);
+        voters.get(prng::mix(self.config.seed ^ self.clock.now().0) as usize % voters.len().max(1)).copied()
     }
 
     fn refuse(&mut self, asker: Asker, shard: ShardId, error: MetadataError) {
@@ -511,7 +557,7 @@ impl MetadataCore {
                 }
                 if shard == ShardId::CLUSTER {
                     self.cluster.receive(from, &bytes);
-                } else if shard == ShardId::VOLUMES {
+                } else if shard == self.shard() {
                     self.volumes.receive(from, &bytes);
                 }
             }
@@ -528,6 +574,11 @@ impl MetadataCore {
                 }
             }
             PeerMessage::Events(events) => self.monitor.hear_events(events, &self.cluster),
+            PeerMessage::Report(report) => {
+                let shard = self.cluster.machine.shard_of(from);
+                self.reports.hear(from, shard, report, self.clock.ticks(), &mut self.out);
+            }
+            PeerMessage::ReportMissed => self.reporter.start_over(),
             PeerMessage::LittleRoom => self.room.hear_low(from, self.clock.ticks()),
             PeerMessage::Space(space) => self.space.hear(space),
             PeerMessage::Spaces(spaces) => self.space.hear_others(spaces),
@@ -543,7 +594,7 @@ impl MetadataCore {
                 if part.shard == ShardId::CLUSTER {
                     self.cluster.snapshot_part(from, part, &mut self.out, &mut self.counters, &mut events);
                     self.cluster_events(events);
-                } else if part.shard == ShardId::VOLUMES {
+                } else if part.shard == self.shard() {
                     self.volumes.snapshot_part(from, part, &mut self.out, &mut self.counters, &mut events);
                     self.volumes_events(events);
                 }
@@ -551,7 +602,7 @@ impl MetadataCore {
             PeerMessage::SnapshotSeen { shard, transfer, next, done } => {
                 if shard == ShardId::CLUSTER {
                     self.cluster.snapshot_seen(from, transfer, next, done, &mut self.out, &mut self.counters);
-                } else if shard == ShardId::VOLUMES {
+                } else if shard == self.shard() {
                     self.volumes.snapshot_seen(from, transfer, next, done, &mut self.out, &mut self.counters);
                 }
             }
@@ -586,18 +637,15 @@ impl MetadataCore {
     /// Calls shard 0's leader.
     fn on_cluster(&mut self, call: impl FnOnce(&mut ClusterLead, &mut ClusterContext<'_>)) {
         let monitor = &self.monitor;
-        let volumes = &self.volumes;
+        let shards = ShardFacts::new(&self.volumes, &self.reports, self.clock.ticks());
         let room = &self.room;
         let clock = self.clock;
         let mut cx = ClusterContext {
-            assess: &|cluster, seen| monitor.health(seen, Sources { cluster, volumes, room, clock }),
-            used: &|volume| monitor::used(volumes, volume).unwrap_or_default(),
+            assess: &|cluster, seen| monitor.health(seen, Sources { cluster, shards, room, clock }),
             config: &self.config,
             builds: &self.builds,
             replica: &mut self.cluster,
-            sessions: self.volumes.machine.sessions(),
-            dropped: self.volumes.machine.dropped(),
-            families: self.volumes.machine.families(),
+            shards,
             volumes_applied: self.volumes.applied_end(),
             clock: self.clock,
             tokens: &mut self.tokens,
@@ -609,7 +657,7 @@ impl MetadataCore {
         self.deliver_locally();
     }
 
-    /// Calls shard 1's leader.
+    /// Calls the leader of the shard of volumes.
     fn on_volumes(&mut self, call: impl FnOnce(&mut VolumesLead, &mut VolumesContext<'_>)) {
         let mut cx = VolumesContext {
             config: &self.config,

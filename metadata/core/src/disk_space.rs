@@ -52,7 +52,8 @@ impl DiskSpace {
             }
         }
         let known = |id: &ServerId| others.iter().any(|(other, _)| other == id);
-        self.low_there.retain(|id, _| known(id));
+        // The reports of other shards' servers are kept for the health check.
+        self.low_there.retain(|id, said| known(id) || now < *said + SILENT_TICKS);
         self.unheard.retain(|id, _| known(id));
     }
 

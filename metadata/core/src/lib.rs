@@ -50,6 +50,7 @@ mod requests;
 pub mod restore;
 mod screen;
 mod session_table;
+mod shard_facts;
 mod tables;
 #[cfg(test)]
 mod testing;

@@ -99,6 +99,15 @@ impl Peers {
         }
     }
 
+    /// Stops this server if it holds another shard than the cluster has on record for it.
+    pub(crate) fn check_shard(&mut self, config: &Config, cluster: &Cluster, out: &mut Vec<Effect>) {
+        let recorded = cluster.shard_of(config.id);
+        if cluster.servers.contains_key(&config.id) && recorded != config.shard {
+            let reason = format!("this server was added to shard {}, but holds shard {}", recorded.0, config.shard.0);
+            self.stop(&reason, out);
+        }
+    }
+
     fn stop(&mut self, reason: &str, out: &mut Vec<Effect>) {
         if !std::mem::replace(&mut self.stopped, true) {
             out.push(Effect::Stop { reason: reason.into() });
@@ -143,19 +152,16 @@ pub(crate) fn drive_membership(
         return;
     }
     ask_whether_removed(config, cluster, volumes, out);
-    let wanted = cluster.machine.wanted();
-    if wanted.is_empty() {
-        return;
-    }
-    cluster.drive_members(&wanted);
+    let wanted = cluster.machine.wanted(volumes.shard);
+    cluster.drive_members(&cluster.machine.wanted(ShardId::CLUSTER));
     volumes.drive_members(&wanted);
-    // Only shard 1's leader reports what is complete there. A follower's applied state may predate the server's arrival.
+    // Only a shard's leader reports what is complete there. A follower's applied state may predate the server's arrival.
     if !volumes.are_members_durable() {
         return;
     }
-    for goal in wanted {
-        if let Some(place) = cluster.machine.place(goal.server()).filter(|_| volumes.is_as_wanted(goal)) {
-            forwards.ask(ShardRequest::Arrived(goal.server(), place), cluster, tick, out);
+    for (server, goal) in wanted {
+        if let Some(place) = cluster.machine.place(server).filter(|_| volumes.is_as_wanted(goal)) {
+            forwards.ask(ShardRequest::Arrived(server, place), cluster, tick, out);
         }
     }
 }

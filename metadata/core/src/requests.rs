@@ -3,6 +3,7 @@
 use holdfast_types::ShardId;
 use holdfast_types::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX};
 use holdfast_types::sets::parse_replicas;
+use holdfast_wire::compat::OLD_TOOL;
 use holdfast_wire::credential::{NewCredential, Scope, check_name};
 use holdfast_wire::metadata::{ClientRecord, Request};
 use holdfast_wire::namespace::check_new_volume_name;
@@ -11,7 +12,10 @@ use holdfast_wire::snapshot::SnapshotRequest;
 /// Checks a request before any shard sees it. These rules may tighten, unlike those of `apply`, which replays old logs.
 pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), String> {
     match request {
-        _ if shard != shard_of(request) => Err(format!("{shard} does not serve this kind of request")),
+        _ if shard_of(request).map_or(!shard.holds_volumes(), |serving| serving.slot() != shard.slot()) => {
+            Err(format!("{shard} does not serve this kind of request"))
+        }
+        _ if shard_of(request).is_some_and(|serving| serving != shard) => Err(OLD_TOOL.into()),
         Request::CreateVolume { name, .. } => check_new_volume_name(name),
         Request::CreateReplicated { name, replicas, .. } => {
             parse_replicas(&replicas.to_string()).map_err(|reason| format!("replicas: {reason}"))?;
@@ -56,10 +60,10 @@ fn check_client(client: &ClientRecord) -> Result<(), String> {
     Ok(())
 }
 
-/// The shard that answers a request.
-pub(crate) fn shard_of(request: &Request) -> ShardId {
+/// The shard that answers a request. `None` if any shard of volumes answers it for its own sessions and inodes.
+pub(crate) fn shard_of(request: &Request) -> Option<ShardId> {
     match request {
-        Request::Snapshot(request) => request.shard(),
+        Request::Snapshot(request) => Some(request.shard()),
         Request::OpenSession { .. }
         | Request::FenceSession { .. }
         | Request::GetMap { .. }
@@ -72,6 +76,7 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::LeadVolumes { .. }
         | Request::ServerArrived { .. }
         | Request::AddServer { .. }
+        | Request::AddToShard(_)
         | Request::RemoveServer { .. }
         | Request::PlaceStorage { .. }
         | Request::CreateVolume { .. }
@@ -98,22 +103,23 @@ pub(crate) fn shard_of(request: &Request) -> ShardId {
         | Request::PublishVolume { .. }
         | Request::BindSession { .. }
         | Request::RecoverGroups { .. }
-        | Request::RaiseLevel { .. } => ShardId::CLUSTER,
-        Request::Attach { .. }
-        | Request::Resume(_)
-        | Request::ReportUses(_)
+        | Request::RaiseLevel { .. } => Some(ShardId::CLUSTER),
+        Request::Attach { volume, .. } => Some(volume.id.shard()),
+        Request::Resume(resume) => Some(resume.volume.id.shard()),
+        Request::RaiseGeneration { volume, .. }
+        | Request::ListHolders { volume, .. }
+        | Request::ListLocks { volume, .. } => Some(volume.shard()),
+        Request::InspectInodes { inodes } | Request::InspectVersions { inodes } => {
+            inodes.first().map(|(volume, _)| volume.shard())
+        }
+        Request::ReportUses(_)
         | Request::ListResumable
         | Request::AwaitRevocation { .. }
         | Request::EndSession { .. }
-        | Request::RaiseGeneration { .. }
         | Request::Detach
         | Request::Renew { .. }
         | Request::ReleaseVolume { .. }
         | Request::Query(_)
-        | Request::Mutate(_)
-        | Request::InspectInodes { .. }
-        | Request::InspectVersions { .. }
-        | Request::ListHolders { .. }
-        | Request::ListLocks { .. } => ShardId::VOLUMES,
+        | Request::Mutate(_) => None,
     }
 }

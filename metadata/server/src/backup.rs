@@ -1,4 +1,4 @@
-//! The backup file format: a snapshot of the rows of both shards.
+//! The backup file format: a snapshot of the rows of all shards.
 //!
 //! ```text
 //!  0        8        10       12
@@ -6,11 +6,11 @@
 //!
 //! a record:  0       1      4         8          12        16
 //!           │ kind  │ 0    │ number  │ length   │ crc     │ payload │     number: 0, 1, 2 … in the file
-//!           1 head   cluster, date, release, row format, server, confirmed, log position of each shard   (codec)
+//!           1 head   cluster, date, release, row format, server, confirmed, positions of shards 0 and 1  (codec)
 //!           2 rows   shard u8 | count u32 | count times: key length u16 | value length u32 | key | value
-//!           3 end    row count of each shard, BLAKE3 of every byte before this record                    (codec)
+//!           3 end    row counts of shard 0 and of the rest, BLAKE3 of every byte before this record      (codec)
 //! ```
-//! * The order is: head, rows of shard 0, rows of shard 1, end. Rows are sorted by key, and nothing follows the end. A
+//! * The order is: head, the rows of each shard from 0 up, end. Rows are sorted by key, and nothing follows the end. A
 //!   truncated file has no end record.
 //! * A record's CRC covers its first twelve bytes and its payload, so damage is located before the record is used. The
 //!   final digest proves that all records are present, unchanged and in order.
@@ -22,6 +22,7 @@ mod tests;
 
 use bytes::Bytes;
 use holdfast_types::limits::MESSAGE_BYTES_MAX;
+use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::{ClusterId, LogIndex, ServerId, ShardId, Term, Timestamp};
 use holdfast_wire::codec;
 use serde::{Deserialize, Serialize};
@@ -55,18 +56,18 @@ pub struct Head {
     pub release: String,
     /// Format of the rows, as in a server's IDENTITY.
     pub rows_format: u32,
-    /// The server whose tables were copied.
+    /// The server whose tables of shards 0 and 1 were copied.
     pub server: ServerId,
     /// Whether the leaders confirmed that it holds every change acknowledged before it began.
     pub confirmed: bool,
-    /// The last log entry applied to each shard's rows.
+    /// The last log entry applied to the rows of those two. Each further shard has only its row with that position.
     pub at: [(LogIndex, Term); 2],
 }
 
 /// The size of a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Rows of each shard.
+    /// Rows of shard 0, and of all other shards.
     pub rows: [u64; 2],
     /// Bytes of the file.
     pub bytes: u64,
@@ -177,7 +178,7 @@ impl<W: Write> Writer<W> {
             payload[0] = shard.0 as u8;
             payload[1..5].copy_from_slice(&(count as u32).to_le_bytes());
             self.record(KIND_ROWS, &payload)?;
-            self.totals.rows[shard.0 as usize] += count as u64;
+            self.totals.rows[shard.slot()] += count as u64;
             rest = &rest[count..];
         }
         Ok(())
@@ -261,13 +262,17 @@ impl<R: Read> Reader<R> {
                 let (shard, rows) = decode_rows(&payload).ok_or_else(|| damaged("its rows cannot be decoded"))?;
                 for (key, _) in &rows {
                     let place = (shard, key.clone());
-                    if shard > 1 || key.is_empty() || self.last.as_ref().is_some_and(|last| *last >= place) {
+                    if u32::from(shard) > SHARDS_MAX
+                        || key.is_empty()
+                        || self.last.as_ref().is_some_and(|last| *last >= place)
+                    {
                         return Err(damaged("its rows are not in order"));
                     }
                     self.last = Some(place);
                 }
-                self.totals.rows[usize::from(shard)] += rows.len() as u64;
-                Ok(Some((ShardId(shard.into()), rows)))
+                let shard = ShardId(shard.into());
+                self.totals.rows[shard.slot()] += rows.len() as u64;
+                Ok(Some((shard, rows)))
             }
             KIND_END => {
                 let end: End = codec::decode(&payload).map_err(|_| damaged("its trailer cannot be decoded"))?;

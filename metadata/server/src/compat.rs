@@ -6,7 +6,7 @@ use holdfast_metadata_core::MetadataCore;
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::build::Build;
 use holdfast_wire::codec;
-use holdfast_wire::compat::{OLD_FSCK, result_for};
+use holdfast_wire::compat::{OLD_FSCK, OLD_TOOL, result_for};
 use holdfast_wire::level::{Feature, Level, LevelTooLow};
 use holdfast_wire::metadata::Answer;
 use holdfast_wire::peer::PeerMessage;
@@ -31,6 +31,10 @@ pub(crate) fn may_send(server: Option<Build>, message: &PeerMessage) -> bool {
 
 /// The refusal of a request whose answer the caller would misread.
 pub(crate) fn refusal(caller: &Build, request: &AdminRequest, core: &MetadataCore) -> Option<&'static str> {
+    let reads_tables = matches!(request, AdminRequest::ListFiles { .. } | AdminRequest::BackupBegin { .. });
+    if reads_tables && !caller.speaks(Level::V3) && core.is_sharded() {
+        return Some(OLD_TOOL);
+    }
     let is_old_fsck = matches!(request, AdminRequest::ListFiles { .. }) && !caller.speaks(Level::V2);
     (is_old_fsck && core.map().added.is_some()).then_some(OLD_FSCK)
 }

@@ -5,7 +5,8 @@
 use holdfast_config::{Checked, Delay, Nonsense, Size, Span, nonsense, port};
 use holdfast_metadata_core::api::RESUME_AFTER;
 use holdfast_telemetry::http::OFF;
-use holdfast_types::{ClusterId, ServerId, limits};
+use holdfast_types::shards::parse_shard;
+use holdfast_types::{ClusterId, ServerId, ShardId, limits};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,6 +21,9 @@ pub struct Config {
     pub cluster: String,
     /// This server's id, which must be listed in `servers`.
     pub id: u64,
+    /// The shard of volumes that this server holds. Fixed at its first start. Default 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shard: Option<u32>,
     /// The `HOST:PORT` (UDP) at which other processes reach this server. A host name is resolved at each connection.
     pub address: String,
     /// The `HOST:PORT` to bind if it differs from `address`, for example inside a container.
@@ -80,7 +84,8 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct FirstStart {
-    /// "form" creates the cluster together with the other `servers`. "join" joins an existing cluster.
+    /// "form" creates the cluster together with the other `servers`, or a further `shard` alone. "join" joins an
+    /// existing one.
     pub how: Start,
     /// When the permission expires, in seconds since 1970.
     pub until: u64,
@@ -141,6 +146,11 @@ impl Config {
         self.resume_after.map_or(Some(RESUME_AFTER), |delay| delay.0)
     }
 
+    /// The two shards that this server holds: shard 0, and one of volumes.
+    pub fn shards(&self) -> [ShardId; 2] {
+        [ShardId::CLUSTER, self.shard.map_or(ShardId::VOLUMES, ShardId)]
+    }
+
     /// This server's id.
     pub fn server_id(&self) -> ServerId {
         ServerId(self.id)
@@ -154,6 +164,9 @@ impl Checked for Config {
         }
         if !self.servers.iter().any(|server| server.id == self.id) {
             return nonsense("id", format!("{} is not in the list of servers", self.id));
+        }
+        if let Some(Err(reason)) = self.shard.map(|shard| parse_shard(&shard.to_string())) {
+            return nonsense("shard", reason);
         }
         let mut ids: Vec<u64> = self.servers.iter().map(|server| server.id).collect();
         ids.sort_unstable();
@@ -241,6 +254,7 @@ mod tests {
             slow_operation: default_slow_operation(),
             test_skip_sync: false,
             launched: None,
+            shard: None,
             listen_address: None,
             first_start: None,
             servers: vec![Server { id: 1, address: "127.0.0.1:4000".into() }],

@@ -7,7 +7,7 @@
 //! data/HISTORY          the progress of this server and its peers, and how it stopped (`history`)
 //! data/LAUNCHES         how each server was last started (`launches`)
 //! data/shard-0/log/     journal of shard 0        data/shard-0/table/   its table
-//! data/shard-1/log/     the same of shard 1       data/shard-1/table/
+//! data/shard-N/log/     that of its other shard   data/shard-N/table/
 //! ```
 //!
 //! ```text
@@ -31,6 +31,7 @@ use holdfast_metadata_core::History;
 use holdfast_store::{FjallConfig, FjallTable, KeyRange, StoreError, Table};
 use holdfast_types::checksum::crc32;
 use holdfast_types::fault::DiskFault;
+use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::size::MIB;
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::history::Trust;
@@ -44,7 +45,6 @@ pub const START: &str = "START";
 pub const RESTORING: &str = "RESTORING";
 /// Name of the file that identifies a table's owner, in the table's directory. Release 0.1 ignores it.
 const OWNER: &str = "OWNER";
-const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -66,6 +66,16 @@ pub enum DiskError {
         found: String,
         /// This server's identity.
         expected: String,
+    },
+    /// The directory holds another shard than the configuration names.
+    #[error(
+        "{path} holds metadata shard {found}, and a server cannot change its shard; set `shard = {found}` in its configuration"
+    )]
+    OtherShard {
+        /// The data directory.
+        path: PathBuf,
+        /// The shard in the directory.
+        found: u32,
     },
     /// The directory has a pre-release format, for which there is no migration.
     #[error(
@@ -233,18 +243,23 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
         return Err(DiskError::Lost { path: path.clone(), id: config.id });
     }
     if let Some(incarnation) = known {
-        for shard in SHARDS {
+        let found = held_shard(path);
+        if found != config.shards()[1] && shard_path(config, found).exists() {
+            return Err(DiskError::OtherShard { path: path.clone(), found: found.0 });
+        }
+        for shard in config.shards() {
             check_parts(config, shard, incarnation)?;
         }
     }
     let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
-    let mut shards = [open_shard(config, ShardId::CLUSTER, syncing)?, open_shard(config, ShardId::VOLUMES, syncing)?];
+    let [cluster, volumes] = config.shards();
+    let mut shards = [open_shard(config, cluster, syncing)?, open_shard(config, volumes, syncing)?];
     let birth = match (known, start) {
         (Some(incarnation), _) => same_incarnation(config, incarnation, &shards)?,
         (None, Some((start, trust))) => be_born(config, start, trust, &mut shards)?,
         (None, None) => unreachable!("refused above"),
     };
-    for shard in SHARDS {
+    for shard in config.shards() {
         claim_table(config, shard, birth.incarnation).map_err(io)?;
     }
     make_private(path);
@@ -252,6 +267,12 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io(error)),
         _ => Ok((birth, shards)),
     }
+}
+
+/// The shard of volumes that a data directory holds.
+pub(crate) fn held_shard(data: &Path) -> ShardId {
+    let is_there = |shard: &ShardId| data.join(format!("shard-{}", shard.0)).exists();
+    (1..=SHARDS_MAX).map(ShardId).find(is_there).unwrap_or(ShardId::VOLUMES)
 }
 
 fn shard_path(config: &Config, shard: ShardId) -> PathBuf {
@@ -304,7 +325,8 @@ pub(crate) fn undo_first_start(config: &Config) -> bool {
         return false;
     }
     let files = ["IDENTITY", HISTORY].into_iter().try_for_each(|name| std::fs::remove_file(config.data.join(name)));
-    let shards = || SHARDS.into_iter().try_for_each(|shard| std::fs::remove_dir_all(shard_path(config, shard)));
+    let shards =
+        || config.shards().into_iter().try_for_each(|shard| std::fs::remove_dir_all(shard_path(config, shard)));
     if let Err(error) = files.and_then(|()| shards()) {
         tracing::warn!(%error, "cannot remove the files that this start has created");
     }
@@ -326,7 +348,7 @@ fn still_allowed(config: &Config) -> Option<Start> {
 
 /// Checks that both logs have the incarnation that IDENTITY names.
 fn same_incarnation(config: &Config, incarnation: u64, shards: &[Shard; 2]) -> Result<Birth, DiskError> {
-    for (shard, opened) in [ShardId::CLUSTER, ShardId::VOLUMES].into_iter().zip(shards) {
+    for (shard, opened) in config.shards().into_iter().zip(shards) {
         if opened.recovered.birth.as_ref().is_none_or(|birth| birth.incarnation != incarnation) {
             let path = config.data.join(format!("shard-{}", shard.0)).join("log");
             return Err(DiskError::LogLost { shard, path, id: config.id });
@@ -340,18 +362,19 @@ fn be_born(config: &Config, start: Start, trust: Trust, shards: &mut [Shard; 2])
     let path = &config.data;
     let io = |source| DiskError::Io { path: path.clone(), source };
     let founders = match start {
+        Start::Form if config.shards()[1] != ShardId::VOLUMES => vec![config.server_id()],
         Start::Form => config.servers.iter().map(|server| ServerId(server.id)).collect(),
         Start::Join => Vec::new(),
     };
     let birth = Birth { incarnation: draw().map_err(io)?, founders };
-    for (shard, opened) in [ShardId::CLUSTER, ShardId::VOLUMES].into_iter().zip(shards) {
+    for (shard, opened) in config.shards().into_iter().zip(shards) {
         let found = RecoveredLog { birth: None, ..opened.recovered.clone() };
         if found != RecoveredLog::default() || opened.table.range(KeyRange::all()).next().is_some() {
             return Err(DiskError::Halfway { path: path.clone() });
         }
         opened.log.begin(birth.clone()).map_err(|source| DiskError::Log { shard, path: path.clone(), source })?;
     }
-    for shard in SHARDS {
+    for shard in config.shards() {
         claim_table(config, shard, birth.incarnation).map_err(io)?;
     }
     history::write(path, &History { trust, ..History::default() }).map_err(io)?;
@@ -411,7 +434,7 @@ pub(crate) fn open_shard(config: &Config, shard: ShardId, syncing: Syncing) -> R
     })?;
     let path = base.join("table");
     // Most rows are in the volumes' table; the cluster's is small.
-    let share = if shard == ShardId::VOLUMES { 7 } else { 1 };
+    let share = if shard == ShardId::CLUSTER { 1 } else { 7 };
     let cache_bytes = config.cache.0 * share / 8;
     // Scale the memtable with the cache, so that one setting limits the memory of both.
     let memtable_bytes = FjallConfig::default().memtable_bytes.min((config.cache.0 / 8).max(MIB));

@@ -51,7 +51,8 @@ impl FileIdentity {
 /// The identities of the history file and of both logs' directories.
 fn identities(data: &Path, file: &Path) -> io::Result<[FileIdentity; 3]> {
     let of = |path: &Path| fs::metadata(path).map(|metadata| FileIdentity::of(&metadata));
-    Ok([of(file)?, of(&data.join("shard-0/log"))?, of(&data.join("shard-1/log"))?])
+    let volumes = format!("shard-{}/log", crate::disk::held_shard(data).0);
+    Ok([of(file)?, of(&data.join("shard-0/log"))?, of(&data.join(volumes))?])
 }
 
 /// Reads a directory's history. A directory of release 0.1 has none; a damaged or copied one is marked `Copied`.

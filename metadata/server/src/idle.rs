@@ -108,7 +108,9 @@ impl Activity {
                     self.nodes.insert(*node, self.now);
                 }
             }
-            Input::Peer { message: PeerMessage::History(_) | PeerMessage::Space(_), .. }
+            Input::Peer {
+                message: PeerMessage::History(_) | PeerMessage::Space(_) | PeerMessage::Report(_), ..
+            }
             | Input::ServerExited { .. }
             | Input::Paths { .. }
             | Input::Disks { .. }

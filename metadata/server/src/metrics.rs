@@ -7,6 +7,7 @@ use holdfast_metadata_core::report::{Cause, Recalled, Report, Takeover};
 use holdfast_telemetry::meter::Meter;
 use holdfast_telemetry::metrics::{self, Counter, Gauge, Registry, Times};
 use holdfast_telemetry::slow::SlowLog;
+use holdfast_types::ShardId;
 use holdfast_types::escape;
 use holdfast_wire::admin::{RebuildStatus, ServerStatus};
 use holdfast_wire::events::ClusterEvent;
@@ -98,6 +99,7 @@ pub struct Metrics {
     ended_sessions_refused: Counter,
     totals: Totals,
     waiting: Gauge,
+    shards: [ShardId; 2],
     leads: [Gauge; 2],
     term: [Gauge; 2],
     applied_index: [Gauge; 2],
@@ -128,15 +130,15 @@ const REBUILD_GAUGES: [(&str, &str); 4] = [
 ];
 
 /// A gauge for each shard.
-fn by_shard(registry: &mut Registry, name: &'static str, help: &'static str) -> [Gauge; 2] {
-    let family = holdfast_telemetry::metrics::Family::<[(&'static str, &'static str); 1], Gauge>::default();
+fn by_shard(registry: &mut Registry, shards: [ShardId; 2], name: &'static str, help: &'static str) -> [Gauge; 2] {
+    let family = holdfast_telemetry::metrics::Family::<[(&'static str, u32); 1], Gauge>::default();
     registry.register(name, help, family.clone());
-    ["0", "1"].map(|shard| family.get_or_create(&[("shard", shard)]).clone())
+    shards.map(|shard| family.get_or_create(&[("shard", shard.0)]).clone())
 }
 
 impl Metrics {
-    /// Registers everything; requests that take `slow` or longer are logged.
-    pub fn register(registry: &mut Registry, slow: Duration) -> Self {
+    /// Registers everything for a server of these shards; requests that take `slow` or longer are logged.
+    pub fn register(registry: &mut Registry, shards: [ShardId; 2], slow: Duration) -> Self {
         let mut gauge = |name: &'static str, help: &'static str| {
             let gauge = Gauge::default();
             registry.register(name, help, gauge.clone());
@@ -185,10 +187,16 @@ impl Metrics {
             ended_sessions_refused,
             totals: Totals::register(registry),
             waiting,
-            leads: by_shard(registry, "holdfast_metadata_leads", "1 when this server leads the shard"),
-            term: by_shard(registry, "holdfast_metadata_term", "Raft term of the shard"),
-            applied_index: by_shard(registry, "holdfast_metadata_applied_index", "Index of the last applied log entry"),
-            log_index: by_shard(registry, "holdfast_metadata_log_index", "Index of the last log entry"),
+            shards,
+            leads: by_shard(registry, shards, "holdfast_metadata_leads", "1 when this server leads the shard"),
+            term: by_shard(registry, shards, "holdfast_metadata_term", "Raft term of the shard"),
+            applied_index: by_shard(
+                registry,
+                shards,
+                "holdfast_metadata_applied_index",
+                "Index of the last applied log entry",
+            ),
+            log_index: by_shard(registry, shards, "holdfast_metadata_log_index", "Index of the last log entry"),
             halted,
             rebuild,
             cluster: ClusterMetrics::register(registry),
@@ -337,7 +345,7 @@ impl holdfast_telemetry::http::Health for Metrics {
             return Err(format!("halted: {reason}; replace this server"));
         }
         match status.shards.iter().position(|shard| shard.leader.is_none()) {
-            Some(shard) => Err(format!("shard {shard} has no leader: are the other metadata servers up?")),
+            Some(at) => Err(format!("shard {} has no leader: are the other metadata servers up?", self.shards[at].0)),
             None => Ok(()),
         }
     }
@@ -354,7 +362,7 @@ mod tests {
 
     fn metrics() -> (Metrics, Registry) {
         let mut registry = Registry::default();
-        (Metrics::register(&mut registry, Duration::from_secs(1)), registry)
+        (Metrics::register(&mut registry, [ShardId::CLUSTER, ShardId::VOLUMES], Duration::from_secs(1)), registry)
     }
 
     fn status(leader: Option<u64>) -> ServerStatus {

@@ -309,8 +309,9 @@ impl Node {
             }
             let is_idle = machine.finish_batch();
             self.idle.send_if_modified(|known| std::mem::replace(known, is_idle) != is_idle);
-            let follows =
-                [ShardId::CLUSTER, ShardId::VOLUMES].iter().all(|shard| machine.core.other_leader(*shard).is_some());
+            let follows = [ShardId::CLUSTER, machine.core.shard()]
+                .iter()
+                .all(|shard| machine.core.other_leader(*shard).is_some());
             self.follows.send_if_modified(|known| std::mem::replace(known, follows) != follows);
             let level = machine.core.level();
             self.level.send_if_modified(|known| std::mem::replace(known, level) != level);
@@ -498,7 +499,7 @@ impl Machine {
 
     /// Starts the effects of a batch of arrivals, and chooses the timer's tick. Returns whether the server is idle.
     fn finish_batch(&mut self) -> bool {
-        let parts = [ShardId::CLUSTER, ShardId::VOLUMES].map(|shard| match self.core.other_leader(shard) {
+        let parts = [ShardId::CLUSTER, self.core.shard()].map(|shard| match self.core.other_leader(shard) {
             Some(leader) => Part::Follows(shard, leader),
             None if self.core.leads(shard) => Part::Leads,
             None => Part::Unled,
@@ -582,5 +583,5 @@ fn referral_for(caller: &Responder, answer: &Answer, peers: &Peers) -> Option<by
 }
 
 fn log_of<T>(workers: &[T; 2], shard: ShardId) -> &T {
-    &workers[if shard == ShardId::CLUSTER { 0 } else { 1 }]
+    &workers[shard.slot()]
 }

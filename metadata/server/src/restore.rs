@@ -1,4 +1,4 @@
-//! Restores a backup into a server's data directory, for `holdfast admin metadata restore`. No metadata server of the
+//! Restores a backup into the data directory of one server of each shard, for `holdfast admin metadata restore`. No metadata server of the
 //! cluster may be running.
 //!
 //! ```text
@@ -22,11 +22,10 @@ pub use holdfast_metadata_core::restore::{Before, Lister, Outcome, Plan, Survey}
 use holdfast_metadata_core::{HardState, LogRecord};
 use holdfast_store::Batch;
 use holdfast_types::{ClusterId, ServerId, ShardId};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
-
-const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
 
 /// Why a backup was not restored.
 #[derive(Debug, thiserror::Error)]
@@ -130,7 +129,7 @@ pub fn check_directory(config: &Config) -> Result<(), RestoreError> {
     for entry in entries {
         let entry = entry.map_err(io)?.file_name().to_string_lossy().into_owned();
         let may_be_there = [START, RESTORING, "lost+found"].contains(&&*entry);
-        if !(may_be_there || cut_short && OURS.contains(&&*entry)) {
+        if !(may_be_there || cut_short && ours(config).contains(&entry)) {
             return Err(RestoreError::NotEmpty { path: path.clone(), entry });
         }
     }
@@ -138,14 +137,17 @@ pub fn check_directory(config: &Config) -> Result<(), RestoreError> {
 }
 
 /// The entries that an interrupted restore may leave.
-const OURS: [&str; 4] = ["shard-0", "shard-1", "IDENTITY", "IDENTITY.new"];
+fn ours(config: &Config) -> Vec<String> {
+    let shards = config.shards().map(|shard| format!("shard-{}", shard.0));
+    shards.into_iter().chain(["IDENTITY", "IDENTITY.new"].map(String::from)).collect()
+}
 
-/// Writes a backup into a server's data directory. The server then starts as the only voter.
+/// Writes a backup into the data directories of one server of each shard. Each then starts as its shard's only voter.
 ///
 /// # Errors
-/// [`RestoreError`]. If anything was written, the directory contains RESTORING and no server starts from it.
+/// [`RestoreError`]. If anything was written, a directory contains RESTORING and no server starts from it.
 pub fn restore(
-    config: &Config,
+    configs: &[Config],
     path: &Path,
     head: &Head,
     survey: Survey,
@@ -153,44 +155,132 @@ pub fn restore(
     list: Option<Lister<'_>>,
     progress: Progress<'_>,
 ) -> Result<Outcome, RestoreError> {
-    if head.cluster != config.cluster_id() {
-        let expected = config.cluster_id();
-        return Err(RestoreError::Foreign { path: path.into(), found: head.cluster, expected });
-    }
-    check_directory(config)?;
-    let data = &config.data;
-    let io = |source| DiskError::Io { path: data.clone(), source };
-    let own = config.servers.iter().find(|server| server.id == config.id).ok_or(RestoreError::Address(config.id))?;
+    let core = |source| RestoreError::Core { path: path.into(), source };
     let mut decided = Plan {
-        server: config.server_id(),
-        address: own.address.clone(),
-        incarnation: disk::draw().map_err(io)?,
+        servers: BTreeMap::new(),
         created: head.created,
         now: crate::node::wall(),
         held: Default::default(),
         families: Default::default(),
         accept_unknown: false,
     };
+    for config in configs {
+        if head.cluster != config.cluster_id() {
+            let expected = config.cluster_id();
+            return Err(RestoreError::Foreign { path: path.into(), found: head.cluster, expected });
+        }
+        check_directory(config)?;
+        if decided.servers.insert(config.shards()[1], server_of(config)?).is_some() {
+            return Err(core(core::RestoreError::Shards(survey.shards().map_err(core)?)));
+        }
+    }
     plan(&mut decided);
-    let mut restoration = survey.plan(&decided).map_err(|source| RestoreError::Core { path: path.into(), source })?;
-    begin(data).map_err(io)?;
-    write(config, path, &mut restoration, list, decided.incarnation, progress)?;
+    let mut restoration = survey.plan(&decided).map_err(core)?;
+    let mut targets = BTreeMap::new();
+    for config in configs {
+        let shard = config.shards()[1];
+        targets.insert(shard, Target::begin(config, decided.servers[&shard].incarnation)?);
+    }
+    fill(&targets, path, &mut restoration, list, progress)?;
     let format = head.rows_format.max(crate::format::of_level(restoration.level()));
-    let identity = format!("{}{:016x}\n", disk::expected(config, format), decided.incarnation);
-    crate::format::write_identity(data, &identity).map_err(io)?;
-    disk::make_private(data);
-    std::fs::remove_file(data.join(RESTORING)).map_err(io)?;
-    File::open(data).and_then(|directory| directory.sync_all()).map_err(io)?;
+    targets.values_mut().try_for_each(|target| target.complete(&restoration, format))?;
+    // Shard 1 comes last: the other servers wait for it, so none can serve before all directories are whole.
+    targets.into_values().rev().try_for_each(Target::release)?;
     Ok(restoration.outcome().clone())
 }
 
+fn server_of(config: &Config) -> Result<core::Server, RestoreError> {
+    let own = config.servers.iter().find(|server| server.id == config.id).ok_or(RestoreError::Address(config.id))?;
+    let incarnation = disk::draw().map_err(|source| DiskError::Io { path: config.data.clone(), source })?;
+    Ok(core::Server { id: config.server_id(), address: own.address.clone(), incarnation })
+}
+
+/// Writes the tables of the shards of volumes.
+fn fill(
+    targets: &BTreeMap<ShardId, Target<'_>>,
+    path: &Path,
+    restoration: &mut Restoration,
+    mut list: Option<Lister<'_>>,
+    progress: Progress<'_>,
+) -> Result<(), RestoreError> {
+    let core = |source| RestoreError::Core { path: path.into(), source };
+    let (mut reader, _) = open(path)?;
+    while let Some((shard, rows)) = next(path, &mut reader)? {
+        if let Some(target) = targets.get(&shard) {
+            let mut batch = Batch::new();
+            rows.iter().try_for_each(|(key, value)| restoration.volumes_row(key, value, &mut batch)).map_err(core)?;
+            target.commit(shard, batch)?;
+        }
+        progress(reader.totals().bytes);
+    }
+    for (shard, target) in targets {
+        let list = list.as_mut().map(|list| &mut **list as Lister<'_>);
+        restoration.finish_volumes(*shard, &*target.shards[1].table, list).map_err(core)?;
+    }
+    Ok(())
+}
+
+/// A data directory that is being restored.
+struct Target<'a> {
+    config: &'a Config,
+    incarnation: u64,
+    shards: [disk::Shard; 2],
+}
+
+impl<'a> Target<'a> {
+    fn begin(config: &'a Config, incarnation: u64) -> Result<Self, DiskError> {
+        begin(config).map_err(|source| DiskError::Io { path: config.data.clone(), source })?;
+        let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
+        let [cluster, volumes] = config.shards().map(|shard| disk::open_shard(config, shard, syncing));
+        Ok(Self { config, incarnation, shards: [cluster?, volumes?] })
+    }
+
+    fn path(&self, shard: ShardId, part: &str) -> PathBuf {
+        self.config.data.join(format!("shard-{}", shard.0)).join(part)
+    }
+
+    fn commit(&self, shard: ShardId, batch: Batch) -> Result<(), DiskError> {
+        let failed = |source| DiskError::Table { shard, path: self.path(shard, "table"), source };
+        self.shards[shard.slot()].table.commit(batch).map_err(failed)
+    }
+
+    /// Writes shard 0 and makes both tables durable, then the logs that begin where the tables end, then IDENTITY.
+    fn complete(&mut self, restoration: &Restoration, format: u32) -> Result<(), DiskError> {
+        self.commit(ShardId::CLUSTER, restoration.cluster_rows())?;
+        let birth = Birth { incarnation: self.incarnation, founders: vec![self.config.server_id()] };
+        for shard in self.config.shards() {
+            let persisted = self.shards[shard.slot()].table.persist();
+            persisted.map_err(|source| DiskError::Table { shard, path: self.path(shard, "table"), source })?;
+            let base = restoration.at[&shard];
+            let hard_state = HardState { term: base.term, vote: ServerId(0), commit: base.index };
+            let records = [LogRecord::Restart { base }, LogRecord::HardState(hard_state)];
+            let log = &mut self.shards[shard.slot()].log;
+            let written = log.begin(birth.clone()).and_then(|()| log.append(&records)).and_then(|()| log.sync());
+            written.map_err(|source| DiskError::Log { shard, path: self.path(shard, "log"), source })?;
+        }
+        let identity = format!("{}{:016x}\n", disk::expected(self.config, format), self.incarnation);
+        let data = &self.config.data;
+        crate::format::write_identity(data, &identity).map_err(|source| DiskError::Io { path: data.clone(), source })
+    }
+
+    /// Lets a server start from the directory.
+    fn release(self) -> Result<(), DiskError> {
+        let data = &self.config.data;
+        drop(self.shards);
+        disk::make_private(data);
+        let removed = std::fs::remove_file(data.join(RESTORING)).and_then(|()| File::open(data)?.sync_all());
+        removed.map_err(|source| DiskError::Io { path: data.clone(), source })
+    }
+}
+
 /// Writes RESTORING, then removes START and the remains of an interrupted restore.
-fn begin(data: &Path) -> std::io::Result<()> {
+fn begin(config: &Config) -> std::io::Result<()> {
+    let data = &config.data;
     std::fs::create_dir_all(data)?;
     disk::make_private(data);
     File::create(data.join(RESTORING))?.sync_all()?;
     File::open(data)?.sync_all()?;
-    for name in OURS.into_iter().chain([START]) {
+    for name in ours(config).into_iter().chain([START.into()]) {
         let path = data.join(name);
         let removed = if path.is_dir() { std::fs::remove_dir_all(&path) } else { std::fs::remove_file(&path) };
         match removed {
@@ -199,56 +289,6 @@ fn begin(data: &Path) -> std::io::Result<()> {
         }
     }
     File::open(data)?.sync_all()
-}
-
-/// Writes the tables durably, then the logs that begin where the tables end.
-fn write(
-    config: &Config,
-    path: &Path,
-    restoration: &mut Restoration,
-    list: Option<Lister<'_>>,
-    incarnation: u64,
-    progress: Progress<'_>,
-) -> Result<(), RestoreError> {
-    let syncing = if config.test_skip_sync { Syncing::SkippedForTest } else { Syncing::Real };
-    let mut shards = Vec::new();
-    for shard in SHARDS {
-        shards.push(disk::open_shard(config, shard, syncing)?);
-    }
-    let table = |shard: ShardId, source| {
-        let path = config.data.join(format!("shard-{}", shard.0)).join("table");
-        RestoreError::Disk(DiskError::Table { shard, path, source })
-    };
-    let commit =
-        |shard: ShardId, batch| shards[shard.0 as usize].table.commit(batch).map_err(|source| table(shard, source));
-    let (mut reader, _) = open(path)?;
-    while let Some((shard, rows)) = next(path, &mut reader)? {
-        if shard == ShardId::VOLUMES {
-            let mut batch = Batch::new();
-            for (key, value) in &rows {
-                let row = restoration.volumes_row(key, value, &mut batch);
-                row.map_err(|source| RestoreError::Core { path: path.into(), source })?;
-            }
-            commit(shard, batch)?;
-        }
-        progress(reader.totals().bytes);
-    }
-    let finished = restoration.finish_volumes(&*shards[ShardId::VOLUMES.0 as usize].table, list);
-    finished.map_err(|source| RestoreError::Core { path: path.into(), source })?;
-    commit(ShardId::CLUSTER, restoration.cluster_rows())?;
-    let birth = Birth { incarnation, founders: vec![ServerId(config.id)] };
-    for ((shard, opened), base) in SHARDS.into_iter().zip(&mut shards).zip(restoration.at) {
-        opened.table.persist().map_err(|source| table(shard, source))?;
-        let hard_state = HardState { term: base.term, vote: ServerId(0), commit: base.index };
-        let records = [LogRecord::Restart { base }, LogRecord::HardState(hard_state)];
-        let log = &mut opened.log;
-        let written = log.begin(birth.clone()).and_then(|()| log.append(&records)).and_then(|()| log.sync());
-        written.map_err(|source| {
-            let path = config.data.join(format!("shard-{}", shard.0)).join("log");
-            DiskError::Log { shard, path, source }
-        })?;
-    }
-    Ok(())
 }
 
 fn open(path: &Path) -> Result<(Reader<BufReader<File>>, Head), RestoreError> {

@@ -231,10 +231,10 @@ async fn run_once(
     let (birth, shards) =
         tokio::task::spawn_blocking(move || disk::open(&opening)).await.map_err(|_| Error::Died)??;
     let mut registry = Registry::default();
-    let metrics = Arc::new(Metrics::register(&mut registry, config.slow_operation.0));
+    let metrics = Arc::new(Metrics::register(&mut registry, config.shards(), config.slow_operation.0));
     let endpoint = http::serve(&config.telemetry_address, registry, metrics.clone()).await?;
     let checks = Checks::new(shards.each_ref().map(|shard| Arc::clone(&shard.table)));
-    let snapshots = Snapshots::new(shards.each_ref().map(|shard| Arc::clone(&shard.table)));
+    let snapshots = Snapshots::new(config.shards()[1], shards.each_ref().map(|shard| Arc::clone(&shard.table)));
     let Assembled { node, inlet, threads } = assemble(&config, &identity, &birth, shards, &metrics)?;
     let address: Address = config.listens_on().parse()?;
     tokio::spawn(crate::fixed_settings::compare(config.clone(), Arc::downgrade(&node), inlet.clone()));
@@ -376,11 +376,12 @@ fn assemble(
         let inlet = inlet.clone();
         move |input, sync| inlet.send(Arrival::Logged(input, sync))
     };
+    let [_, shard] = config.shards();
     let (log_0, thread_0) = log_writer::start(ShardId::CLUSTER, cluster.log, metrics.clone(), logged())?;
-    let (log_1, thread_1) = log_writer::start(ShardId::VOLUMES, volumes.log, metrics.clone(), logged())?;
+    let (log_1, thread_1) = log_writer::start(shard, volumes.log, metrics.clone(), logged())?;
     let [table_0, table_1] = tables;
     let (persist_0, thread_2) = table_persister(ShardId::CLUSTER, table_0, metrics.clone(), confirm())?;
-    let (persist_1, thread_3) = table_persister(ShardId::VOLUMES, table_1, metrics.clone(), confirm())?;
+    let (persist_1, thread_3) = table_persister(shard, table_1, metrics.clone(), confirm())?;
     let (history, thread_4) = history::start_writer(config.data.clone(), confirm())?;
     let workers = Workers { logs: [log_0, log_1], tables: [persist_0, persist_1], history, peers };
     let node = Node::new(core, workers, timer, Arc::clone(metrics), &inlet);
@@ -395,6 +396,7 @@ fn core_config(config: &Config, birth: &Birth) -> CoreConfig {
     // The seed differs per server and per start, so that two servers do not keep starting elections simultaneously.
     let seed = prng::mix(config.id ^ now().0 ^ u64::from(std::process::id()) << 32);
     CoreConfig {
+        shard: config.shards()[1],
         replicas: config.replicas,
         groups: config.groups,
         storage_expected: config.storage_expected,

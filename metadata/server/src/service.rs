@@ -12,7 +12,7 @@ use crate::node::{self, Arrival, Desk, Inlet};
 use crate::snapshots::Snapshots;
 use holdfast_metadata_core::{Caller, Input, MetadataCore};
 use holdfast_rpc::{Handler, Incoming, Link, PeerIdentity, Refusal, Responder, Role};
-use holdfast_types::{NodeId, ServerId, ShardId};
+use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest};
 use holdfast_wire::codec;
@@ -20,6 +20,7 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::Envelope;
+use holdfast_wire::shards::HeldShard;
 use holdfast_wire::upgrade::ServerUpgrade;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -91,7 +92,8 @@ impl Desk for Parts {
             AdminRequest::UpgradeStatus => {
                 let level = core.level();
                 let mounts = self.mounts.list();
-                AdminAnswer::Upgrade(ServerUpgrade { level, mounts, extensions: Extensions::default() })
+                let extensions = Extensions::default().with(&HeldShard(core.shard()));
+                AdminAnswer::Upgrade(ServerUpgrade { level, mounts, extensions })
             }
             AdminRequest::ReportMount(report) => {
                 self.mounts.reported(respond.link().id(), &report);
@@ -111,7 +113,7 @@ impl Desk for Parts {
             AdminRequest::Admission => AdminAnswer::Admission { waiting: core.waiting() },
             AdminRequest::Findings => AdminAnswer::Findings(core.own_findings()),
             AdminRequest::Usage { name } => {
-                AdminAnswer::Usage { volumes: core.usage(name.as_deref()), current: core.leads(ShardId::VOLUMES) }
+                AdminAnswer::Usage { volumes: core.usage(name.as_deref()), current: core.is_usage_current() }
             }
             AdminRequest::Authority(request) => return self.ask_keeper(from, request, respond),
             AdminRequest::Proceed { without } => self.noted(Input::Proceed { without }),
@@ -130,6 +132,9 @@ impl Desk for Parts {
             AdminRequest::ListFiles { after, limit } => {
                 let checks = self.checks.clone();
                 return self.in_the_background(respond, move || checks.files(after, limit));
+            }
+            AdminRequest::FindPaths { volume, .. } if volume.shard() != core.shard() => {
+                AdminAnswer::Refused(format!("this server does not hold metadata shard {}", volume.shard().0))
             }
             AdminRequest::FindPaths { volume, inodes, after } => {
                 let checks = self.checks.clone();

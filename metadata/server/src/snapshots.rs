@@ -2,12 +2,12 @@
 //! not block changes to the tables.
 //!
 //! ```text
-//! (none) ──begin: shard 1──▶ held ──join: shard 0──▶ both held ──rows…──▶ end
+//! (none) ──begin: volumes──▶ held ──join: shard 0──▶ both held ──rows…──▶ end
 //!                              └────────────idle for too long───────────▶ (none)
 //! ```
 //! * Each snapshot is one applied state of its shard. The admin command gets the required log index from the leaders,
 //!   so a partitioned or halted server is not taken for an up-to-date one.
-//! * Shard 1 is held first, and shard 0 at an index confirmed afterwards. So the cluster table contains every session
+//! * The shard of volumes is held first, and shard 0 at an index confirmed afterwards. So the cluster table contains every session
 //!   and volume that the volume table refers to.
 //! * Only one backup runs at a time, because a snapshot pins old versions on disk.
 
@@ -43,20 +43,22 @@ struct Backups {
 /// The table snapshots that a server holds for backups.
 #[derive(Clone)]
 pub struct Snapshots {
+    /// The shard of the second table.
+    shard: ShardId,
     tables: [Arc<dyn Table>; 2],
     backups: Arc<Mutex<Backups>>,
     asked_within: Duration,
 }
 
 impl Snapshots {
-    /// Creates the holder for these tables.
-    pub fn new(tables: [Arc<dyn Table>; 2]) -> Self {
-        Self { tables, backups: Arc::default(), asked_within: ASKED_WITHIN }
+    /// Creates the holder for the tables of shard 0 and of `shard`.
+    pub fn new(shard: ShardId, tables: [Arc<dyn Table>; 2]) -> Self {
+        Self { shard, tables, backups: Arc::default(), asked_within: ASKED_WITHIN }
     }
 
-    /// Takes a snapshot of shard 1. Must be called within a tokio runtime, which releases it if it stays idle.
+    /// Takes a snapshot of the shard of volumes. Must be called within a tokio runtime, which releases it if it stays idle.
     pub fn begin(&self, at_least: LogIndex) -> AdminAnswer {
-        let (answer, view) = self.look(ShardId::VOLUMES, at_least);
+        let (answer, view) = self.look(self.shard, at_least);
         let Some(view) = view else { return answer };
         let mut backups = self.backups.lock();
         if backups.running.as_ref().is_some_and(|held| held.asked.elapsed() < self.asked_within) {
@@ -90,7 +92,7 @@ impl Snapshots {
             if held.views.iter().any(Option::is_none) {
                 return AdminAnswer::Refused("the backup has not captured both tables yet".into());
             }
-            held.views.get(shard.0 as usize).and_then(Clone::clone)
+            held.views[shard.slot()].clone().filter(|_| shard == ShardId::CLUSTER || shard == self.shard)
         };
         let Some(view) = view else { return AdminAnswer::Refused(format!("there is no {shard}")) };
         let start = if after.is_empty() { Bound::Unbounded } else { Bound::Excluded(after) };
@@ -121,7 +123,7 @@ impl Snapshots {
 
     /// Takes a snapshot of a shard's table, if it has applied `at_least`.
     fn look(&self, shard: ShardId, at_least: LogIndex) -> (AdminAnswer, Option<Arc<dyn View>>) {
-        let table = &self.tables[shard.0 as usize];
+        let table = &self.tables[shard.slot()];
         let view = table.snapshot();
         let (at, bytes) = match (inspect::applied(&*view), table.bytes_on_disk()) {
             (Ok(at), Ok(bytes)) => (at, bytes),
@@ -202,7 +204,7 @@ mod tests {
     async fn held_snapshot_is_stable_and_a_lagging_one_is_refused() {
         let cluster = table(5, 1);
         let volumes = table(7, 3000);
-        let snapshots = Snapshots::new([Arc::new(cluster.clone()), Arc::new(volumes.clone())]);
+        let snapshots = Snapshots::new(ShardId::VOLUMES, [Arc::new(cluster.clone()), Arc::new(volumes.clone())]);
         assert_eq!(snapshots.begin(LogIndex(8)), AdminAnswer::Behind { applied: LogIndex(7) });
         let AdminAnswer::Held(held) = snapshots.begin(LogIndex(7)) else { panic!("far enough") };
         assert!(matches!(snapshots.begin(LogIndex(7)), AdminAnswer::Refused(_)), "one at a time");
@@ -225,7 +227,7 @@ mod tests {
 
     #[tokio::test]
     async fn unused_snapshot_is_released() {
-        let mut snapshots = Snapshots::new([Arc::new(table(5, 1)), Arc::new(table(7, 1))]);
+        let mut snapshots = Snapshots::new(ShardId::VOLUMES, [Arc::new(table(5, 1)), Arc::new(table(7, 1))]);
         snapshots.asked_within = Duration::from_millis(1);
         let AdminAnswer::Held(held) = snapshots.begin(LogIndex(7)) else { panic!("far enough") };
         while snapshots.backups.lock().running.is_some() {

@@ -378,7 +378,7 @@ mod tests {
     #[test]
     fn a_request_is_counted_with_its_stages() {
         let mut registry = Registry::default();
-        let metrics = Metrics::register(&mut registry, SECOND);
+        let metrics = Metrics::register(&mut registry, [ShardId::CLUSTER, ShardId::VOLUMES], SECOND);
         unlink(0, 1, 1, None).record(Some(&MetadataError::Backpressure), &metrics);
         let text = text(&registry);
         for line in [

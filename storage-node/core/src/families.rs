@@ -18,10 +18,10 @@ pub(crate) struct Requester {
 impl Requester {
     /// The member that the request is for, unless that has left the family.
     pub(crate) fn member(self, map: &ClusterMap, readers: &Readers) -> Option<VolumeId> {
-        match self.session {
-            SessionId::SERVICE => readers.family().writer(self.layer),
-            session => map.session(session).map(|grant| grant.volume),
+        if self.session.is_service() {
+            return readers.family().writer(self.layer);
         }
+        map.session(self.session).map(|grant| grant.volume)
     }
 
     /// Makes a command read that member's versions, if the chunks of `family` have versions.

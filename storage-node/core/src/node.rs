@@ -518,7 +518,7 @@ impl StorageCore {
 /// Checks a request against the map, and gives it to its group. A copy first gets its bytes.
 fn route_request(copier: &mut Copier, replicas: &mut Replicas, ctx: &mut Ctx<'_>, asked: Asked, payload: &Bytes) {
     let Asked { id, from, request, deadline } = asked;
-    ctx.node_state.asked(id, request.group, request.session != SessionId::SERVICE);
+    ctx.node_state.asked(id, request.group, !request.session.is_service());
     if let Err(refusal) = request::check(ctx, from, &request, payload) {
         return ctx.refuse(id, refusal);
     }

@@ -4,7 +4,7 @@ use crate::change::within_chunk;
 use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::limits::{CHUNK_BYTES, FILE_BYTES_MAX};
-use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId};
+use holdfast_types::{ChunkKey, GroupId, InjectedBug, MapVersion, SessionId, ShardId};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::credential::Caller;
@@ -31,7 +31,7 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
     }
     // A metadata restore can bring a volume back into a group that has lost its homes.
     let lacks_homes = ctx.min_in_sync(request.group) < ctx.map.min_in_sync_of(request.group);
-    if lacks_homes && request.session != SessionId::SERVICE && request.op.is_change() {
+    if lacks_homes && !request.session.is_service() && request.op.is_change() {
         return Err(Refusal::NotServing { reason: "the group has fewer disks than a write needs".into() });
     }
     let groups = ctx.map.formed();
@@ -68,13 +68,16 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
 
 /// Checks that the session is live, belongs to the sender, and may perform this operation on this volume.
 fn session(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest) -> Result<(), Refusal> {
-    if request.session == SessionId::SERVICE {
+    if let Some(shard) = request.session.service_of() {
         let servers = &ctx.map.servers;
-        if !matches!(from, Caller::Server(id) if servers.is_empty() || servers.contains_key(&id)) {
+        let is_server = matches!(from, Caller::Server(id) if servers.is_empty() || servers.contains_key(&id));
+        // A shard's term and floor say nothing about the volumes of another.
+        if !is_server || request.op.volume().shard() != shard {
             return Err(Refusal::Forbidden);
         }
         // Refuse a deposed leader. Its successor has repeated the operation, and clients may have written since.
-        return if request.term < ctx.map.service_term { Err(Refusal::StaleSequence) } else { Ok(()) };
+        let shard = if ctx.config.bugs.has(InjectedBug::OneTermForAllShards) { ShardId::VOLUMES } else { shard };
+        return if request.term < ctx.map.service_terms.of(shard) { Err(Refusal::StaleSequence) } else { Ok(()) };
     }
     if request.session == SessionId::NONE || from.credential().is_none() {
         return Err(Refusal::Forbidden);

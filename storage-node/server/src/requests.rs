@@ -31,7 +31,7 @@ impl Requests {
     pub fn enter(&self, session: SessionId, arrived: Instant, respond: Reply) -> u64 {
         let id = self.next.fetch_add(1, Ordering::Relaxed) + 1;
         let mut first = None;
-        if session != SessionId::SERVICE {
+        if !session.is_service() {
             let link = respond.link();
             first = self.links.lock().insert(session, link.id(), link).then_some(session);
         }

@@ -70,6 +70,16 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("M", Request::ServerArrived { server, place: ServerPlace::Voter }),
         ("M", Request::BindSession { session, credential: CredentialId::CLIENT }),
         ("a", Request::AddServer { server, address: "127.0.0.1:1".into(), replaces: None }),
+        (
+            "a",
+            holdfast_wire::shards::NewServer {
+                server,
+                address: "127.0.0.1:1".into(),
+                shard: holdfast_types::ShardId(9),
+                founds: true,
+            }
+            .request(None),
+        ),
         ("a", Request::RemoveServer { server }),
         ("a", Request::PlaceStorage { node, place: StoragePlace::Draining }),
         ("a", Request::RaiseLevel { to: Level::V2 }),

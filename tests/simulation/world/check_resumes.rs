@@ -94,7 +94,7 @@ impl Sim {
 
     /// The indexes of the admitted resumes and replays.
     pub(super) fn admitted(&self) -> BTreeSet<u64> {
-        let table = &self.servers[0].tables[1];
+        let table = self.table_of(self.setup.main_shard);
         inspect::resumes(table).into_iter().chain(inspect::regains(table)).map(|index| index.0).collect()
     }
 

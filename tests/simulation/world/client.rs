@@ -1,9 +1,9 @@
 //! A simulated client: the real core, and a stand-in for the shell in `crates/client`. Its script chooses the calls.
 
 use super::kernel::Kernel;
-use super::metadata::slot_of;
 use super::net::Body;
 use super::script::{Script, State};
+use super::slots::slot_of;
 use super::{Local, Phase, Sim, VOLUME};
 use holdfast_client_core::recovery_journal::{Change, JournalRecords, Kind};
 use holdfast_client_core::{

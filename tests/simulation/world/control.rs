@@ -1,9 +1,9 @@
 //! A storage node's requests to the leader of shard 0: heartbeats, cluster maps and views. Mirrors `control`,
 //! `heartbeat` and `shell` in `storage-node/server`.
 
-use super::metadata::slot_of;
 use super::net::Body;
 use super::node::DISK;
+use super::slots::slot_of;
 use super::{Local, Sim};
 use holdfast_sim::Actor;
 use holdfast_storage_core::Input;

@@ -19,7 +19,7 @@ const INSTANCE: &str = "app";
 impl Sim {
     /// Sends an administrator's request to a shard's leader.
     pub(super) fn ask_as_admin(&mut self, shard: ShardId, request: Request) {
-        let Some(leader) = self.leader_of(usize::from(shard == ShardId::VOLUMES)) else { return };
+        let Some(leader) = self.leader_in(shard) else { return };
         let name = ADMIN + self.next_call();
         let envelope = Envelope::outside(shard, request);
         let deadline = self.world.local_now(self.servers[leader].actor) + Duration::from_secs(30);
@@ -38,7 +38,7 @@ impl Sim {
         self.stats.fenced_by_hand += 1;
         self.ask_as_admin(ShardId::CLUSTER, Request::FenceSession { session });
         if self.prng.chance(1, 2) {
-            self.ask_as_admin(ShardId::VOLUMES, Request::EndSession { session });
+            self.ask_as_admin(self.setup.main_shard, Request::EndSession { session });
         }
     }
 
@@ -62,7 +62,7 @@ impl Sim {
     /// Moves the instance as an orchestrator does, which ends its current session.
     pub(super) fn raise_generation(&mut self) {
         if let Some(request) = self.next_generation() {
-            self.ask_as_admin(ShardId::VOLUMES, request);
+            self.ask_as_admin(self.setup.main_shard, request);
         }
     }
 

@@ -47,6 +47,7 @@ pub mod scale;
 mod script;
 mod setup;
 mod slices;
+mod slots;
 mod slow;
 mod snapshots;
 mod stats;
@@ -72,6 +73,7 @@ pub use run::replay::{REPLAYS, run_replay};
 pub use run::restore::run_restore;
 pub use run::rollback::run_with_rollbacks;
 pub use run::sets::run_with_replicas;
+pub use run::shards::run_with_shards;
 pub use run::slow::{SlowIn, run_with_one_slow};
 pub use run::small_files::run_small_files;
 pub use run::snapshots::run_with_snapshots;
@@ -245,7 +247,10 @@ struct Sim {
     losses: losses::Losses,
     calls_left: u32,
     calls_next: u64,
+    /// Of shard 0, and of the shard of the clients' volume.
     truth: [Truth; 2],
+    /// Of the other shards.
+    other_truths: BTreeMap<ShardId, Truth>,
     record: Record,
     stats: Stats,
     totals: Totals,
@@ -294,7 +299,8 @@ impl Sim {
             let error = prng.below(4_000_000_000) as i64 - 2_000_000_000;
             world.add_actor(Clock::new(rate, offset).with_civil_error(error))
         };
-        let servers = (1..=3).map(|id| Server::new(id, actor(&mut world), seed, setup.bug)).collect();
+        let slots = 0..setup.shards as usize * slots::SLOTS;
+        let servers = slots.map(|at| Server::new(slots::first_in(at).0, actor(&mut world), seed, setup.bug)).collect();
         let nodes = (1..=setup.nodes).map(|id| Node::new(id, actor(&mut world), seed)).collect();
         let clients = (0..4).map(|at| Client {
             actor: actor(&mut world),
@@ -310,6 +316,7 @@ impl Sim {
         let mut sim = Self {
             seed,
             calls_left: setup.calls,
+            truth: [ShardId::CLUSTER, setup.main_shard].map(Truth::new),
             setup,
             world,
             streams: Streams::default(),
@@ -322,7 +329,7 @@ impl Sim {
             degraded_at: WorldTime(0),
             losses: losses::Losses::default(),
             calls_next: 0,
-            truth: [Truth::new(ShardId::CLUSTER), Truth::new(ShardId::VOLUMES)],
+            other_truths: BTreeMap::new(),
             record: Record::default(),
             stats: Stats::default(),
             totals: Totals::default(),
@@ -395,16 +402,16 @@ impl Sim {
     }
 
     fn server_of(&self, actor: Actor) -> Option<usize> {
-        (actor.0 < 3).then_some(actor.0 as usize)
+        Some(actor.0 as usize).filter(|at| *at < self.servers.len())
     }
 
     fn node_of(&self, actor: Actor) -> Option<usize> {
-        let at = (actor.0 as usize).checked_sub(3)?;
+        let at = (actor.0 as usize).checked_sub(self.servers.len())?;
         (at < self.nodes.len()).then_some(at)
     }
 
     fn client_of(&self, actor: Actor) -> Option<usize> {
-        let at = (actor.0 as usize).checked_sub(3 + self.nodes.len())?;
+        let at = (actor.0 as usize).checked_sub(self.servers.len() + self.nodes.len())?;
         (at < self.clients.len()).then_some(at)
     }
 

@@ -6,6 +6,8 @@ use super::life::hosts::with_membership;
 use super::net::Body;
 use super::node::fail_soon;
 use super::record::Moment;
+use super::slots::{SLOTS, first_in, shard_in, slot_of, slots_of};
+use super::truth::Truth;
 use super::{Local, Sim};
 use holdfast_journal::JournalConfig;
 use holdfast_journal::MemoryDisk;
@@ -33,9 +35,6 @@ use std::time::Duration;
 
 /// Log entries between two checks of a shard's table. A check after each would take most of a run's time.
 const CHECKED_EVERY: u64 = 64;
-const SHARDS: [ShardId; 2] = [ShardId::CLUSTER, ShardId::VOLUMES];
-/// The number of metadata servers.
-pub(super) const SLOTS: u64 = 3;
 /// How long the service waits for a storage node.
 const CHUNK_PATIENCE: Duration = Duration::from_secs(10);
 /// Latency of writing the history.
@@ -123,15 +122,6 @@ enum Job {
     Cut(LogPosition),
 }
 
-/// The index of a server in the simulator. Its successor takes it over.
-pub(super) fn slot_of(server: ServerId) -> usize {
-    ((server.0 - 1) % SLOTS) as usize
-}
-
-fn index_of(shard: ShardId) -> usize {
-    usize::from(shard == ShardId::VOLUMES)
-}
-
 impl Server {
     pub(super) fn new(id: u64, actor: Actor, seed: u64, bug: Option<InjectedBug>) -> Self {
         let disks = [MemoryDisk::new(mix(seed ^ id)), MemoryDisk::new(mix(seed ^ id ^ 77))];
@@ -154,11 +144,16 @@ impl Server {
         }
     }
 
+    /// The two shards that it holds.
+    pub(super) fn shards(&self) -> [ShardId; 2] {
+        [ShardId::CLUSTER, shard_in(slot_of(self.id))]
+    }
+
     pub(super) fn open(&self, shard: usize) -> Result<(LogStore<MemoryDisk>, RecoveredShard), String> {
         let id = u128::from(mix(self.id.0 * 2 + shard as u64));
         let config = JournalConfig { segment_bytes: 256 << 10, ..JournalConfig::new("raft", id) };
         let (log, found) = LogStore::open(self.disks[shard].clone(), &config)
-            .map_err(|error| format!("{} cannot open its log of {}: {error}", self.id, SHARDS[shard]))?;
+            .map_err(|error| format!("{} cannot open its log of {}: {error}", self.id, self.shards()[shard]))?;
         let table: Arc<dyn Table> = Arc::new(self.tables[shard].clone());
         let (hard_state, base, entries) = (found.hard_state, found.base, found.entries);
         Ok((log, RecoveredShard { hard_state, base, entries, table }))
@@ -185,6 +180,7 @@ impl Sim {
         let history_not_compared = server.trusting || !build.speaks(Level::V2);
         let config = Config {
             build,
+            shard: server.shards()[1],
             replicas: 3,
             groups: self.setup.groups,
             storage_expected: 4,
@@ -197,7 +193,7 @@ impl Sim {
             ..Config::new(
                 server.id,
                 ClusterId(1),
-                (1..=3).map(ServerId).collect(),
+                founders(server.shards()[1]),
                 mix(self.seed ^ mix(server.id.0 ^ (server.starts << 8))),
             )
         };
@@ -280,7 +276,7 @@ impl Sim {
         let Some(process) = &mut self.servers[at].process else { return };
         match effect {
             Effect::Persist { shard, ticket, records, must_sync } => {
-                let shard = index_of(shard);
+                let shard = shard.slot();
                 if shard == 0
                     && process.core.leads(ShardId::CLUSTER)
                     && let Some(node) = process.declared_wrongly(&records)
@@ -295,12 +291,12 @@ impl Sim {
                 self.start_log(at, shard);
             }
             Effect::CutLog { shard, base } => {
-                let shard = index_of(shard);
+                let shard = shard.slot();
                 process.logs[shard].queue.push_back(Job::Cut(base));
                 self.start_log(at, shard);
             }
             Effect::PersistTables { shard, applied } => {
-                let shard = index_of(shard);
+                let shard = shard.slot();
                 process.persisting[shard].push(applied);
                 if process.persisting[shard].len() == 1 {
                     let delay = Latency::between(Duration::from_millis(1), Duration::from_millis(30));
@@ -368,7 +364,7 @@ impl Sim {
             Ok(tickets) => {
                 self.start_log(at, shard);
                 for ticket in tickets {
-                    self.server_input(at, Input::Persisted { shard: SHARDS[shard], ticket });
+                    self.server_input(at, Input::Persisted { shard: self.servers[at].shards()[shard], ticket });
                 }
             }
             Err(reason) => self.fail(format!("{}: log cannot be written: {reason}", self.servers[at].id)),
@@ -382,7 +378,7 @@ impl Sim {
             return self.fail(format!("table: {error}"));
         }
         for applied in covered {
-            self.server_input(at, Input::TablesPersisted { shard: SHARDS[shard], applied });
+            self.server_input(at, Input::TablesPersisted { shard: self.servers[at].shards()[shard], applied });
         }
     }
 
@@ -492,48 +488,47 @@ impl Sim {
     /// Records the applied entries and leader changes of a step, for the checkers.
     fn observe_server(&mut self, at: usize) {
         let (id, now) = (self.servers[at].id, self.world.now());
+        let shards = self.servers[at].shards();
         let Server { process: Some(process), tables, .. } = &mut self.servers[at] else { return };
         let status = process.core.shards();
-        for shard in [0, 1] {
-            let before = std::mem::replace(&mut process.applied[shard], status[shard].applied.0);
-            let newest = self.truth[shard].newest();
+        let is_modelled = |shard| shard == ShardId::CLUSTER || shard == self.setup.main_shard;
+        for (slot, shard) in shards.into_iter().enumerate() {
+            let truth = match is_modelled(shard) {
+                true => &mut self.truth[slot],
+                false => self.other_truths.entry(shard).or_insert_with(|| Truth::new(shard)),
+            };
+            let applied = status[slot].applied;
+            let before = std::mem::replace(&mut process.applied[slot], applied.0);
+            let newest = truth.newest();
             // The mirror lacks the entries that arrived in a snapshot, and the indexes that a restore has skipped.
-            for (_, entry) in process.mirror[shard].range(before + 1..before.max(status[shard].applied.0) + 1) {
-                if let Err(reason) = self.truth[shard].applied(id, entry, now) {
+            for (_, entry) in process.mirror[slot].range(before + 1..before.max(applied.0) + 1) {
+                if let Err(reason) = truth.applied(id, entry, now) {
                     return self.fail(reason);
                 }
             }
             // The other servers repeat these steps, and the final check compares their tables.
-            if self.truth[shard].newest() / CHECKED_EVERY > newest / CHECKED_EVERY
-                && let Err(reason) = check_table(SHARDS[shard], &tables[shard])
+            if truth.newest() / CHECKED_EVERY > newest / CHECKED_EVERY
+                && let Err(reason) = check_table(shard, &tables[slot])
             {
-                return self.fail(format!("{id} at {}: {reason}", status[shard].applied));
+                return self.fail(format!("{id} at {applied}: {reason}"));
             }
-            for (log, length) in self.truth[shard].measured.drain(..) {
+            for (log, length) in truth.measured.drain(..).filter(|_| is_modelled(shard)) {
                 self.logs.store(log, LOG_START, length);
             }
-            for snapshot in self.truth[shard].snapshots.drain(..) {
+            for snapshot in truth.snapshots.drain(..) {
                 let moment = Moment { orders: (self.record.order(), self.record.order()), at: now };
                 self.record.snapshots.entry(snapshot).or_insert(moment);
             }
-            if process.core.leads(SHARDS[shard])
-                && let Err(reason) = self.truth[shard].leads(id, status[shard].term)
+            if process.core.leads(shard)
+                && let Err(reason) = truth.leads(id, status[slot].term)
             {
-                return self.fail(format!("{}: {reason}", SHARDS[shard]));
+                return self.fail(format!("{shard}: {reason}"));
             }
         }
-        let leads = SHARDS.map(|shard| process.core.leads(shard));
-        for shard in [0, 1].into_iter().filter(|shard| leads[*shard]) {
-            self.leading(self.servers[at].actor, shard, status[shard].term);
+        let leads = shards.map(|shard| process.core.leads(shard) && is_modelled(shard));
+        for slot in [0, 1].into_iter().filter(|slot| leads[*slot]) {
+            self.leading(self.servers[at].actor, slot, status[slot].term);
         }
-    }
-
-    /// The running server that considers itself leader of a shard. If several do, the one with the highest term.
-    pub(super) fn leader_of(&self, shard: usize) -> Option<usize> {
-        let leads =
-            |at: &usize| self.servers[*at].process.as_ref().is_some_and(|process| process.core.leads(SHARDS[shard]));
-        let term = |at: &usize| self.servers[*at].process.as_ref().map(|process| process.core.shards()[shard].term);
-        (0..self.servers.len()).filter(leads).max_by_key(term)
     }
 
     pub(super) fn server_counters(&self) -> Vec<Counters> {
@@ -543,6 +538,11 @@ impl Sim {
             .map(|process| process.core.counters())
             .collect()
     }
+}
+
+/// The servers that begin a shard's log.
+fn founders(shard: ShardId) -> Vec<ServerId> {
+    slots_of(shard).take(if shard == ShardId::VOLUMES { SLOTS } else { 1 }).map(first_in).collect()
 }
 
 /// Checks the invariants of a shard's table.

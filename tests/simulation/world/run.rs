@@ -25,6 +25,7 @@ pub(super) mod restore;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod rollback;
 pub(super) mod sets;
+pub(super) mod shards;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod slow;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
@@ -40,6 +41,7 @@ pub(crate) mod zombie;
 use super::metadata::check_table;
 use super::script::State;
 use super::setup::Setup;
+use super::slots::{SLOTS, slots_of};
 use super::{AUDITOR, Local, Phase, Sim, Totals};
 use holdfast_sim::WorldTime;
 use holdfast_store::{KeyRange, View};
@@ -48,6 +50,7 @@ use holdfast_wire::evidence::Risk;
 use holdfast_wire::metadata::Request;
 use std::any::Any;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Once;
 use std::time::Duration;
@@ -187,7 +190,7 @@ impl Sim {
     }
 
     fn begin_servers(&mut self) {
-        (0..self.servers.len()).for_each(|at| self.start_server(at));
+        (0..SLOTS).for_each(|at| self.start_server(at));
         for at in 0..self.nodes.len() {
             if at < 4 { self.start_node(at) } else { self.hold_back(at) }
         }
@@ -316,11 +319,12 @@ impl Sim {
         let end = self.world.now() + PROGRESS_WITHIN;
         self.advance(Duration::from_secs(2))?;
         loop {
+            let running = self.servers.iter().filter_map(|server| Some((server.shards(), server.process.as_ref()?)));
             let applied: Vec<_> =
-                self.servers.iter().filter_map(|server| server.process.as_ref()).map(|l| l.core.shards()).collect();
-            let all = applied.iter().flatten().map(|shard| (shard.applied, shard.last));
-            let same = |shard: usize| applied.iter().all(|of| of[shard].applied == applied[0][shard].applied);
-            if same(0) && same(1) && all.clone().all(|(applied, last)| applied == last) && self.purges() == 0 {
+                running.flat_map(|(shards, process)| shards.into_iter().zip(process.core.shards())).collect();
+            let last: BTreeMap<_, _> = applied.iter().map(|(shard, status)| (*shard, status.last)).collect();
+            let is_level = applied.iter().all(|(shard, status)| [status.applied, status.last] == [last[shard]; 2]);
+            if is_level && self.purges() == 0 {
                 return Ok(());
             }
             if self.world.now() > end {
@@ -334,30 +338,31 @@ impl Sim {
     fn purges(&self) -> usize {
         /// The purge and trim queue tables of `metadata/core`.
         const QUEUES: [u8; 2] = [0x0a, 0x0b];
-        QUEUES.iter().map(|queue| self.servers[0].tables[1].range(KeyRange::prefix(vec![*queue])).count()).sum()
+        let rows = |shard| QUEUES.map(|queue| self.table_of(shard).range(KeyRange::prefix(vec![queue])).count());
+        self.shards().flat_map(rows).sum()
     }
 
     fn check_tables(&self) -> Result<(), String> {
-        for shard in [ShardId::CLUSTER, ShardId::VOLUMES] {
-            let at = usize::from(shard == ShardId::VOLUMES);
+        for shard in std::iter::once(ShardId::CLUSTER).chain(self.shards()) {
+            let at = shard.slot();
             let rows = |server: usize| -> Vec<_> {
                 self.servers[server].tables[at]
                     .range(KeyRange::prefix(Vec::<u8>::new()))
                     .filter_map(Result::ok)
                     .collect()
             };
-            let first = rows(0);
-            for other in 1..self.servers.len() {
+            let first = rows(slots_of(shard).start);
+            for other in (0..self.servers.len()).filter(|other| self.servers[*other].shards().contains(&shard)) {
                 let second = rows(other);
                 if first != second {
                     let differs = first
                         .iter()
                         .find(|row| !second.contains(row))
                         .or(second.iter().find(|row| !first.contains(row)));
-                    return Err(format!("{shard}: tables of m1 and m{} differ at {differs:?}", other + 1));
+                    return Err(format!("{shard}: the table in slot {other} differs from the first at {differs:?}"));
                 }
             }
-            check_table(shard, &self.servers[0].tables[at])?;
+            check_table(shard, self.table_of(shard))?;
         }
         Ok(())
     }

@@ -4,8 +4,8 @@ use crate::faults::Mix;
 use crate::focus::Focus;
 use holdfast_metadata_core::api as metadata;
 use holdfast_storage_core::api as storage;
-use holdfast_types::InjectedBug;
 use holdfast_types::prng::Prng;
+use holdfast_types::{InjectedBug, ShardId};
 use std::time::Duration;
 
 /// The kind of faults that dominates a run. The seed selects it, so that every flavour gets a share.
@@ -61,6 +61,10 @@ pub(super) struct Setup {
     pub(super) groups: u32,
     /// The volume that the pool is formed with. If it is not the clients' volume, the scenario creates theirs.
     pub(super) first_volume: &'static str,
+    /// The shards of volumes. All but the first are switched off until the operator adds them.
+    pub(super) shards: u32,
+    /// The shard of the clients' volume.
+    pub(super) main_shard: ShardId,
     /// Number of storage nodes. If there are five, one joins later.
     pub(super) nodes: u64,
     /// A node that is down for longer is marked out.
@@ -159,6 +163,8 @@ impl Setup {
             hostile: Duration::from_secs(hostile),
             groups: 1 << prng.fork(13).between(1, 3),
             first_volume: crate::VOLUME,
+            shards: 1,
+            main_shard: ShardId::VOLUMES,
             nodes: if rebuilds { 5 } else { 4 },
             out_after: Duration::from_secs(if rebuilds { prng.fork(8).between(2, 8) } else { 600 }),
             rots,

@@ -58,9 +58,10 @@ impl Sim {
     /// Adds the operator. Runs without it have no such actors, because each actor shifts the random stream.
     pub(super) fn hire_operator(&mut self) {
         let [admin, visitor] = [(); 2].map(|()| self.world.add_actor(Clock::exact()));
+        let album = Album { main_shard: self.setup.main_shard, slots: self.servers.len() as u64, ..Album::default() };
         self.operator = Some(Operator {
             admin,
-            album: Rc::default(),
+            album: Rc::new(album.into()),
             prng: Prng::new(self.seed).fork(0x5a90),
             sessions: BTreeSet::new(),
             forks_after: self.world.now(),
@@ -124,7 +125,7 @@ impl Sim {
         for session in sessions {
             if !self.truth[1].ended.contains_key(&session) {
                 self.ask_as_admin(ShardId::CLUSTER, Request::FenceSession { session });
-                self.ask_as_admin(ShardId::VOLUMES, Request::EndSession { session });
+                self.ask_as_admin(self.setup.main_shard, Request::EndSession { session });
             }
         }
     }

@@ -61,7 +61,7 @@ impl Truth {
             }
             return Ok(());
         }
-        if self.shard == ShardId::VOLUMES {
+        if self.shard != ShardId::CLUSTER {
             match volumes_entry(&entry.data) {
                 Some(VolumesEntry::EndStep { session, .. }) => {
                     self.fenced.entry(session).or_insert(at);

@@ -32,6 +32,8 @@ pub(super) struct Chunks {
     pub group: GroupId,
     /// The number of groups that the pool was formed with.
     pub groups: u32,
+    /// The shards of volumes.
+    pub shards: Vec<ShardId>,
 }
 
 /// The result of the first pass over a group.
@@ -145,9 +147,25 @@ impl Chunks {
         level: Level,
         wanted: Vec<(VolumeId, InodeId)>,
     ) -> Result<BTreeMap<(VolumeId, InodeId), File>, String> {
-        if wanted.is_empty() {
-            return Ok(BTreeMap::new());
+        let mut files = BTreeMap::new();
+        for of_shard in wanted.chunk_by(|one, next| one.0.shard() == next.0.shard()) {
+            let shard = of_shard[0].0.shard();
+            if self.shards.contains(&shard) {
+                files.append(&mut self.files_in(shard, level, of_shard.to_vec()).await?);
+            } else {
+                // A restore has dropped the shard, so no inode has these chunks.
+                files.extend(of_shard.iter().map(|at| (*at, File::default())));
+            }
         }
+        Ok(files)
+    }
+
+    async fn files_in(
+        &self,
+        shard: ShardId,
+        level: Level,
+        wanted: Vec<(VolumeId, InodeId)>,
+    ) -> Result<BTreeMap<(VolumeId, InodeId), File>, String> {
         // Without snapshots there are no families, and the leader may be of release 0.1.0.
         let inodes = wanted.clone();
         let request = if level.has(Feature::Snapshots) {
@@ -155,16 +173,15 @@ impl Chunks {
         } else {
             Request::InspectInodes { inodes }
         };
-        let InodeVersions { families, inodes } =
-            match self.cluster.request(ShardId::VOLUMES, request, 3 * SERVER_TIMEOUT).await {
-                Ok(Response::InodeVersions(found)) => found,
-                Ok(Response::Inodes(found)) => InodeVersions {
-                    families: Vec::new(),
-                    inodes: found.into_iter().map(|facts| vec![(SnapshotNumber(0), facts)]).collect(),
-                },
-                Ok(other) => return Err(format!("the leader sent an unexpected response: {other:?}")),
-                Err(error) => return Err(error.to_string()),
-            };
+        let InodeVersions { families, inodes } = match self.cluster.request(shard, request, 3 * SERVER_TIMEOUT).await {
+            Ok(Response::InodeVersions(found)) => found,
+            Ok(Response::Inodes(found)) => InodeVersions {
+                families: Vec::new(),
+                inodes: found.into_iter().map(|facts| vec![(SnapshotNumber(0), facts)]).collect(),
+            },
+            Ok(other) => return Err(format!("the leader sent an unexpected response: {other:?}")),
+            Err(error) => return Err(error.to_string()),
+        };
         let families: BTreeMap<_, _> =
             families.into_iter().map(|family| (family.id, Arc::new(Readers::new(family)))).collect();
         let are_leftovers_purged = level.has(Feature::LeftoverPurges);
@@ -181,7 +198,8 @@ impl Suspect {
         let WholeFile { volume, inode, generation, size } = *file;
         let index = ChunkIndex((size - 1) / CHUNK_BYTES);
         let chunk = ChunkKey { volume, inode, generation, index, born: SnapshotNumber(0) };
-        let chunks = Chunks { cluster: cluster.clone(), group: GroupId::of(volume, inode, index, groups), groups };
+        let group = GroupId::of(volume, inode, index, groups);
+        let chunks = Chunks { cluster: cluster.clone(), group, groups, shards: vec![volume.shard()] };
         let observation = Observation::new(chunk, Epoch(0), BTreeMap::new(), &File::default());
         Self { chunks, observation, verify: false, unchanged_rechecks: 0 }
     }

@@ -41,36 +41,27 @@ impl Unseen {
 }
 
 /// Returns the last chunks still missing after an individual check, and the number of files beyond `UNSEEN_MAX`.
+/// `shards` has the servers of each shard of volumes.
 pub(super) async fn missing(
     cluster: &Cluster,
-    servers: &[ServerId],
+    shards: &[Vec<ServerId>],
     groups: u32,
     mut seen: EndSums,
 ) -> Result<(Vec<Suspect>, u64), String> {
-    let mut refusal = "no metadata server answers".to_owned();
-    let mut source = None;
-    for server in servers {
-        match page(cluster, *server, (VolumeId(0), InodeId(0)), 1).await {
-            Ok(_) => {
-                source = Some(*server);
-                break;
-            }
-            Err(reason) => refusal = format!("metadata server {}: {reason}", server.0),
-        }
+    let mut sources = Vec::new();
+    for servers in shards {
+        sources.push(source(cluster, servers).await?);
     }
-    let Some(server) = source else { return Err(refusal) };
     let each = async |what: &mut dyn FnMut(WholeFile)| {
-        let mut at = (VolumeId(0), InodeId(0));
-        loop {
-            let (files, next) = page(cluster, server, at, FILES_PER_REQUEST).await?;
-            for file in files {
-                what(file);
-            }
-            match next {
-                Some(next) => at = next,
-                None => return Ok::<_, String>(()),
+        for server in &sources {
+            let mut at = Some((VolumeId(0), InodeId(0)));
+            while let Some(after) = at {
+                let (files, next) = page(cluster, *server, after, FILES_PER_REQUEST).await?;
+                files.into_iter().for_each(&mut *what);
+                at = next;
             }
         }
+        Ok::<_, String>(())
     };
     each(&mut |file| seen.toggle(&file)).await?;
     if seen == EndSums::default() {
@@ -96,6 +87,18 @@ pub(super) async fn missing(
     }
     progress.end();
     Ok((missing, more))
+}
+
+/// The first of a shard's servers that lists files.
+async fn source(cluster: &Cluster, servers: &[ServerId]) -> Result<ServerId, String> {
+    let mut refusal = "no metadata server answers".to_owned();
+    for server in servers {
+        match page(cluster, *server, (VolumeId(0), InodeId(0)), 1).await {
+            Ok(_) => return Ok(*server),
+            Err(reason) => refusal = format!("metadata server {}: {reason}", server.0),
+        }
+    }
+    Err(refusal)
 }
 
 async fn page(

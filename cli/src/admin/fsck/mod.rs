@@ -19,17 +19,18 @@ mod other_replicas;
 mod report;
 mod retry;
 
-use super::common::{SERVER_TIMEOUT, ask_map};
+use super::common::{LEADER_TIMEOUT, SERVER_TIMEOUT, ask_map};
 use super::lost;
 use super::progress::Progress;
 use anyhow::Result;
 use chunks::{Chunks, Suspect};
 use end_sums::EndSums;
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
-use holdfast_types::ServerId;
+use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, TableCheck};
 use holdfast_wire::lost_tail::LostFile;
 use holdfast_wire::map::ClusterMap;
+use holdfast_wire::shards::ShardList;
 use report::Report;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -67,8 +68,9 @@ pub(super) struct Options {
 pub(super) async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options) -> Result<ExitCode> {
     let mut report = Report::default();
     // Fail early if the cluster is unreachable or the caller is not authorized.
-    let map = match ask_map(cluster).await {
-        Ok(map) => map,
+    let layout = async { anyhow::Ok((ask_map(cluster).await?, cluster.shards(LEADER_TIMEOUT).await?)) };
+    let (map, shards) = match layout.await {
+        Ok(layout) => layout,
         Err(error) => {
             report.not_checked(format!("the cluster map: {error}"));
             return report.end(options.json);
@@ -81,8 +83,8 @@ pub(super) async fn run(file: &ClusterFile, cluster: &Cluster, options: &Options
         map.servers.keys().copied().collect()
     };
     cluster.learn(&map.servers);
-    tables(servers.clone(), cluster, &mut report).await;
-    data(cluster, &map, servers, options, &mut report).await;
+    tables(&servers, &shards, cluster, &mut report).await;
+    data(cluster, &map, &servers, &shards, options, &mut report).await;
     other_replicas::check(cluster, &map, &mut report).await;
     lost_files(cluster, &map, &mut report).await;
     report.end(options.json)
@@ -103,12 +105,13 @@ async fn lost_files(cluster: &Cluster, map: &ClusterMap, report: &mut Report) {
 }
 
 /// Checks the tables of all metadata servers concurrently.
-async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
+async fn tables(ids: &[ServerId], shards: &ShardList, cluster: &Cluster, report: &mut Report) {
     let progress = Progress::new("names and attributes");
     let mut servers = JoinSet::new();
-    // Every server reports the same files.
+    // Every server of a shard reports the same files.
     let mut lost = BTreeMap::new();
-    for id in ids {
+    let mut counts: BTreeMap<ShardId, (u64, u64)> = BTreeMap::new();
+    for id in ids.iter().copied() {
         let cluster = cluster.clone();
         let progress = progress.clone();
         servers.spawn(async move { (id, table(&cluster, id, &progress).await) });
@@ -117,8 +120,9 @@ async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
         let Ok((id, result)) = joined else { continue };
         match result {
             Ok(check) => {
-                report.inodes = report.inodes.max(check.inodes.0);
-                report.entries = report.entries.max(check.entries);
+                let (inodes, entries) = counts.entry(shards.shard_of(id)).or_default();
+                *inodes = check.inodes.0.max(*inodes);
+                *entries = check.entries.max(*entries);
                 report.metadata_servers += 1;
                 let more = check.findings_total - check.findings.len() as u64;
                 for what in check.findings {
@@ -138,6 +142,8 @@ async fn tables(ids: Vec<ServerId>, cluster: &Cluster, report: &mut Report) {
         }
     }
     progress.end();
+    report.inodes = counts.values().map(|(inodes, _)| inodes).sum();
+    report.entries = counts.values().map(|(_, entries)| entries).sum();
     for LostFile { place, what } in lost.into_values() {
         report.found("lost", place, what);
     }
@@ -171,7 +177,14 @@ async fn table(cluster: &Cluster, id: ServerId, progress: &Progress) -> Result<T
 }
 
 /// Checks the chunks of every group.
-async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, options: &Options, report: &mut Report) {
+async fn data(
+    cluster: &Cluster,
+    map: &ClusterMap,
+    servers: &[ServerId],
+    shards: &ShardList,
+    options: &Options,
+    report: &mut Report,
+) {
     if map.views.is_empty() {
         return report.not_checked("data: the pool is not formed yet; some storage nodes have not joined".into());
     }
@@ -186,7 +199,7 @@ async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, optio
         while running.len() < GROUPS_AT_A_TIME
             && let Some(group) = waiting.next()
         {
-            let chunks = Chunks { cluster: cluster.clone(), group, groups: map.formed() };
+            let chunks = Chunks { cluster: cluster.clone(), group, groups: map.formed(), shards: shards.ids() };
             let verify = !options.quick;
             running.spawn(async move { (group, chunks.suspects(verify).await) });
         }
@@ -208,6 +221,8 @@ async fn data(cluster: &Cluster, map: &ClusterMap, servers: Vec<ServerId>, optio
     progress.end();
     // If a group was skipped, the file ends in it were not seen and would appear to be missing.
     if report.groups as usize == total {
+        let of_shard = |shard| servers.iter().copied().filter(|id| shards.shard_of(*id) == shard).collect();
+        let servers: Vec<Vec<ServerId>> = shards.ids().into_iter().map(of_shard).collect();
         match ends::missing(cluster, &servers, map.formed(), ends).await {
             Ok((missing, more)) => {
                 if more > 0 {

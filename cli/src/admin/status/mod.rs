@@ -7,6 +7,7 @@ pub use report::{FindingReport, Report};
 pub use text::finding_lines;
 
 use super::common::{PROBE_TIMEOUT, ask_status_v2};
+use super::compat;
 use super::lost;
 use super::output::Output;
 use super::remedies::{self, Known};
@@ -16,10 +17,13 @@ use crate::args::CLUSTER_DEFAULT;
 use anyhow::Result;
 use holdfast_client::{Cluster, ClusterFile, Member, MetadataAddress, RequestError};
 use holdfast_metadata_server::health::{self, Code, Observation, Probe};
+use holdfast_types::ShardId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord};
 use holdfast_wire::health::{Finding, Health};
 use holdfast_wire::level::Feature;
+use holdfast_wire::shards::ShardList;
 use holdfast_wire::upgrade::ClusterStatusV2;
+use report::ShardReport;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -46,7 +50,7 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster) -> Result<Report> {
     let (error, probed) = tokio::select! {
         answer = ask_status_v2(cluster) => match answer {
             Ok(status) => return with_leader(file, cluster, status, listed).await,
-            Err(error @ RequestError::Unavailable { .. }) => (error.to_string(), probe_all(cluster, &listed).await),
+            Err(error @ RequestError::Unavailable { .. }) => (error.to_string(), probe_all(cluster, &listed, None).await),
             Err(error) => return Err(error.into()),
         },
         probed = until_leaderless(cluster, &listed) => ("no metadata leader answered".into(), probed),
@@ -61,7 +65,7 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster) -> Result<Report> {
 async fn until_leaderless(cluster: &Cluster, listed: &[ServerRecord]) -> (Vec<Probe>, Vec<Finding>) {
     loop {
         tokio::time::sleep(ELECTION_PATIENCE).await;
-        let (probes, own) = probe_all(cluster, listed).await;
+        let (probes, own) = probe_all(cluster, listed, None).await;
         let mut answers = probes.iter().filter_map(|probe| probe.status.as_ref()?.shards.first());
         if answers.all(|shard| shard.leader.is_none()) {
             return (probes, own);
@@ -79,7 +83,9 @@ async fn with_leader(
     let mut known = if status.status.metadata.is_empty() { listed } else { status.status.metadata.clone() };
     known.retain(|server| server.place != ServerPlace::Gone);
     cluster.learn(&known.iter().map(|server| (server.id, server.address.clone())).collect());
-    let ((probes, own), survey) = tokio::join!(probe_all(cluster, &known), Survey::brief(cluster, &status));
+    let shards: ShardList = status.extensions.get()?.unwrap_or_default();
+    let ((probes, own), survey) =
+        tokio::join!(probe_all(cluster, &known, Some(&shards)), Survey::brief(cluster, &status));
     let mut health = match status.extensions.get::<Health>()? {
         Some(health) => health,
         // Release 0.1.0 makes no assessment.
@@ -101,22 +107,31 @@ async fn with_leader(
         false => Some(Vec::new()),
     };
     let remedies = remedies::gather(file, cluster, Known::ToLeader(&status.status), &health.findings).await;
-    Ok(Report { standbys, ..Report::new(&probes, &status.status, health, survey, &remedies) })
+    let shards = shards.0.iter().map(ShardReport::of).collect();
+    Ok(Report { standbys, shards, ..Report::new(&probes, &status.status, health, survey, &remedies) })
 }
 
-/// Asks the servers concurrently. Also returns what they find wrong with themselves.
-async fn probe_all(cluster: &Cluster, known: &[ServerRecord]) -> (Vec<Probe>, Vec<Finding>) {
-    let asked: JoinSet<_> = known.iter().map(|record| probe(cluster.clone(), record.clone())).collect();
+/// Asks the servers concurrently. Also returns what they find wrong with themselves. Without the leader's list of
+/// `shards`, each server is asked for its own.
+async fn probe_all(
+    cluster: &Cluster,
+    known: &[ServerRecord],
+    shards: Option<&ShardList>,
+) -> (Vec<Probe>, Vec<Finding>) {
+    let asked: JoinSet<_> = known
+        .iter()
+        .map(|record| probe(cluster.clone(), record.clone(), shards.map(|all| all.shard_of(record.id))))
+        .collect();
     let mut answers = asked.join_all().await;
     answers.sort_by_key(|(probe, _)| probe.record.id);
     let (probes, findings): (Vec<_>, Vec<_>) = answers.into_iter().unzip();
     (probes, findings.concat())
 }
 
-async fn probe(cluster: Cluster, record: ServerRecord) -> (Probe, Vec<Finding>) {
+async fn probe(cluster: Cluster, record: ServerRecord, shard: Option<ShardId>) -> (Probe, Vec<Finding>) {
     let id = record.id;
     let ask = |request| cluster.ask_server(id, request, PROBE_TIMEOUT);
-    let mut probe = Probe { record, status: None, waiting: None };
+    let mut probe = Probe { record, shard: shard.unwrap_or(ShardId::VOLUMES), status: None, waiting: None };
     let mut findings = Vec::new();
     let Some(AdminAnswer::Server(status)) = ask(AdminRequest::ServerStatus).await else { return (probe, findings) };
     probe.status = Some(status);
@@ -127,6 +142,9 @@ async fn probe(cluster: Cluster, record: ServerRecord) -> (Probe, Vec<Finding>) 
         .is_some_and(|build| build.knows(Feature::ServerReports))
     {
         return (probe, findings);
+    }
+    if shard.is_none() {
+        probe.shard = compat::shard_of(&cluster, id, PROBE_TIMEOUT).await.unwrap_or(probe.shard);
     }
     let answers = tokio::join!(ask(AdminRequest::Admission), ask(AdminRequest::Findings));
     if let Some(AdminAnswer::Admission { waiting }) = answers.0 {

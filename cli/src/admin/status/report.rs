@@ -10,6 +10,7 @@ use holdfast_metadata_server::health::{Code, Probe};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace, SessionStatus};
 use holdfast_wire::health::{Finding, GroupState, Health, Severity, State};
 use holdfast_wire::peer::PoolSpace;
+use holdfast_wire::shards::ShardSummary;
 use serde::Serialize;
 
 /// The cluster's status.
@@ -26,6 +27,8 @@ pub struct Report {
     /// The other findings, as text.
     pub notes: Vec<String>,
     pub metadata: Vec<MetadataReport>,
+    /// Empty without a leader, and while the cluster has one shard of volumes.
+    pub shards: Vec<ShardReport>,
     pub storage: Vec<StorageReport>,
     /// In bytes of file data.
     pub pool: Option<PoolSpace>,
@@ -70,8 +73,34 @@ pub struct MetadataReport {
     pub state: &'static str,
     /// `leader` or `follower`; `unknown` if the server is unreachable.
     pub role: &'static str,
+    /// The shard of volumes that it holds.
+    pub shard: u32,
     /// Shards that this server leads.
-    pub leads: Vec<usize>,
+    pub leads: Vec<u32>,
+}
+
+#[derive(Serialize)]
+pub struct ShardReport {
+    pub id: u32,
+    pub servers: Vec<u64>,
+    pub leader: Option<u64>,
+    /// Including deleted volumes.
+    pub volumes: u64,
+    pub inodes: u64,
+    pub takes_volumes: bool,
+}
+
+impl ShardReport {
+    pub(super) fn of(shard: &ShardSummary) -> Self {
+        Self {
+            id: shard.id.0,
+            servers: shard.servers.iter().map(|id| id.0).collect(),
+            leader: shard.leader.map(|id| id.0),
+            volumes: shard.volumes,
+            inodes: shard.inodes,
+            takes_volumes: shard.takes_volumes,
+        }
+    }
 }
 
 #[derive(Default, Serialize)]
@@ -146,6 +175,7 @@ impl Report {
             notes: texts(false),
             findings,
             metadata: probes.iter().map(MetadataReport::of).collect(),
+            shards: Vec::new(),
             storage: Vec::new(),
             pool: None,
             groups: GroupsReport::default(),
@@ -181,9 +211,9 @@ impl FindingReport {
 }
 
 impl MetadataReport {
-    fn of(Probe { record, status, .. }: &Probe) -> Self {
-        let leads: Vec<usize> =
-            status.iter().flat_map(|s| (0..s.shards.len()).filter(|at| s.shards[*at].leader == Some(s.id))).collect();
+    fn of(Probe { record, shard, status, .. }: &Probe) -> Self {
+        let held = status.iter().flat_map(|status| [0, shard.0].into_iter().zip(&status.shards));
+        let leads: Vec<u32> = held.filter(|(_, held)| held.leader == Some(record.id)).map(|(shard, _)| shard).collect();
         Self {
             id: record.id.0,
             address: record.address.clone(),
@@ -205,6 +235,7 @@ impl MetadataReport {
                 Some(_) if leads.contains(&0) => "leader",
                 Some(_) => "follower",
             },
+            shard: shard.0,
             leads,
         }
     }

@@ -1,6 +1,6 @@
 //! The text of `admin status`.
 
-use super::report::{FindingReport, Report};
+use super::report::{FindingReport, Report, ShardReport};
 use crate::shell::quote;
 use holdfast_types::{escape, readable};
 use holdfast_wire::health::Severity;
@@ -39,12 +39,22 @@ pub(super) fn format(report: &Report, cluster_file: Option<&str>) -> String {
         let role = server.role;
         lines.push(format!("  {id:>3}  {address:<22} pid {pid:<8} {state:<12} {role}"));
     }
+    lines.extend((!report.shards.is_empty()).then(|| "shards".into()));
+    lines.extend(report.shards.iter().map(shard_line));
     lines.extend(
         leader_lines(report).unwrap_or_else(|| {
             ["storage", "pool", "groups", "sessions"].map(|part| format!("{part:<9} unknown")).into()
         }),
     );
     lines.iter().map(|line| escape::line(line)).collect::<Vec<_>>().join("\n")
+}
+
+fn shard_line(shard: &ShardReport) -> String {
+    let ShardReport { id, volumes, inodes, .. } = shard;
+    let servers = shard.servers.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
+    let leader = shard.leader.map_or("no leader".into(), |id| format!("leader {id}"));
+    let closed = if shard.takes_volumes { "" } else { "; takes no new volumes" };
+    format!("  {id:>3}  servers {servers}; {leader}; {volumes} volumes, {inodes} inodes{closed}")
 }
 
 /// The first line, which is all that some people read.

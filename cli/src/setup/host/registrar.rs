@@ -194,6 +194,9 @@ impl Registrar<'_> {
         let addresses: BTreeMap<_, _> = present.map(|server| (server.id, server.address.clone())).collect();
         self.cluster.learn(&addresses);
         let mut view = view_of(&status);
+        // The hosts run shard 1. The servers of further shards are the operator's.
+        let shards = self.cluster.shards(LEADER_TIMEOUT).await?;
+        view.servers.retain(|id, _| shards.shard_of(ServerId(*id)) == ShardId::VOLUMES);
         view.prepared = layout::ids(self.home.directory())?;
         view.present = self.heard.iter().filter(|(_, at)| at.elapsed() < ABSENT_AFTER).map(|(id, _)| *id).collect();
         let mut ready = BTreeSet::new();

@@ -52,7 +52,7 @@ pub(super) fn adopt(
     locks: &mut Locks,
     record: SessionRecord,
 ) {
-    metadata.set_session(record.id);
+    metadata.set_session(record.id, record.volume.id.shard());
     locks.set_session(record.id);
     session.on_opened(record);
 }

@@ -18,10 +18,6 @@ pub(crate) struct Cluster {
     is_fetching: bool,
 }
 
-fn slot(shard: ShardId) -> usize {
-    usize::from(shard != ShardId::CLUSTER)
-}
-
 impl Cluster {
     pub fn new(servers: Vec<ServerId>) -> Self {
         Self { map: Arc::default(), version: MapVersion(0), servers, leaders: [0; 2], is_fetching: false }
@@ -68,13 +64,13 @@ impl Cluster {
     }
 
     pub(super) fn leader(&self, shard: ShardId) -> ServerId {
-        self.servers[self.leaders[slot(shard)]]
+        self.servers[self.leaders[shard.slot()]]
     }
 
     /// Moves on from `server` to the one that it names, or to the next. Returns whether it named another one.
     pub(super) fn not_leader(&mut self, shard: ShardId, server: ServerId, hint: Option<ServerId>) -> bool {
         let named = hint.filter(|leader| *leader != server).map(|leader| self.index_of(leader));
-        let leader = &mut self.leaders[slot(shard)];
+        let leader = &mut self.leaders[shard.slot()];
         if self.servers[*leader] == server {
             *leader = named.unwrap_or(*leader + 1) % self.servers.len();
         }

@@ -59,10 +59,11 @@ pub(crate) struct MetadataRequest<T> {
 }
 
 impl<T> MetadataRequest<T> {
-    fn shard(&self) -> ShardId {
+    /// The shard that answers it, for a mount whose volume is in `own`.
+    fn shard(&self, own: ShardId) -> ShardId {
         match self.request {
             Request::OpenSession { .. } | Request::GetMap { .. } => ShardId::CLUSTER,
-            _ => ShardId::VOLUMES,
+            _ => own,
         }
     }
 }
@@ -71,6 +72,8 @@ pub(crate) struct MetadataRpc<T> {
     pub cluster: Cluster,
     pub adapter: compat::Adapter,
     session: SessionId,
+    /// The shard of the session's volume.
+    shard: ShardId,
     requests: BTreeMap<u64, MetadataRequest<T>>,
     by_ticket: BTreeMap<Ticket, u64>,
     last_number: u64,
@@ -89,6 +92,7 @@ impl<T: Tag> MetadataRpc<T> {
             cluster: Cluster::new(config.servers.clone()),
             adapter: compat::Adapter::default(),
             session: SessionId::NONE,
+            shard: ShardId::VOLUMES,
             requests: BTreeMap::new(),
             by_ticket: BTreeMap::new(),
             last_number: 0,
@@ -101,8 +105,9 @@ impl<T: Tag> MetadataRpc<T> {
         }
     }
 
-    pub fn set_session(&mut self, session: SessionId) {
+    pub fn set_session(&mut self, session: SessionId, shard: ShardId) {
         self.session = session;
+        self.shard = shard;
     }
 
     pub fn is_unreachable(&self) -> bool {
@@ -233,7 +238,7 @@ impl<T: Tag> MetadataRpc<T> {
             journal(sink, pending);
         }
         let ticket = sink.ticket();
-        let shard = pending.shard();
+        let shard = pending.shard(self.shard);
         let server = self.cluster.leader(shard);
         pending.sent = Some((ticket, server));
         pending.sent_at = sink.now();
@@ -265,7 +270,7 @@ impl<T: Tag> MetadataRpc<T> {
         let Some(pending) = self.requests.get_mut(&number) else { return Ok(None) };
         let Some((_, server)) = pending.sent.take() else { return Ok(None) };
         pending.attempts += 1;
-        let shard = pending.shard();
+        let shard = pending.shard(self.shard);
         let attempts = pending.attempts;
         match refusal::settle(result, &pending.request, attempts, self.cluster.servers().len()) {
             Err(failure) => {
@@ -368,7 +373,9 @@ impl<T: Tag> MetadataRpc<T> {
         let Some(pending) = self.requests.get(&number) else { return false };
         // The timeout of a long poll is no failure, or only the first one.
         let was_held = pending.hold.is_some() && pending.sent_at + ATTEMPT_FIRST <= sink.now();
-        was_held || is_urgent(&pending.tag) || self.retries.may_retry(sink, Service::Shard(pending.shard()), number)
+        was_held
+            || is_urgent(&pending.tag)
+            || self.retries.may_retry(sink, Service::Shard(pending.shard(self.shard)), number)
     }
 
     /// Moves the overdue requests away from a server that has failed. The probe moves at once: the queue waits for it.
@@ -380,7 +387,7 @@ impl<T: Tag> MetadataRpc<T> {
         let probe = self.retries.last_probe(Service::Shard(shard));
         let stuck = self.requests.iter().filter(|(number, pending)| {
             let is_late = pending.sent_at + ATTEMPT_FIRST <= now || probe == Some(**number);
-            pending.shard() == shard && pending.sent.is_some_and(|(_, to)| to == server) && is_late
+            pending.shard(self.shard) == shard && pending.sent.is_some_and(|(_, to)| to == server) && is_late
         });
         for number in stuck.map(|(number, _)| *number).collect::<Vec<_>>() {
             if probe == Some(number) || self.may_retry(sink, number, &is_urgent) {

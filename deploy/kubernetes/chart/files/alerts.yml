@@ -51,6 +51,14 @@ groups:
           summary: "The metadata server at {{ $labels.instance }} has no leader, but others have one"
           description: "Check the network between it and the other metadata servers."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-metadata-server-is-down
+      - alert: HoldfastShardUnavailable
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="shard_unavailable"})
+        keep_firing_for: 6s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.subject }} has no leader"
+          description: "The mounts of its volumes wait. Start its metadata servers that are down."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-majority-of-the-metadata-servers-is-down
       - alert: HoldfastMetadataServerDown
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="metadata_server_down"})
         keep_firing_for: 6s

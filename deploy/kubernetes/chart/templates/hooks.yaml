@@ -89,6 +89,7 @@ spec:
             - --replace-{{ $kind }}={{ . }}
             {{- end }}
             {{- end }}
+            - --shards={{ default 1 $.Values.metadata.shards }}
             {{- range $step, $number := $.Values.ca }}
             {{- $number = $number | default 0 | toString }}
             {{- if not (and (has $step (list "rotate" "finish" "force")) (regexMatch "^[0-9]{1,6}$" $number)) }}

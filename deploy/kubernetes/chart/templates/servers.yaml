@@ -5,6 +5,7 @@
 {{- $name := printf "%s-%s" $.Release.Name $kind.name }}
 {{- $about := dict "root" $ "part" $kind.name }}
 {{- $zones := and (eq $kind.name "storage") $kind.of.zones }}
+{{- $count := mul $kind.of.replicas (default 1 $kind.of.shards) }}
 {{- $files := list "config.toml" "ca.pem" "cert.pem" "key.pem" }}
 {{- if eq $kind.name "metadata" }}
 {{- $files = append $files "ca.key" }}
@@ -69,7 +70,7 @@ metadata:
     {{- include "holdfast.labels" $about | nindent 4 }}
 spec:
   serviceName: {{ $name }}
-  replicas: {{ $kind.of.replicas }}
+  replicas: {{ $count }}
   # Pod ordinals match the server ids.
   ordinals: { start: 1 }
   podManagementPolicy: Parallel
@@ -198,7 +199,7 @@ spec:
             optional: true
             items:
               {{- /* Spare entries, because a change to this list restarts every pod. */}}
-              {{- $slots := ternary (mul 16 (div (add 15 $kind.of.replicas) 16)) $kind.of.replicas (eq $kind.name "storage") }}
+              {{- $slots := ternary (mul 16 (div (add 15 $count) 16)) $count (eq $kind.name "storage") }}
               {{- range $number := untilStep 1 (int (add1 $slots)) 1 }}
               {{- range $file := $files }}
               - { key: {{ $name }}-{{ $number }}.{{ $file }}, path: {{ $name }}-{{ $number }}/{{ $file }} }

@@ -22,6 +22,7 @@ mod history;
 #[cfg(test)]
 mod model;
 mod notice;
+mod other_shards;
 mod resume;
 mod roster;
 mod rule;
@@ -41,6 +42,7 @@ use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::{HistoryReport, Mark, Run, ShardHistory, Trust};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::shards::ShardWitness;
 use resume::{Outlook, Resume};
 use roster::Roster;
 use rule::Witness;
@@ -108,6 +110,7 @@ struct Peer {
 #[derive(Debug)]
 pub(crate) struct ServerAdmission {
     me: ServerId,
+    shard: ShardId,
     incarnation: u64,
     nonce: u64,
     phase: Phase,
@@ -146,8 +149,8 @@ impl ServerAdmission {
         let last = [0, 1].map(|shard| logs[shard].last.1);
         let trusting = config.bugs.has(InjectedBug::HistoryNotCompared);
         let behind = (0..2).find(|shard| last[*shard] < history.own.applied[*shard] && !trusting);
-        if let Some(at) = behind.filter(|_| roster.voters() == [config.id].into()) {
-            let shard = ShardId(at as u32);
+        if let Some(at) = behind.filter(|_| roster.is_known() && roster.voters() == [config.id].into()) {
+            let shard = [ShardId::CLUSTER, config.shard][at];
             let held = history.own.applied[at];
             return Err(StartError::RolledBack { shard, last: last[at], held });
         }
@@ -157,6 +160,7 @@ impl ServerAdmission {
         }
         Ok(Self {
             me: config.id,
+            shard: config.shard,
             incarnation: config.incarnation,
             nonce: prng::mix(config.seed ^ prng::mix(now.0 ^ history.own.run.nonce)).max(1),
             phase: if trusting { Phase::Admitted } else { Phase::Comparing },
@@ -171,7 +175,7 @@ impl ServerAdmission {
             active_at: now,
             paused: None,
             waiting_since: None,
-            resume: Resume::new(config.resume_after),
+            resume: Resume::new(config.resume_after, config.shard),
             outlook: None,
             trusting,
         })
@@ -255,7 +259,7 @@ impl ServerAdmission {
     /// A storage node that looks for the leader has sent a heartbeat with these extensions.
     pub(crate) fn hear_node(&mut self, node: NodeId, extensions: &Extensions) {
         if !self.is_caught_up() {
-            self.resume.witnesses.hear_node(node, extensions);
+            self.resume.hear_node(node, extensions);
         }
     }
 
@@ -284,7 +288,9 @@ impl ServerAdmission {
         if self.trusting || from == self.me {
             return;
         }
-        if self.is_forked(from, report, &shards) {
+        let logs = other_shards::shared_logs(report, self.shard);
+        let witness = other_shards::witness(report);
+        if self.is_forked(from, report, &logs, &shards) {
             // Do not answer, or the peer would take this log as its floor. Stop only after the first tick, because the
             // log may not have been replayed before it.
             if self.ticks > 0 {
@@ -295,8 +301,17 @@ impl ServerAdmission {
             return;
         }
         self.watch_for_pause(now, &shards);
-        self.roster.learn(&report.shards, &report.servers);
-        self.resume.witnesses.hear_server(from, report.shards.each_ref().map(|shard| shard.applied));
+        self.roster.learn(&logs, &report.servers);
+        let mut applied = logs.each_ref().map(|log| log.applied);
+        if let Some(witness) = &witness {
+            self.roster.learn_recorded(logs[0].applied, &witness.voters);
+            applied[1] = witness.applied;
+        }
+        self.resume.witnesses.hear_server(from, applied);
+        if witness.is_some_and(|witness| self.has_lost_only_log(&witness, &shards)) {
+            shards.1.exclude();
+            return out.push(Effect::Stop { reason: notice::only_log_lost(self.shard, from) });
+        }
         if self.is_reverted(&report.seen, &shards) {
             // The reports so far, and the nonce that they echo, belong to the abandoned history.
             self.nonce = prng::mix(self.nonce ^ report.nonce ^ now.0).max(1);
@@ -322,7 +337,7 @@ impl ServerAdmission {
             return out.push(Effect::Superseded { reason });
         }
         if report.echo == self.nonce {
-            self.take(from, report);
+            self.take(from, report, &logs);
             if !known && self.is_exposed_by(&report.seen) {
                 self.compare_again(&mut shards, out);
             }
@@ -333,14 +348,20 @@ impl ServerAdmission {
         }
     }
 
-    /// Takes a report that was made after this process started.
-    fn take(&mut self, from: ServerId, report: &HistoryReport) {
+    /// Whether this server is the only one of a further shard, and has applied more of it than its log now holds.
+    fn has_lost_only_log(&self, witness: &ShardWitness, shards: &Shards<'_>) -> bool {
+        let is_only = witness.voters == [self.me] && self.roster.is_lone_learner(self.me);
+        is_only && self.ticks > 0 && witness.applied > shards.1.history().last.1
+    }
+
+    /// Takes a report that was made after this process started. `logs` are those that this server also has.
+    fn take(&mut self, from: ServerId, report: &HistoryReport, logs: &[ShardHistory; 2]) {
         let peer = self.peers.entry(from).or_default();
         let first = peer.trust.replace(report.trust).is_none();
         peer.waived = false;
-        peer.logs = report.shards.each_ref().map(|shard| shard.last);
+        peer.logs = logs.each_ref().map(|shard| shard.last);
         peer.seen_run = peer.seen_run.max(report.seen.run.number);
-        for (at, shard) in report.shards.iter().enumerate() {
+        for (at, shard) in logs.iter().enumerate() {
             peer.terms[at] = peer.terms[at].max(shard.term);
             // Lower the floor if the peer's log shrinks: the dropped entries were uncommitted and may never return.
             peer.floors[at] = if first { Some(shard.last) } else { peer.floors[at].map(|end| end.min(shard.last)) };
@@ -359,8 +380,14 @@ impl ServerAdmission {
 
     /// Whether the directory is older than the report's set of voters, and this server may have used it to lead alone.
     /// The same term and index could then name different entries here and on the peers, which Raft cannot repair.
-    fn is_forked(&self, from: ServerId, report: &HistoryReport, shards: &Shards<'_>) -> bool {
-        let has_grown = |at: &usize| report.shards[*at].voters.iter().flatten().any(|id| *id != self.me);
+    fn is_forked(
+        &self,
+        from: ServerId,
+        report: &HistoryReport,
+        theirs: &[ShardHistory; 2],
+        shards: &Shards<'_>,
+    ) -> bool {
+        let has_grown = |at: &usize| theirs[*at].voters.iter().flatten().any(|id| *id != self.me);
         if !self.is_sole_voter() || report.to_incarnation != self.incarnation || !(0..2).any(|at| has_grown(&at)) {
             return false;
         }
@@ -369,7 +396,7 @@ impl ServerAdmission {
         let is_unrecorded = !servers.is_empty() && !servers.contains_key(&from);
         let predates = is_unrecorded || !self.peers.contains_key(&from) && self.is_exposed_by(&report.seen);
         // Becoming leader begins a new run, and clears the directory's mark as a copy.
-        let is_behind = (0..2).filter(has_grown).all(|at| logs[at].last < report.shards[at].last);
+        let is_behind = (0..2).filter(has_grown).all(|at| logs[at].last < theirs[at].last);
         let is_unused = report.seen.run == self.found_run || self.is_copy() && is_behind;
         predates && (self.phase == Phase::Admitted || !is_unused)
     }
@@ -479,7 +506,7 @@ impl ServerAdmission {
     }
 
     fn has_compared(&self) -> bool {
-        if self.roster.sets().next().is_none() {
+        if !self.roster.is_known() {
             return self.peers.values().any(|peer| peer.released);
         }
         let listens = self.found_run.number > 0 && self.ticks < SOLE_VOTER_TICKS
@@ -492,7 +519,7 @@ impl ServerAdmission {
     }
 
     fn is_sole_voter(&self) -> bool {
-        self.roster.voters() == [self.me].into()
+        self.roster.is_known() && self.roster.voters() == [self.me].into()
     }
 
     /// The silent servers that may have joined after the only voter's directory was copied.
@@ -537,7 +564,7 @@ impl ServerAdmission {
             seen: history.peers.get(&to).copied().unwrap_or_default(),
             shards: shards.histories(),
             servers: shards.0.machine.addresses().into_iter().collect(),
-            ..HistoryReport::default()
+            extensions: other_shards::extensions(&shards.0.machine, history, self.shard, to),
         };
         out.push(Effect::Send { to, message: PeerMessage::History(Box::new(report)) });
     }

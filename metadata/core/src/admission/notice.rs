@@ -3,7 +3,7 @@
 use super::resume::Outlook;
 use super::witnesses::Obstacle;
 use crate::api::{Caller, TICK};
-use holdfast_types::{ServerId, readable};
+use holdfast_types::{ServerId, ShardId, readable};
 use holdfast_wire::history::Trust;
 
 /// Why a server has to compare its history.
@@ -129,4 +129,13 @@ fn proceed(without: &[ServerId]) -> String {
 fn list(servers: &[ServerId]) -> String {
     let ids: Vec<String> = servers.iter().map(|id| id.0.to_string()).collect();
     format!("metadata server{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
+}
+
+/// Why the only server of a further shard stops: `witness` has seen it apply entries that its log lacks.
+pub(super) fn only_log_lost(shard: ShardId, witness: ServerId) -> String {
+    format!(
+        "this directory is older than what metadata server {} has seen of it, and no other server holds shard {}. Put \
+         back the newer directory, or use `holdfast admin metadata restore`",
+        witness.0, shard.0
+    )
 }

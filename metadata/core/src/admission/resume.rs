@@ -6,7 +6,8 @@
 use super::witnesses::{Obstacle, Survivor, Witnesses};
 use crate::api::ticks;
 use crate::cluster::Cluster;
-use holdfast_types::ServerId;
+use holdfast_types::{NodeId, ServerId, ShardId};
+use holdfast_wire::extensions::Extensions;
 use holdfast_wire::level::Feature;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,13 +29,22 @@ pub(super) enum Outlook {
 #[derive(Debug)]
 pub(super) struct Resume {
     delay: Option<u64>,
+    /// Whether the storage nodes keep a watermark of this server's shard.
+    needs_nodes: bool,
     pub(super) witnesses: Witnesses,
 }
 
 impl Resume {
-    /// `None` means never.
-    pub(super) fn new(delay: Option<Duration>) -> Self {
-        Self { delay: delay.map(ticks), witnesses: Witnesses::default() }
+    /// A `delay` of `None` means never.
+    pub(super) fn new(delay: Option<Duration>, shard: ShardId) -> Self {
+        Self { delay: delay.map(ticks), needs_nodes: shard == ShardId::VOLUMES, witnesses: Witnesses::default() }
+    }
+
+    /// Takes the extensions of a storage node's heartbeat.
+    pub(super) fn hear_node(&mut self, node: NodeId, extensions: &Extensions) {
+        if self.needs_nodes {
+            self.witnesses.hear_node(node, extensions);
+        }
     }
 
     /// The outlook of `survivors` that have been without the other voters for `waited` ticks.
@@ -50,7 +60,7 @@ impl Resume {
             return Outlook::LevelTooLow;
         }
         let alive = machine.present().filter(|(_, row)| row.record.alive).map(|(node, _)| *node).collect();
-        match self.witnesses.check(sets, survivors, &alive) {
+        match self.witnesses.check(sets, survivors, self.needs_nodes.then_some(&alive)) {
             Err(obstacle) => Outlook::Blocked(obstacle),
             Ok(()) if waited < delay => Outlook::After(delay - waited),
             Ok(()) => Outlook::Now,

@@ -12,6 +12,8 @@ pub(super) struct Roster {
     voters: [(LogIndex, Vec<Vec<ServerId>>); 2],
     /// The servers on record as of an applied index of shard 0.
     addresses: (LogIndex, Vec<(ServerId, String)>),
+    /// The voters of this server's shard of volumes that are on record, as of an applied index of shard 0.
+    recorded: (LogIndex, Vec<ServerId>),
 }
 
 impl Roster {
@@ -27,9 +29,29 @@ impl Roster {
         }
     }
 
-    /// Every set of voters of which a quorum is needed.
+    /// Adopts the recorded voters from a server of another shard, unless newer ones are known.
+    pub(super) fn learn_recorded(&mut self, applied: LogIndex, voters: &[ServerId]) {
+        if applied > self.recorded.0 {
+            self.recorded = (applied, voters.to_vec());
+        }
+    }
+
+    /// Whether the voters of shard 0 are known.
+    pub(super) fn is_known(&self) -> bool {
+        !self.voters[0].1.is_empty()
+    }
+
+    /// Whether `server` is the only voter of the shard of volumes, and has no vote in shard 0.
+    pub(super) fn is_lone_learner(&self, server: ServerId) -> bool {
+        self.voters[1].1 == [[server]] && !self.votes_in(0, server)
+    }
+
+    /// Every set of voters of which a quorum is needed. A log with fewer than two voters may be a copy from before its
+    /// shard grew, so the record then counts too.
     pub(super) fn sets(&self) -> impl Iterator<Item = &[ServerId]> {
-        self.voters.iter().flat_map(|(_, sets)| sets).map(Vec::as_slice)
+        let may_predate = self.voters[1].1.iter().flatten().count() < 2 && !self.recorded.1.is_empty();
+        let sets = self.voters.iter().flat_map(|(_, sets)| sets);
+        sets.chain(may_predate.then_some(&self.recorded.1)).map(Vec::as_slice)
     }
 
     pub(super) fn voters(&self) -> BTreeSet<ServerId> {

@@ -2,7 +2,8 @@
 //!
 //! Without a rollback, the best log of any majority holds every committed entry. The majority cannot see that one of
 //! its directories went back in time, so it asks *witnesses*: each storage node keeps the leader's last [`Watermark`]
-//! and repeats it in its heartbeats. A committed position beyond the best log proves a loss.
+//! and repeats it in its heartbeats. A committed position beyond the best log proves a loss. The watermark covers shards
+//! 0 and 1. The witnesses of a further shard are the voters of shard 0, of which a majority must be present.
 
 use super::rule::is_suspect;
 use crate::api::Caller;
@@ -54,12 +55,12 @@ impl Witnesses {
     }
 
     /// Checks that the `survivors` may resume. They must be a majority of each of the `sets` of voters. `alive` are the
-    /// storage nodes that were running as far as this server's log tells.
+    /// storage nodes that were running as far as this server's log tells, if they are witnesses.
     pub(super) fn check<'a>(
         &self,
         mut sets: impl Iterator<Item = &'a [ServerId]>,
         survivors: &BTreeMap<ServerId, Survivor>,
-        alive: &BTreeSet<NodeId>,
+        alive: Option<&BTreeSet<NodeId>>,
     ) -> Result<(), Obstacle> {
         if !sets.all(|set| set.iter().filter(|id| survivors.contains_key(id)).count() > set.len() / 2) {
             return Err(Obstacle::NoMajority);
@@ -72,6 +73,7 @@ impl Witnesses {
         if let Some((witness, _)) = self.0.iter().find(|(_, seen)| held.furthest(**seen) != held) {
             return Err(Obstacle::Contradicted(*witness));
         }
+        let Some(alive) = alive else { return Ok(()) };
         // Half, not most: the lost host may have held one of two nodes.
         let heard = self.0.keys().filter(|witness| matches!(witness, Caller::Storage(_))).count();
         let unheard = alive.iter().filter(|node| !self.0.contains_key(&Caller::Storage(**node))).count();
@@ -109,7 +111,7 @@ mod tests {
     }
 
     fn check(witnesses: &Witnesses, alive: &[u64]) -> Result<(), Obstacle> {
-        witnesses.check([&VOTERS[..]].into_iter(), &survivors(), &alive.iter().copied().map(NodeId).collect())
+        witnesses.check([&VOTERS[..]].into_iter(), &survivors(), Some(&alive.iter().copied().map(NodeId).collect()))
     }
 
     #[test]
@@ -151,10 +153,10 @@ mod tests {
     fn the_survivors_must_be_trusted_and_a_majority_of_every_set() {
         let (witnesses, alive) = (hearing(&[1], [(1, 1), (1, 1)]), BTreeSet::new());
         let joint = [&VOTERS[..], &[ServerId(2), ServerId(3), ServerId(4)]];
-        assert_eq!(witnesses.check(joint.into_iter(), &survivors(), &alive), Err(Obstacle::NoMajority));
+        assert_eq!(witnesses.check(joint.into_iter(), &survivors(), Some(&alive)), Err(Obstacle::NoMajority));
         let mut survivors = survivors();
         survivors.entry(ServerId(2)).and_modify(|survivor| survivor.trust = Trust::Copied);
-        let checked = witnesses.check([&VOTERS[..]].into_iter(), &survivors, &alive);
+        let checked = witnesses.check([&VOTERS[..]].into_iter(), &survivors, Some(&alive));
         assert_eq!(checked, Err(Obstacle::Suspect(ServerId(2))));
     }
 }

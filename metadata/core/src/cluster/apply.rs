@@ -2,13 +2,13 @@
 
 use super::credentials::Credentials;
 use super::deleted::DeletedVolumes;
-use super::deltas::Change;
 use super::events::EventList;
 use super::families::Families;
 use super::parameters::{NewSession, NewVolume};
 use super::schedules::Schedules;
+use super::shards::Shards;
 use super::{Cluster, sets, snapshots};
-use crate::command::{ClusterCommand, Command};
+use crate::command::{ClusterCommand, Command, ShardCommand};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
 use crate::tables::cluster as rows;
@@ -16,7 +16,7 @@ use crate::tables::level::ensure_known;
 use crate::tables::number_at;
 use crate::txn::{Txn, decode};
 use holdfast_store::{Batch, KeyRange, View as TableView};
-use holdfast_types::{GroupId, NodeId, ServerId, SessionId};
+use holdfast_types::{GroupId, NodeId, ServerId, SessionId, ShardId, Term};
 use holdfast_wire::metadata::Response;
 
 impl Machine for Cluster {
@@ -25,6 +25,7 @@ impl Machine for Cluster {
         machine.deleted = DeletedVolumes::load(view)?;
         machine.families = Families::load(view)?;
         machine.schedules = Schedules::load(view)?;
+        machine.shards = Shards::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
@@ -66,7 +67,29 @@ impl Machine for Cluster {
         let Command::Cluster(command) = command else {
             return Err(Fail::Broken("the log of shard 0 holds a command for shard 1".into()));
         };
-        let response = match command {
+        let response = self.apply_in(txn, context, command, ShardId::VOLUMES)?;
+        if command.may_purge() {
+            snapshots::follow_purges(self, txn, context);
+        }
+        Ok(Output::done(context.index, response))
+    }
+
+    fn follow(&mut self, _batch: &Batch) -> Applied<()> {
+        // `apply` updates the in-memory state together with the rows, after all its checks.
+        Ok(())
+    }
+}
+
+impl Cluster {
+    /// Applies a command. If it creates a family, that goes into `shard`.
+    fn apply_in(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &mut Context<'_>,
+        command: &ClusterCommand,
+        shard: ShardId,
+    ) -> Applied<Response> {
+        Ok(match command {
             ClusterCommand::OpenSession { volume, client, read_only, nonce } => {
                 let new = NewSession { volume, client, read_only: *read_only, nonce: *nonce };
                 self.open_session(txn, context, new)?
@@ -84,7 +107,7 @@ impl Machine for Cluster {
                 Response::Done
             }
             ClusterCommand::Snapshot(command) => snapshots::apply(self, txn, context, command)?,
-            ClusterCommand::Access(command) => self.apply_access(txn, context, command)?,
+            ClusterCommand::Access(command) => self.apply_access(txn, context, command, shard)?,
             ClusterCommand::Schedule(command) => self.apply_schedule(txn, context, command)?,
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
@@ -95,24 +118,20 @@ impl Machine for Cluster {
                 Response::Done
             }
             ClusterCommand::AddServer { server, address, replaces } => {
-                self.add_server(txn, context, *server, address, *replaces)?
+                let shard = replaces.map_or(ShardId::VOLUMES, |old| self.shard_of(old));
+                self.add_server(txn, context, (*server, address), shard, *replaces)?
             }
             ClusterCommand::RemoveServer { server } => self.remove_server(txn, context, *server)?,
             ClusterCommand::ServerSettled { server } => {
                 self.server_settled(txn, context, *server);
                 Response::Done
             }
-            ClusterCommand::ServiceLeads { term } => {
-                if *term > self.settings.service_term {
-                    self.settings.service_term = *term;
-                    self.publish(txn, context, Change { service_term: *term, ..Change::default() });
-                }
-                Response::Done
-            }
+            ClusterCommand::ServiceLeads { term } => self.service_leads(txn, context, ShardId::VOLUMES, *term),
+            ClusterCommand::Shards(command) => self.apply_shards(txn, context, command)?,
             ClusterCommand::CreateVolume { name, limits, open, labels } => {
-                self.create_volume(txn, NewVolume { name, limits: *limits, open: *open, labels }, self.formed())?
+                self.create_volume(txn, NewVolume { name, limits: *limits, open: *open, labels }, self.formed(), shard)?
             }
-            ClusterCommand::Sets(command) => sets::apply(self, txn, context, command)?,
+            ClusterCommand::Sets(command) => sets::apply(self, txn, context, command, shard)?,
             ClusterCommand::SetOpenPolicy { name, open } => self.set_open_policy(txn, name, *open)?,
             ClusterCommand::LabelVolume { volume, version, labels } => {
                 self.label_volume(txn, *volume, *version, labels)?
@@ -139,15 +158,32 @@ impl Machine for Cluster {
                 self.credentials.forget_volume(txn, *volume);
                 Response::Done
             }
-        };
-        if command.may_purge() {
-            snapshots::follow_purges(self, txn, context);
-        }
-        Ok(Output::done(context.index, response))
+        })
     }
 
-    fn follow(&mut self, _batch: &Batch) -> Applied<()> {
-        // `apply` updates the in-memory state together with the rows, after all its checks.
-        Ok(())
+    fn apply_shards(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &mut Context<'_>,
+        command: &ShardCommand,
+    ) -> Applied<Response> {
+        match command {
+            ShardCommand::AddServer(new) => self.add_to_shard(txn, context, new),
+            ShardCommand::Leads { shard, term } => Ok(self.service_leads(txn, context, *shard, *term)),
+            ShardCommand::Place { shard, create } => {
+                ensure!(
+                    self.has_shard(*shard) && create.creates_family(),
+                    "a volume cannot be placed in {shard} by {create:?}"
+                );
+                self.apply_in(txn, context, create, *shard)
+            }
+        }
+    }
+
+    fn service_leads(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, shard: ShardId, term: Term) -> Response {
+        if self.has_shard(shard) {
+            self.raise_service_term(txn, context, shard, term);
+        }
+        Response::Done
     }
 }

@@ -8,28 +8,18 @@ use crate::health::Observation;
 use crate::replica::gate::LogEnd;
 use crate::replica::{Replica, Token};
 use crate::replies::{self, Asker, Replies};
-use crate::session_table::SessionTable;
-use crate::tables::session::SessionRow;
-use crate::tables::versions::FamilyRow;
-use crate::tables::volume::DroppedRow;
+use crate::shard_facts::ShardFacts;
 use holdfast_types::{LogIndex, VolumeId};
 use holdfast_wire::health::Health;
 use holdfast_wire::metadata::{MetadataError, Response};
-use std::collections::BTreeMap;
 
 /// The context of shard 0's leader.
 pub(crate) struct ClusterContext<'a> {
     pub(crate) config: &'a Config,
     pub(crate) builds: &'a Builds,
     pub(crate) replica: &'a mut Replica<Cluster>,
-    /// The sessions in this server's replica of shard 1, which may be stale.
-    pub(crate) sessions: &'a SessionTable<SessionRow>,
-    /// The deleted volumes in that replica.
-    pub(crate) dropped: &'a BTreeMap<VolumeId, DroppedRow>,
-    /// Shard 1's copies of the families, as applied on this server.
-    pub(crate) families: &'a BTreeMap<VolumeId, FamilyRow>,
-    /// The bytes and inodes of a volume in that replica.
-    pub(crate) used: &'a dyn Fn(VolumeId) -> (u64, u64),
+    /// What this server knows about the shards of volumes, which may be stale.
+    pub(crate) shards: ShardFacts<'a>,
     /// Completes the leader's observation with what the rest of the server knows, and assesses it.
     pub(crate) assess: &'a dyn Fn(&Replica<Cluster>, Observation) -> Health,
     /// The last entry that this server has applied in shard 1.
@@ -46,6 +36,11 @@ impl ClusterContext<'_> {
     pub(super) fn token(&mut self) -> Token {
         *self.tokens += 1;
         *self.tokens
+    }
+
+    /// A volume's bytes and inodes, or 0 while they are unknown.
+    pub(super) fn used(&self, volume: VolumeId) -> (u64, u64) {
+        self.shards.used(volume).unwrap_or_default()
     }
 
     /// Answers with an error, at the current applied index.

@@ -1,8 +1,9 @@
 //! The latest changes of the cluster map, for peers that are only a little behind.
 
 use super::placement::Place;
-use holdfast_types::{GroupId, MapVersion, NodeId, SessionId, Term};
+use holdfast_types::{GroupId, MapVersion, NodeId, SessionId};
 use holdfast_wire::map::{MapDelta, NodeRecord, SessionGrant, View};
+use holdfast_wire::shards::ServiceTerms;
 use std::collections::vec_deque::Iter;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +20,7 @@ pub(crate) struct Change {
     pub(crate) homes: Vec<(GroupId, Vec<Place>)>,
     pub(crate) opened: Vec<(SessionId, SessionGrant)>,
     pub(crate) ended: Vec<SessionId>,
-    pub(crate) service_term: Term,
+    pub(crate) service_terms: ServiceTerms,
 }
 
 /// The latest deltas. In memory only, so empty after a restart.
@@ -41,7 +42,7 @@ struct List {
 
 impl Deltas {
     pub(super) fn push(&mut self, from: MapVersion, to: MapVersion, change: Change, session_newest: SessionId) {
-        let Change { nodes, nodes_removed, views, homes, opened, ended, service_term } = change;
+        let Change { nodes, nodes_removed, views, homes, opened, ended, service_terms } = change;
         let routes = MapDelta { from, to, nodes, nodes_removed, views, homes, ..MapDelta::default() };
         self.routes.floor.get_or_insert(from);
         if routes.changes_routes() {
@@ -51,7 +52,7 @@ impl Deltas {
             sessions_opened: opened,
             sessions_ended: ended,
             session_newest,
-            service_term,
+            service_terms,
             ..routes
         });
     }
@@ -123,7 +124,7 @@ pub(super) fn merge(deltas: Iter<'_, MapDelta>, from: MapVersion, to: MapVersion
             merged.sessions_ended.push(*session);
         }
         merged.session_newest = delta.session_newest;
-        merged.service_term = merged.service_term.max(delta.service_term);
+        merged.service_terms.merge(&delta.service_terms);
     }
     merged.nodes = nodes.into_values().collect();
     merged.views = views.into_iter().collect();

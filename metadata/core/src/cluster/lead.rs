@@ -13,17 +13,17 @@ use super::parameters::NewVolume;
 use super::retention::Retention;
 use super::runs::Now;
 use super::scheduling;
+use super::shard_choice;
 use super::status::with_sessions;
 use super::steps::blocked_groups;
 use super::subscribers::{Known, Part, Subscribers};
 use super::uptime::Uptime;
 use crate::api::Caller;
-use crate::command::{AccessCommand, ClusterCommand, Command, SnapshotCommand, ViewChange, ViewStep};
+use crate::command::{AccessCommand, ClusterCommand, Command, ShardCommand, SnapshotCommand, ViewChange, ViewStep};
 use crate::health::Observation;
 use crate::replica::{Event, Outcome, Replica, Token};
 use crate::replies::{Asker, Waiter};
-use crate::tables::volume::DroppedRow;
-use holdfast_types::{Epoch, GroupId, NodeId, ServerId, VolumeId};
+use holdfast_types::{Epoch, GroupId, NodeId, ServerId, ShardId, Term, VolumeId};
 use holdfast_wire::admin::{RebuildStatus, StoragePlace};
 use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::credential::{CredentialId, Role, Scope};
@@ -103,6 +103,8 @@ enum ReadFor {
 #[derive(Debug, Default)]
 pub(crate) struct ClusterLead {
     purposes: BTreeMap<Token, Purpose>,
+    /// The shards of the new families whose commands are in flight.
+    placed: BTreeMap<Token, ShardId>,
     reads: BTreeMap<Token, ReadFor>,
     in_flight: BTreeSet<Work>,
     fences: Fences,
@@ -235,7 +237,7 @@ impl ClusterLead {
                 self.propose_on_deleted(cx, asker, ClusterCommand::SetRetention { seconds });
             }
             Request::FenceSession { session } => {
-                let volume = cx.sessions.get(&session).map(|row| row.volume);
+                let volume = cx.shards.session(session).map(|(volume, _)| volume);
                 if let Err(error) = self.fences.add(cx.replica, waiter, session, volume) {
                     cx.refuse(asker, error);
                 }
@@ -303,7 +305,11 @@ impl ClusterLead {
                 self.membership.arrive(server, place);
                 cx.answer(asker, None, Ok(Response::Done));
             }
-            Request::LeadVolumes { term } => self.propose_for(cx, asker, ClusterCommand::ServiceLeads { term }),
+            Request::AddToShard(new) => match cx.replica.machine.level().require(Feature::Shards) {
+                Ok(()) => self.propose_for(cx, asker, ClusterCommand::Shards(ShardCommand::AddServer(*new))),
+                Err(error) => cx.refuse(asker, error.into()),
+            },
+            Request::LeadVolumes { term } => self.propose_for(cx, asker, leads(&cx.replica.machine, from, term)),
             Request::ListVolumes => self.read(cx, ReadFor::Volumes(asker)),
             Request::Status | Request::StatusV2 if !are_servers_on_record(cx.config, cx.replica) => {
                 let reason = "the metadata servers are still being registered; try again".into();
@@ -465,9 +471,15 @@ impl ClusterLead {
         cx.replica.read(token);
     }
 
-    fn propose(&mut self, cx: &mut ClusterContext<'_>, purpose: Purpose, command: ClusterCommand) {
+    fn propose(&mut self, cx: &mut ClusterContext<'_>, purpose: Purpose, mut command: ClusterCommand) {
         let token = cx.token();
         self.purposes.insert(token, purpose);
+        if command.creates_family() {
+            let queued: Vec<ShardId> = self.placed.values().copied().collect();
+            let shard = shard_choice::least_loaded(&cx.replica.machine, cx.shards, &queued);
+            self.placed.insert(token, shard);
+            command = shard_choice::place(command, shard);
+        }
         cx.replica.propose(token, Command::Cluster(command));
     }
 
@@ -525,6 +537,7 @@ impl ClusterLead {
     pub(crate) fn event(&mut self, cx: &mut ClusterContext<'_>, event: Event) {
         match event {
             Event::Proposed(token, outcome) => {
+                self.placed.remove(&token);
                 if let Some(purpose) = self.purposes.remove(&token) {
                     self.proposed(cx, purpose, outcome);
                 }
@@ -667,12 +680,16 @@ impl ClusterLead {
 
     fn status(&self, cx: &ClusterContext<'_>) -> ClusterStatusV2 {
         let seen = self.observe(cx);
+        let mut extensions = Extensions::default().with(&seen.faults);
+        if !seen.shards.0.is_empty() {
+            extensions.set(&seen.shards);
+        }
         ClusterStatusV2 {
-            status: with_sessions(seen.status.clone(), &cx.replica.machine, cx.sessions),
+            status: with_sessions(seen.status.clone(), &cx.replica.machine, cx.shards),
             level: seen.level,
             metadata_builds: cx.builds.metadata().clone(),
             storage_builds: cx.builds.storage().clone(),
-            extensions: Extensions::default().with(&seen.faults).with(&(cx.assess)(cx.replica, seen)),
+            extensions: extensions.with(&(cx.assess)(cx.replica, seen)),
         }
     }
 
@@ -682,7 +699,14 @@ impl ClusterLead {
         let now = Now { uptime_ms: self.uptime.peek(&machine.credentials, cx.clock.now()), wall: cx.clock.stamp() };
         let tasks = scheduling::all_statuses(machine, now);
         let standbys = scheduling::standby_statuses(machine, VolumeId(0), now).filter(|one| !one.is_deleted).collect();
-        Observation { tasks, standbys, scheduler: scheduling::busy_scheduler(cx.replica), ..self.nodes.observe(cx) }
+        let shards = shard_choice::summaries(machine, cx.shards);
+        Observation {
+            tasks,
+            standbys,
+            shards,
+            scheduler: scheduling::busy_scheduler(cx.replica),
+            ..self.nodes.observe(cx)
+        }
     }
 
     /// Whether this server leads, and has no events in flight.
@@ -777,7 +801,7 @@ impl ClusterLead {
             self.propose_work(cx, Work::Snapshot, ClusterCommand::Snapshot(command));
         }
         if std::mem::take(&mut self.may_forget_volume) && !self.in_flight.contains(&Work::VolumeGone) {
-            let is_done = |volume: &VolumeId| cx.dropped.get(volume) == Some(&DroppedRow::Done);
+            let is_done = |volume: &VolumeId| cx.shards.is_dropped(*volume);
             let gone = cx.replica.machine.volumes.deleting().map(|row| row.record.id).find(is_done);
             if let Some(volume) = gone {
                 self.propose_work(cx, Work::VolumeGone, ClusterCommand::VolumeGone { volume });
@@ -790,14 +814,25 @@ impl ClusterLead {
     }
 }
 
-/// The end of a pending snapshot whose seal this server's replica of shard 1 has followed, with the snapshot or without.
+/// The end of a pending snapshot whose seal its shard has followed, with the snapshot or without.
 fn settled_snapshot(cx: &ClusterContext<'_>) -> Option<SnapshotCommand> {
-    let is_followed = |family, sealed| cx.families.get(&family).is_some_and(|known| known.family.version >= sealed);
-    let mut pending = cx.replica.machine.families.pending();
-    let snapshot =
-        pending.find(|row| row.pending.is_some_and(|(_, at)| is_followed(row.snapshot.family, at)))?.snapshot.id;
-    // A committed snapshot has a root.
-    Some(SnapshotCommand::Settle { snapshot, used: Some((cx.used)(snapshot)).filter(|(_, inodes)| *inodes > 0) })
+    cx.replica.machine.families.pending().find_map(|row| {
+        let (_, sealed) = row.pending?;
+        cx.shards.followed(row.snapshot.family).filter(|version| *version >= sealed)?;
+        let used = cx.shards.used(row.snapshot.id)?;
+        // A committed snapshot has a root.
+        Some(SnapshotCommand::Settle { snapshot: row.snapshot.id, used: (used.1 > 0).then_some(used) })
+    })
+}
+
+/// The command that records the term in which a server leads its shard.
+fn leads(machine: &Cluster, from: Caller, term: Term) -> ClusterCommand {
+    match from {
+        Caller::Server(server) if machine.shard_of(server) != ShardId::VOLUMES => {
+            ClusterCommand::Shards(ShardCommand::Leads { shard: machine.shard_of(server), term })
+        }
+        _ => ClusterCommand::ServiceLeads { term },
+    }
 }
 
 /// A group's view, if it has this epoch.

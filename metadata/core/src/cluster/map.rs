@@ -29,7 +29,7 @@ impl Cluster {
             homes,
             sessions: BTreeMap::new(),
             session_newest: self.settings.session_newest,
-            service_term: self.settings.service_term,
+            service_terms: self.service_terms(),
             servers: self.addresses(),
             added: self.has_grown().then(|| AddedGroups { formed: self.settings.groups, sets: others.collect() }),
         }

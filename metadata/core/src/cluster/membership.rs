@@ -5,7 +5,7 @@ use super::Cluster;
 use crate::api::Config;
 use crate::command::ClusterCommand;
 use crate::replica::Replica;
-use holdfast_types::ServerId;
+use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::metadata::MetadataError;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 pub(super) struct Membership {
     /// Log incarnations learned from peer messages.
     incarnations: BTreeMap<ServerId, u64>,
-    /// Membership changes that shard 1's leader has reported as complete in its shard.
+    /// Membership changes that the leader of the server's own shard has reported as complete there.
     arrived: BTreeMap<ServerId, ServerPlace>,
 }
 
@@ -27,7 +27,7 @@ impl Membership {
         }
     }
 
-    /// Remembers that shard 1's membership matches a server's state.
+    /// Remembers that the membership of a server's own shard matches its state.
     pub(super) fn arrive(&mut self, server: ServerId, place: ServerPlace) {
         self.arrived.insert(server, place);
     }
@@ -47,18 +47,33 @@ impl Membership {
         if !incarnations.is_empty() {
             return Some(ClusterCommand::Incarnations { incarnations });
         }
-        machine.wanted().into_iter().find_map(|goal| {
-            let server = goal.server();
-            let arrived = self.arrived.get(&server) == Some(&machine.place(server)?);
-            (arrived && cluster.is_as_wanted(goal)).then_some(ClusterCommand::ServerSettled { server })
-        })
+        let server = *machine.servers.keys().find(|server| self.is_settled(cluster, **server))?;
+        Some(ClusterCommand::ServerSettled { server })
+    }
+
+    /// Whether both shards have carried out a server's joining or leaving.
+    fn is_settled(&self, cluster: &Replica<Cluster>, server: ServerId) -> bool {
+        let machine = &cluster.machine;
+        let Some(place) = machine.place(server).filter(|place| *place != ServerPlace::Voter) else { return false };
+        // No leader reports on a first server that never arrived.
+        let is_unfounded = place == ServerPlace::Leaving && machine.voters_of(machine.shard_of(server)).is_empty();
+        (is_unfounded || self.arrived.get(&server) == Some(&place))
+            && machine.wanted_of(server, ShardId::CLUSTER).is_none_or(|goal| cluster.is_as_wanted(goal))
+    }
+}
+
+/// The voters of a server's shard. Shard 0's own configuration may be ahead of its record.
+fn voters_beside(cluster: &Replica<Cluster>, server: ServerId) -> Vec<ServerId> {
+    match cluster.machine.shard_of(server) {
+        ShardId::VOLUMES => cluster.members().voters.into_iter().map(ServerId).collect(),
+        shard => cluster.machine.voters_of(shard),
     }
 }
 
 /// Checks that removing a server leaves a reachable majority.
 pub(super) fn may_leave(cluster: &Replica<Cluster>, server: ServerId) -> Result<(), MetadataError> {
-    let voters: Vec<u64> = cluster.members().voters.into_iter().filter(|id| *id != server.0).collect();
-    let heard = cluster.voters_heard().into_iter().filter(|id| *id != server).count();
+    let voters: Vec<ServerId> = voters_beside(cluster, server).into_iter().filter(|id| *id != server).collect();
+    let heard = voters.iter().filter(|id| cluster.hears(id.0)).count();
     if !voters.is_empty() && heard * 2 <= voters.len() {
         let reason = format!(
             "only {heard} of the {} remaining servers are reachable, which is no majority. Start the others, \
@@ -72,8 +87,9 @@ pub(super) fn may_leave(cluster: &Replica<Cluster>, server: ServerId) -> Result<
 
 /// Checks for a reachable majority after a replacement. The voter count is unchanged, and the newcomer counts.
 pub(super) fn may_replace(cluster: &Replica<Cluster>, old: ServerId) -> Result<(), MetadataError> {
-    let voters = cluster.members().voters.len();
-    let heard = cluster.voters_heard().into_iter().filter(|id| *id != old).count() + 1;
+    let voters = voters_beside(cluster, old);
+    let heard = voters.iter().filter(|id| **id != old && cluster.hears(id.0)).count() + 1;
+    let voters = voters.len();
     if heard * 2 <= voters {
         let reason = format!(
             "with the new server, only {heard} of {voters} would be reachable, which is no majority. Start \

@@ -46,6 +46,8 @@ mod schedules;
 pub(crate) mod scheduling;
 pub(crate) mod servers;
 pub(crate) mod sets;
+mod shard_choice;
+mod shards;
 mod slow;
 pub(crate) mod snapshots;
 mod source;
@@ -79,7 +81,7 @@ use events::EventList;
 use families::Families;
 use groups::Groups;
 use holdfast_types::{
-    GroupId, GroupRange, InjectedBug, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, VolumeId,
+    GroupId, GroupRange, InjectedBug, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, ShardId, VolumeId,
 };
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::evidence::NodeEvidence;
@@ -91,6 +93,7 @@ use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::snapshot::Snapshot;
 use parameters::{NewSession, NewVolume};
 use schedules::Schedules;
+use shards::Shards;
 use std::collections::BTreeMap;
 use volume_table::VolumeTable;
 
@@ -109,6 +112,7 @@ pub(crate) struct Cluster {
     pub(crate) credentials: Credentials,
     pub(crate) schedules: Schedules,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
+    shards: Shards,
     deltas: Deltas,
     node_visits: Visits,
 }
@@ -368,7 +372,7 @@ impl Cluster {
         if self.volume_named(volume).is_none() {
             let labels = &Labels::new();
             let new = NewVolume { name: volume, limits: Default::default(), open: OpenPolicy::default(), labels };
-            self.create_volume(txn, new, self.formed())?;
+            self.create_volume(txn, new, self.formed(), ShardId::VOLUMES)?;
         }
         Ok(Response::Done)
     }

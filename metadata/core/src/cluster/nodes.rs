@@ -211,7 +211,7 @@ impl Nodes {
 
     /// The status of the pool and of all sessions.
     pub(super) fn status(&self, cx: &ClusterContext<'_>) -> ClusterStatus {
-        with_sessions(observe(self.liveness(cx), &self.slow, &self.rebuild).status, &cx.replica.machine, cx.sessions)
+        with_sessions(observe(self.liveness(cx), &self.slow, &self.rebuild).status, &cx.replica.machine, cx.shards)
     }
 
     /// What the health model needs to know from shard 0's leader.

@@ -98,7 +98,7 @@ impl Retention {
         let machine = &cx.replica.machine;
         let clock_ms = self.clock_ms(cx);
         let describe = |(id, row): (&VolumeId, &DeletedRow)| {
-            let (bytes, inodes) = (cx.used)(*id);
+            let (bytes, inodes) = cx.used(*id);
             let record = row.entry.record.clone();
             let seconds_left = row.left_ms(clock_ms).div_ceil(1000);
             DeletedVolume { record, order: row.order.0, at: row.at, seconds_left, bytes, inodes }
@@ -133,8 +133,8 @@ impl Retention {
         let machine = &cx.replica.machine;
         let clock_ms = self.clock_ms(cx);
         let rows = machine.deleted.rows();
-        self.follow_purges(machine, heard, cx.clock.ticks());
-        self.holds_data = rows.keys().any(|id| (cx.used)(*id).0 > 0);
+        self.follow_purges(cx, heard);
+        self.holds_data = rows.keys().any(|id| cx.used(*id).0 > 0);
         self.examined = rows.len();
         let expired = rows.values().filter(|row| row.left_ms(clock_ms) == 0);
         let purge = |rows: Vec<&DeletedRow>, cause| {
@@ -173,7 +173,7 @@ impl Retention {
         let mut oldest: Vec<&DeletedRow> = machine.deleted.rows().values().collect();
         oldest.sort_unstable_by_key(|row| row.order);
         oldest.retain(|row| {
-            let bytes = (cx.used)(row.entry.record.id).0;
+            let bytes = cx.used(row.entry.record.id).0;
             let is_needed = missing > 0 && bytes > 0;
             missing = missing.saturating_sub(bytes);
             is_needed
@@ -196,9 +196,15 @@ impl Retention {
         }
     }
 
-    fn follow_purges(&mut self, machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, tick: u64) {
+    fn follow_purges(&mut self, cx: &ClusterContext<'_>, heard: &BTreeMap<NodeId, Heard>) {
+        let machine = &cx.replica.machine;
+        let tick = cx.clock.ticks();
         let Some(Freeing { volumes, until, since }) = &mut self.freeing else { return };
         let deleting = volumes.iter().filter_map(|id| machine.volumes.get(id)).filter(|row| row.deleting);
+        // A shard without a leader frees nothing, and must not keep the others from freeing space.
+        let is_led =
+            |shard| !machine.is_sharded() || tick < *since + BLOCKED_TICKS || cx.shards.leader(shard).is_some();
+        let deleting = deleting.filter(|row| is_led(row.record.id.shard()));
         let sets: BTreeSet<SetId> = deleting.map(|row| SetId::of(row.record.family())).collect();
         let is_recent = tick < *since + BLOCKED_TICKS;
         if sets.into_iter().any(|set| is_recent || set == SetId::DEFAULT || !is_blocked(machine, heard, set)) {
@@ -225,7 +231,9 @@ fn surplus<'a>(cx: &'a ClusterContext<'_>) -> Vec<&'a DeletedRow> {
         return Vec::new();
     }
     let mut first: Vec<&DeletedRow> = rows.values().collect();
-    first.sort_by_cached_key(|row| ((cx.used)(row.entry.record.id).1 > 1, row.order));
+    first.sort_by_cached_key(|row| {
+        (cx.shards.used(row.entry.record.id).is_none_or(|(_, inodes)| inodes > 1), row.order)
+    });
     first.truncate(rows.len() - DELETED_MAX);
     first
 }
@@ -239,7 +247,7 @@ fn purge(cx: &ClusterContext<'_>, row: &DeletedRow, cause: Cause) -> Purge {
         Cause::PoolFull => early("the pool needs its space".into()),
         Cause::TooMany => early(format!("the cluster keeps at most {DELETED_MAX} deleted volumes")),
     };
-    let bytes = readable::bytes((cx.used)(volume).0);
+    let bytes = readable::bytes(cx.used(volume).0);
     let event = ClusterEvent {
         // A deletion is purged once.
         id: prng::mix(prng::mix(row.order.0) ^ volume.0),

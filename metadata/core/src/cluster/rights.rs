@@ -12,7 +12,7 @@ use crate::machine::Context;
 use crate::session_table::{InVolume, SessionTable};
 use crate::tables::credential::{CredentialRow, OwnerRow};
 use crate::txn::Txn;
-use holdfast_types::{MapVersion, SessionId, VolumeId};
+use holdfast_types::{MapVersion, SessionId, ShardId, VolumeId};
 use holdfast_wire::credential::{
     Credential, CredentialId, MapAccess, NODE_VOLUMES_MAX, Role, SESSIONS_MAX, Scope, Standing,
 };
@@ -99,6 +99,7 @@ impl Cluster {
         txn: &mut Txn<'_>,
         context: &mut Context<'_>,
         command: &AccessCommand,
+        shard: ShardId,
     ) -> Applied<Response> {
         match command {
             AccessCommand::OpenSession { by, volume, client, read_only, nonce } => {
@@ -113,8 +114,8 @@ impl Cluster {
                     return Err(invalid(format!("a node has at most {NODE_VOLUMES_MAX} volumes of its own")));
                 }
                 let new = NewVolume { name, limits: *limits, open: *open, labels };
-                let created = self.create_volume(txn, new, self.formed())?;
-                self.credentials.set_creator(txn, self.settings.volume_newest, &node);
+                let created = self.create_volume(txn, new, self.formed(), shard)?;
+                self.credentials.set_creator(txn, shard.volume(self.settings.volume_newest), &node);
                 return Ok(created);
             }
             AccessCommand::Create { by, new, uptime_ms } => {

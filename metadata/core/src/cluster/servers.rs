@@ -4,8 +4,11 @@
 //! (none) ──recorded by the first leader──▶ Voter ──remove, or replaced──▶ Leaving ──out of both shards──▶ Gone
 //! (none) ──add──▶ Joining ──votes in both shards (and any server it replaces is out of both)──▶ Voter
 //! ```
+//! "Both shards" are shard 0 and the server's shard of volumes. In shard 0, only the servers of shard 1 vote. The others
+//! are learners, so that they can fail without harm to it.
+//!
 //! * An id is used once: its row is permanent.
-//! * One change runs at a time, and none may leave a shard without a reachable majority.
+//! * One change runs at a time in each shard, and none may leave a shard without a reachable majority.
 //! * A server is identified by its log's incarnation. A server that lost its log has lost its votes and
 //!   acknowledgements, and is refused.
 
@@ -16,12 +19,12 @@ use crate::machine::Context;
 use crate::replica::members::Wanted;
 use crate::tables::cluster::{self as rows, ServerRow};
 use crate::txn::Txn;
-use holdfast_types::ServerId;
+use holdfast_types::{ServerId, ShardId, Term};
 use holdfast_wire::admin::{ServerPlace, ServerRecord};
 use holdfast_wire::metadata::{MetadataError, Response};
 use std::collections::BTreeMap;
 
-/// Maximum servers in a cluster, including those joining or leaving.
+/// Maximum servers of a shard, including those joining or leaving.
 const SERVERS_MAX: usize = 9;
 
 impl Cluster {
@@ -53,12 +56,13 @@ impl Cluster {
         &mut self,
         txn: &mut Txn<'_>,
         context: &Context<'_>,
-        server: ServerId,
-        address: &str,
+        (server, address): (ServerId, &str),
+        shard: ShardId,
         replaces: Option<ServerId>,
     ) -> Applied<Response> {
         let place = ServerPlace::Joining { replaces };
-        if self.servers.get(&server).is_some_and(|row| row.place == place && row.address == address) {
+        let is_same = |row: &ServerRow| row.place == place && row.address == address && self.shard_of(server) == shard;
+        if self.servers.get(&server).is_some_and(is_same) {
             return Ok(Response::Done);
         }
         if self.servers.contains_key(&server) || server.0 == 0 {
@@ -71,15 +75,17 @@ impl Cluster {
         if let Some((id, row)) = others().find(|(_, row)| row.address == address) {
             return Err(invalid(format!("{address} is the address of metadata server {id} ({:?})", row.place)));
         }
-        self.require_no_change()?;
+        // A new shard holds nothing yet, so its servers may all be announced before the first one starts.
+        if self.has_shard(shard) {
+            self.require_no_change(shard)?;
+        }
         if replaces.is_some_and(|old| self.servers.get(&old).is_none_or(|row| row.place != ServerPlace::Voter)) {
             return Err(invalid("the server to replace is not a metadata server of this cluster; check its id".into()));
         }
-        if self.servers.values().filter(|row| !is_gone(row)).count() >= SERVERS_MAX {
-            return Err(invalid(format!(
-                "a cluster can have at most {SERVERS_MAX} metadata servers; remove one first"
-            )));
+        if self.servers_of(shard).count() >= SERVERS_MAX {
+            return Err(invalid(format!("a shard can have at most {SERVERS_MAX} metadata servers; remove one first")));
         }
+        self.shards.assign(txn, server, shard);
         self.put_server(txn, server, ServerRow { address: address.into(), incarnation: 0, place });
         self.publish_servers(txn, context);
         Ok(Response::Done)
@@ -95,15 +101,14 @@ impl Cluster {
         let Some(row) = self.servers.get(&server).cloned() else {
             return Err(invalid(format!("there is no metadata server {server}")));
         };
+        let shard = self.shard_of(server);
         match row.place {
             ServerPlace::Leaving | ServerPlace::Gone => return Ok(Response::Done),
             ServerPlace::Joining { .. } => {}
-            ServerPlace::Voter => self.require_no_change()?,
+            ServerPlace::Voter => self.require_no_change(shard)?,
         }
-        if self.servers.values().filter(|row| row.place == ServerPlace::Voter).count() <= 1
-            && row.place == ServerPlace::Voter
-        {
-            return Err(invalid("the last metadata server cannot leave; add another one first".into()));
+        if self.voters_of(shard) == [server] {
+            return Err(invalid("the last metadata server of a shard cannot leave; add another one first".into()));
         }
         self.put_server(txn, server, ServerRow { place: ServerPlace::Leaving, ..row });
         self.publish_servers(txn, context);
@@ -115,6 +120,7 @@ impl Cluster {
         let Some(row) = self.servers.get(&server).cloned() else { return };
         match row.place {
             ServerPlace::Joining { replaces } => {
+                self.raise_service_term(txn, context, self.shard_of(server), Term(0));
                 self.put_server(txn, server, ServerRow { place: ServerPlace::Voter, ..row });
                 if let Some((old, row)) = replaces.and_then(|old| Some((old, self.servers.get(&old)?.clone()))) {
                     self.put_server(txn, old, ServerRow { place: ServerPlace::Gone, ..row });
@@ -126,9 +132,8 @@ impl Cluster {
         self.publish_servers(txn, context);
     }
 
-    fn require_no_change(&self) -> Applied<()> {
-        let moving = |row: &&ServerRow| matches!(row.place, ServerPlace::Joining { .. } | ServerPlace::Leaving);
-        if self.servers.values().any(|row| moving(&row)) {
+    fn require_no_change(&self, shard: ShardId) -> Applied<()> {
+        if self.servers_of(shard).any(|(_, row)| row.place != ServerPlace::Voter) {
             let reason = "another metadata server is joining or leaving; change them one at a time".into();
             return Err(Fail::Refused(MetadataError::Invalid { reason }));
         }
@@ -162,14 +167,23 @@ impl Cluster {
         self.servers.get(&server).filter(|row| !is_gone(row)).map(|row| row.place)
     }
 
-    /// The membership changes that each shard must carry out.
-    pub(crate) fn wanted(&self) -> Vec<Wanted> {
-        let wanted = |(id, row): (&ServerId, &ServerRow)| match row.place {
-            ServerPlace::Voter => None,
-            ServerPlace::Joining { replaces } => Some(Wanted::In(*id, replaces)),
-            ServerPlace::Leaving | ServerPlace::Gone => Some(Wanted::Out(*id)),
-        };
-        self.servers.iter().filter_map(wanted).collect()
+    /// The membership changes that a shard must carry out, each with the server that it is about.
+    pub(crate) fn wanted(&self, shard: ShardId) -> Vec<(ServerId, Wanted)> {
+        self.servers.keys().filter_map(|id| Some((*id, self.wanted_of(*id, shard)?))).collect()
+    }
+
+    /// The change of a shard's membership that a server's state calls for.
+    pub(super) fn wanted_of(&self, server: ServerId, shard: ShardId) -> Option<Wanted> {
+        let own = self.shard_of(server);
+        let votes = shard == own || shard == ShardId::CLUSTER && own == ShardId::VOLUMES;
+        match self.servers.get(&server)?.place {
+            ServerPlace::Joining { replaces } if votes => Some(Wanted::In(server, replaces)),
+            ServerPlace::Joining { .. } if shard == ShardId::CLUSTER => Some(Wanted::Learner(server)),
+            // A learner of shard 0 stays one until its own shard has let it go, because it may lead that shard.
+            ServerPlace::Leaving if votes => Some(Wanted::Out(server)),
+            ServerPlace::Gone => Some(Wanted::Out(server)),
+            ServerPlace::Voter | ServerPlace::Joining { .. } | ServerPlace::Leaving => None,
+        }
     }
 
     /// The server list for the cluster status.

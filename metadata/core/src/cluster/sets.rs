@@ -15,7 +15,7 @@ use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
 use crate::tables::cluster::{self as rows, GroupRow, NodeRow};
 use crate::txn::Txn;
-use holdfast_types::{Epoch, GroupId, GroupRange, MapVersion, NodeId, SetId};
+use holdfast_types::{Epoch, GroupId, GroupRange, MapVersion, NodeId, SetId, ShardId};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{MetadataError, Response};
@@ -25,18 +25,19 @@ use std::ops::Range;
 /// The groups that a further set starts with, unless the pool was formed with fewer.
 const FIRST_GROUPS: u32 = 256;
 
-/// Applies a command.
+/// Applies a command. A new volume goes into `shard`.
 pub(super) fn apply(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
     context: &mut Context<'_>,
     command: &SetCommand,
+    shard: ShardId,
 ) -> Applied<Response> {
     match command {
         SetCommand::CreateVolume { name, limits, open, labels, range, views } => {
             check_groups(cluster, *range, views)?;
             let created =
-                cluster.create_volume(txn, NewVolume { name, limits: *limits, open: *open, labels }, *range)?;
+                cluster.create_volume(txn, NewVolume { name, limits: *limits, open: *open, labels }, *range, shard)?;
             complete(cluster, txn, context, *range, views);
             Ok(created)
         }

@@ -73,10 +73,14 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
     let Seal { new, pause, writers: paused } = request;
     let record = &in_use(cluster, new.volume)?.record;
     let is_retry = cluster.families.named(&record.name, &new.name).is_some_and(|row| row.nonce == new.nonce);
-    if is_retry || cluster.families.pending().any(|row| row.pending.is_some_and(|(other, _)| other == *pause)) {
+    // Each shard numbers its own pauses.
+    let shard = record.id.shard();
+    let is_same_pause =
+        |row: &SnapshotRow| row.snapshot.id.shard() == shard && row.pending.is_some_and(|(other, _)| other == *pause);
+    if is_retry || cluster.families.pending().any(is_same_pause) {
         return Ok(());
     }
-    let id = cluster.settings.volume_newest.next();
+    let id = shard.volume(cluster.settings.volume_newest.next());
     let snapshot = Snapshot {
         id,
         source: record.id,
@@ -102,7 +106,7 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
     }
     let mut family = cluster.families.get(snapshot.family).cloned().unwrap_or_else(|| Family::of(record.id));
     family.seal(record.id, id).map_err(full)?;
-    cluster.settings.volume_newest = id;
+    cluster.settings.volume_newest = id.serial();
     let pending = Some((*pause, MapVersion(context.index.0)));
     cluster.families.put_snapshot(txn, SnapshotRow { snapshot, nonce: new.nonce, pending });
     publish(cluster, txn, context, family, None);
@@ -133,10 +137,10 @@ fn clone(
         return Ok(made.clone());
     }
     let (_, mut family) = listed(cluster, snapshot)?;
-    let id = cluster.settings.volume_newest.next();
+    let id = snapshot.shard().volume(cluster.settings.volume_newest.next());
     let layer = family.layer(snapshot).unwrap_or(SnapshotNumber(0));
     family.branch_from(snapshot, id).map_err(full)?;
-    cluster.create_volume(txn, new, cluster.formed())?;
+    cluster.create_volume(txn, new, cluster.formed(), id.shard())?;
     let mut entry = cluster.volumes[&id].clone();
     entry.record.origin = Some((family.id, layer));
     entry.record.groups = cluster.range_of(family.id).groups;

@@ -8,10 +8,9 @@ use super::slow::{Slow, is_far_slower};
 use super::space::space;
 use super::{Cluster, sets};
 use crate::health::{Absence, DiskFacts, Observation};
-use crate::session_table::SessionTable;
+use crate::shard_facts::ShardFacts;
 use crate::tables::cluster::{GroupRow, NodeRow};
-use crate::tables::session::{Phase, SessionRow};
-use holdfast_types::{GroupId, MemberId, NodeId, SessionId, SetId};
+use holdfast_types::{GroupId, MemberId, NodeId, SetId};
 use holdfast_wire::admin::{ClusterStatus, DiskStatus, SessionState, SessionStatus, StoragePlace, StorageStatus};
 use holdfast_wire::health::GroupState;
 use holdfast_wire::map::KERNEL_LABEL;
@@ -91,12 +90,8 @@ fn absence(live: Liveness<'_>, node: NodeId) -> Absence {
     }
 }
 
-/// Adds the live sessions to a status. `sessions` is this server's replica of shard 1.
-pub(super) fn with_sessions(
-    status: ClusterStatus,
-    machine: &Cluster,
-    sessions: &SessionTable<SessionRow>,
-) -> ClusterStatus {
+/// Adds the live sessions to a status.
+pub(super) fn with_sessions(status: ClusterStatus, machine: &Cluster, shards: ShardFacts<'_>) -> ClusterStatus {
     let listed = machine.live.iter().map(|(id, row)| SessionStatus {
         id: *id,
         volume: row.grant.volume,
@@ -105,20 +100,10 @@ pub(super) fn with_sessions(
         mount_point: row.client.mount_point.clone(),
         instance: row.client.instance.clone(),
         instance_generation: row.client.instance_generation,
-        state: session_standing(sessions, *id),
+        state: shards.session(*id).map_or(SessionState::Attaching, |(_, state)| state),
         since: row.since,
     });
     ClusterStatus { sessions: listed.collect(), ..status }
-}
-
-/// A session's state according to this server's replica of shard 1.
-fn session_standing(sessions: &SessionTable<SessionRow>, session: SessionId) -> SessionState {
-    let Some(row) = sessions.get(&session) else { return SessionState::Attaching };
-    match (&row.phase, row.parked) {
-        (Phase::Ending { reason }, _) => SessionState::Ending { reason: reason.to_string() },
-        (Phase::Attached, Some(since)) => SessionState::Silent { since },
-        (Phase::Attached, None) => SessionState::Attached { holds_volume: row.lease.is_held() },
-    }
 }
 
 fn storage_status(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild, row: &NodeRow) -> StorageStatus {

@@ -74,6 +74,7 @@ impl Cluster {
         txn: &mut Txn<'_>,
         new: NewVolume<'_>,
         range: GroupRange,
+        shard: ShardId,
     ) -> Applied<Response> {
         let NewVolume { name, limits, open, labels } = new;
         sound(check_volume_name(name))?;
@@ -90,7 +91,7 @@ impl Cluster {
             return Err(Fail::Refused(MetadataError::SnapshotExists { name: name.into() }));
         }
         self.settings.volume_newest = self.settings.volume_newest.next();
-        let id = range.volume(self.settings.volume_newest, self.settings.groups);
+        let id = range.volume(shard.volume(self.settings.volume_newest), self.settings.groups);
         let record = self.new_record(id, name, limits, open);
         txn.put(rows::settings(), &self.settings);
         let row = VolumeEntryRow { record: record.clone(), deleting: false, labels_version: 0, labels: labels.clone() };
@@ -110,7 +111,7 @@ impl Cluster {
             inodes_max: limits.inodes,
             open,
             limits_version: 0,
-            shard: ShardId::VOLUMES,
+            shard: id.shard(),
         }
     }
 

@@ -10,6 +10,7 @@ use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::scheduler::{StandbyStatus, TaskStatus};
+use holdfast_wire::shards::ShardList;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The authorities and the age, and each server's last report on its certificate.
@@ -40,7 +41,9 @@ pub struct Observation {
     pub unheard: BTreeSet<ServerId>,
     /// The metadata servers that are low on disk space.
     pub low_on_space: BTreeSet<ServerId>,
-    /// Whether shard 1 refuses growth, because too few metadata servers have space.
+    /// The shards of volumes, if there are several.
+    pub shards: ShardList,
+    /// Whether a shard refuses growth, because too few of its servers have space.
     pub metadata_full: bool,
     /// The volumes.
     pub volumes: Vec<VolumeUse>,
@@ -75,6 +78,7 @@ impl Observation {
             absences: BTreeMap::new(),
             unheard: BTreeSet::new(),
             low_on_space: BTreeSet::new(),
+            shards: ShardList::default(),
             metadata_full: false,
             volumes: Vec::new(),
             deleted: DeletedUse::default(),

@@ -2,9 +2,11 @@
 
 use super::code::Code;
 use super::observation::{Observation, server_subject, some_of};
-use holdfast_types::ServerId;
+use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{ServerPlace, ServerRecord, ServerStatus};
 use holdfast_wire::health::{CLUSTER, Finding, Severity};
+use holdfast_wire::shards::ShardSummary;
+use std::collections::BTreeSet;
 
 /// The effect of any server's fault while there is no leader.
 const WITHOUT_QUORUM: &str = "Mounts wait until a majority of the metadata servers works again.";
@@ -14,6 +16,8 @@ const WITHOUT_QUORUM: &str = "Mounts wait until a majority of the metadata serve
 pub struct Probe {
     /// The server.
     pub record: ServerRecord,
+    /// The shard of volumes that it holds, as far as the caller knows.
+    pub shard: ShardId,
     /// Its answer; `None` if it is unreachable.
     pub status: Option<ServerStatus>,
     /// What it waits for before it votes.
@@ -24,7 +28,8 @@ pub struct Probe {
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let servers: Vec<&ServerRecord> = seen.status.metadata.iter().filter(|s| s.place != ServerPlace::Gone).collect();
     let mut findings: Vec<Finding> = servers.iter().copied().filter_map(membership_change).collect();
-    findings.extend(availability(&servers, &|id| seen.unheard.contains(&id)));
+    findings.extend(availability(&servers, &|id| seen.shards.shard_of(id), &|id| seen.unheard.contains(&id)));
+    findings.extend(seen.shards.0.iter().filter_map(|shard| leaderless(shard, &servers)));
     for server in servers.iter().filter(|server| seen.low_on_space.contains(&server.id)) {
         let summary = format!("{} is low on disk space", named(server));
         let action = "Free or add space on the file system of its data directory.";
@@ -55,8 +60,9 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
 pub fn of_probes(probes: &[Probe], no_leader: Option<&str>) -> Vec<Finding> {
     let servers: Vec<&ServerRecord> = probes.iter().map(|probe| &probe.record).collect();
     let unreachable = |id| probes.iter().any(|probe| probe.record.id == id && probe.status.is_none());
-    let mut findings = availability(&servers, &unreachable);
-    for Probe { record, status, waiting: awaited } in probes {
+    let shard_of = |id| probes.iter().find(|probe| probe.record.id == id).map_or(ShardId::VOLUMES, |probe| probe.shard);
+    let mut findings = availability(&servers, &shard_of, &unreachable);
+    for Probe { record, status, waiting: awaited, .. } in probes {
         let Some(status) = status else { continue };
         let subject = server_subject(record.id);
         if let Some(reason) = &status.halted {
@@ -77,7 +83,8 @@ pub fn of_probes(probes: &[Probe], no_leader: Option<&str>) -> Vec<Finding> {
         for found in &mut findings {
             found.effect = WITHOUT_QUORUM.into();
         }
-        findings.push(without_leader(probes, error));
+        let voters: Vec<&Probe> = probes.iter().filter(|probe| probe.shard == ShardId::VOLUMES).collect();
+        findings.push(without_leader(&voters, error));
     }
     findings
 }
@@ -93,7 +100,7 @@ pub(crate) fn waiting(id: ServerId, reason: &str) -> Finding {
     Code::MetadataServerWaiting.finding(server_subject(id), reason, "Start the metadata servers that it waits for.")
 }
 
-fn without_leader(probes: &[Probe], error: &str) -> Finding {
+fn without_leader(probes: &[&Probe], error: &str) -> Finding {
     let down: Vec<String> = probes.iter().filter(|p| p.status.is_none()).map(|p| named(&p.record)).collect();
     let all = probes.len();
     let needed = probes.len() / 2 + 1;
@@ -107,30 +114,68 @@ fn without_leader(probes: &[Probe], error: &str) -> Finding {
     Code::NoQuorum.finding(CLUSTER, summary, action)
 }
 
-/// The servers that are down, and how many more the quorum can lose.
-fn availability(servers: &[&ServerRecord], is_down: &dyn Fn(ServerId) -> bool) -> Vec<Finding> {
+/// A further shard that has no leader. While shard 1 has none, its servers report that themselves.
+fn leaderless(shard: &ShardSummary, servers: &[&ServerRecord]) -> Option<Finding> {
+    let is_voter = |server: &&&ServerRecord| shard.servers.contains(&server.id) && server.place == ServerPlace::Voter;
+    let voters: Vec<String> = servers.iter().filter(is_voter).map(|server| named(server)).collect();
+    if shard.leader.is_some() || shard.id == ShardId::VOLUMES || voters.is_empty() {
+        return None;
+    }
+    let subject = shard_subject(shard.id);
+    let action = format!("Start a majority of {}, and follow the findings about single servers.", some_of(&voters));
+    Some(Code::ShardUnavailable.finding(&subject, format!("{subject} has no leader"), action))
+}
+
+/// The subject of findings about a shard's quorum. That of shard 1 is also the quorum of shard 0.
+pub fn shard_subject(shard: ShardId) -> String {
+    if shard == ShardId::VOLUMES { CLUSTER.into() } else { format!("metadata shard {}", shard.0) }
+}
+
+/// The servers that are down, and how many more each shard's quorum can lose.
+fn availability(
+    servers: &[&ServerRecord],
+    shard_of: &dyn Fn(ServerId) -> ShardId,
+    is_down: &dyn Fn(ServerId) -> bool,
+) -> Vec<Finding> {
     let mut findings = Vec::new();
     for server in servers.iter().filter(|server| is_down(server.id)) {
         let summary = format!("{} is unreachable", named(server));
         let action = "Read the end of its log, and start it. If its data is damaged or lost, replace it.";
         findings.push(Code::MetadataServerDown.finding(server_subject(server.id), summary, action));
     }
-    let voters = || servers.iter().filter(|server| server.place == ServerPlace::Voter);
-    let all = voters().count();
-    let up = voters().filter(|server| !is_down(server.id)).count();
-    if all == 1 {
+    for shard in servers.iter().map(|server| shard_of(server.id)).collect::<BTreeSet<_>>() {
+        let held = servers.iter().filter(|server| shard_of(server.id) == shard);
+        let voters: Vec<ServerId> = held.filter(|server| server.place == ServerPlace::Voter).map(|s| s.id).collect();
+        findings.extend(redundancy(shard, voters.len(), voters.iter().filter(|id| !is_down(**id)).count()));
+    }
+    findings
+}
+
+/// The finding for a shard whose quorum cannot lose a server. `up` of its `all` voters run.
+fn redundancy(shard: ShardId, all: usize, up: usize) -> Option<Finding> {
+    let subject = shard_subject(shard);
+    let (owner, place) = match shard {
+        ShardId::VOLUMES => ("the cluster", String::new()),
+        _ => (subject.as_str(), format!(" in shard {}", shard.0)),
+    };
+    let mut finding = if all == 1 {
         let action = "To survive its failure, add two more.";
-        findings.push(Code::SingleMetadataServer.finding(CLUSTER, "the cluster has a single metadata server", action));
+        Code::SingleMetadataServer.finding(&subject, format!("{owner} has a single metadata server"), action)
     } else if up == all / 2 + 1 {
-        let summary = format!("no spare metadata server: {up} of {all} run, and the quorum needs {up}");
-        let finding = |action: &str| Code::NoSpareMetadataServer.finding(CLUSTER, summary, action);
-        findings.push(if up < all {
+        let summary = format!("no spare metadata server{place}: {up} of {all} run, and the quorum needs {up}");
+        let finding = |action: &str| Code::NoSpareMetadataServer.finding(&subject, summary, action);
+        if up < all {
             finding("Start or replace the servers that are down, and stop no other meanwhile.")
         } else {
             Finding { severity: Severity::Warning, ..finding("Add a third server.") }
-        });
+        }
+    } else {
+        return None;
+    };
+    if shard != ShardId::VOLUMES {
+        finding.effect = finding.effect.replace("all mounts", "the mounts of this shard's volumes");
     }
-    findings
+    Some(finding)
 }
 
 fn membership_change(server: &ServerRecord) -> Option<Finding> {
@@ -159,7 +204,7 @@ mod tests {
     #[test]
     fn a_server_that_is_down_has_an_effect_once_the_quorum_is_lost() {
         let record = ServerRecord { id: ServerId(1), address: "a:1".into(), place: ServerPlace::Voter };
-        let probes = [Probe { record, status: None, waiting: None }];
+        let probes = [Probe { record, shard: ShardId::VOLUMES, status: None, waiting: None }];
         let effect = |no_leader: Option<&str>| {
             let findings = of_probes(&probes, no_leader);
             findings.into_iter().find(|found| Code::MetadataServerDown.matches(found)).expect("a finding").effect

@@ -106,6 +106,7 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
             cluster.nodes.get(node).is_some_and(|row| row.place == *place || row.place == StoragePlace::Gone)
         }
         Request::AddServer { server, .. } => cluster.servers.contains_key(server),
+        Request::AddToShard(new) => cluster.servers.contains_key(&new.server),
         Request::RemoveServer { server } => {
             cluster.servers.get(server).is_some_and(|row| matches!(row.place, ServerPlace::Leaving | ServerPlace::Gone))
         }
@@ -219,6 +220,11 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
             let instead = replaces.map(|old| format!(" in place of server {}", old.0)).unwrap_or_default();
             ("server_added", server_subject(*server), format!("({address}) was added{instead}"))
         }
+        Request::AddToShard(new) => (
+            "server_added",
+            server_subject(new.server),
+            format!("({}) was added to shard {}", new.address, new.shard.0),
+        ),
         Request::RemoveServer { server } => {
             let subject = cluster.servers.get(server).map(|_| server_subject(*server))?;
             ("server_removal_started", subject, "is to be removed".into())

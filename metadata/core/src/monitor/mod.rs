@@ -18,7 +18,7 @@ mod usage;
 
 pub(crate) use own::Condition;
 use usage::deleted;
-pub(crate) use usage::{deleted_replicas, usage, used};
+pub(crate) use usage::{deleted_replicas, usage};
 
 use crate::api::{Audit, Caller, Effect, ticks};
 use crate::clock::Clock;
@@ -27,7 +27,7 @@ use crate::disk_space::DiskSpace;
 use crate::health::{self, Certificates, Code, Observation, Overview, server_subject};
 use crate::replica::Replica;
 use crate::report::{Cause, Report, Takeover};
-use crate::volumes::Volumes;
+use crate::shard_facts::ShardFacts;
 use changes::Changes;
 use disks::Disks;
 use draft::Draft;
@@ -62,7 +62,7 @@ const FROM_HEARTBEATS: [Code; 5] =
 #[derive(Clone, Copy)]
 pub(crate) struct Sources<'a> {
     pub(crate) cluster: &'a Replica<Cluster>,
-    pub(crate) volumes: &'a Replica<Volumes>,
+    pub(crate) shards: ShardFacts<'a>,
     pub(crate) room: &'a DiskSpace,
     pub(crate) clock: Clock,
 }
@@ -338,7 +338,7 @@ impl Monitor {
     }
 
     /// Completes an observation of shard 0's leader, and returns its findings with their start times.
-    fn findings(&self, seen: &mut Observation, Sources { cluster, volumes, room, clock }: Sources<'_>) -> Vec<Finding> {
+    fn findings(&self, seen: &mut Observation, Sources { cluster, shards, room, clock }: Sources<'_>) -> Vec<Finding> {
         let machine = &cluster.machine;
         let leading = self.leading.as_ref();
         let open = |code: &str, subject: &str| machine.events.open().get(&(code.to_owned(), subject.to_owned()));
@@ -350,12 +350,15 @@ impl Monitor {
         };
         seen.unheard = machine.servers.keys().copied().filter(is_down).collect();
         seen.low_on_space = room.low_servers(self.me, clock.ticks());
-        seen.metadata_full = volumes.machine.is_short_of_room();
+        seen.metadata_full = shards.is_any_short_of_room();
         seen.reports = self.disks.current(machine);
-        seen.volumes = usage(machine, volumes, None);
-        seen.deleted = deleted(machine, volumes);
+        seen.volumes = usage(machine, shards, None);
+        seen.deleted = deleted(machine, shards);
         seen.certificates.clone_from(&self.certificates);
         let mut findings = health::assess(seen);
+        // A new leader has had no report yet.
+        let is_early = |finding: &Finding| Code::ShardUnavailable.matches(finding) && shards.is_early();
+        findings.retain(|finding| !is_early(finding) || open(&finding.code, &finding.subject).is_some());
         if seen.pool.is_none() {
             findings = health::merge(machine.events.open().values().filter_map(unconfirmed).collect(), findings);
         }

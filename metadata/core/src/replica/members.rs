@@ -31,17 +31,10 @@ const CAUGHT_UP: u64 = 64;
 pub(crate) enum Wanted {
     /// The first server becomes a voter. The second, if any, leaves in the same step.
     In(ServerId, Option<ServerId>),
+    /// The server follows the log, and never votes.
+    Learner(ServerId),
     /// The server leaves the configuration.
     Out(ServerId),
-}
-
-impl Wanted {
-    /// The server that joins or leaves.
-    pub(crate) fn server(self) -> ServerId {
-        match self {
-            Self::In(server, _) | Self::Out(server) => server,
-        }
-    }
 }
 
 /// Whether a server is a voter or learner, in either half of a joint configuration.
@@ -61,7 +54,8 @@ impl<M: Machine> Replica<M> {
     #[cfg(test)]
     pub(crate) fn members_everywhere(&self) -> [MembersRow; 3] {
         let raft = self.node.raft.prs().conf().to_conf_state();
-        let table = super::members_of(&*self.table, &self.config).expect("this server encoded the row itself");
+        let table =
+            super::members_of(self.shard, &*self.table, &self.config).expect("this server encoded the row itself");
         [MembersRow::of(&raft), self.members(), MembersRow::of(&table)]
     }
 
@@ -75,6 +69,7 @@ impl<M: Machine> Replica<M> {
             Wanted::In(server, other) => {
                 state.voters.contains(&server.0) && other.is_none_or(|other| !is_member(state, other))
             }
+            Wanted::Learner(server) => state.learners.contains(&server.0),
             Wanted::Out(server) => !is_member(state, server),
         }
     }
@@ -104,8 +99,8 @@ impl<M: Machine> Replica<M> {
     }
 
     /// Takes the next step towards the requested membership, if one is due and this server leads.
-    pub(crate) fn drive_members(&mut self, wanted: &[Wanted]) {
-        if !self.knows_its_members() || self.node.raft.lead_transferee.is_some() {
+    pub(crate) fn drive_members(&mut self, wanted: &[(ServerId, Wanted)]) {
+        if wanted.is_empty() || !self.knows_its_members() || self.node.raft.lead_transferee.is_some() {
             return;
         }
         let state = self.node.store().conf_state();
@@ -117,7 +112,7 @@ impl<M: Machine> Replica<M> {
             // This server was elected while it was being removed, and can no longer propose anything.
             return self.hand_over();
         }
-        for goal in wanted.iter().filter(|goal| !self.is_as_wanted(**goal)) {
+        for (_, goal) in wanted.iter().filter(|(_, goal)| !self.is_as_wanted(*goal)) {
             if let Some(changes) = self.next_changes(&state, *goal) {
                 if changes.iter().any(|(change, id)| *change == ConfChangeType::RemoveNode && *id == self.config.id) {
                     return self.hand_over();
@@ -162,7 +157,7 @@ impl<M: Machine> Replica<M> {
                 let goes = other.filter(|other| is_member(state, *other) && state.voters != [other.0]);
                 ready.then(|| std::iter::once((ConfChangeType::AddNode, server)).chain(goes.map(leaves)).collect())
             }
-            Wanted::In(server, _) => Some(vec![(ConfChangeType::AddLearnerNode, server)]),
+            Wanted::In(server, _) | Wanted::Learner(server) => Some(vec![(ConfChangeType::AddLearnerNode, server)]),
         }
     }
 

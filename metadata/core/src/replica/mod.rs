@@ -496,7 +496,7 @@ fn recover(shard: ShardId, config: &Config, recovered: RecoveredShard) -> Result
             applied.index, base.index
         )));
     }
-    let mut log = LogStore::new(base, hard_state, members_of(&*table, config)?);
+    let mut log = LogStore::new(base, hard_state, members_of(shard, &*table, config)?);
     for record in &entries {
         let entry = log::from_record(record).ok_or_else(|| damaged(format!("unknown entry kind {}", record.kind)))?;
         if record.at.index.0 != log.last().index.0 + 1 {
@@ -533,12 +533,14 @@ fn recover(shard: ShardId, config: &Config, recovered: RecoveredShard) -> Result
 }
 
 /// The Raft configuration at the table's applied position.
-fn members_of(table: &dyn Table, config: &Config) -> Result<ConfState, StartError> {
+fn members_of(shard: ShardId, table: &dyn Table, config: &Config) -> Result<ConfState, StartError> {
     match table.get(&crate::tables::members::key())? {
         Some(bytes) => match MembersRow::decode(&bytes) {
             Ok(row) => Ok(row.to_state()),
             Err(error) => Err(StartError::Config(format!("cannot read the table's membership row: {error}"))),
         },
+        // The founder of a further shard joins shard 0 as any new server does.
+        None if shard != config.shard && config.shard != ShardId::VOLUMES => Ok(ConfState::default()),
         None => {
             let voters = config.voters.iter().map(|voter| voter.0).collect();
             Ok(ConfState { voters, ..ConfState::default() })

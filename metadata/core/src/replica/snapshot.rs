@@ -165,7 +165,7 @@ impl<M: Machine> Replica<M> {
         let mut snapshot = Snapshot::default();
         snapshot.mut_metadata().index = at.index.0;
         snapshot.mut_metadata().term = at.term.0;
-        let conf_state = match members_of(&*self.table, &self.config) {
+        let conf_state = match members_of(self.shard, &*self.table, &self.config) {
             Ok(members) => members,
             Err(StartError::Store(error)) => return self.halt(at.index, &error.into()),
             Err(error) => return self.halt(at.index, &Fail::Broken(error.to_string())),

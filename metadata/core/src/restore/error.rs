@@ -3,7 +3,7 @@
 use crate::error::Fail;
 use crate::replica::describe;
 use holdfast_store::StoreError;
-use holdfast_types::{GroupId, ServerId};
+use holdfast_types::{GroupId, ServerId, ShardId};
 
 /// Why a backup cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +43,12 @@ pub enum RestoreError {
         /// The servers that the newest map lists.
         listed: String,
     },
+    /// The servers to restore do not match the backup's shards.
+    #[error(
+        "the backup has the metadata shards {}: give --config once for each, with the configuration of a server of that \
+         shard", .0.iter().map(|shard| shard.0.to_string()).collect::<Vec<_>>().join(", ")
+    )]
+    Shards(Vec<ShardId>),
     /// The members of some groups cannot be determined.
     #[error(
         "the views of {} groups have changed since the backup, and no reachable storage node knows their current \

@@ -1,12 +1,13 @@
-//! Restores a cluster from a backup, by rewriting its tables for one server that continues as the only voter.
+//! Restores a cluster from a backup, by rewriting its tables for one server of each shard, which continues as that
+//! shard's only voter. The server of shard 1 is also the only voter of shard 0.
 //!
 //! ```text
-//! backup ──row by row──▶ Survey ──what storage nodes know──▶ Restoration ──row by row──▶ tables of the only voter
+//! backup ──row by row──▶ Survey ──what storage nodes know──▶ Restoration ──row by row──▶ tables of those servers
 //! ```
 //! * Storage nodes, clients and chunks carry numbers that were issued after the backup. So every unique counter *leaps*
 //!   by a margin plus the most that could have been issued since ([`leap`]). A second restore of the same backup leaps
 //!   further.
-//! * Every earlier session ends: shard 0 lists none, and shard 1 releases those that it knew in the usual way.
+//! * Every earlier session ends: shard 0 lists none, and each other shard releases those that it knew in the usual way.
 //! * Newer views on the storage nodes take precedence (`groups`): an old view's members may have missed writes, and a
 //!   disk outside that view may hold the only replica.
 //! * File data is not rolled back, so the rows follow what happened to it since (`families`, `namespace`).
@@ -23,21 +24,23 @@ mod inventory;
 pub mod leap;
 mod namespace;
 mod outcome;
+mod servers;
 #[cfg(test)]
 mod tests;
 
 pub use error::RestoreError;
 pub use inventory::Lister;
 pub use outcome::Outcome;
+pub use servers::Server;
 
 use crate::api::LogPosition;
 use crate::cluster::Cluster;
 use crate::machine::Machine;
 use crate::tables::absence;
 use crate::tables::applied::{self, AppliedRow};
-use crate::tables::cluster::{self as rows, NodeRow, ServerRow, SettingsRow, VolumeEntryRow};
+use crate::tables::cluster::{self as rows, NodeRow, SettingsRow, VolumeEntryRow};
 use crate::tables::deleted::{self, DeletedRow};
-use crate::tables::members::{self, MembersRow};
+use crate::tables::members;
 use crate::tables::schedule;
 use crate::tables::session::{self, EndedFloorRow, Phase, SessionRow};
 use crate::tables::versions::{self, FamilyRow};
@@ -50,7 +53,7 @@ use holdfast_types::{
     GroupId, GroupRange, LogIndex, MapVersion, MemberId, NodeId, ServerId, SessionId, ShardId, Term, Timestamp,
     VolumeId,
 };
-use holdfast_wire::admin::{HeldByNode, ServerPlace, StoragePlace};
+use holdfast_wire::admin::{HeldByNode, StoragePlace};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::family::Family;
 use holdfast_wire::inventory::KnownFamilies;
@@ -65,16 +68,16 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The end reason shown to the users of earlier sessions.
 const ENDED: &str = "the metadata service was restored from a backup";
 
-/// What a restore must first read from a backup: all of shard 0, and a summary of shard 1.
+/// What a restore must first read from a backup: all of shard 0, and a summary of the others.
 pub struct Survey {
     cluster: MemoryTable,
-    applied: [AppliedRow; 2],
-    /// The highest session id that shard 1 knows.
+    applied: BTreeMap<ShardId, AppliedRow>,
+    /// The highest session id that a shard of volumes knows.
     session_newest: SessionId,
     /// Sessions that are attached.
     attached: u64,
     volumes: BTreeMap<VolumeId, VolumeRecord>,
-    /// The volumes that shard 1 has begun to remove.
+    /// The volumes that their shard has begun to remove.
     purged: BTreeSet<VolumeId>,
     families: BTreeMap<VolumeId, Family>,
     inodes: u64,
@@ -109,12 +112,8 @@ pub struct Before {
 /// The parameters of a restore.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server that continues as the only voter.
-    pub server: ServerId,
-    /// Where it listens.
-    pub address: String,
-    /// The incarnation of its new log.
-    pub incarnation: u64,
+    /// For each shard of volumes, the server that continues as its only voter.
+    pub servers: BTreeMap<ShardId, Server>,
     /// When the backup was made.
     pub created: Timestamp,
     /// The current time.
@@ -125,21 +124,6 @@ pub struct Plan {
     pub families: KnownFamilies,
     /// Whether to accept an unlisted server, and the replica written last for a group whose members are unknown.
     pub accept_unknown: bool,
-}
-
-impl Plan {
-    /// Checks that the server was not removed after the backup, in which case a successor may run at its address.
-    fn check_server(&self, version: MapVersion) -> Result<(), RestoreError> {
-        let newest = self.held.values().map(|held| &held.map).max_by_key(|map| map.version);
-        match newest {
-            Some(map) if map.version > version && !map.servers.is_empty() && !self.accept_unknown => {
-                let listed: Vec<String> = map.servers.keys().map(ToString::to_string).collect();
-                let removed = RestoreError::Removed { id: self.server, listed: listed.join(", ") };
-                if map.servers.contains_key(&self.server) { Ok(()) } else { Err(removed) }
-            }
-            Some(_) | None => Ok(()),
-        }
-    }
 }
 
 impl Survey {
@@ -155,20 +139,21 @@ impl Survey {
             self.cluster.commit(batch)?;
         }
         let session = || session_of(key);
-        match (shard, table) {
-            (_, applied::APPLIED) if (shard.0 as usize) < 2 => self.applied[shard.0 as usize] = decode(key, value)?,
-            (ShardId::VOLUMES, session::SESSION) => {
+        match table {
+            applied::APPLIED => _ = self.applied.insert(shard, decode(key, value)?),
+            _ if shard == ShardId::CLUSTER => {}
+            session::SESSION => {
                 self.session_newest = self.session_newest.max(session()?);
                 self.attached += 1;
             }
-            (ShardId::VOLUMES, session::ENDED) => self.session_newest = self.session_newest.max(session()?),
-            (ShardId::VOLUMES, session::ENDED_FLOOR) => {
+            session::ENDED => self.session_newest = self.session_newest.max(session()?),
+            session::ENDED_FLOOR => {
                 self.session_newest = self.session_newest.max(decode::<EndedFloorRow>(key, value)?.floor);
             }
-            (ShardId::VOLUMES, volume::DROPPED) if key.len() == 9 => {
+            volume::DROPPED if key.len() == 9 => {
                 self.purged.insert(VolumeId(number_at(key, 0)));
             }
-            (ShardId::VOLUMES, versions::FAMILY) => {
+            versions::FAMILY => {
                 let FamilyRow { family, .. } = decode(key, value)?;
                 // Families follow the volumes' rows, which include those of snapshots.
                 for snapshot in family.snapshots().keys() {
@@ -176,7 +161,7 @@ impl Survey {
                 }
                 self.families.insert(family.id, family);
             }
-            (ShardId::VOLUMES, volume::VOLUME) => {
+            volume::VOLUME => {
                 let row: VolumeRow = decode(key, value)?;
                 self.inodes += row.inodes_used;
                 self.volumes.insert(row.record.id, row.record);
@@ -199,6 +184,14 @@ impl Survey {
         })
     }
 
+    /// The shards of volumes, according to the rows of shard 0.
+    ///
+    /// # Errors
+    /// [`RestoreError::Rows`]
+    pub fn shards(&self) -> Result<Vec<ShardId>, RestoreError> {
+        Ok(servers::shards_in_use(&Cluster::load(&self.cluster)?))
+    }
+
     /// The number of volumes, and their total number of inodes.
     pub fn totals(&self) -> (usize, u64) {
         (self.volumes.len(), self.inodes)
@@ -209,14 +202,12 @@ impl Survey {
     /// # Errors
     /// [`RestoreError`]. Nothing has been written.
     pub fn plan(self, plan: &Plan) -> Result<Restoration, RestoreError> {
-        if self.applied.iter().any(|row| row.index.0 == 0) {
+        let machine = Cluster::load(&self.cluster)?;
+        let all = || std::iter::once(ShardId::CLUSTER).chain(servers::shards_in_use(&machine));
+        if all().any(|shard| self.applied.get(&shard).is_none_or(|row| row.index.0 == 0)) {
             return Err(RestoreError::Rows("a shard has no applied index".into()));
         }
-        let machine = Cluster::load(&self.cluster)?;
-        if machine.servers.get(&plan.server).is_some_and(|row| row.place == ServerPlace::Gone) {
-            return Err(RestoreError::Gone { id: plan.server });
-        }
-        plan.check_server(machine.settings.version)?;
+        servers::check(&machine, plan)?;
         let leap = Leap::between(plan.created, plan.now)
             .ok_or(RestoreError::Clock { created: plan.created.seconds, now: plan.now.seconds })?;
         let newer = |held: &&HeldByNode| {
@@ -227,22 +218,23 @@ impl Survey {
         // Leap from the highest value that the backup or any storage node knows.
         let known_version = maps().map(|map| map.version.0).max().unwrap_or(0);
         let known_session = maps().map(|map| map.session_newest).max().unwrap_or_default();
-        let known_term = maps().map(|map| map.service_term).max().unwrap_or_default();
-        let term = self.applied.iter().map(|row| row.term).max().unwrap_or_default();
-        let term = term.max(known_term).max(machine.settings.service_term);
+        let mut terms = machine.service_terms();
+        maps().for_each(|map| terms.merge(&map.service_terms));
+        let known_terms = terms.iter().map(|(_, term)| term);
+        let term = self.applied.values().map(|row| row.term).chain(known_terms).max().unwrap_or_default();
         let term = Term(leap.term(term.0).ok_or(RestoreError::Exhausted("term"))?);
         let index = |row: &AppliedRow| Some(LogIndex(leap.index(row.index.0.max(known_version))?));
         let exhausted = |what| RestoreError::Exhausted(what);
-        let at = |row: &AppliedRow| Some(LogPosition { index: index(row)?, term });
-        let [Some(cluster), Some(volumes)] = self.applied.each_ref().map(at) else { return Err(exhausted("index")) };
+        let at = |shard| Some((shard, LogPosition { index: index(&self.applied[&shard])?, term }));
+        let at = all().map(at).collect::<Option<_>>().ok_or_else(|| exhausted("index"))?;
         let sessions = machine.settings.session_newest.max(known_session).max(self.session_newest);
         let sessions = SessionId(leap.session(sessions.0).ok_or_else(|| exhausted("session"))?);
         let mut restoration = Restoration {
-            at: [cluster, volumes],
+            at,
             sessions,
             leap,
-            applied: self.applied,
-            server: plan.server,
+            applied: self.applied.clone(),
+            servers: plan.servers.iter().map(|(shard, server)| (*shard, server.id)).collect(),
             now: plan.now,
             cluster: Batch::new(),
             settings: machine.settings,
@@ -258,15 +250,15 @@ impl Survey {
     }
 }
 
-/// A planned restore, which produces the new server's rows.
+/// A planned restore, which produces the new servers' rows.
 pub struct Restoration {
     /// Where each shard's log begins.
-    pub at: [LogPosition; 2],
+    pub at: BTreeMap<ShardId, LogPosition>,
     /// Every session up to this id has ended.
     sessions: SessionId,
     leap: Leap,
-    applied: [AppliedRow; 2],
-    server: ServerId,
+    applied: BTreeMap<ShardId, AppliedRow>,
+    servers: BTreeMap<ShardId, ServerId>,
     now: Timestamp,
     /// Shard 0's rows, except for its settings.
     cluster: Batch,
@@ -286,14 +278,14 @@ impl Restoration {
         Level::from_stored(self.settings.feature_level)
     }
 
-    /// All rows of shard 0. They are final after [`Self::finish_volumes`].
+    /// All rows of shard 0. They are final after the last [`Self::finish_volumes`].
     pub fn cluster_rows(&self) -> Batch {
         let mut batch = self.cluster.clone();
         batch.put(rows::settings(), self.settings.encode());
         batch
     }
 
-    /// Converts one of the backup's shard 1 rows and adds it to `batch`.
+    /// Converts one of the backup's rows of a shard of volumes, and adds it to `batch`.
     ///
     /// # Errors
     /// [`RestoreError::Rows`]
@@ -317,16 +309,21 @@ impl Restoration {
         Ok(())
     }
 
-    /// Completes the table of shard 1, which holds all converted rows. `list` is `None` unless every storage node that was
+    /// Completes the table of a shard of volumes, which holds all converted rows. `list` is `None` unless every storage node that was
     /// asked speaks protocol level 3; the files are then not compared with their chunks.
     ///
     /// # Errors
     /// [`RestoreError`]. The table must be discarded.
-    pub fn finish_volumes(&mut self, table: &dyn Table, list: Option<Lister<'_>>) -> Result<(), RestoreError> {
-        let mut batch = self.own_rows(ShardId::VOLUMES);
+    pub fn finish_volumes(
+        &mut self,
+        shard: ShardId,
+        table: &dyn Table,
+        list: Option<Lister<'_>>,
+    ) -> Result<(), RestoreError> {
+        let mut batch = self.own_rows(shard);
         batch.put(session::ended_floor(), EndedFloorRow { floor: self.sessions }.encode());
         table.commit(batch)?;
-        let mut namespace = Namespace::open(table, self.at[1], self.now)?;
+        let mut namespace = Namespace::open(shard, table, self.at[&shard], self.now)?;
         namespace.raise_level(self.level())?;
         namespace.make_roots(&self.decided.volumes, self.leap)?;
         namespace.follow(&self.decided.families)?;
@@ -345,11 +342,11 @@ impl Restoration {
 
     /// A shard's applied position and membership rows.
     fn own_rows(&self, shard: ShardId) -> Batch {
-        let at = self.at[shard.0 as usize];
-        let before = self.applied[shard.0 as usize];
+        let at = self.at[&shard];
+        let before = self.applied[&shard];
         let mut batch = Batch::new();
         batch.put(applied::key(), AppliedRow { index: at.index, term: at.term, stamp: before.stamp }.encode());
-        batch.put(members::key(), MembersRow { voters: vec![self.server.0], ..MembersRow::default() }.encode());
+        batch.put(members::key(), servers::members(&self.servers, shard).encode());
         batch
     }
 
@@ -361,7 +358,7 @@ impl Restoration {
         newest: Option<&ClusterMap>,
         plan: &Plan,
     ) -> Result<(), RestoreError> {
-        let version = MapVersion(self.at[0].index.0);
+        let version = MapVersion(self.at[&ShardId::CLUSTER].index.0);
         let mut batch = self.own_rows(ShardId::CLUSTER);
         let written = [
             applied::APPLIED,
@@ -417,9 +414,7 @@ impl Restoration {
                 Standby { number: version.0, turn: 0, is_applying: false, is_stopped: true, ..standby.clone() };
             batch.put(schedule::standby(*id), stopped.encode());
         }
-        for (id, row) in servers(&machine, plan) {
-            batch.put(rows::server(id), row.encode());
-        }
+        servers::write(&machine, plan, &mut batch);
         self.cluster = batch;
         Ok(())
     }
@@ -445,7 +440,7 @@ impl Restoration {
             let row = machine.groups.get(group).map(|row| (row.clone(), true)).or_else(|| known.added(group, &disks));
             let (row, is_known) = row.ok_or_else(|| RestoreError::Rows("no storage node has a disk".into()))?;
             let mut regrouped = known.regroup(group, &row).ok_or(RestoreError::Exhausted("epoch"))?;
-            regrouped.row.changed = MapVersion(self.at[0].index.0);
+            regrouped.row.changed = MapVersion(self.at[&ShardId::CLUSTER].index.0);
             batch.put(rows::group(group), regrouped.row.encode());
             let sources = known.sources(group, &regrouped.row.view);
             if !sources.is_empty() {
@@ -468,7 +463,7 @@ impl Restoration {
             let deleted = kept.values().map(|row| &row.entry).filter(|row| !survey.purged.contains(&row.record.id));
             let with_data = entries.values().filter(|row| !row.deleting).chain(deleted);
             let with_data = with_data.map(|row| (row.record.id, row.record.family())).collect();
-            let version = MapVersion(self.at[0].index.0);
+            let version = MapVersion(self.at[&ShardId::CLUSTER].index.0);
             let leap = self.leap.layers();
             rebuilt =
                 families::rebuild(machine, &plan.families, survey.families.clone(), &with_data, version, leap, batch);
@@ -530,21 +525,6 @@ fn volumes(machine: &Cluster, survey: &Survey) -> BTreeMap<VolumeId, VolumeEntry
         });
     }
     entries
-}
-
-/// The server rows: the restored server is the only voter, and all others in the backup or a node's map are gone.
-fn servers(machine: &Cluster, plan: &Plan) -> BTreeMap<ServerId, ServerRow> {
-    let mut servers = machine.servers.clone();
-    for (id, address) in plan.held.values().flat_map(|held| &held.map.servers) {
-        let unknown = || ServerRow { address: address.clone(), incarnation: 0, place: ServerPlace::Gone };
-        servers.entry(*id).or_insert_with(unknown);
-    }
-    for row in servers.values_mut() {
-        row.place = ServerPlace::Gone;
-    }
-    let me = ServerRow { address: plan.address.clone(), incarnation: plan.incarnation, place: ServerPlace::Voter };
-    servers.insert(plan.server, me);
-    servers
 }
 
 fn session_of(key: &[u8]) -> Result<SessionId, RestoreError> {

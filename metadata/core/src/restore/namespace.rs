@@ -1,4 +1,4 @@
-//! Fits the restored table of shard 1 to the families and chunks that the storage nodes hold, before any server runs.
+//! Fits the restored table of a shard of volumes to the families and chunks that the storage nodes hold, before any server runs.
 //!
 //! | since the backup | the restore |
 //! | --- | --- |
@@ -25,7 +25,7 @@ use crate::tables::{Key, number_at, versions};
 use crate::txn::{Hot, Txn, decode};
 use crate::volumes::{Volumes, make_root};
 use holdfast_store::{Batch, KeyRange, Table};
-use holdfast_types::{ChunkIndex, GroupId, InjectedBugs, InodeId, MemberId, SessionId, Timestamp, VolumeId};
+use holdfast_types::{ChunkIndex, GroupId, InjectedBugs, InodeId, MemberId, SessionId, ShardId, Timestamp, VolumeId};
 use holdfast_wire::family::{Family, Readers};
 use holdfast_wire::inventory::StoredVersion;
 use holdfast_wire::level::Level;
@@ -36,7 +36,7 @@ use std::ops::Bound;
 /// The rows that are read or removed at a time.
 const ROWS_AT_A_TIME: usize = 1024;
 
-/// What shard 0 has decided, and shard 1 must follow.
+/// What shard 0 has decided, and the other shards must follow.
 #[derive(Default)]
 pub(super) struct Decided {
     /// The volumes that keep their data.
@@ -51,8 +51,9 @@ pub(super) struct Decided {
     pub(super) groups: u32,
 }
 
-/// The table of shard 1, while only the restore uses it.
+/// A shard's table, while only the restore uses it. It leaves the volumes and chunks of other shards alone.
 pub(super) struct Namespace<'a> {
+    shard: ShardId,
     table: &'a dyn Table,
     hot: Hot,
     at: LogPosition,
@@ -60,8 +61,8 @@ pub(super) struct Namespace<'a> {
 }
 
 impl<'a> Namespace<'a> {
-    pub(super) fn open(table: &'a dyn Table, at: LogPosition, stamp: Timestamp) -> Applied<Self> {
-        Ok(Self { table, hot: Hot::load(table)?, at, stamp })
+    pub(super) fn open(shard: ShardId, table: &'a dyn Table, at: LogPosition, stamp: Timestamp) -> Applied<Self> {
+        Ok(Self { shard, table, hot: Hot::load(table)?, at, stamp })
     }
 
     /// Runs a transaction and commits it.
@@ -92,7 +93,8 @@ impl<'a> Namespace<'a> {
     /// others their current names, under which `fsck` reports lost files: an undeletion renames only in shard 0.
     pub(super) fn make_roots(&mut self, volumes: &[VolumeRecord], leap: Leap) -> Result<(), RestoreError> {
         let stamp = self.stamp;
-        for record in volumes {
+        let shard = self.shard;
+        for record in volumes.iter().filter(|record| record.id.shard() == shard) {
             let key = volume::key(record.id);
             let made = self.change(|txn| {
                 if let Some(mut row) = txn.get::<VolumeRow>(&key)? {
@@ -124,7 +126,8 @@ impl<'a> Namespace<'a> {
                 self.apply(VolumesCommand::EndStep { session, rows: ROWS_AT_A_TIME as u32 })?;
             }
         }
-        for family in families.values() {
+        let shard = self.shard;
+        for family in families.values().filter(|family| family.id.shard() == shard) {
             let change = FamilyChange { family: family.clone(), records: Vec::new() };
             self.apply(VolumesCommand::Family(Box::new(FamilyCommand::Follow(change))))?;
         }
@@ -150,6 +153,7 @@ impl<'a> Namespace<'a> {
             let stored = inventory.take(file)?;
             let stamp = self.stamp;
             match families.get(&file.0) {
+                _ if file.0.shard() != self.shard => {}
                 Some(readers) => {
                     let file = File { readers, inode: file.1, stored: &stored, decided, stamp };
                     self.change(|txn| file.fit(txn, outcome))?;

@@ -59,6 +59,8 @@
 //! | 0x32 | 0 | volume, node | [`holdfast_wire::credential::Publication`] |
 //! | 0x33 | 0 | volume | [`credential::CreatorRow`] |
 //! | 0x34 | 0 | – | [`credential::UptimeRow`] |
+//! | 0x50 | 0 | shard | [`shard::ShardRow`] |
+//! | 0x51 | 0 | server | [`shard::HolderRow`] |
 //! | 0x44 | 0 | volume, task | [`schedule::ProgressRow`] |
 //! | 0x45 | 0 | name | [`holdfast_wire::scheduler::Target`] |
 //! | 0x4d | 0 | volume | [`holdfast_wire::standby::Standby`] |
@@ -82,6 +84,7 @@ pub(crate) mod members;
 pub(crate) mod purge;
 pub(crate) mod schedule;
 pub(crate) mod session;
+pub(crate) mod shard;
 pub(crate) mod snapshot;
 pub(crate) mod versions;
 pub(crate) mod volume;

@@ -5,7 +5,7 @@ use super::sessions::two_sessions;
 use crate::api::{Caller, Input};
 use crate::command::{ClusterCommand, Command, Move, NodeChange, ViewChange, ViewStep, VolumesCommand, home};
 use crate::tables::session::{Phase, SessionRow};
-use holdfast_types::{DiskId, GroupId, Incarnation, InodeId, MemberId, NodeId, SessionId, Term};
+use holdfast_types::{DiskId, GroupId, Incarnation, InodeId, MemberId, NodeId, SessionId, ShardId, Term};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::build::Build;
 use holdfast_wire::end_reason::EndReason;
@@ -108,7 +108,7 @@ fn a_pool_is_formed_once() {
 fn the_service_term_never_falls() {
     let mut world = World::formed(1, 3);
     [9, 8].into_iter().for_each(|term| apply(&mut world, ClusterCommand::ServiceLeads { term: Term(term) }));
-    assert_eq!(world.map().service_term, Term(9));
+    assert_eq!(world.map().service_terms.of(ShardId::VOLUMES), Term(9));
 }
 
 #[test]

@@ -36,7 +36,7 @@ impl World {
         [of(CLUSTER), of(ShardId::VOLUMES)]
     }
 
-    fn until_place(&mut self, server: u64, place: ServerPlace) {
+    pub(super) fn until_place(&mut self, server: u64, place: ServerPlace) {
         self.until(&format!("{server} is {place:?}"), |world| world.place(server) == Some(place));
     }
 }

@@ -44,6 +44,7 @@ mod scans;
 mod schedules;
 mod sessions;
 mod sets;
+mod shards;
 mod silent_mounts;
 mod slow;
 mod snapshots;
@@ -88,7 +89,9 @@ struct Server {
     stopped: Option<String>,
     /// Chosen at random when its log was created.
     incarnation: u64,
-    /// It joined after the cluster was formed.
+    /// The shard of volumes that it holds.
+    shard: ShardId,
+    /// It joined a shard that had a server.
     joins: bool,
     /// Writes that are not durable yet, in order.
     writes: VecDeque<(ShardId, u64, Vec<LogRecord>)>,
@@ -118,6 +121,8 @@ pub(crate) struct World {
     pub(crate) end: u64,
     config: Config,
     sequences: BTreeMap<SessionId, u64>,
+    /// The shards of the sessions that are not in shard 1.
+    session_shards: BTreeMap<SessionId, ShardId>,
     /// Reports for operators.
     pub(crate) reports: Vec<Report>,
     /// Drives random disk delays, and the loss, duplication and reordering of messages.
@@ -159,6 +164,7 @@ impl World {
             end: 0,
             config,
             sequences: BTreeMap::new(),
+            session_shards: BTreeMap::new(),
             reports: Vec::new(),
             chaos: None,
         };
@@ -175,11 +181,17 @@ impl World {
 
     /// Creates a server with an empty log. A joining server knows no peers.
     pub(crate) fn make_server(&mut self, id: u64, joins: bool) {
+        self.make_server_of(ShardId::VOLUMES, id, joins);
+    }
+
+    pub(crate) fn make_server_of(&mut self, shard: ShardId, id: u64, joins: bool) {
         let incarnation = 1000 + id * 10 + u64::from(self.servers.contains_key(&id));
         let (disks, writes) = (Default::default(), VecDeque::new());
         let history = History { trust: Trust::New, ..History::default() };
-        self.servers
-            .insert(id, Server { core: None, disks, history, halted: None, stopped: None, incarnation, joins, writes });
+        self.servers.insert(
+            id,
+            Server { core: None, disks, history, halted: None, stopped: None, incarnation, shard, joins, writes },
+        );
         self.start(id);
     }
 
@@ -187,6 +199,9 @@ impl World {
         let server = self.servers.get_mut(&id).unwrap();
         let mut config =
             Config { id: ServerId(id), seed: id * 1000, incarnation: server.incarnation, ..self.config.clone() };
+        if server.shard != ShardId::VOLUMES {
+            (config.shard, config.voters, config.servers) = (server.shard, vec![config.id], Vec::new());
+        }
         if server.joins {
             (config.voters, config.servers) = (Vec::new(), Vec::new());
         }
@@ -212,7 +227,7 @@ impl World {
     }
 
     pub(crate) fn table(&self, id: u64, shard: ShardId) -> MemoryTable {
-        self.servers[&id].disks[shard.0 as usize].table.clone()
+        self.servers[&id].disks[shard.slot()].table.clone()
     }
 
     pub(crate) fn halted(&self, id: u64) -> Option<&String> {
@@ -224,7 +239,7 @@ impl World {
         let running = self.servers.iter().filter(|(id, _)| !self.isolated.contains(id));
         let leading = running.filter_map(|(id, server)| {
             let core = server.core.as_ref().filter(|core| core.leads(shard))?;
-            Some((core.shards()[shard.0 as usize].term, *id))
+            Some((core.shards()[shard.slot()].term, *id))
         });
         leading.max().map(|(_, id)| id)
     }
@@ -239,7 +254,7 @@ impl World {
             let Effect::Persist { shard, ticket, records, .. } = effect else { continue };
             match self.chaos {
                 Some(_) => server.writes.push_back((*shard, *ticket, std::mem::take(records))),
-                None => server.disks[shard.0 as usize].write(std::mem::take(records)),
+                None => server.disks[shard.slot()].write(std::mem::take(records)),
             }
         }
         effects.into_iter().for_each(|effect| self.act(id, effect));
@@ -255,7 +270,7 @@ impl World {
                 assert!(self.answers.insert(request, answer).is_none(), "a request is answered once");
             }
             Effect::PersistTables { shard, applied } => {
-                self.servers[&id].disks[shard.0 as usize].table.persist().unwrap();
+                self.servers[&id].disks[shard.slot()].table.persist().unwrap();
                 self.step(id, Input::TablesPersisted { shard, applied });
             }
             Effect::PersistHistory(history) => {
@@ -263,7 +278,7 @@ impl World {
                 self.step(id, Input::HistoryPersisted);
             }
             Effect::CutLog { shard, base } => {
-                let disk = &mut self.servers.get_mut(&id).unwrap().disks[shard.0 as usize];
+                let disk = &mut self.servers.get_mut(&id).unwrap().disks[shard.slot()];
                 disk.base = base;
                 disk.entries.retain(|entry| entry.at.index > base.index);
             }
@@ -352,7 +367,7 @@ impl World {
         let count = prng.below(4).min(server.writes.len() as u64) as usize;
         let done: Vec<_> = server.writes.drain(..count).collect();
         for (shard, ticket, records) in done {
-            self.servers.get_mut(&id).unwrap().disks[shard.0 as usize].write(records);
+            self.servers.get_mut(&id).unwrap().disks[shard.slot()].write(records);
             self.step(id, Input::Persisted { shard, ticket });
         }
     }
@@ -523,7 +538,7 @@ impl World {
         Envelope {
             sequence,
             answered_below: sequence,
-            ..envelope(ShardId::VOLUMES, session, Request::Mutate(mutation))
+            ..envelope(self.shard_of(session), session, Request::Mutate(mutation))
         }
     }
 
@@ -533,7 +548,7 @@ impl World {
     }
 
     pub(crate) fn query(&mut self, session: SessionId, query: Query) -> Result<Outcome, MetadataError> {
-        outcome(self.call_as(Caller::Client, envelope(ShardId::VOLUMES, session, Request::Query(query))))
+        outcome(self.call_as(Caller::Client, envelope(self.shard_of(session), session, Request::Query(query))))
     }
 
     pub(crate) fn create(&mut self, session: SessionId, parent: InodeId, text: &str, node: NewNode) -> Attributes {
@@ -566,10 +581,10 @@ impl World {
             }
             assert_eq!(self.core(*id).counters().views_overlooked, 0, "server {id} looked at too few groups");
             for (number, disk) in server.disks.iter().enumerate() {
-                let shard = ShardId(number as u32);
+                let shard = [ShardId::CLUSTER, server.shard][number];
                 let found = crate::invariants::check(shard, &disk.table);
                 assert_eq!(found.unwrap(), Vec::<String>::new(), "server {id}, {shard}");
-                if shard == ShardId::VOLUMES {
+                if shard != ShardId::CLUSTER {
                     assert_eq!(crate::fsck::found_in(&disk.table), Vec::<String>::new(), "server {id}: fsck");
                 }
                 let core = self.core(*id);

@@ -29,9 +29,11 @@ pub(super) fn backup(world: &World, id: u64) -> Rows {
 
 pub(super) fn plan() -> Plan {
     Plan {
-        server: ServerId(1),
-        address: "m1:1".into(),
-        incarnation: 77,
+        servers: [(
+            ShardId::VOLUMES,
+            crate::restore::Server { id: ServerId(1), address: "m1:1".into(), incarnation: 77 },
+        )]
+        .into(),
         created: Timestamp { seconds: 1_700_000_000, nanos: 0 },
         now: Timestamp { seconds: 1_700_000_100, nanos: 0 },
         held: BTreeMap::new(),
@@ -57,10 +59,11 @@ pub(super) fn restored(rows: &Rows, plan: &Plan, before: &World) -> World {
         restoration.volumes_row(key, value, &mut batch).unwrap();
         volumes.commit(batch).unwrap();
     }
-    restoration.finish_volumes(&volumes, None).unwrap();
+    restoration.finish_volumes(ShardId::VOLUMES, &volumes, None).unwrap();
     cluster.commit(restoration.cluster_rows()).unwrap();
     let mut tables = [cluster, volumes].into_iter();
-    let disks = restoration.at.map(|base| {
+    let disks = SHARDS.map(|shard| {
+        let base = restoration.at[&shard];
         let LogPosition { index, term } = base;
         let hard_state = HardState { term, vote: ServerId(0), commit: index };
         let table = tables.next().expect("one for each");
@@ -75,7 +78,8 @@ pub(super) fn restored(rows: &Rows, plan: &Plan, before: &World) -> World {
         history: Default::default(),
         halted: None,
         stopped: None,
-        incarnation: plan.incarnation,
+        incarnation: plan.servers[&ShardId::VOLUMES].incarnation,
+        shard: ShardId::VOLUMES,
         joins: false,
         writes,
     };

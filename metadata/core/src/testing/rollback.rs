@@ -2,6 +2,7 @@
 //! forgotten.
 
 mod power_cut;
+mod shards;
 
 use super::{Server, World, name};
 use crate::History;

@@ -24,7 +24,11 @@ pub(super) fn renew(
     session: SessionId,
     seen: u64,
 ) -> Result<(Vec<(u64, Event)>, bool), MetadataError> {
-    match world.call(VOLUMES, session, Request::Renew { seen, wait: false, recalled: 0, unused: Vec::new() })? {
+    match world.call(
+        world.shard_of(session),
+        session,
+        Request::Renew { seen, wait: false, recalled: 0, unused: Vec::new() },
+    )? {
         Response::Renewed { events, holds_volume, .. } => Ok((events, holds_volume)),
         other => panic!("{other:?}"),
     }
@@ -372,7 +376,7 @@ fn leader_removes_chunks_only_once_the_map_names_it() {
         let leader = world.leader(VOLUMES).unwrap();
         let term = world.core(leader).shards()[1].term;
         let map = world.core(world.leader(ShardId::CLUSTER).unwrap()).map();
-        assert_eq!(map.service_term, term);
+        assert_eq!(map.service_terms.of(ShardId::VOLUMES), term);
         assert!(world.chunks.iter().all(|chunk| chunk.term == term && chunk.map_min <= map.version));
         // The node that serves it has a map that refuses every earlier leader.
         let said = world.core(leader).counters().chunk_requests;

@@ -40,12 +40,13 @@ pub(super) fn mount(world: &mut World, volume: &str) -> (SessionId, VolumeRecord
     let request = Request::OpenSession { volume: volume.into(), client: client(), read_only, nonce };
     let opened = world.call(ShardId::CLUSTER, SessionId::NONE, request);
     let Ok(Response::SessionOpened { session, volume, .. }) = opened else { panic!("{opened:?}") };
-    world.call(VOLUMES, session, Request::Attach { volume: volume.clone(), client: client(), read_only }).unwrap();
+    world.session_shards.insert(session, volume.shard);
+    world.call(volume.shard, session, Request::Attach { volume: volume.clone(), client: client(), read_only }).unwrap();
     (session, volume)
 }
 
 pub(super) fn unmount(world: &mut World, session: SessionId) {
-    world.call(VOLUMES, session, Request::Detach).unwrap();
+    world.call(world.shard_of(session), session, Request::Detach).unwrap();
     world.run(25);
 }
 
@@ -57,8 +58,9 @@ fn verify(world: &mut World, volume: &str, model: &Model) {
 
 /// Asks the leader for a snapshot. Returns the request's number.
 pub(super) fn begin(world: &mut World, new: &NewSnapshot) -> u64 {
-    let request = envelope(VOLUMES, SessionId::NONE, Request::Snapshot(SnapshotRequest::Create(new.clone()).into()));
-    world.ask_until(world.leader(VOLUMES).unwrap(), Caller::Admin, request, Duration::from_secs(50))
+    let shard = new.volume.shard();
+    let request = envelope(shard, SessionId::NONE, Request::Snapshot(SnapshotRequest::Create(new.clone()).into()));
+    world.ask_until(world.leader(shard).unwrap(), Caller::Admin, request, Duration::from_secs(50))
 }
 
 /// Does what a mount does about the leader's requests. Returns the number of its `Paused` request, if it sent one.
@@ -69,8 +71,9 @@ pub(super) fn obey(world: &mut World, session: SessionId) -> Option<u64> {
         if event == Event::Flush {
             world.query(session, Query::Flushed { number }).unwrap();
         } else if event == Event::Pause {
-            let request = envelope(VOLUMES, session, Request::Query(Query::Paused { number }));
-            paused = Some(world.ask_as(world.leader(VOLUMES).unwrap(), Caller::Client, request));
+            let shard = world.shard_of(session);
+            let request = envelope(shard, session, Request::Query(Query::Paused { number }));
+            paused = Some(world.ask_as(world.leader(shard).unwrap(), Caller::Client, request));
         }
     }
     paused

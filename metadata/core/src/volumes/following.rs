@@ -74,6 +74,7 @@ fn newer(cx: &VolumesContext<'_>, id: VolumeId) -> Option<Family> {
     let cluster = &cx.cluster.machine;
     let known = cx.volumes.machine.families().get(&id).map(|row| &row.family);
     match cluster.families.get(id) {
+        _ if id.shard() != cx.volumes.shard => None,
         Some(family) => known.is_none_or(|known| known.version < family.version).then(|| family.clone()),
         // Shard 0 forgets a family with its last member.
         None => known

@@ -75,7 +75,7 @@ impl VolumesLead {
         if let Request::RaiseGeneration { volume, instance, generation } = request {
             return self.raise_generation(cx, waiter, Superseded { volume, instance, generation });
         }
-        if session == SessionId::NONE || session == SessionId::SERVICE {
+        if session == SessionId::NONE || session.is_service() {
             let reason = "a request to a volume needs a session".into();
             return cx.refuse(waiter.asker, MetadataError::Invalid { reason });
         }
@@ -157,6 +157,12 @@ impl VolumesLead {
         if session > cx.cluster.machine.settings.session_newest {
             // A future session must not be ended before it begins.
             let reason = format!("session {session} is not known here yet; try again");
+            return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
+        }
+        let volume = cx.cluster.machine.live.get(&session).map(|row| row.grant.volume);
+        if volume.is_some_and(|volume| volume.shard() != cx.volumes.shard) {
+            // Only its own shard can refuse its changes. The caller may be ahead of this server's shard 0.
+            let reason = format!("session {session} is live in another metadata shard");
             return cx.refuse(waiter.asker, MetadataError::Unavailable { reason });
         }
         let session = cx.look(|txn| absences::latest(txn, session)).unwrap_or(session);

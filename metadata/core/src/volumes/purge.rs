@@ -7,10 +7,11 @@
 //! * Trimming a live file is not: a late copy of the request would remove new data. So each group has at most one
 //!   request in flight, each request's floor refuses all earlier ones, and sequences rise from leader to leader. A trim
 //!   ends with a no-op request. Once the group has answered that, it accepts no earlier copy.
+//!   Each shard has a session of its own, and so its own floor in each group.
 //! * From feature level 2, a batch of purges counts as a group's one request (`dispatch.rs`). Nothing else is batched.
 //! * A leader that has used up its term's sequences steps down.
 //! * A leader that is unaware that it was deposed must not trim a range that its successor has trimmed and clients have
-//!   rewritten. So the map records the leader's term (`service_term`), and a leader sends nothing until it does. Every
+//!   rewritten. So the map records the term of each shard's leader, and a leader sends nothing until it does. Every
 //!   request names that map or a newer one, so the group's members refuse earlier leaders from then on.
 //! * No client waits for a purge. Purges are sent and reported in one burst per tick, so that one disk sync covers many
 //!   and foreground requests are not delayed. With a backlog, each burst follows the answers to the last. Clients wait
@@ -178,7 +179,7 @@ impl Cleaner {
         if cx.cluster.machine.settings.groups > 0 {
             self.find_jobs(cx);
             let term = cx.volumes.term();
-            let said = cx.cluster.machine.settings.service_term;
+            let said = cx.cluster.machine.service_terms().of(cx.volumes.shard);
             if said == term {
                 let is_behind = self.jobs.len() > BACKLOG_JOBS && self.dispatcher.is_idle();
                 self.dispatcher.send(cx, &self.jobs, ticked || is_behind);
@@ -462,7 +463,7 @@ impl Cleaner {
 fn drive_dropping(cx: &mut VolumesContext<'_>) {
     let rows = cx.config.limits.rows_per_command as u32;
     let deleting = cx.cluster.machine.volumes.deleting().map(|row| row.record.id);
-    for volume in deleting.collect::<Vec<_>>() {
+    for volume in deleting.filter(|volume| volume.shard() == cx.volumes.shard).collect::<Vec<_>>() {
         match cx.volumes.machine.dropped().get(&volume) {
             None => {
                 if !cx.volumes.machine.sessions().has_any(volume) {

@@ -18,7 +18,7 @@ use crate::tables::inode::{self, InodeRow};
 use crate::tables::{Key, number_at};
 use crate::txn::Txn;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
-use holdfast_types::{ChunkIndex, Generation, GroupId, InodeId, Sequence, SessionId, SnapshotNumber, VolumeId};
+use holdfast_types::{ChunkIndex, Generation, GroupId, InodeId, Sequence, SnapshotNumber, VolumeId};
 use holdfast_wire::blocks::RangeSet;
 use holdfast_wire::chunk::{ByteRange, ChunkAnswer, ChunkOp, ChunkRequest};
 use holdfast_wire::family::branch;
@@ -137,7 +137,7 @@ impl Recounter {
             let upto = ChunkIndex((size - 1) / CHUNK_BYTES);
             let family = cx.volumes.machine.families().get(&volume).map(|row| row.family.version);
             let request = ChunkRequest {
-                session: SessionId::SERVICE,
+                session: cx.volumes.shard.session(),
                 sequence: Sequence(0),
                 floor: Sequence(0),
                 map_min: cluster.version().max(family.unwrap_or_default()),

@@ -33,7 +33,7 @@ fn backup(folder: &Path, cluster: u128) -> PathBuf {
 fn restored(config: &Config, from: &Path) -> Result<Outcome, RestoreError> {
     let (head, survey, totals) = survey(from, &mut |_| {})?;
     assert_eq!(totals.rows, [1, 2]);
-    restore(config, from, &head, survey, |_| {}, None, &mut |_| {})
+    restore(std::slice::from_ref(config), from, &head, survey, |_| {}, None, &mut |_| {})
 }
 
 #[test]

@@ -208,7 +208,7 @@ impl MemberReads {
     pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>) {
         let map = ctx.map;
         self.open.retain(|_, read| {
-            let has_ended = read.session != SessionId::SERVICE && map.session(read.session).is_none();
+            let has_ended = !read.session.is_service() && map.session(read.session).is_none();
             if has_ended {
                 ctx.refuse(read.id, Refusal::SessionEnded);
             }

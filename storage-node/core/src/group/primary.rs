@@ -204,7 +204,7 @@ impl Primary {
     /// Refuses the waiting requests of ended sessions, and fences their pending operations.
     pub(crate) fn sessions_ended(&mut self, ctx: &mut Ctx<'_>, ended: &BTreeMap<SessionId, VolumeId>) {
         let map = ctx.map;
-        let is_over = |_, session, _| session != SessionId::SERVICE && map.session(session).is_none();
+        let is_over = |_, session: SessionId, _| !session.is_service() && map.session(session).is_none();
         for id in self.take_unnumbered(ctx, is_over) {
             ctx.refuse(id, Refusal::SessionEnded);
         }

@@ -129,7 +129,7 @@ impl RequestQueue {
             let wanted = Wanted::Read { op: request.op, needs_round };
             return Ok(Some(Waiting::new(asker, wanted, Lookup::Done, expires)));
         }
-        if request.session != SessionId::SERVICE && request.sequence == Sequence(0) {
+        if !request.session.is_service() && request.sequence == Sequence(0) {
             return Err(Refusal::Malformed);
         }
         // This applies to the metadata service too: a delayed duplicate of a cut would remove later writes.
@@ -147,7 +147,7 @@ impl RequestQueue {
         let recent = self.sessions.get(&origin.session).and_then(|history| history.recent.get(&origin.sequence));
         let seen = recent.is_some();
         let committed = recent.is_some_and(|recent| recent.committed);
-        if request.session == SessionId::SERVICE {
+        if request.session.is_service() {
             // An earlier request that still waits, for a listing or a copy, must not take effect after this one.
             self.refuse_stale(ctx, |other| {
                 other.asker.origin.session == session && other.asker.origin.sequence < request.floor
@@ -402,7 +402,7 @@ impl RequestQueue {
         // Otherwise it goes to the volume's newest layer, its `head`, and may need a new version of the chunk first.
         let requester = asker.requester;
         let head = requester.member(ctx.map, &readers).and_then(|member| readers.family().volumes().get(&member));
-        let is_service = requester.session == SessionId::SERVICE;
+        let is_service = requester.session.is_service();
         let intent = match (&*change, head.copied()) {
             (Change::Mark, _) => Intent::Collect,
             (Change::DeleteVolume { .. }, _) => return Err(Refusal::Forbidden),
@@ -490,8 +490,8 @@ impl RequestQueue {
 
     /// Forgets the sessions that the map no longer lists.
     pub(crate) fn forget_ended(&mut self, ctx: &Ctx<'_>) {
-        let kept = [SessionId::SERVICE, SessionId::NONE];
-        self.sessions.retain(|session, _| kept.contains(session) || ctx.map.session(*session).is_some());
+        let is_unlisted = |session: SessionId| session.is_service() || session == SessionId::NONE;
+        self.sessions.retain(|session, _| is_unlisted(*session) || ctx.map.session(*session).is_some());
     }
 
     /// Drops the requests that `which` selects, changes first, and returns their ids.

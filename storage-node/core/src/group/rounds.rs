@@ -6,7 +6,7 @@
 use crate::group::base::Base;
 use crate::node_state::Ctx;
 use bytes::Bytes;
-use holdfast_types::{Instant, MemberId, SessionId, Term};
+use holdfast_types::{Instant, MemberId, Term};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
 use holdfast_wire::group::GroupBody;
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Whether a request is a read that needs no round, because its session has exclusive access.
 pub(crate) fn skips_round(ctx: &Ctx<'_>, request: &ChunkRequest) -> bool {
-    let leased = request.term > Term(0) && request.session != SessionId::SERVICE;
+    let leased = request.term > Term(0) && !request.session.is_service();
     // A node that is cut off would not hear that the session was fenced, or its credential revoked.
     leased && ctx.leader_near() && matches!(request.op, ChunkOp::Read { .. })
 }

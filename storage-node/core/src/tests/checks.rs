@@ -19,9 +19,9 @@ use holdfast_wire::credential::{Caller, CredentialId, MapAccess, Operators};
 use holdfast_wire::map::{ClusterMap, MapDelta, MapUpdate, SessionGrant, View};
 use std::time::Duration;
 
-const NOW: Instant = Instant(1_000_000_000);
+pub(super) const NOW: Instant = Instant(1_000_000_000);
 
-fn map(groups: u32) -> ClusterMap {
+pub(super) fn map(groups: u32) -> ClusterMap {
     let me = MemberId { node: NodeId(1), disk: DISK, incarnation: Incarnation(4) };
     let view = View { epoch: Epoch(2), primary: me, in_sync: vec![me], syncing: vec![] };
     let mut map = ClusterMap {
@@ -38,16 +38,13 @@ fn map(groups: u32) -> ClusterMap {
 }
 
 fn core(limits: Limits) -> StorageCore {
+    core_with(limits, InjectedBugs::default())
+}
+
+pub(super) fn core_with(limits: Limits, bugs: InjectedBugs) -> StorageCore {
     let disks = vec![(DISK, Incarnation(4))];
-    let config = Config {
-        node: NodeId(1),
-        disks,
-        lineage: Default::default(),
-        seed: 0,
-        bugs: InjectedBugs::default(),
-        limits,
-        scrubbed: Vec::new(),
-    };
+    let config =
+        Config { node: NodeId(1), disks, lineage: Default::default(), seed: 0, bugs, limits, scrubbed: Vec::new() };
     StorageCore::new(config, Vec::new(), NOW)
 }
 
@@ -61,7 +58,7 @@ fn serving(limits: Limits) -> StorageCore {
     core
 }
 
-fn step(core: &mut StorageCore, input: Input) -> Vec<Effect> {
+pub(super) fn step(core: &mut StorageCore, input: Input) -> Vec<Effect> {
     let mut effects = Vec::new();
     core.step(NOW, input, &mut effects);
     crate::invariants::check(core);
@@ -69,7 +66,7 @@ fn step(core: &mut StorageCore, input: Input) -> Vec<Effect> {
 }
 
 /// Completes the submitted commands as an empty disk would.
-fn finish(core: &mut StorageCore, effects: Vec<Effect>) -> Vec<Effect> {
+pub(super) fn finish(core: &mut StorageCore, effects: Vec<Effect>) -> Vec<Effect> {
     let mut rest = Vec::new();
     for effect in effects {
         let Effect::Local { ticket, command, .. } = effect else {
@@ -87,7 +84,7 @@ fn finish(core: &mut StorageCore, effects: Vec<Effect>) -> Vec<Effect> {
     rest
 }
 
-fn chunk() -> ChunkKey {
+pub(super) fn chunk() -> ChunkKey {
     ChunkKey {
         volume: VOLUME,
         inode: InodeId(2),
@@ -97,7 +94,7 @@ fn chunk() -> ChunkKey {
     }
 }
 
-fn request(op: ChunkOp) -> ChunkRequest {
+pub(super) fn request(op: ChunkOp) -> ChunkRequest {
     ChunkRequest {
         session: SessionId(3),
         sequence: Sequence(1),
@@ -118,14 +115,14 @@ fn write(offset: u32, bytes: &[u8]) -> (ChunkOp, Bytes) {
     (ChunkOp::Write { chunk: chunk(), offset, sums: piece_sums(offset, bytes) }, Bytes::copy_from_slice(bytes))
 }
 
-fn ask(core: &mut StorageCore, id: u64, request: ChunkRequest, payload: Bytes) -> Vec<Effect> {
+pub(super) fn ask(core: &mut StorageCore, id: u64, request: ChunkRequest, payload: Bytes) -> Vec<Effect> {
     step(
         core,
         Input::Request { id, from: super::sender(&request), request, payload, deadline: NOW + Duration::from_secs(30) },
     )
 }
 
-fn refusal(effects: &[Effect]) -> Refusal {
+pub(super) fn refusal(effects: &[Effect]) -> Refusal {
     let answers = effects.iter().filter_map(|effect| match effect {
         Effect::Answer { answer: ChunkAnswer::Refused(refusal), .. } => Some(refusal.clone()),
         _ => None,
@@ -273,7 +270,8 @@ fn a_deposed_metadata_leader_cannot_truncate() {
     let effects = ask(&mut core, 1, cut(5, 1), Bytes::new());
     finish(&mut core, effects);
     // A new leader has sent this node no request yet, but the map carries its term.
-    let delta = MapDelta { from: MapVersion(9), to: MapVersion(10), service_term: Term(6), ..MapDelta::default() };
+    let delta =
+        MapDelta { from: MapVersion(9), to: MapVersion(10), service_terms: Term(6).into(), ..MapDelta::default() };
     step(&mut core, Input::Map(MapUpdate::Delta(Box::new(delta))));
     let effects = ask(&mut core, 2, cut(5, 2), Bytes::new());
     assert_eq!(refusal(&effects), Refusal::StaleSequence);

@@ -18,16 +18,17 @@ mod random;
 mod repairs;
 mod rig;
 mod scenarios;
+mod shards;
 mod slices;
 mod store;
 mod unresponsive;
 mod world;
 
-use holdfast_types::{ServerId, SessionId};
+use holdfast_types::ServerId;
 use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::credential::Caller;
 
 /// The rightful sender of a request.
 fn sender(request: &ChunkRequest) -> Caller {
-    if request.session == SessionId::SERVICE { Caller::Server(ServerId(1)) } else { Caller::Client }
+    if request.session.is_service() { Caller::Server(ServerId(1)) } else { Caller::Client }
 }

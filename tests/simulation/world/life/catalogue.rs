@@ -34,7 +34,7 @@ catalogue! {
     }
     kind_of_request(Request) {
         issued: [
-            FenceSession GetMap LeaveViews AddServer RemoveServer PlaceStorage CreateVolume LabelVolume DescribeVolume
+            FenceSession GetMap LeaveViews AddServer AddToShard RemoveServer PlaceStorage CreateVolume LabelVolume DescribeVolume
             DescribeVolumes LimitVolume SetOpenPolicy DeleteVolume ListVolumes Status EndSession RaiseGeneration
             InspectInodes ListHolders ListLocks StatusV2 RaiseLevel RecoverGroups ListResumable ListDeleted
             UndeleteVolume PurgeVolume SetRetention CreateCredential ListCredentials RevokeCredential AwaitRevocation

@@ -63,7 +63,7 @@ impl Sim {
             AdminRequest::Findings => AdminAnswer::Findings(core.own_findings()),
             AdminRequest::Events { after } => AdminAnswer::Events(core.events(after)),
             AdminRequest::Usage { name } => {
-                AdminAnswer::Usage { volumes: core.usage(name.as_deref()), current: core.leads(ShardId::VOLUMES) }
+                AdminAnswer::Usage { volumes: core.usage(name.as_deref()), current: core.is_usage_current() }
             }
             AdminRequest::Proceed { without } => self.noted(at, Input::Proceed { without }),
             AdminRequest::ReportPaths(report) => self.noted(at, Input::Paths { from, report }),
@@ -93,7 +93,7 @@ impl Sim {
             AdminRequest::BackupBegin { at_least } => self.hold_table(at, 1, at_least)?,
             AdminRequest::BackupJoin { at_least, .. } => self.hold_table(at, 0, at_least)?,
             AdminRequest::BackupRows { shard, after, .. } => {
-                let view = server.process.as_ref()?.held[usize::from(shard == ShardId::VOLUMES)].as_ref()?;
+                let view = server.process.as_ref()?.held[shard.slot()].as_ref()?;
                 let range = KeyRange { start: Bound::Excluded(after), end: Bound::Unbounded };
                 let rows: Vec<_> = view.range(range).flatten().take(PAGE_ROWS).collect();
                 AdminAnswer::Rows { last: rows.len() < PAGE_ROWS, rows }

@@ -91,7 +91,10 @@ pub(crate) async fn empty_all(mut hands: Hands) -> Result<(), String> {
     }
     loop {
         hands.sleep(500, 500).await;
-        let Some(AdminAnswer::Usage { volumes, .. }) = hands.ask_server(0, AdminRequest::Usage { name: None }).await
+        // Only shard 0's leader knows the usage in every shard.
+        let leader = hands.with(|sim| sim.leader_of(0).filter(|_| sim.setup.shards > 1).unwrap_or(0)).await;
+        let Some(AdminAnswer::Usage { volumes, .. }) =
+            hands.ask_server(leader, AdminRequest::Usage { name: None }).await
         else {
             continue;
         };

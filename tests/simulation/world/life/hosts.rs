@@ -1,16 +1,15 @@
 //! The hardware of a life: hosts that are off, and disks that are new or full.
-//!
-//! A metadata server's successor runs in its slot, under the id that is [`SLOTS`] higher.
 
 use crate::Sim;
-use crate::metadata::{SLOTS, Server, slot_of};
+use crate::metadata::Server;
+use crate::slots::{slot_of, successor_of};
 use holdfast_journal::MemoryDisk;
 use holdfast_journal::memory::Loss;
 use holdfast_metadata_core::Config;
 use holdfast_sim::{Actor, Fault};
 use holdfast_storage_core::{Input, Leeway};
 use holdfast_store::MemoryTable;
-use holdfast_types::{Incarnation, MemberId, ServerId};
+use holdfast_types::{Incarnation, MemberId, ServerId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -27,6 +26,8 @@ pub(crate) struct Hosts {
     pub(super) lost_node: Option<usize>,
     /// The metadata servers that are lost or are being removed, until each has a successor.
     pub(crate) retired: Vec<ServerId>,
+    /// The shards that the operator is still adding servers to.
+    pub(crate) growing: BTreeSet<ShardId>,
     /// The storage node whose disk is new, and which waits for the operator's consent to use it.
     pub(super) blank: Option<usize>,
     /// The storage nodes whose disks are full of other data, each with the last process that was told so.
@@ -45,10 +46,6 @@ impl Hosts {
 
 pub(crate) fn address_of(server: ServerId) -> String {
     format!("m{}:1", slot_of(server))
-}
-
-pub(super) fn successor_of(server: ServerId) -> ServerId {
-    ServerId(server.0 + SLOTS)
 }
 
 /// The configuration of a server whose cluster records its members, and can therefore change them.

@@ -3,18 +3,19 @@
 //!
 //! A remedy that is missing or does not work therefore leaves the cluster stuck, and the run fails.
 
-use super::hosts::{SPARE, address_of, successor_of};
+use super::hosts::{SPARE, address_of};
 use super::pool;
-use crate::metadata::slot_of;
+use crate::slots::{shard_in, slot_of, successor_of};
 use crate::snapshots::hands::Hands;
 use crate::{Phase, Sim};
-use holdfast_metadata_core::health::{Probe, node_subject, of_probes, server_subject};
+use holdfast_metadata_core::health::{Probe, node_subject, of_probes, server_subject, shard_subject};
 use holdfast_sim::WorldTime;
 use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord, StoragePlace};
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::health::{Finding, Health, State};
 use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::shards::NewServer;
 use std::time::Duration;
 
 /// Attempts at a request, after which the person reads the status again.
@@ -72,7 +73,8 @@ pub(super) async fn status(hands: &mut Hands, servers: &mut Vec<ServerRecord>) -
     }
     let mut probes = Vec::new();
     for record in servers.iter().filter(|record| record.place != ServerPlace::Gone) {
-        let (at, mut probe) = (slot_of(record.id), Probe { record: record.clone(), status: None, waiting: None });
+        let at = slot_of(record.id);
+        let mut probe = Probe { record: record.clone(), shard: shard_in(at), status: None, waiting: None };
         if let Some(AdminAnswer::Server(status)) = hands.ask_server(at, AdminRequest::ServerStatus).await
             && status.id == record.id
         {
@@ -114,13 +116,15 @@ async fn mend_servers(hands: &mut Hands, finding: &Finding, is_impatient: bool) 
     let Some((old, is_gone)) = hands.with(retired).await else { return };
     let (server, address) = (successor_of(old), address_of(old));
     if is_gone && is_impatient && text.contains(&format!("holdfast admin metadata proceed --without {}`", old.0)) {
-        for at in 0..3 {
+        for at in 0..hands.with(|sim| sim.servers.len()).await {
             hands.ask_server(at, AdminRequest::Proceed { without: vec![old] }).await;
         }
     }
     let replaces = is_gone && says_to_replace(finding, &server_subject(old));
-    if replaces || text.ends_with("add two more.") || text.ends_with("Add a third server.") {
-        run(hands, Request::AddServer { server, address, replaces: replaces.then_some(old) }).await;
+    let shard = shard_in(slot_of(old));
+    let is_about_shard = finding.subject == shard_subject(shard);
+    if replaces || is_about_shard && (text.ends_with("add two more.") || text.ends_with("Add a third server.")) {
+        run(hands, NewServer { server, address, shard, founds: false }.request(replaces.then_some(old))).await;
         hands.with(move |sim| sim.start_successor(old)).await;
     }
 }

@@ -2,6 +2,7 @@
 
 use super::desk::check_tables;
 use crate::replicas::rot_key;
+use crate::slots::shard_in;
 use crate::snapshots::hands::{Hands, unexpected};
 use crate::{Sim, VOLUME};
 use bytes::Bytes;
@@ -26,7 +27,7 @@ fn require_clean(check: &TableCheck) -> Result<(), String> {
 
 /// Checks one server's tables, and one group's chunks.
 pub(super) async fn fsck(hands: &mut Hands) -> Result<(), String> {
-    let server = hands.prng.below(3) as usize;
+    let server = hands.any_slot();
     hands.ask_server(server, AdminRequest::Authorize { command: "fsck".into(), roles: Roles::ADMINISTER }).await;
     if let Some(AdminAnswer::Check(begun)) = hands.ask_server(server, AdminRequest::CheckBegin).await
         && let Some(AdminAnswer::Check(done)) =
@@ -64,8 +65,10 @@ pub(super) async fn fsck(hands: &mut Hands) -> Result<(), String> {
             return Err(format!("{chunk} on {member} is damaged without a fault"));
         }
     }
+    let shard = inodes.first().map_or(ShardId::VOLUMES, |(volume, _)| volume.shard());
+    let inodes: Vec<_> = inodes.into_iter().filter(|(volume, _)| volume.shard() == shard).collect();
     for request in [Request::InspectInodes { inodes: inodes.clone() }, Request::InspectVersions { inodes }] {
-        match hands.ask(ShardId::VOLUMES, request.clone()).await {
+        match hands.ask(shard, request.clone()).await {
             Err(MetadataError::Invalid { reason })
                 if reason == OLD_FSCK && matches!(request, Request::InspectInodes { .. }) => {}
             other => _ = other.map_err(unexpected)?,
@@ -76,13 +79,13 @@ pub(super) async fn fsck(hands: &mut Hands) -> Result<(), String> {
 
 /// Copies one server's tables while they change, and checks the copy. It gives up if the server does not answer.
 pub(super) async fn back_up(hands: &mut Hands) -> Result<(), String> {
-    let (server, backup, at_least) = (hands.prng.below(3) as usize, 0, LogIndex(0));
+    let (server, backup, at_least) = (hands.any_slot(), 0, LogIndex(0));
     for request in [AdminRequest::BackupBegin { at_least }, AdminRequest::BackupJoin { backup, at_least }] {
         hands.ask_server(server, request).await;
         hands.sleep(1, 50).await;
     }
     let copies = [MemoryTable::new(), MemoryTable::new()];
-    for (shard, copy) in [ShardId::CLUSTER, ShardId::VOLUMES].into_iter().zip(&copies) {
+    for (shard, copy) in [ShardId::CLUSTER, shard_in(server)].into_iter().zip(&copies) {
         let mut next = Some(Bytes::new());
         while let Some(after) = next {
             let request = AdminRequest::BackupRows { backup, shard, after };
@@ -102,7 +105,7 @@ pub(super) async fn back_up(hands: &mut Hands) -> Result<(), String> {
 
 /// Sends the remaining questions and reports. None may fail, or harm a server.
 pub(super) async fn look_around(hands: &mut Hands) -> Result<(), String> {
-    let (server, node) = (hands.prng.below(3) as usize, hands.prng.below(4) as usize);
+    let (server, node) = (hands.any_slot(), hands.prng.below(4) as usize);
     for request in [
         AdminRequest::Events { after: 0 },
         AdminRequest::Usage { name: None },
@@ -126,7 +129,7 @@ pub(super) async fn look_around(hands: &mut Hands) -> Result<(), String> {
     let volume = hands.describe(VOLUME).await?.record.id;
     let locks = Request::ListLocks { volume, after: InodeId(0), limit: 10 };
     for request in [Request::ListResumable, Request::ListHolders { volume, path: Vec::new() }, locks] {
-        hands.ask(ShardId::VOLUMES, request).await.map_err(unexpected)?;
+        hands.ask(volume.shard(), request).await.map_err(unexpected)?;
     }
     Ok(())
 }

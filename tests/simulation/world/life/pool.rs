@@ -2,8 +2,8 @@
 
 use super::hosts::EXTRA;
 use super::{await_pool, draw_repertoire, inspect, is_hostile};
-use crate::metadata::slot_of;
 use crate::node::DISK;
+use crate::slots::{shard_in, slot_of};
 use crate::snapshots::hands::{Hands, unexpected};
 use crate::{AUDITOR, Phase, Sim};
 use holdfast_journal::memory::Loss;
@@ -105,8 +105,9 @@ async fn give(hands: &mut Hands, command: Command) -> Result<(), String> {
         Command::ReplaceDisk => replace_disk(hands, at).await,
         Command::RemoveServer => remove_server(hands).await?,
         Command::LoseHost => {
-            let (server, cuts_power) = (hands.prng.below(4) as usize, hands.prng.chance(2, 3));
-            hands.with(move |sim| sim.lose_host((server < 3).then_some(server), at, cuts_power)).await;
+            let slots = hands.album().slots;
+            let (server, cuts_power) = (hands.prng.below(slots + 1), hands.prng.chance(2, 3));
+            hands.with(move |sim| sim.lose_host((server < slots).then_some(server as usize), at, cuts_power)).await;
         }
         Command::FillDisk if hands.with(|sim| sim.setup.calls == 0).await => {
             hands.album().excuses.was_pool_full = true;
@@ -124,7 +125,8 @@ async fn give(hands: &mut Hands, command: Command) -> Result<(), String> {
         Command::Fence => fence(hands).await?,
         Command::MoveInstance => {
             if let Some(request) = hands.with(Sim::next_generation).await {
-                hands.ask(ShardId::VOLUMES, request).await.map_err(unexpected)?;
+                let shard = hands.album().main_shard;
+                hands.ask(shard, request).await.map_err(unexpected)?;
             }
         }
         Command::Credentials => use_credential(hands).await?,
@@ -160,7 +162,7 @@ pub(super) async fn report_empty_disk(hands: &Hands) {
 
 /// Removes a running metadata server. The status then asks for a third.
 async fn remove_server(hands: &mut Hands) -> Result<(), String> {
-    let at = hands.prng.below(3) as usize;
+    let at = hands.any_slot();
     let Some(server) = hands.with(move |sim| sim.retire(at)).await else { return Ok(()) };
     // A refusal may follow an attempt that is still in flight, so there is no way back.
     while !may_refuse(hands, Request::RemoveServer { server }).await? {
@@ -183,7 +185,8 @@ async fn fence(hands: &mut Hands) -> Result<(), String> {
     let chosen = move |sim: &mut Sim| sim.session_of(client).inspect(|session| _ = sim.record.forced.insert(*session));
     let Some(session) = hands.with(chosen).await else { return Ok(()) };
     hands.command(Request::FenceSession { session }).await?;
-    hands.ask(ShardId::VOLUMES, Request::EndSession { session }).await.map(drop).map_err(unexpected)
+    let shard = hands.album().main_shard;
+    hands.ask(shard, Request::EndSession { session }).await.map(drop).map_err(unexpected)
 }
 
 /// Takes a node plugin's credential through its life.
@@ -207,16 +210,18 @@ async fn use_credential(hands: &mut Hands) -> Result<(), String> {
     loop {
         hands.command(Request::RevokeCredential { name: name.clone() }).await?;
         let released = Request::AwaitRevocation { name: name.clone() };
-        if let Some(answer) = hands.try_ask(ShardId::VOLUMES, released, attempts).await {
+        let shard = hands.album().main_shard;
+        if let Some(answer) = hands.try_ask(shard, released, attempts).await {
             return answer.map(drop).map_err(unexpected);
         }
     }
 }
 
 impl Sim {
-    /// Marks a metadata server for replacement, unless another is being replaced.
+    /// Marks a metadata server for replacement, unless another is being replaced or its shard is incomplete.
     fn retire(&mut self, at: usize) -> Option<ServerId> {
-        let server = self.hosts.retired.is_empty().then_some(self.servers[at].id);
+        let server = (self.hosts.retired.is_empty() && !self.hosts.growing.contains(&shard_in(at)))
+            .then_some(self.servers[at].id);
         self.hosts.retired.extend(server);
         self.upgrade.removes(self.servers[at].actor);
         server

@@ -8,9 +8,10 @@ use super::desk::check_tables;
 use super::volumes;
 use crate::Sim;
 use crate::restore::Backup;
+use crate::slots::SLOTS;
 use crate::snapshots::album::{Content, Member};
 use crate::snapshots::hands::{Hands, unexpected};
-use holdfast_types::VolumeId;
+use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::lost_tail::FINDING_PREFIX;
 use holdfast_wire::metadata::Response;
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -23,7 +24,7 @@ pub(crate) async fn lose_and_restore(mut hands: Hands) -> Result<(), String> {
     hands.album().changed.clear();
     let mut hands = volumes::work_after_backup(hands).await?;
     hands.sleep(1, 2_000).await;
-    hands.with(move |sim| sim.restore_into_one_server(&backup)).await?;
+    hands.with(move |sim| sim.restore_into_first_servers(&backup)).await?;
     // The server starts, and drops the volumes that were purged since the backup.
     hands.sleep(3_000, 3_000).await;
     let reported = hands.with(|sim| sim.lost_files()).await?;
@@ -57,9 +58,9 @@ fn unsettled(member: &Member) -> Content {
 }
 
 impl Sim {
-    fn restore_into_one_server(&mut self, backup: &Backup) -> Result<(), String> {
+    fn restore_into_first_servers(&mut self, backup: &Backup) -> Result<(), String> {
         self.lose_metadata();
-        for at in 1..self.servers.len() {
+        for at in (0..self.servers.len()).filter(|at| at % SLOTS > 0) {
             self.hosts.retired.push(self.servers[at].id);
             self.switch_off(self.servers[at].actor);
         }
@@ -68,10 +69,15 @@ impl Sim {
 
     /// The findings of the table check, which may only be lost files.
     fn lost_files(&self) -> Result<Vec<String>, String> {
-        let check = check_tables(&self.servers[0].tables[0], &self.servers[0].tables[1]);
-        match check.failed.as_ref().or(check.findings.iter().find(|finding| !finding.starts_with(FINDING_PREFIX))) {
-            Some(finding) => Err(format!("after the restore, the table check finds: {finding}")),
-            None => Ok(check.findings),
+        let mut lost = Vec::new();
+        for shard in self.shards() {
+            let check = check_tables(self.table_of(ShardId::CLUSTER), self.table_of(shard));
+            let is_other = |finding: &&String| !finding.starts_with(FINDING_PREFIX);
+            if let Some(finding) = check.failed.as_ref().or(check.findings.iter().find(is_other)) {
+                return Err(format!("after the restore, the check of {shard} finds: {finding}"));
+            }
+            lost.extend(check.findings);
         }
+        Ok(lost)
     }
 }

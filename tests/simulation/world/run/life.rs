@@ -8,6 +8,7 @@
 //! 6. The status is healthy.
 //! 7. Once all volumes are deleted, no row is left.
 
+use super::shards::with_shards;
 use super::{Failure, Outcome, PROGRESS_WITHIN, SLICE, judged};
 use crate::Sim;
 use crate::faults::Mix;
@@ -21,24 +22,45 @@ use holdfast_types::prng::Prng;
 use holdfast_wire::build::Build;
 use std::time::Duration;
 
+/// One life in this many has three shards. Half of those have the clients' volume in the second.
+const SHARDS_ONE_IN: u64 = 5;
+
 /// As [`super::run`], with an operator that gives every administrative command.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_life(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    run_shaped(seed, bug, keep, Shape { has_shards: bug.is_none() && seed % SHARDS_ONE_IN == SHARDS_ONE_IN - 1 })
+}
+
+/// What a life's cluster has beyond the least.
+#[derive(Clone, Copy)]
+pub(super) struct Shape {
+    pub(super) has_shards: bool,
+}
+
+pub(super) fn run_shaped(seed: u64, bug: Option<InjectedBug>, keep: usize, shape: Shape) -> Result<Outcome, Failure> {
     let mut prng = Prng::new(seed).fork(0x11fe);
-    let upgrades = prng.chance(1, 4);
-    judged(Sim::new(seed, draw_setup(Setup::random(seed, bug), &mut prng), keep), |sim| {
+    let upgrades = prng.chance(1, 4) && !shape.has_shards;
+    let setup = draw_setup(Setup::random(seed, bug), &mut prng);
+    let setup = if shape.has_shards { with_shards(seed, setup) } else { setup };
+    judged(Sim::new(seed, setup, keep), |sim| {
         if upgrades {
             sim.plan_upgrade(Build::RELEASE_0_2);
         }
         sim.keep_spares_off();
         sim.hire_operator();
+        if shape.has_shards {
+            sim.begin_shards()?;
+        }
         sim.spawn(human::watch);
         sim.spawn(volumes::manage);
         sim.spawn(pool::manage);
         sim.spawn(plan::take_snapshots);
-        sim.begin_all();
+        if !shape.has_shards {
+            sim.begin_servers();
+        }
+        sim.begin_clients_and_faults();
         sim.live().map_err(|reason| format!("{reason}{}", sim.last_status()))
     })
 }

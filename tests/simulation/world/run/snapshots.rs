@@ -89,8 +89,10 @@ impl Sim {
     }
 
     pub(super) fn leftover(&self) -> Option<String> {
-        let table = &self.servers[0].tables[1];
-        if let Some(row) = NAMESPACE.into_iter().find_map(|prefix| table.range(KeyRange::prefix(vec![prefix])).next()) {
+        let first_row = |shard, prefix| self.table_of(shard).range(KeyRange::prefix(vec![prefix])).next();
+        if let Some(row) =
+            self.shards().find_map(|shard| NAMESPACE.into_iter().find_map(|prefix| first_row(shard, prefix)))
+        {
             return Some(format!("a row is left: {row:?}"));
         }
         self.stored_leftover()

@@ -3,7 +3,7 @@
 use super::excuses::Excuses;
 use super::image::Image;
 use crate::life::catalogue::Issued;
-use holdfast_types::{InodeId, VolumeId};
+use holdfast_types::{InodeId, ShardId, VolumeId};
 use holdfast_wire::health::Finding;
 use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -107,6 +107,9 @@ pub(crate) struct Counts {
 pub(crate) struct Album {
     /// The clients' volume, once one has mounted it.
     pub(crate) volume: Option<VolumeId>,
+    /// The shard of that volume, and the slots of all metadata servers.
+    pub(crate) main_shard: ShardId,
+    pub(crate) slots: u64,
     /// The clients have no calls left.
     pub(crate) is_closing: bool,
     pub(crate) members: BTreeMap<VolumeId, Member>,

@@ -6,13 +6,14 @@ use super::album::{Album, Content, Lost, Member, Taken};
 use super::image::{Image, Node, windows};
 use super::port::{Got, Port, Want};
 use crate::blocks::{SLOT_BYTES, fill, offset_of};
-use crate::metadata::slot_of;
 use crate::names::Look;
+use crate::slots::{SLOTS, slot_of, slots_of};
 use crate::{Sim, VOLUME, draw};
 use bytes::Bytes;
 use holdfast_client_core::{Call, ClientError, HandleId, OpenMode, Reply, ZeroMode};
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
+use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::{FileName, InodeId, ShardId, VolumeId};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, FileKind, NewNode, VolumeFacts, VolumeRecord, XattrMode};
@@ -48,12 +49,12 @@ pub(crate) struct Hands {
     pub(crate) prng: Prng,
     port: Port,
     album: Rc<RefCell<Album>>,
-    leaders: [usize; 2],
+    leaders: [usize; SHARDS_MAX as usize + 1],
 }
 
 impl Hands {
     pub(super) fn new(port: Port, album: Rc<RefCell<Album>>, prng: Prng) -> Self {
-        Self { prng, port, album, leaders: [0; 2] }
+        Self { prng, port, album, leaders: Default::default() }
     }
 
     pub(crate) fn album(&self) -> RefMut<'_, Album> {
@@ -81,6 +82,12 @@ impl Hands {
         if let Got::Order(order) = self.port.want(Want::Order).await { order } else { unreachable!("an order") }
     }
 
+    /// The slot of a metadata server, which may be off.
+    pub(crate) fn any_slot(&mut self) -> usize {
+        let slots = self.album().slots;
+        self.prng.below(slots) as usize
+    }
+
     pub(crate) fn draw_name(&mut self) -> String {
         format!("m{:x}", self.prng.next_u64())
     }
@@ -104,7 +111,7 @@ impl Hands {
         request: Request,
         attempts: u64,
     ) -> Option<Result<Response, MetadataError>> {
-        let slot = usize::from(shard == ShardId::VOLUMES);
+        let slot = shard.0 as usize;
         for attempt in 0..attempts {
             if attempt == LONG_WAIT_ATTEMPTS {
                 self.album().awaited = format!("{request:?}");
@@ -118,7 +125,7 @@ impl Hands {
                 Got::Answer(Err(
                     MetadataError::NotLeader { .. } | MetadataError::Unavailable { .. } | MetadataError::Backpressure,
                 ))
-                | Got::Nothing => self.leaders[slot] = (server + 1) % 3,
+                | Got::Nothing => self.leaders[slot] = slots_of(shard).start + (server + 1) % SLOTS,
                 Got::Answer(result) => return Some(result.inspect(|_| self.album().issued.count(&request))),
                 Got::Order(_) | Got::Reply(_) => unreachable!("an answer"),
             }

@@ -1,7 +1,7 @@
 //! The operator's mount: a client core that makes one call at a time, outside the clients' history.
 
-use crate::metadata::slot_of;
 use crate::net::Body;
+use crate::slots::slot_of;
 use crate::{Local, Sim};
 use holdfast_client_core::{
     Call, CallId, ChunkReply, ClientCore, ClientError, Config, Data, Effect, Failure, Input, Notice, Ticket,

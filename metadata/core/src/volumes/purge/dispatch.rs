@@ -10,7 +10,7 @@
 use super::jobs::{JOB_WEIGHT_MAX, Job, Target, nothing_of};
 use crate::api::{Effect, ticks};
 use crate::volumes::context::VolumesContext;
-use holdfast_types::{GroupId, InjectedBug, Sequence, SessionId, SetId};
+use holdfast_types::{GroupId, InjectedBug, Sequence, SetId};
 use holdfast_wire::chunk::ChunkRequest;
 use holdfast_wire::envelope::REQUESTS_MAX;
 use holdfast_wire::level::Feature;
@@ -154,7 +154,7 @@ impl Dispatcher {
             // Above every sequence of every earlier leader.
             let sequence = Sequence(term.0 << 32 | u64::from(self.count));
             let request = ChunkRequest {
-                session: SessionId::SERVICE,
+                session: cx.volumes.shard.session(),
                 sequence,
                 floor: *first.get_or_insert(sequence),
                 map_min: cluster.version().max(family.unwrap_or_default()),

@@ -1,10 +1,10 @@
 //! Reconciles the sessions that only one of the two shards knows. This server's shard 0 may be stale, but an ended
-//! session stays ended.
+//! session stays ended. The sessions of other shards' volumes are left to those shards.
 
 use crate::api::ticks;
 use crate::tables::session::{self, EndedFloorRow, Phase};
 use crate::volumes::context::VolumesContext;
-use holdfast_types::{MapVersion, SessionId};
+use holdfast_types::{InjectedBug, MapVersion, SessionId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -47,7 +47,10 @@ impl Unmatched {
     /// Compares a session's state in both shards. Returns a mismatch that the leader must act on.
     pub(super) fn compare(&mut self, cx: &VolumesContext<'_>, session: SessionId) -> Option<Mismatch> {
         let cluster = &cx.cluster.machine;
-        let is_live = cluster.live.contains_key(&session);
+        let is_own = |volume: VolumeId| {
+            volume.shard() == cx.volumes.shard || cx.config.bugs.has(InjectedBug::OtherShardsSessionsEnded)
+        };
+        let is_live = cluster.live.get(&session).is_some_and(|row| is_own(row.grant.volume));
         match cx.volumes.machine.sessions().get(&session) {
             Some(row) if !is_live && row.phase == Phase::Attached => {
                 // Shard 0 may open and end it before the next comparison, in a snapshot that names no changes.

@@ -1,0 +1,92 @@
+//! Metadata shards, and the ids that name them.
+//!
+//! Shard 0 describes the cluster. Every other shard holds the namespaces of whole families: a volume with its
+//! snapshots and clones. A volume's id carries its shard ([layout](crate::sets)), so a request or a chunk's key needs
+//! no table to find it.
+
+use crate::id::{SessionId, ShardId, VolumeId};
+use crate::sets::SERIAL_BITS;
+
+/// The bits of a volume id that name its shard.
+pub(crate) const SHARD_BITS: u32 = 3;
+/// The most shards that hold volumes.
+pub const SHARDS_MAX: u32 = 1 << SHARD_BITS;
+
+impl ShardId {
+    /// The shard that holds nodes, views, the cluster map, session ids and the list of volumes.
+    pub const CLUSTER: Self = Self(0);
+    /// The first shard that holds volumes. Every cluster has it, and its servers are the voters of shard 0.
+    pub const VOLUMES: Self = Self(1);
+
+    /// Whether it may be a shard that holds volumes.
+    pub fn holds_volumes(self) -> bool {
+        (1..=SHARDS_MAX).contains(&self.0)
+    }
+
+    /// Its position among the two shards that a server holds and a mount uses: shard 0, and one with volumes.
+    pub fn slot(self) -> usize {
+        usize::from(self != Self::CLUSTER)
+    }
+
+    /// The id of a volume or snapshot in this shard.
+    pub fn volume(self, serial: VolumeId) -> VolumeId {
+        VolumeId((u64::from(self.0 - 1) << SERIAL_BITS) | serial.0)
+    }
+
+    /// The session in which this shard's leader asks the storage nodes.
+    pub fn session(self) -> SessionId {
+        SessionId(SessionId::SERVICE.0 - u64::from(self.0 - 1))
+    }
+}
+
+impl VolumeId {
+    /// The shard that holds the volume, and all of its family.
+    pub fn shard(self) -> ShardId {
+        ShardId((self.0 >> SERIAL_BITS) as u32 % SHARDS_MAX + 1)
+    }
+}
+
+impl SessionId {
+    /// The shard whose leader has this session, if it is no mount's.
+    pub fn service_of(self) -> Option<ShardId> {
+        let below = u32::try_from(Self::SERVICE.0 - self.0).ok()?;
+        (below < SHARDS_MAX).then(|| ShardId(below + 1))
+    }
+
+    /// Whether it is a session of the metadata service.
+    pub fn is_service(self) -> bool {
+        self.service_of().is_some()
+    }
+}
+
+/// Parses the number of a shard for volumes that a user has given.
+///
+/// # Errors
+/// A message that states the valid numbers.
+pub fn parse_shard(text: &str) -> Result<ShardId, String> {
+    let valid = text.trim().parse().ok().map(ShardId).filter(|shard| shard.holds_volumes());
+    valid.ok_or_else(|| format!("{text:?} is not a whole number from 1 to {SHARDS_MAX}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{GroupRange, SetId};
+
+    #[test]
+    fn ids_name_their_shard_whatever_their_groups_are() {
+        let serial = VolumeId((1 << SERIAL_BITS) - 1);
+        for shard in (1..=SHARDS_MAX).map(ShardId) {
+            for (set, groups) in [(0, 8), (0, 512), (7, 1 << 16)] {
+                let range = GroupRange { set: SetId(set), groups };
+                let id = range.volume(shard.volume(serial), 8);
+                assert_eq!((id.shard(), id.serial(), GroupRange::of(id, 8)), (shard, serial, range));
+                assert!(id.0 < 1 << 53);
+            }
+            assert_eq!(shard.session().service_of(), Some(shard));
+        }
+        assert_eq!((ShardId::VOLUMES.volume(serial), ShardId::VOLUMES.session()), (serial, SessionId::SERVICE));
+        let mounts = [SessionId::NONE, SessionId(1), SessionId(u64::MAX - u64::from(SHARDS_MAX))];
+        assert_eq!(mounts.map(SessionId::service_of), [None; 3]);
+    }
+}

@@ -1,0 +1,83 @@
+//! The admission of servers that hold a further shard. The servers of the other shards are their witnesses.
+
+use super::ROOT;
+use crate::api::ticks;
+use crate::testing::World;
+use crate::testing::shards::{TWO, with_volume_in_two};
+use holdfast_types::SessionId;
+use holdfast_wire::namespace::NewNode;
+use std::time::Duration;
+
+const DELAY: Duration = Duration::from_secs(3);
+
+/// Server 21 and one more have acknowledged a file. Returns that one, and the one that was down.
+fn with_file_on_two_servers(world: &mut World, session: SessionId) -> [u64; 2] {
+    let [holder, behind] = if world.leader(TWO) == Some(22) { [22, 23] } else { [23, 22] };
+    world.crash(behind, 1);
+    world.create(session, ROOT, "acknowledged", NewNode::File);
+    world.run(ticks(DELAY));
+    [holder, behind]
+}
+
+#[test]
+fn a_majority_of_a_further_shard_resumes_while_shard_0_has_its_leader() {
+    let (mut world, session, _) = with_volume_in_two(|config| config.resume_after = Some(DELAY));
+    let [holder, behind] = with_file_on_two_servers(&mut world, session);
+    [21, holder].into_iter().for_each(|id| world.crash(id, id));
+    [holder, behind].into_iter().for_each(|id| world.start(id));
+    world.run(ticks(DELAY) - 5);
+    assert_eq!(world.leader(TWO), None);
+    assert!(world.holds(session, "acknowledged"));
+}
+
+#[test]
+fn the_other_shards_expose_a_rollback_that_the_majority_cannot_see() {
+    let (mut world, session, _) = with_volume_in_two(|config| config.resume_after = Some(DELAY));
+    world.run(ticks(DELAY));
+    let [second, third] = [22, 23].map(|id| world.snapshot(id));
+    let [holder, behind] = with_file_on_two_servers(&mut world, session);
+    world.crash(21, 1);
+    world.roll_back(holder, if holder == 22 { second } else { third });
+    [holder, behind].into_iter().for_each(|id| world.start(id));
+    world.run(4 * ticks(DELAY));
+    assert_eq!(world.leader(TWO), None);
+    world.start(21);
+    assert!(world.holds(session, "acknowledged"));
+}
+
+#[test]
+fn a_founders_directory_from_before_the_shard_grew_does_not_lead_alone() {
+    let mut world = World::formed(3, 3);
+    world.add_to_shard(21);
+    let alone = world.snapshot(21);
+    [22, 23].into_iter().for_each(|id| world.add_to_shard(id));
+    world.run(25);
+    [22, 23].into_iter().for_each(|id| world.crash(id, id));
+    world.roll_back(21, alone);
+    world.start(21);
+    world.run(200);
+    assert!(world.leader(TWO).is_none() && world.core(21).waiting().is_some());
+    [22, 23].into_iter().for_each(|id| world.start(id));
+    world.until("it has caught up", |world| world.leader(TWO).is_some() && world.core(21).waiting().is_none());
+    world.check();
+}
+
+#[test]
+fn the_only_server_of_a_shard_stops_if_others_have_seen_more_of_its_log() {
+    let mut world = World::new(1, 3, |_| {}).when_formed();
+    world.add_to_shard(21);
+    world.run(25);
+    assert_eq!(world.new_volume("b").shard, TWO);
+    let (session, _) = crate::testing::snapshots::mount(&mut world, "b");
+    let old = world.snapshot(21);
+    world.create(session, ROOT, "acknowledged", NewNode::File);
+    world.run(20);
+    let new = world.snapshot(21);
+    world.roll_back(21, old);
+    world.start(21);
+    world.run(100);
+    assert!(world.server(21).stopped.take().is_some_and(|reason| reason.contains("metadata restore")));
+    world.roll_back(21, new);
+    world.start(21);
+    assert!(world.holds(session, "acknowledged"));
+}
