@@ -6,6 +6,7 @@ mod admin_output;
 mod attribute_races;
 mod backup;
 mod bad_input;
+mod ceiling;
 mod certificates;
 mod chaos;
 mod coherence;
