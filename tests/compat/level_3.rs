@@ -29,6 +29,7 @@ fn messages_of_level_3_keep_their_encoding() {
     rate_limits(&mut fixtures);
     lost_blocks(&mut fixtures);
     launches(&mut fixtures);
+    disk_use(&mut fixtures);
     copies(&mut fixtures);
     heartbeats(&mut fixtures);
     staging(&mut fixtures);
@@ -46,6 +47,14 @@ fn messages_of_level_3_keep_their_encoding() {
     fixtures.check("extensions.watermark", &Extensions::default().with(&watermark));
     fixtures.check("referral", &Referral { leader: ServerId(4), address: "metadata-4:7400".into() });
     fixtures.finish();
+}
+
+fn disk_use(fixtures: &mut Fixtures) {
+    use holdfast_wire::disk_use::{DiskUse, Tenant};
+    use holdfast_wire::group::GroupBody;
+    let tenants = vec![(Tenant { family: VolumeId(3), volume: Some(VolumeId(4)) }, 300)];
+    fixtures.check("group.disk-use", &GroupBody::DiskUse(DiskUse { tenants, small_writes_ms: 5 }));
+    fixtures.check("group.crowded", &GroupBody::Crowded);
 }
 
 fn read_envelopes(fixtures: &mut Fixtures) {

@@ -317,7 +317,8 @@ pub enum ChunkAnswer {
     Listed(crate::inventory::Listing),
 }
 
-/// Why a request was refused. A refused message has had no effect and never will.
+/// Why a request was refused. A refused message will have no further effect. Only a large write that is not
+/// contended may have had one: its first pieces may be stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The client's view differs from the server's. Fetch a map of at least this version, and retry.

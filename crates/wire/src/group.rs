@@ -199,6 +199,10 @@ pub enum GroupBody {
     Released,
     /// Between the primary that makes a copy and a member of the source's group. The epoch does not matter.
     Source(Box<crate::copy::SourceMessage>),
+    /// To the primary: who uses the sender's disk. It holds for all groups on that disk, in any epoch.
+    DiskUse(crate::disk_use::DiskUse),
+    /// To the primary: its operation has met a long queue at the sender's disk, where other volumes' small writes wait.
+    Crowded,
 }
 
 /// Maximum blocks in one `Fetch`.

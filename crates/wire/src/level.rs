@@ -168,6 +168,8 @@ pub enum Feature {
     RateLimits,
     /// More than one shard holds volumes.
     Shards,
+    /// Members tell their primaries which volumes use their disks.
+    DiskUse,
 }
 
 impl Feature {
@@ -233,6 +235,7 @@ impl Feature {
             Self::Copies => (Level::V3, "a copy on the storage nodes"),
             Self::RateLimits => (Level::V3, "a rate limit"),
             Self::Shards => (Level::V3, "a further metadata shard"),
+            Self::DiskUse => (Level::V3, "a report of a disk's use"),
             Self::Launches => (Level::V3, "a report of launches"),
         }
     }

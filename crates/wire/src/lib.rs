@@ -23,6 +23,7 @@ pub mod copy;
 pub mod credential;
 mod cron;
 pub mod deletion;
+pub mod disk_use;
 pub mod end_reason;
 pub mod envelope;
 pub mod events;
