@@ -9,6 +9,7 @@ use holdfast_types::{DiskId, GroupId, Incarnation, InjectedBugs, Instant, MapVer
 use holdfast_wire::ceiling::VolumeRates;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::credential::{Caller, MapAccess};
+use holdfast_wire::disk_use::DiskUse;
 use holdfast_wire::group::{GroupMessage, ScrubResult};
 use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
@@ -98,6 +99,8 @@ pub struct Limits {
     pub waiting_requests: usize,
     /// Bytes of all waiting requests and unsettled operations of the node; beyond it changes are refused.
     pub node_bytes: usize,
+    /// The unit of the windows on shared disks, and of the pieces of large writes. A multiple of the block size.
+    pub piece_bytes: usize,
     /// Out-of-order stream items buffered per group.
     pub held_items: usize,
     /// The most groups that may resync at the same time. Groups with too few in-sync members to take writes are counted
@@ -137,6 +140,7 @@ impl Default for Limits {
             window_bytes: 32 << 20,
             waiting_requests: 1024,
             node_bytes: 512 << 20,
+            piece_bytes: 16 << 10,
             held_items: 512,
             resyncs: 8,
             copies: 8,
@@ -248,6 +252,15 @@ pub enum Input {
     CopyDue {
         /// Which group.
         group: GroupId,
+    },
+    /// From [`Effect::Relay`]: a slice has learned who uses a disk.
+    DiskUse {
+        /// The disk's node, which may be another.
+        node: NodeId,
+        /// Which disk.
+        disk: DiskId,
+        /// Its use.
+        report: DiskUse,
     },
 }
 

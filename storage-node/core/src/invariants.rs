@@ -18,6 +18,11 @@ pub fn check(core: &StorageCore) {
         assert!(core.node_state.slice.owns(*id), "{id} belongs to another slice");
         check_group(core, *id, group);
     }
+    let has_pending = |id| match core.replicas.current.get(&id).map(|group| &group.role) {
+        Some(Role::Primary(primary)) => primary.pipeline.has_pending(),
+        Some(Role::Outside | Role::Member(_) | Role::Failed) | None => false,
+    };
+    core.node_state.fairness.check(has_pending);
     let (bytes, fences) = core.replicas.totals();
     assert_eq!(core.node_state.shared.bytes_here(), bytes, "bytes of open changes are counted");
     assert_eq!(core.node_state.fences, fences, "the groups that each fence waits for are counted");

@@ -9,9 +9,11 @@ use crate::access::NotPermitted;
 use crate::api::{Config, Counters, Effect, Input};
 use crate::catch_up::CatchUp;
 use crate::copier::{Asked, Copier};
+use crate::fair::{Fairness, place_of};
 use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
 use crate::low_mark::Leeway;
+use crate::neighbours;
 use crate::node_state::{Ctx, NodeState};
 use crate::own_groups::OwnGroups;
 use crate::replicas::Replicas;
@@ -90,11 +92,12 @@ impl StorageCore {
         now: Instant,
     ) -> Self {
         let scrubs = Scrubs::new(&config.scrubbed, config.limits.scrub_every, now);
+        let fairness = Fairness::new(config.limits.piece_bytes);
         Self {
             config,
             map: ClusterMap::default(),
             replicas: Replicas::new(groups),
-            node_state: NodeState::new(slice, shared, scrubs),
+            node_state: NodeState::new(slice, shared, scrubs, fairness),
             own_groups: OwnGroups::default(),
             routes_version: MapVersion(0),
             rows_visited: 0,
@@ -268,11 +271,17 @@ impl StorageCore {
             Input::CopyDue { .. } => {}
             Input::ScrubNow => self.node_state.scrubs.all_due(now),
             Input::Space { disk, leeway } => self.space_changed(now, disk, leeway, effects),
+            Input::DiskUse { node, disk, report } => {
+                let (replicas, mut ctx) = self.split(now, effects);
+                neighbours::on_relayed(replicas, &mut ctx, (node, disk), &report);
+            }
         }
         while let Some((message, payload)) = self.node_state.between_disks.pop_front() {
             self.peer(now, self.config.node, message, payload, effects);
         }
         self.begin_copies(now, is_tick, effects);
+        let (replicas, mut ctx) = self.split(now, effects);
+        neighbours::settle(replicas, &mut ctx);
         if std::mem::take(&mut self.node_state.is_miscounted) {
             self.recount();
         }
@@ -323,6 +332,7 @@ impl StorageCore {
         self.ticked = now;
         let (copier, replicas, mut ctx) = self.split_all(now, effects);
         copier.tick(&mut ctx);
+        ctx.node_state.fairness.tick(now);
         ctx.want_map_again();
         scrub_next(replicas, &mut ctx);
         for id in std::mem::take(&mut ctx.node_state.active) {
@@ -395,6 +405,12 @@ impl StorageCore {
         if message.from.node != from || message.to.node != ctx.config.node {
             return;
         }
+        if let GroupBody::DiskUse(report) = message.body {
+            return neighbours::on_report(&mut ctx, place_of(message.from), report);
+        }
+        if matches!(message.body, GroupBody::Crowded) {
+            return ctx.node_state.fairness.on_crowded(place_of(message.from));
+        }
         if let GroupBody::Source(source) = message.body {
             if let Some((asked, payload)) = copier.on_message(&mut ctx, message.from, message.to, *source, payload) {
                 route_request(copier, replicas, &mut ctx, asked, &payload);
@@ -434,6 +450,7 @@ impl StorageCore {
         effects: &mut Vec<Effect>,
     ) {
         let (replicas, mut ctx) = self.split(now, effects);
+        ctx.node_state.fairness.on_done(&mut ctx.node_state.shared, ticket);
         let Some((id, disk)) = ctx.node_state.owners.remove(&ticket) else { return };
         if replicas.has_failed(disk) {
             return;

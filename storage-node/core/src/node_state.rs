@@ -2,6 +2,7 @@
 
 use crate::access::Access;
 use crate::api::{Awaited, Config, Counters, Effect};
+use crate::fair::Fairness;
 use crate::families::Families;
 use crate::local::{LocalCommand, Ticket};
 use crate::low_mark::Leeway;
@@ -10,8 +11,9 @@ use crate::scrub::Scrubs;
 use crate::shared_limits::SharedLimits;
 use crate::slice::Slice;
 use bytes::Bytes;
-use holdfast_types::{DiskId, GroupId, InjectedBug, Instant, MapVersion, NodeId, SetId, VolumeId};
+use holdfast_types::{DiskId, GroupId, InjectedBug, Instant, MapVersion, NodeId, SessionId, SetId, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
+use holdfast_wire::disk_use::Tenant;
 use holdfast_wire::group::GroupMessage;
 use holdfast_wire::level::Feature;
 use holdfast_wire::map::ClusterMap;
@@ -34,6 +36,7 @@ pub(crate) struct NodeState {
     pub(crate) access: Access,
     pub(crate) families: Families,
     pub(crate) served: ServedVolumes,
+    pub(crate) fairness: Fairness,
     /// The group and disk of each disk command in flight.
     pub(crate) owners: BTreeMap<Ticket, (GroupId, DiskId)>,
     /// Unanswered requests: the group, and whether a client sent it.
@@ -77,8 +80,8 @@ pub(crate) struct NodeState {
 }
 
 impl NodeState {
-    pub(crate) fn new(slice: Slice, shared: SharedLimits, scrubs: Scrubs) -> Self {
-        Self { slice, shared, scrubs, ..Self::default() }
+    pub(crate) fn new(slice: Slice, shared: SharedLimits, scrubs: Scrubs, fairness: Fairness) -> Self {
+        Self { slice, shared, scrubs, fairness, ..Self::default() }
     }
 
     /// What a disk takes of the changes that need more space.
@@ -144,6 +147,11 @@ impl Ctx<'_> {
         let majority = self.map.min_in_sync_of(group);
         let homes = self.map.homes_of(group).len();
         if group.set() == SetId::DEFAULT || homes == 0 { majority } else { majority.min(homes) }
+    }
+
+    /// The tenant of a session's change to the chunks that have `family` in their keys.
+    pub(crate) fn tenant(&self, session: SessionId, family: VolumeId) -> Tenant {
+        Tenant { family, volume: self.map.session(session).map(|grant| grant.volume) }
     }
 
     /// Gives a command to a disk.

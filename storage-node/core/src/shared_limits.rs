@@ -1,12 +1,12 @@
 //! The limits of a whole node, which are the only state that its slices share: request bytes, resync slots, scrubs,
-//! the sessions' ceilings, and the [`Pace`] and progress of copies.
+//! the sessions' ceilings, the queues of shared disks, and the [`Pace`] and progress of copies.
 //!
 //! These limits cannot be divided. One stuck group would use up its slice's part of the bytes or slots, a lone scrub
 //! would get a fraction of the rate, and a window of one chunk per slice would flood a slow disk.
 //!
 //! * The lock is held for one call, and no other lock is taken under it. An undivided node has no lock and no atomic.
-//! * While nothing is being copied, a client's request takes no lock unless it meets a damaged block or its volume has
-//!   rate limits.
+//! * While nothing is being copied, a client's request takes no lock unless it meets a damaged block, its volume has
+//!   rate limits, or it shares a disk on which small writes are frequent.
 //! * A slice that waits for a resync slot or the scrub turn is not idle, and asks again on every tick.
 //! * Slices that start copies at the same instant may each exceed the window by one chunk.
 
@@ -15,7 +15,7 @@ use crate::catch_up::Resyncs;
 use crate::pace::{Pace, Turn};
 use crate::scrub::{Budgets, Due, ScrubTurn};
 use crate::slice::{Slice, Slices};
-use holdfast_types::{GroupId, Instant, NodeId};
+use holdfast_types::{DiskId, GroupId, Instant, NodeId};
 use holdfast_wire::ceiling::Ceilings;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +33,7 @@ struct State {
     scrub_turn: ScrubTurn,
     scrub_budgets: Budgets,
     ceilings: Ceilings,
+    disk_queues: BTreeMap<DiskId, usize>,
 }
 
 impl State {
@@ -111,9 +112,10 @@ impl SharedLimits {
         }
     }
 
-    /// Counts the bytes of a new change. Returns false, and counts nothing, if the node would hold too many.
-    pub(crate) fn reserve_bytes(&mut self, bytes: usize, limits: &Limits) -> bool {
-        let add = |held: usize| Some(held + bytes).filter(|sum| *sum <= limits.node_bytes);
+    /// Counts the bytes of a new change. Returns false, and counts nothing, if the node would hold more than
+    /// `bytes_max`.
+    pub(crate) fn reserve_bytes(&mut self, bytes: usize, bytes_max: usize) -> bool {
+        let add = |held: usize| Some(held + bytes).filter(|sum| *sum <= bytes_max);
         let fits = match &self.node {
             Node::Own(_) => add(self.bytes_here).is_some(),
             Node::Shared(shared) => shared.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok(),
@@ -183,6 +185,11 @@ impl SharedLimits {
     /// Calls the ceilings of the node's sessions.
     pub(crate) fn ceilings<T>(&mut self, call: impl FnOnce(&mut Ceilings) -> T) -> T {
         self.state(|state| call(&mut state.ceilings))
+    }
+
+    /// Calls the weight that all slices have counted in a disk's queue.
+    pub(crate) fn disk_queue<T>(&mut self, disk: DiskId, call: impl FnOnce(&mut usize) -> T) -> T {
+        self.state(|state| call(state.disk_queues.entry(disk).or_default()))
     }
 
     /// Calls the node's pace.

@@ -2,12 +2,14 @@
 //!
 //! An *era* is a period in one role with one set of streams. It ends with a new epoch or, on a member, a new stream.
 
+use crate::fair::place_of;
 use crate::local::{LocalCommand, LocalOp, Ticket};
 use crate::node_state::Ctx;
 use bytes::Bytes;
 use holdfast_types::prng::mix;
 use holdfast_types::{ChunkKey, GroupId, InjectedBug, MemberId, OpCount, OpNumber, Sequence, SessionId};
 use holdfast_wire::group::{GroupBody, GroupMessage};
+use holdfast_wire::level::Feature;
 use holdfast_wire::map::View;
 use std::collections::BTreeMap;
 
@@ -134,7 +136,25 @@ impl Base {
         op.number = op.number.max(self.last);
         self.last = op.number;
         self.applying += 1;
-        self.local_for(ctx, request, LocalCommand::Apply(op), tag);
+        let keys = op.change.keys().filter(|_| op.origin.session != SessionId::NONE);
+        let tenant = keys.map(|keys| ctx.tenant(op.origin.session, keys.first.volume));
+        let disk = place_of(self.me);
+        let is_counted = tenant.is_some_and(|tenant| ctx.node_state.fairness.note_change(disk, tenant, &op, ctx.now));
+        let bytes = op.change.bytes();
+        let ticket = ctx.local(self.group, self.me.disk, LocalCommand::Apply(op), request);
+        self.tickets.insert(ticket, tag);
+        if is_counted && ctx.node_state.fairness.on_queued(&mut ctx.node_state.shared, self.me.disk, ticket, bytes) {
+            self.report_crowding(ctx);
+        }
+    }
+
+    /// Tells the primary that this disk's queue is long.
+    fn report_crowding(&self, ctx: &mut Ctx<'_>) {
+        if self.view.primary == self.me {
+            ctx.node_state.fairness.on_crowded(place_of(self.me));
+        } else if ctx.has(Feature::DiskUse) {
+            self.send(ctx, self.view.primary, GroupBody::Crowded, Bytes::new());
+        }
     }
 
     /// Returns the tag of a finished command, or `None` if the command was abandoned.

@@ -56,6 +56,7 @@ impl Group {
         // A former replica has neither, and must leave those of the group's present replica alone.
         if !self.base.view.members().any(|member| member.node == self.base.me.node && member.disk != disk) {
             ctx.node_state.shared.release_resync_slot(group);
+            ctx.node_state.fairness.forget(group);
             for id in ctx.node_state.requests_of(group) {
                 ctx.refuse(id, halted());
             }

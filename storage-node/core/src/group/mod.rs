@@ -36,6 +36,7 @@ mod space_check;
 pub(crate) mod stream;
 pub(crate) mod verification;
 mod versions;
+mod waiting;
 pub(crate) mod watch;
 
 use crate::local::{LocalError, LocalOutcome, Ticket};
@@ -357,6 +358,13 @@ impl Group {
         }
     }
 
+    /// Numbers the queued changes that can proceed, if this is a primary.
+    pub(crate) fn start_queued(&mut self, ctx: &mut Ctx<'_>) {
+        if let Role::Primary(primary) = &mut self.role {
+            primary.start_queued(&mut self.base, ctx);
+        }
+    }
+
     /// Begins a scrub, if this is a primary that serves.
     pub(crate) fn begin_scrub(&mut self, ctx: &mut Ctx<'_>) {
         if let Role::Primary(primary) = &mut self.role {
@@ -477,6 +485,8 @@ fn to_member(
         | GroupBody::Released
         | GroupBody::Stale
         | GroupBody::Source(_)
+        | GroupBody::DiskUse(_)
+        | GroupBody::Crowded
         | GroupBody::Fetch { .. }
         | GroupBody::Fetched { .. }
         | GroupBody::Checked { .. }
@@ -525,6 +535,8 @@ fn to_primary(
         GroupBody::Leaving => primary.salvage.on_leaving(base, ctx, from),
         GroupBody::Stale
         | GroupBody::Source(_)
+        | GroupBody::DiskUse(_)
+        | GroupBody::Crowded
         | GroupBody::Released
         | GroupBody::Operation { .. }
         | GroupBody::Idle { .. }

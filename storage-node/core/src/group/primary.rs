@@ -152,6 +152,7 @@ impl Primary {
         self.adoptions.end();
         self.scrub = Scrub::default();
         self.salvage = Salvage::default();
+        ctx.node_state.fairness.forget(base.group);
         ctx.node_state.shared.release_resync_slot(base.group);
     }
 
@@ -189,7 +190,11 @@ impl Primary {
             return;
         }
         let limit = self.repairs.commit_limit(&self.pipeline, base, ctx);
+        let before = self.pipeline.committed();
         self.pipeline.commit(base, ctx, limit, |origin| self.queue.acknowledged(origin));
+        if self.pipeline.committed() > before {
+            ctx.node_state.fairness.on_committed(base.group, self.pipeline.committed(), ctx.now);
+        }
         self.reads.poll(&self.pipeline, base, ctx);
         self.start_queued(base, ctx);
     }

@@ -5,9 +5,13 @@
 //! * It may then need answers from the disk, in this order: whether an earlier primary has applied it ([`Lookup`]),
 //!   whether it would keep a part of a lost block (`edges.rs`), whether it has space on a nearly full disk
 //!   (`space_check.rs`), and which versions its chunk has (`versions.rs`). Most changes need none of them.
+//! * Beside other volumes, it also waits for its volume's turn ([`crate::fair`]). Its session's later changes then wait
+//!   behind it, and those of other sessions pass.
 //! * The queues are bounded. A request that waits too long is refused with the reason.
 
 use crate::change;
+use crate::fair::pieces::Cut;
+use crate::fair::{Applicant, Fairness, Pass};
 use crate::families::Requester;
 use crate::group::asker::Asker;
 use crate::group::base::{Base, Tag};
@@ -15,42 +19,18 @@ use crate::group::edges::{Edges, LostBlocks};
 use crate::group::pipeline::{NewOp, Pipeline, refusal, repeats, superseded};
 use crate::group::repair::Repairs;
 use crate::group::rounds::skips_round;
-use crate::group::space_check::SpaceCheck;
-use crate::group::versions::{Goal, Intent, Planning, Step, Versions};
+use crate::group::versions::{Goal, Intent, Step, Versions};
+use crate::group::waiting::{Lookup, Waiting, Wanted};
 use crate::local::{Change, LocalCommand, LocalError, LocalOutcome, Made, Origin};
 use crate::low_mark::Leeway;
 use crate::node_state::Ctx;
 use crate::span::Span;
 use bytes::Bytes;
-use holdfast_types::{ChunkKey, InjectedBug, Instant, Sequence, SessionId};
+use holdfast_types::{ChunkKey, InjectedBug, Instant, OpCount, Sequence, SessionId};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::level::Feature;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
-
-/// A request without a number.
-#[derive(Debug)]
-pub(crate) struct Waiting {
-    pub(crate) asker: Asker,
-    pub(crate) wanted: Wanted,
-    lookup: Lookup,
-    planning: Planning,
-    space: SpaceCheck,
-    edges: Edges,
-    /// When the request times out.
-    pub(crate) expires: Instant,
-}
-
-/// State of the disk lookup that tells whether an earlier primary applied a retried change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Lookup {
-    /// Not needed, or finished.
-    Done,
-    /// Not started yet.
-    Due,
-    /// In flight.
-    Asked,
-}
 
 /// The most changes that a group remembers per session, counting those at or above the session's floor. Matches the
 /// metadata reply cache.
@@ -82,18 +62,6 @@ impl SessionHistory {
     }
 }
 
-/// The operation that a waiting request asks for.
-#[derive(Debug)]
-pub(crate) enum Wanted {
-    Change(Change, Span),
-    /// A read-only operation.
-    Read {
-        op: ChunkOp,
-        /// False if no other session can have changed the data since a round confirmed this epoch.
-        needs_round: bool,
-    },
-}
-
 /// The requests without a number, and what the primary remembers of their sessions.
 #[derive(Debug, Default)]
 pub(crate) struct RequestQueue {
@@ -123,11 +91,11 @@ impl RequestQueue {
         let asker = Asker { id, origin, requester: Requester { session, layer: request.snapshot }, awaits_turn: false };
         let history = self.sessions.entry(request.session).or_default();
         history.raise_floor(request.floor);
-        let expires = deadline.min(ctx.now + ctx.config.limits.request_wait);
+        let tenant = ctx.tenant(session, request.op.volume());
         if !request.op.is_change() {
             let needs_round = !skips_round(ctx, &request);
             let wanted = Wanted::Read { op: request.op, needs_round };
-            return Ok(Some(Waiting::new(asker, wanted, Lookup::Done, expires)));
+            return Ok(Some(Waiting::new(ctx, asker, tenant, wanted, deadline)));
         }
         if !request.session.is_service() && request.sequence == Sequence(0) {
             return Err(Refusal::Malformed);
@@ -163,7 +131,7 @@ impl RequestQueue {
         } else if origin.contended && (request.repeated || seen) {
             lookup = Lookup::Due;
         }
-        Ok(Some(Waiting::new(asker, Wanted::Change(change, span), lookup, expires)))
+        Ok(Some(Waiting { lookup, ..Waiting::new(ctx, asker, tenant, Wanted::Change(change, span), deadline) }))
     }
 
     /// Queues a request, unless the queues are full. `reading` is the number of reads in flight.
@@ -178,8 +146,12 @@ impl RequestQueue {
                 self.waiting_reads.push_back(waiting);
             }
             Wanted::Change(change, _) => {
-                if self.waiting.len() >= limits.waiting_requests
-                    || !ctx.node_state.shared.reserve_bytes(change.bytes(), limits)
+                // A flood's waiting changes leave an eighth to the other volumes.
+                let is_backlogged = ctx.node_state.fairness.is_backlogged(waiting.tenant)
+                    || self.waiting.iter().any(|other| other.tenant == waiting.tenant && other.pieces.has_begun());
+                let share = |limit: usize| if is_backlogged { limit - limit / 8 } else { limit };
+                if self.waiting.len() >= share(limits.waiting_requests)
+                    || !ctx.node_state.shared.reserve_bytes(change.bytes(), share(limits.node_bytes))
                 {
                     return Err(busy());
                 }
@@ -235,14 +207,7 @@ impl RequestQueue {
     pub(crate) fn look_up_again(&mut self) {
         self.versions.forget();
         self.lost.doubt_all();
-        for waiting in &mut self.waiting {
-            waiting.planning = Planning::default();
-            waiting.space = SpaceCheck::Unknown;
-            waiting.edges = Edges::Unknown;
-            if waiting.lookup == Lookup::Asked {
-                waiting.lookup = Lookup::Due;
-            }
-        }
+        self.waiting.iter_mut().for_each(Waiting::begin_again);
     }
 
     /// Merges a retry with the same change if it is queued or in flight. Only the newest request gets the result.
@@ -347,6 +312,8 @@ impl RequestQueue {
         ctx: &mut Ctx<'_>,
     ) {
         let mut at = 0;
+        // The sessions that have a change which waits for its volume's turn, or for one of its pieces.
+        let mut delayed = BTreeSet::new();
         while at < self.waiting.len() && pipeline.may_number(base, ctx) {
             let Wanted::Change(_, span) = &self.waiting[at].wanted else { break };
             let held = span.keys().is_some_and(|keys| repairs.holds_any(keys));
@@ -356,8 +323,21 @@ impl RequestQueue {
                 at += 1;
                 continue;
             }
+            let Waiting { asker, tenant, pieces, arrived, .. } = self.waiting[at];
+            let may_ask = !delayed.contains(&asker.origin.session) && !pieces.is_in_flight(pipeline.committed());
+            let applicant = Applicant { tenant, group: base.group, arrived };
+            let admit = || ctx.node_state.fairness.admit(applicant, base.view.members(), ctx.now);
+            let Some(pass) = may_ask.then(admit).flatten() else {
+                delayed.insert(asker.origin.session);
+                self.waiting[at].on_delayed(ctx);
+                at += 1;
+                continue;
+            };
             match self.plan(pipeline, base, ctx, at) {
-                Ok(Some(step)) => self.number(pipeline, repairs, base, ctx, at, step),
+                Ok(Some(step)) => {
+                    let ops = self.take_step(pipeline, ctx, at, step, &pass);
+                    self.number(pipeline, repairs, base, ctx, ops, pass);
+                }
                 Ok(None) => at += 1,
                 Err(refusal) => {
                     let Some(waiting) = self.waiting.remove(at) else { break };
@@ -398,7 +378,7 @@ impl RequestQueue {
         // In a volume without snapshots or clones, the change is the only operation.
         let only = |change| Ok(Some(Step { leading: Vec::new(), last: Some(change), reshapes: true }));
         let family = span.keys().and_then(|keys| Some((keys, ctx.node_state.families.get(keys.first.volume)?)));
-        let Some((keys, readers)) = family else { return only(std::mem::replace(change, Change::Mark)) };
+        let Some((keys, readers)) = family else { return only(change.clone()) };
         // Otherwise it goes to the volume's newest layer, its `head`, and may need a new version of the chunk first.
         let requester = asker.requester;
         let head = requester.member(ctx.map, &readers).and_then(|member| readers.family().volumes().get(&member));
@@ -419,32 +399,51 @@ impl RequestQueue {
         Ok(self.versions.step(pipeline, base, ctx, &readers, goal, planning))
     }
 
-    /// Numbers a step's operations. With the last one, the request leaves the queue.
+    /// The operations of a step. With the last piece of its change, the request leaves the queue.
+    fn take_step(&mut self, pipeline: &Pipeline, ctx: &mut Ctx<'_>, at: usize, step: Step, pass: &Pass) -> Vec<NewOp> {
+        let Step { leading, last, reshapes } = step;
+        let unanswered = |origin, change| NewOp { origin, change, request: None, reshapes };
+        let mut ops: Vec<_> = leading.into_iter().map(|change| unanswered(Origin::MEMBERS, change)).collect();
+        let Some(last) = last else { return ops };
+        self.lost.doubt_replaced(&last);
+        let waiting = &mut self.waiting[at];
+        let Asker { id, origin, .. } = waiting.asker;
+        match waiting.cut(ctx, last, pass.room_bytes()) {
+            Cut::Piece(piece) => {
+                let count = OpCount(pipeline.last_count().0 + ops.len() as u64 + 1);
+                waiting.on_piece_numbered(ctx, piece.bytes(), count);
+                ctx.node_state.shared.reserve_bytes(piece.bytes(), usize::MAX);
+                // It names its session, so that a fence waits for it.
+                ops.push(unanswered(Origin { session: origin.session, ..Origin::MEMBERS }, piece));
+            }
+            Cut::Rest(rest) => {
+                ctx.node_state.shared.release_bytes(waiting.bytes() - rest.bytes());
+                ops.push(NewOp { origin, change: waiting.edges.adapt(rest), request: Some(id), reshapes });
+                self.waiting.remove(at);
+            }
+        }
+        ops
+    }
+
+    /// Numbers operations, and counts them against their volume's windows.
     fn number(
         &mut self,
         pipeline: &mut Pipeline,
         repairs: &mut Repairs,
         base: &mut Base,
         ctx: &mut Ctx<'_>,
-        at: usize,
-        Step { leading, last, reshapes }: Step,
+        ops: Vec<NewOp>,
+        pass: Pass,
     ) {
-        let last = last.and_then(|change| {
-            let waiting = self.waiting.remove(at)?;
-            self.lost.doubt_replaced(&change);
-            let Asker { id, origin, .. } = waiting.asker;
-            Some(NewOp { origin, change: waiting.edges.adapt(change), request: Some(id), reshapes })
-        });
-        let leading =
-            leading.into_iter().map(|change| NewOp { origin: Origin::MEMBERS, change, request: None, reshapes });
-        for op in leading.chain(last) {
+        let weight = ops.iter().map(|op| Fairness::weight(op.change.bytes())).sum();
+        for op in ops {
             if let Change::Fork { chunk, from, .. } = op.change
                 && !ctx.config.bugs.has(InjectedBug::ForkNotCompared)
             {
                 repairs.on_fork(chunk, from);
             }
             let span = Span::of(&op.change);
-            if let Some(keys) = span.keys().filter(|_| reshapes) {
+            if let Some(keys) = span.keys().filter(|_| op.reshapes) {
                 let near = |waiting: &&mut Waiting| waiting.overlaps(&Span::Keys(keys));
                 for waiting in self.waiting.iter_mut().filter(near) {
                     waiting.planning.disturb(keys);
@@ -452,6 +451,7 @@ impl RequestQueue {
             }
             pipeline.append(base, ctx, op);
         }
+        ctx.node_state.fairness.charge(pass, base.group, pipeline.last_count(), weight, ctx.now);
     }
 
     /// Starts the disk lookup for a queued change, if one is due.
@@ -512,37 +512,5 @@ impl RequestQueue {
             });
         }
         taken
-    }
-}
-
-impl Waiting {
-    fn new(asker: Asker, wanted: Wanted, lookup: Lookup, expires: Instant) -> Self {
-        Self {
-            asker,
-            wanted,
-            lookup,
-            planning: Planning::default(),
-            space: SpaceCheck::Unknown,
-            edges: Edges::Unknown,
-            expires,
-        }
-    }
-
-    fn is_from(&self, session: SessionId, sequence: Sequence) -> bool {
-        self.asker.origin.key() == (session, sequence)
-    }
-
-    fn overlaps(&self, other: &Span) -> bool {
-        match &self.wanted {
-            Wanted::Change(_, span) => span.overlaps(other),
-            Wanted::Read { .. } => false,
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        match &self.wanted {
-            Wanted::Change(change, _) => change.bytes(),
-            Wanted::Read { .. } => 0,
-        }
     }
 }

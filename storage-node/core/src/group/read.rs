@@ -12,9 +12,9 @@
 use crate::group::base::{Base, Tag};
 use crate::group::checks::Checks;
 use crate::group::pipeline::{Pipeline, refusal};
-use crate::group::queue::{Waiting, Wanted};
 use crate::group::rounds::Rounds;
 use crate::group::verification::Verified;
+use crate::group::waiting::{Waiting, Wanted};
 use crate::local::{BadBlock, KeyRange, LocalCommand, LocalError, LocalOutcome, Made, Version};
 use crate::node_state::Ctx;
 use crate::plan;

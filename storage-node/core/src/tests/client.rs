@@ -1,7 +1,7 @@
 //! A model client that knows each byte's possible values. It sends one change per chunk and retries until answered.
 
 use super::authority::VOLUME;
-use super::store::apply;
+use super::store::{BLOCK, apply};
 use crate::change;
 use crate::local::Change;
 use bytes::Bytes;
@@ -52,6 +52,8 @@ pub(crate) struct Client {
     pub(crate) manual: bool,
     /// It does not look at newer maps.
     pub(crate) keeps_map: bool,
+    /// Its writes are long enough to be cut into pieces.
+    pub(crate) writes_long: bool,
     /// Its session was ended by this version of the map: it waits for the fence, then mounts again.
     pub(crate) fencing: Option<MapVersion>,
     /// Chunks whose last change was in flight when the session ended, with their content if it was applied.
@@ -79,6 +81,7 @@ impl Client {
             stopping: false,
             manual: false,
             keeps_map: false,
+            writes_long: false,
             fencing: None,
             doubts: BTreeMap::new(),
             vague: BTreeSet::new(),
@@ -154,6 +157,7 @@ impl Client {
         let length = length as u32;
         let group = self.group(chunk);
         let op = match self.prng.below(12) {
+            0..=3 if self.writes_long => return self.write(now, chunk, offset / 10, 16_400 + length / 10, out),
             0..=5 => return self.write(now, chunk, offset, length, out),
             6 => ChunkOp::Zero { chunk, offset, length },
             7 => ChunkOp::Cut { chunk, length: offset },
@@ -317,6 +321,8 @@ impl Client {
                     Refusal::SessionEnded => panic!("a live session was refused"),
                     // Final only for that message: if the operation was sent twice, the other copy may still be in
                     // flight.
+                    // The first pieces may be stored.
+                    Refusal::NoSpace if self.writes_long => {}
                     Refusal::NoSpace if self.open.get(&key).is_some_and(|open| open.attempts.len() == 1) => {
                         self.open.remove(&key);
                     }
@@ -365,6 +371,12 @@ impl Client {
         let read = padded(payload);
         let was = padded(&before);
         let is = padded(&after);
+        let is_cut_at = |cut: &usize| read[..*cut] == is[..*cut] && read[*cut..] == was[*cut..];
+        let cut = (0..read.len()).step_by(BLOCK).find(is_cut_at);
+        if let Some(cut) = cut.filter(|_| self.writes_long && read != was && read != is) {
+            self.content.insert(chunk, read[..cut.max(before.len())].to_vec());
+            return;
+        }
         assert!(read == was || read == is, "{chunk} is neither as before the last change nor as after it");
         if was == is && before.len() != after.len() {
             self.vague.insert(chunk);

@@ -7,9 +7,13 @@ use holdfast_wire::map::View;
 
 /// One world with three clients and some twenty faults. Panics on a broken promise; the seed replays it.
 fn world(seed: u64, bugs: InjectedBugs) -> World {
-    let mut world = World::new(seed, 4, 4, 3, bugs);
+    with_faults(seed, World::new(seed, 4, 4, 3, bugs))
+}
+
+fn with_faults(seed: u64, mut world: World) -> World {
     for _ in 0..3 {
-        world.client(8);
+        let client = world.client(8);
+        world.clients[client].writes_long = world.has_neighbour;
     }
     world.run(300);
     for _ in 0..20 {
@@ -180,6 +184,18 @@ fn assertions_that_fail_in_the_middle_of_a_step_lose_nothing() {
     let halts: u64 =
         (from..from + seeds).map(|seed| world(seed, InjectedBugs::of([InjectedBug::AssertionFails])).halts).sum();
     assert!(halts > 2 * seeds, "only {halts} halts");
+}
+
+#[test]
+fn writes_that_are_cut_for_a_neighbour_lose_nothing_in_random_faults() {
+    let from = number("FROM", 0);
+    for seed in from..from + number("SEEDS", 12) {
+        let bugs = InjectedBugs::of(seed.is_multiple_of(4).then_some(InjectedBug::AssertionFails));
+        let mut world = World::new(seed, 4, 4, 3, bugs);
+        world.has_neighbour = true;
+        println!("seed {seed}");
+        assert!(with_faults(seed, world).acknowledged > 20, "too little happened");
+    }
 }
 
 /// The first of 200 seeds that finds an injected bug.

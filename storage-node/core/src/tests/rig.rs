@@ -241,8 +241,13 @@ impl Rig {
 
     /// Submits a request, and returns its key in `answers`.
     pub(super) fn ask(&mut self, request: ChunkRequest) -> u64 {
-        self.requests += 1;
         let payload = Bytes::from_static(if matches!(request.op, ChunkOp::Write { .. }) { BYTE } else { b"" });
+        self.ask_with(request, payload)
+    }
+
+    /// Like [`Self::ask`], with a payload of the test's choice.
+    pub(super) fn ask_with(&mut self, request: ChunkRequest, payload: Bytes) -> u64 {
+        self.requests += 1;
         self.step(Input::Request {
             id: self.requests,
             from: super::sender(&request),

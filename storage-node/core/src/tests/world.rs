@@ -5,7 +5,7 @@ mod verdict;
 
 use super::authority::{Authority, DISK};
 use super::client::{Client, Outgoing};
-use super::store::FakeStore;
+use super::store::{BLOCK, FakeStore};
 use crate::api::{Config, Effect, Input, Limits, Scrubbed};
 use crate::local::Ticket;
 use crate::node::StorageCore;
@@ -98,6 +98,8 @@ pub(crate) struct World {
     /// Bytes of operations sent from node to node.
     pub(crate) moved: usize,
     pub(crate) rotten: u64,
+    /// Every disk seems to take the small writes of another volume too.
+    pub(crate) has_neighbour: bool,
 }
 
 impl World {
@@ -106,6 +108,7 @@ impl World {
             resyncs: 2,
             held_items: 8,
             window_ops: 16,
+            piece_bytes: BLOCK,
             // With small chunks, only small limits take effect: one copy at a time, or a few per second.
             copy_bytes: if seed.is_multiple_of(2) { 1 } else { Limits::default().copy_bytes },
             rebuild_rate: if seed.is_multiple_of(3) { 4 << 20 } else { Limits::default().rebuild_rate },
@@ -137,6 +140,7 @@ impl World {
             next_probe: 0,
             moved: 0,
             rotten: 0,
+            has_neighbour: false,
         };
         for index in 0..nodes {
             world.nodes.push(Node {
@@ -379,6 +383,10 @@ impl World {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Tick(node) => {
+                let shared = if self.has_neighbour { self.nodes.len() as u64 } else { 0 };
+                for other in 1..=shared {
+                    self.step(node, super::pieces::neighbour_on(other));
+                }
                 self.step(node, Input::Tick);
                 self.later(50, Event::Tick(node));
             }
