@@ -53,6 +53,16 @@ pub fn backup(target: &Path, arguments: &[String]) -> Result<bool> {
     Ok(crate::build_release()? && script.status().context("cannot start backup.py")?.success())
 }
 
+/// Runs `benches/neighbours.py` with all options but `--neighbours`.
+///
+/// # Errors
+/// When the script cannot start.
+pub fn neighbours(target: &Path, arguments: &[String]) -> Result<bool> {
+    let mut script = Command::new("benches/neighbours.py");
+    script.arg(target.join("release/holdfast")).args(arguments.iter().filter(|word| *word != "--neighbours"));
+    Ok(crate::build_release()? && script.status().context("cannot start neighbours.py")?.success())
+}
+
 /// Runs `benches/floors.py` with all options but `--floors`.
 ///
 /// # Errors

@@ -51,6 +51,8 @@ cargo xtask bench --peers [--systems NAME,...] [--quick] [--repeats N] [--only W
                                         fsbench on Holdfast over a network, GlusterFS, MooseFS, CephFS and the local disk
 cargo xtask bench --floors [--operations 3000] [--rounds 5] [--data-under DIR]
                                         CPU time, wake-ups and system calls of a read and an append, beside a bare program's
+cargo xtask bench --neighbours [--rounds 3] [--seconds 6] [--files 20000] [--data-under DIR]
+                                        synced appends beside another volume's flood or rm -rf
 cargo xtask bench --backup [--large-mib 1024] [--small-files 100000] [--database-mib 10240] [--repeats 3] [--data-under DIR]
                                         backups, increments and restores beside restic's";
 
@@ -90,6 +92,7 @@ fn task() -> Result<bool> {
         "chaos" => on_processes(&target, "chaos", &rest),
         "bench" if rest.iter().any(|word| word == "--peers") => bench::race(&target, &rest),
         "bench" if rest.iter().any(|word| word == "--backup") => bench::backup(&target, &rest),
+        "bench" if rest.iter().any(|word| word == "--neighbours") => bench::neighbours(&target, &rest),
         "bench" if rest.iter().any(|word| word == "--floors") => bench::floors(&target, &rest),
         "bench" => bench::run(&root, &target, &rest),
         "package" => package(&target, &rest),
