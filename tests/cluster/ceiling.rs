@@ -262,7 +262,7 @@ async fn measure(mut sessions: Vec<Session>, size: Size, pids: [i32; 2]) -> Resu
 
 #[test]
 fn a_shard_serves_generated_tables_and_fails_over() -> Result<()> {
-    let size = match report::is_long() {
+    let size = match report::long() {
         true => Size { volumes: 1000, directories: 300, sessions: 32, operations: 1000 },
         false => Size { volumes: 3, directories: 2, sessions: 2, operations: 10 },
     };
@@ -273,7 +273,7 @@ fn a_shard_serves_generated_tables_and_fails_over() -> Result<()> {
     let mib = generate(&mut cluster, &records)?;
     let inodes = size.volumes * (1 + size.directories * (PER_DIRECTORY + 1));
     note(&format!("ceiling: {inodes} inodes in {} volumes take {mib} MiB on each server", size.volumes));
-    if !report::is_long() {
+    if !report::long() {
         let (found, is_clean) = cluster.admin_json(&["fsck", "--json"], LIMIT)?;
         assert!(is_clean && found["inodes"] == inodes, "{found}");
     }
