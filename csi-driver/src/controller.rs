@@ -84,7 +84,7 @@ impl<C: Cluster> ControllerService<C> {
     fn published(&self, facts: &VolumeFacts, conditions: &Conditions) -> (Vec<String>, Option<VolumeCondition>) {
         let (attachments, broken) = self.volumes.attachments_readable(facts);
         let condition = match broken {
-            None => condition(&conditions.of(&facts.record.name)),
+            None => condition(&conditions.of(&facts.record.name, facts.record.pool())),
             Some(error) => VolumeCondition { abnormal: true, message: error.to_string() },
         };
         (attachments.into_iter().map(|attachment| attachment.node).collect(), Some(condition))
@@ -108,7 +108,7 @@ impl<C: Cluster> ControllerService<C> {
             name: name.into(),
             capacity,
             inodes: mutable.inodes.or(parameters.inodes).flatten(),
-            replicas: parameters.replicas,
+            placement: parameters.placement.clone(),
             open: mutable.opened(parameters.opened(OpenPolicy::default())),
             schedule: schedule.map_err(Status::invalid_argument)?,
             rates: mutable.rates.after(parameters.rates.after(Rates::default())),
@@ -188,14 +188,14 @@ impl<C: Cluster> ControllerService<C> {
     }
 
     async fn capacity(self, request: GetCapacityRequest) -> Result<GetCapacityResponse, Status> {
-        let replicas = params::parameters(&request.parameters)?.replicas;
+        let placement = params::parameters(&request.parameters)?.placement;
         let supported = match request.volume_capabilities.as_slice() {
             [] => true,
             some => params::capabilities(some)?.is_ok(),
         };
         let here = params::reaches_from(request.accessible_topology.as_ref(), &self.cluster);
         let available =
-            if supported && here { self.volumes.available_bytes(replicas).await.map_err(status)? } else { 0 };
+            if supported && here { self.volumes.available_bytes(&placement).await.map_err(status)? } else { 0 };
         Ok(GetCapacityResponse {
             available_capacity: size(Some(available)),
             // Sizes are limits and not reservations: a volume may be larger than what is free.

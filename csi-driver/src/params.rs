@@ -6,7 +6,9 @@ use crate::proto::{CapacityRange, Topology, TopologyRequirement, VolumeCapabilit
 use crate::root::Root;
 use holdfast_config::{Size, Span};
 use holdfast_volume::{Access, Capacity, VolumeError};
-use holdfast_volume::{OPEN_WAIT_MAX, OpenPolicy, OpenRule, RateChange, Schedule, parse_replicas};
+use holdfast_volume::{
+    OPEN_WAIT_MAX, OpenPolicy, OpenRule, Placement, RateChange, Schedule, parse_pool, parse_replicas,
+};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 use std::str::FromStr;
@@ -148,8 +150,8 @@ pub(crate) fn capabilities(given: &[VolumeCapability]) -> Result<Result<(), Unsu
 pub(crate) struct Parameters {
     /// The inode limit, if given; the inner `None` means no limit.
     pub(crate) inodes: Option<Option<u64>>,
-    /// Copies of each chunk.
-    pub(crate) replicas: Option<u32>,
+    /// The pool, and the copies of each chunk.
+    pub(crate) placement: Placement,
     /// The open policy.
     pub(crate) open: Option<OpenRule>,
     /// Seconds that open(2) waits for a live node.
@@ -169,8 +171,12 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
             ("inodes", _, Ok(inodes)) if inodes > 0 => read.inodes = Some(Some(inodes)),
             ("inodes", ..) => return invalid(format!("parameter inodes: {value:?} must be a positive number or none")),
             ("replicas", text, _) => match parse_replicas(text) {
-                Ok(replicas) => read.replicas = Some(replicas),
+                Ok(replicas) => read.placement.replicas = Some(replicas),
                 Err(reason) => return invalid(format!("parameter replicas: {reason}")),
+            },
+            ("pool", text, _) => match parse_pool(text) {
+                Ok(pool) => read.placement.pool = Some(pool),
+                Err(reason) => return invalid(format!("parameter pool: {reason}")),
             },
             ("open", text, _) => match text.parse() {
                 Ok(rule) => read.open = Some(rule),
@@ -185,7 +191,7 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
             _ => {
                 let more = [&Root::KEYS[..], &SCHEDULE, &RATES].concat().join(", ");
                 return invalid(format!(
-                    "unknown parameter {key:?}; the parameters are inodes, open, openWait, replicas, {more}"
+                    "unknown parameter {key:?}; the parameters are inodes, open, openWait, pool, replicas, {more}"
                 ));
             }
         }
@@ -202,8 +208,8 @@ pub(crate) fn parameters(given: &HashMap<String, String>) -> Result<Parameters, 
 
 /// Parses the parameters of a volume attributes class, which may change later.
 pub(crate) fn mutable_parameters(given: &HashMap<String, String>) -> Result<Parameters, Status> {
-    if given.contains_key("replicas") {
-        return invalid("parameter replicas cannot be changed; set it in the storage class");
+    if let Some(key) = ["pool", "replicas"].iter().find(|key| given.contains_key(**key)) {
+        return invalid(format!("parameter {key} cannot be changed; set it in the storage class"));
     }
     match Root::KEYS.iter().find(|key| given.contains_key(**key)) {
         Some(key) => {

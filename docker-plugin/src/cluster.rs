@@ -15,6 +15,7 @@ use holdfast_volume::{
 };
 use holdfast_wire::admin::{SessionState, SessionStatus};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::pools::{Placement, Pools};
 use holdfast_wire::snapshot::split_name;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -96,6 +97,7 @@ impl<C: Cluster> ClusterVolumes<C> {
             name: managed.name,
             size_bytes,
             replicas: facts.record.replicas(),
+            pool: facts.record.pool(),
             access,
             read_only,
             open,
@@ -184,6 +186,10 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         Ok(self.volumes.cluster().status().await?.replicas)
     }
 
+    async fn pools(&self) -> Result<Pools, Failure> {
+        Ok(self.volumes.cluster().pools().await?)
+    }
+
     async fn find(&self, name: &str) -> Result<Option<Volume>, Failure> {
         self.facts(name).await?.map(|facts| self.volume(&facts)).transpose()
     }
@@ -208,7 +214,7 @@ impl<C: Cluster + Sync> Volumes for ClusterVolumes<C> {
         let spec = VolumeSpec {
             name: name.into(),
             capacity: Capacity { required: bytes, limit: bytes },
-            replicas: wanted.replicas,
+            placement: Placement { pool: wanted.pool.clone(), replicas: wanted.replicas },
             open: OpenPolicy { rule: wanted.open.unwrap_or_default(), ..OpenPolicy::default() },
             schedule: wanted.schedule.clone().unwrap_or_default(),
             rates: wanted.rates.after(Rates::default()),

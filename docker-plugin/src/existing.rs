@@ -5,10 +5,11 @@ use crate::options::Wanted;
 use crate::volumes::Volume;
 use holdfast_config::Size;
 use holdfast_volume::describe_rates;
+use holdfast_wire::pools::Pools;
 use holdfast_wire::schedule::Schedule;
 
 /// Checks an existing volume against the requested options. Omitted options match any value.
-pub(crate) fn as_wanted(present: &Volume, wanted: &Wanted) -> Result<(), CallError> {
+pub(crate) fn as_wanted(present: &Volume, wanted: &Wanted, pools: &Pools) -> Result<(), CallError> {
     let differs = |option, has: String, wanted: String| {
         Err(CallError::Differs { name: present.name.clone(), option, present: has, wanted })
     };
@@ -19,6 +20,9 @@ pub(crate) fn as_wanted(present: &Volume, wanted: &Wanted) -> Result<(), CallErr
     if let Some(copies) = wanted.replicas.filter(|_| present.replicas != wanted.replicas) {
         let has = present.replicas.map_or_else(|| "the cluster's".into(), |has| has.to_string());
         return differs("replicas", has, copies.to_string());
+    }
+    if let Some(pool) = wanted.pool.clone().filter(|pool| !pools.is_name_of(pool, present.pool)) {
+        return differs("pool", pools.name_of(present.pool).unwrap_or("unknown").into(), pool);
     }
     if let Some(access) = wanted.access.filter(|access| present.access != *access) {
         return differs("access", present.access.to_string(), access.to_string());

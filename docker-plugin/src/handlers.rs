@@ -216,9 +216,15 @@ impl<V: Volumes> Plugin<V> {
             Some(_) => Some(self.volumes.replicas().await.map_err(failed("cannot query the cluster's replica count"))?),
             None => None,
         };
-        let matches = |present: Volume| as_wanted(&Volume { replicas: present.replicas.or(usual), ..present }, &wanted);
+        let matches = async |present: Volume| {
+            let pools = match wanted.pool {
+                Some(_) => self.volumes.pools().await.map_err(failed("cannot query the cluster's pools"))?,
+                None => Default::default(),
+            };
+            as_wanted(&Volume { replicas: present.replicas.or(usual), ..present }, &wanted, &pools)
+        };
         match self.find(name).await {
-            Ok(present) => return matches(present),
+            Ok(present) => return matches(present).await,
             Err(CallError::NoVolume(_) | CallError::NeverCreated(_)) => {}
             Err(error) => return Err(error),
         }
@@ -229,7 +235,7 @@ impl<V: Volumes> Plugin<V> {
                 Ok(())
             }
             // Another host has just created it.
-            Created::Exists => matches(self.find(name).await?),
+            Created::Exists => matches(self.find(name).await?).await,
         }
     }
 

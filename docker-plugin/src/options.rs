@@ -13,7 +13,8 @@ use std::fmt;
 
 /// Options in the order of the documentation.
 fn known() -> Vec<&'static str> {
-    let own = ["size", "replicas", "access", "read-only", "open", "from", "snapshots", "backups", "backup-target"];
+    let own =
+        ["size", "replicas", "pool", "access", "read-only", "open", "from", "snapshots", "backups", "backup-target"];
     [&own[..], &RATE_OPTIONS].concat()
 }
 
@@ -55,6 +56,8 @@ pub struct Wanted {
     pub size_bytes: Option<u64>,
     /// Copies of each chunk.
     pub replicas: Option<u32>,
+    /// The storage pool.
+    pub pool: Option<String>,
     /// How many hosts may use the volume.
     pub access: Option<Access>,
     /// Containers cannot write.
@@ -116,6 +119,10 @@ impl Wanted {
                 "replicas" => {
                     let copies = holdfast_volume::parse_replicas(value);
                     wanted.replicas = Some(copies.map_err(|_| wrong("replicas", "a whole number from 1 to 7"))?);
+                }
+                "pool" => {
+                    let pool = holdfast_volume::parse_pool(value);
+                    wanted.pool = Some(pool.map_err(|_| wrong("pool", "a name of lowercase letters, digits and '-'"))?);
                 }
                 "access" => {
                     let access = Access::parse(value).ok_or_else(|| wrong("access", "\"shared\" or \"single-writer\""));
@@ -186,6 +193,7 @@ mod tests {
         let all = parse(&[
             ("size", "20GiB"),
             ("replicas", "3"),
+            ("pool", "hdd"),
             ("access", "single-writer"),
             ("read-only", "true"),
             ("open", "exclusive"),
@@ -198,6 +206,7 @@ mod tests {
         let wanted = Wanted {
             size_bytes: Some(20 << 30),
             replicas: Some(3),
+            pool: Some("hdd".into()),
             access: Some(Access::SingleWriter),
             read_only: Some(true),
             open: Some(OpenRule::Exclusive),

@@ -2,8 +2,10 @@
 //! without either.
 
 use crate::options::{Access, Wanted};
+use holdfast_volume::PoolId;
 use holdfast_volume::VolumeError;
 use holdfast_wire::open::OpenRule;
+use holdfast_wire::pools::Pools;
 use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
 use std::error::Error;
@@ -19,6 +21,8 @@ pub struct Volume {
     pub size_bytes: Option<u64>,
     /// Copies of each chunk; `None` means the cluster's number.
     pub replicas: Option<u32>,
+    /// Its storage pool.
+    pub pool: PoolId,
     /// How many hosts may use the volume.
     pub access: Access,
     /// Containers cannot write.
@@ -125,6 +129,9 @@ pub enum Created {
 pub trait Volumes: Send + Sync + 'static {
     /// Copies of each chunk in a volume that has no number of its own.
     fn replicas(&self) -> impl Future<Output = Result<u32, Failure>> + Send;
+
+    /// The storage pools.
+    fn pools(&self) -> impl Future<Output = Result<Pools, Failure>> + Send;
 
     /// A volume by its name.
     fn find(&self, name: &str) -> impl Future<Output = Result<Option<Volume>, Failure>> + Send;

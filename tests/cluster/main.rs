@@ -44,6 +44,7 @@ mod no_space;
 mod opens;
 mod page_cache;
 mod partitions;
+mod pools;
 mod positions;
 mod power_loss;
 mod process_loss;

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-fn json(cluster: &Cluster, line: &str) -> Value {
+pub fn json(cluster: &Cluster, line: &str) -> Value {
     let words: Vec<&str> = line.split(' ').chain(["--json"]).collect();
     serde_json::from_str(&cluster.admin(&words).expect(line)).expect("JSON")
 }
 
 /// Runs a script in a new mount of a volume.
-fn within(cluster: &mut Cluster, volume: &str, script: &str) -> String {
+pub fn within(cluster: &mut Cluster, volume: &str, script: &str) -> String {
     let number = cluster.prepare_mount_of(&Wanted { volume, ..Wanted::default() }).expect("prepared");
     cluster.mounted(number).restart().expect("mounted");
     let said = shell(&format!("cd {} && {script}", quote(cluster.mounted(number).path())), LIMIT).expect(script);

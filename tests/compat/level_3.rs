@@ -39,6 +39,7 @@ fn messages_of_level_3_keep_their_encoding() {
     read_envelopes(&mut fixtures);
     repositories(&mut fixtures);
     crate::shards::check(&mut fixtures);
+    pools(&mut fixtures);
     crate::standby::check(&mut fixtures);
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
     fixtures.check("set-attributes.relative-mode", &set);
@@ -55,6 +56,23 @@ fn disk_use(fixtures: &mut Fixtures) {
     let tenants = vec![(Tenant { family: VolumeId(3), volume: Some(VolumeId(4)) }, 300)];
     fixtures.check("group.disk-use", &GroupBody::DiskUse(DiskUse { tenants, small_writes_ms: 5 }));
     fixtures.check("group.crowded", &GroupBody::Crowded);
+}
+
+fn pools(fixtures: &mut Fixtures) {
+    use holdfast_types::{GroupRange, PoolId, SetId};
+    use holdfast_wire::pools::{Placement, PoolStatus, Pools, pool_label};
+    let placement = Placement { pool: Some("hdd".into()), replicas: Some(2) };
+    let (limits, open, labels) = Default::default();
+    let create = holdfast_wire::metadata::create_volume("v".into(), limits, open, labels, &placement);
+    fixtures.check("envelope.create-in-pool", &crate::samples::envelope(create));
+    let space = Some(holdfast_wire::peer::PoolSpace { total: 7, free: 6, available: 5 });
+    let disks = vec![(NodeId(4), DiskId(1))];
+    let pool = PoolStatus { name: "hdd".into(), id: Some(PoolId(1)), disks, nodes: 3, nodes_needed: 2, space };
+    fixtures.check("extensions.pools", &Extensions::default().with(&Pools(vec![pool])));
+    let set = SetId::with(PoolId(1), 2, 3);
+    let ids = (GroupRange { set, groups: 4 }.volume(VolumeId(9), 8), set.group(3));
+    fixtures.check("pools.ids-and-label", &(ids, pool_label(DiskId(1), "hdd")));
+    fixtures.check("view.dormant", &holdfast_wire::map::View::dormant(holdfast_types::Epoch(5)));
 }
 
 fn read_envelopes(fixtures: &mut Fixtures) {

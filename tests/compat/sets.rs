@@ -5,10 +5,16 @@ use holdfast_types::{GroupRange, SetId};
 use holdfast_wire::map::{AddedGroups, ClusterMap, GroupSet};
 use holdfast_wire::metadata::create_volume;
 use holdfast_wire::peer::{PeerMessage, PoolSpace};
+use holdfast_wire::pools::Placement;
 
 pub fn check(fixtures: &mut Fixtures) {
-    let create =
-        create_volume("v".into(), Default::default(), Default::default(), [("a".into(), "b".into())].into(), Some(2));
+    let create = create_volume(
+        "v".into(),
+        Default::default(),
+        Default::default(),
+        [("a".into(), "b".into())].into(),
+        &Placement::of_replicas(Some(2)),
+    );
     fixtures.check("envelope.create-replicated", &samples::envelope(create));
     let map = samples::map();
     let set = GroupSet { views: map.views.clone(), homes: map.homes.clone() };

@@ -14,6 +14,7 @@
 //! | `--rush` | has all clients append to one log or change one directory at once, so that they take turns |
 //! | `--rates` | sets, changes and removes rate limits, and takes snapshots |
 //! | `--life` | has an operator that gives every administrative command |
+//! | `--pools` | is such a life with storage pools |
 
 use holdfast_simulation::{
     BUGS, DISKS_RESTORED, Failure, Outcome, RESUMES, Totals, run, run_life, run_rushes, run_swarm, run_upgrade,
@@ -61,6 +62,7 @@ const SWARM: Kind = ("--swarm", run_swarm);
 const RUSH: Kind = ("--rush", run_rushes);
 const RATES: Kind = ("--rates", holdfast_simulation::run_with_rates);
 const LIFE: Kind = ("--life", run_life);
+const POOLS: Kind = ("--pools", holdfast_simulation::run_with_pools);
 
 impl Options {
     fn run(&self, seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
@@ -108,7 +110,7 @@ fn options() -> Result<Options, String> {
             "--keep-going" => options.keep_going = true,
             "--notes" => options.notes = true,
             other => {
-                let kind = [UPGRADE, SNAPSHOTS, LOSSES, SHARDS, SWARM, RUSH, RATES, LIFE]
+                let kind = [UPGRADE, SNAPSHOTS, LOSSES, SHARDS, SWARM, RUSH, RATES, LIFE, POOLS]
                     .into_iter()
                     .find(|(flag, _)| *flag == other);
                 options.kind = kind.ok_or_else(|| format!("unknown option {other:?}"))?;
@@ -229,7 +231,7 @@ fn missing(options: &Options, totals: &Totals) -> Vec<&'static str> {
     if options.is(RUSH) {
         return totals.rush_coverage().into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| name).collect();
     }
-    if options.is(LIFE) {
+    if options.is(LIFE) || options.is(POOLS) {
         return totals.issued.missing();
     }
     let (mut missing, upgrades) = (totals.missing(), options.is(UPGRADE));

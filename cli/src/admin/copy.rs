@@ -22,11 +22,11 @@ pub async fn import(
     file: &ClusterFile,
     directory: &Path,
     name: &str,
-    replicas: Option<u32>,
+    placement: &holdfast_wire::pools::Placement,
     output: Output,
 ) -> Result<ExitCode> {
     let Copied { bytes, inodes, .. } =
-        holdfast_backup::import(file, directory, name, replicas, &control(None)?).await?;
+        holdfast_backup::import(file, directory, name, placement, &control(None)?).await?;
     let text = format!(
         "created volume {} from {directory:?}: {} in {inodes} inodes",
         escape::name(name),

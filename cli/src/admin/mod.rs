@@ -22,6 +22,7 @@ mod lost;
 mod metadata;
 mod names;
 mod output;
+mod pools;
 mod progress;
 mod rates;
 mod recover;

@@ -94,7 +94,7 @@ async fn ask(cluster: &Cluster, request: &AdminRequest) -> Result<(Scrubs, Vec<S
             None => unanswered.push(format!("storage node {} at {} does not answer", node.0, record.address)),
         }
     }
-    Ok((scrubs, unanswered, map.groups().map(|(group, _)| group).collect()))
+    Ok((scrubs, unanswered, map.placed_groups().collect()))
 }
 
 /// Waits until every group has completed a scrub, and prints the progress.

@@ -127,7 +127,8 @@ fn settings(new: &NewStandby, old: Option<&Following>) -> Result<Following> {
 
 /// Creates an empty volume. Returns false if the name is taken.
 async fn create_empty(cluster: &Cluster, new: &NewStandby) -> Result<bool> {
-    let request = create_volume(new.name.clone(), Default::default(), Default::default(), Labels::new(), new.replicas);
+    let placement = holdfast_wire::pools::Placement { pool: new.pool.clone(), replicas: new.replicas };
+    let request = create_volume(new.name.clone(), Default::default(), Default::default(), Labels::new(), &placement);
     match cluster.request(ShardId::CLUSTER, request, LEADER_TIMEOUT).await {
         Ok(Response::Volume(_)) => Ok(true),
         Ok(other) => unexpected_response(&other),

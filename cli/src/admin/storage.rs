@@ -1,7 +1,8 @@
 //! `holdfast admin storage`: adds, drains and removes storage nodes. Also formats their part of `admin status`.
 
-use super::common::{LEADER_TIMEOUT, ask_status};
+use super::common::{LEADER_TIMEOUT, ask_status, ask_status_v2};
 use super::output::Output;
+use super::pools::{self, PoolReport};
 use super::progress::Progress;
 use super::recover;
 use super::remedies::{self, Replaced};
@@ -11,11 +12,14 @@ use anyhow::{Result, bail, ensure};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_metadata_server::health;
 use holdfast_rpc::{PeerIdentity, Role};
-use holdfast_types::{NodeId, ShardId, readable};
+use holdfast_types::pool::DEFAULT_POOL;
+use holdfast_types::{NodeId, ShardId, escape, readable};
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SlowIn, Slowness, StoragePlace, StorageStatus};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::evidence::Risk;
 use holdfast_wire::metadata::Request;
+use holdfast_wire::pools::Pools;
+use holdfast_wire::upgrade::ClusterStatusV2;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -38,12 +42,14 @@ pub async fn run(
     let directory = layout::directory_of(path)?;
     let placed = |id: u64, place: &str, text: String| (json!({ "id": id, "place": place }), text);
     let (value, text) = match command {
-        StorageCommand::List => list(&ask_status(cluster).await?),
+        StorageCommand::List => list(&ask_status_v2(cluster).await?),
         StorageCommand::Wait => {
             let text = "every group has all its replicas, and no data is moving";
             (list(&wait_until_rebuilt(cluster).await?).0, text.into())
         }
-        StorageCommand::Add { id, address } => prepare(&directory, file, cluster, id, &address, None).await?,
+        StorageCommand::Add { id, address, pools } => {
+            prepare(&directory, file, cluster, id, &address, &pools, None).await?
+        }
         StorageCommand::Drain { id, undo: true, .. } => {
             place(cluster, id, StoragePlace::In).await?;
             placed(id, "in", format!("storage node {id} is back in use"))
@@ -84,8 +90,10 @@ pub async fn run(
             return Ok(ExitCode::SUCCESS);
         }
         StorageCommand::Replace { old, new, address } => {
-            let (new, address) = successor(&directory, &ask_status(cluster).await?, old, new, address)?;
-            let (mut value, text) = prepare(&directory, file, cluster, new, &address, Some(old)).await?;
+            let status = ask_status_v2(cluster).await?;
+            let (new, address) = successor(&directory, &status.status, old, new, address)?;
+            let pools = pools_of(&status.pools(), NodeId(old));
+            let (mut value, text) = prepare(&directory, file, cluster, new, &address, &pools, Some(old)).await?;
             place(cluster, old, StoragePlace::Leaving { successor: Some(NodeId(new)) }).await?;
             value["replaces"] = old.into();
             let text = format!(
@@ -99,12 +107,21 @@ pub async fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// The nodes and the rebuild, as JSON and as text.
-fn list(status: &ClusterStatus) -> (Value, String) {
-    let nodes: Vec<StorageReport> = status.storage.iter().map(StorageReport::of).collect();
-    let lines: Vec<String> =
-        nodes.iter().map(StorageReport::line).chain(health::rebuild_summary(&status.rebuild)).collect();
-    (json!({ "storage": nodes, "rebuild": RebuildReport::of(&status.rebuild) }), lines.join("\n"))
+/// The nodes, the pools and the rebuild, as JSON and as text.
+fn list(status: &ClusterStatusV2) -> (Value, String) {
+    let pools = status.pools();
+    let status = &status.status;
+    let nodes: Vec<StorageReport> = status.storage.iter().map(|node| StorageReport::of(node, &pools)).collect();
+    let pools = PoolReport::all(&pools);
+    let lines = nodes.iter().map(StorageReport::line).chain(pools::lines(&pools));
+    let lines: Vec<String> = lines.chain(health::rebuild_summary(&status.rebuild)).collect();
+    (json!({ "storage": nodes, "pools": pools, "rebuild": RebuildReport::of(&status.rebuild) }), lines.join("\n"))
+}
+
+/// The pools of a node's disks. None in a cluster whose pools have no names.
+fn pools_of(pools: &Pools, node: NodeId) -> Vec<String> {
+    let own = pools.0.iter().filter(|pool| pools.are_named() && pool.disks.iter().any(|disk| disk.0 == node));
+    own.map(|pool| pool.name.clone()).collect()
 }
 
 /// Puts a node into use, or starts to drain or remove it.
@@ -162,11 +179,12 @@ async fn prepare(
     cluster: &Cluster,
     id: u64,
     address: &str,
+    pools: &[String],
     replaces: Option<u64>,
 ) -> Result<(Value, String)> {
     check_new(cluster, id, address, replaces).await?;
     let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Storage, id }).await?;
-    let config = layout::add_storage(directory, file, id, address, &issued)?.display().to_string();
+    let config = layout::add_storage(directory, file, id, address, pools, &issued)?.display().to_string();
     let holder = |id| Holder::Storage(NodeId(id));
     let at_address =
         ask_status(cluster).await?.storage.into_iter().find(|node| node.address == address).map(|node| node.id.0);
@@ -220,7 +238,7 @@ async fn wait_until_drained(cluster: &Cluster, id: u64) -> Result<()> {
 }
 
 /// Waits until no replica is missing or moving, and shows the progress. Returns the last status.
-async fn wait_until_rebuilt(cluster: &Cluster) -> Result<ClusterStatus> {
+async fn wait_until_rebuilt(cluster: &Cluster) -> Result<ClusterStatusV2> {
     let mut countdown = Countdown::new("rebuild, replicas");
     let mut idle_polls = 0;
     loop {
@@ -235,7 +253,7 @@ async fn wait_until_rebuilt(cluster: &Cluster) -> Result<ClusterStatus> {
             if countdown.most > 0 {
                 countdown.progress.end();
             }
-            return Ok(status);
+            return Ok(ask_status_v2(cluster).await?);
         }
         if left > 0 {
             countdown.show(left, &status);
@@ -262,11 +280,15 @@ pub struct StorageReport {
     /// The number of groups placed on the node. `leaving_of` counts those still to move off it.
     home_of: u32,
     leaving_of: u32,
+    /// For the text.
+    #[serde(skip)]
+    pools: Vec<String>,
 }
 
 #[derive(Serialize)]
 struct DiskReport {
     id: u32,
+    pool: String,
     /// `up`, `slow` (compared with its peers) or `failed`.
     state: &'static str,
     capacity: u64,
@@ -301,9 +323,10 @@ impl SlowReport {
 
 impl StorageReport {
     /// Converts the leader's status of a node.
-    pub fn of(node: &StorageStatus) -> Self {
+    pub fn of(node: &StorageStatus, pools: &Pools) -> Self {
         let disk = |disk: &holdfast_wire::admin::DiskStatus| DiskReport {
             id: disk.id.0,
+            pool: pools.of_disk((node.id, disk.id)).map_or(DEFAULT_POOL, |pool| &pool.name).to_owned(),
             state: match (disk.failed, disk.slow.is_some()) {
                 (true, _) => "failed",
                 (false, true) => "slow",
@@ -334,6 +357,7 @@ impl StorageReport {
             syncing_of: node.syncing_of,
             home_of: node.home_of,
             leaving_of: node.leaving_of,
+            pools: pools_of(pools, node.id),
         }
     }
 
@@ -346,8 +370,9 @@ impl StorageReport {
         let pid = if self.pid == 0 { "-".into() } else { self.pid.to_string() };
         let state = if self.place == "in" { self.state.to_owned() } else { format!("{}, {}", self.state, self.place) };
         let left = if self.leaving_of > 0 { format!(", {} to leave it", self.leaving_of) } else { String::new() };
+        let pools: String = self.pools.iter().map(|pool| format!("; pool {}", escape::name(pool))).collect();
         format!(
-            "  {:>3}  {:<22} pid {pid:<8} {state:<12} primary of {:>4}, in sync {:>4}, catching up {:>4}{left}; {free} of {capacity} free",
+            "  {:>3}  {:<22} pid {pid:<8} {state:<12} primary of {:>4}, in sync {:>4}, catching up {:>4}{left}; {free} of {capacity} free{pools}",
             self.id, self.address, self.primary_of, self.in_sync_of, self.syncing_of,
         )
     }

@@ -10,9 +10,10 @@ use super::{deleted, names, rates, schedule, snapshot};
 use crate::args::{Limit, LimitArguments, NewVolume, VolumeCommand};
 use anyhow::{Context, Result};
 use holdfast_client::ClusterFile;
-use holdfast_client::{Cluster, Snapshots};
+use holdfast_client::{Cluster, Snapshots, list_pools};
 use holdfast_config::Size;
-use holdfast_types::{ShardId, VolumeId, escape, readable};
+use holdfast_types::pool::DEFAULT_POOL;
+use holdfast_types::{PoolId, ShardId, VolumeId, escape, readable};
 use holdfast_volume::{Rates, describe_rates};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::health::Finding;
@@ -20,6 +21,7 @@ use holdfast_wire::health::{Health, VolumeUse};
 use holdfast_wire::metadata::{Request, Response, create_volume};
 use holdfast_wire::namespace::{Labels, Limits, VolumeRecord};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::pools::{Placement, Pools};
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::snapshot::split_name;
 use serde::Serialize;
@@ -44,8 +46,10 @@ pub struct VolumeReport {
     pub sessions: Option<u32>,
     /// For a clone: the id of the first volume among those that share data with it.
     pub family: Option<u64>,
-    /// `None`: the cluster's number.
+    /// `None`: the cluster's number, in the default pool.
     pub replicas: Option<u32>,
+    /// `None`: the default pool.
+    pub pool: Option<String>,
     pub groups: u32,
     /// `None`: unknown, because the credential may not read labels.
     #[serde(serialize_with = "rates::serialize")]
@@ -61,7 +65,11 @@ pub async fn run(
     output: Output,
 ) -> Result<ExitCode> {
     let report = async |record: VolumeRecord| {
-        if output.json { described(cluster, &record).await } else { VolumeReport::new(&record, None) }
+        if output.json {
+            described(cluster, &record).await
+        } else {
+            VolumeReport::new(&record, None, &pools_of(cluster, std::slice::from_ref(&record)).await)
+        }
     };
     match command {
         VolumeCommand::Create(new) => {
@@ -69,8 +77,8 @@ pub async fn run(
             let from = new.from.map(|from| format!(" from snapshot {}", escape::name(&from))).unwrap_or_default();
             output.print(&volume, format!("created volume {}{from}", escape::name(&volume.name)))?;
         }
-        VolumeCommand::Import { name, directory, replicas } => {
-            return super::copy::import(file, &directory, &name, replicas, output).await;
+        VolumeCommand::Import { name, directory, replicas, pool } => {
+            return super::copy::import(file, &directory, &name, &Placement { pool, replicas }, output).await;
         }
         VolumeCommand::Rollback(which) => snapshot::roll_back(cluster, &which, prompt, output).await?,
         VolumeCommand::Limit { name, limits, rates } => {
@@ -93,11 +101,14 @@ pub async fn run(
         // Scripts read these lines.
         VolumeCommand::List { long, .. } => {
             let rates = if long { rates::of_volumes(cluster, None).await } else { BTreeMap::new() };
+            let records = volumes(cluster).await?;
+            let pools = if long { pools_of(cluster, &records).await } else { Pools::default() };
             let line = |record: &VolumeRecord| {
-                let volume = VolumeReport { rates: rates.get(&record.id).copied(), ..VolumeReport::new(record, None) };
+                let volume =
+                    VolumeReport { rates: rates.get(&record.id).copied(), ..VolumeReport::new(record, None, &pools) };
                 if long { volume.settings() } else { escape::name(&record.name).into_owned() }
             };
-            output.print(&(), volumes(cluster).await?.iter().map(line).collect::<Vec<_>>().join("\n"))?;
+            output.print(&(), records.iter().map(line).collect::<Vec<_>>().join("\n"))?;
         }
         VolumeCommand::Info { name } => info(file, cluster, &name, output).await?,
         VolumeCommand::Delete { name, now } => deleted::delete(cluster, &name, now, prompt, output).await?,
@@ -135,7 +146,8 @@ pub async fn create(cluster: &Cluster, new: &NewVolume) -> Result<VolumeRecord> 
             .clone_volume(origin.id, &new.name, limits, open, labels)
             .await?);
     }
-    change(cluster, create_volume(new.name.clone(), limits, open, labels, new.replicas)).await
+    let placement = Placement { pool: new.pool.clone(), replicas: new.replicas };
+    change(cluster, create_volume(new.name.clone(), limits, open, labels, &placement)).await
 }
 
 /// Replaces those limits of a volume that are given.
@@ -156,9 +168,18 @@ pub async fn list(cluster: &Cluster) -> Result<Vec<VolumeReport>> {
     Ok(with_usage(cluster, &volumes(cluster).await?, None).await)
 }
 
+/// The pools, if one of these volumes is outside the default pool and the leader answers.
+async fn pools_of(cluster: &Cluster, records: &[VolumeRecord]) -> Pools {
+    if records.iter().all(|record| record.pool() == PoolId::DEFAULT) {
+        return Pools::default();
+    }
+    list_pools(cluster, LEADER_TIMEOUT).await.unwrap_or_default()
+}
+
 /// Adds the usage and the rate limits to records. `name` is given if there is only that one.
 async fn with_usage(cluster: &Cluster, records: &[VolumeRecord], name: Option<String>) -> Vec<VolumeReport> {
     let rates = rates::of_volumes(cluster, name.as_deref()).await;
+    let pools = pools_of(cluster, records).await;
     let is_current = |answer: &AdminAnswer| matches!(answer, AdminAnswer::Usage { current: true, .. });
     let (usage, current) = match ask_all(cluster, AdminRequest::Usage { name }, is_current).await.answers.pop() {
         Some(AdminAnswer::Usage { volumes, current }) => (volumes, current),
@@ -168,7 +189,7 @@ async fn with_usage(cluster: &Cluster, records: &[VolumeRecord], name: Option<St
     let report = |record: &VolumeRecord| {
         // Shard 1's leader may not have heard of a new volume yet.
         let unused = current.then(|| VolumeUse { record: record.clone(), bytes: 0, inodes: 0, sessions: 0 });
-        let volume = VolumeReport::new(record, usage.get(&record.id).or(unused.as_ref()));
+        let volume = VolumeReport::new(record, usage.get(&record.id).or(unused.as_ref()), &pools);
         VolumeReport { rates: rates.get(&record.id).copied(), ..volume }
     };
     records.iter().map(report).collect()
@@ -194,9 +215,16 @@ fn print_usage(volumes: &[VolumeReport], long: bool, output: Output) -> Result<(
         };
         return output.print(&volumes, volumes.iter().map(line).collect::<Vec<_>>().join("\n"));
     }
-    let row = |volume: &VolumeReport| [volume.name.clone(), volume.bytes(), volume.inodes(), known(volume.sessions)];
-    let head = ["NAME", "USED", "INODES", "MOUNTS"].map(str::to_owned);
-    print_table(&std::iter::once(head).chain(volumes.iter().map(row)).collect::<Vec<_>>())
+    let row = |volume: &VolumeReport| {
+        let pool = volume.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned();
+        [volume.name.clone(), volume.bytes(), volume.inodes(), known(volume.sessions), pool]
+    };
+    let head = ["NAME", "USED", "INODES", "MOUNTS", "POOL"].map(str::to_owned);
+    let rows = std::iter::once(head).chain(volumes.iter().map(row));
+    if volumes.iter().any(|volume| volume.pool.is_some()) {
+        return print_table(&rows.collect::<Vec<_>>());
+    }
+    print_table(&rows.map(|[name, used, inodes, mounts, _]| [name, used, inodes, mounts]).collect::<Vec<_>>())
 }
 
 /// Mentions the space that the list of volumes does not explain.
@@ -221,7 +249,9 @@ async fn info(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
     let sessions = status.status.sessions.iter().filter(|session| session.volume == record.id);
     let mounts: Vec<SessionReport<'_>> = sessions.map(|session| SessionReport::new(session, &names)).collect();
     let health: Option<Health> = status.extensions.get()?;
-    let affecting: Option<Vec<Finding>> = health.map(|health| health.affecting(name).cloned().collect());
+    let pools = status.pools();
+    let pool = pools.numbered(record.pool());
+    let affecting: Option<Vec<Finding>> = health.map(|health| health.affecting(name, pool).cloned().collect());
     let known_servers = Known::ToLeader(&status.status);
     let remedies = remedies::gather(file, cluster, known_servers, affecting.as_deref().unwrap_or_default()).await;
     let findings: Option<Vec<FindingReport>> =
@@ -238,6 +268,7 @@ async fn info(file: &ClusterFile, cluster: &Cluster, name: &str, output: Output)
             snapshots.last().map(|last| format!(", the newest is {}", last.name)).unwrap_or_default()
         ),
     ];
+    lines.extend(pool.filter(|_| pools.are_named()).map(|pool| format!("pool      {}", pool.name)));
     lines.extend(volume.rates.filter(Rates::limits_any).map(|rates| format!("rates     {}", describe_rates(&rates))));
     lines.extend(volume.family.map(|id| format!("clone     in the family of the volume with id {id}")));
     lines.extend(tasks.iter().map(|task| format!("schedule  {}", task.summary())));
@@ -297,7 +328,8 @@ fn share(used: Option<u64>, limit: Option<u64>, show: fn(u64) -> String) -> Stri
 }
 
 impl VolumeReport {
-    fn new(record: &VolumeRecord, used: Option<&VolumeUse>) -> Self {
+    fn new(record: &VolumeRecord, used: Option<&VolumeUse>, pools: &Pools) -> Self {
+        let pool = Some(record.pool()).filter(|pool| *pool != PoolId::DEFAULT);
         Self {
             id: record.id.0,
             name: record.name.clone(),
@@ -310,6 +342,7 @@ impl VolumeReport {
             sessions: used.map(|used| used.sessions),
             family: record.origin.map(|(family, _)| family.0),
             replicas: record.replicas(),
+            pool: pool.map(|pool| pools.name_of(pool).map_or_else(|| format!("#{}", pool.0), str::to_owned)),
             groups: record.groups,
             rates: None,
         }
@@ -323,16 +356,17 @@ impl VolumeReport {
         share(self.inodes_used, self.inodes_limit, |inodes| inodes.to_string())
     }
 
-    /// The name, limits, open policy, own number of replicas and rate limits as one line, for scripts.
+    /// The name, limits, open policy, own number of replicas, pool and rate limits as one line, for scripts.
     fn settings(&self) -> String {
         let shown = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |limit| limit.to_string());
         let name = escape::name(&self.name);
         let bytes = shown(self.bytes_limit);
         let inodes = shown(self.inodes_limit);
         let replicas = self.replicas.map(|replicas| format!(" replicas={replicas}")).unwrap_or_default();
+        let pool = self.pool.as_ref().map(|pool| format!(" pool={}", escape::name(pool))).unwrap_or_default();
         let rates = self.rates.filter(Rates::limits_any).map(|rates| format!(" {rates}")).unwrap_or_default();
         format!(
-            "{name} bytes={bytes} inodes={inodes} open={} open_wait={}{replicas}{rates}",
+            "{name} bytes={bytes} inodes={inodes} open={} open_wait={}{replicas}{pool}{rates}",
             self.open, self.open_wait_seconds
         )
     }

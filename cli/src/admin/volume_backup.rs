@@ -67,11 +67,12 @@ pub async fn run(
         BackupCommand::Verify { repository, ids, quick } => {
             verify(&open(&repository).await?, &ids, quick, output).await
         }
-        BackupCommand::Restore { repository, backup, new_name, replicas, salvage } => {
+        BackupCommand::Restore { repository, backup, new_name, replicas, pool, salvage } => {
             let repository = open(&repository).await?;
             let (file, cluster) = needed()?;
             let backup = repository.list().await?.to_restore(backup.as_deref(), &live(file, cluster).await?)?;
-            restore(file, &repository, &Restore { backup, volume: new_name, replicas, salvage }, output).await
+            let placement = holdfast_wire::pools::Placement { pool, replicas };
+            restore(file, &repository, &Restore { backup, volume: new_name, placement, salvage }, output).await
         }
         BackupCommand::Extract { repository, backup, what, salvage } => {
             let repository = open(&repository).await?;

@@ -164,6 +164,9 @@ pub enum StorageCommand {
         id: u64,
         /// The HOST:PORT that the node will listen on (TCP).
         address: String,
+        /// The storage pool of its disk. If it is repeated, the node gets a disk in each. Default: the default pool.
+        #[arg(long = "pool", value_name = "NAME", value_parser = holdfast_types::pool::parse_pool)]
+        pools: Vec<String>,
     },
     /// Move all data off a node but keep it in the cluster. It can then be stopped without losing a replica.
     Drain {
@@ -185,6 +188,8 @@ pub enum StorageCommand {
         wait: bool,
     },
     /// Replace a lost or retiring node: `add` the new node and, once it has joined, `remove` the old one.
+    ///
+    /// The new node gets a disk in each of the old node's pools.
     Replace {
         /// The old node's id.
         old: u64,

@@ -113,6 +113,9 @@ pub enum BackupCommand {
         /// Copies of each chunk. By default the backed-up volume's own number, or else the cluster's.
         #[arg(long, value_name = "N", value_parser = holdfast_types::sets::parse_replicas)]
         replicas: Option<u32>,
+        /// The storage pool. By default the backed-up volume's, if this cluster has one of that name.
+        #[arg(long, value_name = "NAME", value_parser = holdfast_types::pool::parse_pool)]
+        pool: Option<String>,
         /// Restore a damaged or partial backup with holes in place of the lost data, name those files, and exit with 1.
         #[arg(long)]
         salvage: bool,

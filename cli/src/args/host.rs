@@ -71,7 +71,7 @@ pub struct HostJoin {
     #[arg(env = "HOLDFAST_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// Only mount volumes, and run no server.
-    #[arg(long, conflicts_with_all = ["address", "disks", "labels"])]
+    #[arg(long, conflicts_with_all = ["address", "disks", "pools", "labels"])]
     pub client: bool,
     #[command(flatten)]
     pub resources: Resources,
@@ -83,6 +83,9 @@ pub struct Resources {
     /// A directory for file data, usually the mount point of a disk. Can be repeated. Default: below /var/lib/holdfast.
     #[arg(long = "disk", visible_alias = "disks", value_name = "DIR", value_delimiter = ',')]
     pub disks: Vec<PathBuf>,
+    /// The storage pool of all disks, such as nvme. Or repeat it for each disk, in their order. Default: the default pool.
+    #[arg(long = "pool", value_name = "NAME", value_delimiter = ',', value_parser = holdfast_types::pool::parse_pool)]
+    pub pools: Vec<String>,
     /// Where the other hosts reach this one. Default: the address of its route to the first host, or to its gateway.
     ///
     /// The ports are 4100 (UDP), 4200 (TCP) and, on the first host, 4300 (TCP). With PORT, they are that and the next two.

@@ -54,4 +54,7 @@ pub struct NewStandby {
     /// Copies of each chunk. By default the cluster's number.
     #[arg(long, value_name = "N", value_parser = holdfast_types::sets::parse_replicas, conflicts_with = "replace")]
     pub replicas: Option<u32>,
+    /// The storage pool. By default the default pool.
+    #[arg(long, value_name = "NAME", value_parser = holdfast_types::pool::parse_pool, conflicts_with = "replace")]
+    pub pool: Option<String>,
 }

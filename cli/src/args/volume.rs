@@ -3,6 +3,7 @@
 use super::snapshot::{ScheduleArguments, SnapshotName};
 use clap::{Args, Subcommand};
 use holdfast_config::{Size, Span};
+use holdfast_types::pool::parse_pool;
 use holdfast_types::sets::parse_replicas;
 use holdfast_volume::{RateChange, Resource, parse_burst, parse_rate};
 use holdfast_wire::deletion::RETENTION_SECONDS_MAX;
@@ -102,6 +103,9 @@ pub struct NewVolume {
     /// Copies of each chunk, which cannot change later. By default the cluster's number; a clone has its source's.
     #[arg(long, value_name = "N", value_parser = parse_replicas, conflicts_with = "from")]
     pub replicas: Option<u32>,
+    /// The storage pool, which cannot change later. By default the default pool; a clone is in its source's.
+    #[arg(long, value_name = "NAME", value_parser = parse_pool, conflicts_with = "from")]
+    pub pool: Option<String>,
     #[command(flatten)]
     pub limits: LimitArguments,
     #[command(flatten)]
@@ -128,6 +132,9 @@ pub enum VolumeCommand {
         /// Copies of each chunk. By default the cluster's number.
         #[arg(long, value_name = "N", value_parser = holdfast_types::sets::parse_replicas)]
         replicas: Option<u32>,
+        /// The storage pool. By default the default pool.
+        #[arg(long, value_name = "NAME", value_parser = parse_pool)]
+        pool: Option<String>,
     },
     /// Give an unmounted volume the contents of one of its snapshots. Later snapshots stay.
     Rollback(SnapshotName),

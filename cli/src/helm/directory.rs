@@ -191,7 +191,7 @@ mod tests {
         let add = |directory: &Path, id, ordinal| {
             let who = holdfast_rpc::PeerIdentity { role: holdfast_rpc::Role::Storage, id };
             let issued = signing::or_local(None, directory, file.cluster, who).expect("the authority signs");
-            layout::add_storage(directory, &file, id, &pods.address("storage", ordinal), &issued).expect("added");
+            layout::add_storage(directory, &file, id, &pods.address("storage", ordinal), &[], &issued).expect("added");
         };
         add(first.path(), 102, 2);
         let packed = secrets::pack(first.path()).expect("packed");

@@ -92,7 +92,8 @@ async fn back_up(
     let mut labels: Labels = labels.into_iter().map(|(name, number)| (name.to_owned(), number.to_string())).collect();
     labels.insert(BEGAN_LABEL.into(), job.run.began.seconds.to_string());
     // A partial backup has a further label, and is made again.
-    if scheduled(repository, file, job).await?.iter().any(|backup| backup.labels == labels) {
+    let is_of_run = |of: &Labels| labels.iter().all(|(name, value)| of.get(name) == Some(value));
+    if scheduled(repository, file, job).await?.iter().any(|backup| is_of_run(&backup.labels)) {
         return Ok(None);
     }
     if job.task == Task::MetadataBackup {

@@ -274,7 +274,7 @@ pub(super) fn storage_config(
         labels: Vec::new(),
         scrub: storage::ScrubConfig::default(),
         rebuild: storage::RebuildConfig::default(),
-        disks: vec![storage::DiskConfig { id: 1, path: "data".into(), io: storage::IoChoice::Auto }],
+        disks: vec![storage::DiskConfig::new(1, "data".into(), None)],
         metadata: servers.iter().map(|s| storage::MetadataServer { id: s.id, address: s.address.clone() }).collect(),
     }
 }
@@ -471,11 +471,24 @@ pub fn joining_metadata(directory: &Path, file: &ClusterFile, id: u64, address: 
 }
 
 /// Writes the directory of a storage node that joins an existing cluster, and returns its configuration's path.
-/// Overwrites a directory that was prepared earlier if its node has never started.
-pub fn add_storage(directory: &Path, file: &ClusterFile, id: u64, address: &str, issued: &Issued) -> Result<PathBuf> {
+/// Overwrites a directory that was prepared earlier if its node has never started. The node gets a disk in each of
+/// `pools`, or else one in the default pool.
+pub fn add_storage(
+    directory: &Path,
+    file: &ClusterFile,
+    id: u64,
+    address: &str,
+    pools: &[String],
+    issued: &Issued,
+) -> Result<PathBuf> {
     let at = directory.join(format!("storage-{id}"));
     ensure!(!at.join("data").exists(), "{} belongs to a server that has already run; choose another id", at.display());
-    write_storage(&at, toml::from_str(&joining_storage(directory, file, id, address)?)?, issued)
+    let mut config: storage::Config = toml::from_str(&joining_storage(directory, file, id, address)?)?;
+    config.disks[0].pool = pools.first().cloned();
+    let further =
+        |(id, pool): (u32, &String)| storage::DiskConfig::new(id, format!("data-{id}").into(), Some(pool.clone()));
+    config.disks.extend((1..).zip(pools).skip(1).map(further));
+    write_storage(&at, config, issued)
 }
 
 fn write_storage(at: &Path, mut config: storage::Config, issued: &Issued) -> Result<PathBuf> {
@@ -498,7 +511,7 @@ pub fn joining_storage(directory: &Path, file: &ClusterFile, id: u64, address: &
     config.key = "key.pem".into();
     // The template's labels and disks do not apply to the new node. The operator sets them in this file.
     config.labels = Vec::new();
-    config.disks = vec![storage::DiskConfig { id: 1, path: "data".into(), io: storage::IoChoice::Auto }];
+    config.disks = vec![storage::DiskConfig::new(1, "data".into(), None)];
     config.listen_address = None;
     if Pods::of_address(address).is_some() {
         pods::adapt_storage(&mut config);

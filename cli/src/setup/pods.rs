@@ -130,8 +130,7 @@ pub fn adapt_metadata(config: &mut metadata::Config, how: metadata::Start) -> Re
 pub fn adapt_storage(config: &mut storage::Config) {
     config.listen_address = Some(format!("[::]:{STORAGE_PORT}"));
     config.telemetry_address = format!("[::]:{TELEMETRY_PORT}");
-    config.disks =
-        vec![storage::DiskConfig { id: 1, path: data(config.id, &config.address), io: storage::IoChoice::Auto }];
+    config.disks = vec![storage::DiskConfig::new(1, data(config.id, &config.address), None)];
 }
 
 #[cfg(test)]

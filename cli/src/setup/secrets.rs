@@ -123,7 +123,7 @@ mod tests {
         let issued = |role| authority.issue(holdfast_rpc::PeerIdentity { role, id: 4 }).expect("issued");
         let node = issued(holdfast_rpc::Role::Storage);
         let server = issued(holdfast_rpc::Role::Metadata);
-        layout::add_storage(folder.path(), &file, 4, &pods.address("storage", 4), &node).expect("added");
+        layout::add_storage(folder.path(), &file, 4, &pods.address("storage", 4), &[], &node).expect("added");
         let (server_id, shard) = (holdfast_types::ServerId(4), holdfast_types::ShardId::VOLUMES);
         let new = holdfast_wire::shards::NewServer {
             server: server_id,

@@ -12,6 +12,7 @@ use crate::walk::Walk;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
 use holdfast_client::ClusterFile;
+use holdfast_wire::pools::Placement;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -43,7 +44,7 @@ pub fn import<'a>(
     cluster: &'a ClusterFile,
     directory: &'a Path,
     volume: &'a str,
-    replicas: Option<u32>,
+    placement: &'a Placement,
     control: &'a Control,
 ) -> BoxFuture<'a, Result<Copied>> {
     async move {
@@ -51,7 +52,7 @@ pub fn import<'a>(
         let work = |sink| copy(Arc::clone(&source), Walk::new(Arc::clone(&source)), sink, control).boxed();
         Staging::begin(cluster, volume)
             .await?
-            .fill(replicas, Default::default(), Default::default(), control, work)
+            .fill(placement, Default::default(), Default::default(), control, work)
             .await
     }
     .boxed()

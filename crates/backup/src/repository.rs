@@ -21,9 +21,13 @@ use futures_util::future::BoxFuture;
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_types::FileName;
 use holdfast_wire::namespace::{Labels, check_labels};
+use holdfast_wire::pools::Placement;
 use holdfast_wire::scheduler::StandbyStatus;
 use std::fs::File;
 use std::sync::Arc;
+
+/// The label of a backup whose volume is outside the default pool. Its value is the pool's name.
+const POOL_LABEL: &str = "holdfast.io/pool";
 
 /// A backup to make.
 #[derive(Clone, Debug, Default)]
@@ -43,8 +47,9 @@ pub struct Restore {
     pub backup: BackupId,
     /// The new volume's name. By default that of the volume that was backed up.
     pub volume: Option<String>,
-    /// Its number of replicas. By default the backed-up volume's own number, or else the cluster's.
-    pub replicas: Option<u32>,
+    /// Its pool and its number of replicas. By default those of the backed-up volume, if it had its own and the cluster
+    /// has a pool of that name.
+    pub placement: Placement,
     /// Leaves holes where file data is damaged, instead of failing.
     pub salvage: bool,
 }
@@ -114,7 +119,9 @@ impl Repository {
             let mut reading = Reading::begin(cluster, &new.volume, new.snapshot.as_deref()).await?;
             let work = async {
                 let (source, origin) = reading.open(true).await?;
-                create(&self.bucket, source, &origin, &new.labels, control).await
+                let mut labels = new.labels.clone();
+                labels.extend(reading.pool().await?.map(|pool| (POOL_LABEL.into(), pool)));
+                create(&self.bucket, source, &origin, &labels, control).await
             };
             let created = control.guard(work).await;
             reading.end().await;
@@ -159,9 +166,14 @@ impl Repository {
             }
             let name = wanted.volume.as_ref().unwrap_or(&manifest.backup.origin.volume);
             let origin = &manifest.backup.origin;
-            let replicas = wanted.replicas.or(holdfast_types::SetId::of(origin.family).replicas());
+            let replicas = wanted.placement.replicas.or(holdfast_types::SetId::of(origin.family).replicas());
+            let staging = Staging::begin(cluster, name).await?;
+            let pool = match (&wanted.placement.pool, manifest.backup.labels.get(POOL_LABEL)) {
+                (None, Some(former)) => staging.has_pool(former).await?.then(|| former.clone()),
+                (given, _) => given.clone(),
+            };
             let work = |sink| restore(&self.bucket, &manifest, None, sink, wanted.salvage, control).boxed();
-            Staging::begin(cluster, name).await?.fill(replicas, origin.limits, origin.open, control, work).await
+            staging.fill(&Placement { pool, replicas }, origin.limits, origin.open, control, work).await
         }
         .boxed()
     }

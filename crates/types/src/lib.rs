@@ -10,6 +10,7 @@ pub mod id;
 pub mod injected;
 pub mod limits;
 pub mod name;
+pub mod pool;
 pub mod prng;
 pub mod readable;
 pub mod sets;
@@ -25,6 +26,7 @@ pub use id::{
 };
 pub use injected::{InjectedBug, InjectedBugs};
 pub use name::FileName;
+pub use pool::PoolId;
 pub use sets::{GroupRange, SetId};
 pub use time::{Instant, Timestamp};
 pub use version::{

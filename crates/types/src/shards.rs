@@ -5,10 +5,8 @@
 //! no table to find it.
 
 use crate::id::{SessionId, ShardId, VolumeId};
-use crate::sets::SERIAL_BITS;
+use crate::sets::{SERIAL_BITS, SHARD_BITS};
 
-/// The bits of a volume id that name its shard.
-pub(crate) const SHARD_BITS: u32 = 3;
 /// The most shards that hold volumes.
 pub const SHARDS_MAX: u32 = 1 << SHARD_BITS;
 
@@ -42,7 +40,7 @@ impl ShardId {
 impl VolumeId {
     /// The shard that holds the volume, and all of its family.
     pub fn shard(self) -> ShardId {
-        ShardId((self.0 >> SERIAL_BITS) as u32 % SHARDS_MAX + 1)
+        ShardId((self.0 >> self.serial_bits()) as u32 % SHARDS_MAX + 1)
     }
 }
 
@@ -83,6 +81,10 @@ mod tests {
                 assert_eq!((id.shard(), id.serial(), GroupRange::of(id, 8)), (shard, serial, range));
                 assert!(id.0 < 1 << 53);
             }
+            let (range, serial) = (GroupRange { set: SetId::LAST, groups: 1 << 16 }, VolumeId((1 << 37) - 1));
+            let id = range.volume(shard.volume(serial), 8);
+            assert_eq!((id.shard(), id.serial(), GroupRange::of(id, 8)), (shard, serial, range));
+            assert!(id.0 < 1 << 53);
             assert_eq!(shard.session().service_of(), Some(shard));
         }
         assert_eq!((ShardId::VOLUMES.volume(serial), ShardId::VOLUMES.session()), (serial, SessionId::SERVICE));

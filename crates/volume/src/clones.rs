@@ -81,13 +81,7 @@ impl<'a, C: Cluster> Clones<'a, C> {
             let reason = format!("the source has {} inodes; raise the limit of {inodes}", snapshot.inodes);
             return Err(VolumeError::Invalid { reason });
         }
-        let has = SetId::of(snapshot.family).replicas();
-        if spec.replicas.is_some() && self.volumes.own_replicas(spec).await? != has {
-            let has = has.map_or_else(|| "the cluster's".into(), |replicas| replicas.to_string());
-            let reason =
-                format!("a clone has its source's number of replicas ({has}); ask for that number, or for none");
-            return Err(VolumeError::Invalid { reason });
-        }
+        self.check_placement(SetId::of(snapshot.family), spec).await?;
         self.volumes.check_rates(&spec.rates).await?;
         let labels = Ledger::new(name, self.volumes.driver(), spec).with_source(source).into_labels();
         let limits = Limits { bytes, inodes: spec.inodes };
@@ -95,6 +89,26 @@ impl<'a, C: Cluster> Clones<'a, C> {
             Ok(()) | Err(Refusal::Exists | Refusal::NoSnapshot) => Ok(()),
             Err(refusal) => Err(refusal.about(name)),
         }
+    }
+
+    /// Refuses another pool or number of replicas than the source has.
+    async fn check_placement(&self, source: SetId, spec: &VolumeSpec) -> Result<(), VolumeError> {
+        if let Some(wanted) = spec.placement.replicas {
+            let has = source.replicas().unwrap_or(self.volumes.usual_replicas(&spec.name).await?);
+            if has != wanted {
+                let reason =
+                    format!("a clone has its source's number of replicas ({has}); ask for that number, or for none");
+                return Err(VolumeError::Invalid { reason });
+            }
+        }
+        let Some(wanted) = &spec.placement.pool else { return Ok(()) };
+        let pools = self.volumes.cluster().pools().await.map_err(|refusal| refusal.about(&spec.name))?;
+        if !pools.is_name_of(wanted, source.pool()) {
+            let has = pools.name_of(source.pool()).unwrap_or("unknown");
+            let reason = format!("a clone is in its source's pool ({has}); ask for that pool, or for none");
+            return Err(VolumeError::Invalid { reason });
+        }
+        Ok(())
     }
 
     async fn take_temporary(&self, volume: &str, clone: &str, spec: &VolumeSpec) -> Result<Snapshot, VolumeError> {

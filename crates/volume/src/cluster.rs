@@ -1,15 +1,16 @@
 //! The plugins' interface to the cluster.
 
 use crate::error::VolumeError;
-use holdfast_client::{RequestError, Snapshots, feature_level, has_credentials, list_credentials};
+use holdfast_client::{RequestError, Snapshots, feature_level, has_credentials, list_credentials, list_pools};
 use holdfast_types::{InstanceGeneration, ShardId, VolumeId};
 use holdfast_wire::admin::{ClusterStatus, ServerPlace};
 use holdfast_wire::credential::{Publication, Scope, Standing};
 use holdfast_wire::health::Health;
 use holdfast_wire::level::{Feature, Level};
-use holdfast_wire::metadata::{MetadataError, Request, Response};
+use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::pools::{Placement, Pools};
 use holdfast_wire::snapshot::{FENCE_SILENT_LABEL, Snapshot};
 use std::future::Future;
 use std::time::Duration;
@@ -98,15 +99,18 @@ pub trait Cluster: Clone + Send + Sync + 'static {
         labels: Labels,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Creates a volume with its own number of replicas.
-    fn create_replicated(
+    /// Creates a volume with its own pool or number of replicas.
+    fn create_placed(
         &self,
         name: &str,
         limits: Limits,
         open: OpenPolicy,
         labels: Labels,
-        replicas: u32,
+        placement: &Placement,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// The pools. A leader of an earlier release reports none.
+    fn pools(&self) -> impl Future<Output = Result<Pools, Refusal>> + Send;
 
     /// A volume, if there is one.
     fn describe(&self, name: &str) -> impl Future<Output = Result<Option<VolumeFacts>, Refusal>> + Send;
@@ -255,19 +259,24 @@ impl Cluster for holdfast_client::Cluster {
         volume(self, Request::CreateVolume { name: name.into(), limits, open, labels }).await
     }
 
-    async fn create_replicated(
+    async fn create_placed(
         &self,
         name: &str,
         limits: Limits,
         open: OpenPolicy,
         labels: Labels,
-        replicas: u32,
+        placement: &Placement,
     ) -> Result<(), Refusal> {
-        let request = Request::CreateReplicated { name: name.into(), limits, open, labels, replicas };
+        let request = create_volume(name.into(), limits, open, labels, placement);
         match self.request(ShardId::CLUSTER, request, PATIENCE).await {
             Ok(_) => Ok(()),
+            Err(RequestError::Unsupported { .. }) => Err(Refusal::Unfinalized),
             Err(error) => Err(refusal(self, error).await),
         }
+    }
+
+    async fn pools(&self) -> Result<Pools, Refusal> {
+        Ok(list_pools(self, PATIENCE).await?)
     }
 
     async fn describe(&self, name: &str) -> Result<Option<VolumeFacts>, Refusal> {

@@ -1,7 +1,9 @@
 //! A volume's health as its users see it, from the cluster's findings.
 
+use holdfast_types::PoolId;
 use holdfast_wire::admin::ClusterStatus;
 use holdfast_wire::health::{Finding, Health, Severity, VOLUME_FULL};
+use holdfast_wire::pools::Pools;
 
 /// The most findings in one message, which ends up in an orchestrator's event.
 const FINDINGS_SHOWN: usize = 3;
@@ -19,7 +21,7 @@ pub struct Condition {
 #[derive(Clone, Debug)]
 pub enum Conditions {
     /// The leader's assessment.
-    Assessed(Health),
+    Assessed(Health, Pools),
     /// The condition of every volume, under a leader of release 0.1.0.
     Common(Condition),
 }
@@ -40,10 +42,10 @@ impl Conditions {
         Self::Common(Condition { abnormal: waiting > 0, message })
     }
 
-    /// The condition of the volume with this name.
-    pub fn of(&self, volume: &str) -> Condition {
+    /// The condition of the volume with this name, in this pool.
+    pub fn of(&self, volume: &str, pool: PoolId) -> Condition {
         let mut findings: Vec<&Finding> = match self {
-            Self::Assessed(health) => health.affecting(volume).collect(),
+            Self::Assessed(health, pools) => health.affecting(volume, pools.numbered(pool)).collect(),
             Self::Common(condition) => return condition.clone(),
         };
         let fails_calls = |finding: &Finding| finding.severity == Severity::Unavailable || finding.code == VOLUME_FULL;
@@ -64,6 +66,7 @@ impl Conditions {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_wire::pools::PoolStatus;
 
     fn finding(code: &str, subject: &str, severity: Severity) -> Finding {
         let summary = format!("about {subject}");
@@ -78,12 +81,22 @@ mod tests {
             finding("node_down", "storage node 1", Severity::Degraded),
             finding(VOLUME_FULL, "volume a", Severity::Warning),
         ];
-        let conditions = Conditions::Assessed(Health { findings: findings.clone(), ..Health::default() });
-        let a = conditions.of("a");
-        let b = conditions.of("b");
+        let conditions =
+            Conditions::Assessed(Health { findings: findings.clone(), ..Health::default() }, Pools::default());
+        let a = conditions.of("a", PoolId::DEFAULT);
+        let b = conditions.of("b", PoolId::DEFAULT);
         assert!(a.abnormal && a.message.starts_with("about volume a [volume_full]; about storage node 1"), "{a:?}");
         assert_eq!((b.abnormal, b.message.as_str()), (false, "usable; about storage node 1 [node_down]"));
         findings.push(finding("pool_full", "cluster", Severity::Unavailable));
-        assert!(Conditions::Assessed(Health { findings, ..Health::default() }).of("b").abnormal);
+        let hdd = PoolStatus {
+            name: "hdd".into(),
+            id: Some(PoolId(1)),
+            disks: Vec::new(),
+            nodes: 3,
+            nodes_needed: 3,
+            space: None,
+        };
+        let conditions = Conditions::Assessed(Health { findings, ..Health::default() }, Pools(vec![hdd]));
+        assert!(conditions.of("b", PoolId::DEFAULT).abnormal && !conditions.of("b", PoolId(1)).abnormal);
     }
 }

@@ -65,7 +65,7 @@ pub enum VolumeError {
     },
     /// The cluster's upgrade from release 0.1.0 is not finalized.
     #[error(
-        "a volume's own number of replicas, snapshots, clones and schedules need a finalized upgrade; upgrade every \
+        "a volume's own pool or number of replicas, snapshots, clones and schedules need a finalized upgrade; upgrade every \
          server, then run `holdfast admin upgrade finalize`"
     )]
     Unfinalized,

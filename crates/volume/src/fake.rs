@@ -3,8 +3,8 @@
 
 use crate::cluster::{Cluster, Refusal};
 use holdfast_types::{
-    ClusterId, GroupRange, InstanceGeneration, MapVersion, SessionId, SetId, ShardId, SnapshotNumber, Timestamp,
-    VolumeId,
+    ClusterId, GroupRange, InstanceGeneration, MapVersion, PoolId, SessionId, SetId, ShardId, SnapshotNumber,
+    Timestamp, VolumeId,
 };
 use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SessionState, SessionStatus};
 use holdfast_wire::credential::Publication;
@@ -12,6 +12,7 @@ use holdfast_wire::health::Health;
 use holdfast_wire::level::Level;
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::pools::{Placement, PoolStatus, Pools};
 use holdfast_wire::snapshot::{NewSnapshot, Snapshot};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -188,21 +189,36 @@ impl Cluster for FakeCluster {
         self.ask(|state| state.create(name, limits, open, labels)).await
     }
 
-    async fn create_replicated(
+    async fn create_placed(
         &self,
         name: &str,
         limits: Limits,
         open: OpenPolicy,
         labels: Labels,
-        replicas: u32,
+        placement: &Placement,
     ) -> Result<(), Refusal> {
+        let pools = self.pools().await?;
+        let pool = placement.named_pool().map_or(Some(PoolId::DEFAULT), |name| pools.named(name)?.id);
+        let set = SetId::with(pool.expect("the tests name only these pools"), placement.replicas.unwrap_or(3), 3);
         self.ask(|state| {
             state.create(name, limits, open, labels)?;
             let record = &mut state.volume(name)?.record;
-            record.id = GroupRange { set: SetId(replicas), groups: 1 }.volume(record.id, 1);
+            record.id = GroupRange { set, groups: 1 }.volume(record.id, 1);
             Ok(())
         })
         .await
+    }
+
+    async fn pools(&self) -> Result<Pools, Refusal> {
+        let pool = |(id, name): (u32, &str)| PoolStatus {
+            name: name.into(),
+            id: Some(PoolId(id)),
+            disks: Vec::new(),
+            nodes: 3,
+            nodes_needed: 3,
+            space: None,
+        };
+        self.ask(|_| Ok(Pools((0..).zip(["default", "hdd"]).map(pool).collect()))).await
     }
 
     async fn describe(&self, name: &str) -> Result<Option<VolumeFacts>, Refusal> {

@@ -8,11 +8,12 @@ use crate::ledger::Ledger;
 use crate::rates::RateChange;
 use crate::spec::{Capacity, NODES_PREFIX, Source, VolumeSpec, volume_name};
 use crate::turns::{Turn, Turns};
-use holdfast_types::SetId;
+use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_wire::admin::{SessionStatus, StoragePlace};
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::pools::Placement;
 use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
 use std::collections::BTreeMap;
@@ -154,9 +155,11 @@ impl<C: Cluster> Volumes<C> {
             self.check_schedule(&spec.schedule).await?;
             self.check_rates(&spec.rates).await?;
             let labels = Ledger::new(&name, self.driver, spec).into_labels();
-            let created = match self.own_replicas(spec).await? {
-                Some(own) => self.cluster.create_replicated(&name, spec.limits(), spec.open, labels, own).await,
-                None => self.cluster.create(&name, spec.limits(), spec.open, labels).await,
+            let placement = self.own_placement(spec).await?;
+            let created = if placement == Placement::default() {
+                self.cluster.create(&name, spec.limits(), spec.open, labels).await
+            } else {
+                self.cluster.create_placed(&name, spec.limits(), spec.open, labels, &placement).await
             };
             match created {
                 // The next lookup shows whether it is ours.
@@ -166,11 +169,18 @@ impl<C: Cluster> Volumes<C> {
         }
     }
 
-    /// The requested number of replicas, unless it is the cluster's, which servers of any release provide.
-    pub(crate) async fn own_replicas(&self, spec: &VolumeSpec) -> Result<Option<u32>, VolumeError> {
-        let Some(replicas) = spec.replicas else { return Ok(None) };
-        let status = self.cluster.status().await.map_err(|refusal| refusal.about(&spec.name))?;
-        Ok(SetId::with(replicas, status.replicas).replicas())
+    /// The requested placement without what is the cluster's default, which servers of any release provide.
+    async fn own_placement(&self, spec: &VolumeSpec) -> Result<Placement, VolumeError> {
+        let replicas = match spec.placement.replicas {
+            Some(replicas) => (replicas != self.usual_replicas(&spec.name).await?).then_some(replicas),
+            None => None,
+        };
+        Ok(Placement { pool: spec.placement.named_pool().map(str::to_owned), replicas })
+    }
+
+    /// The cluster's number of replicas. An error is about `volume`.
+    pub(crate) async fn usual_replicas(&self, volume: &str) -> Result<u32, VolumeError> {
+        Ok(self.cluster.status().await.map_err(|refusal| refusal.about(volume))?.replicas)
     }
 
     /// The volume of that name, if there is one. It must have been created for the same specification and source.
@@ -405,15 +415,23 @@ impl<C: Cluster> Volumes<C> {
         }
     }
 
-    /// Bytes that new volumes could still hold: the free space of the disks in use, divided by the number of replicas.
+    /// Bytes that new volumes could still hold: the free space of their pool's disks in use, divided by the number of
+    /// replicas. A pool that does not exist, or has too few nodes, has none.
     ///
     /// # Errors
     /// When the cluster does not answer.
-    pub async fn available_bytes(&self, replicas: Option<u32>) -> Result<u64, VolumeError> {
+    pub async fn available_bytes(&self, placement: &Placement) -> Result<u64, VolumeError> {
         let status = self.cluster.status().await.map_err(|refusal| refusal.about(""))?;
+        let pools = self.cluster.pools().await.map_err(|refusal| refusal.about(""))?;
+        let replicas = placement.replicas.unwrap_or(status.replicas).max(1);
+        let pool = pools.named(placement.named_pool().unwrap_or(DEFAULT_POOL));
+        if placement.named_pool().is_some() && pool.is_none_or(|pool| pool.nodes < replicas) {
+            return Ok(0);
+        }
         let used = status.storage.iter().filter(|node| node.alive && node.place == StoragePlace::In);
-        let disks = used.flat_map(|node| &node.disks).filter(|disk| !disk.failed);
-        Ok(disks.map(|disk| disk.free).sum::<u64>() / u64::from(replicas.unwrap_or(status.replicas).max(1)))
+        let disks = used.flat_map(|node| node.disks.iter().map(|disk| (node.id, disk)));
+        let disks = disks.filter(|(node, disk)| !disk.failed && pool.is_none_or(|pool| pool.has((*node, disk.id))));
+        Ok(disks.map(|(_, disk)| disk.free).sum::<u64>() / u64::from(replicas))
     }
 
     /// The health of all volumes.
@@ -422,7 +440,9 @@ impl<C: Cluster> Volumes<C> {
     /// When the cluster does not answer.
     pub async fn conditions(&self) -> Result<Conditions, VolumeError> {
         Ok(match self.cluster.health().await.map_err(|refusal| refusal.about(""))? {
-            Some(health) => Conditions::Assessed(health),
+            Some(health) => {
+                Conditions::Assessed(health, self.cluster.pools().await.map_err(|refusal| refusal.about(""))?)
+            }
             None => Conditions::of_status(&self.cluster.status().await.map_err(|refusal| refusal.about(""))?),
         })
     }

@@ -4,6 +4,7 @@ use crate::error::VolumeError;
 use holdfast_types::limits::VOLUME_NAME_BYTES_MAX;
 use holdfast_wire::namespace::Limits;
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::pools::Placement;
 use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
 use serde::{Deserialize, Serialize};
@@ -89,8 +90,8 @@ pub struct VolumeSpec {
     pub capacity: Capacity,
     /// The inode limit.
     pub inodes: Option<u64>,
-    /// Copies of each chunk. `None`: the cluster's number, or that of a clone's source.
-    pub replicas: Option<u32>,
+    /// Its pool and its number of replicas. A clone has those of its source.
+    pub placement: Placement,
     /// The default open policy of its files.
     pub open: OpenPolicy,
     /// Its snapshots and backups, which the cluster takes.

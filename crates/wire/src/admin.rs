@@ -480,7 +480,7 @@ pub struct ClusterStatus {
     pub version: MapVersion,
     /// The number of replicas of a volume that has none of its own.
     pub replicas: u32,
-    /// The number of groups in all sets; 0 until the pool is formed.
+    /// The number of groups in all sets; 0 until the cluster is formed.
     pub groups_total: u32,
     /// Groups that lack a replica in sync.
     pub groups_degraded: u32,
@@ -532,7 +532,7 @@ pub struct ServerRecord {
 pub enum StoragePlace {
     /// In use, with its share of the groups.
     In,
-    /// Its groups are moving to other nodes. It serves each until the copy is complete, and stays in the pool.
+    /// Its groups are moving to other nodes. It serves each until the copy is complete, and stays in the cluster.
     Draining,
     /// Like `Draining`, but the node is removed once it is empty.
     Leaving {

@@ -8,11 +8,14 @@ use crate::level::Level;
 use crate::map::{ClusterMap, MapDelta, MapUpdate};
 use crate::metadata::{Event, MetadataError, Request, Response};
 use crate::upgrade::ClusterStatusV2;
-use holdfast_types::{SetId, ShardId};
+use holdfast_types::{PoolId, SetId, ShardId};
 use std::collections::BTreeMap;
 
 /// The refusal of `fsck` of release 0.1.0 once groups were added. It would look for chunks in the wrong groups.
 pub const OLD_FSCK: &str = "fsck of release 0.1.0 cannot check a pool that has gained groups; use the new binary";
+/// The refusal of `fsck` of an earlier release once there are groups outside the default pool, which it cannot see.
+pub const FSCK_WITHOUT_POOLS: &str =
+    "this release of fsck checks only the chunks of the default pool; use the new binary";
 
 /// The refusal of a released `fsck` or metadata backup once there are several shards. It would see only one of them.
 pub const OLD_TOOL: &str = "this release does not know the cluster's further metadata shards; use the new binary";
@@ -64,6 +67,13 @@ fn for_level(caller: &Build, result: &Result<Response, MetadataError>) -> Option
             }
             Some(Ok(renewed))
         }
+        _ if caller.speaks(Level::V3) => None,
+        // It would look for the chunks in the default pool.
+        Ok(Response::SessionOpened { volume, .. }) if volume.pool() != PoolId::DEFAULT => invalid(format!(
+            "{:?} is outside the default pool, so release {} cannot mount it; upgrade this host",
+            volume.name, caller.version
+        )),
+        Ok(Response::Map(update)) if caller.speaks(Level::V2) => Some(Ok(Response::Map(in_default_pool(update)?))),
         _ if caller.speaks(Level::V2) => None,
         Err(error @ (MetadataError::Denied { .. } | MetadataError::SnapshotExists { .. })) => {
             invalid(error.to_string())
@@ -88,6 +98,31 @@ fn for_level(caller: &Build, result: &Result<Response, MetadataError>) -> Option
             Some(Ok(Response::Map(MapUpdate::Delta(delta))))
         }
         _ => None,
+    }
+}
+
+/// An update without the groups of other pools, whose ids release 0.2.0 would misread. `None` if it has none.
+fn in_default_pool(update: &MapUpdate) -> Option<MapUpdate> {
+    let is_known = |set: SetId| set.pool() == PoolId::DEFAULT;
+    match update {
+        MapUpdate::Unchanged => None,
+        MapUpdate::Full(map) => map.has_pools().then(|| {
+            let mut map = ClusterMap::clone(map);
+            if let Some(added) = &mut map.added {
+                added.sets.retain(|set, _| is_known(*set));
+            }
+            MapUpdate::Full(map.into())
+        }),
+        MapUpdate::Delta(delta) => {
+            let mut groups =
+                delta.views.iter().map(|(group, _)| group).chain(delta.homes.iter().map(|(group, _)| group));
+            groups.any(|group| !is_known(group.set())).then(|| {
+                let mut delta = delta.clone();
+                delta.views.retain(|(group, _)| is_known(group.set()));
+                delta.homes.retain(|(group, _)| is_known(group.set()));
+                MapUpdate::Delta(delta)
+            })
+        }
     }
 }
 

@@ -32,6 +32,8 @@ pub mod tag {
     pub const VOLUMES_IN_USE: u16 = 23;
     /// [`crate::ceiling::VolumeRates`]
     pub const VOLUME_RATES: u16 = 24;
+    /// [`crate::pools::Pools`]
+    pub const POOLS: u16 = 30;
     /// [`crate::shards::HeldShard`]
     pub const HELD_SHARD: u16 = 40;
     /// [`crate::shards::ShardWitness`]

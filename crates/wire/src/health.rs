@@ -5,6 +5,7 @@
 
 use crate::extensions::{Extension, tag};
 use crate::namespace::VolumeRecord;
+use crate::pools::PoolStatus;
 use crate::space::PoolSpace;
 use holdfast_types::{DiskId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -73,9 +74,11 @@ pub struct Finding {
 /// The code of the finding that a volume has reached a limit.
 pub const VOLUME_FULL: &str = "volume_full";
 
+/// The code of the finding that a disk of a pool is full.
+pub const POOL_FULL: &str = "pool_full";
 /// The code of the finding that groups of the default set take no writes.
 pub const GROUPS_BLOCKED: &str = "groups_blocked";
-/// The code of the finding that groups of a volume with its own number of replicas take no writes.
+/// The code of the finding that groups of a volume outside the default set take no writes.
 pub const VOLUME_BLOCKED: &str = "volume_blocked";
 /// The code of the finding that blocked groups of any set wait for an operator.
 pub const GROUPS_NEED_RECOVERY: &str = "groups_need_recovery";
@@ -115,17 +118,21 @@ pub struct Health {
     pub findings: Vec<Finding>,
     /// The state of each group, in the order of their ids.
     pub groups: Vec<GroupState>,
-    /// The pool's space. `None` until the leader has heard from every live storage node.
+    /// The default pool's space. `None` until the leader has heard from every live storage node.
     pub pool: Option<PoolSpace>,
 }
 
 impl Health {
-    /// The findings that a volume's users notice, worst first: its own, and those that make the cluster unhealthy.
-    pub fn affecting(&self, volume: &str) -> impl Iterator<Item = &Finding> {
+    /// The findings that a volume's users notice, worst first: its own, and those that make the cluster unhealthy,
+    /// except where they concern only another pool. `None` stands for the default pool.
+    pub fn affecting(&self, volume: &str, pool: Option<&PoolStatus>) -> impl Iterator<Item = &Finding> {
         let subject = volume_subject(volume);
-        let is_blocked = self.blocks(Some(volume));
+        let pool = pool.map_or(CLUSTER.into(), PoolStatus::subject);
+        let blocks = |finding: &Finding| finding.code == VOLUME_BLOCKED && finding.subject == subject;
+        let is_blocked = self.findings.iter().any(blocks) || (pool == CLUSTER && self.blocks(None));
         self.findings.iter().filter(move |finding| match finding.code.as_str() {
             VOLUME_BLOCKED => finding.subject == subject,
+            POOL_FULL | GROUPS_BLOCKED => finding.subject == pool,
             GROUPS_NEED_RECOVERY => is_blocked,
             _ => finding.severity >= Severity::Degraded || finding.subject == subject,
         })

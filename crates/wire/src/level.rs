@@ -25,7 +25,7 @@ impl Level {
     /// The highest level that this build knows.
     pub const NEWEST: Self = Self::V3;
 
-    /// The level for a stored number. The number is 0 until the pool is formed, which counts as level 1.
+    /// The level for a stored number. The number is 0 until the cluster is formed, which counts as level 1.
     pub fn from_stored(number: u32) -> Self {
         Self(number).max(Self::V1)
     }
@@ -160,6 +160,8 @@ pub enum Feature {
     ReadEnvelopes,
     /// Groups get homes again if a metadata restore has brought a volume back into them.
     Refills,
+    /// Disks and volumes belong to pools.
+    Pools,
     /// Hosts that change one directory or append to one file take turns at its write lease.
     Turns,
     /// Storage nodes copy between the files of a volume.
@@ -231,6 +233,7 @@ impl Feature {
             Self::Inventories => (Level::V3, "an inventory of stored data"),
             Self::ReadEnvelopes => (Level::V3, "an envelope of reads"),
             Self::Refills => (Level::V3, "refilling a set of groups"),
+            Self::Pools => (Level::V3, "a storage pool"),
             Self::Turns => (Level::V3, "taking turns at a lease"),
             Self::Copies => (Level::V3, "a copy on the storage nodes"),
             Self::RateLimits => (Level::V3, "a rate limit"),

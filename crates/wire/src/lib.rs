@@ -51,6 +51,7 @@ pub mod namespace;
 pub mod open;
 pub mod peer;
 pub mod permission;
+pub mod pools;
 pub mod rates;
 pub mod reach;
 pub mod referral;

@@ -8,7 +8,7 @@
 use crate::level::Level;
 use crate::shards::ServiceTerms;
 use holdfast_types::{
-    DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, VolumeId,
+    DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, PoolId, ServerId, SessionId, SetId, VolumeId,
 };
 use serde::de::{self, SeqAccess, Visitor};
 use serde::ser::SerializeTuple;
@@ -31,6 +31,18 @@ pub struct View {
 }
 
 impl View {
+    /// The view of a group that is on no disk, because its pool has lost its volumes and then its disks. Its only
+    /// member is on the reserved node 0.
+    pub fn dormant(epoch: Epoch) -> Self {
+        let nobody = MemberId { node: NodeId(0), disk: DiskId(0), incarnation: Incarnation(0) };
+        Self { epoch, primary: nobody, in_sync: vec![nobody], syncing: Vec::new() }
+    }
+
+    /// Whether it is a [dormant](Self::dormant) group's.
+    pub fn is_dormant(&self) -> bool {
+        self.primary.node == NodeId(0)
+    }
+
     /// Whether the member, with this incarnation, is in the view.
     pub fn has(&self, member: MemberId) -> bool {
         self.in_sync.contains(&member) || self.syncing.contains(&member)
@@ -67,7 +79,8 @@ pub struct NodeRecord {
     pub id: NodeId,
     /// `HOST:PORT` of the data transport.
     pub address: String,
-    /// Failure domains from the widest to the narrowest, for instance `("rack", "r1")`, and [`KERNEL_LABEL`].
+    /// Failure domains from the widest to the narrowest, for instance `("rack", "r1")`, [`KERNEL_LABEL`], and
+    /// the [pools of its disks](crate::pools).
     pub labels: Vec<(String, String)>,
     /// Its disks.
     pub disks: Vec<DiskRecord>,
@@ -105,10 +118,10 @@ pub struct GroupSet {
     pub homes: Vec<Vec<(NodeId, DiskId)>>,
 }
 
-/// What a map has once groups were added to its pool. Feature level 2.
+/// What a map has once groups were added to its cluster. Feature level 2.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddedGroups {
-    /// The number of groups that the pool was formed with. The default set may have grown since.
+    /// The number of groups that the cluster was formed with. The default set may have grown since.
     pub formed: u32,
     /// The other sets.
     pub sets: BTreeMap<SetId, GroupSet>,
@@ -141,7 +154,7 @@ pub struct ClusterMap {
     pub service_terms: ServiceTerms,
     /// The metadata servers with their `HOST:PORT`. Empty until the first leader has recorded them.
     pub servers: BTreeMap<ServerId, String>,
-    /// `None` while the pool has only the groups that it was formed with.
+    /// `None` while the cluster has only the groups that it was formed with.
     pub added: Option<AddedGroups>,
 }
 
@@ -151,7 +164,7 @@ impl ClusterMap {
         Level::from_stored(self.feature_level)
     }
 
-    /// The view of a group, if the pool is formed.
+    /// The view of a group, if the cluster is formed.
     pub fn view(&self, group: GroupId) -> Option<&View> {
         let views = if group.set() == SetId::DEFAULT { &self.views } else { &self.set(group.set())?.views };
         views.get(group.number() as usize)
@@ -182,9 +195,19 @@ impl ClusterMap {
         sets.flat_map(|(set, views)| (0..).map(move |number| set.group(number)).zip(views))
     }
 
-    /// The number of groups that the pool was formed with.
+    /// The groups that are not [dormant](View::dormant), ascending.
+    pub fn placed_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.groups().filter(|(_, view)| !view.is_dormant()).map(|(group, _)| group)
+    }
+
+    /// The number of groups that the cluster was formed with.
     pub fn formed(&self) -> u32 {
         self.added.as_ref().map_or(self.views.len() as u32, |added| added.formed)
+    }
+
+    /// Whether it has groups outside the default pool.
+    pub fn has_pools(&self) -> bool {
+        self.added.iter().flat_map(|added| added.sets.keys()).any(|set| set.pool() != PoolId::DEFAULT)
     }
 
     /// A group's target number of replicas.

@@ -19,6 +19,7 @@ use crate::namespace::{
     Attributes, Labels, Limits, Mutation, NamespaceError, Outcome, Query, VolumeFacts, VolumeRecord,
 };
 use crate::open::{Access, OpenPolicy};
+use crate::pools::Placement;
 use holdfast_types::{
     DiskId, Epoch, FileName, GroupId, Incarnation, InodeId, InstanceGeneration, LogIndex, MapVersion, MemberId, NodeId,
     Sequence, ServerId, SessionId, ShardId, Term, Timestamp, VolumeId,
@@ -438,13 +439,29 @@ pub enum Request {
     },
     /// `AddServer` for any shard, also a new one. Answer: `Done`.
     AddToShard(Box<crate::shards::NewServer>),
+    /// `CreateVolume` in a pool. Answer: `Volume`.
+    CreateInPool {
+        /// Its name.
+        name: String,
+        /// Its limits.
+        limits: Limits,
+        /// Its default open policy.
+        open: OpenPolicy,
+        /// Its initial labels.
+        labels: Labels,
+        /// The pool's name.
+        pool: String,
+        /// The replicas of each chunk. `None`: the cluster's number.
+        replicas: Option<u32>,
+    },
 }
 
-/// The request that creates a volume. Without `replicas`, the volume has the cluster's number.
-pub fn create_volume(name: String, limits: Limits, open: OpenPolicy, labels: Labels, replicas: Option<u32>) -> Request {
-    match replicas {
-        Some(replicas) => Request::CreateReplicated { name, limits, open, labels, replicas },
-        None => Request::CreateVolume { name, limits, open, labels },
+/// The request that creates a volume, in the oldest form that can express its placement.
+pub fn create_volume(name: String, limits: Limits, open: OpenPolicy, labels: Labels, placement: &Placement) -> Request {
+    match (placement.named_pool(), placement.replicas) {
+        (Some(pool), replicas) => Request::CreateInPool { name, limits, open, labels, pool: pool.into(), replicas },
+        (None, Some(replicas)) => Request::CreateReplicated { name, limits, open, labels, replicas },
+        (None, None) => Request::CreateVolume { name, limits, open, labels },
     }
 }
 

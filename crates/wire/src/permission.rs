@@ -58,7 +58,7 @@ impl Request {
             | Self::Query(_)
             | Self::Mutate(_) => Roles::MOUNT,
             Self::CreateVolume { .. } => Roles::CREATE,
-            Self::CreateReplicated { .. } => Roles::PROVISION,
+            Self::CreateReplicated { .. } | Self::CreateInPool { .. } => Roles::PROVISION,
             Self::LabelVolume { .. } | Self::DeleteVolume { .. } | Self::RaiseGeneration { .. } => Roles::MANAGE,
             Self::LimitVolume { .. }
             | Self::SetOpenPolicy { .. }

@@ -4,6 +4,7 @@ use crate::admin::ClusterStatus;
 use crate::build::Build;
 use crate::extensions::Extensions;
 use crate::level::Level;
+use crate::pools::Pools;
 use holdfast_types::{NodeId, ServerId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -21,4 +22,11 @@ pub struct ClusterStatusV2 {
     pub storage_builds: BTreeMap<NodeId, Build>,
     /// Later additions.
     pub extensions: Extensions,
+}
+
+impl ClusterStatusV2 {
+    /// The pools. A leader of an earlier release reports none.
+    pub fn pools(&self) -> Pools {
+        self.extensions.get().ok().flatten().unwrap_or_default()
+    }
 }

@@ -2,7 +2,7 @@
 
 use crate::open::OpenPolicy;
 use holdfast_types::limits::VOLUME_NAME_BYTES_MAX;
-use holdfast_types::{SetId, ShardId, SnapshotNumber, VolumeId};
+use holdfast_types::{PoolId, SetId, ShardId, SnapshotNumber, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// A volume.
@@ -38,9 +38,14 @@ impl VolumeRecord {
         self.origin.map_or(self.id, |(family, _)| family)
     }
 
-    /// Its number of replicas; `None` if that is the cluster's.
+    /// Its number of replicas; `None` if that is the cluster's, and it is in the default pool.
     pub fn replicas(&self) -> Option<u32> {
         SetId::of(self.family()).replicas()
+    }
+
+    /// Its pool.
+    pub fn pool(&self) -> PoolId {
+        SetId::of(self.family()).pool()
     }
 
     /// Its limits.

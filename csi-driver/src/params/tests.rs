@@ -51,7 +51,9 @@ fn misspelt_parameters_fail_and_orchestrator_parameters_pass() {
     assert_eq!(of("inodes", "7").expect("read").inodes, Some(Some(7)));
     assert_eq!(of("inodes", "none").expect("read").inodes, Some(None));
     assert_eq!(of("csi.storage.k8s.io/pvc/name", "x").expect("read"), Parameters::default());
-    assert_eq!(of("replicas", "1").expect("read").replicas, Some(1));
+    assert_eq!(of("replicas", "1").expect("read").placement.replicas, Some(1));
+    assert_eq!(of("pool", "hdd").expect("read").placement.named_pool(), Some("hdd"));
+    assert_eq!(code(mutable_parameters(&[("pool".to_owned(), "hdd".to_owned())].into())), Code::InvalidArgument);
     assert_eq!(code(mutable_parameters(&[("replicas".to_owned(), "1".to_owned())].into())), Code::InvalidArgument);
     let read = of("open", "single-writer").expect("read");
     assert_eq!((read.open, read.open_wait), (Some(OpenRule::SingleWriter), None));
@@ -74,6 +76,7 @@ fn misspelt_parameters_fail_and_orchestrator_parameters_pass() {
         ("replicas", "0"),
         ("replicas", "8"),
         ("replicas", "two"),
+        ("pool", "Fast disks"),
         ("inodes", "0"),
         ("inodes", "many"),
         ("inode", "7"),

@@ -26,6 +26,7 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
     let wanted = Wanted {
         size_bytes: Some(1 << 30),
         replicas: Some(1),
+        pool: Some("hdd".into()),
         access: Some(Access::SingleWriter),
         read_only: Some(true),
         open: Some(OpenRule::Exclusive),
@@ -41,6 +42,7 @@ async fn create_keeps_its_options_and_rejects_a_conflicting_volume() {
         name: "db".into(),
         size_bytes: Some(1 << 30),
         replicas: Some(1),
+        pool: holdfast_volume::PoolId(1),
         access: Access::SingleWriter,
         read_only: true,
         open: OpenRule::Exclusive,
@@ -66,6 +68,7 @@ async fn admin_volumes_are_shared_and_other_orchestrators_volumes_are_foreign() 
         name: "made".into(),
         size_bytes: None,
         replicas: None,
+        pool: Default::default(),
         access: Access::Shared,
         read_only: false,
         open: OpenRule::Shared,

@@ -171,6 +171,7 @@ async fn an_existing_volume_is_reused_unless_options_conflict() {
         name: "made".into(),
         size_bytes: None,
         replicas: None,
+        pool: Default::default(),
         access: Access::Shared,
         read_only: false,
         open: OpenRule::Shared,
@@ -183,6 +184,9 @@ async fn an_existing_volume_is_reused_unless_options_conflict() {
     served.must("Create", json!({ "Name": "made", "Opts": { "replicas": "3" } })).await;
     let reason = served.refused("Create", json!({ "Name": "made", "Opts": { "replicas": "1" } })).await;
     assert!(reason.contains("exists with replicas=3, not 1"), "{reason}");
+    served.must("Create", json!({ "Name": "made", "Opts": { "pool": "default" } })).await;
+    let reason = served.refused("Create", json!({ "Name": "made", "Opts": { "pool": "hdd" } })).await;
+    assert!(reason.contains("exists with pool=default, not hdd"), "{reason}");
     let reason = served.refused("Create", json!({ "Name": "made", "Opts": { "size": "1GiB" } })).await;
     assert!(reason.contains("size=no limit"), "{reason}");
     assert_eq!(served.memory.state.lock().done.iter().filter(|deed| deed.starts_with("create")).count(), 1);

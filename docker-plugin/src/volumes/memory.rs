@@ -3,6 +3,7 @@
 use super::{Created, Failure, Takeover, Usage, Use, Used, User, Volume, Volumes};
 use crate::options::{Access, Wanted};
 use holdfast_volume::VolumeError;
+use holdfast_wire::pools::Pools;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -73,6 +74,10 @@ impl Volumes for Memory {
         Ok(REPLICAS)
     }
 
+    async fn pools(&self) -> Result<Pools, Failure> {
+        Ok(Pools::default())
+    }
+
     async fn find(&self, name: &str) -> Result<Option<Volume>, Failure> {
         Ok(self.call("find", name)?.volumes.get(name).cloned())
     }
@@ -86,6 +91,7 @@ impl Volumes for Memory {
             name: name.into(),
             size_bytes: wanted.size_bytes,
             replicas: wanted.replicas.filter(|copies| *copies != REPLICAS),
+            pool: Default::default(),
             access: wanted.access.unwrap_or(Access::Shared),
             read_only: wanted.read_only.unwrap_or(false),
             open: wanted.open.unwrap_or_default(),

@@ -175,7 +175,9 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
             door.session(session).map(drop)
         }
         Request::DescribeVolume { name } => door.keeps_off_internal(name).and_then(|()| door.sees(|| id_of(name))),
-        Request::CreateVolume { name, labels, .. } | Request::CreateReplicated { name, labels, .. } => {
+        Request::CreateVolume { name, labels, .. }
+        | Request::CreateReplicated { name, labels, .. }
+        | Request::CreateInPool { name, labels, .. } => {
             door.keeps_off_internal(name).and_then(|()| door.keeps_inline(labels)).and_then(|()| door.acts_on(labels))
         }
         Request::DeleteVolume { name, seen } => door.deletes(name, seen),

@@ -282,6 +282,20 @@ pub(crate) enum SetCommand {
     DropHomes { homes: Vec<(GroupId, (NodeId, DiskId))> },
     /// Gives a set's groups the homes that they lack, as far as there are nodes. Feature level 3.
     Refill { set: SetId },
+    /// `CreateVolume` in the pool with this name. A pool without groups gets the number in `range`. Feature level 3.
+    CreateInPool {
+        pool: String,
+        name: String,
+        limits: Limits,
+        open: OpenPolicy,
+        labels: Labels,
+        range: GroupRange,
+        views: Vec<View>,
+    },
+    /// Gives a pool the name that its disks agree on, if there is such a pool. Feature level 3.
+    RenamePool,
+    /// Takes a vacant set outside the default pool off its disks. Feature level 3.
+    Vacate { set: SetId },
 }
 
 impl ClusterCommand {

@@ -81,7 +81,7 @@ fn check_cluster(view: &dyn View) -> Applied<Vec<String>> {
     let ids = groups.iter().map(|(key, _)| GroupId(number_at(key, 0) as u32));
     if !crate::cluster::sets::are_whole(ids, settings.groups) {
         wrong.push(format!(
-            "groups are missing: {} exist, and the pool was formed with {}",
+            "groups are missing: {} exist, and the cluster was formed with {}",
             groups.len(),
             settings.groups
         ));
@@ -93,7 +93,8 @@ fn check_cluster(view: &dyn View) -> Applied<Vec<String>> {
             wrong.push(format!("volume {} lacks some of its {} groups", row.record.id, row.record.groups));
         }
     }
-    for (key, row) in &groups {
+    let mut pools = BTreeMap::new();
+    for (key, row) in groups.iter().filter(|(_, row)| !row.view.is_dormant()) {
         let group = number_at(key, 0);
         if !is_valid(&row.view) {
             wrong.push(format!("group {group}: invalid view {:?}", row.view));
@@ -102,6 +103,10 @@ fn check_cluster(view: &dyn View) -> Applied<Vec<String>> {
         let strange = row.view.members().find(|member| !kept.contains(&home(*member)));
         if let Some(member) = strange {
             wrong.push(format!("group {group}: {member} is a member, but the group is placed on {kept:?}"));
+        }
+        let pool = GroupId(group as u32).set().pool();
+        if let Some((node, disk)) = row.homes.iter().find(|place| *pools.entry(**place).or_insert(pool) != pool) {
+            wrong.push(format!("group {group}: is placed on {disk} of {node}, which has groups of another pool"));
         }
         let mut nodes: Vec<_> = row.homes.iter().map(|place| place.0).collect();
         nodes.sort_unstable();

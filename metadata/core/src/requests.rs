@@ -2,6 +2,7 @@
 
 use holdfast_types::ShardId;
 use holdfast_types::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX};
+use holdfast_types::pool::parse_pool;
 use holdfast_types::sets::parse_replicas;
 use holdfast_wire::compat::OLD_TOOL;
 use holdfast_wire::credential::{NewCredential, Scope, check_name};
@@ -17,9 +18,10 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
         }
         _ if shard_of(request).is_some_and(|serving| serving != shard) => Err(OLD_TOOL.into()),
         Request::CreateVolume { name, .. } => check_new_volume_name(name),
-        Request::CreateReplicated { name, replicas, .. } => {
-            parse_replicas(&replicas.to_string()).map_err(|reason| format!("replicas: {reason}"))?;
-            check_new_volume_name(name)
+        Request::CreateReplicated { name, replicas, .. } => check_replicas(*replicas).and(check_new_volume_name(name)),
+        Request::CreateInPool { name, pool, replicas, .. } => {
+            parse_pool(pool)?;
+            replicas.map_or(Ok(()), check_replicas).and(check_new_volume_name(name))
         }
         Request::CreateCredential(NewCredential { scope: Scope::Client, .. }) => {
             Err("the role client is built in, and cannot be issued".into())
@@ -40,6 +42,10 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
         Request::Resume(resume) => check_client(&resume.client),
         _ => Ok(()),
     }
+}
+
+fn check_replicas(replicas: u32) -> Result<(), String> {
+    parse_replicas(&replicas.to_string()).map(drop).map_err(|reason| format!("replicas: {reason}"))
 }
 
 fn check_node(node: &str) -> Result<(), String> {
@@ -81,6 +87,7 @@ pub(crate) fn shard_of(request: &Request) -> Option<ShardId> {
         | Request::PlaceStorage { .. }
         | Request::CreateVolume { .. }
         | Request::CreateReplicated { .. }
+        | Request::CreateInPool { .. }
         | Request::LabelVolume { .. }
         | Request::SetOpenPolicy { .. }
         | Request::DescribeVolume { .. }

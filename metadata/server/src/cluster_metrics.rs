@@ -6,8 +6,10 @@
 use holdfast_metadata_core::health::{Code, Expiry, Observation, Overview, expiries};
 use holdfast_rpc::PeerIdentity;
 use holdfast_telemetry::metrics::{Collector, DescriptorEncoder, MetricType, Registry, label};
+use holdfast_types::{DiskId, NodeId};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::health::{Finding, State, VolumeUse};
+use holdfast_wire::pools::PoolStatus;
 use holdfast_wire::scheduler::{StandbyStatus, TaskStatus};
 use parking_lot::Mutex;
 use std::fmt;
@@ -61,6 +63,7 @@ impl Collector for ClusterMetrics {
                     members(seen),
                     disks(seen),
                     space(seen),
+                    pools(seen),
                     schedules(seen),
                     standbys(seen),
                 ]
@@ -163,24 +166,54 @@ fn disks(seen: &Observation) -> Vec<Gauges> {
 
 fn space(seen: &Observation) -> Vec<Gauges> {
     let pool = |bytes: Option<u64>| bytes.map(|bytes| (Vec::new(), bytes)).into_iter().collect();
+    let deleted_bytes = seen.deleted.bytes.values().fold(0, |sum, bytes| bytes.saturating_add(sum));
     let volumes = |value: fn(&VolumeUse) -> Option<u64>| {
         let some = seen.volumes.iter().take(VOLUMES_MAX);
         some.filter_map(|volume| Some((vec![("volume", label(&volume.record.name))], value(volume)?))).collect()
     };
     vec![
-        ("pool_capacity_bytes", "File data that the pool holds when full", pool(seen.pool.map(|pool| pool.total))),
+        (
+            "pool_capacity_bytes",
+            "File data that the default pool holds when full",
+            pool(seen.pool.map(|pool| pool.total)),
+        ),
         (
             "pool_available_bytes",
-            "File data that fits until the first disk is full",
+            "File data that fits until the first disk of the default pool is full",
             pool(seen.pool.map(|pool| pool.available)),
         ),
         ("deleted_volumes", "Deleted volumes that can be undeleted", vec![(Vec::new(), seen.deleted.volumes)]),
-        ("deleted_bytes", "Sum of the file sizes in those volumes", vec![(Vec::new(), seen.deleted.bytes)]),
+        ("deleted_bytes", "Sum of the file sizes in those volumes", vec![(Vec::new(), deleted_bytes)]),
         ("volume_used_bytes", "Sum of each volume's file sizes", volumes(|volume| Some(volume.bytes))),
         ("volume_limit_bytes", "Size limit of each volume that has one", volumes(|volume| volume.record.bytes_max)),
         ("volume_used_inodes", "Files, directories and links in each volume", volumes(|volume| Some(volume.inodes))),
         ("volume_limit_inodes", "Inode limit of each volume that has one", volumes(|volume| volume.record.inodes_max)),
         ("volume_sessions", "Live sessions of each volume", volumes(|volume| Some(volume.sessions.into()))),
+    ]
+}
+
+fn pools(seen: &Observation) -> Vec<Gauges> {
+    let name = |pool: &PoolStatus| ("pool", label(&pool.name));
+    let each = |value: fn(&PoolStatus) -> Option<u64>| {
+        seen.pools.0.iter().filter_map(|pool| Some((vec![name(pool)], value(pool)?))).collect()
+    };
+    let disks = seen.pools.0.iter().flat_map(|pool| {
+        let labels = |(node, disk): &(NodeId, DiskId)| [("node", node.0.to_string()), ("disk", disk.0.to_string())];
+        pool.disks.iter().map(move |disk| (labels(disk).into_iter().chain([name(pool)]).collect(), 1))
+    });
+    vec![
+        (
+            "storage_pool_capacity_bytes",
+            "File data that each pool holds when full",
+            each(|pool| Some(pool.space?.total)),
+        ),
+        (
+            "storage_pool_available_bytes",
+            "File data that fits until the first disk of each pool is full",
+            each(|pool| Some(pool.space?.available)),
+        ),
+        ("storage_pool_nodes", "Storage nodes in use with a disk in each pool", each(|pool| Some(pool.nodes.into()))),
+        ("storage_pool_disk", "1 for each disk and its pool", disks.collect()),
     ]
 }
 

@@ -6,7 +6,7 @@ use holdfast_metadata_core::MetadataCore;
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::build::Build;
 use holdfast_wire::codec;
-use holdfast_wire::compat::{OLD_FSCK, OLD_TOOL, result_for};
+use holdfast_wire::compat::{FSCK_WITHOUT_POOLS, OLD_FSCK, OLD_TOOL, result_for};
 use holdfast_wire::level::{Feature, Level, LevelTooLow};
 use holdfast_wire::metadata::Answer;
 use holdfast_wire::peer::PeerMessage;
@@ -35,8 +35,11 @@ pub(crate) fn refusal(caller: &Build, request: &AdminRequest, core: &MetadataCor
     if reads_tables && !caller.speaks(Level::V3) && core.is_sharded() {
         return Some(OLD_TOOL);
     }
-    let is_old_fsck = matches!(request, AdminRequest::ListFiles { .. }) && !caller.speaks(Level::V2);
-    (is_old_fsck && core.map().added.is_some()).then_some(OLD_FSCK)
+    if !matches!(request, AdminRequest::ListFiles { .. }) || caller.knows(Feature::Pools) {
+        return None;
+    }
+    let map = core.map();
+    if caller.speaks(Level::V2) { map.has_pools().then_some(FSCK_WITHOUT_POOLS) } else { map.added.map(|_| OLD_FSCK) }
 }
 
 /// Whether the metadata servers may hold the signing key: certificates can be revoked, and no rollback is possible.

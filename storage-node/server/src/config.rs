@@ -5,8 +5,10 @@
 use holdfast_config::{Checked, Nonsense, Size, Span, nonsense, port};
 use holdfast_storage_core::Slices;
 use holdfast_telemetry::http::OFF;
+use holdfast_types::pool::parse_pool;
 use holdfast_types::{ClusterId, DiskId, NodeId};
 use holdfast_wire::map::KERNEL_LABEL;
+use holdfast_wire::pools::{POOL_LABEL, pool_label};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -124,6 +126,10 @@ pub struct DiskConfig {
     /// forbids it. Default "auto".
     #[serde(default, skip_serializing_if = "IoChoice::is_auto")]
     pub io: IoChoice,
+    /// The disk's pool, such as "nvme" or "hdd": 1 to 32 lowercase letters, digits and '-'. A disk that holds groups of
+    /// another pool is drained first. By default the disk is in the default pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
 }
 
 /// A metadata server.
@@ -208,10 +214,12 @@ impl Config {
         self.slices.map_or_else(default, |count| Slices::new(count).expect("checked by validate"))
     }
 
-    /// The labels in its heartbeats: the configured ones, and the one by which mounts on its host recognize it.
+    /// The labels in its heartbeats: the configured ones, the one by which mounts on its host recognize it, and the
+    /// pools of its disks.
     pub(crate) fn announced_labels(&self) -> Vec<(String, String)> {
         let kernel = holdfast_rpc::kernel_label().map(|value| (KERNEL_LABEL.to_owned(), value));
-        self.labels.iter().cloned().chain(kernel).collect()
+        let pools = self.disks.iter().filter_map(|disk| Some(pool_label(disk.disk_id(), disk.pool.as_ref()?)));
+        self.labels.iter().cloned().chain(kernel).chain(pools).collect()
     }
 }
 
@@ -266,6 +274,12 @@ impl Checked for Config {
             if self.disks[..at].iter().any(|other| other.id == disk.id || other.path == disk.path) {
                 return nonsense("disks", format!("disk {} ({}) is listed twice", disk.id, disk.path.display()));
             }
+            if let Some(Err(reason)) = disk.pool.as_deref().map(parse_pool) {
+                return nonsense("pool", format!("disk {}: {reason}", disk.id));
+            }
+        }
+        if let Some((name, _)) = self.labels.iter().find(|(name, _)| name.starts_with(POOL_LABEL)) {
+            return nonsense("labels", format!("{name:?} is reserved; set `pool` in the disk's table instead"));
         }
         if self.metadata.is_empty() || self.metadata.iter().any(|server| server.id == 0) {
             return nonsense("metadata", "list at least one server, each with an id above 0");
@@ -278,6 +292,11 @@ impl Checked for Config {
 }
 
 impl DiskConfig {
+    /// A disk with the default I/O backend.
+    pub fn new(id: u32, path: PathBuf, pool: Option<String>) -> Self {
+        Self { id, path, io: IoChoice::Auto, pool }
+    }
+
     /// Its id.
     pub fn disk_id(&self) -> DiskId {
         DiskId(self.id)
@@ -307,7 +326,7 @@ mod tests {
             labels: Vec::new(),
             scrub: ScrubConfig::default(),
             rebuild: RebuildConfig::default(),
-            disks: vec![DiskConfig { id: 0, path: "data".into(), io: IoChoice::Auto }],
+            disks: vec![DiskConfig::new(0, "data".into(), Some("nvme".into()))],
             metadata: vec![MetadataServer { id: 1, address: "127.0.0.1:1".into() }],
         }
     }
@@ -340,6 +359,9 @@ mod tests {
         assert_eq!(key(Config { disks: Vec::new(), ..sample() }), "disks");
         let twice = [sample().disks, sample().disks].concat();
         assert_eq!(key(Config { disks: twice, ..sample() }), "disks");
+        let disks = vec![DiskConfig::new(0, "data".into(), Some("NVMe".into()))];
+        assert_eq!(key(Config { disks, ..sample() }), "pool");
+        assert_eq!(key(Config { labels: vec![pool_label(DiskId(0), "hdd")], ..sample() }), "labels");
         assert_eq!(key(Config { metadata: Vec::new(), ..sample() }), "metadata");
         assert_eq!(sample().validate(), Ok(()));
     }

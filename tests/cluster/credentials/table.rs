@@ -86,6 +86,17 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("a", Request::RecoverGroups { risk: Risk::DataLoss }),
         ("apnc", Request::CreateVolume { name: "new".into(), limits, open, labels: labels() }),
         ("ap", Request::CreateReplicated { name: "new".into(), limits, open, labels: labels(), replicas: 1 }),
+        (
+            "ap",
+            Request::CreateInPool {
+                name: "new".into(),
+                limits,
+                open,
+                labels: labels(),
+                pool: "none".into(),
+                replicas: None,
+            },
+        ),
         ("apn", Request::LabelVolume { volume, version: 0, labels: labels() }),
         ("ap", Request::LimitVolume { name: name(), limits }),
         ("ap", Request::SetOpenPolicy { name: name(), open }),

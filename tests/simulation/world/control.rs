@@ -233,7 +233,10 @@ impl Sim {
         let heartbeat = Heartbeat {
             node,
             address: format!("{node}:1"),
-            labels: vec![(KERNEL_LABEL.into(), format!("{}/1", node.0))],
+            labels: [(KERNEL_LABEL.into(), format!("{}/1", node.0))]
+                .into_iter()
+                .chain(self.hosts.pools.label(at))
+                .collect(),
             pid: node.0 as u32,
             disks: vec![disk],
             acknowledged: process.acknowledged,

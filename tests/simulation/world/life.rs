@@ -5,6 +5,7 @@
 //! | `volumes` | the commands on volumes and snapshots |
 //! | `standby` | the life of a standby |
 //! | `pool` | the commands on servers, disks and credentials, and the disasters |
+//! | `pools` | the disks' pools, and the check that no replica lies outside its own |
 //! | `shards` | the adding of metadata shards |
 //! | `inspect` | the commands that only read |
 //! | `human` | the person on call, who does only what the status says |
@@ -23,6 +24,7 @@ pub(super) mod hosts;
 pub(super) mod human;
 mod inspect;
 pub(super) mod pool;
+pub(super) mod pools;
 pub(super) mod restore;
 pub(super) mod shards;
 pub(super) mod standby;

@@ -43,6 +43,7 @@ use super::script::State;
 use super::setup::Setup;
 use super::slots::{SLOTS, slots_of};
 use super::{AUDITOR, Local, Phase, Sim, Totals};
+use crate::life::pools::HDD;
 use holdfast_sim::WorldTime;
 use holdfast_store::{KeyRange, View};
 use holdfast_types::{InjectedBug, ShardId};
@@ -192,7 +193,7 @@ impl Sim {
     fn begin_servers(&mut self) {
         (0..SLOTS).for_each(|at| self.start_server(at));
         for at in 0..self.nodes.len() {
-            if at < 4 { self.start_node(at) } else { self.hold_back(at) }
+            if at < 4 || HDD.contains(&at) { self.start_node(at) } else { self.hold_back(at) }
         }
     }
 
@@ -219,7 +220,7 @@ impl Sim {
                 return Err(reason);
             }
         }
-        Ok(())
+        if self.setup.pools { self.check_pools() } else { Ok(()) }
     }
 
     /// Moves to the next phase if the current one is complete. Returns whether all phases are.

@@ -67,6 +67,8 @@ pub(super) struct Setup {
     pub(super) main_shard: ShardId,
     /// Number of storage nodes. If there are five, one joins later.
     pub(super) nodes: u64,
+    /// Three further nodes form a second pool, and disks change their pools.
+    pub(super) pools: bool,
     /// A node that is down for longer is marked out.
     pub(super) out_after: Duration,
     /// One node's disk suffers bit rot. In other runs in-sync replicas never differ at rest, so any scrub finding is a
@@ -167,6 +169,7 @@ impl Setup {
             main_shard: ShardId::VOLUMES,
             nodes: if rebuilds { 5 } else { 4 },
             out_after: Duration::from_secs(if rebuilds { prng.fork(8).between(2, 8) } else { 600 }),
+            pools: false,
             rots,
             restores: crashes && !rots,
             sliced: false,

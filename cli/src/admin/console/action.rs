@@ -122,7 +122,7 @@ impl Action {
         let of_node = |title, command| Self { title, volume: None, command, confirmation: None };
         Ok(match kind {
             Kind::CreateVolume => {
-                let command = parse("create", &form.options(&["bytes", "replicas"]), &[name])?;
+                let command = parse("create", &form.options(&["bytes", "replicas", "pool"]), &[name])?;
                 of_volume(format!("Create volume {name}"), name, AdminCommand::Volume(command))
             }
             Kind::ResizeVolume => {
@@ -226,6 +226,7 @@ mod tests {
                 sessions: None,
                 family: None,
                 replicas: None,
+                pool: None,
                 groups: 1,
                 rates: None,
             };

@@ -71,6 +71,7 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster, caller: Option<Caller
         unscheduled,
     )?;
     let health: Option<Health> = status.extensions.get()?;
+    let pools = status.pools();
     let mut replicas = Replicas::new(&status.status);
     if !replicas.are_complete {
         replicas.map = ask_map(cluster).await?;
@@ -82,7 +83,9 @@ pub async fn gather(file: &ClusterFile, cluster: &Cluster, caller: Option<Caller
         let id = VolumeId(volume.id);
         let snapshots = snapshots.get(&id).map_or(&[][..], Vec::as_slice);
         let tasks = tasks.remove(&id).unwrap_or_default();
-        let affecting: Option<Vec<&Finding>> = health.as_ref().map(|health| health.affecting(&volume.name).collect());
+        let pool = volume.pool.as_ref().and_then(|name| pools.named(name));
+        let affecting: Option<Vec<&Finding>> =
+            health.as_ref().map(|health| health.affecting(&volume.name, pool).collect());
         let index = |finding: &&Finding| health.as_ref()?.findings.iter().position(|one| std::ptr::eq(one, *finding));
         let replicas_wanted = volume.replicas.unwrap_or(status.status.replicas);
         Protected {

@@ -189,8 +189,8 @@ async fn data(
         return report.not_checked("data: the pool is not formed yet; some storage nodes have not joined".into());
     }
     let progress = Progress::new("data");
-    let mut waiting = map.groups().map(|(group, _)| group);
-    let total = map.groups().count();
+    let mut waiting = map.placed_groups();
+    let total = map.placed_groups().count();
     let mut running = JoinSet::new();
     let mut suspects = Vec::new();
     let mut ends = EndSums::default();

@@ -108,7 +108,7 @@ async fn with_leader(
     };
     let remedies = remedies::gather(file, cluster, Known::ToLeader(&status.status), &health.findings).await;
     let shards = shards.0.iter().map(ShardReport::of).collect();
-    Ok(Report { standbys, shards, ..Report::new(&probes, &status.status, health, survey, &remedies) })
+    Ok(Report { standbys, shards, ..Report::new(&probes, &status, health, survey, &remedies) })
 }
 
 /// Asks the servers concurrently. Also returns what they find wrong with themselves. Without the leader's list of

@@ -1,16 +1,18 @@
 //! The value of `status --json`, documented in docs/monitoring.md. Fields may only be added. An unknown number is null.
 
 use crate::admin::clock::date;
+use crate::admin::pools::PoolReport;
 use crate::admin::remedies::{Remedies, Step};
 use crate::admin::sessions::seconds_since;
 use crate::admin::standby::StandbyReport;
 use crate::admin::storage::{RebuildReport, StorageReport};
 use crate::admin::upgrade::Survey;
 use holdfast_metadata_server::health::{Code, Probe};
-use holdfast_wire::admin::{ClusterStatus, ServerPlace, SessionStatus};
+use holdfast_wire::admin::{ServerPlace, SessionStatus};
 use holdfast_wire::health::{Finding, GroupState, Health, Severity, State};
 use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::shards::ShardSummary;
+use holdfast_wire::upgrade::ClusterStatusV2;
 use serde::Serialize;
 
 /// The cluster's status.
@@ -30,8 +32,9 @@ pub struct Report {
     /// Empty without a leader, and while the cluster has one shard of volumes.
     pub shards: Vec<ShardReport>,
     pub storage: Vec<StorageReport>,
-    /// In bytes of file data.
+    /// The default pool, in bytes of file data.
     pub pool: Option<PoolSpace>,
+    pub pools: Vec<PoolReport>,
     pub groups: GroupsReport,
     /// Data that is moving between storage nodes.
     pub rebuild: RebuildReport,
@@ -126,11 +129,13 @@ impl Report {
     /// The status as the leader reports it.
     pub(super) fn new(
         probes: &[Probe],
-        status: &ClusterStatus,
+        status: &ClusterStatusV2,
         health: Health,
         survey: Survey,
         remedies: &Remedies,
     ) -> Self {
+        let pools = status.pools();
+        let status = &status.status;
         let letter = |state: &GroupState| match state {
             GroupState::Healthy => 'h',
             GroupState::Moving => 'm',
@@ -141,7 +146,8 @@ impl Report {
         let is_of_backups = |finding| Code::BackupFailed.matches(finding) || Code::BackupOverdue.matches(finding);
         Self {
             backups_failing: Some(health.findings.iter().any(is_of_backups)),
-            storage: status.storage.iter().map(StorageReport::of).collect(),
+            storage: status.storage.iter().map(|node| StorageReport::of(node, &pools)).collect(),
+            pools: PoolReport::all(&pools),
             pool: health.pool,
             groups: GroupsReport {
                 total: Some(status.groups_total),
@@ -178,6 +184,7 @@ impl Report {
             shards: Vec::new(),
             storage: Vec::new(),
             pool: None,
+            pools: Vec::new(),
             groups: GroupsReport::default(),
             rebuild: RebuildReport::default(),
             sessions: None,

@@ -1,6 +1,7 @@
 //! The text of `admin status`.
 
 use super::report::{FindingReport, Report, ShardReport};
+use crate::admin::pools;
 use crate::shell::quote;
 use holdfast_types::{escape, readable};
 use holdfast_wire::health::Severity;
@@ -98,9 +99,8 @@ fn leader_lines(report: &Report) -> Option<Vec<String>> {
     let sessions = report.sessions?;
     let mut lines = vec!["storage".to_owned()];
     lines.extend(report.storage.iter().map(|node| node.line()));
-    lines.push(report.pool.map_or("pool      unknown".into(), |pool| {
-        format!("pool      {} of {} available", readable::bytes(pool.available), readable::bytes(pool.total))
-    }));
+    let named = pools::lines(&report.pools);
+    lines.extend(if named.is_empty() { vec![format!("pool      {}", pools::space(report.pool))] } else { named });
     lines.push(format!(
         "groups    {} in all, {} degraded, {} waiting",
         groups.total?, groups.degraded?, groups.waiting?

@@ -24,12 +24,22 @@ pub struct Offer {
     pub registrar_address: String,
     /// Absolute, and without symbolic links. The node keeps its data in a new directory inside each.
     pub disks: Vec<PathBuf>,
+    /// None, one for all disks, or one for each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pools: Vec<String>,
     pub labels: Vec<(String, String)>,
 }
 
 impl Offer {
     /// Checks the arguments, and creates the disks' directories. `host` stands for a missing `--address`.
     pub fn new(given: &Resources, host: impl FnOnce() -> Result<Host>, has_systemd: bool) -> Result<Self> {
+        let pools = given.pools.clone();
+        ensure!(
+            pools.len() <= 1 || pools.len() == given.disks.len(),
+            "--pool is given {} times for {} disks; give it once, or once for each --disk",
+            pools.len(),
+            given.disks.len()
+        );
         let [metadata_address, storage_address, registrar_address] = match &given.address {
             Some(host) => addresses(host)?,
             None => addresses(&host()?)?,
@@ -45,7 +55,12 @@ impl Offer {
             }
             disks.push(disk);
         }
-        Ok(Self { metadata_address, storage_address, registrar_address, disks, labels: given.labels.clone() })
+        Ok(Self { metadata_address, storage_address, registrar_address, disks, pools, labels: given.labels.clone() })
+    }
+
+    /// The pool of the disk at this position.
+    pub fn pool_of(&self, disk: usize) -> Option<String> {
+        self.pools.get(disk).or(self.pools.first()).cloned()
     }
 
     /// Refuses arguments that ask for something else than this host has, which a repeated command would ignore.
@@ -58,8 +73,10 @@ impl Offer {
             self.storage_address
         );
         ensure!(
-            (disks.is_empty() || disks == self.disks) && (given.labels.is_empty() || given.labels == self.labels),
-            "this host has already joined with other disks or labels; to change them, edit {} and restart the node",
+            (disks.is_empty() || disks == self.disks)
+                && (given.pools.is_empty() || given.pools == self.pools)
+                && (given.labels.is_empty() || given.labels == self.labels),
+            "this host has already joined with other disks, pools or labels; to change them, edit {} and restart the node",
             config.display()
         );
         Ok(())

@@ -28,8 +28,8 @@ pub fn write_storage(home: &Home, record: &Record, mut config: storage::Config, 
     layout::write_certificate(&at, issued)?;
     let disks = disks(home, record);
     disks.iter().try_for_each(|path| layout::create_private(path))?;
-    config.disks =
-        (1..).zip(disks).map(|(id, path)| storage::DiskConfig { id, path, io: storage::IoChoice::Auto }).collect();
+    let pool = |id: u32| record.offer.as_ref()?.pool_of(id as usize - 1);
+    config.disks = (1..).zip(disks).map(|(id, path)| storage::DiskConfig::new(id, path, pool(id))).collect();
     config.labels = record.offer.iter().flat_map(|offer| offer.labels.clone()).collect();
     layout::choose_port(&mut config.telemetry_address)?;
     if let Err(invalid) = config.validate() {

@@ -50,6 +50,15 @@ impl<'a> Reading<'a> {
         Ok(Self { file, cluster, snapshot, is_temporary: name.is_none(), session: None })
     }
 
+    /// The name of the snapshot's pool, unless that is the default pool.
+    pub async fn pool(&self) -> Result<Option<String>> {
+        let pool = holdfast_types::SetId::of(self.snapshot.family).pool();
+        if pool == holdfast_types::PoolId::DEFAULT {
+            return Ok(None);
+        }
+        Ok(holdfast_client::list_pools(&self.cluster, LEADER_TIMEOUT).await?.name_of(pool).map(str::to_owned))
+    }
+
     /// Only `with_versions` can the source tell which files are unchanged. That costs a listing of all chunks.
     pub async fn open(&mut self, with_versions: bool) -> Result<(Arc<dyn Source>, Origin)> {
         let snapshot = &self.snapshot;

@@ -10,11 +10,12 @@ use crate::error::{Error, Result};
 use crate::format::random;
 use crate::volume::Sink;
 use futures_util::future::BoxFuture;
-use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots};
+use holdfast_client::{Cluster, ClusterFile, RequestError, Snapshots, list_pools};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, check_new_volume_name};
 use holdfast_wire::open::OpenPolicy;
+use holdfast_wire::pools::Placement;
 use std::sync::Arc;
 
 /// The label of a staging volume. Its value is the wanted name.
@@ -51,17 +52,22 @@ impl<'a> Staging<'a> {
         Ok(Self { file, cluster, wanted, temporary, session: None })
     }
 
+    /// Whether the cluster has a pool of this name.
+    pub async fn has_pool(&self, name: &str) -> Result<bool> {
+        Ok(list_pools(&self.cluster, LEADER_TIMEOUT).await?.named(name).is_some())
+    }
+
     /// Lets `work` fill a new volume, which then gets its name and these settings. Ends the staging.
     pub async fn fill<T>(
         mut self,
-        replicas: Option<u32>,
+        placement: &Placement,
         limits: Limits,
         open: OpenPolicy,
         control: &Control,
         work: impl FnOnce(Arc<dyn Sink>) -> BoxFuture<'a, Result<T>>,
     ) -> Result<T> {
         let filled = async {
-            let result = work(self.open(replicas).await?).await?;
+            let result = work(self.open(placement).await?).await?;
             self.sync().await.map(|()| result)
         };
         let published = match control.guard(filled).await {
@@ -73,11 +79,11 @@ impl<'a> Staging<'a> {
     }
 
     /// Creates the volume. It has no limits, because a volume may hold more than its limits allow.
-    async fn open(&mut self, replicas: Option<u32>) -> Result<Arc<dyn Sink>> {
+    async fn open(&mut self, placement: &Placement) -> Result<Arc<dyn Sink>> {
         let name = self.temporary.clone();
         let labels = Labels::from([(STAGING_LABEL.into(), self.wanted.into())]);
         let id =
-            match ask(&self.cluster, create_volume(name, Limits::default(), OpenPolicy::default(), labels, replicas))
+            match ask(&self.cluster, create_volume(name, Limits::default(), OpenPolicy::default(), labels, placement))
                 .await
             {
                 Ok(Response::Volume(record)) => record.id,

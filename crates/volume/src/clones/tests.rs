@@ -1,4 +1,5 @@
 use super::*;
+use crate::Placement;
 use crate::attachment::Access;
 use crate::fake::{Cut, FakeCluster};
 use crate::snapshots::snapshot_id;
@@ -99,7 +100,7 @@ async fn two_processes_make_one_clone() {
 #[tokio::test]
 async fn a_volume_gets_its_replicas_and_a_clone_cannot_change_them() {
     let volumes = Volumes::new(FakeCluster::default(), "csi");
-    let with = |name, replicas| VolumeSpec { replicas: Some(replicas), ..spec(name, 0, 0) };
+    let with = |name, replicas| VolumeSpec { placement: Placement::of_replicas(Some(replicas)), ..spec(name, 0, 0) };
     assert_eq!(volumes.create(&with("usual", 3)).await.expect("made").record.replicas(), None);
     assert_eq!(volumes.create(&with("scratch", 1)).await.expect("made").record.replicas(), Some(1));
     let clones = Clones::of(&volumes);
@@ -107,4 +108,20 @@ async fn a_volume_gets_its_replicas_and_a_clone_cannot_change_them() {
     let error = clones.create(&with("clone", 1), &source).await.expect_err("refused").to_string();
     assert!(error.contains("its source's number of replicas"), "{error}");
     clones.create(&with("clone", 3), &source).await.expect("made");
+}
+
+#[tokio::test]
+async fn a_volume_gets_its_pool_and_a_clone_cannot_leave_it() {
+    let volumes = Volumes::new(FakeCluster::default(), "csi");
+    let within = |name, pool: &str| {
+        let placement = Placement { pool: Some(pool.into()), replicas: Some(3) };
+        VolumeSpec { placement, ..spec(name, 0, 0) }
+    };
+    assert_eq!(volumes.create(&within("usual", "default")).await.expect("made").record.pool().0, 0);
+    assert_eq!(volumes.create(&within("cold", "hdd")).await.expect("made").record.pool().0, 1);
+    let clones = Clones::of(&volumes);
+    let source = Source::Volume("cold".into());
+    let error = clones.create(&within("clone", "default"), &source).await.expect_err("refused").to_string();
+    assert!(error.contains("its source's pool (hdd)"), "{error}");
+    clones.create(&within("clone", "hdd"), &source).await.expect("made");
 }

@@ -265,9 +265,9 @@ async fn paged_list_returns_each_volume_once() {
 #[tokio::test]
 async fn blocked_writes_are_an_abnormal_condition() {
     let (cluster, volumes) = world().await;
-    assert!(!volumes.conditions().await.expect("asked").of("any").abnormal);
+    assert!(!volumes.conditions().await.expect("asked").of("any", Default::default()).abnormal);
     cluster.set_waiting(2);
-    let condition = volumes.conditions().await.expect("asked").of("any");
+    let condition = volumes.conditions().await.expect("asked").of("any", Default::default());
     assert!(condition.abnormal && condition.message.contains("2 of 8"), "{condition:?}");
 }
 

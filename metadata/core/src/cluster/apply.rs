@@ -31,6 +31,9 @@ impl Machine for Cluster {
             machine.settings = decode(&rows::settings(), &bytes)?;
             ensure_known(machine.level())?;
         }
+        if let Some(bytes) = view.get(&rows::pool_names())? {
+            machine.pool_names = decode(&rows::pool_names(), &bytes)?;
+        }
         for pair in pairs(rows::NODE) {
             let (key, value) = pair?;
             machine.nodes.insert(NodeId(number_at(&key, 0)), decode(&key, &value)?);

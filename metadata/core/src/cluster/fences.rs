@@ -192,5 +192,5 @@ pub(super) fn acknowledgements_needed(
     row: &GroupRow,
     version: MapVersion,
 ) -> impl Iterator<Item = (NodeId, MapVersion)> + '_ {
-    row.view.members().map(move |member| (member.node, version.max(row.changed)))
+    row.view.members().filter(|_| !row.view.is_dormant()).map(move |member| (member.node, version.max(row.changed)))
 }

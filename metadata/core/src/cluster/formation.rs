@@ -1,25 +1,19 @@
-//! Forms the pool: the first views of all groups.
+//! Forms the cluster: chooses the default pool, and the first views of its groups.
 
 use super::heard::DiskHealth;
 use super::liveness::Liveness;
-use super::placement::{Disk, PlacementState, first::first_homes};
+use super::placement::{Disk, Place, PlacementState, first::first_homes};
+use super::pools::Pool;
 use crate::builds::Builds;
 use crate::command::{ClusterCommand, home};
 use holdfast_types::{Epoch, MemberId};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::map::View;
+use std::cmp::Reverse;
 
-/// The command that forms the pool, once enough nodes have registered.
-pub(super) fn form_pool(live: Liveness<'_>, builds: &Builds) -> Option<ClusterCommand> {
-    let machine = live.machine;
-    if machine.settings.groups > 0 {
-        return None;
-    }
-    let ready = serving_disks(live);
-    if ready.len() < live.config.storage_expected as usize {
-        return None;
-    }
-    let replicas = live.config.replicas.min(ready.len() as u32);
+/// The command that forms the cluster, once enough nodes have registered.
+pub(super) fn form_cluster(live: Liveness<'_>, builds: &Builds) -> Option<ClusterCommand> {
+    let (_, ready, replicas) = founders(live).filter(|(_, ready, replicas)| ready.len() >= *replicas as usize)?;
     let members: Vec<MemberId> = ready.into_iter().flatten().collect();
     let views = first_views(live, &members, live.config.groups as usize, replicas);
     Some(ClusterCommand::Form {
@@ -30,13 +24,41 @@ pub(super) fn form_pool(live: Liveness<'_>, builds: &Builds) -> Option<ClusterCo
     })
 }
 
-/// For each node that can take new groups, the disks that can.
-pub(super) fn serving_disks(live: Liveness<'_>) -> Vec<Vec<MemberId>> {
+/// What the operator must do if all expected nodes have registered, but too few of them are in the default pool.
+pub(super) fn obstacle(live: Liveness<'_>) -> Option<String> {
+    let (pool, ready, replicas) = founders(live).filter(|(_, ready, replicas)| ready.len() < *replicas as usize)?;
+    Some(format!(
+        "{replicas} replicas need {replicas} storage nodes in pool {}, and it has {}",
+        live.machine.pool_name(pool),
+        ready.len()
+    ))
+}
+
+/// The pool to form the cluster in, its nodes' disks, and the number of replicas. It is the pool of the disks that name
+/// none. If there are none, it is the one with the most nodes, and the first by name among equals.
+fn founders(live: Liveness<'_>) -> Option<(Pool<'_>, Vec<Vec<MemberId>>, u32)> {
+    let machine = live.machine;
+    if machine.settings.groups > 0 {
+        return None;
+    }
+    let nodes = serving_disks(live, |_| true).len();
+    if nodes < live.config.storage_expected as usize {
+        return None;
+    }
+    let pools = machine.pools().into_iter().filter(|(_, disks)| !disks.is_empty());
+    let pools = pools.map(|(pool, _)| (pool, serving_disks(live, |place| machine.pool_of(place) == pool)));
+    let (pool, ready) = pools.min_by_key(|(pool, ready)| (*pool != Pool::DEFAULT, Reverse(ready.len())))?;
+    Some((pool, ready, live.config.replicas.min(nodes as u32)))
+}
+
+/// For each node that can take new groups, those of the wanted disks that can.
+pub(super) fn serving_disks(live: Liveness<'_>, is_wanted: impl Fn(Place) -> bool) -> Vec<Vec<MemberId>> {
+    let serves = |member: &MemberId| live.health(*member) == DiskHealth::Serves && is_wanted(home(*member));
     live.machine
         .nodes
         .values()
         .filter(|row| row.place == StoragePlace::In && row.record.alive && !live.is_silent(row.record.id))
-        .map(|row| super::members(&row.record).filter(|m| live.health(*m) == DiskHealth::Serves).collect())
+        .map(|row| super::members(&row.record).filter(serves).collect())
         .filter(|disks: &Vec<MemberId>| !disks.is_empty())
         .collect()
 }

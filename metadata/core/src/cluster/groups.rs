@@ -7,7 +7,7 @@ use crate::command::home;
 use crate::tables::cluster::GroupRow;
 use crate::visits::Visits;
 use holdfast_types::limits::GROUPS_MAX;
-use holdfast_types::{GroupId, GroupRange, NodeId, SetId};
+use holdfast_types::{DiskId, GroupId, GroupRange, NodeId, PoolId, SetId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The groups of all sets. Each set's numbers start at 0 and have no gaps.
@@ -35,6 +35,8 @@ struct Index {
     kept: BTreeMap<Place, Kept>,
     /// The homes on each disk, by set and by the bit length of the group's number.
     homes: BTreeMap<(Place, SetId, u32), u32>,
+    /// The current and former homes on each disk, by pool.
+    pools: BTreeMap<(Place, PoolId), u32>,
     /// Groups with a home that is not in sync, a former home, or a syncing member.
     unsettled: BTreeSet<GroupId>,
     /// Groups whose primary is not on their first home.
@@ -91,6 +93,26 @@ impl Groups {
         std::iter::successors(first(SetId::DEFAULT), move |set| first(SetId(set.0 + 1)))
     }
 
+    /// Whether a set's groups are on no disk.
+    pub(super) fn is_dormant(&self, set: SetId) -> bool {
+        self.get(set.group(0)).is_some_and(|row| row.view.is_dormant())
+    }
+
+    /// The number of a set's groups that are on disks: all or none.
+    pub(super) fn count_placed(&self, set: SetId) -> u32 {
+        if self.is_dormant(set) { 0 } else { self.count(set) }
+    }
+
+    /// The pools of the groups that have a current or former home on a disk.
+    pub(super) fn pools_on(&self, place: Place) -> impl Iterator<Item = PoolId> + '_ {
+        self.index.pools.range((place, PoolId(0))..=(place, PoolId(u32::MAX))).map(|((_, pool), _)| *pool)
+    }
+
+    /// A node's disks that are a current or former home of any group.
+    pub(super) fn disks_of(&self, node: NodeId) -> impl Iterator<Item = Place> + '_ {
+        self.index.kept.range((node, DiskId(0))..=(node, DiskId(u32::MAX))).map(|(place, _)| *place)
+    }
+
     /// How many groups of a range have a home on a disk.
     pub(super) fn homes_on(&self, place: Place, GroupRange { set, groups }: GroupRange) -> u32 {
         self.index.homes.range((place, set, 0)..=(place, set, groups.ilog2())).map(|(_, homes)| homes).sum()
@@ -144,6 +166,12 @@ fn homes_key(place: Place, group: GroupId) -> (Place, SetId, u32) {
     (place, group.set(), u32::BITS - group.number().leading_zeros())
 }
 
+fn count_down<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K) {
+    if let Some(count) = counts.remove(&key).filter(|count| *count > 1) {
+        counts.insert(key, count - 1);
+    }
+}
+
 impl Index {
     fn learn(&mut self, group: GroupId, row: &GroupRow) {
         for node in nodes(row) {
@@ -157,6 +185,9 @@ impl Index {
         }
         for place in &row.leaving {
             self.kept.entry(*place).or_default().leaving += 1;
+        }
+        for place in row.homes.iter().chain(&row.leaving) {
+            *self.pools.entry((*place, group.set().pool())).or_default() += 1;
         }
         if !row.placed().is_settled() || !row.view.syncing.is_empty() {
             self.unsettled.insert(group);
@@ -182,10 +213,11 @@ impl Index {
         for place in &row.leaving {
             self.release(*place, |kept| kept.leaving -= 1);
         }
-        for key in row.homes.iter().map(|place| homes_key(*place, group)) {
-            if let Some(homes) = self.homes.remove(&key).filter(|homes| *homes > 1) {
-                self.homes.insert(key, homes - 1);
-            }
+        for place in &row.homes {
+            count_down(&mut self.homes, homes_key(*place, group));
+        }
+        for place in row.homes.iter().chain(&row.leaving) {
+            count_down(&mut self.pools, (*place, group.set().pool()));
         }
         self.unsettled.remove(&group);
         self.astray.remove(&group);

@@ -3,14 +3,19 @@
 use super::formation::{first_views, serving_disks};
 use super::liveness::Liveness;
 use super::parameters::NewVolume;
-use super::sets;
+use super::placement::Place;
+use super::pools::Pool;
 use super::steps::blocked_groups;
+use super::{Cluster, sets};
 use crate::command::{ClusterCommand, SetCommand};
-use holdfast_types::{GroupRange, MemberId, SetId};
+use crate::tables::cluster::NodeRow;
+use holdfast_types::{GroupRange, MemberId, PoolId, SetId};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::level::Feature;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::MetadataError;
+use holdfast_wire::pools::Placement;
+use std::collections::BTreeSet;
 
 /// Up to this many disks, a volume has the fewest groups of its set.
 const SMALL_POOL_DISKS: usize = 8;
@@ -19,20 +24,22 @@ const GROUPS_PER_DISK: usize = 32;
 /// Every group costs each storage node and mount some memory, so only `init` creates more.
 const ADDED_GROUPS_MAX: usize = 4096;
 
-/// The command that creates a volume in as many groups as suit the pool.
+/// The command that creates a volume in as many groups as suit its pool.
 pub(super) fn create_volume(
     live: Liveness<'_>,
     new: NewVolume<'_>,
-    replicas: Option<u32>,
+    placement: &Placement,
 ) -> Result<ClusterCommand, MetadataError> {
     let machine = live.machine;
-    if replicas.is_some() && machine.groups.is_empty() {
+    if *placement != Placement::default() && machine.groups.is_empty() {
         let reason = "the pool is not formed yet: too few storage nodes have registered".into();
         return Err(MetadataError::Unavailable { reason });
     }
-    let set = replicas.map_or(SetId::DEFAULT, |replicas| SetId::with(replicas, machine.settings.replicas));
+    let pool = placement.named_pool().map_or(Ok(Pool::DEFAULT), |name| find_pool(machine, name))?;
+    let usual = machine.settings.replicas;
+    let set = SetId::with(machine.number_for(pool)?, placement.replicas.unwrap_or(usual), usual);
     let (range, views) = match machine.level().require(Feature::ReplicaCounts) {
-        Ok(()) => groups(live, set)?,
+        Ok(()) => groups(live, pool, set)?,
         Err(_) if set == SetId::DEFAULT => (machine.formed(), Vec::new()),
         Err(error) => return Err(error.into()),
     };
@@ -41,35 +48,75 @@ pub(super) fn create_volume(
     let labels = new.labels.clone();
     Ok(if range == machine.formed() {
         ClusterCommand::CreateVolume { name, limits, open, labels }
-    } else {
+    } else if pool == Pool::DEFAULT {
         ClusterCommand::Sets(SetCommand::CreateVolume { name, limits, open, labels, range, views })
+    } else {
+        let pool = machine.pool_name(pool);
+        ClusterCommand::Sets(SetCommand::CreateInPool { pool, name, limits, open, labels, range, views })
     })
 }
 
-/// The groups of a new volume in a set, and the views of those that do not exist yet.
-fn groups(live: Liveness<'_>, set: SetId) -> Result<(GroupRange, Vec<View>), MetadataError> {
+/// The pool that a user names for a new volume.
+fn find_pool<'a>(machine: &Cluster, name: &'a str) -> Result<Pool<'a>, MetadataError> {
+    machine.level().require(Feature::Pools)?;
+    if machine.due_renaming().is_some() {
+        return Err(MetadataError::Unavailable { reason: "a pool is getting its name; try again".into() });
+    }
+    let pool = machine.pool_named(name);
+    let pools = machine.pools();
+    if pools.contains_key(&pool) {
+        return Ok(pool);
+    }
+    let reason = if machine.changing_disks().iter().any(|disk| disk.to == pool) {
+        format!(
+            "pool {name} has no disk yet: those that name it still hold groups of another pool; see `holdfast admin status`"
+        )
+    } else {
+        let names: Vec<String> = pools.keys().map(|pool| machine.pool_name(*pool)).collect();
+        format!(
+            "there is no pool {name}; the pools are: {}. A disk joins a pool by the key `pool` in its node's config.toml",
+            names.join(", ")
+        )
+    };
+    Err(MetadataError::Invalid { reason })
+}
+
+/// The groups of a new volume in a set, and the views of those that are on no disk yet.
+fn groups(live: Liveness<'_>, pool: Pool<'_>, set: SetId) -> Result<(GroupRange, Vec<View>), MetadataError> {
     let machine = live.machine;
     let replicas = machine.replicas(set);
-    let have = machine.groups.count(set);
-    let nodes = sets::nodes_in_use(machine).count();
+    let have = machine.groups.count_placed(set);
+    let departing = machine.departing_disks();
+    let takes_groups = |place: Place| machine.pool_of(place) == pool && !departing.contains(&place);
+    let disks_of = |row: &NodeRow| machine.disks_in(row, pool).filter(|place| takes_groups(*place)).count();
+    let disks: Vec<usize> = sets::nodes_in_use(machine, pool).map(disks_of).filter(|disks| *disks > 0).collect();
+    let nodes = disks.len();
     if set != SetId::DEFAULT {
-        sets::require_nodes(nodes, replicas)?;
+        sets::require_nodes(machine, pool, nodes, replicas)?;
     }
-    let disks: usize = sets::nodes_in_use(machine).map(|row| row.record.disks.len()).sum();
+    let disks: usize = disks.into_iter().sum();
     let suited = if disks > SMALL_POOL_DISKS { disks.next_power_of_two() * GROUPS_PER_DISK } else { 0 };
-    let range = GroupRange { set, groups: sets::least_groups(machine, set).max(suited.min(ADDED_GROUPS_MAX) as u32) };
+    // A dormant set returns whole.
+    let least = sets::least_groups(machine, set).max(machine.groups.count(set) - have);
+    let range = GroupRange { set, groups: least.max(suited.min(ADDED_GROUPS_MAX) as u32) };
+    if set.pool() != PoolId::DEFAULT && !range.has_room_for(machine.settings.volume_newest.next()) {
+        let reason = "the cluster has no volume ids left outside the default pool".into();
+        return Err(MetadataError::Invalid { reason });
+    }
     if range.groups <= have {
         return Ok((range, Vec::new()));
     }
-    let serving = serving_disks(live);
+    let serving = serving_disks(live, takes_groups);
     // A new leader has not heard from every node yet, and would crowd the groups on the first few.
     let is_awaited = |node| !live.heard().contains_key(&node) && !live.is_silent(node);
-    let is_early = sets::nodes_in_use(machine).any(|row| is_awaited(row.record.id));
+    let is_early = sets::nodes_in_use(machine, pool).any(|row| is_awaited(row.record.id));
     if serving.len() < replicas as usize && have > 0 && !is_early {
         return Ok((GroupRange { set, groups: have }, Vec::new()));
     }
     if serving.len() < replicas as usize || is_early {
-        let reason = format!("only {} of {nodes} storage nodes are up to take the volume's groups", serving.len());
+        let within = sets::in_pool(machine, pool);
+        let reason =
+            format!("only {} of {nodes} storage nodes{within} are up to take the volume's groups", serving.len());
         return Err(MetadataError::Unavailable { reason });
     }
     let members: Vec<MemberId> = serving.into_iter().flatten().collect();
@@ -90,12 +137,30 @@ pub(super) fn tend_vacant(live: Liveness<'_>) -> Option<ClusterCommand> {
     if let Some(set) = machine.groups.sets().find(is_short).filter(|_| machine.level().has(Feature::Refills)) {
         return Some(ClusterCommand::Sets(SetCommand::Refill { set }));
     }
-    let too_wide = vacant.iter().filter(|set| machine.replicas(**set) as usize > sets::nodes_in_use(machine).count());
-    let is_drained = |node| machine.nodes.get(&node).is_some_and(|row| row.place != StoragePlace::In);
-    let homes: Vec<_> = too_wide
-        .flat_map(rows)
-        .filter(|(_, row)| row.homes.len() > 1)
-        .filter_map(|(group, row)| Some((group, *row.homes.iter().find(|place| is_drained(place.0))?)))
-        .collect();
-    (!homes.is_empty()).then_some(ClusterCommand::Sets(SetCommand::DropHomes { homes }))
+    let departing = if vacant.is_empty() { BTreeSet::new() } else { machine.departing_disks() };
+    vacant.iter().find_map(|set| release_disks(live, *set, &departing)).map(ClusterCommand::Sets)
+}
+
+/// The command that takes a vacant set off the drained disks whose homes have nowhere to move.
+fn release_disks(live: Liveness<'_>, set: SetId, departing: &BTreeSet<Place>) -> Option<SetCommand> {
+    let machine = live.machine;
+    let staying = machine.nodes_staying_in(Pool::Numbered(set.pool()));
+    let others = |place: &Place| staying.len() - usize::from(staying.contains(&place.0));
+    let is_stranded = |place: &&Place| {
+        let is_drained = machine.nodes.get(&place.0).is_some_and(|row| row.place != StoragePlace::In);
+        (is_drained || departing.contains(place)) && others(place) < machine.replicas(set) as usize
+    };
+    let stranded = || {
+        let rows = machine.groups.in_set(set);
+        rows.filter_map(|(group, row)| Some((group, row, *row.homes.iter().find(is_stranded)?)))
+    };
+    let homes: Vec<_> =
+        stranded().filter(|(_, row, _)| row.homes.len() > 1).map(|(id, _, place)| (id, place)).collect();
+    if !homes.is_empty() {
+        return Some(SetCommand::DropHomes { homes });
+    }
+    let (.., last) = stranded().find(|(.., place)| others(place) == 0 && set.pool() != PoolId::DEFAULT)?;
+    // A disk that runs first removes the chunks of purged volumes.
+    let is_purging = machine.volumes.deleting().any(|row| SetId::of(row.record.family()) == set);
+    (!is_purging || live.is_silent(last.0)).then_some(SetCommand::Vacate { set })
 }

@@ -12,6 +12,7 @@
 use super::deltas::Change;
 use super::placement::Place;
 use super::placement::moves::Placed;
+use super::pools::Pool;
 use super::{Cluster, sets};
 use crate::command::{Move, ViewStep, home};
 use crate::error::{Applied, Fail};
@@ -20,7 +21,9 @@ use crate::tables::cluster::{self as rows, GroupRow, NodeRow};
 use crate::txn::Txn;
 use holdfast_types::{GroupId, NodeId, SetId};
 use holdfast_wire::admin::StoragePlace;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{MetadataError, Response};
+use std::collections::BTreeSet;
 
 impl GroupRow {
     /// The row as input to placement.
@@ -82,7 +85,7 @@ impl Cluster {
                 node.place == StoragePlace::In && node.record.disks.iter().any(|disk| disk.id == to.1)
             });
             let Some(row) = self.groups.get(*group) else { continue };
-            if !used || !row.placed().may_move(*from, *to) {
+            if !used || self.pool_of(*to) != Pool::Numbered(group.set().pool()) || !row.placed().may_move(*from, *to) {
                 continue;
             }
             let is_needless = self.is_needless(*group, row, *from);
@@ -132,7 +135,6 @@ impl Cluster {
         let there = |other: &NodeRow| other.record.alive || !row.record.alive;
         let in_use =
             |(id, other): &(&NodeId, &NodeRow)| **id != node && other.place == StoragePlace::In && there(other);
-        let others = self.nodes.iter().filter(in_use).count();
         let successor =
             match place {
                 StoragePlace::In => return Ok(self.put_place(txn, node, place)),
@@ -148,9 +150,20 @@ impl Cluster {
         {
             return invalid("the replacement is not an active storage node: add and start it first".into());
         }
-        let needed = sets::replicas_needed(self) as usize;
-        if others + usize::from(successor.is_some_and(|id| !self.nodes.contains_key(&id))) < needed {
-            return invalid(format!("{others} storage nodes would be left for {needed} replicas: add one first"));
+        let departing = if self.level().has(Feature::Pools) { self.departing_disks() } else { BTreeSet::new() };
+        for pool in self.pools_of(node) {
+            let stays = |(_, other): &(&NodeId, &NodeRow)| match other.record.disks.is_empty() {
+                true => self.pools_of(other.record.id).contains(&pool),
+                false => self.disks_in(other, pool).any(|disk| !departing.contains(&disk)),
+            };
+            let others = self.nodes.iter().filter(in_use).filter(stays).count();
+            let needed = sets::replicas_needed(self, pool) as usize;
+            if others + usize::from(successor.is_some_and(|id| !self.nodes.contains_key(&id))) < needed {
+                let within = sets::in_pool(self, pool);
+                return invalid(format!(
+                    "{others} storage nodes would be left{within} for {needed} replicas: add one first"
+                ));
+            }
         }
         Ok(self.put_place(txn, node, place))
     }

@@ -36,6 +36,7 @@ use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
 use holdfast_wire::namespace::check_new_volume_name;
+use holdfast_wire::pools::Placement;
 use holdfast_wire::reach::PathReport;
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -83,7 +84,7 @@ enum ReadFor {
         wait: bool,
     },
     Heard(Asker),
-    HeardV2(Asker, VolumesInUse),
+    HeardV2(Asker, NodeId, VolumesInUse),
     /// The sender seems to be ahead of this server, which only a confirmed leader can tell.
     Ahead(Asker, Box<(Heartbeat, NodeEvidence)>),
     View(Asker, GroupId),
@@ -192,11 +193,15 @@ impl ClusterLead {
             }
             Request::CreateVolume { name, limits, open, labels } => {
                 let new = NewVolume { name: &name, limits, open, labels: &labels };
-                self.create_volume(cx, asker, new, None);
+                self.create_volume(cx, asker, new, &Placement::default());
             }
             Request::CreateReplicated { name, limits, open, labels, replicas } => {
                 let new = NewVolume { name: &name, limits, open, labels: &labels };
-                self.create_volume(cx, asker, new, Some(replicas));
+                self.create_volume(cx, asker, new, &Placement::of_replicas(Some(replicas)));
+            }
+            Request::CreateInPool { name, limits, open, labels, pool, replicas } => {
+                let new = NewVolume { name: &name, limits, open, labels: &labels };
+                self.create_volume(cx, asker, new, &Placement { pool: Some(pool), replicas });
             }
             Request::SetOpenPolicy { name, open } => {
                 self.propose_for(cx, asker, ClusterCommand::SetOpenPolicy { name, open });
@@ -336,12 +341,12 @@ impl ClusterLead {
         }
     }
 
-    fn create_volume(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, new: NewVolume<'_>, replicas: Option<u32>) {
+    fn create_volume(&mut self, cx: &mut ClusterContext<'_>, asker: Asker, new: NewVolume<'_>, at: &Placement) {
         // Its state may lack the pool or the feature level.
-        if replicas.is_some() && !self.is_ready(cx) {
+        if *at != Placement::default() && !self.is_ready(cx) {
             return cx.refuse(asker, MetadataError::Unavailable { reason: "the leader is new; try again".into() });
         }
-        match growth::create_volume(self.nodes.liveness(cx), new, replicas) {
+        match growth::create_volume(self.nodes.liveness(cx), new, at) {
             Ok(command) => self.propose_for(cx, asker, command),
             Err(error) => cx.refuse(asker, error),
         }
@@ -415,12 +420,13 @@ impl ClusterLead {
             Err(error) => return cx.refuse(asker, MetadataError::Invalid { reason: error.to_string() }),
         };
         let extras = extensions.as_ref().map(Extras::of).unwrap_or_default();
-        self.fences.hear(heartbeat.node);
+        let node = heartbeat.node;
+        self.fences.hear(node);
         if let Err(error) = self.nodes.hear(cx, heartbeat, evidence, extras) {
             return cx.refuse(asker, error);
         }
         let in_use = extensions.map(|extensions| extensions.get().ok().flatten().unwrap_or_default());
-        self.read(cx, in_use.map_or(ReadFor::Heard(asker), |in_use| ReadFor::HeardV2(asker, in_use)));
+        self.read(cx, in_use.map_or(ReadFor::Heard(asker), |in_use| ReadFor::HeardV2(asker, node, in_use)));
     }
 
     /// Restarts the groups that wait for an operator, if their recovery risks no more than `risk`.
@@ -599,7 +605,7 @@ impl ClusterLead {
         let asker = match &read {
             ReadFor::Map { waiter, .. } => waiter.asker,
             ReadFor::Heard(asker)
-            | ReadFor::HeardV2(asker, _)
+            | ReadFor::HeardV2(asker, ..)
             | ReadFor::Ahead(asker, _)
             | ReadFor::StatusV2(asker)
             | ReadFor::View(asker, _)
@@ -620,12 +626,12 @@ impl ClusterLead {
         let response = match read {
             ReadFor::Map { waiter, have, wait } => return self.subscribers.ask(cx, waiter, have, wait),
             ReadFor::Heard(_) => Response::Heard { version: machine.version(), now: cx.clock.stamp() },
-            ReadFor::HeardV2(_, in_use) => {
+            ReadFor::HeardV2(_, node, in_use) => {
                 let mut extensions = Extensions::default();
                 if let Some(rates) = machine.rates_of(&in_use) {
                     extensions.set(&rates);
                 }
-                if self.retention.is_reclaimable(machine) {
+                if self.retention.is_reclaimable(machine, node) {
                     extensions.set(&Reclaimable);
                 }
                 if machine.level().has(Feature::Watermarks) {
@@ -689,7 +695,7 @@ impl ClusterLead {
             level: seen.level,
             metadata_builds: cx.builds.metadata().clone(),
             storage_builds: cx.builds.storage().clone(),
-            extensions: extensions.with(&(cx.assess)(cx.replica, seen)),
+            extensions: extensions.with(&seen.pools).with(&(cx.assess)(cx.replica, seen)),
         }
     }
 

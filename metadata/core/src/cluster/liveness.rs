@@ -132,7 +132,7 @@ impl Heartbeats {
     }
 }
 
-/// The pool at one moment: its replicated state, and the health of its nodes.
+/// The cluster at one moment: its replicated state, and the health of its nodes.
 #[derive(Clone, Copy)]
 pub(super) struct Liveness<'a> {
     pub(super) machine: &'a Cluster,

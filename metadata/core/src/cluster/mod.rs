@@ -36,6 +36,7 @@ mod parameters;
 mod path_times;
 mod paths;
 pub(crate) mod placement;
+pub(crate) mod pools;
 mod progress;
 mod rates;
 mod rebuild;
@@ -111,6 +112,7 @@ pub(crate) struct Cluster {
     pub(crate) events: EventList,
     pub(crate) credentials: Credentials,
     pub(crate) schedules: Schedules,
+    pub(crate) pool_names: rows::PoolNamesRow,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
     shards: Shards,
     deltas: Deltas,
@@ -148,12 +150,12 @@ impl Cluster {
         VolumeRecord { origin: Some((snapshot.family, layer)), groups: self.range_of(snapshot.family).groups, ..record }
     }
 
-    /// The groups that the pool was formed with.
+    /// The groups that the cluster was formed with.
     pub(crate) fn formed(&self) -> GroupRange {
         GroupRange { set: SetId::DEFAULT, groups: self.settings.groups }
     }
 
-    /// Whether groups were added since the pool was formed.
+    /// Whether groups were added since the cluster was formed.
     pub(crate) fn has_grown(&self) -> bool {
         self.groups.len() > self.settings.groups as usize
     }

@@ -1,7 +1,7 @@
 //! Supervises the storage nodes: turns their heartbeats and reports into commands that update nodes and views.
 
 use super::context::ClusterContext;
-use super::formation::form_pool;
+use super::formation::form_cluster;
 use super::gone::DiskIncarnation;
 use super::heard::{DiskHealth, Extras, Heard};
 use super::liveness::{Beat, Heartbeats, Liveness};
@@ -12,7 +12,7 @@ use super::steps::{ViewPlanner, blocked_groups};
 use super::watch::{LOOK_TICKS, Watch};
 use super::{Cluster, growth, members, source};
 use crate::api::{Caller, ticks};
-use crate::command::{ClusterCommand, NodeChange, ViewChange, ViewStep, home};
+use crate::command::{ClusterCommand, NodeChange, SetCommand, ViewChange, ViewStep, home};
 use crate::health::Observation;
 use crate::tables::cluster::NodeRow;
 use holdfast_types::{GroupId, MemberId, NodeId};
@@ -202,14 +202,17 @@ impl Nodes {
         // At most once for each look, because it reads every volume.
         if live.ticks >= self.tended + LOOK_TICKS {
             self.tended = live.ticks;
+            if live.machine.due_renaming().is_some() {
+                return Some(ClusterCommand::Sets(SetCommand::RenamePool));
+            }
             if let Some(command) = growth::tend_vacant(live) {
                 return Some(command);
             }
         }
-        form_pool(live, cx.builds)
+        form_cluster(live, cx.builds)
     }
 
-    /// The status of the pool and of all sessions.
+    /// The status of the nodes and of all sessions.
     pub(super) fn status(&self, cx: &ClusterContext<'_>) -> ClusterStatus {
         with_sessions(observe(self.liveness(cx), &self.slow, &self.rebuild).status, &cx.replica.machine, cx.shards)
     }

@@ -2,23 +2,25 @@
 //!
 //! * A disk's absence is counted in the leader's ticks, from when its node is silent. A new leader starts from zero.
 //! * Silence that may be a partition or a general power loss is not counted, because those nodes still have their data.
-//!   Silence counts only if it affects at most a quarter of the pool, one node, or one whole failure domain
+//!   Silence counts only if it affects at most a quarter of a pool, one node, or one whole failure domain
 //!   (docs/operations.md, "Rebuilds").
+//! * Each pool is judged and planned by itself.
 //! * A replica is rebuilt on another disk once its disk has been absent for `out_after`, or is removed.
 
 use super::heard::DiskHealth;
 use super::liveness::Liveness;
 use super::placement::moves::{Pace, Placed, Plan, plan};
 use super::placement::{Disk, LEVELS, Place, PlacementState, Topology, named_domain};
+use super::pools::Pool;
 use super::progress::{Progress, Stock};
 use super::sets;
 use super::slow::Slow;
 use crate::api::ticks;
 use crate::command::Move;
 use crate::tables::cluster::NodeRow;
-use holdfast_types::{DiskId, Incarnation, MemberId, NodeId};
+use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, PoolId};
 use holdfast_wire::admin::{RebuildStatus, StoragePlace};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Ticks between two plans.
@@ -46,17 +48,23 @@ pub(super) struct Rebuild {
 /// Every input that a plan depends on.
 #[derive(Debug, PartialEq, Eq)]
 struct Question {
-    disks: Vec<Disk>,
-    /// No disk is temporarily absent.
-    calm: bool,
+    pools: BTreeMap<PoolId, PoolDisks>,
     /// The number of changes to group rows.
     rows: u64,
+}
+
+/// The disks of a pool.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct PoolDisks {
+    disks: Vec<Disk>,
+    /// A disk is temporarily absent.
+    is_disturbed: bool,
 }
 
 impl Rebuild {
     /// Counts for how long disks have been away; called every `passed` ticks.
     pub(super) fn count_away(&mut self, live: Liveness<'_>, slow: &Slow, passed: u64) {
-        let believed = self.is_silence_believed(live);
+        let mut beliefs = BTreeMap::new();
         let mut away = BTreeMap::new();
         for place in places(live).into_keys() {
             let before = self.away.get(&place).copied();
@@ -65,6 +73,8 @@ impl Rebuild {
                 DiskHealth::Unknown => drop(before.map(|ticks| away.insert(place, ticks))),
                 // A disk that stays slow is replaced like one that stays absent.
                 DiskHealth::Serves | DiskHealth::OtherIncarnation | DiskHealth::Hangs | DiskHealth::Gone => {
+                    let pool = live.machine.pool_of(place);
+                    let believed = *beliefs.entry(pool).or_insert_with(|| self.is_silence_believed(live, pool));
                     let count = before.unwrap_or(0) + if believed { passed } else { 0 };
                     away.insert(place, count);
                 }
@@ -73,8 +83,8 @@ impl Rebuild {
         self.away = away;
     }
 
-    /// Whether silent nodes are considered lost, as opposed to partitioned from this server.
-    fn is_silence_believed(&self, live: Liveness<'_>) -> bool {
+    /// Whether a pool's silent nodes are considered lost, as opposed to partitioned from this server.
+    fn is_silence_believed(&self, live: Liveness<'_>, pool: Pool<'_>) -> bool {
         let leaving = |node: NodeId| live.heard().get(&node).is_some_and(|heard| heard.is_leaving());
         let given_up = |node: NodeId| {
             let out = out_ticks(live);
@@ -86,9 +96,13 @@ impl Rebuild {
                 .is_some_and(|least| least >= out)
         };
         let lost = |node: NodeId| live.is_silent(node) && !leaving(node) && !given_up(node);
-        // Nodes without groups do not count.
+        // Nodes without groups do not count, unless the pool has none.
         let machine = live.machine;
-        let present = || machine.present().filter(|(node, _)| machine.is_used(**node));
+        let counts = |node: NodeId| match pool {
+            Pool::Numbered(_) => machine.groups.disks_of(node).any(|place| machine.pool_of(place) == pool),
+            Pool::Unused(_) => machine.pools_of(node).contains(&pool),
+        };
+        let present = || machine.present().filter(|(node, _)| counts(**node));
         // If at most half of the pool is reachable, this server is partitioned or the whole pool was stopped.
         let heard: Vec<&NodeRow> = present().filter(|(node, _)| !live.is_silent(**node)).map(|(_, row)| row).collect();
         if heard.len() * 2 <= present().count() {
@@ -120,20 +134,22 @@ impl Rebuild {
             || (live.is_steady(node) && !live.is_silent(node))
     }
 
-    /// Each disk's placement state, and whether no disk is temporarily absent.
-    fn disks(&self, live: Liveness<'_>, slow: &Slow) -> (Vec<Disk>, bool) {
-        let mut disks = Vec::new();
-        let mut calm = true;
+    /// The disks of each pool that has groups, with their placement states.
+    fn disks(&self, live: Liveness<'_>, slow: &Slow) -> BTreeMap<PoolId, PoolDisks> {
+        let mut pools: BTreeMap<PoolId, PoolDisks> = BTreeMap::new();
+        let departing: BTreeSet<Place> = live.machine.departing_disks();
         for (place, capacity) in places(live) {
             let (node, disk) = place;
             let Some(row) = live.machine.nodes.get(&node) else { continue };
+            let Some(pool) = live.machine.pool_of(place).id() else { continue };
+            let PoolDisks { disks, is_disturbed } = pools.entry(pool).or_default();
             let heard = live.heard().get(&node);
             let steady = live.is_steady(node);
             let serves = matches!(disk_health(live, place), DiskHealth::Serves | DiskHealth::OtherIncarnation);
             let full = heard.and_then(|heard| heard.disks.iter().find(|state| state.id == disk));
             let full = full.is_some_and(|state| state.free < state.capacity / FREE_PART);
             let emptied = match row.place {
-                StoragePlace::In => false,
+                StoragePlace::In => departing.contains(&place),
                 StoragePlace::Draining | StoragePlace::Leaving { successor: None } => true,
                 StoragePlace::Leaving { successor: Some(successor) } => self.is_succeeded(live, successor),
                 StoragePlace::Gone => continue,
@@ -144,14 +160,14 @@ impl Rebuild {
                 (true, false) if removed && live.is_silent(node) => PlacementState::Out,
                 (true, _) => PlacementState::Draining,
                 (false, true) if slow.is_out_for_slowness(place) => {
-                    calm = false;
+                    *is_disturbed = true;
                     PlacementState::Keeps
                 }
                 (false, true) if slow.is_slow(place) => PlacementState::Keeps,
                 (false, true) if steady && !full && row.place == StoragePlace::In => PlacementState::In,
                 (false, true) => PlacementState::Keeps,
                 (false, false) => {
-                    calm = false;
+                    *is_disturbed = true;
                     PlacementState::Keeps
                 }
             };
@@ -161,7 +177,7 @@ impl Rebuild {
             };
             disks.push(Disk { place, capacity, stand, labels: row.record.labels.clone(), heir });
         }
-        (disks, calm)
+        pools
     }
 
     /// Plans once a second, and returns the most urgent moves.
@@ -183,21 +199,21 @@ impl Rebuild {
 
     /// Returns the next moves and stores the rest of the plan.
     fn plan_moves(&mut self, live: Liveness<'_>, slow: &Slow) -> Vec<Move> {
-        let (disks, calm) = self.disks(live, slow);
         let machine = live.machine;
-        let question = Question { disks, calm, rows: machine.groups.changes() };
+        let question = Question { pools: self.disks(live, slow), rows: machine.groups.changes() };
         if self.rests.as_ref() == Some(&question) {
             return Vec::new();
         }
         let pace = Pace { per_node: live.config.limits.moves_per_node, at_once: MOVES_AT_ONCE };
         let mut found = Plan::default();
         for range in sets::all(machine) {
+            let Some(PoolDisks { disks, is_disturbed }) = question.pools.get(&range.set.pool()) else { continue };
             for part in sets::parts(machine, range) {
-                let topology = Topology::new(question.disks.clone(), part.len(), machine.replicas(range.set));
+                let topology = Topology::new(disks.clone(), part.len(), machine.replicas(range.set));
                 let first = range.set.group(part.start);
                 let rows = machine.groups.starting_at(first).take(part.len());
                 let groups: Vec<Placed<'_>> = rows.map(|(_, row)| row.placed()).collect();
-                found.add(first, plan(&topology, &groups, pace, calm));
+                found.add(first, plan(&topology, &groups, pace, !is_disturbed));
             }
         }
         let moves = std::mem::take(&mut found.moves);

@@ -1,10 +1,11 @@
-//! Decides when the leader purges deleted volumes: when their retention ends, or earlier if the pool needs the space.
+//! Decides when the leader purges deleted volumes: when their retention ends, or earlier if their pool needs the space.
 //!
 //! * The leader continues the replicated retention clock with its own ticks, and records it now and then. An election
 //!   or a restart loses the ticks since the last record, so it can only lengthen a retention.
 //! * While purging can still free space, the leader says so in its answers to heartbeats. Writers to a full disk then
 //!   wait. So the leader purges only when a disk is about to be full, and no writer is too fast for it.
 //! * It purges the oldest volumes that should suffice, and sees their effect before it purges more.
+//! * Each pool is short of space by itself, and costs only its own deleted volumes.
 
 use super::Cluster;
 use super::context::ClusterContext;
@@ -14,7 +15,7 @@ use crate::api::{Effect, TICK, ticks};
 use crate::command::{ClusterCommand, Purge};
 use crate::report::Report;
 use crate::tables::deleted::DeletedRow;
-use holdfast_types::{NodeId, SetId, VolumeId, prng, readable};
+use holdfast_types::{NodeId, PoolId, SetId, VolumeId, prng, readable};
 use holdfast_wire::deletion::{DeletedPage, DeletedVolume};
 use holdfast_wire::events::{Actor, ClusterEvent, Phase};
 use holdfast_wire::extensions::Extensions;
@@ -56,16 +57,24 @@ struct Freeing {
     since: u64,
 }
 
+/// What the leader knows about the space that purges can free in one pool.
+#[derive(Debug, Default)]
+struct PoolRoom {
+    freeing: Option<Freeing>,
+    /// Whether the pool was short of space at the last decision.
+    is_short: bool,
+    /// Whether it was, and a deleted volume held data.
+    was_purging: bool,
+    /// Whether a deleted volume held data at the last decision.
+    holds_data: bool,
+}
+
 /// The leader's in-memory state of the deleted volumes.
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     /// The retention clock and the tick at which this server became leader.
     began: Option<(u64, u64)>,
-    freeing: Option<Freeing>,
-    /// Whether the pool was short of space at the last decision.
-    was_short: bool,
-    /// Whether a deleted volume held data at the last decision.
-    holds_data: bool,
+    pools: BTreeMap<PoolId, PoolRoom>,
     /// The deleted volumes at the last decision. Further ones may hold data.
     examined: usize,
     /// The events of the command in flight.
@@ -77,9 +86,13 @@ impl Retention {
     pub(super) fn begin(&mut self, cx: &ClusterContext<'_>) {
         let machine = &cx.replica.machine;
         let began = Some((machine.deleted.retention().clock_ms, cx.clock.ticks()));
-        let holds_data = !machine.deleted.rows().is_empty();
-        *self = Self { began, holds_data, ..Self::default() };
-        self.await_purges(cx);
+        *self = Self { began, ..Self::default() };
+        for row in machine.deleted.rows().values() {
+            self.pools.entry(row.entry.record.pool()).or_default().holds_data = true;
+        }
+        for pool in machine.pools_with_groups() {
+            self.pools.entry(pool).or_default().await_purges(cx, pool);
+        }
     }
 
     /// The reading of the retention clock.
@@ -88,9 +101,12 @@ impl Retention {
         self.began.map_or(cx.replica.machine.deleted.retention().clock_ms, counted)
     }
 
-    /// Whether a writer to a full disk should wait for space.
-    pub(super) fn is_reclaimable(&self, machine: &Cluster) -> bool {
-        self.holds_data || self.freeing.is_some() || machine.deleted.rows().len() > self.examined
+    /// Whether a writer to a full disk of this node should wait for space. The answer holds for all its disks, so it is
+    /// no if one of its pools is short of space that no purge can free: that pool's writers would wait for ever.
+    pub(super) fn is_reclaimable(&self, machine: &Cluster, node: NodeId) -> bool {
+        let rooms = || machine.pools_of(node).into_iter().filter_map(|pool| self.pools.get(&pool.id()?));
+        machine.deleted.rows().len() > self.examined
+            || (rooms().any(PoolRoom::can_free) && rooms().all(|room| room.can_free() || !room.is_short))
     }
 
     /// The deleted volumes with ids above `after`.
@@ -133,8 +149,13 @@ impl Retention {
         let machine = &cx.replica.machine;
         let clock_ms = self.clock_ms(cx);
         let rows = machine.deleted.rows();
-        self.follow_purges(cx, heard);
-        self.holds_data = rows.keys().any(|id| cx.used(*id).0 > 0);
+        let pools = machine.pools_with_groups();
+        self.pools.retain(|pool, _| pools.contains(pool));
+        for pool in pools {
+            let room = self.pools.entry(pool).or_default();
+            room.follow_purges(cx, heard);
+            room.holds_data = deleted_in(machine, pool).any(|row| cx.used(row.entry.record.id).0 > 0);
+        }
         self.examined = rows.len();
         let expired = rows.values().filter(|row| row.left_ms(clock_ms) == 0);
         let purge = |rows: Vec<&DeletedRow>, cause| {
@@ -143,13 +164,20 @@ impl Retention {
         };
         if let Some(command) = purge(expired.collect(), Cause::Expired) {
             // Their space may end a shortage, without an early purge.
-            if self.freeing.is_none() && shortfall(machine, heard) > 0 {
-                let volumes = rows.iter().filter(|(_, row)| row.left_ms(clock_ms) == 0);
-                self.await_volumes(cx, volumes.map(|(id, _)| *id).collect());
+            for (pool, room) in &mut self.pools {
+                if room.freeing.is_none() && shortfall(machine, heard, *pool) > 0 {
+                    let volumes = deleted_in(machine, *pool).filter(|row| row.left_ms(clock_ms) == 0);
+                    room.await_volumes(cx, volumes.map(|row| row.entry.record.id).collect());
+                }
             }
             return Some(command);
         }
-        let early = purge(self.for_space(cx, heard), Cause::PoolFull).or_else(|| purge(surplus(cx), Cause::TooMany));
+        let is_any_free = self.pools.values().any(PoolRoom::can_free);
+        let for_space = self.pools.iter_mut().flat_map(|(pool, room)| {
+            let missing = if is_any_free { shortfall(machine, heard, *pool) } else { 0 };
+            room.for_space(cx, *pool, missing)
+        });
+        let early = purge(for_space.collect(), Cause::PoolFull).or_else(|| purge(surplus(cx), Cause::TooMany));
         early.or_else(|| {
             let shortest = rows.values().map(|row| row.left_ms(clock_ms)).min()?;
             let unrecorded = clock_ms.saturating_sub(machine.deleted.retention().clock_ms);
@@ -157,20 +185,26 @@ impl Retention {
             is_due.then_some(ClusterCommand::AdvanceRetention { clock_ms })
         })
     }
+}
 
-    /// The oldest volumes whose data should end a shortage of space.
-    fn for_space<'a>(&mut self, cx: &'a ClusterContext<'_>, heard: &BTreeMap<NodeId, Heard>) -> Vec<&'a DeletedRow> {
-        let machine = &cx.replica.machine;
-        let mut missing = if self.holds_data { shortfall(machine, heard) } else { 0 };
+impl PoolRoom {
+    fn can_free(&self) -> bool {
+        self.holds_data || self.freeing.is_some()
+    }
+
+    /// The oldest volumes whose data should end a shortage of so many bytes.
+    fn for_space<'a>(&mut self, cx: &'a ClusterContext<'_>, pool: PoolId, shortfall: u64) -> Vec<&'a DeletedRow> {
+        self.is_short = shortfall > 0;
+        let mut missing = if self.holds_data { shortfall } else { 0 };
         // Volumes that are being removed when a shortage begins may end it. Later ones do not delay the purge, because
         // short-lived volumes could do that for ever.
-        if !std::mem::replace(&mut self.was_short, missing > 0) && missing > 0 {
-            self.await_purges(cx);
+        if !std::mem::replace(&mut self.was_purging, missing > 0) && missing > 0 {
+            self.await_purges(cx, pool);
         }
         if missing == 0 || self.freeing.is_some() {
             return Vec::new();
         }
-        let mut oldest: Vec<&DeletedRow> = machine.deleted.rows().values().collect();
+        let mut oldest: Vec<&DeletedRow> = deleted_in(&cx.replica.machine, pool).collect();
         oldest.sort_unstable_by_key(|row| row.order);
         oldest.retain(|row| {
             let bytes = cx.used(row.entry.record.id).0;
@@ -183,8 +217,9 @@ impl Retention {
     }
 
     /// Waits for the volumes that are being removed now.
-    fn await_purges(&mut self, cx: &ClusterContext<'_>) {
-        self.await_volumes(cx, cx.replica.machine.volumes.deleting().map(|row| row.record.id).collect());
+    fn await_purges(&mut self, cx: &ClusterContext<'_>, pool: PoolId) {
+        let deleting = cx.replica.machine.volumes.deleting().filter(|row| row.record.pool() == pool);
+        self.await_volumes(cx, deleting.map(|row| row.record.id).collect());
     }
 
     fn await_volumes(&mut self, cx: &ClusterContext<'_>, mut volumes: BTreeSet<VolumeId>) {
@@ -212,6 +247,10 @@ impl Retention {
         }
         self.freeing.take_if(|freeing| tick >= freeing.until);
     }
+}
+
+fn deleted_in(machine: &Cluster, pool: PoolId) -> impl Iterator<Item = &DeletedRow> {
+    machine.deleted.rows().values().filter(move |row| row.entry.record.pool() == pool)
 }
 
 /// Whether a group of a set takes no writes, so that no purge in that set can end.

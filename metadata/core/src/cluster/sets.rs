@@ -5,24 +5,27 @@
 //! * The groups of every volume exist: the command that creates a volume adds those that are missing.
 //! * A set that holds no volume's data is *vacant*. Only its groups may restart empty without an operator's consent, or
 //!   give up homes. A new volume gets those back at once, and one that a metadata restore revives gets them soon.
+//! * A vacant set outside the default pool leaves its disks if they are all drained. It is then *dormant*, and its next
+//!   volume places all its groups anew.
 
 use super::deltas::Change;
 use super::parameters::NewVolume;
 use super::placement::Place;
+use super::pools::Pool;
 use super::{Cluster, views};
-use crate::command::SetCommand;
+use crate::command::{SetCommand, home};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::Context;
 use crate::tables::cluster::{self as rows, GroupRow, NodeRow};
 use crate::txn::Txn;
-use holdfast_types::{Epoch, GroupId, GroupRange, MapVersion, NodeId, SetId, ShardId};
+use holdfast_types::{Epoch, GroupId, GroupRange, MapVersion, NodeId, PoolId, SetId, ShardId};
 use holdfast_wire::admin::StoragePlace;
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{MetadataError, Response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// The groups that a further set starts with, unless the pool was formed with fewer.
+/// The groups that a further set starts with, unless the cluster was formed with fewer.
 const FIRST_GROUPS: u32 = 256;
 
 /// Applies a command. A new volume goes into `shard`.
@@ -35,11 +38,22 @@ pub(super) fn apply(
 ) -> Applied<Response> {
     match command {
         SetCommand::CreateVolume { name, limits, open, labels, range, views } => {
-            check_groups(cluster, *range, views)?;
-            let created =
-                cluster.create_volume(txn, NewVolume { name, limits: *limits, open: *open, labels }, *range, shard)?;
-            complete(cluster, txn, context, *range, views);
-            Ok(created)
+            let new = NewVolume { name, limits: *limits, open: *open, labels };
+            create(cluster, txn, context, new, Site { pool: Pool::DEFAULT, range: *range, shard }, views)
+        }
+        SetCommand::CreateInPool { pool, name, limits, open, labels, range, views } => {
+            let new = NewVolume { name, limits: *limits, open: *open, labels };
+            create(cluster, txn, context, new, Site { pool: cluster.pool_named(pool), range: *range, shard }, views)
+        }
+        SetCommand::RenamePool => {
+            if let Some((id, name)) = cluster.due_renaming().map(|(id, name)| (id, name.to_owned())) {
+                cluster.name_pool(txn, id, Some(&name));
+            }
+            Ok(Response::Done)
+        }
+        SetCommand::Vacate { set } => {
+            vacate(cluster, txn, context, *set);
+            Ok(Response::Done)
         }
         SetCommand::Restart { views } => {
             // A volume may have been created since the leader looked.
@@ -59,7 +73,7 @@ pub(super) fn apply(
     }
 }
 
-/// Whether ascending ids are those of whole sets, in a pool that was formed with `formed` groups.
+/// Whether ascending ids are those of whole sets, in a cluster that was formed with `formed` groups.
 pub(crate) fn are_whole(groups: impl Iterator<Item = GroupId>, formed: u32) -> bool {
     let mut counts: BTreeMap<SetId, u32> = BTreeMap::new();
     for group in groups {
@@ -86,9 +100,13 @@ pub(super) fn parts(cluster: &Cluster, range: GroupRange) -> impl Iterator<Item 
     all.take_while(move |part| !part.is_empty() && part.end <= range.groups)
 }
 
-/// Each set with all its groups.
+/// Each set that is not dormant, with all its groups.
 pub(super) fn all(cluster: &Cluster) -> impl Iterator<Item = GroupRange> {
-    cluster.groups.sets().map(|set| GroupRange { set, groups: cluster.groups.count(set) })
+    cluster
+        .groups
+        .sets()
+        .filter(|set| !cluster.groups.is_dormant(*set))
+        .map(|set| GroupRange { set, groups: cluster.groups.count(set) })
 }
 
 /// The sets that hold no data of a volume, a deleted volume or a snapshot. The default set is never among them.
@@ -104,48 +122,98 @@ pub(super) fn vacant(cluster: &Cluster) -> BTreeSet<SetId> {
     vacant
 }
 
-/// The most replicas of any set that is not vacant.
-pub(super) fn replicas_needed(cluster: &Cluster) -> u32 {
+/// The most replicas of any set in a pool that is not vacant.
+pub(super) fn replicas_needed(cluster: &Cluster, pool: Pool<'_>) -> u32 {
     let vacant = vacant(cluster);
-    let used = cluster.groups.sets().filter(|set| !vacant.contains(set));
+    let used = cluster.groups.sets().filter(|set| Some(set.pool()) == pool.id() && !vacant.contains(set));
     used.map(|set| cluster.replicas(set)).max().unwrap_or(0)
 }
 
-/// The nodes that may take new homes.
-pub(super) fn nodes_in_use(cluster: &Cluster) -> impl Iterator<Item = &NodeRow> {
-    cluster.nodes.values().filter(|row| row.place == StoragePlace::In && !row.record.disks.is_empty())
+/// The nodes that may take new homes in a pool.
+pub(super) fn nodes_in_use<'a>(cluster: &'a Cluster, pool: Pool<'a>) -> impl Iterator<Item = &'a NodeRow> {
+    let is_in_use = move |row: &&NodeRow| row.place == StoragePlace::In && cluster.disks_in(row, pool).next().is_some();
+    cluster.nodes.values().filter(is_in_use)
 }
 
 /// Whether a group of this set lacks a home, and a node could give it one.
 pub(super) fn can_refill(cluster: &Cluster, set: SetId) -> bool {
     let replicas = set.replicas().unwrap_or(0) as usize;
-    let has_free_node =
-        |row: &GroupRow| nodes_in_use(cluster).any(|node| row.homes.iter().all(|place| place.0 != node.record.id));
-    replicas > 0 && cluster.groups.in_set(set).any(|(_, row)| row.homes.len() < replicas && has_free_node(row))
+    let nodes = || nodes_in_use(cluster, Pool::Numbered(set.pool()));
+    let has_free_node = |row: &GroupRow| nodes().any(|node| row.homes.iter().all(|place| place.0 != node.record.id));
+    replicas > 0 && cluster.groups.in_set(set).any(|(_, row)| is_short(row, replicas) && has_free_node(row))
 }
 
-/// Refuses more replicas than there are nodes in use.
-pub(super) fn require_nodes(nodes: usize, replicas: u32) -> Result<(), MetadataError> {
+fn is_short(row: &GroupRow, replicas: usize) -> bool {
+    row.homes.len() < replicas && !row.view.is_dormant()
+}
+
+/// Refuses more replicas than a pool has nodes in use.
+pub(super) fn require_nodes(
+    cluster: &Cluster,
+    pool: Pool<'_>,
+    nodes: usize,
+    replicas: u32,
+) -> Result<(), MetadataError> {
     if nodes >= replicas as usize {
         return Ok(());
     }
+    let within = in_pool(cluster, pool);
     let reason = format!(
-        "{replicas} replicas need {replicas} storage nodes, and {nodes} are in use; add nodes, or ask for fewer"
+        "{replicas} replicas need {replicas} storage nodes, and {nodes} are in use{within}; add nodes, or ask for fewer"
     );
     Err(MetadataError::Invalid { reason })
 }
 
-fn check_groups(cluster: &Cluster, range: GroupRange, new: &[View]) -> Applied<()> {
-    let is_complete = cluster.groups.count(range.set) as usize + new.len() >= range.groups as usize;
+/// The words that name a pool in a message. A cluster with one pool needs none.
+pub(super) fn in_pool(cluster: &Cluster, pool: Pool<'_>) -> String {
+    if cluster.pools().len() > 1 { format!(" in pool {}", cluster.pool_name(pool)) } else { String::new() }
+}
+
+/// Where a new volume's chunks and names go.
+#[derive(Clone, Copy)]
+struct Site<'a> {
+    pool: Pool<'a>,
+    range: GroupRange,
+    shard: ShardId,
+}
+
+fn create(
+    cluster: &mut Cluster,
+    txn: &mut Txn<'_>,
+    context: &Context<'_>,
+    new: NewVolume<'_>,
+    Site { pool, range, shard }: Site<'_>,
+    views: &[View],
+) -> Applied<Response> {
+    check_groups(cluster, pool, range, views)?;
+    let created = cluster.create_volume(txn, new, range, shard)?;
+    if let Pool::Unused(name) = pool {
+        cluster.name_pool(txn, range.set.pool(), Some(name));
+    }
+    complete(cluster, txn, context, range, views);
+    Ok(created)
+}
+
+fn check_groups(cluster: &Cluster, pool: Pool<'_>, range: GroupRange, new: &[View]) -> Applied<()> {
+    let again = |what: &str| {
+        let reason = format!("{what} while the volume's groups were placed; try again");
+        Err(Fail::Unkept(MetadataError::Unavailable { reason }))
+    };
+    let GroupRange { set, groups } = range;
+    let placed = cluster.groups.count_placed(set);
+    let is_complete = placed as usize + new.len() >= groups as usize && groups.max(placed) >= cluster.groups.count(set);
+    if cluster.number_for(pool).ok() != Some(set.pool()) || (!is_complete && set.pool() != PoolId::DEFAULT) {
+        return again("the pools changed");
+    }
     ensure!(
-        range.groups.is_power_of_two() && is_complete && new.iter().all(views::is_valid),
+        groups.is_power_of_two() && is_complete && new.iter().all(views::is_valid),
         "the views of the new groups are invalid"
     );
-    let nodes: BTreeSet<NodeId> = nodes_in_use(cluster).map(|row| row.record.id).collect();
-    require_nodes(nodes.len(), range.set.replicas().unwrap_or(0)).map_err(Fail::Refused)?;
-    if new.iter().flat_map(View::members).any(|member| !nodes.contains(&member.node)) {
-        let reason = "a storage node was drained while the volume's groups were placed; try again".into();
-        return Err(Fail::Unkept(MetadataError::Unavailable { reason }));
+    let nodes: BTreeSet<NodeId> = nodes_in_use(cluster, pool).map(|row| row.record.id).collect();
+    require_nodes(cluster, pool, nodes.len(), set.replicas().unwrap_or(0)).map_err(Fail::Refused)?;
+    let mut disks = new.iter().flat_map(View::members).map(home);
+    if disks.any(|place| !nodes.contains(&place.0) || cluster.pool_of(place) != pool) {
+        return again("a storage node was drained");
     }
     Ok(())
 }
@@ -153,13 +221,13 @@ fn check_groups(cluster: &Cluster, range: GroupRange, new: &[View]) -> Applied<(
 /// Adds the groups that a range lacks, and the homes that its set gave up while it was vacant.
 fn complete(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, range: GroupRange, new: &[View]) {
     let replicas = range.set.replicas().unwrap_or(0) as usize;
-    let short = cluster.groups.in_set(range.set).filter(|(_, row)| row.homes.len() < replicas);
+    let short = cluster.groups.in_set(range.set).filter(|(_, row)| is_short(row, replicas));
     let mut changed: Vec<_> = short.map(|(group, row)| (group, refilled(cluster, group, row, replicas))).collect();
     // A restore may forget groups whose replicas still exist. It advances the index beyond their epochs.
     let epoch = Epoch(context.index.0);
     let version = MapVersion(context.index.0);
     let numbered = range.ids().skip((range.groups as usize).saturating_sub(new.len())).zip(new);
-    let missing = numbered.filter(|(group, _)| cluster.groups.get(*group).is_none());
+    let missing = numbered.filter(|(group, _)| cluster.groups.get(*group).is_none_or(|row| row.view.is_dormant()));
     changed.extend(missing.map(|(group, view)| (group, GroupRow::new(View { epoch, ..view.clone() }, version))));
     if changed.is_empty() {
         return;
@@ -176,13 +244,14 @@ fn complete(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, ran
 /// A group with homes on further nodes. The planner spreads and balances them afterwards.
 fn refilled(cluster: &Cluster, group: GroupId, row: &GroupRow, replicas: usize) -> GroupRow {
     let is_free = |node: &&NodeRow| row.homes.iter().all(|place| place.0 != node.record.id);
-    let mut free: Vec<&NodeRow> = nodes_in_use(cluster).filter(is_free).collect();
+    let pool = Pool::Numbered(group.set().pool());
+    let mut free: Vec<&NodeRow> = nodes_in_use(cluster, pool).filter(is_free).collect();
     let turn = group.number() as usize % free.len().max(1);
     free.rotate_left(turn);
     let mut row = row.clone();
-    for NodeRow { record, .. } in free.into_iter().take(replicas - row.homes.len()) {
-        let former = row.leaving.iter().position(|place| place.0 == record.id).map(|at| row.leaving.remove(at));
-        row.homes.push(former.unwrap_or((record.id, record.disks[0].id)));
+    for node in free.into_iter().take(replicas - row.homes.len()) {
+        let former = row.leaving.iter().position(|place| place.0 == node.record.id).map(|at| row.leaving.remove(at));
+        row.homes.extend(former.or_else(|| cluster.disks_in(node, pool).next()));
     }
     row
 }
@@ -203,4 +272,27 @@ fn drop_homes(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, h
     if !change.homes.is_empty() {
         cluster.publish(txn, context, change);
     }
+}
+
+/// Makes a set dormant. Its pool loses its number with its last set.
+fn vacate(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, set: SetId) {
+    if set.pool() == PoolId::DEFAULT || cluster.groups.is_dormant(set) || !vacant(cluster).contains(&set) {
+        return;
+    }
+    let mut change = Change::default();
+    let epochs: Vec<(GroupId, Epoch)> = cluster.groups.in_set(set).map(|(id, row)| (id, row.view.epoch)).collect();
+    for (group, epoch) in epochs {
+        let row = GroupRow::dormant(epoch.next(), MapVersion(context.index.0));
+        txn.put(rows::group(group), &row);
+        change.views.push((group, row.view.clone()));
+        change.homes.push((group, Vec::new()));
+        cluster.groups.put(group, row);
+        if cluster.last_writable.remove(&group).is_some() {
+            txn.remove(rows::last_writable(group));
+        }
+    }
+    if !cluster.pools_with_groups().contains(&set.pool()) {
+        cluster.name_pool(txn, set.pool(), None);
+    }
+    cluster.publish(txn, context, change);
 }

@@ -4,12 +4,12 @@
 //! primary: may ──slow for LEAD_AFTER──▶ must not        may ◀──fast for the probation── must not
 //! member:  in  ──slow for OUT_AFTER───▶ out             in  ◀──fast for the probation── out
 //! ```
-//! * A disk is slow if it takes several times as long as its peers, the disks of other nodes. A uniformly slow pool has
-//!   no better disk to use.
+//! * A disk is slow if it takes several times as long as its peers, the disks of other nodes in its pool. A uniformly
+//!   slow pool has no better disk to use.
 //! * Reads go only to primaries, so a slow disk loses that role. A write waits for every in-sync member, so a disk with
 //!   slow writes is removed from the view. Slow reads alone remove no member.
-//! * A disk is never removed from a view that needs it ([`Slow::slow_to_leave`]), or while too many nodes are
-//!   already out.
+//! * A disk is never removed from a view that needs it ([`Slow::slow_to_leave`]), or while too many nodes of its
+//!   pool are already out.
 //! * A syncing disk is slow because of its resync. Removing it would restart the resync forever.
 //! * A node that data cannot reach ([`super::paths`]) leaves the views that can write without it. In the others it
 //!   only loses the primary role: below feature level 2, a group cannot restart from a replica that has left its view.
@@ -20,6 +20,7 @@ use super::liveness::Liveness;
 use super::path_times::RoundTrips;
 use super::paths::Paths;
 use super::placement::Place;
+use super::pools::Pool;
 use super::views::next_view;
 use crate::api::{Caller, Counters, ticks};
 use crate::command::{ViewStep, home};
@@ -46,7 +47,7 @@ const PROBATION: u64 = ticks(Duration::from_secs(10));
 const PROBATION_MAX: u64 = ticks(Duration::from_secs(40));
 /// After being fast for this long, a disk's history is forgotten.
 const FORGIVEN: u64 = ticks(Duration::from_secs(600));
-/// One in this many nodes, and at least one, may have disks removed for slowness.
+/// One in this many nodes of a pool, and at least one, may have disks removed for slowness.
 const OUT_ONE_IN: usize = 4;
 
 /// Whether a latency counts as slow beside the usual one.
@@ -195,7 +196,8 @@ fn middle(sorted: &[(u32, NodeId)], without: &[usize]) -> Option<u32> {
 }
 
 impl Slow {
-    /// Compares the reachable disks' latencies. `syncing` lists those in a resync. Returns whether a verdict changed.
+    /// Compares the latencies of a pool's reachable disks. `syncing` lists those in a resync. Returns whether a verdict
+    /// changed.
     fn judge(&mut self, now: u64, all: &BTreeMap<Place, Readings>, syncing: &BTreeSet<Place>, nodes: usize) -> bool {
         let forgiven = |case: &Case| !case.lead.slow && !case.out.slow && now >= case.last + FORGIVEN;
         self.cases.retain(|_, case| !forgiven(case));
@@ -237,8 +239,8 @@ impl Slow {
         changed | self.choose_out(all, nodes)
     }
 
-    /// Chooses the slow disks to remove, within the node limit: first those already out, then the rest in order.
-    /// Unreachable disks are out of the views anyway and do not count towards the limit.
+    /// Chooses the slow disks to remove from a pool, within its node limit: first those already out, then the rest in
+    /// order.
     fn choose_out(&mut self, heard: &BTreeMap<Place, Readings>, nodes: usize) -> bool {
         let slow = |place: &Place| heard.contains_key(place) && self.cases.get(place).is_some_and(|case| case.out.slow);
         let mut out: BTreeSet<Place> = self.out.iter().copied().filter(slow).collect();
@@ -249,9 +251,17 @@ impl Slow {
                 self.taken_out += u64::from(out.insert(*place) && !self.out.contains(place));
             }
         }
+        out.extend(self.out.iter().filter(|place| !heard.contains_key(place)));
         let changed = out != self.out;
         self.out = out;
         changed
+    }
+
+    /// Unreachable disks are out of the views anyway, and do not count towards the limit. Returns whether any was out.
+    fn release_unheard(&mut self, is_heard: impl Fn(&Place) -> bool) -> bool {
+        let before = self.out.len();
+        self.out.retain(is_heard);
+        self.out.len() < before
     }
 
     fn forget_but(&mut self, known: impl Fn(&Place) -> bool) {
@@ -261,25 +271,35 @@ impl Slow {
 
     /// Re-evaluates which disks are slow. Called periodically. Returns whether a verdict changed.
     pub(super) fn judge_slowness(&mut self, live: Liveness<'_>, counters: &mut Counters) -> bool {
-        let mut all: BTreeMap<Place, Readings> = BTreeMap::new();
+        let machine = live.machine;
+        let mut pools: BTreeMap<Pool<'_>, BTreeMap<Place, Readings>> = BTreeMap::new();
         let round_trips = RoundTrips::of(live);
         let present = live.machine.present().map(|(node, _)| *node);
         for node in present.filter(|node| !live.is_silent(*node)) {
             let Some(heard) = live.heard().get(&node) else { continue };
             let answers_us = heard.round_trip_us.max(round_trips.of_node(node));
             for disk in heard.disks.iter().filter(|disk| !disk.failed) {
-                all.insert((node, disk.id), [disk.read_us, disk.write_us, answers_us]);
+                let place = (node, disk.id);
+                pools
+                    .entry(machine.pool_of(place))
+                    .or_default()
+                    .insert(place, [disk.read_us, disk.write_us, answers_us]);
             }
         }
-        let machine = live.machine;
-        let nodes = machine.present().count();
+        let mut nodes: BTreeMap<Pool<'_>, usize> = BTreeMap::new();
+        for pool in machine.present().flat_map(|(node, _)| machine.pools_of(*node)) {
+            *nodes.entry(pool).or_default() += 1;
+        }
         let syncing = machine.groups.unsettled().flat_map(|(_, row)| &row.view.syncing);
         let syncing: BTreeSet<Place> = syncing.map(|member| home(*member)).collect();
         self.forget_but(|place| {
             machine.nodes.get(&place.0).is_some_and(|row| row.record.disks.iter().any(|disk| disk.id == place.1))
         });
         let before = (self.found, self.taken_out);
-        let changed = self.judge(live.ticks, &all, &syncing, nodes);
+        let mut changed = self.release_unheard(|place| pools.values().any(|all| all.contains_key(place)));
+        for (pool, all) in &pools {
+            changed |= self.judge(live.ticks, all, &syncing, nodes.get(pool).copied().unwrap_or(0));
+        }
         counters.disks_slow += self.found - before.0;
         counters.disks_slow_out += self.taken_out - before.1;
         let on_time = live.heard().iter().filter(|(node, _)| live.silent_for(**node) <= ticks(NODE_TTL) / 2);
@@ -473,6 +493,7 @@ mod tests {
         // So does a disk that becomes unreachable.
         of[3].1 = 300;
         of.remove(7);
+        assert!(slow.release_unheard(|place| *place != at(8)));
         judge(&mut slow, 3000, &of);
         assert_eq!(slow.out, BTreeSet::from([at(4), at(6)]));
     }

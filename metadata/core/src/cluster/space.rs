@@ -1,19 +1,20 @@
-//! The pool's free space, for `statfs(2)`.
+//! The pools' free space, for `statfs(2)`.
 //!
 //! * Shard 0's leader computes it from heartbeats and sends it to all other servers once a second. Shard 1's leader
 //!   needs it for `statfs(2)`, and the next leader needs it until it has heard from every node.
 //! * It visits every node for that, so it answers all questions of one tick with one measurement of each range.
 //! * Each byte is stored on `replicas` disks. A disk receives writes in proportion to the groups placed on it, so the
 //!   available space is what can be written until the first disk is full.
-//! * A volume's figures depend on its set's number of replicas, and on the disks that its own groups are on.
+//! * A volume's figures depend on its pool, on its set's number of replicas, and on the disks that its own groups are on.
 //! * A dead node has no free space and receives no writes.
 //! * Mounts see the space of deleted volumes as free, because the leader purges those for a writer that needs it.
 
 use super::heard::Heard;
 use super::placement::Place;
+use super::pools::Pool;
 use super::{Cluster, sets};
 use crate::api::{Effect, ticks};
-use holdfast_types::{GroupRange, NodeId, ServerId, VolumeId};
+use holdfast_types::{GroupRange, NodeId, PoolId, ServerId, VolumeId};
 use holdfast_wire::metadata::DiskState;
 use holdfast_wire::peer::{PeerMessage, PoolSpace};
 use std::cell::RefCell;
@@ -27,18 +28,18 @@ const SAY_TICKS: u64 = ticks(Duration::from_secs(1));
 const SHORT_PERCENT: u64 = 2;
 const SHORT_BYTES: u64 = 1 << 30;
 
-/// This server's knowledge of the pool's space.
+/// This server's knowledge of the pools' space.
 #[derive(Debug, Default)]
 pub(crate) struct Space {
-    /// The last value computed or received, for the groups that the pool was formed with.
+    /// The last value computed or received, for the groups that the cluster was formed with.
     known: Option<PoolSpace>,
     /// The same for the other ranges that a volume may have.
     others: Vec<(GroupRange, PoolSpace)>,
     said: u64,
     /// What this server has measured since the last tick.
     measured: RefCell<Vec<(GroupRange, Option<PoolSpace>)>>,
-    /// The bytes in all replicas of deleted volumes.
-    deleted: u64,
+    /// The bytes in all replicas of each pool's deleted volumes.
+    deleted: BTreeMap<PoolId, u64>,
 }
 
 impl Space {
@@ -51,8 +52,8 @@ impl Space {
         PoolGauge { machine, heard, stored: self, range: machine.formed() }
     }
 
-    /// Stores the bytes in all replicas of deleted volumes.
-    pub(crate) fn set_deleted(&mut self, bytes: u64) {
+    /// Stores the bytes in all replicas of each pool's deleted volumes.
+    pub(crate) fn set_deleted(&mut self, bytes: BTreeMap<PoolId, u64>) {
         self.deleted = bytes;
     }
 
@@ -130,7 +131,8 @@ impl PoolGauge<'_> {
             let total = capacity(self.machine, self.range);
             PoolSpace { total, free: total, available: total }
         });
-        let more = (self.stored.deleted / replicas(self.machine, self.range)).min(total.saturating_sub(free));
+        let deleted = self.stored.deleted.get(&self.range.set.pool()).copied().unwrap_or(0);
+        let more = (deleted / replicas(self.machine, self.range)).min(total.saturating_sub(free));
         PoolSpace { total, free: free + more, available: available + more }
     }
 
@@ -148,7 +150,7 @@ impl PoolGauge<'_> {
     }
 }
 
-/// The space of the volumes in a range, or `None` unless the pool is formed and every live node is among those heard.
+/// The space of the volumes in a range, or `None` unless the cluster is formed and every live node is among those heard.
 pub(super) fn space(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, range: GroupRange) -> Option<PoolSpace> {
     if machine.groups.is_empty() {
         return None;
@@ -181,23 +183,56 @@ fn capacity(machine: &Cluster, range: GroupRange) -> u64 {
     disks.map(|(_, disk)| disk.capacity).sum::<u64>() / replicas(machine, range)
 }
 
-/// Whether a disk counts towards a range's size. For the groups that the pool was formed with, every disk does.
+/// Whether a disk counts towards a range's size. For the groups that the cluster was formed with, every disk of the
+/// default pool does.
 fn serves(machine: &Cluster, place: Place, range: GroupRange) -> bool {
-    range == machine.formed() || machine.groups.homes_on(place, range) > 0
+    (range == machine.formed() && machine.pool_of(place) == Pool::DEFAULT) || machine.groups.homes_on(place, range) > 0
+}
+
+/// The space of a pool's disks, for volumes with the cluster's number of replicas that use all its groups. `None` unless
+/// the cluster is formed and every live node of the pool is among those heard.
+pub(super) fn of_pool(
+    machine: &Cluster,
+    heard: &BTreeMap<NodeId, Heard>,
+    pool: Pool<'_>,
+    disks: &[Place],
+) -> Option<PoolSpace> {
+    if pool == Pool::DEFAULT || machine.groups.is_empty() {
+        return space(machine, heard, machine.formed());
+    }
+    let homes = |place: &Place| machine.groups.kept().get(place).map_or(0, |kept| u64::from(kept.homes));
+    let all_homes = disks.iter().map(homes).sum();
+    let mut sum = PoolSpace::default();
+    let mut until_full = u64::MAX;
+    for place in disks {
+        let record = &machine.nodes.get(&place.0)?.record;
+        sum.total += record.disks.iter().find(|disk| disk.id == place.1).map_or(0, |disk| disk.capacity);
+        let states = if record.alive { &heard.get(&place.0)?.disks[..] } else { &[] };
+        let Some(disk) = states.iter().find(|disk| disk.id == place.1 && !disk.failed) else { continue };
+        sum.free = sum.free.saturating_add(disk.free);
+        sum.available = sum.available.saturating_add(disk.free.saturating_sub(disk.reserve));
+        if homes(place) > 0 {
+            until_full = until_full.min(times(disk, all_homes, homes(place)));
+        }
+    }
+    let [total, free, available] = [sum.total, sum.free.min(sum.total), sum.available.min(until_full)]
+        .map(|bytes| bytes / replicas(machine, machine.formed()));
+    Some(PoolSpace { total, free, available: available.min(free) })
 }
 
 fn replicas(machine: &Cluster, range: GroupRange) -> u64 {
     machine.replicas(range.set).max(1).into()
 }
 
-/// The bytes of file data to remove so that no disk in use is about to refuse writes. 0 if none is.
-pub(super) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>) -> u64 {
+/// The bytes of file data to remove from a pool so that none of its disks is about to refuse writes. 0 if none is.
+pub(super) fn shortfall(machine: &Cluster, heard: &BTreeMap<NodeId, Heard>, pool: PoolId) -> u64 {
     let kept = machine.groups.kept();
-    let groups = machine.groups.len() as u128;
+    let ranges = sets::all(machine).filter(|range| range.set.pool() == pool);
+    let groups: u128 = ranges.map(|range| u128::from(range.groups)).sum();
     let alive = machine.present().filter(|(_, row)| row.record.alive);
     let disks = alive.filter_map(|(node, _)| Some(heard.get(node)?.disks.iter().map(move |disk| (*node, disk))));
     let missing = disks.flatten().filter(|(_, disk)| !disk.failed).filter_map(|(node, disk)| {
-        let kept = kept.get(&(node, disk.id))?;
+        let kept = kept.get(&(node, disk.id)).filter(|_| machine.pool_of((node, disk.id)) == Pool::Numbered(pool))?;
         let missing = (disk.reserve + (disk.capacity / 100 * SHORT_PERCENT).min(SHORT_BYTES)).saturating_sub(disk.free);
         (u128::from(missing) * groups).checked_div(u128::from(kept.homes + kept.leaving))
     });

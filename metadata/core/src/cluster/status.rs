@@ -5,9 +5,9 @@ use super::liveness::Liveness;
 use super::path_times::RoundTrips;
 use super::rebuild::Rebuild;
 use super::slow::{Slow, is_far_slower};
-use super::space::space;
-use super::{Cluster, sets};
-use crate::health::{Absence, DiskFacts, Observation};
+use super::space::{of_pool, space};
+use super::{Cluster, formation, sets};
+use crate::health::{Absence, DiskFacts, Observation, PoolChange};
 use crate::shard_facts::ShardFacts;
 use crate::tables::cluster::{GroupRow, NodeRow};
 use holdfast_types::{GroupId, MemberId, NodeId, SetId};
@@ -15,11 +15,12 @@ use holdfast_wire::admin::{ClusterStatus, DiskStatus, SessionState, SessionStatu
 use holdfast_wire::health::GroupState;
 use holdfast_wire::map::KERNEL_LABEL;
 use holdfast_wire::metadata::DiskState;
+use holdfast_wire::pools::{POOL_LABEL, PoolStatus, Pools};
 
 /// Maximum degraded groups listed in a status.
 const DEGRADED_SHOWN: usize = 32;
 
-/// The state of the pool, without sessions and builds.
+/// The state of the cluster, without sessions and builds.
 pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Observation {
     let machine = live.machine;
     let vacant = sets::vacant(machine);
@@ -57,12 +58,40 @@ pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
         groups,
         blocked_elsewhere,
         pool: space(machine, live.heard(), machine.formed()),
+        pools: pools(live),
+        pool_changes: pool_changes(machine),
+        obstacle: formation::obstacle(live),
         disks: disks.map(|(node, disk)| ((node, disk.id), facts(disk))).collect(),
         absences: down.map(|node| (node.id, absence(live, node.id))).collect(),
         slow_paths: RoundTrips::of(live).outliers(is_far_slower),
         level: machine.level(),
         ..Observation::of_status(status)
     }
+}
+
+fn pools(live: Liveness<'_>) -> Pools {
+    let machine = live.machine;
+    let pools = machine.pools().into_iter().map(|(pool, disks)| PoolStatus {
+        name: machine.pool_name(pool),
+        id: pool.id(),
+        nodes: sets::nodes_in_use(machine, pool).count() as u32,
+        nodes_needed: sets::replicas_needed(machine, pool),
+        space: of_pool(machine, live.heard(), pool, &disks),
+        disks,
+    });
+    Pools(pools.collect())
+}
+
+fn pool_changes(machine: &Cluster) -> Vec<PoolChange> {
+    let renamed = machine.due_renaming().map(|(id, _)| id);
+    let changing = machine.changing_disks().into_iter().filter(|disk| disk.from.id() != renamed);
+    let describe = changing.map(|disk| PoolChange {
+        disk: disk.place,
+        from: machine.pool_name(disk.from),
+        to: machine.pool_name(disk.to),
+        nodes_missing: disk.needed.saturating_sub(disk.others),
+    });
+    describe.collect()
 }
 
 fn group_state(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> GroupState {
@@ -138,7 +167,12 @@ fn storage_status(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild, row: &Node
         home_of: homes,
         leaving_of: left + if emptied { homes } else { 0 },
         given_up: rebuild.is_node_given_up(live, row),
-        labels: record.labels.iter().filter(|(name, _)| name != KERNEL_LABEL).cloned().collect(),
+        labels: record
+            .labels
+            .iter()
+            .filter(|(name, _)| name != KERNEL_LABEL && !name.starts_with(POOL_LABEL))
+            .cloned()
+            .collect(),
         disks: disks.collect(),
     }
 }

@@ -89,6 +89,10 @@ impl ViewPlanner {
         unsure: &mut bool,
     ) -> Vec<ViewStep> {
         let view = &row.view;
+        if view.is_dormant() {
+            self.reforming.remove(&group);
+            return Vec::new();
+        }
         let health = standings(live, row);
         let in_sync = || health.iter().filter(|(member, _)| view.in_sync.contains(member));
         let stays = |health: &DiskHealth| matches!(health, DiskHealth::Serves | DiskHealth::Unknown);
@@ -260,7 +264,7 @@ fn verdict(live: Liveness<'_>, group: GroupId, row: &GroupRow) -> Verdict {
     let has_ended = |(member, health): (MemberId, DiskHealth)| {
         !row.view.in_sync.contains(&member) || matches!(health, DiskHealth::Gone | DiskHealth::OtherIncarnation)
     };
-    if !standings(live, row).into_iter().all(has_ended) {
+    if row.view.is_dormant() || !standings(live, row).into_iter().all(has_ended) {
         return Verdict::Undecided;
     }
     let machine = live.machine;

@@ -49,14 +49,15 @@ codes! {
     DiskFailed "disk_failed" Warning "Its groups have one replica fewer until they are rebuilt on other disks.";
     DiskEmpty "disk_empty" Warning "Its groups have one replica fewer until they are rebuilt on other disks.";
     DiskSlow "disk_slow" Degraded "Writes are slow in the groups that cannot spare the disk.";
+    DiskChangingPool "disk_changing_pool" Warning "The disk holds no data of the pool that it names.";
     PathSlow "path_slow" Notice "Writes are slow in the groups that have replicas on both nodes.";
     BlocksDamaged "blocks_damaged" Degraded "Reads of a block that no reachable replica has wait, and then fail with EIO.";
     GroupsDegraded "groups_degraded" Degraded "The data in these groups survives fewer further failures.";
     GroupsBlocked "groups_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up.";
-    VolumeBlocked "volume_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up. Volumes with another number of replicas are not affected.";
+    VolumeBlocked "volume_blocked" Unavailable "Writes to these groups wait. Reads wait too where no replica is up. Volumes with another pool or number of replicas are not affected.";
     GroupsNeedRecovery "groups_need_recovery" Unavailable "Reads and writes in these groups wait.";
     Rebuilding "rebuilding" Notice "The copying takes some disk and network bandwidth.";
-    PoolNearlyFull "pool_nearly_full" Warning "Writes will fail with ENOSPC once any one disk is full.";
+    PoolNearlyFull "pool_nearly_full" Warning "Writes will fail with ENOSPC once any one disk of the pool is full.";
     PoolFull "pool_full" Unavailable "Writes that need space fail with ENOSPC. Reading and removing work.";
     VolumeNearlyFull "volume_nearly_full" Warning "The volume will stop growing at its limit.";
     VolumeFull "volume_full" Warning "Calls that would grow this volume fail with EDQUOT. Other volumes are not affected.";

@@ -10,6 +10,7 @@
 mod certificates;
 mod code;
 mod observation;
+mod pools;
 mod schedules;
 mod servers;
 mod space;
@@ -18,7 +19,7 @@ mod storage;
 
 pub use certificates::{Expiry, expiries};
 pub use code::Code;
-pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation};
+pub use observation::{Absence, Certificates, DeletedUse, DiskFacts, Observation, PoolChange};
 pub use observation::{disk_subject, node_subject, server_subject};
 pub use servers::{Probe, of_probes, shard_subject};
 pub(crate) use servers::{halted, waiting};
@@ -43,6 +44,7 @@ pub struct Overview {
 pub fn assess(seen: &Observation) -> Vec<Finding> {
     let mut findings = servers::findings(seen);
     findings.extend(storage::findings(seen));
+    findings.extend(pools::findings(seen));
     findings.extend(space::findings(seen));
     findings.extend(schedules::findings(seen));
     findings.extend(standbys::findings(seen));

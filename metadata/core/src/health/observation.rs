@@ -1,6 +1,6 @@
 //! The input of the health model, and the names of its subjects.
 
-use holdfast_types::{DiskId, GroupId, NodeId, ServerId};
+use holdfast_types::{DiskId, GroupId, NodeId, PoolId, ServerId};
 use holdfast_wire::admin::ClusterStatus;
 use holdfast_wire::authority::{Bulletin, Holder, Report};
 use holdfast_wire::build::Build;
@@ -9,6 +9,7 @@ use holdfast_wire::evidence::DiskFaults;
 use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
 use holdfast_wire::level::Level;
 use holdfast_wire::peer::PoolSpace;
+use holdfast_wire::pools::Pools;
 use holdfast_wire::scheduler::{StandbyStatus, TaskStatus};
 use holdfast_wire::shards::ShardList;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,8 +28,14 @@ pub struct Observation {
     pub groups: Vec<GroupState>,
     /// The blocked groups outside the default set, ascending.
     pub blocked_elsewhere: Vec<GroupId>,
-    /// The pool's space.
+    /// The default pool's space.
     pub pool: Option<PoolSpace>,
+    /// The pools.
+    pub pools: Pools,
+    /// The disks that name another pool than they are in.
+    pub pool_changes: Vec<PoolChange>,
+    /// Why the cluster cannot form, although all its nodes have registered.
+    pub obstacle: Option<String>,
     /// The disks of the nodes that this leader has heard from.
     pub disks: BTreeMap<(NodeId, DiskId), DiskFacts>,
     /// What the nodes have reported about their disks.
@@ -72,6 +79,9 @@ impl Observation {
             groups: Vec::new(),
             blocked_elsewhere: Vec::new(),
             pool: None,
+            pools: Pools::default(),
+            pool_changes: Vec::new(),
+            obstacle: None,
             disks: BTreeMap::new(),
             reports: BTreeMap::new(),
             slow_paths: Vec::new(),
@@ -92,13 +102,26 @@ impl Observation {
     }
 }
 
+/// A disk that names another pool than it is in.
+#[derive(Clone, Debug)]
+pub struct PoolChange {
+    /// The disk.
+    pub disk: (NodeId, DiskId),
+    /// The pool that it is in.
+    pub from: String,
+    /// The pool that it names.
+    pub to: String,
+    /// How many more nodes its pool needs before the disk can be drained.
+    pub nodes_missing: usize,
+}
+
 /// The totals of the deleted volumes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeletedUse {
     /// Their number.
     pub volumes: u64,
-    /// The sum of their file sizes.
-    pub bytes: u64,
+    /// The sum of their file sizes, in each pool.
+    pub bytes: BTreeMap<PoolId, u64>,
 }
 
 /// What a heartbeat says about a disk beyond its status.

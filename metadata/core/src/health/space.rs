@@ -1,11 +1,12 @@
-//! Findings about the free space of the pool and of volumes.
+//! Findings about the free space of pools and of volumes.
 
 use super::code::Code;
 use super::observation::{Observation, disk_subject, some_of};
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::readable;
 use holdfast_types::size::MIB;
-use holdfast_wire::health::{CLUSTER, Finding, VolumeUse, volume_subject};
+use holdfast_wire::health::{Finding, VolumeUse, volume_subject};
+use holdfast_wire::pools::PoolStatus;
 
 /// A disk is nearly full below this percentage of free space above its reserve. It takes no new groups from 12.5 % on.
 const DISK_FREE_PERCENT: u64 = 15;
@@ -15,20 +16,22 @@ const VOLUME_USED_PERCENT: u64 = 90;
 const VOLUME_FULL_BYTES: u64 = MIB;
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
-    pool(seen).into_iter().chain(seen.volumes.iter().filter_map(volume)).collect()
+    seen.pools.0.iter().filter_map(|one| pool(seen, one)).chain(seen.volumes.iter().filter_map(volume)).collect()
 }
 
 /// Every file is spread over all groups, so the fullest disk decides.
-fn pool(seen: &Observation) -> Option<Finding> {
+fn pool(seen: &Observation, pool: &PoolStatus) -> Option<Finding> {
+    let deleted_bytes = seen.deleted.bytes.get(&pool.id?).copied().unwrap_or(0);
+    let name = if seen.pools.are_named() { format!("pool {}", pool.name) } else { "the pool".into() };
     let mut full = Vec::new();
     let mut nearly = Vec::new();
     for node in seen.status.storage.iter().filter(|node| node.alive && node.home_of + node.leaving_of > 0) {
-        for disk in node.disks.iter().filter(|disk| !disk.failed && disk.capacity > 0) {
+        for disk in node.disks.iter().filter(|disk| !disk.failed && disk.capacity > 0 && pool.has((node.id, disk.id))) {
             let Some(facts) = seen.disks.get(&(node.id, disk.id)) else { continue };
             let room = disk.free.saturating_sub(facts.reserve);
             let size = disk.capacity.saturating_sub(facts.reserve);
             // Writes wait while deleted volumes are purged.
-            if room < CHUNK_BYTES && seen.deleted.bytes == 0 {
+            if room < CHUNK_BYTES && deleted_bytes == 0 {
                 full.push(disk_subject(node.id, disk.id));
             } else if room < size / 100 * DISK_FREE_PERCENT {
                 nearly.push(format!("{} has {} left", disk_subject(node.id, disk.id), readable::bytes(room)));
@@ -39,20 +42,20 @@ fn pool(seen: &Observation) -> Option<Finding> {
                   node.";
     if !full.is_empty() {
         return Some(Code::PoolFull.finding(
-            CLUSTER,
-            format!("the pool is full: no space on {}", some_of(&full)),
+            pool.subject(),
+            format!("{name} is full: no space on {}", some_of(&full)),
             action,
         ));
     }
-    let action = match seen.deleted.bytes {
+    let action = match deleted_bytes {
         0 => action.to_owned(),
         bytes => format!(
             "Deleted volumes hold {} and will be purged early (holdfast admin volume list --deleted). {action}",
             readable::bytes(bytes)
         ),
     };
-    let summary = || format!("the pool is nearly full: {}, not counting the reserve", some_of(&nearly));
-    (!nearly.is_empty()).then(|| Code::PoolNearlyFull.finding(CLUSTER, summary(), action))
+    let summary = || format!("{name} is nearly full: {}, not counting the reserve", some_of(&nearly));
+    (!nearly.is_empty()).then(|| Code::PoolNearlyFull.finding(pool.subject(), summary(), action))
 }
 
 fn volume(volume: &VolumeUse) -> Option<Finding> {

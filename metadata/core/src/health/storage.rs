@@ -11,7 +11,7 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let mut findings = Vec::new();
     for node in &seen.status.storage {
         findings.extend(down(seen, node));
-        findings.extend(draining(node));
+        findings.extend(draining(seen, node));
         for disk in &node.disks {
             findings.extend(disk_fault(seen, node, disk));
             findings.extend(damage(seen, node, disk.id));
@@ -63,14 +63,17 @@ fn down(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
     })
 }
 
-fn draining(node: &StorageStatus) -> Option<Finding> {
+fn draining(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
     let subject = node_subject(node.id);
     let id = node.id.0;
     let what = match node.place {
         StoragePlace::In | StoragePlace::Gone => return None,
         StoragePlace::Draining if node.leaving_of == 0 => "is drained: it holds no data".into(),
         StoragePlace::Draining | StoragePlace::Leaving { .. } => {
-            format!("is draining: {} groups are left", node.leaving_of)
+            let pools = node.disks.iter().filter_map(|disk| seen.pools.of_disk((node.id, disk.id)));
+            let short = pools.filter(|_| seen.pools.are_named()).find(|pool| pool.nodes < pool.nodes_needed);
+            let waits = short.map(|pool| format!(", which wait for another node in pool {}", pool.name));
+            format!("is draining: {} groups are left{}", node.leaving_of, waits.unwrap_or_default())
         }
     };
     let action = format!("To put it back in use, run: holdfast admin storage drain {id} --undo");
@@ -138,6 +141,10 @@ fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
     let all = status.groups_total;
     let degraded = status.groups_degraded;
     let blocked = status.groups_waiting.saturating_sub(seen.blocked_elsewhere.len() as u32);
+    if let Some(obstacle) = &seen.obstacle {
+        let action = "Add storage nodes to that pool, or change the disks' pools in the nodes' config.toml.";
+        return vec![Code::PoolNotFormed.finding(CLUSTER, format!("the cluster cannot form: {obstacle}"), action)];
+    }
     if all == 0 {
         let summary = "the pool is not formed yet: some storage nodes have not joined";
         let action = "Start the storage nodes that have not joined.";
@@ -170,22 +177,28 @@ fn groups(seen: &Observation, faults: &[Finding]) -> Vec<Finding> {
 /// The findings about blocked groups outside the default set: one for each volume that has chunks in them.
 fn blocked_volumes(seen: &Observation, action: &str) -> Vec<Finding> {
     let below = |group| seen.blocked_elsewhere.partition_point(|other| *other < group);
-    let nodes = seen.status.storage.iter().filter(|node| node.place == StoragePlace::In || node.home_of > 0).count();
+    let in_use = || seen.status.storage.iter().filter(|node| node.place == StoragePlace::In || node.home_of > 0);
     let of_volume = seen.volumes.iter().filter_map(|volume| {
         let replicas = volume.record.replicas()?;
         let subject = volume_subject(&volume.record.name);
-        let set = SetId(replicas);
+        let set = SetId::of(volume.record.family());
         let groups = volume.record.groups;
-        let blocked = below(set.group(groups)) - below(set.group(0));
-        let summary =
-            format!("{subject} (replicas={replicas}): {blocked} of its {groups} groups have too few members in sync");
+        let blocked = Some(below(set.group(groups)) - below(set.group(0))).filter(|blocked| *blocked > 0)?;
+        let pool = seen.pools.numbered(set.pool()).filter(|_| seen.pools.are_named());
+        let is_in_pool =
+            |node: &&StorageStatus| pool.is_none_or(|pool| node.disks.iter().any(|disk| pool.has((node.id, disk.id))));
+        let nodes = in_use().filter(is_in_pool).count();
+        let setting = pool.map(|pool| format!("pool={} ", pool.name)).unwrap_or_default();
+        let summary = format!(
+            "{subject} ({setting}replicas={replicas}): {blocked} of its {groups} groups have too few members in sync"
+        );
         let action = match nodes < replicas as usize {
             true => {
                 format!("It needs {replicas} storage nodes, and {nodes} are in use. Add nodes, or delete the volume.")
             }
             false => action.to_owned(),
         };
-        (blocked > 0).then(|| Code::VolumeBlocked.finding(subject, summary, action))
+        Some(Code::VolumeBlocked.finding(subject, summary, action))
     });
     let mut findings: Vec<Finding> = of_volume.collect();
     if findings.is_empty() && !seen.blocked_elsewhere.is_empty() {

@@ -90,9 +90,9 @@ impl Changes {
 fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
     let is_valid = |name| cluster.credentials.named(name).is_some_and(|(_, row)| row.standing == Standing::Valid);
     match request {
-        Request::CreateVolume { name, .. } | Request::CreateReplicated { name, .. } => {
-            cluster.volume_named(name).is_some()
-        }
+        Request::CreateVolume { name, .. }
+        | Request::CreateReplicated { name, .. }
+        | Request::CreateInPool { name, .. } => cluster.volume_named(name).is_some(),
         Request::DeleteVolume { name, .. } => cluster.volume_named(name).is_none(),
         Request::UndeleteVolume { volume, name } => cluster.volume_named(name).is_some_and(|now| now.id == *volume),
         Request::PurgeVolume { volume } => {
@@ -176,6 +176,11 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
             volume_subject(name),
             format!("was created with {} and replicas={replicas}", shown(*limits)),
         ),
+        Request::CreateInPool { name, limits, pool, replicas, .. } => {
+            let replicas = replicas.unwrap_or(cluster.settings.replicas);
+            let what = format!("was created in pool {pool} with {} and replicas={replicas}", shown(*limits));
+            ("volume_created", volume_subject(name), what)
+        }
         Request::CreateVolume { name, limits, .. } => {
             ("volume_created", volume_subject(name), format!("was created with {}", shown(*limits)))
         }

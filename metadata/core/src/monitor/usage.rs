@@ -3,8 +3,9 @@
 use crate::cluster::Cluster;
 use crate::health::DeletedUse;
 use crate::shard_facts::ShardFacts;
-use holdfast_types::SetId;
+use holdfast_types::{PoolId, SetId};
 use holdfast_wire::health::VolumeUse;
+use std::collections::BTreeMap;
 
 /// The usage of all volumes, or of the one with this name. Leaves out a volume whose usage is unknown.
 pub(crate) fn usage(cluster: &Cluster, shards: ShardFacts<'_>, name: Option<&str>) -> Vec<VolumeUse> {
@@ -20,16 +21,25 @@ pub(crate) fn usage(cluster: &Cluster, shards: ShardFacts<'_>, name: Option<&str
 
 /// The number of deleted volumes, and the bytes in them.
 pub(crate) fn deleted(cluster: &Cluster, shards: ShardFacts<'_>) -> DeletedUse {
-    let rows = cluster.deleted.rows();
-    let bytes = rows.keys().filter_map(|id| shards.used(*id)).fold(0, |sum: u64, (bytes, _)| sum.saturating_add(bytes));
-    DeletedUse { volumes: rows.len() as u64, bytes }
+    DeletedUse { volumes: cluster.deleted.rows().len() as u64, bytes: deleted_bytes(cluster, shards, |_| 1) }
 }
 
-/// The bytes in all replicas of the deleted volumes.
-pub(crate) fn deleted_replicas(cluster: &Cluster, shards: ShardFacts<'_>) -> u64 {
-    let stored = cluster.deleted.rows().iter().filter_map(|(id, row)| {
-        let replicas = cluster.replicas(SetId::of(row.entry.record.family()));
-        Some(shards.used(*id)?.0.saturating_mul(replicas.into()))
-    });
-    stored.fold(0, u64::saturating_add)
+/// The bytes in all replicas of each pool's deleted volumes.
+pub(crate) fn deleted_replicas(cluster: &Cluster, shards: ShardFacts<'_>) -> BTreeMap<PoolId, u64> {
+    deleted_bytes(cluster, shards, |set| cluster.replicas(set))
+}
+
+fn deleted_bytes(
+    cluster: &Cluster,
+    shards: ShardFacts<'_>,
+    copies: impl Fn(SetId) -> u32,
+) -> BTreeMap<PoolId, u64> {
+    let mut pools: BTreeMap<PoolId, u64> = BTreeMap::new();
+    for (id, row) in cluster.deleted.rows() {
+        let Some((bytes, _)) = shards.used(*id) else { continue };
+        let set = SetId::of(row.entry.record.family());
+        let sum = pools.entry(set.pool()).or_default();
+        *sum = sum.saturating_add(bytes.saturating_mul(copies(set).into()));
+    }
+    pools
 }

@@ -18,7 +18,7 @@ use super::leap::Leap;
 use crate::cluster::placement::Place;
 use crate::command::home;
 use crate::tables::cluster::GroupRow;
-use holdfast_types::{Epoch, GroupId, MapVersion, MemberId, NodeId, OpNumber};
+use holdfast_types::{Epoch, GroupId, MapVersion, MemberId, NodeId, OpNumber, PoolId};
 use holdfast_wire::admin::HeldByNode;
 use holdfast_wire::map::{ClusterMap, View};
 use std::collections::BTreeMap;
@@ -54,13 +54,20 @@ pub(super) fn holders(held: &BTreeMap<NodeId, HeldByNode>) -> BTreeMap<GroupId, 
 
 impl Known<'_> {
     /// A stand-in for the row of a group that was added after the backup of shard 0, and whether the newest map has the
-    /// group. If it does not, the members are a guess among `disks`, which has one disk of each node.
+    /// group. If it does not, the members are a guess among the disks with data of its pool, or else among `disks`,
+    /// which has one disk of each node.
     pub(super) fn added(&self, group: GroupId, disks: &[MemberId]) -> Option<(GroupRow, bool)> {
         if let Some(view) = self.newest.and_then(|map| map.view(group)) {
             let row = GroupRow::new(view.clone(), MapVersion(0));
             return Some((GroupRow { homes: Vec::new(), ..row }, true));
         }
         let replicas = group.set().replicas().map_or(self.replicas, |replicas| replicas as usize);
+        let pool = group.set().pool();
+        let of_pool = self.holders.iter().filter(|(other, _)| pool != PoolId::DEFAULT && other.set().pool() == pool);
+        let by_node: BTreeMap<NodeId, MemberId> =
+            of_pool.flat_map(|(_, holders)| holders).map(|(member, _)| (member.node, *member)).collect();
+        let of_pool: Vec<MemberId> = by_node.into_values().collect();
+        let disks = if of_pool.is_empty() { disks } else { &of_pool };
         let turn = disks.iter().cycle().skip(group.number() as usize % disks.len().max(1));
         let mut in_sync: Vec<MemberId> = turn.take(replicas.min(disks.len())).copied().collect();
         let primary = *in_sync.first()?;
@@ -81,6 +88,9 @@ impl Known<'_> {
         let epoch = Epoch(self.leap.epoch(view.epoch.max(written).0)?);
         let (homes, mut leaving) = self.homes(group, before, &view, kept);
         let compared = written > view.epoch;
+        if view.is_dormant() && !compared {
+            return Some(Regrouped { row: GroupRow::dormant(epoch, before.changed), compared, unknown: false });
+        }
         let mut next = View { epoch, ..view.clone() };
         let mut unknown = false;
         if compared {

@@ -50,7 +50,7 @@ use bytes::Bytes;
 use groups::Known;
 use holdfast_store::{Batch, KeyRange, MemoryTable, Table, View};
 use holdfast_types::{
-    GroupId, GroupRange, LogIndex, MapVersion, MemberId, NodeId, ServerId, SessionId, ShardId, Term, Timestamp,
+    GroupId, GroupRange, LogIndex, MapVersion, MemberId, NodeId, ServerId, SessionId, SetId, ShardId, Term, Timestamp,
     VolumeId,
 };
 use holdfast_wire::admin::{HeldByNode, StoragePlace};
@@ -369,6 +369,7 @@ impl Restoration {
             rows::LIVE,
             rows::VOLUME,
             rows::SERVER,
+            rows::POOL_NAMES,
             deleted::DELETED,
             snapshot::TREE,
             snapshot::SNAPSHOT,
@@ -403,11 +404,17 @@ impl Restoration {
             leap: self.leap,
             replicas: settings.replicas as usize,
         };
-        self.groups(survey, &machine, &nodes, &known, &mut batch)?;
+        let placed = self.groups(survey, &machine, &nodes, &known, &mut batch)?;
+        // A pool that is newer than the backup takes its name from its disks, once the cluster runs.
+        let mut names = machine.pool_names.clone();
+        names.0.retain(|pool, _| placed.iter().any(|set| set.pool() == *pool));
+        if !names.0.is_empty() {
+            batch.put(rows::pool_names(), names.encode());
+        }
         if !self.outcome.unknown.is_empty() && !plan.accept_unknown {
             return Err(RestoreError::Unknown(self.outcome.unknown.clone()));
         }
-        self.volumes(survey, &machine, plan, &mut batch);
+        self.volumes(survey, &machine, plan, &placed, &mut batch);
         // A standby may have been promoted and written since the backup, so only the operator may let it follow again.
         for (id, standby) in machine.schedules.standbys().iter().filter(|(id, _)| !self.decided.purged.contains(id)) {
             let stopped =
@@ -420,6 +427,7 @@ impl Restoration {
     }
 
     /// Builds the rows of the backup's groups, and of those that only the newest map or a volume of shard 1 knows.
+    /// Returns the sets that are not dormant.
     fn groups(
         &mut self,
         survey: &Survey,
@@ -427,7 +435,8 @@ impl Restoration {
         nodes: &BTreeMap<NodeId, NodeRow>,
         known: &Known<'_>,
         batch: &mut Batch,
-    ) -> Result<(), RestoreError> {
+    ) -> Result<BTreeSet<SetId>, RestoreError> {
+        let mut placed = BTreeSet::new();
         let mut all: BTreeSet<GroupId> = machine.groups.iter().map(|(group, _)| group).collect();
         all.extend(known.newest.into_iter().flat_map(ClusterMap::groups).map(|(group, _)| group));
         let families = survey.volumes.values().map(VolumeRecord::family).chain(survey.families.keys().copied());
@@ -442,6 +451,7 @@ impl Restoration {
             let mut regrouped = known.regroup(group, &row).ok_or(RestoreError::Exhausted("epoch"))?;
             regrouped.row.changed = MapVersion(self.at[&ShardId::CLUSTER].index.0);
             batch.put(rows::group(group), regrouped.row.encode());
+            placed.extend((!regrouped.row.view.is_dormant()).then_some(group.set()));
             let sources = known.sources(group, &regrouped.row.view);
             if !sources.is_empty() {
                 self.decided.sources.insert(group, sources);
@@ -449,11 +459,18 @@ impl Restoration {
             self.outcome.compared.extend((regrouped.compared || !is_known).then_some(group));
             self.outcome.unknown.extend((regrouped.unknown || !is_known).then_some(group));
         }
-        Ok(())
+        Ok(placed)
     }
 
     /// Builds shard 0's rows of volumes, families and snapshots.
-    fn volumes(&mut self, survey: &Survey, machine: &Cluster, plan: &Plan, batch: &mut Batch) {
+    fn volumes(
+        &mut self,
+        survey: &Survey,
+        machine: &Cluster,
+        plan: &Plan,
+        placed: &BTreeSet<SetId>,
+        batch: &mut Batch,
+    ) {
         let mut entries = volumes(machine, survey);
         let mut kept = machine.deleted.rows().clone();
         // Shard 0 lags shard 1 in a backup that no leader confirmed.
@@ -468,6 +485,11 @@ impl Restoration {
             rebuilt =
                 families::rebuild(machine, &plan.families, survey.families.clone(), &with_data, version, leap, batch);
         }
+        // A set becomes dormant only after its last volume was purged.
+        let all = entries.values().filter(|row| !row.deleting).chain(kept.values().map(|row| &row.entry));
+        let dormant = all.map(|row| &row.record).filter(|record| !placed.contains(&SetId::of(record.family())));
+        let dormant: Vec<VolumeId> = dormant.map(|record| record.id).filter(|id| !rebuilt.lost.contains(id)).collect();
+        rebuilt.lost.extend(dormant);
         let name = |id: &VolumeId| Some(entries.get(id).or_else(|| Some(&kept.get(id)?.entry))?.record.name.clone());
         self.outcome.gone = rebuilt.lost.iter().filter_map(name).chain(rebuilt.snapshots_gone).collect();
         self.outcome.rolled_back = rebuilt.rolled_back.iter().filter_map(name).collect();

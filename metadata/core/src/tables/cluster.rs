@@ -2,13 +2,14 @@
 
 use super::{Key, Row};
 use holdfast_types::{
-    DiskId, Epoch, GroupId, MapVersion, MemberId, NodeId, ServerId, SessionId, Term, Timestamp, VolumeId,
+    DiskId, Epoch, GroupId, MapVersion, MemberId, NodeId, PoolId, ServerId, SessionId, Term, Timestamp, VolumeId,
 };
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::map::{NodeRecord, SessionGrant, View};
 use holdfast_wire::metadata::ClientRecord;
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// Cluster-wide settings, in one row.
 pub(crate) const SETTINGS: u8 = 0x20;
@@ -24,6 +25,8 @@ pub(crate) const VOLUME: u8 = 0x24;
 pub(crate) const SERVER: u8 = 0x25;
 /// Last writable views. Feature level 2.
 pub(crate) const LAST_WRITABLE: u8 = 0x26;
+/// The names of pools, in one row. Feature level 3.
+pub(crate) const POOL_NAMES: u8 = 0x2f;
 
 /// Cluster-wide settings and counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +36,7 @@ pub(crate) struct SettingsRow {
     pub(crate) feature_level: u32,
     pub(crate) replicas: u32,
     pub(crate) min_in_sync: u32,
-    /// The number of groups that the pool was formed with; 0 until then.
+    /// The number of groups that the cluster was formed with; 0 until then.
     pub(crate) groups: u32,
     /// The highest session id issued.
     pub(crate) session_newest: SessionId,
@@ -44,6 +47,12 @@ pub(crate) struct SettingsRow {
 }
 
 impl Row for SettingsRow {}
+
+/// The names of the pools that have groups. The default pool needs none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PoolNamesRow(pub(crate) BTreeMap<PoolId, String>);
+
+impl Row for PoolNamesRow {}
 
 /// A storage node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,6 +83,11 @@ impl GroupRow {
         let others = view.in_sync.iter().filter(|member| **member != view.primary);
         let homes = std::iter::once(&view.primary).chain(others).map(|member| (member.node, member.disk)).collect();
         Self { view, changed, homes, leaving: Vec::new() }
+    }
+
+    /// A group on no disk.
+    pub(crate) fn dormant(epoch: Epoch, changed: MapVersion) -> Self {
+        Self { view: View::dormant(epoch), changed, homes: Vec::new(), leaving: Vec::new() }
     }
 
     /// The disks whose replicas must be kept.
@@ -139,6 +153,11 @@ impl Row for ServerRow {}
 /// Key of the settings.
 pub(crate) fn settings() -> Vec<u8> {
     vec![SETTINGS]
+}
+
+/// Key of the names of pools.
+pub(crate) fn pool_names() -> Vec<u8> {
+    vec![POOL_NAMES]
 }
 
 /// Key of a node.

@@ -50,6 +50,7 @@
 //! | 0x26 | 0 | group | `cluster::LastWritableRow` |
 //! | 0x27 | 0 | position | [`event::EventRow`] |
 //! | 0x28 | 0 | code, NUL, subject | [`event::EventRow`]: the start of an open finding |
+//! | 0x2f | 0 | – | [`cluster::PoolNamesRow`] |
 //! | 0x38 | 0 | volume | [`deleted::DeletedRow`] |
 //! | 0x39 | 0 | – | [`deleted::RetentionRow`] |
 //! | 0x3a | 0 | family | [`snapshot::TreeRow`] |

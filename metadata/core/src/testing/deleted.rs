@@ -30,11 +30,16 @@ fn create(world: &mut World, labels: &[&str]) {
 /// Gives `main` a file of this size, and deletes the volume.
 pub(super) fn fill_and_delete(world: &mut World, bytes: u64) {
     let (session, _) = world.attach();
+    fill_and_delete_mounted(world, session, "main", bytes);
+}
+
+/// The same for the volume of a session.
+pub(super) fn fill_and_delete_mounted(world: &mut World, session: SessionId, name: &str, bytes: u64) {
     let inode = world.create(session, InodeId::ROOT, "file", NewNode::File).inode;
     world.mutate(session, Mutation::Reserve { inode, generation: Generation(1), bound: bytes, least: bytes }).unwrap();
     super::limits::publish(world, session, inode, bytes, true);
     world.call(ShardId::VOLUMES, session, Request::Detach).unwrap();
-    assert_eq!(admin(world, Request::DeleteVolume { name: "main".into(), seen: None }), Ok(Response::Done));
+    assert_eq!(admin(world, Request::DeleteVolume { name: name.into(), seen: None }), Ok(Response::Done));
     world.run(2);
 }
 
@@ -59,7 +64,7 @@ pub(super) fn undelete(world: &mut World, id: u64, name: &str) -> Result<Respons
 }
 
 /// Whether the leader's last answer to a heartbeat tells writers to a full disk to wait.
-fn writers_wait(world: &World) -> bool {
+pub(super) fn writers_wait(world: &World) -> bool {
     let said = world.answers.values().rev().find_map(|answer| match &answer.result {
         Ok(Response::HeardV2 { extensions, .. }) => Some(extensions.get::<Reclaimable>().unwrap().is_some()),
         _ => None,

@@ -31,6 +31,7 @@ mod namespace;
 mod open_guards;
 mod opens;
 mod partitions;
+mod pools;
 mod purges;
 mod raft;
 mod rates;
@@ -418,12 +419,13 @@ impl World {
                 write_us: Some(node.write_us),
                 stored: node.stored,
             };
+            let disks = if node.diskless { 0 } else { 1 + u32::from(node.has_two_disks) };
             let heartbeat = Heartbeat {
                 node: NodeId(id),
                 address: format!("s{id}:1"),
                 labels: node.labels.clone(),
                 pid: id as u32,
-                disks: if node.diskless { Vec::new() } else { vec![disk] },
+                disks: (0..disks).map(|id| DiskState { id: DiskId(id), ..disk.clone() }).collect(),
                 acknowledged: self.storage[&id].acknowledged,
                 leaving: node.leaving,
                 round_trip_us: Some(node.round_trip_us),

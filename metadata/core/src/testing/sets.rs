@@ -15,19 +15,29 @@ use holdfast_wire::health::Health;
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::namespace::{Labels, Mutation, NewNode, Outcome, Query, VolumeRecord, VolumeUsage};
+use holdfast_wire::pools::Placement;
 use holdfast_wire::snapshot::SnapshotRequest;
 use std::collections::BTreeSet;
 
-const REMOVED: StoragePlace = StoragePlace::Leaving { successor: None };
+pub(super) const REMOVED: StoragePlace = StoragePlace::Leaving { successor: None };
 
 fn create(world: &mut World, name: &str, replicas: Option<u32>) -> Result<VolumeRecord, MetadataError> {
-    match admin(world, create_volume(name.into(), Default::default(), Default::default(), Labels::new(), replicas))? {
+    match admin(
+        world,
+        create_volume(
+            name.into(),
+            Default::default(),
+            Default::default(),
+            Labels::new(),
+            &Placement::of_replicas(replicas),
+        ),
+    )? {
         Response::Volume(record) => Ok(record),
         other => panic!("no volume: {other:?}"),
     }
 }
 
-fn purge(world: &mut World, record: &VolumeRecord) {
+pub(super) fn purge(world: &mut World, record: &VolumeRecord) {
     admin(world, Request::DeleteVolume { name: record.name.clone(), seen: None }).unwrap();
     admin(world, Request::PurgeVolume { volume: record.id }).unwrap();
 }
@@ -37,12 +47,12 @@ fn in_sync(world: &World, set: u32) -> Vec<usize> {
     world.map().groups().filter(|(group, _)| group.set() == SetId(set)).map(|(_, view)| view.in_sync.len()).collect()
 }
 
-fn health(world: &mut World) -> Health {
+pub(super) fn health(world: &mut World) -> Health {
     let Ok(Response::StatusV2(status)) = admin(world, Request::StatusV2) else { panic!("no status") };
     status.extensions.get().unwrap().unwrap()
 }
 
-fn usage(world: &mut World, session: SessionId) -> VolumeUsage {
+pub(super) fn usage(world: &mut World, session: SessionId) -> VolumeUsage {
     let Ok(Outcome::Usage(usage)) = world.query(session, Query::StatVolume) else { panic!("no usage") };
     usage
 }
@@ -52,7 +62,7 @@ fn as_released(response: Response) -> Result<Response, MetadataError> {
     result_for(&Build::RELEASE_0_1, &Ok(response.clone())).unwrap_or(Ok(response))
 }
 
-fn opened(volume: VolumeRecord) -> Response {
+pub(super) fn opened(volume: VolumeRecord) -> Response {
     Response::SessionOpened { session: SessionId(1), volume, map_min: MapVersion(1) }
 }
 
@@ -157,7 +167,7 @@ fn a_lost_node_blocks_only_the_volume_that_had_one_replica() {
     work(&mut world, 45);
     assert_eq!(in_sync(&world, 0), [3; 16], "the default set is rebuilt");
     let now = health(&mut world);
-    let needs_recovery = |name| now.affecting(name).any(|finding| finding.code == "groups_need_recovery");
+    let needs_recovery = |name| now.affecting(name, None).any(|finding| finding.code == "groups_need_recovery");
     assert_eq!([needs_recovery("scratch"), needs_recovery("main")], [true, false], "{now:?}");
     // Without the volume, its groups need no operator.
     purge(&mut world, &scratch);

@@ -36,6 +36,8 @@ pub(crate) struct Storage {
     pub(crate) failed: bool,
     /// It could not open its disk, and does not report it.
     pub(crate) diskless: bool,
+    /// It has a second disk, in the same state as the first.
+    pub(crate) has_two_disks: bool,
     pub(crate) labels: Vec<(String, String)>,
     pub(crate) free: u64,
     pub(crate) stored: u64,
@@ -61,6 +63,7 @@ impl Storage {
             leaving: false,
             failed: false,
             diskless: false,
+            has_two_disks: false,
             labels: Vec::new(),
             free: 1 << 39,
             stored: 0,

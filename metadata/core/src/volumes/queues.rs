@@ -4,7 +4,6 @@ use crate::error::Applied;
 use crate::tables::{Key, number_at};
 use crate::txn::Txn;
 use bytes::Bytes;
-use holdfast_types::limits::REPLICAS_MAX;
 use holdfast_types::{GroupRange, SetId, VolumeId};
 
 /// The first `limit` rows of each set of groups, so that the backlog of a blocked set hides no other set's rows.
@@ -14,7 +13,7 @@ pub(crate) fn first_rows(txn: &Txn<'_>, table: u8, limit: usize) -> Applied<Vec<
     while is_cut && let Some((last, _)) = rows.last() {
         let set = SetId(SetId::of(VolumeId(number_at(last, 0))).0 + 1);
         let first = Key::of(table).number(GroupRange { set, groups: 1 }.volume(VolumeId(0), 1).0).done();
-        if set.0 as usize > REPLICAS_MAX || first[..] <= last[..] {
+        if set > SetId::LAST || first[..] <= last[..] {
             break;
         }
         let more = txn.prefix_after(Key::of(table).done(), first, limit)?;

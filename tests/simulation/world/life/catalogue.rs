@@ -38,7 +38,7 @@ catalogue! {
             DescribeVolumes LimitVolume SetOpenPolicy DeleteVolume ListVolumes Status EndSession RaiseGeneration
             InspectInodes ListHolders ListLocks StatusV2 RaiseLevel RecoverGroups ListResumable ListDeleted
             UndeleteVolume PurgeVolume SetRetention CreateCredential ListCredentials RevokeCredential AwaitRevocation
-            PublishVolume InspectVersions CreateReplicated
+            PublishVolume InspectVersions CreateReplicated CreateInPool
         ]
         others: [
             OpenSession Heartbeat Promote Evict ReportGone ReportUnresponsive LeadVolumes ServerArrived Attach Detach Renew ReleaseVolume

@@ -1,6 +1,6 @@
 //! The operator's last tasks, after the faults.
 
-use super::{human, volumes};
+use super::{human, pools, volumes};
 use crate::replicas::rot_key;
 use crate::snapshots::album::{Content, Member};
 use crate::snapshots::hands::{Hands, unexpected};
@@ -11,6 +11,7 @@ use holdfast_types::{SetId, ShardId, VolumeId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::health::State;
 use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::pools::Placement;
 use holdfast_wire::snapshot::SnapshotRequest;
 use std::collections::BTreeSet;
 
@@ -19,13 +20,21 @@ pub(crate) async fn write_everywhere(mut hands: Hands) -> Result<(), String> {
     // A full disk that holds no group is no finding, but it may get one now.
     hands.with(|sim| (0..sim.nodes.len()).for_each(|at| sim.free_disk(at))).await;
     let map = hands.with(|sim| sim.leaders_map()).await.ok_or("shard 0 has no leader")?;
-    for set in map.groups().map(|(group, _)| group.set()).collect::<BTreeSet<_>>() {
-        match volumes::create(&mut hands, set.replicas()).await? {
+    let pools = if map.has_pools() { pools::ask(&mut hands).await? } else { Default::default() };
+    let sets = map.groups().map(|(group, _)| group.set()).collect::<BTreeSet<_>>();
+    let placement =
+        |set: &SetId| Placement { pool: pools.name_of(set.pool()).map(str::to_owned), replicas: set.replicas() };
+    // A pool whose sets are all dormant has no name. Those without groups take the lowest free numbers, and wake them.
+    let named = sets.iter().filter(|set| pools.name_of(set.pool()).is_some()).map(|set| (Some(*set), placement(set)));
+    let unused = pools.0.iter().filter(|pool| pool.id.is_none());
+    let unused = unused.map(|pool| (None, Placement { pool: Some(pool.name.clone()), replicas: Some(1) }));
+    for (set, placement) in named.chain(unused) {
+        match volumes::create(&mut hands, &placement).await? {
             Some(volume) => {
                 hands.write_to_all_groups(&volume, map.formed()).await?;
                 hands.visit(&volume, 0).await?;
             }
-            None if hands.with(move |sim| sim.is_in_use(set)).await => {
+            None if hands.with(move |sim| set.is_some_and(|set| sim.is_in_use(set))).await => {
                 return Err(format!("{set:?} is in use, but takes no new volume"));
             }
             // A set that no volume uses may have more replicas than the pool has nodes.

@@ -32,6 +32,7 @@ pub(crate) struct Hosts {
     pub(super) blank: Option<usize>,
     /// The storage nodes whose disks are full of other data, each with the last process that was told so.
     full: BTreeMap<usize, Option<Incarnation>>,
+    pub(crate) pools: super::pools::Configurations,
 }
 
 impl Hosts {

@@ -4,7 +4,7 @@
 //! A remedy that is missing or does not work therefore leaves the cluster stuck, and the run fails.
 
 use super::hosts::{SPARE, address_of};
-use super::pool;
+use super::{pool, pools};
 use crate::slots::{shard_in, slot_of, successor_of};
 use crate::snapshots::hands::Hands;
 use crate::{Phase, Sim};
@@ -133,7 +133,7 @@ async fn mend_storage(hands: &mut Hands, finding: &Finding) {
     let text = text_of(finding);
     if let Some(lost) = hands.with(|sim| sim.hosts.lost_node).await {
         let node = NodeId(lost as u64 + 1);
-        if says_to_replace(finding, &node_subject(node)) {
+        if says_to_replace(finding, &node_subject(node)) && pools::prepare_spare(hands, node, ATTEMPTS).await {
             let place = StoragePlace::Leaving { successor: Some(NodeId(SPARE as u64 + 1)) };
             run(hands, Request::PlaceStorage { node, place }).await;
             hands.with(|sim| sim.switch_on(sim.nodes[SPARE].actor)).await;
@@ -157,7 +157,8 @@ async fn mend_storage(hands: &mut Hands, finding: &Finding) {
         hands.album().excuses.given_up.extend(families);
         run(hands, Request::RecoverGroups { risk: Risk::DataLoss }).await;
     }
-    for at in 0..=SPARE {
+    let nodes = if hands.album().has_pools { pools::HDD.end } else { SPARE + 1 };
+    for at in 0..nodes {
         if text.contains("free those disks of other data") && text.contains(&format!("of storage node {}", at + 1)) {
             hands.with(move |sim| sim.free_disk(at)).await;
         }

@@ -1,6 +1,7 @@
 //! The operator's commands on servers, disks, sessions and credentials, and the disasters that need a person.
 
 use super::hosts::EXTRA;
+use super::pools::HDD;
 use super::{await_pool, draw_repertoire, inspect, is_hostile};
 use crate::node::DISK;
 use crate::slots::{shard_in, slot_of};
@@ -85,7 +86,12 @@ pub(crate) async fn manage(mut hands: Hands) -> Result<(), String> {
 }
 
 async fn give(hands: &mut Hands, command: Command) -> Result<(), String> {
-    let at = hands.prng.below(EXTRA as u64 + 1) as usize;
+    let is_in_hdd = hands.album().has_pools && hands.prng.chance(1, 3);
+    let at = if is_in_hdd {
+        *hands.prng.pick(&HDD.collect::<Vec<_>>())
+    } else {
+        hands.prng.below(EXTRA as u64 + 1) as usize
+    };
     let node = NodeId(at as u64 + 1);
     match command {
         Command::AddNode => {
@@ -229,11 +235,11 @@ impl Sim {
 
     fn lose_block(&mut self) {
         let Some(map) = self.leaders_map().filter(|_| self.phase == Phase::Hostile) else { return };
-        let (group, view) = *self.prng.pick(&map.groups().collect::<Vec<_>>());
+        let (group, view) = *self.prng.pick(&map.groups().filter(|(_, view)| !view.is_dormant()).collect::<Vec<_>>());
         self.rot_all_replicas(group, view);
     }
 
-    fn restart_process(&mut self, node: usize) {
+    pub(super) fn restart_process(&mut self, node: usize) {
         let actor = self.nodes[node].actor;
         if self.phase == Phase::Hostile && self.world.is_up(actor) {
             self.crash_actor(actor, Loss::Process);

@@ -11,7 +11,7 @@ use holdfast_wire::standby::{Following, Point, StandbyChange, TURN_LABEL};
 
 /// Makes a volume a standby, interrupts its follower, and promotes it. It must then have the files of its point.
 pub(crate) async fn use_standby(mut hands: Hands) -> Result<(), String> {
-    let volume = create(&mut hands, None).await?.ok_or("no volume was created")?;
+    let volume = create(&mut hands, &Default::default()).await?.ok_or("no volume was created")?;
     hands.visit(&volume, 10).await?;
     let volume = hands.album().members[&volume.id].clone();
     let (id, target) = (volume.id, Some(Target { url: "/backups".into(), ..Target::default() }));

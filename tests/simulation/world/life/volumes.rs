@@ -1,5 +1,6 @@
 //! The operator's commands on volumes and snapshots. They run one at a time, because they share one mount.
 
+use super::pools::NAMES;
 use super::{await_pool, draw_repertoire, is_hostile};
 use crate::run::rates::{draw_rates, limit};
 use crate::snapshots::album::{Content, Member};
@@ -10,6 +11,7 @@ use holdfast_wire::deletion::RETENTION_SECONDS_DEFAULT;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::{OpenPolicy, OpenRule};
+use holdfast_wire::pools::Placement;
 use holdfast_wire::schedule::Schedule;
 use holdfast_wire::scheduler::{Outcome, ScheduleAnswer, ScheduleRequest, Target, Task};
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -64,8 +66,8 @@ impl Command {
 /// What the operator remembers between its commands.
 struct Keeper {
     hands: Hands,
-    /// The numbers of replicas that its volumes have. `None` is the cluster's.
-    replicas: Vec<Option<u32>>,
+    /// The pools and numbers of replicas that its volumes have.
+    placements: Vec<Placement>,
     /// The volumes that it can undelete.
     deleted: Vec<Member>,
     /// The retention has been short, so any of those may be purged.
@@ -78,8 +80,9 @@ pub(crate) async fn manage(mut hands: Hands) -> Result<(), String> {
     commands.extend([Command::Create, Command::Change, Command::Change]);
     let mut replicas = vec![None];
     replicas.extend([1, 2, 4].into_iter().filter(|_| hands.prng.chance(1, 3)).map(Some));
+    let placements = placements(&hands, &replicas);
     await_pool(&mut hands).await;
-    let mut keeper = Keeper { hands, replicas, deleted: Vec::new(), may_expire: false };
+    let mut keeper = Keeper { hands, placements, deleted: Vec::new(), may_expire: false };
     while is_hostile(&keeper.hands).await {
         let is_crowded = keeper.hands.album().members.len() > MEMBERS_MAX;
         let command = if is_crowded { Command::Remove } else { *keeper.hands.prng.pick(&commands) };
@@ -92,9 +95,18 @@ pub(crate) async fn manage(mut hands: Hands) -> Result<(), String> {
     Ok(())
 }
 
+/// Each of these numbers of replicas in each pool, and one replica in the pool that has few disks.
+fn placements(hands: &Hands, replicas: &[Option<u32>]) -> Vec<Placement> {
+    let has_pools = hands.album().has_pools;
+    let within = |pool: &Option<&str>, replicas| Placement { pool: pool.map(str::to_owned), replicas };
+    let pools = if has_pools { &NAMES[..2] } else { &NAMES[..1] };
+    let all = pools.iter().flat_map(|pool| replicas.iter().map(move |replicas| within(pool, *replicas)));
+    all.chain(has_pools.then(|| within(&NAMES[2], Some(1)))).collect()
+}
+
 /// Takes a schedule through its life, which random commands rarely complete.
 pub(crate) async fn use_schedule(mut hands: Hands) -> Result<(), String> {
-    let volume = create(&mut hands, None).await?.ok_or("no volume was created")?;
+    let volume = create(&mut hands, &Placement::default()).await?.ok_or("no volume was created")?;
     schedule(&mut hands, &volume).await?;
     let (name, target) = (String::from("default"), Target { url: "/backups".into(), ..Target::default() });
     for request in [
@@ -115,7 +127,7 @@ pub(crate) async fn use_schedule(mut hands: Hands) -> Result<(), String> {
 /// Gives a few commands whose effects a metadata restore undoes, or reports.
 pub(super) async fn work_after_backup(hands: Hands) -> Result<Hands, String> {
     use Command::*;
-    let mut keeper = Keeper { hands, replicas: vec![None], deleted: Vec::new(), may_expire: false };
+    let mut keeper = Keeper { placements: placements(&hands, &[None]), hands, deleted: Vec::new(), may_expire: false };
     for _ in 0..keeper.hands.prng.between(2, 12) {
         let command = *keeper.hands.prng.pick(&[Create, Change, Change, Snapshot, Clone, Remove, Remove, Schedule]);
         keeper.give(command).await.map_err(|reason| format!("{command:?}: {reason}"))?;
@@ -123,15 +135,15 @@ pub(super) async fn work_after_backup(hands: Hands) -> Result<Hands, String> {
     Ok(keeper.hands)
 }
 
-/// Creates an empty volume. Returns `None` if the pool has too few nodes for its replicas.
-pub(super) async fn create(hands: &mut Hands, replicas: Option<u32>) -> Result<Option<Member>, String> {
+/// Creates an empty volume. Returns `None` if its pool is unknown, or has too few nodes for its replicas.
+pub(super) async fn create(hands: &mut Hands, placement: &Placement) -> Result<Option<Member>, String> {
     let name = hands.draw_name();
-    let request = create_volume(name.clone(), Default::default(), Default::default(), Labels::new(), replicas);
+    let request = create_volume(name.clone(), Default::default(), Default::default(), Labels::new(), placement);
     let id = match hands.ask(ShardId::CLUSTER, request).await {
         Ok(Response::Volume(record)) => record.id,
         // An earlier attempt has succeeded.
         Err(MetadataError::VolumeExists { .. }) => hands.describe(&name).await?.record.id,
-        Err(MetadataError::Invalid { .. }) if replicas.is_some() => return Ok(None),
+        Err(MetadataError::Invalid { .. }) if *placement != Placement::default() => return Ok(None),
         other => return Err(unexpected(other)),
     };
     let member = Member { id, name, source: None, content: Content::default() };
@@ -146,8 +158,8 @@ impl Keeper {
         let snapshot = pick(hands, |member| member.source.is_some());
         match (command, any, volume, snapshot) {
             (Command::Create, ..) => {
-                let replicas = *hands.prng.pick(&self.replicas);
-                if let Some(volume) = create(hands, replicas).await? {
+                let placement = hands.prng.pick(&self.placements);
+                if let Some(volume) = create(hands, placement).await? {
                     hands.album().families.push(volume.id);
                     hands.visit(&volume, 10).await?;
                 }

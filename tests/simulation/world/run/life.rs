@@ -12,7 +12,7 @@ use super::shards::with_shards;
 use super::{Failure, Outcome, PROGRESS_WITHIN, SLICE, judged};
 use crate::Sim;
 use crate::faults::Mix;
-use crate::life::{ending, human, pool, restore, standby, volumes};
+use crate::life::{ending, human, pool, pools, restore, standby, volumes};
 use crate::setup::Setup;
 use crate::snapshots::hands::Hands;
 use crate::snapshots::plan;
@@ -24,25 +24,37 @@ use std::time::Duration;
 
 /// One life in this many has three shards. Half of those have the clients' volume in the second.
 const SHARDS_ONE_IN: u64 = 5;
+/// One in this many lives has storage pools. It shares no factor with the periods of the seeds' other parameters.
+const POOLS_ONE_IN: u64 = 7;
 
 /// As [`super::run`], with an operator that gives every administrative command.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_life(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    run_shaped(seed, bug, keep, Shape { has_shards: bug.is_none() && seed % SHARDS_ONE_IN == SHARDS_ONE_IN - 1 })
+    let is_one_in = |period| bug.is_none() && seed % period == period - 1;
+    run_shaped(seed, bug, keep, Shape { has_shards: is_one_in(SHARDS_ONE_IN), has_pools: is_one_in(POOLS_ONE_IN) })
+}
+
+/// As [`run_life`], with storage pools. No replica may ever lie outside its pool.
+///
+/// # Errors
+/// [`Failure`]: a check has failed.
+pub fn run_with_pools(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
+    run_shaped(seed, bug, keep, Shape { has_shards: seed % SHARDS_ONE_IN == SHARDS_ONE_IN - 1, has_pools: true })
 }
 
 /// What a life's cluster has beyond the least.
 #[derive(Clone, Copy)]
 pub(super) struct Shape {
     pub(super) has_shards: bool,
+    pub(super) has_pools: bool,
 }
 
 pub(super) fn run_shaped(seed: u64, bug: Option<InjectedBug>, keep: usize, shape: Shape) -> Result<Outcome, Failure> {
     let mut prng = Prng::new(seed).fork(0x11fe);
     let upgrades = prng.chance(1, 4) && !shape.has_shards;
-    let setup = draw_setup(Setup::random(seed, bug), &mut prng);
+    let setup = draw_setup(Setup { pools: shape.has_pools, ..Setup::random(seed, bug) }, &mut prng);
     let setup = if shape.has_shards { with_shards(seed, setup) } else { setup };
     judged(Sim::new(seed, setup, keep), |sim| {
         if upgrades {
@@ -50,6 +62,9 @@ pub(super) fn run_shaped(seed: u64, bug: Option<InjectedBug>, keep: usize, shape
         }
         sim.keep_spares_off();
         sim.hire_operator();
+        if shape.has_pools {
+            sim.configure_pools(upgrades);
+        }
         if shape.has_shards {
             sim.begin_shards()?;
         }
@@ -57,6 +72,9 @@ pub(super) fn run_shaped(seed: u64, bug: Option<InjectedBug>, keep: usize, shape
         sim.spawn(volumes::manage);
         sim.spawn(pool::manage);
         sim.spawn(plan::take_snapshots);
+        if shape.has_pools {
+            sim.spawn(pools::manage);
+        }
         if !shape.has_shards {
             sim.begin_servers();
         }
@@ -71,7 +89,7 @@ fn draw_setup(usual: Setup, prng: &mut Prng) -> Setup {
         calls,
         hostile: Duration::from_millis(hostile_ms),
         think_ms: hostile_ms * 3 * usual.slots as u64 / 600,
-        nodes: 6,
+        nodes: if usual.pools { pools::HDD.end as u64 } else { 6 },
         out_after: Duration::from_secs(*prng.pick(&[5, 20, 600])),
         records_servers: true,
         rots: true,

@@ -7,6 +7,7 @@ use holdfast_sim::WorldTime;
 use holdfast_types::ShardId;
 use holdfast_wire::metadata::create_volume;
 use holdfast_wire::namespace::Labels;
+use holdfast_wire::pools::Placement;
 
 /// As [`super::run`], with the clients' volume in the set of this many replicas, which must not be three.
 ///
@@ -21,8 +22,13 @@ pub fn run_with_replicas(seed: u64, replicas: u32) -> Result<Outcome, Failure> {
             if sim.world.now() > WorldTime::after_start(PROGRESS_WITHIN) {
                 return Err("the volume cannot be created".into());
             }
-            let request =
-                create_volume(VOLUME.into(), Default::default(), Default::default(), Labels::new(), Some(replicas));
+            let request = create_volume(
+                VOLUME.into(),
+                Default::default(),
+                Default::default(),
+                Labels::new(),
+                &Placement::of_replicas(Some(replicas)),
+            );
             sim.ask_as_admin(ShardId::CLUSTER, request);
             sim.advance(4 * SLICE)?;
         }

@@ -14,7 +14,7 @@ use holdfast_types::{InjectedBug, ShardId};
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_with_shards(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    run_shaped(seed, bug, keep, Shape { has_shards: true })
+    run_shaped(seed, bug, keep, Shape { has_shards: true, has_pools: false })
 }
 
 pub(super) fn with_shards(seed: u64, setup: Setup) -> Setup {

@@ -124,6 +124,8 @@ pub(crate) struct Album {
     pub(crate) excuses: Excuses,
     /// The life's last checks have passed, so the operator stops watching the status.
     pub(crate) is_over: bool,
+    /// Disks and volumes name pools.
+    pub(crate) has_pools: bool,
     /// The last status, and what a task has last had to wait for. They explain a failure.
     pub(crate) findings: Vec<Finding>,
     pub(crate) awaited: String,

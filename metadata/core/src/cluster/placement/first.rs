@@ -1,4 +1,4 @@
-//! The initial placement of all groups when the pool is formed.
+//! The initial placement of new groups.
 
 use super::{Disk, Place, Topology, noise};
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! The disks of the pool, by failure domain, with the share of groups that each should hold.
+//! The disks of a pool, by failure domain, with the share of groups that each should hold.
 
 use super::disk::{Disk, LEVELS, Place, counts, domain};
 use super::shares;
