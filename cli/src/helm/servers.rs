@@ -193,7 +193,7 @@ impl Release<'_> {
                 let new = new.unwrap_or(NewServer { server: ServerId(id), address, shard, founds: false });
                 layout::add_metadata(path, &file, &new, &issued)?;
             } else {
-                layout::add_storage(path, &file, id, &address, &issued)?;
+                layout::add_storage(path, &file, id, &address, &[], &issued)?;
             }
             former.map_or(Ok(()), |former| layout::retire(path, kind, former))?;
         }

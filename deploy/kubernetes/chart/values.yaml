@@ -111,6 +111,7 @@ csi:
     registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.13.0
 
 # A claim's access modes, not its class, decide whether one node or many can use it.
+# The parameter `pool` chooses a storage pool (docs/pools.md). This chart's own storage nodes are in the default pool.
 storageClasses:
   # For ReadWriteOnce and general use.
   - name: holdfast

@@ -96,8 +96,8 @@ async fn a_clone_has_its_snapshots_limits_and_its_own_options() {
         assert_eq!(host.create(name, &from(source)).await.expect("answered"), Created::New);
         let clone = host.find(name).await.expect("answered").expect("there");
         assert_eq!((clone.size_bytes, clone.open, clone.access), (Some(1 << 30), OpenRule::Exclusive, Access::Shared));
-        assert!(clone.schedule.is_empty() && as_wanted(&clone, &from(source)).is_ok(), "{clone:?}");
-        assert!(as_wanted(&clone, &from("my db@other")).is_err());
+        assert!(clone.schedule.is_empty() && as_wanted(&clone, &from(source), &Pools::default()).is_ok(), "{clone:?}");
+        assert!(as_wanted(&clone, &from("my db@other"), &Pools::default()).is_err());
     }
     let small = Wanted { size_bytes: Some(4096), ..from("my db@s") };
     host.create("small", &small).await.expect("the files fit");

@@ -304,7 +304,7 @@ impl ClusterCommand {
         matches!(
             self,
             Self::CreateVolume { .. }
-                | Self::Sets(SetCommand::CreateVolume { .. })
+                | Self::Sets(SetCommand::CreateVolume { .. } | SetCommand::CreateInPool { .. })
                 | Self::Access(AccessCommand::CreateNodeVolume { .. })
         )
     }

@@ -154,6 +154,14 @@ groups:
           summary: "{{ $labels.subject }} is slow or hangs"
           description: "Check the disk and its host."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-disk-or-node-is-slow
+      - alert: HoldfastDiskChangingPool
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="disk_changing_pool", severity="warning"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} cannot join the pool that it names"
+          description: "Add nodes to its old pool, or undo the change."
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-disk-names-another-pool
       - alert: HoldfastBlocksDamaged
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="blocks_damaged"})
         keep_firing_for: 6s
@@ -175,7 +183,7 @@ groups:
         keep_firing_for: 6s
         labels: { severity: critical }
         annotations:
-          summary: "Writes to a volume with its own number of replicas wait"
+          summary: "Writes to a volume with its own pool or number of replicas wait"
           description: "Start the storage nodes that are down."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-volume-with-few-replicas-is-blocked
       - alert: HoldfastGroupsBlocked
@@ -199,7 +207,7 @@ groups:
         keep_firing_for: 6s
         labels: { severity: warning }
         annotations:
-          summary: "The pool is nearly full"
+          summary: "A pool is nearly full"
           description: "Remove files, or add a storage node."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-disk-is-full
       - alert: HoldfastPoolFull
@@ -207,7 +215,7 @@ groups:
         keep_firing_for: 6s
         labels: { severity: critical }
         annotations:
-          summary: "The pool is full"
+          summary: "A pool is full"
           description: "Writes fail with ENOSPC. Remove files, or add a storage node."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-storage-disk-is-full
       - alert: HoldfastCertificateExpiring

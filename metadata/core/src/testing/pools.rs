@@ -176,11 +176,11 @@ fn a_disk_changes_its_pool_only_once_it_is_empty() {
 #[test]
 fn a_cluster_whose_disks_all_name_a_pool_forms_in_the_largest() {
     let mut world = start(&["hdd", "nvme", "nvme"]);
-    work(&mut world, 5);
+    world.run(100);
     let unformed = findings(&mut world, "pool_not_formed");
     assert!(unformed[0].summary.ends_with("3 storage nodes in pool nvme, and it has 2"), "{unformed:?}");
     configure(&mut world, 4, "nvme");
-    work(&mut world, 5);
+    world.run(100);
     assert_eq!((names(&mut world), nodes(&world, 0)), (vec!["nvme".into(), "hdd".into()], vec![2, 3, 4]));
     assert_eq!(create(&mut world, "fast", "nvme", None).unwrap().pool(), PoolId::DEFAULT);
     (2..=4).for_each(|node| configure(&mut world, node, "flash"));

@@ -21,6 +21,7 @@ export const createVolumeButton = () =>
         placeholder: "the cluster's number",
         hint: "Copies of its data. This cannot change later.",
       },
+      { title: "Pool", key: "pool", placeholder: "default", hint: "Its storage pool. This cannot change later." },
     ],
     submit: "Create",
   }));
