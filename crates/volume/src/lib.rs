@@ -40,6 +40,7 @@ mod rates;
 mod scratch;
 mod snapshots;
 mod socket;
+mod space;
 mod spec;
 mod turns;
 

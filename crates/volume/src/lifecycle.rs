@@ -6,10 +6,10 @@ use crate::condition::Conditions;
 use crate::error::VolumeError;
 use crate::ledger::Ledger;
 use crate::rates::RateChange;
+use crate::space;
 use crate::spec::{Capacity, NODES_PREFIX, Source, VolumeSpec, volume_name};
 use crate::turns::{Turn, Turns};
-use holdfast_types::pool::DEFAULT_POOL;
-use holdfast_wire::admin::{SessionStatus, StoragePlace};
+use holdfast_wire::admin::SessionStatus;
 use holdfast_wire::level::Feature;
 use holdfast_wire::namespace::{Limits, VolumeFacts};
 use holdfast_wire::open::OpenPolicy;
@@ -415,23 +415,15 @@ impl<C: Cluster> Volumes<C> {
         }
     }
 
-    /// Bytes that new volumes could still hold: the free space of their pool's disks in use, divided by the number of
-    /// replicas. A pool that does not exist, or has too few nodes, has none.
+    /// Bytes that new volumes with this placement could still hold.
     ///
     /// # Errors
     /// When the cluster does not answer.
     pub async fn available_bytes(&self, placement: &Placement) -> Result<u64, VolumeError> {
         let status = self.cluster.status().await.map_err(|refusal| refusal.about(""))?;
         let pools = self.cluster.pools().await.map_err(|refusal| refusal.about(""))?;
-        let replicas = placement.replicas.unwrap_or(status.replicas).max(1);
-        let pool = pools.named(placement.named_pool().unwrap_or(DEFAULT_POOL));
-        if placement.named_pool().is_some() && pool.is_none_or(|pool| pool.nodes < replicas) {
-            return Ok(0);
-        }
-        let used = status.storage.iter().filter(|node| node.alive && node.place == StoragePlace::In);
-        let disks = used.flat_map(|node| node.disks.iter().map(|disk| (node.id, disk)));
-        let disks = disks.filter(|(node, disk)| !disk.failed && pool.is_none_or(|pool| pool.has((*node, disk.id))));
-        Ok(disks.map(|(_, disk)| disk.free).sum::<u64>() / u64::from(replicas))
+        let replicas = placement.replicas.unwrap_or(status.replicas);
+        Ok(space::available_bytes(&status.storage, &pools, placement.named_pool(), replicas))
     }
 
     /// The health of all volumes.

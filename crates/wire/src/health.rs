@@ -86,6 +86,11 @@ pub const GROUPS_NEED_RECOVERY: &str = "groups_need_recovery";
 /// The subject of a finding or event about the cluster as a whole.
 pub const CLUSTER: &str = "cluster";
 
+/// The subject of a finding about a pool. That of the default pool is the cluster, as in releases without pools.
+pub fn pool_subject(pool: &PoolStatus) -> String {
+    if pool.is_default() { CLUSTER.into() } else { format!("pool {}", pool.name) }
+}
+
 /// The subject of a finding or event about a volume.
 pub fn volume_subject(name: &str) -> String {
     format!("volume {name}")
@@ -127,7 +132,7 @@ impl Health {
     /// except where they concern only another pool. `None` stands for the default pool.
     pub fn affecting(&self, volume: &str, pool: Option<&PoolStatus>) -> impl Iterator<Item = &Finding> {
         let subject = volume_subject(volume);
-        let pool = pool.map_or(CLUSTER.into(), PoolStatus::subject);
+        let pool = pool.map_or(CLUSTER.into(), pool_subject);
         let blocks = |finding: &Finding| finding.code == VOLUME_BLOCKED && finding.subject == subject;
         let is_blocked = self.findings.iter().any(blocks) || (pool == CLUSTER && self.blocks(None));
         self.findings.iter().filter(move |finding| match finding.code.as_str() {

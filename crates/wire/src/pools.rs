@@ -4,7 +4,6 @@
 //! map, so the names need no new form of either.
 
 use crate::extensions::{Extension, tag};
-use crate::health::CLUSTER;
 use crate::space::PoolSpace;
 use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_types::{DiskId, NodeId, PoolId};
@@ -111,10 +110,5 @@ impl PoolStatus {
     /// Whether it is the default pool.
     pub fn is_default(&self) -> bool {
         self.id == Some(PoolId::DEFAULT)
-    }
-
-    /// The subject of findings about it. That of the default pool is the cluster, as in releases without pools.
-    pub fn subject(&self) -> String {
-        if self.is_default() { CLUSTER.into() } else { format!("pool {}", self.name) }
     }
 }

@@ -36,6 +36,7 @@ mod parameters;
 mod path_times;
 mod paths;
 pub(crate) mod placement;
+mod pool_changes;
 pub(crate) mod pools;
 mod progress;
 mod rates;

@@ -1,8 +1,5 @@
 //! Which pool each disk is in, and the pools' names (docs/design-pools.md).
 //!
-//! ```text
-//! disk:  in the pool that it names ──names another──▶ changing ──its last group has left──▶ in the pool that it names
-//! ```
 //! Invariants:
 //! * A disk is in the pool of the groups that it keeps. Only one that keeps none is in the pool that it names. So no
 //!   change of a configuration puts a replica outside its pool.
@@ -10,8 +7,8 @@
 //! * Below feature level 3, every disk of a formed cluster is in the default pool, as earlier releases have it.
 //! * No two pools have one name.
 
+use super::Cluster;
 use super::placement::Place;
-use super::{Cluster, sets};
 use crate::tables::cluster::{self as rows, NodeRow};
 use crate::txn::Txn;
 use holdfast_types::pool::{DEFAULT_POOL, POOLS_MAX};
@@ -39,24 +36,6 @@ impl Pool<'_> {
             Self::Numbered(id) => Some(id),
             Self::Unused(_) => None,
         }
-    }
-}
-
-/// A disk that names another pool than it is in.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Changing<'a> {
-    pub(super) place: Place,
-    pub(super) from: Pool<'a>,
-    pub(super) to: Pool<'a>,
-    /// The other nodes that stay in its pool, and how many the pool's volumes need.
-    pub(super) others: usize,
-    pub(super) needed: usize,
-}
-
-impl Changing<'_> {
-    /// Whether its pool can do without it. If so, it is drained.
-    pub(super) fn is_spared(&self) -> bool {
-        self.others >= self.needed
     }
 }
 
@@ -91,7 +70,7 @@ impl Cluster {
     }
 
     /// The pool in a disk's configuration. `None` if its node does not list the disk.
-    fn pool_named_by(&self, (node, disk): Place) -> Option<Pool<'_>> {
+    pub(super) fn pool_named_by(&self, (node, disk): Place) -> Option<Pool<'_>> {
         let record = &self.nodes.get(&node)?.record;
         let is_listed = record.disks.iter().any(|listed| listed.id == disk);
         is_listed.then(|| named_pool(&record.labels, disk).map_or(Pool::DEFAULT, |name| self.pool_named(name)))
@@ -125,45 +104,6 @@ impl Cluster {
         self.groups.sets().filter(|set| !self.groups.is_dormant(*set)).map(|set| set.pool()).collect()
     }
 
-    /// The nodes in use that have a disk in a pool, and name that pool for it.
-    pub(super) fn nodes_staying_in(&self, pool: Pool<'_>) -> BTreeSet<NodeId> {
-        let stays = |row: &&NodeRow| self.disks_in(row, pool).any(|place| self.pool_named_by(place) == Some(pool));
-        sets::nodes_in_use(self, pool).filter(stays).map(|row| row.record.id).collect()
-    }
-
-    /// The disks that name another pool than they are in.
-    pub(super) fn changing_disks(&self) -> Vec<Changing<'_>> {
-        let mut known = BTreeMap::new();
-        let changing = self.listed_disks().filter_map(|place| {
-            let from = self.pool_of(place);
-            let to = self.pool_named_by(place).filter(|to| *to != from)?;
-            let (staying, needed) =
-                known.entry(from).or_insert_with(|| (self.nodes_staying_in(from), sets::replicas_needed(self, from)));
-            // A replica cannot move within a node while it serves.
-            let others = staying.len() - usize::from(staying.contains(&place.0));
-            Some(Changing { place, from, to, others, needed: *needed as usize })
-        });
-        changing.collect()
-    }
-
-    /// The disks that are drained so that they can change their pool.
-    pub(super) fn departing_disks(&self) -> BTreeSet<Place> {
-        self.changing_disks().iter().filter(|disk| disk.is_spared()).map(|disk| disk.place).collect()
-    }
-
-    /// A pool that takes a new name: all its disks give it that name, which no pool with groups has. A pool that a
-    /// metadata restore has left without a name takes one from any of its disks.
-    pub(super) fn due_renaming(&self) -> Option<(PoolId, &str)> {
-        let mut changing = self.changing_disks().into_iter().filter(|_| self.level().has(Feature::Pools));
-        let mut refused = BTreeSet::new();
-        changing.find_map(|Changing { from, to, .. }| {
-            let (Pool::Numbered(id), Pool::Unused(name)) = (from, to) else { return None };
-            let is_nameless = id != PoolId::DEFAULT && !self.pool_names.0.contains_key(&id);
-            let agrees = |place| self.pool_of(place) != from || self.pool_named_by(place) == Some(to);
-            (is_nameless || (refused.insert(id) && self.listed_disks().all(agrees))).then_some((id, name))
-        })
-    }
-
     /// The number that a pool has, or gets with its first volume.
     pub(super) fn number_for(&self, pool: Pool<'_>) -> Result<PoolId, MetadataError> {
         let taken = self.pools_with_groups();
@@ -185,7 +125,8 @@ impl Cluster {
         txn.put(rows::pool_names(), &self.pool_names);
     }
 
-    fn listed_disks(&self) -> impl Iterator<Item = Place> + '_ {
+    /// The disks that the present nodes list.
+    pub(super) fn listed_disks(&self) -> impl Iterator<Item = Place> + '_ {
         self.nodes.values().filter(|row| row.place != StoragePlace::Gone).flat_map(places)
     }
 }

@@ -5,7 +5,7 @@ use super::observation::{Observation, disk_subject, some_of};
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::readable;
 use holdfast_types::size::MIB;
-use holdfast_wire::health::{Finding, VolumeUse, volume_subject};
+use holdfast_wire::health::{Finding, VolumeUse, pool_subject, volume_subject};
 use holdfast_wire::pools::PoolStatus;
 
 /// A disk is nearly full below this percentage of free space above its reserve. It takes no new groups from 12.5 % on.
@@ -42,7 +42,7 @@ fn pool(seen: &Observation, pool: &PoolStatus) -> Option<Finding> {
                   node.";
     if !full.is_empty() {
         return Some(Code::PoolFull.finding(
-            pool.subject(),
+            pool_subject(pool),
             format!("{name} is full: no space on {}", some_of(&full)),
             action,
         ));
@@ -55,7 +55,7 @@ fn pool(seen: &Observation, pool: &PoolStatus) -> Option<Finding> {
         ),
     };
     let summary = || format!("{name} is nearly full: {}, not counting the reserve", some_of(&nearly));
-    (!nearly.is_empty()).then(|| Code::PoolNearlyFull.finding(pool.subject(), summary(), action))
+    (!nearly.is_empty()).then(|| Code::PoolNearlyFull.finding(pool_subject(pool), summary(), action))
 }
 
 fn volume(volume: &VolumeUse) -> Option<Finding> {
