@@ -32,7 +32,10 @@ const SIZE_BITS: u32 = 5;
 const REPLICAS_BITS: u32 = 3;
 const GROUP_SET_SHIFT: u32 = GROUPS_MAX.ilog2();
 const _: () = assert!(REPLICAS_MAX < 1 << REPLICAS_BITS, "the replicas take three bits of an id");
-const _: () = assert!((SetId::LAST.0 as u64) < POOLED >> (POOLED_SERIAL_BITS + SHARD_BITS + SIZE_BITS), "a set fits in a volume id");
+const _: () = assert!(
+    (SetId::LAST.0 as u64) < POOLED >> (POOLED_SERIAL_BITS + SHARD_BITS + SIZE_BITS),
+    "a set fits in a volume id"
+);
 
 /// A set of groups: a pool and a number of replicas. The default set has 0 for both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

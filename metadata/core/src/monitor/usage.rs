@@ -29,11 +29,7 @@ pub(crate) fn deleted_replicas(cluster: &Cluster, shards: ShardFacts<'_>) -> BTr
     deleted_bytes(cluster, shards, |set| cluster.replicas(set))
 }
 
-fn deleted_bytes(
-    cluster: &Cluster,
-    shards: ShardFacts<'_>,
-    copies: impl Fn(SetId) -> u32,
-) -> BTreeMap<PoolId, u64> {
+fn deleted_bytes(cluster: &Cluster, shards: ShardFacts<'_>, copies: impl Fn(SetId) -> u32) -> BTreeMap<PoolId, u64> {
     let mut pools: BTreeMap<PoolId, u64> = BTreeMap::new();
     for (id, row) in cluster.deleted.rows() {
         let Some((bytes, _)) = shards.used(*id) else { continue };
