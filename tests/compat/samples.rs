@@ -135,6 +135,7 @@ pub fn map() -> ClusterMap {
         service_terms: Term(4).into(),
         servers: [(ServerId(1), "10.0.0.1:4101".to_owned())].into(),
         added: None,
+        holders: [].into(),
     }
 }
 

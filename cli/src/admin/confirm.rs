@@ -1,10 +1,10 @@
 //! Asks a person before a command destroys something. Scripts are never asked.
 
-use super::common::{PROBE_TIMEOUT, ask_status};
+use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, ask_status};
 use crate::args::{AdminCommand, CaCommand, CredentialCommand, MetadataCommand, StorageCommand, VolumeCommand};
 use anyhow::{Result, ensure};
 use holdfast_client::Cluster;
-use holdfast_types::{NodeId, escape};
+use holdfast_types::{NodeId, ServerId, escape};
 use holdfast_wire::admin::{AdminRequest, ServerPlace, StoragePlace};
 use std::io::IsTerminal;
 
@@ -101,7 +101,9 @@ async fn of_removal(cluster: &Cluster, id: u64) -> Result<Option<String>> {
     let servers = ask_status(cluster).await?.metadata;
     let present = servers.iter().filter(|server| server.place != ServerPlace::Gone);
     cluster.learn(&present.map(|server| (server.id, server.address.clone())).collect());
-    let voters = servers.iter().filter(|server| server.place == ServerPlace::Voter);
+    let shards = cluster.shards(LEADER_TIMEOUT).await?;
+    let is_peer = |server: ServerId| shards.shard_of(server) == shards.shard_of(ServerId(id));
+    let voters = servers.iter().filter(|server| server.place == ServerPlace::Voter && is_peer(server.id));
     let (removed, others): (Vec<_>, Vec<_>) = voters.partition(|server| server.id.0 == id);
     // The leader refuses to remove the last voter.
     let Some(removed) = removed.first().filter(|_| !others.is_empty()) else { return Ok(None) };

@@ -266,11 +266,14 @@ async fn fence_one(cluster: &Cluster, session: SessionId, shards: &[ShardId]) ->
         Response::Fenced { .. } => {}
         other => return unexpected_response(&other),
     }
+    // A shard that is down must not keep the session alive in another.
+    let mut outcome = Ok(());
     for shard in shards {
-        match cluster.request(*shard, Request::EndSession { session }, FENCE_TIMEOUT).await? {
-            Response::Done => {}
-            other => return unexpected_response(&other),
-        }
+        outcome = outcome.and(match cluster.request(*shard, Request::EndSession { session }, FENCE_TIMEOUT).await {
+            Ok(Response::Done) => Ok(()),
+            Ok(other) => unexpected_response(&other),
+            Err(error) => Err(error.into()),
+        });
     }
-    Ok(())
+    outcome
 }

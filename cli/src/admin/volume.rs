@@ -187,8 +187,13 @@ async fn with_usage(cluster: &Cluster, records: &[VolumeRecord], name: Option<St
     };
     let usage: BTreeMap<VolumeId, VolumeUse> = usage.into_iter().map(|used| (used.record.id, used)).collect();
     let report = |record: &VolumeRecord| {
-        // Shard 1's leader may not have heard of a new volume yet.
-        let unused = current.then(|| VolumeUse { record: record.clone(), bytes: 0, inodes: 0, sessions: 0 });
+        // Shard 1's leader may not have heard of a new volume yet. Another shard may be down.
+        let unused = (current && record.shard == ShardId::VOLUMES).then(|| VolumeUse {
+            record: record.clone(),
+            bytes: 0,
+            inodes: 0,
+            sessions: 0,
+        });
         let volume = VolumeReport::new(record, usage.get(&record.id).or(unused.as_ref()), &pools);
         VolumeReport { rates: rates.get(&record.id).copied(), ..volume }
     };

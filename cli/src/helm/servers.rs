@@ -55,7 +55,7 @@ pub async fn reconcile(kubernetes: &Kubernetes, wanted: &HelmServers) -> Result<
         Err(error) => return Err(error.context(format!("cannot change the servers ({last} storage nodes) now"))),
     };
     for old in &wanted.replace_metadata {
-        release.apply("metadata", release.replacement(release.metadata().await?, *old).await?).await?;
+        release.apply("metadata", release.replacement(release.metadata(ServerId(*old)).await?, *old).await?).await?;
     }
     release.add_shards(new_pods, wanted.metadata.into()).await?;
     for old in &wanted.replace_storage {
@@ -86,8 +86,10 @@ impl Release<'_> {
         self.request(Request::PlaceStorage { node: NodeId(id), place }).await
     }
 
-    async fn metadata(&self) -> Result<Servers> {
+    /// The metadata servers, as they matter to the replacement of `old`.
+    async fn metadata(&self, old: ServerId) -> Result<Servers> {
         let records = self.status().await?.metadata;
+        let shards = self.cluster.shards(LEADER_TIMEOUT).await?;
         let configured = self.directory.configured("metadata")?;
         let mut servers = Servers { kind: "metadata", configured, ..Servers::default() };
         for record in &records {
@@ -107,7 +109,7 @@ impl Release<'_> {
                     }
                 }
             };
-            if record.place != ServerPlace::Voter {
+            if record.place != ServerPlace::Voter && shards.shard_of(record.id) == shards.shard_of(old) {
                 servers.fragile = Some(format!("metadata server {} is still joining or leaving", record.id.0));
             }
             servers.members.extend(Pods::ordinal(&record.address).map(|ordinal| (record.id.0, (ordinal, state))));

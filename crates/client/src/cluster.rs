@@ -180,10 +180,12 @@ impl Cluster {
             {
                 return Err(verdict);
             }
+            at = hinted.unwrap_or((at + 1) % servers.len());
             if started.elapsed() + pause >= timeout {
+                // Otherwise every short request would spend its time on the same silent server.
+                favourite.store(at, Ordering::Relaxed);
                 return Err(RequestError::Unavailable { waited: started.elapsed(), detail });
             }
-            at = hinted.unwrap_or((at + 1) % servers.len());
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(Duration::from_millis(500));
         }

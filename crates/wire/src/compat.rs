@@ -45,8 +45,10 @@ fn with_one_shard(response: &Response) -> Option<Result<Response, MetadataError>
             return Some(Err(MetadataError::Invalid { reason }));
         }
         Response::Map(MapUpdate::Full(map)) => {
-            let service_terms = map.service_terms.released()?;
-            MapUpdate::Full(ClusterMap { service_terms, ..(**map).clone() }.into())
+            let first = map.service_terms.of(ShardId::VOLUMES).into();
+            let service_terms = map.service_terms.released().or((!map.holders.is_empty()).then_some(first))?;
+            let (servers, holders) = (map.servers_of(ShardId::VOLUMES), BTreeMap::new());
+            MapUpdate::Full(ClusterMap { service_terms, servers, holders, ..(**map).clone() }.into())
         }
         Response::Map(MapUpdate::Delta(delta)) => {
             let service_terms = delta.service_terms.released()?;

@@ -8,7 +8,8 @@
 use crate::level::Level;
 use crate::shards::ServiceTerms;
 use holdfast_types::{
-    DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, PoolId, ServerId, SessionId, SetId, VolumeId,
+    DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, PoolId, ServerId, SessionId, SetId, ShardId,
+    VolumeId,
 };
 use serde::de::{self, SeqAccess, Visitor};
 use serde::ser::SerializeTuple;
@@ -156,9 +157,22 @@ pub struct ClusterMap {
     pub servers: BTreeMap<ServerId, String>,
     /// `None` while the cluster has only the groups that it was formed with.
     pub added: Option<AddedGroups>,
+    /// The shards of those `servers` that do not hold shard 1. Feature level 3.
+    pub holders: BTreeMap<ServerId, ShardId>,
 }
 
 impl ClusterMap {
+    /// Whether a server can lead a shard. The servers of shard 1 are the voters of shard 0.
+    pub fn may_lead(&self, server: ServerId, shard: ShardId) -> bool {
+        self.holders.get(&server).copied().unwrap_or(ShardId::VOLUMES) == shard.max(ShardId::VOLUMES)
+    }
+
+    /// The servers that can lead a shard, with their addresses.
+    pub fn servers_of(&self, shard: ShardId) -> BTreeMap<ServerId, String> {
+        let able = self.servers.iter().filter(|(id, _)| self.may_lead(**id, shard));
+        able.map(|(id, address)| (*id, address.clone())).collect()
+    }
+
     /// The cluster's feature level, as far as this map knows.
     pub fn level(&self) -> Level {
         Level::from_stored(self.feature_level)
@@ -283,16 +297,23 @@ impl ClusterMap {
 
 /// In the encoding of `replicas`: `added` follows the other fields. A map without it has the bytes of release 0.1.0.
 const HAS_ADDED: u32 = 1 << 31;
+/// Likewise for `holders`, which come last.
+const HAS_HOLDERS: u32 = 1 << 30;
 
 impl Serialize for ClusterMap {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let replicas = if self.added.is_some() { self.replicas | HAS_ADDED } else { self.replicas };
-        let mut fields = serializer.serialize_tuple(2 + usize::from(self.added.is_some()))?;
+        let flag = |flag: u32, is_set: bool| if is_set { flag } else { 0 };
+        let flags = flag(HAS_ADDED, self.added.is_some()) | flag(HAS_HOLDERS, !self.holders.is_empty());
+        let replicas = self.replicas | flags;
+        let mut fields = serializer.serialize_tuple(2 + flags.count_ones() as usize)?;
         fields.serialize_element(&(self.version, self.feature_level, replicas, self.min_in_sync))?;
         let Self { nodes, views, homes, sessions, session_newest, service_terms, servers, .. } = self;
         fields.serialize_element(&(nodes, views, homes, sessions, session_newest, service_terms, servers))?;
         if let Some(added) = &self.added {
             fields.serialize_element(added)?;
+        }
+        if !self.holders.is_empty() {
+            fields.serialize_element(&self.holders)?;
         }
         fields.end()
     }
@@ -300,7 +321,7 @@ impl Serialize for ClusterMap {
 
 impl<'de> Deserialize<'de> for ClusterMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_tuple(3, MapVisitor)
+        deserializer.deserialize_tuple(4, MapVisitor)
     }
 }
 
@@ -320,10 +341,12 @@ impl<'de> Visitor<'de> for MapVisitor {
         let (nodes, views, homes, sessions, session_newest, service_terms, servers) =
             parts.next_element()?.ok_or_else(|| short(1))?;
         let added = if flagged & HAS_ADDED == 0 { None } else { Some(parts.next_element()?.ok_or_else(|| short(2))?) };
+        let holders =
+            if flagged & HAS_HOLDERS == 0 { BTreeMap::new() } else { parts.next_element()?.ok_or_else(|| short(3))? };
         Ok(ClusterMap {
             version,
             feature_level,
-            replicas: flagged & !HAS_ADDED,
+            replicas: flagged & !(HAS_ADDED | HAS_HOLDERS),
             min_in_sync,
             nodes,
             views,
@@ -333,6 +356,7 @@ impl<'de> Visitor<'de> for MapVisitor {
             service_terms,
             servers,
             added,
+            holders,
         })
     }
 }

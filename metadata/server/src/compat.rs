@@ -3,12 +3,13 @@
 
 use bytes::Bytes;
 use holdfast_metadata_core::MetadataCore;
+use holdfast_types::{LogIndex, Term};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::build::Build;
 use holdfast_wire::codec;
 use holdfast_wire::compat::{FSCK_WITHOUT_POOLS, OLD_FSCK, OLD_TOOL, result_for};
 use holdfast_wire::level::{Feature, Level, LevelTooLow};
-use holdfast_wire::metadata::Answer;
+use holdfast_wire::metadata::{Answer, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
 
 /// Encodes an answer in a form that the caller can decode.
@@ -40,6 +41,18 @@ pub(crate) fn refusal(caller: &Build, request: &AdminRequest, core: &MetadataCor
     }
     let map = core.map();
     if caller.speaks(Level::V2) { map.has_pools().then_some(FSCK_WITHOUT_POOLS) } else { map.added.map(|_| OLD_FSCK) }
+}
+
+/// The refusal of a request that a released command line sends only to shard 1, and takes for the whole cluster's word.
+pub(crate) fn partial_answer(caller: &Build, request: &Request, core: &MetadataCore) -> Option<Answer> {
+    let needs_all = matches!(request, Request::ListResumable | Request::AwaitRevocation { .. });
+    (needs_all && !caller.speaks(Level::V3) && core.is_sharded()).then(|| Answer {
+        term: Term(0),
+        applied: LogIndex(0),
+        result: Err(MetadataError::Invalid { reason: OLD_TOOL.into() }),
+        leased: None,
+        delegated: None,
+    })
 }
 
 /// Whether the metadata servers may hold the signing key: certificates can be revoked, and no rollback is possible.

@@ -419,6 +419,9 @@ impl Machine {
                 {
                     self.mounts.renewed(envelope.session, respond.link().id(), respond.link().build());
                 }
+                if let Some(refusal) = compat::partial_answer(&respond.link().build(), &envelope.request, &self.core) {
+                    return respond.send(codec::encode(&refusal), bytes::Bytes::new());
+                }
                 let request = self.next_request;
                 self.next_request += 1;
                 self.waiting.insert(request, respond);

@@ -15,7 +15,7 @@ use crate::timings::{Answered, RequestTimings};
 use holdfast_storage_core::combine::Acknowledgements;
 use holdfast_storage_core::local::LocalError;
 use holdfast_storage_core::{Awaited, CatchUp, Effect, Input, Moment, Scrubbed, StorageCore};
-use holdfast_types::{DiskId, Incarnation, MapVersion, MemberId, NodeId};
+use holdfast_types::{DiskId, Incarnation, MapVersion, MemberId, NodeId, ShardId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::group::ScrubResult;
 use holdfast_wire::map::MapUpdate;
@@ -254,7 +254,7 @@ pub(crate) async fn take_map(
         }
     };
     if let Input::Map(MapUpdate::Full(map)) | Input::MapWithAccess(MapUpdate::Full(map), _) = &input {
-        control.learn(&map.servers);
+        control.learn(&map.servers_of(ShardId::CLUSTER));
     }
     owner.upgrade().map(|owner| owner.send(input)).is_some()
 }

@@ -196,7 +196,9 @@ impl Registrar<'_> {
         let mut view = view_of(&status);
         // The hosts run shard 1. The servers of further shards are the operator's.
         let shards = self.cluster.shards(LEADER_TIMEOUT).await?;
-        view.servers.retain(|id, _| shards.shard_of(ServerId(*id)) == ShardId::VOLUMES);
+        view.foreign =
+            view.servers.keys().copied().filter(|id| shards.shard_of(ServerId(*id)) != ShardId::VOLUMES).collect();
+        view.servers.retain(|id, _| !view.foreign.contains(id));
         view.prepared = layout::ids(self.home.directory())?;
         view.present = self.heard.iter().filter(|(_, at)| at.elapsed() < ABSENT_AFTER).map(|(id, _)| *id).collect();
         let mut ready = BTreeSet::new();

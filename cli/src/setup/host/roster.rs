@@ -40,6 +40,8 @@ pub struct View {
     pub nodes: BTreeMap<u64, Node>,
     /// The ids that `admin storage add` and `admin metadata add` have written directories for.
     pub prepared: BTreeSet<u64>,
+    /// The servers of further shards, which are not in `servers`.
+    pub foreign: BTreeSet<u64>,
     /// The candidates that answer.
     pub ready: BTreeSet<u64>,
     /// The hosts whose agent has called lately.
@@ -152,8 +154,12 @@ impl Roster {
 
     fn unused_id(&self, view: &View) -> u64 {
         let ours = self.hosts.keys().chain(&self.seats);
-        let used: BTreeSet<&u64> =
-            ours.chain(view.servers.keys()).chain(view.nodes.keys()).chain(&view.prepared).collect();
+        let used: BTreeSet<&u64> = ours
+            .chain(view.servers.keys())
+            .chain(view.nodes.keys())
+            .chain(&view.prepared)
+            .chain(&view.foreign)
+            .collect();
         (1..).find(|id| !used.contains(id)).expect("ids do not run out")
     }
 
@@ -189,7 +195,7 @@ impl Roster {
         let chosen: Vec<u64> =
             self.hosts.iter().filter(can_serve).map(|(id, _)| *id).take(free.saturating_sub(promised)).collect();
         for id in chosen {
-            let is_used = self.seats.contains(&id) || view.servers.contains_key(&id);
+            let is_used = self.seats.contains(&id) || view.servers.contains_key(&id) || view.foreign.contains(&id);
             let seat = if is_used { self.unused_id(view) } else { id };
             self.seats.insert(seat);
             self.hosts.get_mut(&id).expect("it was just chosen").seat = Some(seat);

@@ -67,12 +67,16 @@ impl Cluster {
         self.servers[self.leaders[shard.slot()]]
     }
 
-    /// Moves on from `server` to the one that it names, or to the next. Returns whether it named another one.
+    /// Moves on from `server` to the one that it names, or to the next that can lead the shard. Returns whether it
+    /// named another one.
     pub(super) fn not_leader(&mut self, shard: ShardId, server: ServerId, hint: Option<ServerId>) -> bool {
         let named = hint.filter(|leader| *leader != server).map(|leader| self.index_of(leader));
-        let leader = &mut self.leaders[shard.slot()];
-        if self.servers[*leader] == server {
-            *leader = named.unwrap_or(*leader + 1) % self.servers.len();
+        let leader = self.leaders[shard.slot()];
+        if self.servers[leader] == server {
+            let mut following = (1..=self.servers.len()).map(|step| (leader + step) % self.servers.len());
+            // Without a map, only the servers know which of them can lead.
+            let able = following.find(|next| *next != leader && self.map.may_lead(self.servers[*next], shard));
+            self.leaders[shard.slot()] = named.or(able).unwrap_or((leader + 1) % self.servers.len());
         }
         named.is_some()
     }
@@ -145,5 +149,18 @@ mod tests {
         assert_eq!([cluster.leader(ShardId::CLUSTER), cluster.leader(ShardId::VOLUMES)], [ServerId(4), ServerId(1)]);
         cluster.not_leader(ShardId::CLUSTER, ServerId(4), None);
         assert_eq!(cluster.leader(ShardId::CLUSTER), ServerId(1), "if it does not answer, the others are asked again");
+    }
+
+    #[test]
+    fn the_search_for_a_leader_skips_the_servers_of_other_shards() {
+        let mut cluster = Cluster::new((1..=6).map(ServerId).collect());
+        cluster.map_mut().holders = (4..=6).map(|id| (ServerId(id), ShardId(2))).collect();
+        for (shard, expected) in [(ShardId::CLUSTER, [2, 3, 1, 2]), (ShardId(2), [4, 5, 6, 4])] {
+            let asked = expected.map(|_| {
+                cluster.not_leader(shard, cluster.leader(shard), None);
+                cluster.leader(shard).0
+            });
+            assert_eq!(asked, expected);
+        }
     }
 }

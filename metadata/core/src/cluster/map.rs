@@ -32,6 +32,7 @@ impl Cluster {
             service_terms: self.service_terms(),
             servers: self.addresses(),
             added: self.has_grown().then(|| AddedGroups { formed: self.settings.groups, sets: others.collect() }),
+            holders: self.further_servers(),
         }
     }
 

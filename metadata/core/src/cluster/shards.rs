@@ -87,6 +87,12 @@ impl Cluster {
         held.map(|(id, row)| (*id, row))
     }
 
+    /// The shards of the servers that have not left and do not hold shard 1.
+    pub(super) fn further_servers(&self) -> BTreeMap<ServerId, ShardId> {
+        let present = self.addresses().into_keys().map(|id| (id, self.shard_of(id)));
+        present.filter(|(_, shard)| *shard != ShardId::VOLUMES).collect()
+    }
+
     /// The servers that are on record as a shard's voters.
     pub(crate) fn voters_of(&self, shard: ShardId) -> Vec<ServerId> {
         self.servers_of(shard).filter(|(_, row)| row.place == ServerPlace::Voter).map(|(id, _)| id).collect()

@@ -278,6 +278,11 @@ impl<M: Machine> Replica<M> {
         } else {
             self.gate.tick(&mut self.node.raft);
         }
+        // A learner never campaigns, so it would send callers to a dead leader until another one contacts it.
+        let raft = &mut self.node.raft;
+        if !raft.promotable() && raft.state == StateRole::Follower && raft.election_elapsed >= ELECTION_TICKS_MAX {
+            raft.leader_id = raft::INVALID_ID;
+        }
         self.draw_election();
     }
 

@@ -8,8 +8,9 @@ use holdfast_types::fault::{DiskFault, FaultKind};
 use holdfast_types::{Generation, InjectedBug, InjectedBugs, InodeId, ServerId, SessionId, ShardId};
 use holdfast_wire::admin::{ServerPlace, SessionState};
 use holdfast_wire::build::Build;
+use holdfast_wire::codec;
 use holdfast_wire::compat::{OLD_TOOL, result_for};
-use holdfast_wire::map::MapUpdate;
+use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, VolumeRecord};
 use holdfast_wire::peer::PeerMessage;
@@ -249,7 +250,23 @@ fn a_server_sends_requests_for_other_shards_on_and_refuses_misdirected_ones() {
     let map = Ok(Response::Map(MapUpdate::Full(world.map().into())));
     let Some(Ok(Response::Map(MapUpdate::Full(old)))) = result_for(&Build::RELEASE_0_2, &map) else { panic!() };
     assert_eq!((old.service_terms.iter().count(), world.map().service_terms.iter().count()), (1, 2));
+    assert_eq!((old.servers.len(), old.holders.len(), world.map().servers_of(TWO).len()), (3, 0, 3));
+    assert_eq!(codec::decode::<ClusterMap>(&codec::encode(&world.map())).unwrap(), world.map());
     assert!(result_for(&Build::THIS, &map).is_none() && result_for(&Build::THIS, &opened).is_none());
+}
+
+#[test]
+fn a_learner_stops_naming_a_silent_leader() {
+    let mut world = World::sharded(2, |_| {});
+    let leader = world.leader(ShardId::CLUSTER).unwrap();
+    let named = |world: &mut World| {
+        let asked = world.ask_as(21, Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, Request::Status));
+        matches!(world.take(asked).unwrap().result, Err(MetadataError::NotLeader { hint }) if hint == Some(ServerId(leader)))
+    };
+    assert!(named(&mut world));
+    (1..=3).for_each(|id| world.crash(id, 1));
+    world.run(25);
+    assert!(!named(&mut world));
 }
 
 #[test]

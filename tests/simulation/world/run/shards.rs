@@ -9,12 +9,12 @@ use crate::slots::SLOTS;
 use holdfast_types::{InjectedBug, ShardId};
 
 /// As [`super::life::run_life`], with two more shards that the operator adds. With an even seed, the clients' volume is
-/// in shard 2.
+/// in shard 2. Half of these lives also have storage pools.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_with_shards(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    run_shaped(seed, bug, keep, Shape { has_shards: true, has_pools: false })
+    run_shaped(seed, bug, keep, Shape { has_shards: true, has_pools: seed % 4 >= 2 })
 }
 
 pub(super) fn with_shards(seed: u64, setup: Setup) -> Setup {
