@@ -368,7 +368,9 @@ impl Attempt {
                 self.start_over("a silent mount has come back meanwhile".into())
             }
             (Stage::Sealing(_), ..) => {
-                match families.pending().find(|row| row.pending.is_some_and(|at| at.0 == self.number)) {
+                // Each shard numbers its own pauses.
+                let mut own = families.pending().filter(|row| row.snapshot.id.shard() == self.new.volume.shard());
+                match own.find(|row| row.pending.is_some_and(|at| at.0 == self.number)) {
                     Some(_) if !self.skipped.is_empty() && !self.is_enforced => {
                         wait("a storage node has not acknowledged the snapshot; see `holdfast admin status`")
                     }
