@@ -159,7 +159,8 @@ fn defaults_match_the_reference() {
                    authority = \"a\"\ncertificate = \"c\"\nkey = \"k\"\n[[disks]]\nid = 1\npath = \"d\"\n\
                    [[metadata]]\nid = 1\naddress = \"127.0.0.1:4000\"\n";
     let mut metadata: metadata::Config = holdfast_config::parse(metadata, here).expect("a minimal configuration");
-    // A file leaves this key out, so that release 0.2.0 can read it.
+    // A file leaves these keys out, so that release 0.2.0 can read it.
+    metadata.shard = Some(metadata.shards()[1].0);
     metadata.resume_after = Some(holdfast_config::Delay(metadata.resume_delay()));
     let storage: storage::Config = holdfast_config::parse(storage, here).expect("a minimal configuration");
     let as_written =

@@ -61,6 +61,7 @@ pub mod resume;
 mod roles;
 pub mod schedule;
 pub mod scheduler;
+pub mod service_terms;
 pub mod shards;
 pub mod snapshot;
 mod space;

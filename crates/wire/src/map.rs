@@ -6,7 +6,7 @@
 //! * A session id at or below `session_newest` that is not in `sessions` has ended permanently.
 
 use crate::level::Level;
-use crate::shards::ServiceTerms;
+use crate::service_terms::ServiceTerms;
 use holdfast_types::{
     DiskId, Epoch, GroupId, Incarnation, MapVersion, MemberId, NodeId, PoolId, ServerId, SessionId, SetId, ShardId,
     VolumeId,

@@ -775,6 +775,16 @@ pub struct Answer {
     pub delegated: Option<LogIndex>,
 }
 
+impl crate::shards::NewServer {
+    /// The request that adds it. A replacement, and a server of shard 1, need only the released one.
+    pub fn request(self, replaces: Option<ServerId>) -> Request {
+        if self.shard == ShardId::VOLUMES || replaces.is_some() {
+            return Request::AddServer { server: self.server, address: self.address, replaces };
+        }
+        Request::AddToShard(Box::new(self))
+    }
+}
+
 impl From<crate::level::LevelTooLow> for MetadataError {
     fn from(error: crate::level::LevelTooLow) -> Self {
         Self::Invalid { reason: error.to_string() }

@@ -51,6 +51,7 @@ pub mod restore;
 mod screen;
 mod session_table;
 mod shard_facts;
+mod shard_reporter;
 mod tables;
 #[cfg(test)]
 mod testing;

@@ -23,6 +23,7 @@
 use crate::config::Config;
 pub use crate::config::Start;
 use crate::format::{self, NEWEST, OLDEST, write_identity};
+use crate::held_shard::held_shard;
 use crate::history::{self, HISTORY};
 use crate::log_store::{Birth, LogError, LogStore, RecoveredLog};
 use crate::medium::{self, Medium};
@@ -31,7 +32,6 @@ use holdfast_metadata_core::History;
 use holdfast_store::{FjallConfig, FjallTable, KeyRange, StoreError, Table};
 use holdfast_types::checksum::crc32;
 use holdfast_types::fault::DiskFault;
-use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::size::MIB;
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::history::Trust;
@@ -267,12 +267,6 @@ pub fn open(config: &Config) -> Result<(Birth, [Shard; 2]), DiskError> {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io(error)),
         _ => Ok((birth, shards)),
     }
-}
-
-/// The shard of volumes that a data directory holds.
-pub(crate) fn held_shard(data: &Path) -> ShardId {
-    let is_there = |shard: &ShardId| data.join(format!("shard-{}", shard.0)).exists();
-    (1..=SHARDS_MAX).map(ShardId).find(is_there).unwrap_or(ShardId::VOLUMES)
 }
 
 fn shard_path(config: &Config, shard: ShardId) -> PathBuf {

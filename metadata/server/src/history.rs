@@ -51,7 +51,7 @@ impl FileIdentity {
 /// The identities of the history file and of both logs' directories.
 fn identities(data: &Path, file: &Path) -> io::Result<[FileIdentity; 3]> {
     let of = |path: &Path| fs::metadata(path).map(|metadata| FileIdentity::of(&metadata));
-    let volumes = format!("shard-{}/log", crate::disk::held_shard(data).0);
+    let volumes = format!("shard-{}/log", crate::held_shard::held_shard(data).0);
     Ok([of(file)?, of(&data.join("shard-0/log"))?, of(&data.join(volumes))?])
 }
 

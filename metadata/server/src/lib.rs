@@ -17,6 +17,7 @@ mod failure;
 mod fixed_settings;
 pub mod format;
 mod free_space;
+mod held_shard;
 mod history;
 mod idle;
 mod launches;

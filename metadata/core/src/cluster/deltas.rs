@@ -3,7 +3,7 @@
 use super::placement::Place;
 use holdfast_types::{GroupId, MapVersion, NodeId, SessionId};
 use holdfast_wire::map::{MapDelta, NodeRecord, SessionGrant, View};
-use holdfast_wire::shards::ServiceTerms;
+use holdfast_wire::service_terms::ServiceTerms;
 use std::collections::vec_deque::Iter;
 use std::collections::{BTreeMap, VecDeque};
 

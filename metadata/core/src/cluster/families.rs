@@ -5,7 +5,7 @@ use crate::tables::snapshot::{self, SnapshotRow, TreeRow};
 use crate::txn::{Txn, decode};
 use crate::visits::Visits;
 use holdfast_store::{KeyRange, View};
-use holdfast_types::{MapVersion, VolumeId};
+use holdfast_types::{MapVersion, ShardId, VolumeId};
 use holdfast_wire::family::Family;
 use holdfast_wire::snapshot::{Snapshot, split_name};
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,6 +75,11 @@ impl Families {
     /// The snapshots that shard 1 is not known to have committed.
     pub(crate) fn pending(&self) -> impl Iterator<Item = &SnapshotRow> {
         self.pending.iter().map(|id| &self.snapshots[id])
+    }
+
+    /// The pending snapshot that was sealed in a pause. Each shard numbers its own pauses.
+    pub(crate) fn sealed_in(&self, shard: ShardId, pause: u64) -> Option<&SnapshotRow> {
+        self.pending().find(|row| row.snapshot.id.shard() == shard && row.pending.is_some_and(|at| at.0 == pause))
     }
 
     /// A snapshot that is not pending.

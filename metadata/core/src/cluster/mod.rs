@@ -49,6 +49,7 @@ pub(crate) mod scheduling;
 pub(crate) mod servers;
 pub(crate) mod sets;
 mod shard_choice;
+mod shard_table;
 mod shards;
 mod slow;
 pub(crate) mod snapshots;
@@ -95,7 +96,7 @@ use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::snapshot::Snapshot;
 use parameters::{NewSession, NewVolume};
 use schedules::Schedules;
-use shards::Shards;
+use shard_table::Shards;
 use std::collections::BTreeMap;
 use volume_table::VolumeTable;
 

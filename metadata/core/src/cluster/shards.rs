@@ -13,57 +13,25 @@ use super::servers::is_gone;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
 use crate::tables::cluster::{self as cluster_rows, ServerRow};
-use crate::tables::number_at;
-use crate::tables::shard::{self as rows, HolderRow, ShardRow};
-use crate::txn::{Txn, decode};
-use holdfast_store::{KeyRange, View};
+use crate::txn::Txn;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::{ServerId, ShardId, Term};
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::metadata::{MetadataError, Response};
-use holdfast_wire::shards::{NewServer, ServiceTerms};
+use holdfast_wire::service_terms::ServiceTerms;
+use holdfast_wire::shards::NewServer;
 use std::collections::BTreeMap;
-
-/// The rows of the shards after the first.
-#[derive(Debug, Default)]
-pub(super) struct Shards {
-    rows: BTreeMap<ShardId, ShardRow>,
-    holders: BTreeMap<ServerId, ShardId>,
-}
-
-impl Shards {
-    pub(super) fn load(view: &dyn View) -> Applied<Self> {
-        let mut shards = Self::default();
-        for pair in view.range(KeyRange::prefix(vec![rows::SHARD])) {
-            let (key, value) = pair?;
-            shards.rows.insert(ShardId(number_at(&key, 0) as u32), decode(&key, &value)?);
-        }
-        for pair in view.range(KeyRange::prefix(vec![rows::HOLDER])) {
-            let (key, value) = pair?;
-            shards.holders.insert(ServerId(number_at(&key, 0)), decode::<HolderRow>(&key, &value)?.shard);
-        }
-        Ok(shards)
-    }
-
-    /// Records the shard of a new server.
-    pub(super) fn assign(&mut self, txn: &mut Txn<'_>, server: ServerId, shard: ShardId) {
-        if shard != ShardId::VOLUMES {
-            txn.put(rows::holder(server), &HolderRow { shard });
-            self.holders.insert(server, shard);
-        }
-    }
-}
 
 impl Cluster {
     /// The shards that exist, with their service terms.
     pub(crate) fn service_terms(&self) -> ServiceTerms {
         let first = ServiceTerms::from(self.settings.service_term);
-        self.shards.rows.iter().fold(first, |terms, (shard, row)| terms.with(*shard, row.service_term))
+        self.shards.terms().fold(first, |terms, (shard, term)| terms.with(shard, term))
     }
 
     /// The shards that exist, ascending.
     pub(crate) fn shard_ids(&self) -> impl Iterator<Item = ShardId> + '_ {
-        std::iter::once(ShardId::VOLUMES).chain(self.shards.rows.keys().copied())
+        std::iter::once(ShardId::VOLUMES).chain(self.shards.terms().map(|(shard, _)| shard))
     }
 
     /// Whether a shard exists.
@@ -73,12 +41,12 @@ impl Cluster {
 
     /// Whether a server was ever added to a shard after the first.
     pub(crate) fn is_sharded(&self) -> bool {
-        !self.shards.holders.is_empty()
+        self.shards.has_holders()
     }
 
     /// The shard of volumes that a server holds.
     pub(crate) fn shard_of(&self, server: ServerId) -> ShardId {
-        self.shards.holders.get(&server).copied().unwrap_or(ShardId::VOLUMES)
+        self.shards.held_by(server).unwrap_or(ShardId::VOLUMES)
     }
 
     /// The servers of a shard that have not left.
@@ -107,9 +75,7 @@ impl Cluster {
             self.settings.service_term = term;
             txn.put(cluster_rows::settings(), &self.settings);
         } else {
-            let row = ShardRow { service_term: term };
-            txn.put(rows::key(shard), &row);
-            self.shards.rows.insert(shard, row);
+            self.shards.set_term(txn, shard, term);
         }
         let service_terms = ServiceTerms::default().with(shard, term);
         self.publish(txn, context, Change { service_terms, ..Change::default() });

@@ -73,11 +73,8 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
     let Seal { new, pause, writers: paused } = request;
     let record = &in_use(cluster, new.volume)?.record;
     let is_retry = cluster.families.named(&record.name, &new.name).is_some_and(|row| row.nonce == new.nonce);
-    // Each shard numbers its own pauses.
     let shard = record.id.shard();
-    let is_same_pause =
-        |row: &SnapshotRow| row.snapshot.id.shard() == shard && row.pending.is_some_and(|(other, _)| other == *pause);
-    if is_retry || cluster.families.pending().any(is_same_pause) {
+    if is_retry || cluster.families.sealed_in(shard, *pause).is_some() {
         return Ok(());
     }
     let id = shard.volume(cluster.settings.volume_newest.next());

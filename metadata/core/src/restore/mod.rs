@@ -24,6 +24,7 @@ mod inventory;
 pub mod leap;
 mod namespace;
 mod outcome;
+mod plan;
 mod servers;
 #[cfg(test)]
 mod tests;
@@ -31,7 +32,7 @@ mod tests;
 pub use error::RestoreError;
 pub use inventory::Lister;
 pub use outcome::Outcome;
-pub use servers::Server;
+pub use plan::{Plan, Server};
 
 use crate::api::LogPosition;
 use crate::cluster::Cluster;
@@ -56,7 +57,6 @@ use holdfast_types::{
 use holdfast_wire::admin::{HeldByNode, StoragePlace};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::family::Family;
-use holdfast_wire::inventory::KnownFamilies;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::namespace::VolumeRecord;
@@ -107,23 +107,6 @@ pub struct Before {
     pub storage: BTreeMap<NodeId, String>,
     /// Metadata servers that had not left, and where each listens.
     pub servers: BTreeMap<ServerId, String>,
-}
-
-/// The parameters of a restore.
-#[derive(Clone, Debug)]
-pub struct Plan {
-    /// For each shard of volumes, the server that continues as its only voter.
-    pub servers: BTreeMap<ShardId, Server>,
-    /// When the backup was made.
-    pub created: Timestamp,
-    /// The current time.
-    pub now: Timestamp,
-    /// What each storage node that was asked knows and holds.
-    pub held: BTreeMap<NodeId, HeldByNode>,
-    /// The newest families that any of them knows.
-    pub families: KnownFamilies,
-    /// Whether to accept an unlisted server, and the replica written last for a group whose members are unknown.
-    pub accept_unknown: bool,
 }
 
 impl Survey {

@@ -1,6 +1,6 @@
 //! The metadata servers and shards after a restore: one server for each shard, and all others gone.
 
-use super::{Plan, RestoreError};
+use super::{Plan, RestoreError, Server};
 use crate::cluster::Cluster;
 use crate::tables::Row;
 use crate::tables::cluster::{self as rows, ServerRow};
@@ -10,17 +10,6 @@ use holdfast_store::Batch;
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::ServerPlace;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// A server that a restore writes.
-#[derive(Clone, Debug)]
-pub struct Server {
-    /// Its id.
-    pub id: ServerId,
-    /// Where it listens.
-    pub address: String,
-    /// The incarnation of its new logs.
-    pub incarnation: u64,
-}
 
 /// The shards of volumes that a backup must have. One that was lost in an earlier restore has no servers.
 pub(super) fn shards_in_use(machine: &Cluster) -> Vec<ShardId> {

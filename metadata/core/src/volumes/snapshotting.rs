@@ -367,17 +367,13 @@ impl Attempt {
             (Stage::Sealing(_), ..) if !self.skipped.iter().all(|session| is_skippable(cx, *session)) => {
                 self.start_over("a silent mount has come back meanwhile".into())
             }
-            (Stage::Sealing(_), ..) => {
-                // Each shard numbers its own pauses.
-                let mut own = families.pending().filter(|row| row.snapshot.id.shard() == self.new.volume.shard());
-                match own.find(|row| row.pending.is_some_and(|at| at.0 == self.number)) {
-                    Some(_) if !self.skipped.is_empty() && !self.is_enforced => {
-                        wait("a storage node has not acknowledged the snapshot; see `holdfast admin status`")
-                    }
-                    Some(row) => Next::Enter(Stage::Committing(row.snapshot.id)),
-                    None => wait("the cluster's metadata shard has no leader"),
+            (Stage::Sealing(_), ..) => match families.sealed_in(self.new.volume.shard(), self.number) {
+                Some(_) if !self.skipped.is_empty() && !self.is_enforced => {
+                    wait("a storage node has not acknowledged the snapshot; see `holdfast admin status`")
                 }
-            }
+                Some(row) => Next::Enter(Stage::Committing(row.snapshot.id)),
+                None => wait("the cluster's metadata shard has no leader"),
+            },
         }
     }
 

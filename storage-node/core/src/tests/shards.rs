@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_types::{ChunkKey, InjectedBug, InjectedBugs, Sequence, ShardId, Term};
 use holdfast_wire::chunk::{ChunkAnswer, ChunkOp, ChunkRequest, Refusal};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
-use holdfast_wire::shards::ServiceTerms;
+use holdfast_wire::service_terms::ServiceTerms;
 
 /// A core whose map has the terms 5, 9 and 2 for the shards 1 to 3.
 fn serving(bugs: InjectedBugs) -> StorageCore {

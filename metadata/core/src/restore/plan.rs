@@ -1,0 +1,34 @@
+//! What the operator and the storage nodes contribute to a restore.
+
+use holdfast_types::{NodeId, ServerId, ShardId, Timestamp};
+use holdfast_wire::admin::HeldByNode;
+use holdfast_wire::inventory::KnownFamilies;
+use std::collections::BTreeMap;
+
+/// A server that a restore writes.
+#[derive(Clone, Debug)]
+pub struct Server {
+    /// Its id.
+    pub id: ServerId,
+    /// Where it listens.
+    pub address: String,
+    /// The incarnation of its new logs.
+    pub incarnation: u64,
+}
+
+/// The parameters of a restore.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// For each shard of volumes, the server that continues as its only voter.
+    pub servers: BTreeMap<ShardId, Server>,
+    /// When the backup was made.
+    pub created: Timestamp,
+    /// The current time.
+    pub now: Timestamp,
+    /// What each storage node that was asked knows and holds.
+    pub held: BTreeMap<NodeId, HeldByNode>,
+    /// The newest families that any of them knows.
+    pub families: KnownFamilies,
+    /// Whether to accept an unlisted server, and the replica written last for a group whose members are unknown.
+    pub accept_unknown: bool,
+}
