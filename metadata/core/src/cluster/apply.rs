@@ -6,7 +6,7 @@ use super::events::EventList;
 use super::families::Families;
 use super::parameters::{NewSession, NewVolume};
 use super::schedules::Schedules;
-use super::shards::Shards;
+use super::shard_table::Shards;
 use super::{Cluster, sets, snapshots};
 use crate::command::{ClusterCommand, Command, ShardCommand};
 use crate::error::{Applied, Fail, ensure};
