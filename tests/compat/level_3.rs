@@ -30,6 +30,7 @@ fn messages_of_level_3_keep_their_encoding() {
     lost_blocks(&mut fixtures);
     launches(&mut fixtures);
     disk_use(&mut fixtures);
+    audits(&mut fixtures);
     copies(&mut fixtures);
     heartbeats(&mut fixtures);
     staging(&mut fixtures);
@@ -73,6 +74,18 @@ fn pools(fixtures: &mut Fixtures) {
     let ids = (GroupRange { set, groups: 4 }.volume(VolumeId(9), 8), set.group(3));
     fixtures.check("pools.ids-and-label", &(ids, pool_label(DiskId(1), "hdd")));
     fixtures.check("view.dormant", &holdfast_wire::map::View::dormant(holdfast_types::Epoch(5)));
+}
+
+fn audits(fixtures: &mut Fixtures) {
+    use holdfast_wire::audit::{Audit, AuditOrders, AuditReport, Count};
+    let volume = VolumeId(4);
+    let counts = [(volume, Count { number: 5, groups: 6, bytes: 8192 })].into();
+    let report = AuditReport { requested_bytes: [(volume, 4096)].into(), counts };
+    fixtures.check("extension.audit-report", &Extensions::default().with(&report));
+    let audit =
+        Audit { number: 5, family: VolumeId(3), map_min: MapVersion(9), groups: vec![holdfast_types::GroupId(2)] };
+    let orders = AuditOrders { audits: [(volume, audit)].into(), overfull: [volume].into() };
+    fixtures.check("extension.audit-orders", &Extensions::default().with(&orders));
 }
 
 fn read_envelopes(fixtures: &mut Fixtures) {

@@ -40,6 +40,10 @@ pub mod tag {
     pub const SHARD_WITNESS: u16 = 41;
     /// [`crate::shards::ShardList`]
     pub const SHARD_LIST: u16 = 42;
+    /// [`crate::audit::AuditReport`]
+    pub const AUDIT_REPORT: u16 = 25;
+    /// [`crate::audit::AuditOrders`]
+    pub const AUDIT_ORDERS: u16 = 26;
     /// [`crate::health::Health`]
     pub const HEALTH: u16 = 80;
     /// [`crate::health::DiskReports`]

@@ -172,6 +172,8 @@ pub enum Feature {
     Shards,
     /// Members tell their primaries which volumes use their disks.
     DiskUse,
+    /// Storage nodes count what a volume stores, and stop one that is far above its limit.
+    Audits,
 }
 
 impl Feature {
@@ -239,6 +241,7 @@ impl Feature {
             Self::RateLimits => (Level::V3, "a rate limit"),
             Self::Shards => (Level::V3, "a further metadata shard"),
             Self::DiskUse => (Level::V3, "a report of a disk's use"),
+            Self::Audits => (Level::V3, "an audit of a volume's space"),
             Self::Launches => (Level::V3, "a report of launches"),
         }
     }

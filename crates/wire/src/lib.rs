@@ -11,6 +11,7 @@ pub mod acl;
 pub mod admin;
 pub mod allocation;
 pub mod async_ops;
+pub mod audit;
 pub mod authority;
 pub mod blocks;
 pub mod build;
