@@ -6,6 +6,7 @@ use crate::low_mark::Leeway;
 use bytes::Bytes;
 use holdfast_types::limits;
 use holdfast_types::{DiskId, GroupId, Incarnation, InjectedBugs, Instant, MapVersion, NodeId, SessionId};
+use holdfast_wire::audit::AuditOrders;
 use holdfast_wire::ceiling::VolumeRates;
 use holdfast_wire::chunk::{ChunkAnswer, ChunkRequest};
 use holdfast_wire::credential::{Caller, MapAccess};
@@ -243,6 +244,8 @@ pub enum Input {
     Reclaimable(bool),
     /// The rate limits in the answer to a heartbeat. A volume that it leaves out has none.
     Rates(VolumeRates),
+    /// The orders in the answer to a heartbeat, even if it has none.
+    Audits(AuditOrders),
     /// From [`Effect::Relay`]: a slice has found that the disk failed.
     DiskFailed {
         /// Which disk.

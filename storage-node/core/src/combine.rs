@@ -6,6 +6,7 @@
 use crate::slice::Slices;
 use holdfast_types::MapVersion;
 use holdfast_wire::admin::{GroupScrub, HeldByNode};
+use holdfast_wire::audit::{AuditReport, Count};
 use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
@@ -47,6 +48,22 @@ pub fn open_fences(slices: impl IntoIterator<Item = Option<OpenFences>>) -> Opti
 /// The volumes whose rate limits the node needs, from those of each slice. `None` if there are none.
 pub fn volumes_in_use(slices: impl IntoIterator<Item = VolumesInUse>) -> Option<VolumesInUse> {
     Some(VolumesInUse(slices.into_iter().flat_map(|slice| slice.0).collect())).filter(|node| !node.0.is_empty())
+}
+
+/// The node's report for audits. It has a count once every slice has. `None` if it is empty.
+pub fn audit_report(slices: impl IntoIterator<Item = AuditReport>) -> Option<AuditReport> {
+    let add = |mut node: AuditReport, slice: AuditReport| {
+        for (volume, bytes) in slice.requested_bytes {
+            *node.requested_bytes.entry(volume).or_default() += bytes;
+        }
+        node.counts.retain(|volume, sum| {
+            let Some(part) = slice.counts.get(volume).filter(|part| part.number == sum.number) else { return false };
+            *sum = Count { number: sum.number, groups: sum.groups + part.groups, bytes: sum.bytes + part.bytes };
+            true
+        });
+        node
+    };
+    slices.into_iter().reduce(add).filter(|node| *node != AuditReport::default())
 }
 
 /// The node's evidence, from that of each slice.

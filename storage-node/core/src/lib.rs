@@ -6,12 +6,14 @@
 
 mod access;
 pub mod api;
+mod audits;
 pub mod blocks;
 mod catch_up;
 mod change;
 pub mod combine;
 pub mod contenders;
 mod copier;
+mod counting;
 mod facts;
 mod fair;
 mod families;

@@ -453,6 +453,17 @@ pub enum LocalCommand {
         /// The path of its layer. Without one, no block counts as shared.
         path: Option<Ancestry>,
     },
+    /// Counts the written and the reserved blocks of the first chunks in a range. Outcome: `Stored`.
+    Stored {
+        /// Which group.
+        group: GroupId,
+        /// Which keys.
+        range: KeyRange,
+        /// Only the versions that this path reads are counted.
+        path: Option<Ancestry>,
+        /// Most chunks to look at.
+        limit: u32,
+    },
 }
 
 /// The result of a command.
@@ -542,6 +553,13 @@ pub enum LocalOutcome {
     Composition {
         /// `None` if it is absent.
         found: Option<Composition>,
+    },
+    /// A count of blocks.
+    Stored {
+        /// Their bytes.
+        bytes: u64,
+        /// The count covers the range up to this key.
+        through: ChunkKey,
     },
 }
 

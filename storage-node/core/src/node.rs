@@ -9,6 +9,7 @@ use crate::access::NotPermitted;
 use crate::api::{Config, Counters, Effect, Input};
 use crate::catch_up::CatchUp;
 use crate::copier::{Asked, Copier};
+use crate::counting;
 use crate::fair::{Fairness, place_of};
 use crate::group::{Group, Role};
 use crate::local::{GroupState, LocalError, LocalOutcome, Ticket};
@@ -24,6 +25,7 @@ use crate::slice::{Slice, Slices};
 use bytes::Bytes;
 use holdfast_types::{DiskId, GroupId, Instant, MapVersion, MemberId, NodeId, OpNumber, SessionId, VolumeId};
 use holdfast_wire::admin::{AdminRequest, GroupScrub, HeldByNode, HeldGroup};
+use holdfast_wire::audit::AuditReport;
 use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::chunk::{ChunkOp, Refusal};
 use holdfast_wire::credential::{Caller, MapAccess, Operators};
@@ -163,6 +165,11 @@ impl StorageCore {
         self.node_state.served.in_use()
     }
 
+    /// What this slice tells the leader about the space of volumes.
+    pub fn audit_report(&self) -> AuditReport {
+        self.node_state.audits.report()
+    }
+
     /// The current map, and the last operation number of each group on each disk.
     pub fn held(&self) -> HeldByNode {
         let none = OpNumber::default();
@@ -263,6 +270,10 @@ impl StorageCore {
             }
             Input::Reclaimable(is) => self.node_state.reclaimable = is,
             Input::Rates(rates) => self.node_state.served.learn(&rates, now),
+            Input::Audits(orders) => {
+                let (replicas, mut ctx) = self.split(now, effects);
+                counting::on_orders(replicas, &mut ctx, orders);
+            }
             Input::DiskFailed { disk } => {
                 let (replicas, mut ctx) = self.split(now, effects);
                 replicas.fail_disk(&mut ctx, disk);
@@ -451,6 +462,7 @@ impl StorageCore {
     ) {
         let (replicas, mut ctx) = self.split(now, effects);
         ctx.node_state.fairness.on_done(&mut ctx.node_state.shared, ticket);
+        counting::on_done(replicas, &mut ctx, ticket, &result);
         let Some((id, disk)) = ctx.node_state.owners.remove(&ticket) else { return };
         if replicas.has_failed(disk) {
             return;

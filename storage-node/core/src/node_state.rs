@@ -2,6 +2,7 @@
 
 use crate::access::Access;
 use crate::api::{Awaited, Config, Counters, Effect};
+use crate::audits::Audits;
 use crate::fair::Fairness;
 use crate::families::Families;
 use crate::local::{LocalCommand, Ticket};
@@ -37,6 +38,7 @@ pub(crate) struct NodeState {
     pub(crate) families: Families,
     pub(crate) served: ServedVolumes,
     pub(crate) fairness: Fairness,
+    pub(crate) audits: Audits,
     /// The group and disk of each disk command in flight.
     pub(crate) owners: BTreeMap<Ticket, (GroupId, DiskId)>,
     /// Unanswered requests: the group, and whether a client sent it.

@@ -10,7 +10,7 @@ use holdfast_wire::copy::COPY_BYTES_MAX;
 use holdfast_wire::credential::Caller;
 use holdfast_wire::level::Feature;
 
-/// Checks the map version, session, volume, bounds and ceiling.
+/// Checks the map version, session, volume, bounds and ceilings.
 ///
 /// # Errors
 /// The refusal to send. If the request implies a newer map, that map is also fetched.
@@ -63,6 +63,9 @@ pub(crate) fn check(ctx: &mut Ctx<'_>, from: Caller, request: &ChunkRequest, pay
         return Err(Refusal::Malformed);
     }
     let Some(grant) = ctx.map.session(request.session).filter(|_| ctx.has(Feature::RateLimits)) else { return Ok(()) };
+    if ctx.has(Feature::Audits) {
+        ctx.node_state.audits.admit(grant.volume, &request.op, payload.len())?;
+    }
     ctx.node_state.served.admit(&mut ctx.node_state.shared, grant.volume, request, payload.len(), ctx.now)
 }
 

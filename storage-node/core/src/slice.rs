@@ -81,6 +81,7 @@ impl Slices {
             | Input::Space { .. }
             | Input::Reclaimable(_)
             | Input::Rates(_)
+            | Input::Audits(_)
             | Input::DiskUse { .. }
             | Input::DiskFailed { .. } => Route::All,
         }

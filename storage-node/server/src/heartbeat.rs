@@ -143,6 +143,9 @@ impl Beat {
         if let Some(in_use) = owner.volumes_in_use() {
             extensions.set(&in_use);
         }
+        if let Some(report) = owner.audit_report() {
+            extensions.set(&report);
+        }
         if let Some(watermark) = self.watermark_file.newest() {
             extensions.set(&watermark);
         }
@@ -174,6 +177,7 @@ impl Beat {
                         Input::LeaderHeard { sent_at },
                         Input::Reclaimable(reclaimable),
                         Input::Rates(rates),
+                        Input::Audits(extensions.get().ok().flatten().unwrap_or_default()),
                     ]);
                 }
                 if version.0 > self.shared_status.map_version.load(Ordering::Relaxed) {

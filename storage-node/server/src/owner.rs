@@ -19,6 +19,7 @@ use crate::shell::{Shell, log_catching_up};
 use holdfast_rpc::{Cork, TraceContext};
 use holdfast_storage_core::{Effect, Input, Route, Slices, StorageCore, combine};
 use holdfast_wire::admin::{GroupScrub, HeldByNode};
+use holdfast_wire::audit::AuditReport;
 use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::fences::OpenFences;
@@ -256,6 +257,11 @@ impl Owner {
     /// The volumes whose rate limits the node needs, for a heartbeat.
     pub fn volumes_in_use(&self) -> Option<VolumesInUse> {
         combine::volumes_in_use(self.look_at_all(StorageCore::volumes_in_use))
+    }
+
+    /// The space that volumes ask for and hold, for a heartbeat.
+    pub fn audit_report(&self) -> Option<AuditReport> {
+        combine::audit_report(self.look_at_all(StorageCore::audit_report))
     }
 
     /// What the node knows and holds, for an administrator.

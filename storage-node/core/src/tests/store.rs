@@ -355,6 +355,7 @@ impl FakeStore {
             LocalCommand::End { .. }
             | LocalCommand::Through { .. }
             | LocalCommand::Versions { .. }
+            | LocalCommand::Stored { .. }
             | LocalCommand::Composition { .. } => unreachable!("not requested"),
             LocalCommand::Cover { group, chunk, blocks } => {
                 let written = self.written(*group, *chunk);

@@ -169,6 +169,13 @@ impl<D: Disk> Reader<D> {
             LocalCommand::Versions { group, range, limit, measures } => {
                 self.or_fail(versions::list(self.shared.table.as_ref(), group, range, limit as usize, measures))
             }
+            LocalCommand::Stored { group, range, ref path, limit } => self.or_fail(versions::stored(
+                self.shared.table.snapshot().as_ref(),
+                group,
+                range,
+                path.as_ref(),
+                limit,
+            )),
             LocalCommand::Composition { group, chunk, ref path } => {
                 let found = versions::composition(self.shared.table.snapshot().as_ref(), group, chunk, path.as_ref());
                 self.or_fail(found.map(|found| LocalOutcome::Composition { found }))

@@ -8,6 +8,7 @@ mod lost;
 mod model;
 pub(crate) mod real;
 mod space;
+mod stored;
 mod visibility;
 
 use super::{ChunkStore, DiskIdentity, OpenError, StoreOptions};

@@ -92,6 +92,38 @@ pub(super) fn list(
     Ok(LocalOutcome::Versions { versions, through })
 }
 
+/// See [`holdfast_storage_core::local::LocalCommand::Stored`]. The space that a chunk has taken in advance does not
+/// count, because the volume's limit does not count it either.
+pub(super) fn stored(
+    view: &dyn View,
+    group: GroupId,
+    range: KeyRange,
+    path: Option<&Ancestry>,
+    limit: u32,
+) -> Result<LocalOutcome, Miss> {
+    let mut nearest = Vec::<Found>::new();
+    let mut through = range.last;
+    for found in rows(view, index_range(group, range), path) {
+        let found = found?;
+        match nearest.last().map(|last| KeyRange::versions(last.0).last) {
+            Some(end) if found.0 <= end => drop(nearest.pop()),
+            Some(end) if nearest.len() >= limit as usize => {
+                through = end;
+                break;
+            }
+            Some(_) | None => {}
+        }
+        nearest.push(found);
+    }
+    let mut blocks = 0;
+    for (chunk, row) in &nearest {
+        let sums = stored_sums(view, group, chunk, 0..row.blocks())?;
+        blocks += (0..).zip(sums).filter(|(block, sum)| sum.is_some() && !row.reserved.contains(*block)).count();
+        blocks += row.reserved.ranges().iter().map(Range::len).sum::<usize>();
+    }
+    Ok(LocalOutcome::Stored { bytes: blocks as u64 * BLOCK_BYTES, through })
+}
+
 /// Appends all versions of one chunk.
 fn describe(found: &[Found], measures: bool, versions: &mut Vec<Version>) {
     let mut counts = Counts::default();
