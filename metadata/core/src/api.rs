@@ -152,6 +152,8 @@ pub struct Limits {
     pub chunk_requests_in_flight: usize,
     /// Purge and trim requests after which a leader steps down, because its term has no more sequences.
     pub chunk_requests_per_term: u32,
+    /// What a volume may store beyond twice its limit. The default is four of a mount's default write buffers.
+    pub ceiling_slack_bytes: u64,
     /// Maximum requests waiting to be proposed. Further requests are told to retry.
     pub proposals_waiting: usize,
     /// Map deltas kept in memory for peers that are slightly behind.
@@ -183,6 +185,7 @@ impl Default for Limits {
             snapshot_parts_in_flight: 4,
             chunk_requests_in_flight: 64,
             chunk_requests_per_term: u32::MAX,
+            ceiling_slack_bytes: 1 << 30,
             proposals_waiting: 10_000,
             map_deltas: 8192,
             rows_per_command: 512,

@@ -258,6 +258,8 @@ pub(crate) enum ClusterCommand {
     Sets(SetCommand),
     /// Concerns a shard after the first. Feature level 3.
     Shards(ShardCommand),
+    /// Records a limited volume's baseline, or whether it is overfull. Feature level 3.
+    RecordAudit { volume: VolumeId, found: crate::tables::ceiling::CeilingRow },
 }
 
 /// A change that concerns a shard after the first.

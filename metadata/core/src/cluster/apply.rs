@@ -25,6 +25,7 @@ impl Machine for Cluster {
         machine.deleted = DeletedVolumes::load(view)?;
         machine.families = Families::load(view)?;
         machine.schedules = Schedules::load(view)?;
+        machine.ceilings = super::ceilings::Ceilings::load(view)?;
         machine.shards = Shards::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
@@ -159,6 +160,11 @@ impl Cluster {
                 self.volumes.remove(volume);
                 txn.remove(rows::volume(*volume));
                 self.credentials.forget_volume(txn, *volume);
+                self.ceilings.forget_volume(txn, *volume);
+                Response::Done
+            }
+            ClusterCommand::RecordAudit { volume, found } => {
+                self.record_audit(txn, *volume, *found);
                 Response::Done
             }
         })

@@ -3,6 +3,7 @@
 //! All state here is in memory and starts empty on each new leader. Anything that must survive is in the log.
 
 use super::Cluster;
+use super::auditor::{Auditor, Setting};
 use super::context::ClusterContext;
 use super::fences::Fences;
 use super::growth;
@@ -25,6 +26,7 @@ use crate::replica::{Event, Outcome, Replica, Token};
 use crate::replies::{Asker, Waiter};
 use holdfast_types::{Epoch, GroupId, NodeId, ServerId, ShardId, Term, VolumeId};
 use holdfast_wire::admin::{RebuildStatus, StoragePlace};
+use holdfast_wire::audit::AuditOrders;
 use holdfast_wire::ceiling::VolumesInUse;
 use holdfast_wire::credential::{CredentialId, Role, Scope};
 use holdfast_wire::deletion::Reclaimable;
@@ -73,6 +75,7 @@ enum Work {
     Age,
     Snapshot,
     Schedules,
+    Audit,
 }
 
 /// What a read is for.
@@ -84,7 +87,7 @@ enum ReadFor {
         wait: bool,
     },
     Heard(Asker),
-    HeardV2(Asker, NodeId, VolumesInUse),
+    HeardV2(Asker, NodeId, VolumesInUse, AuditOrders),
     /// The sender seems to be ahead of this server, which only a confirmed leader can tell.
     Ahead(Asker, Box<(Heartbeat, NodeEvidence)>),
     View(Asker, GroupId),
@@ -114,6 +117,7 @@ pub(crate) struct ClusterLead {
     membership: Membership,
     retention: Retention,
     uptime: Uptime,
+    auditor: Auditor,
     /// The next drive looks for a volume whose removal is complete.
     may_forget_volume: bool,
     /// The names of the credentials that have expired, until the monitor takes them.
@@ -425,8 +429,23 @@ impl ClusterLead {
         if let Err(error) = self.nodes.hear(cx, heartbeat, evidence, extras) {
             return cx.refuse(asker, error);
         }
-        let in_use = extensions.map(|extensions| extensions.get().ok().flatten().unwrap_or_default());
-        self.read(cx, in_use.map_or(ReadFor::Heard(asker), |in_use| ReadFor::HeardV2(asker, node, in_use)));
+        let Some(extensions) = extensions else { return self.read(cx, ReadFor::Heard(asker)) };
+        let orders = self.audit(cx, node, &extensions);
+        self.read(cx, ReadFor::HeardV2(asker, node, extensions.get().ok().flatten().unwrap_or_default(), orders));
+    }
+
+    /// Handles what a heartbeat says about the space of volumes.
+    fn audit(&mut self, cx: &mut ClusterContext<'_>, node: NodeId, extensions: &Extensions) -> AuditOrders {
+        let slack_bytes = cx.config.limits.ceiling_slack_bytes;
+        let setting =
+            Setting { cluster: &cx.replica.machine, term: cx.replica.term(), now: cx.clock.now(), slack_bytes };
+        let orders = self.auditor.hear(setting, node, &extensions.get().ok().flatten().unwrap_or_default());
+        if !self.in_flight.contains(&Work::Audit)
+            && let Some(command) = self.auditor.take_command()
+        {
+            self.propose_work(cx, Work::Audit, command);
+        }
+        orders
     }
 
     /// Restarts the groups that wait for an operator, if their recovery risks no more than `risk`.
@@ -594,7 +613,10 @@ impl ClusterLead {
                 if work == Work::Retention {
                     self.retention.log_purges(cx);
                 }
-                self.may_forget_volume |= work == Work::VolumeGone;
+                if work == Work::VolumeGone {
+                    self.may_forget_volume = true;
+                    self.auditor.forget_gone(&cx.replica.machine);
+                }
                 self.in_flight.remove(&work);
                 self.nodes.check_all();
             }
@@ -626,8 +648,11 @@ impl ClusterLead {
         let response = match read {
             ReadFor::Map { waiter, have, wait } => return self.subscribers.ask(cx, waiter, have, wait),
             ReadFor::Heard(_) => Response::Heard { version: machine.version(), now: cx.clock.stamp() },
-            ReadFor::HeardV2(_, node, in_use) => {
+            ReadFor::HeardV2(_, node, in_use, orders) => {
                 let mut extensions = Extensions::default();
+                if orders != AuditOrders::default() {
+                    extensions.set(&orders);
+                }
                 if let Some(rates) = machine.rates_of(&in_use) {
                     extensions.set(&rates);
                 }

@@ -9,6 +9,8 @@
 
 mod admission;
 mod apply;
+mod auditor;
+mod ceilings;
 pub(crate) mod context;
 mod credentials;
 mod deleted;
@@ -115,6 +117,7 @@ pub(crate) struct Cluster {
     pub(crate) credentials: Credentials,
     pub(crate) schedules: Schedules,
     pub(crate) pool_names: rows::PoolNamesRow,
+    ceilings: ceilings::Ceilings,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
     shards: Shards,
     deltas: Deltas,

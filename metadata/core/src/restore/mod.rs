@@ -359,6 +359,8 @@ impl Restoration {
             schedule::STANDBY,
             // Left out: the views that these rows belong to are replaced.
             rows::LAST_WRITABLE,
+            // Left out: storage may hold chunks that the backup does not know, so each volume needs a new baseline.
+            crate::tables::ceiling::CEILING,
         ];
         for pair in survey.cluster.range(KeyRange::all()) {
             let (key, value) = pair?;

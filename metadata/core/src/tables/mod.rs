@@ -65,11 +65,13 @@
 //! | 0x44 | 0 | volume, task | [`schedule::ProgressRow`] |
 //! | 0x45 | 0 | name | [`holdfast_wire::scheduler::Target`] |
 //! | 0x4d | 0 | volume | [`holdfast_wire::standby::Standby`] |
+//! | 0x5a | 0 | volume | [`ceiling::CeilingRow`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
 pub(crate) mod applied;
 pub(crate) mod blocks;
+pub(crate) mod ceiling;
 pub(crate) mod cluster;
 pub(crate) mod credential;
 pub(crate) mod deleted;
