@@ -14,6 +14,16 @@ fn three_hosts_share_a_rate_limit() {
     holdfast_simulation::run_limited_hosts(1).unwrap_or_else(|failure| panic!("{}", failure.reason));
 }
 
+#[test]
+fn a_modified_mount_is_stopped_above_its_size_limit_and_an_honest_one_only_waits() {
+    holdfast_simulation::run_overfull(1).unwrap_or_else(|failure| panic!("{}", failure.reason));
+}
+
+#[test]
+fn a_volume_far_above_a_lowered_size_limit_still_takes_overwrites() {
+    holdfast_simulation::run_lowered_limit(2).unwrap_or_else(|failure| panic!("{}", failure.reason));
+}
+
 /// A seed that fails must fail again when it is replayed.
 #[test]
 fn the_same_seed_gives_the_same_run() {

@@ -162,6 +162,7 @@ impl Sim {
                     process.gauges.heard(self.world.local_now(actor), sent_at);
                     self.node_input(at, Input::LeaderHeard { sent_at });
                     self.node_input(at, Input::Rates(extensions.get().ok().flatten().unwrap_or_default()));
+                    self.node_input(at, Input::Audits(extensions.get().ok().flatten().unwrap_or_default()));
                     if behind {
                         self.fetch_map(at);
                     }

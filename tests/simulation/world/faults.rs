@@ -192,7 +192,7 @@ impl Sim {
         self.world.schedule_fault(self.world.now() + after, fault);
     }
 
-    fn crash_for(&mut self, actor: Actor, loss: Loss, length: Duration) {
+    pub(crate) fn crash_for(&mut self, actor: Actor, loss: Loss, length: Duration) {
         self.crash_actor(actor, loss);
         self.undo(length, Fault::Restart(actor));
     }

@@ -67,6 +67,7 @@ pub use run::life::{run_life, run_with_pools};
 pub use run::lost_block::{run_lost_block, run_with_losses};
 pub use run::orders::{Start, all_orders, run_in_order};
 pub use run::outage::{OUTAGES, run_outage};
+pub use run::overfull::{run_lowered_limit, run_overfull};
 pub use run::power_cut::{Survivors, run_power_cut};
 pub use run::rates::{run_limited_hosts, run_with_rates};
 pub use run::replay::{REPLAYS, run_replay};

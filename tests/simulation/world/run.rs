@@ -17,6 +17,7 @@ pub(super) mod lost_block;
 pub(super) mod orders;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod outage;
+pub(super) mod overfull;
 pub(super) mod power_cut;
 pub(crate) mod rates;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]

@@ -56,6 +56,9 @@ impl Cores {
         if let Some(in_use) = combine::volumes_in_use(self.all.iter().map(StorageCore::volumes_in_use)) {
             extensions.set(&in_use);
         }
+        if let Some(report) = combine::audit_report(self.all.iter().map(StorageCore::audit_report)) {
+            extensions.set(&report);
+        }
         extensions
     }
 
