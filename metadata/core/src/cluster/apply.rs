@@ -25,7 +25,7 @@ impl Machine for Cluster {
         machine.deleted = DeletedVolumes::load(view)?;
         machine.families = Families::load(view)?;
         machine.schedules = Schedules::load(view)?;
-        machine.ceilings = super::ceilings::Ceilings::load(view)?;
+        machine.ceilings = super::ceiling_table::Ceilings::load(view)?;
         machine.shards = Shards::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {

@@ -10,6 +10,7 @@
 mod admission;
 mod apply;
 mod auditor;
+mod ceiling_table;
 mod ceilings;
 pub(crate) mod context;
 mod credentials;
@@ -117,7 +118,7 @@ pub(crate) struct Cluster {
     pub(crate) credentials: Credentials,
     pub(crate) schedules: Schedules,
     pub(crate) pool_names: rows::PoolNamesRow,
-    ceilings: ceilings::Ceilings,
+    ceilings: ceiling_table::Ceilings,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
     shards: Shards,
     deltas: Deltas,
