@@ -102,7 +102,8 @@ impl Reporter {
         let now: BTreeMap<_, _> = subjects.into_iter().filter_map(|of| Some((of, fact(volumes, of)?))).collect();
         let mut facts: Vec<(Subject, Option<Fact>)> = Vec::new();
         if is_due {
-            facts.extend(self.sent.extract_if(.., |subject, _| !now.contains_key(subject)).map(|(of, _)| (of, None)));
+            facts.extend(self.sent.keys().filter(|subject| !now.contains_key(subject)).map(|subject| (*subject, None)));
+            self.sent.retain(|subject, _| now.contains_key(subject));
         }
         for (subject, fact) in now {
             if self.sent.get(&subject) != Some(&fact) {
