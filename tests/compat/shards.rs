@@ -6,9 +6,8 @@ use holdfast_wire::admin::SessionState;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::map::MapDelta;
 use holdfast_wire::peer::PeerMessage;
-use holdfast_wire::shards::{
-    Fact, HeldShard, NewServer, ServiceTerms, ShardList, ShardReport, ShardSummary, ShardWitness, Subject,
-};
+use holdfast_wire::service_terms::ServiceTerms;
+use holdfast_wire::shards::{Fact, HeldShard, NewServer, ShardList, ShardReport, ShardSummary, ShardWitness, Subject};
 
 pub(crate) fn check(fixtures: &mut Fixtures) {
     let (shard, server) = (ShardId(2), ServerId(4));
