@@ -153,12 +153,18 @@ impl Auditor {
         let (Some(round), Some(account)) = (self.rounds.get(&volume), self.accounts.get_mut(&volume)) else { return };
         let is_over = round.awaited.is_empty();
         let is_complete = round.uncounted_groups == 0;
-        let is_overfull = round.bytes > limited.ceiling_bytes(setting.slack_bytes);
+        let ceiling = limited.ceiling_bytes(setting.slack_bytes);
+        let is_overfull = round.bytes > ceiling;
+        // A lost group must neither release a volume nor stop it for good, so it counts as an average one.
+        let groups = setting.cluster.range_of(limited.family).groups;
+        let counted = groups.saturating_sub(round.uncounted_groups);
+        let has_room =
+            counted > 0 && u128::from(round.bytes) * u128::from(groups) <= u128::from(ceiling) * u128::from(counted);
         let verdict = match limited.row {
             None if is_complete => {
                 Some(CeilingRow { basis: limited.basis, baseline_bytes: round.bytes, is_overfull: false })
             }
-            Some(row) if row.is_overfull != is_overfull && (is_overfull || is_over) => {
+            Some(row) if row.is_overfull != is_overfull && (is_overfull || (is_over && has_room)) => {
                 Some(CeilingRow { is_overfull, ..row })
             }
             Some(_) | None => None,

@@ -761,6 +761,7 @@ impl ClusterLead {
         self.nodes = Nodes::default();
         self.membership = Membership::default();
         self.retention = Retention::default();
+        self.auditor = Auditor::default();
         self.uptime.stop();
     }
 

@@ -274,6 +274,7 @@ fn a_pool_without_volumes_can_lose_all_its_nodes_and_frees_its_number() {
     plan.held.insert(NodeId(1), HeldByNode { map: world.map(), groups: Vec::new() });
     assert_eq!(restore::survey(&before).plan(&plan).unwrap().outcome().gone, ["cold"]);
     let mut restored = restore::restored(&before, &plan, &world);
+    restored.until("its purge needs no disk", |world| world.core(1).cluster.machine.volumes.get(&cold.id).is_none());
     restored.check();
 
     (6..=7).for_each(|node| configure(&mut world, node, "ssd"));

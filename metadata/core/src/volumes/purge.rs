@@ -38,7 +38,7 @@ use crate::tables::purge::{self, PurgeRow, TrimRow};
 use crate::tables::volume::DroppedRow;
 use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
-use holdfast_types::{GroupRange, InjectedBug, InodeId, Instant, SessionId, SnapshotNumber, VolumeId};
+use holdfast_types::{GroupRange, InjectedBug, InodeId, Instant, PoolId, SessionId, SnapshotNumber, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
@@ -178,6 +178,9 @@ impl Cleaner {
         }
         if cx.cluster.machine.settings.groups > 0 {
             self.find_jobs(cx);
+            if ticked {
+                self.skip_dormant_groups(cx);
+            }
             let term = cx.volumes.term();
             let said = cx.cluster.machine.service_terms().of(cx.volumes.shard);
             if said == term {
@@ -204,6 +207,21 @@ impl Cleaner {
         if let Some(room) = room_for_purges {
             self.unscanned.purges = self.find_purges(cx, room);
         }
+    }
+
+    /// A dormant group is on no disk, so it has no chunks to remove.
+    fn skip_dormant_groups(&mut self, cx: &VolumesContext<'_>) {
+        let is_dormant = |group| cx.cluster.machine.groups.get(group).is_some_and(|row| row.view.is_dormant());
+        let mut finished = Vec::new();
+        for (target, job) in &mut self.jobs {
+            // A job's groups are all in one set.
+            let is_pooled = job.left.keys().next().is_some_and(|group| group.set().pool() != PoolId::DEFAULT);
+            if is_pooled && matches!(target, Target::Volume(_) | Target::Purge(..)) {
+                job.left.retain(|group, _| !is_dormant(*group));
+                finished.extend(job.left.is_empty().then_some(*target));
+            }
+        }
+        self.done.extend(finished.iter().filter_map(|target| self.jobs.remove_entry(target)));
     }
 
     /// The weight that may join the jobs at these positions. `None` below half of the limit, because each refill costs

@@ -137,7 +137,11 @@ impl Dispatcher {
         let member = row.view.primary;
         let epoch = row.view.epoch;
         let term = cx.volumes.term();
-        let Some(node) = cluster.nodes.get(&member.node) else { return };
+        let Some(node) = cluster.nodes.get(&member.node) else {
+            // The jobs of a dormant group count as stuck, so that they take no room from others.
+            self.rest_until.insert(group, cx.ticks + RETRY_TICKS);
+            return;
+        };
         let mut first = None;
         for (target, job) in batch.iter().take(self.sequences_left(cx) as usize) {
             let op = match (*target, job.left.get(&group).and_then(|ops| ops.front())) {
