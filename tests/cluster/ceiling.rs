@@ -89,8 +89,8 @@ struct Session {
 }
 
 impl Session {
-    async fn attach(service: &Arc<Service>, volume: u64, nonce: u128) -> Result<Self> {
-        let (client, read_only) = (ClientRecord::default, false);
+    async fn attach(service: &Arc<Service>, volume: u64) -> Result<Self> {
+        let (client, read_only, nonce) = (ClientRecord::default, false, u128::from(volume) + 1);
         let open = Request::OpenSession { volume: format!("v{volume}"), client: client(), read_only, nonce };
         let Response::SessionOpened { session: id, volume, .. } =
             service.send(Envelope::outside(ShardId::CLUSTER, open)).await?
@@ -171,7 +171,7 @@ async fn prepare(service: &Arc<Service>, size: Size) -> Result<Vec<VolumeRecord>
         };
         records.push(record);
     }
-    let mut session = Session::attach(service, 0, 1).await?;
+    let mut session = Session::attach(service, 0).await?;
     for directory in 0..size.directories {
         let parent = session.create(InodeId::ROOT, format!("directory-{directory}"), NewNode::Directory).await?;
         for file in 0..PER_DIRECTORY {
@@ -202,8 +202,10 @@ fn multiply(path: &Path, records: &[VolumeRecord]) -> Result<()> {
 
 /// A volume's row with another record. The row is its version, the record, and the counters.
 fn with_record(row: &[u8], record: &VolumeRecord) -> Result<Bytes> {
-    let (_, counters): (VolumeRecord, (InodeId, u128, u64, u128, Generation)) = codec::decode(&row[1..])?;
-    Ok([&row[..1], &codec::encode(&(record, counters))].concat().into())
+    // A row and a message differ only in their first byte.
+    let message = [&[codec::VERSION], &row[1..]].concat();
+    let (_, counters): (VolumeRecord, (InodeId, u128, u64, u128, Generation)) = codec::decode(&message)?;
+    Ok([&row[..1], &codec::encode(&(record, counters))[1..]].concat().into())
 }
 
 fn table_of(cluster: &Cluster, server: &str) -> PathBuf {
@@ -278,7 +280,7 @@ fn a_shard_serves_generated_tables_and_fails_over() -> Result<()> {
         assert!(is_clean && found["inodes"] == inodes, "{found}");
     }
 
-    let attach = |number| runtime.block_on(Session::attach(&service, 1 + number * (size.volumes / size.sessions), 2));
+    let attach = |number| runtime.block_on(Session::attach(&service, 1 + number * (size.volumes / size.sessions)));
     let mut sessions = (0..size.sessions).map(attach).collect::<Result<Vec<_>>>()?;
     let leader = cluster.leader_of(1)?;
     let follower = SERVERS.into_iter().find(|server| *server != leader).context("a follower")?;
