@@ -157,17 +157,15 @@ fn check(context: &Context<'_>) -> Result<Vec<Step>> {
     if context.extent == Extent::Quick {
         return Ok(steps);
     }
-    steps.extend([
-        // Every other step has the tests' features, and the pass above has the faults too.
-        cargo("clippy as released", "clippy --release --quiet --package holdfast -- -D warnings"),
-        match needs::tool(context.target, CARGO_DENY) {
-            Ok(program) => {
-                Step::exits("deny", &[&program.to_string_lossy(), "--offline", "check", "bans", "licenses", "sources"])
-            }
-            Err(error) => Step::unavailable("deny", &format!("cargo-deny could not be installed: {error:#}")),
-        },
-    ]);
+    steps.push(match needs::tool(context.target, CARGO_DENY) {
+        Ok(program) => {
+            Step::exits("deny", &[&program.to_string_lossy(), "--offline", "check", "bans", "licenses", "sources"])
+        }
+        Err(error) => Step::unavailable("deny", &format!("cargo-deny could not be installed: {error:#}")),
+    });
     if context.extent == Extent::Long {
+        // Every other step has the tests' features, and the pass above has the faults too.
+        steps.push(cargo("clippy as released", "clippy --release --quiet --package holdfast -- -D warnings"));
         steps.push(cargo("doc tests", "test --release --workspace --doc --no-fail-fast"));
         let doc = "RUSTDOCFLAGS=-Dwarnings cargo doc --release --workspace --no-deps --keep-going";
         steps.push(Step::exits("cargo doc", &["sh", "-c", doc]));

@@ -84,7 +84,7 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::SharedBlocksFreed, 1),
     (InjectedBug::OlderVersionsSkipped, 4),
     (InjectedBug::ForkNotCompared, 1),
-    (InjectedBug::LostBlockStopsResync, 3),
-    (InjectedBug::RestoreTrustsBackup, 2),
-    (InjectedBug::LeftoversKept, 15),
+    (InjectedBug::LostBlockStopsResync, 4),
+    (InjectedBug::RestoreTrustsBackup, 10),
+    (InjectedBug::LeftoversKept, 1),
 ];
