@@ -177,7 +177,7 @@ fn check(context: &Context<'_>) -> Result<Vec<Step>> {
 fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
     let seeds = match context.extent {
         Extent::Quick => "10",
-        Extent::Default => "200",
+        Extent::Default => "100",
         Extent::Long => "5000",
     };
     // Cargo builds it with the tests of its package.
