@@ -93,6 +93,14 @@ impl Kubelets {
                     for item in secret["items"].as_array().expect("items") {
                         let (key, path) =
                             (item["key"].as_str().expect("a key"), item["path"].as_str().expect("a path"));
+                        // A server that was added has no signing key. A kubelet mounts a folder in its place.
+                        if data[key].is_null()
+                            && key.ends_with(".ca.key")
+                            && data["holdfast-metadata-1.ca.key"].is_string()
+                        {
+                            std::fs::create_dir_all(at.join(path)).expect("made");
+                            continue;
+                        }
                         let Some(text) = data[key].as_str() else {
                             assert!(!key.starts_with(&format!("{}.", pod.name)), "the Secret has no {key}");
                             continue;
