@@ -84,8 +84,9 @@ struct State {
     has_new_leader: bool,
 }
 
+/// Node ids begin at 1.
 fn member(node: usize) -> MemberId {
-    MemberId { node: NodeId(node as u64), disk: DiskId(0), incarnation: Incarnation(1) }
+    MemberId { node: NodeId(node as u64 + 1), disk: DiskId(0), incarnation: Incarnation(1) }
 }
 
 impl State {
@@ -111,7 +112,7 @@ impl State {
     /// Whether a node is a primary whose write is not yet on all its members.
     fn is_settling(&self, node: usize) -> bool {
         let Write::Numbered { primary, holders, .. } = self.write else { return false };
-        primary == node && self.view_of(node).members().any(|other| !holders[other.node.0 as usize])
+        primary == node && self.view_of(node).members().any(|other| !holders[other.node.0 as usize - 1])
     }
 
     fn take_map(&mut self, node: usize) {
@@ -139,7 +140,7 @@ impl Fencing {
         let changed = if self.has(Rule::AwaitsView) { state.map().changed } else { 0 };
         let row = GroupRow::new(state.map().view.clone(), MapVersion(changed as u64));
         let mut needed = acknowledgements_needed(&row, MapVersion(version as u64));
-        needed.all(|(node, version)| state.heard[node.0 as usize] as u64 >= version.0)
+        needed.all(|(node, version)| state.heard[node.0 as usize - 1] as u64 >= version.0)
     }
 
     fn shard_1_step(&self, state: &State) -> State {
