@@ -39,6 +39,7 @@ mod membership;
 mod memory;
 mod metadata_directories;
 mod mount_ends;
+mod moves;
 mod network_loss;
 mod no_space;
 mod opens;

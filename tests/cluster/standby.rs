@@ -16,7 +16,7 @@ const LIMIT: Duration = Duration::from_secs(180);
 const LONG_LIMIT: Duration = Duration::from_secs(1800);
 
 /// Changes what [`FILL`] has made in every way that needs a step of its own.
-const REARRANGE: &str = r#"
+pub const REARRANGE: &str = r#"
 dd if=/dev/urandom of=table bs=8K seek=300 count=1 conv=notrunc status=none
 fallocate -p -o 1M -l 1100K table; truncate -s 2900001 table; echo more >> sparse; fallocate -p -o 16K -l 8K zeros
 mv small/aaa small/x; mv small/aab small/aaa; mv small/x small/aab; rm small/aac; echo new > small/aac; rm small/ab?
@@ -37,14 +37,14 @@ fn wait<T>(what: &str, condition: impl FnMut() -> Result<T>) -> T {
     until(what, LIMIT, condition).expect("in time")
 }
 
-fn describe(lab: &mut Lab, volume: &str, options: &str) -> String {
+pub fn describe(lab: &mut Lab, volume: &str, options: &str) -> String {
     let (mount, _) = lab.attach(volume, options);
     let said = lab.script(mount, &format!("{DESCRIBE}{DESCRIBE_MORE}"));
     lab.detach(mount);
     said
 }
 
-fn wait_for_finding(lab: &Lab, code: &str, text: &str) {
+pub fn wait_for_finding(lab: &Lab, code: &str, text: &str) {
     wait(code, || {
         let findings = lab.status()?["findings"].to_string();
         ensure!(findings.contains(code) && findings.contains(text), "{findings}");

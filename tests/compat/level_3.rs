@@ -42,6 +42,7 @@ fn messages_of_level_3_keep_their_encoding() {
     crate::shards::check(&mut fixtures);
     pools(&mut fixtures);
     crate::standby::check(&mut fixtures);
+    crate::moves::check(&mut fixtures);
     let set = SetAttributes { mode: Some(ONLY_CLEARS_SET_IDS | 0o644), ..SetAttributes::default() };
     fixtures.check("set-attributes.relative-mode", &set);
     fixtures.check("mtime-unchanged", &MTIME_UNCHANGED);

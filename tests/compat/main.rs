@@ -7,6 +7,7 @@
 mod authority;
 mod level_2;
 mod level_3;
+mod moves;
 mod samples;
 mod schedules;
 mod sets;

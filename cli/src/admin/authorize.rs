@@ -46,6 +46,7 @@ pub fn needs(command: &AdminCommand) -> (&'static str, Roles) {
         AdminCommand::Volume(VolumeCommand::Create(new)) if new.from.is_some() || new.schedule.is_given() => {
             (if new.from.is_some() { "volume create --from" } else { "schedule set" }, Roles::PROVISION)
         }
+        AdminCommand::Volume(VolumeCommand::Move(_)) => ("volume move", Roles::ADMINISTER),
         AdminCommand::Volume(VolumeCommand::Rollback(_)) => ("volume rollback", Roles::ADMINISTER),
         AdminCommand::Volume(VolumeCommand::Create(_)) => ("volume create", Roles::PROVISION.and(&[Role::Client])),
         AdminCommand::Volume(VolumeCommand::Limit { .. }) => ("volume limit", Roles::PROVISION),

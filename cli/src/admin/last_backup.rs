@@ -3,7 +3,7 @@
 //! The time only rises. It stays if that backup is removed from its repository.
 
 use super::common::labelled_volumes;
-use super::{names, schedule};
+use super::schedule;
 use anyhow::Result;
 use holdfast_backup::Origin;
 use holdfast_client::Cluster;
@@ -16,9 +16,9 @@ const LABEL: &str = "holdfast.io/backed-up";
 
 /// Records a complete backup, unless its volume is deleted or has a newer one.
 pub async fn record(cluster: &Cluster, origin: &Origin) -> Result<()> {
-    let Some(name) = names::of_volumes(cluster).await?.remove(&origin.source) else { return Ok(()) };
-    let mut facts = schedule::describe(cluster, &name).await?;
-    while facts.record.id == origin.source && read(&facts.labels).is_none_or(|at| at.seconds < origin.taken.seconds) {
+    let volumes = labelled_volumes(cluster).await?;
+    let Some(mut facts) = volumes.into_iter().find(|facts| facts.first_id() == origin.source) else { return Ok(()) };
+    while read(&facts.labels).is_none_or(|at| at.seconds < origin.taken.seconds) {
         let mut labels = facts.labels.clone();
         labels.insert(LABEL.into(), origin.taken.seconds.to_string());
         facts = schedule::relabel(cluster, &facts, labels).await?;

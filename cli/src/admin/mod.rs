@@ -20,6 +20,7 @@ mod in_pods;
 mod last_backup;
 mod lost;
 mod metadata;
+mod moves;
 mod names;
 mod output;
 mod pools;

@@ -80,6 +80,7 @@ pub async fn run(
         VolumeCommand::Import { name, directory, replicas, pool } => {
             return super::copy::import(file, &directory, &name, &Placement { pool, replicas }, output).await;
         }
+        VolumeCommand::Move(wanted) => super::moves::run(file, cluster, wanted, output).await?,
         VolumeCommand::Rollback(which) => snapshot::roll_back(cluster, &which, prompt, output).await?,
         VolumeCommand::Limit { name, limits, rates } => {
             let rates = Some(rates::change(cluster, &name, &rates.change()).await?);

@@ -1,7 +1,7 @@
 //! `holdfast admin backup`: backups of volumes, in an S3 bucket or a directory.
 
 use super::clock::date;
-use super::common::{LEADER_TIMEOUT, print_table, volumes};
+use super::common::{LEADER_TIMEOUT, labelled_volumes, print_table, volumes};
 use super::confirm::Prompt;
 use super::copy::{control, print_extracted};
 use super::last_backup;
@@ -179,7 +179,8 @@ fn by_ids(listing: &Listing, texts: &[String]) -> Result<Vec<BackupId>> {
 
 async fn live(file: &ClusterFile, cluster: &Cluster) -> Result<Live> {
     let key = |id| VolumeKey { cluster: file.cluster, id };
-    Ok(volumes(cluster).await?.into_iter().map(|volume| (volume.name, key(volume.id))).collect())
+    let volumes = labelled_volumes(cluster).await?;
+    Ok(volumes.iter().map(|facts| (facts.record.name.clone(), key(facts.first_id()))).collect())
 }
 
 /// The volumes of a cluster that the command can do without, such as one that is lost.

@@ -89,7 +89,7 @@ pub enum AdminCommand {
         #[command(flatten)]
         which: SessionFilter,
     },
-    /// Create, clone, list, change, roll back, delete and undelete volumes.
+    /// Create, clone, list, change, move, roll back, delete and undelete volumes.
     #[command(subcommand)]
     Volume(VolumeCommand),
     /// Take, list and delete snapshots of volumes.

@@ -29,7 +29,7 @@ pub use plugins::{Csi, CsiRole, DockerPlugin};
 pub use snapshot::{MaybeRules, ScheduleArguments, ScheduleCommand, SnapshotCommand, SnapshotName, TargetCommand};
 pub use standby::{NewStandby, StandbyCommand};
 pub use top::Top;
-pub use volume::{Limit, LimitArguments, NewVolume, VolumeCommand};
+pub use volume::{Limit, LimitArguments, MoveArguments, NewVolume, VolumeCommand};
 
 use clap::{Parser, Subcommand};
 use std::path::PathBuf;

@@ -100,10 +100,10 @@ pub struct NewVolume {
     /// Start with the contents of this snapshot, without copying them. Its limits and open policy are the defaults.
     #[arg(long, value_name = "VOLUME@NAME")]
     pub from: Option<String>,
-    /// Copies of each chunk, which cannot change later. By default the cluster's number; a clone has its source's.
+    /// Copies of each chunk. By default the cluster's number; a clone has its source's.
     #[arg(long, value_name = "N", value_parser = parse_replicas, conflicts_with = "from")]
     pub replicas: Option<u32>,
-    /// The storage pool, which cannot change later. By default the default pool; a clone is in its source's.
+    /// The storage pool. By default the default pool; a clone is in its source's.
     #[arg(long, value_name = "NAME", value_parser = parse_pool, conflicts_with = "from")]
     pub pool: Option<String>,
     #[command(flatten)]
@@ -114,6 +114,25 @@ pub struct NewVolume {
     pub open: OpenArguments,
     #[command(flatten)]
     pub schedule: ScheduleArguments,
+}
+
+/// `holdfast admin volume move`
+#[derive(Debug, Args)]
+pub struct MoveArguments {
+    /// Name of the volume.
+    pub name: String,
+    /// Its new storage pool.
+    #[arg(long, value_name = "NAME", value_parser = parse_pool)]
+    pub pool: Option<String>,
+    /// Its new number of copies of each chunk.
+    #[arg(long, value_name = "N", value_parser = parse_replicas)]
+    pub replicas: Option<u32>,
+    /// Its new metadata shard.
+    #[arg(long, value_name = "N", value_parser = holdfast_types::shards::parse_shard)]
+    pub shard: Option<holdfast_types::ShardId>,
+    /// Give an unfinished move up, and purge its copy. The volume stays as it is.
+    #[arg(long, conflicts_with_all = ["pool", "replicas", "shard"])]
+    pub cancel: bool,
 }
 
 /// The subcommands of `holdfast admin volume`.
@@ -136,6 +155,11 @@ pub enum VolumeCommand {
         #[arg(long, value_name = "NAME", value_parser = parse_pool)]
         pool: Option<String>,
     },
+    /// Move a volume and its snapshots to another pool, number of replicas or metadata shard.
+    ///
+    /// Copies the volume while it is in use, and then waits until it is unmounted. New mounts wait for the last step,
+    /// and get the moved volume. If it is interrupted, run it again; it needs no options then. Needs feature level 3.
+    Move(MoveArguments),
     /// Give an unmounted volume the contents of one of its snapshots. Later snapshots stay.
     Rollback(SnapshotName),
     /// Change a volume's open policy: which hosts may have a file open at once.

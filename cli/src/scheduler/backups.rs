@@ -45,12 +45,13 @@ pub async fn make(
             return Ok(taken);
         }
     }
-    let (failure, is_full) = match back_up(&repository, file, cluster, job, control).await {
+    let volume = volume_of(file, cluster, timeout, job).await?;
+    let (failure, is_full) = match back_up(&repository, file, cluster, job, volume, control).await {
         Ok(partial) => (partial, false),
         Err(error) if matches!(error.downcast_ref(), Some(Error::Full { .. })) => (Some(error.to_string()), true),
         Err(error) => return Ok(Outcome::Failed(format_chain(&error))),
     };
-    let unpruned = prune(&repository, file, job, is_full, control).await.err().map(|error| format_chain(&error));
+    let unpruned = prune(&repository, volume, job, is_full, control).await.err().map(|error| format_chain(&error));
     Ok(failure.map(Outcome::Failed).or(unpruned.map(Outcome::Unpruned)).unwrap_or(Outcome::Done))
 }
 
@@ -86,6 +87,7 @@ async fn back_up(
     file: &ClusterFile,
     cluster: &Cluster,
     job: &Job,
+    volume: VolumeKey,
     control: &Control,
 ) -> Result<Option<String>> {
     let labels = [(SCHEDULED_LABEL, job.run.offset_ms), (RUN_LABEL, job.run.number)];
@@ -93,7 +95,7 @@ async fn back_up(
     labels.insert(BEGAN_LABEL.into(), job.run.began.seconds.to_string());
     // A partial backup has a further label, and is made again.
     let is_of_run = |of: &Labels| labels.iter().all(|(name, value)| of.get(name) == Some(value));
-    if scheduled(repository, file, job).await?.iter().any(|backup| is_of_run(&backup.labels)) {
+    if scheduled(repository, volume).await?.iter().any(|backup| is_of_run(&backup.labels)) {
         return Ok(None);
     }
     if job.task == Task::MetadataBackup {
@@ -107,19 +109,31 @@ fn began_of(backup: &Backup) -> Option<Began> {
     began(&backup.labels, backup.origin.taken)
 }
 
-/// The backups that this cluster has scheduled for the job's volume, oldest first.
-async fn scheduled(repository: &Repository, file: &ClusterFile, job: &Job) -> Result<Vec<Backup>, Error> {
-    let volume =
-        VolumeKey { cluster: file.cluster, id: if job.task == Task::Backup { job.volume } else { metadata::VOLUME } };
+/// What the job's backups are of.
+async fn volume_of(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    timeout: Duration,
+    job: &Job,
+) -> Result<VolumeKey, RequestError> {
+    if job.task != Task::Backup {
+        return Ok(VolumeKey { cluster: file.cluster, id: metadata::VOLUME });
+    }
+    let snapshot = Snapshots::of(cluster, timeout).get(&job.name, &name_of(job.task, &job.run)).await?;
+    Ok(VolumeKey { cluster: file.cluster, id: snapshot.first_source() })
+}
+
+/// The backups that this cluster has scheduled for a volume, oldest first.
+async fn scheduled(repository: &Repository, volume: VolumeKey) -> Result<Vec<Backup>, Error> {
     let is_own = |backup: &Backup| backup.origin.key() == volume && began_of(backup).is_some();
     Ok(repository.list().await?.backups.into_iter().filter(is_own).collect())
 }
 
 /// Prunes if a backup has expired, or the target `is_full`.
-async fn prune(repository: &Repository, file: &ClusterFile, job: &Job, is_full: bool, control: &Control) -> Result<()> {
+async fn prune(repository: &Repository, volume: VolumeKey, job: &Job, is_full: bool, control: &Control) -> Result<()> {
     let rules: Rules = job.rules.parse().map_err(anyhow::Error::msg)?;
     let keeps = |some: &[&Backup]| rules.keeps(&Vec::from_iter(some.iter().filter_map(|backup| began_of(backup))));
-    let expired = unkept(&Vec::from_iter(&scheduled(repository, file, job).await?), keeps);
+    let expired = unkept(&Vec::from_iter(&scheduled(repository, volume).await?), keeps);
     if expired.is_empty() && !is_full {
         return Ok(());
     }

@@ -97,19 +97,19 @@ impl Listing {
             }
         };
         // A backup of an old snapshot may be made at any time, so the order is that of the snapshots.
-        let order = |backup: &&Backup| backup.origin.snapshot;
-        let held = point.filter(|_| has_point).map(|point| point.order);
-        let newer = || self.of(followed).filter(|backup| Some(backup.origin.snapshot) > held);
+        let order = |backup: &&Backup| backup.origin.order();
+        let held = point.filter(|_| has_point).map(|point| point.order.serial());
+        let newer = || self.of(followed).filter(|backup| Some(backup.origin.order()) > held);
         let next = newer().filter(|backup| !backup.is_partial()).max_by_key(order);
         let reached = next.as_ref().map(order).or(held);
-        let partial = newer().rfind(|backup| Some(backup.origin.snapshot) > reached);
+        let partial = newer().rfind(|backup| Some(backup.origin.order()) > reached);
         let followed_last = last_sequence(followed);
         let successor = self.backups.iter().rfind(|backup| {
             let origin = &backup.origin;
             let key = backup.origin.key();
             // The snapshots of two clusters have no common order.
             let is_later = match key.cluster == followed.cluster {
-                true => Some(origin.snapshot) > reached,
+                true => Some(origin.order()) > reached,
                 false => Some(backup.sequence) > followed_last,
             };
             origin.volume == source && key != followed && key != own && is_later

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use holdfast_types::FileName;
 use holdfast_wire::namespace::{FileKind, NewNode};
 use holdfast_wire::open::OpenPolicy;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// An inode's entry. Its open policy is read unless it is `known`.
@@ -60,22 +61,31 @@ pub async fn segments(
     trail: &Trail,
 ) -> Result<Box<dyn Iterator<Item = Unread> + Send>, FileError> {
     let file = source.open(stat.inode).await?;
-    let extents = if stat.sparse { file.extents().await? } else { Vec::from_iter(std::iter::once(0..stat.size)) };
+    let extents = if stat.sparse { file.extents().await? } else { whole(stat) };
     let file = Arc::new(OpenFile { file, stat: stat.clone(), trail: trail.clone() });
     Ok(Box::new(Blocks::of_extents(extents).map(move |(index, blocks)| (Arc::clone(&file), index, blocks))))
+}
+
+/// The extents of a file without holes.
+pub fn whole(stat: &Stat) -> Vec<Range<u64>> {
+    Vec::from_iter(std::iter::once(0..stat.size))
 }
 
 impl OpenFile {
     /// The bytes of a segment's blocks.
     pub async fn read(&self, index: u64, blocks: Blocks) -> Result<Bytes, FileError> {
-        let extents = blocks.extents(index, self.stat.size);
-        let start = extents[0].start;
-        let end = extents[extents.len() - 1].end;
-        let span = self.file.read(start..end).await?;
-        if extents.len() == 1 {
-            return Ok(span);
-        }
-        let slices = extents.iter().map(|extent| &span[(extent.start - start) as usize..(extent.end - start) as usize]);
-        Ok(slices.collect::<Vec<_>>().concat().into())
+        read_extents(&*self.file, &blocks.extents(index, self.stat.size)).await
     }
+}
+
+/// The bytes of some extents within one segment.
+pub async fn read_extents(file: &dyn SourceFile, extents: &[Range<u64>]) -> Result<Bytes, FileError> {
+    let start = extents[0].start;
+    let end = extents[extents.len() - 1].end;
+    let span = file.read(start..end).await?;
+    if extents.len() == 1 {
+        return Ok(span);
+    }
+    let slices = extents.iter().map(|extent| &span[(extent.start - start) as usize..(extent.end - start) as usize]);
+    Ok(slices.collect::<Vec<_>>().concat().into())
 }

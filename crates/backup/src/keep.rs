@@ -17,7 +17,7 @@ pub fn sort(backups: &mut [Backup]) {
     }
     for places in volumes.into_values() {
         let mut own: Vec<Backup> = places.iter().map(|at| backups[*at].clone()).collect();
-        own.sort_by_key(|backup| backup.origin.snapshot);
+        own.sort_by_key(|backup| backup.origin.order());
         for (at, backup) in places.into_iter().zip(own) {
             backups[at] = backup;
         }

@@ -54,7 +54,7 @@ mod writer;
 
 pub use bucket::{Listing, Traffic};
 pub use choose::Live;
-pub use cluster::{keep_contents, remove_abandoned_snapshots};
+pub use cluster::{MoveStep, finish_move, keep_contents, remove_abandoned_snapshots};
 pub use control::{Control, Phase, Progress};
 pub use copy::{Copied, Extract, extract, import};
 pub use create::Created;

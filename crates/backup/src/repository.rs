@@ -189,7 +189,10 @@ impl Repository {
     ) -> BoxFuture<'a, Result<Option<String>>> {
         async move {
             let standby = &status.standby;
-            let own = VolumeKey { cluster: file.cluster, id: status.volume };
+            let own = VolumeKey {
+                cluster: file.cluster,
+                id: crate::cluster::describe(cluster, &status.name).await?.first_id(),
+            };
             let mut is_first = true;
             let mut damaged = Vec::new();
             let mut damage = None;

@@ -141,7 +141,7 @@ impl<'a> Snapshots<'a> {
     }
 }
 
-fn nonce() -> u128 {
+pub(crate) fn nonce() -> u128 {
     let half = || u128::from(RandomState::new().hash_one(0));
     half() << 64 | half()
 }

@@ -34,6 +34,15 @@ pub fn name(text: &str) -> Cow<'_, str> {
     escape(text, |at, c| is_unsafe(c) || !inner.contains(&at))
 }
 
+/// A name as the last argument of a command that the operator pastes into a shell.
+pub fn argument(name: &str) -> String {
+    let options_end = if name.starts_with('-') { "-- " } else { "" };
+    if name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
+        return format!("{options_end}{name}");
+    }
+    format!("{options_end}'{}'", name.replace('\'', r"'\''"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

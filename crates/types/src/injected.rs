@@ -92,6 +92,8 @@ pub enum InjectedBug {
     TrimSkipped,
     /// A shard takes the sessions of other shards for its own, and ends them because they never attach to it.
     OtherShardsSessionsEnded,
+    /// The end of a move purges the whole family of the volume, although clones still read its chunks.
+    MovePurgesSharedChunks,
     /// A restore takes the snapshots from the backup, although the storage nodes know that some are gone.
     RestoreTrustsBackup,
     /// The chunks of a file that was open without a name stay in the snapshots that left it out, and in their clones.

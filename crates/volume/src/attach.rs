@@ -245,10 +245,15 @@ impl<C: Cluster> Volumes<C> {
     async fn end(&self, facts: &VolumeFacts, ending: Attachment) -> Result<(), VolumeError> {
         let at = ending.ends_at.expect("the attachment is recorded as ending");
         self.fence_before(facts, &ending, at).await?;
+        let mut fenced = facts.record.id;
         while let Some(facts) = self.find(&facts.record.name).await? {
             let mut ledger = Ledger::of(&facts);
             if !ledger.attachments()?.contains(&ending) {
                 break;
+            }
+            // The volume has moved, perhaps without that generation.
+            if std::mem::replace(&mut fenced, facts.record.id) != fenced {
+                self.fence_before(&facts, &ending, at).await?;
             }
             self.publish(&facts, &ending.node).await?;
             ledger.remove(&ending);

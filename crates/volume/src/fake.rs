@@ -10,6 +10,7 @@ use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SessionState, SessionSt
 use holdfast_wire::credential::Publication;
 use holdfast_wire::health::Health;
 use holdfast_wire::level::Level;
+use holdfast_wire::lineage::SNAPSHOT_LABEL;
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::{Placement, PoolStatus, Pools};
@@ -41,6 +42,17 @@ struct State {
     groups_waiting: u32,
     asked: u32,
     cut: Option<Cut>,
+    moving: Option<Moving>,
+}
+
+/// A move that ends after some more requests. It carries only the generations that were raised before the last change of
+/// the volume's labels, which is all that the metadata service guarantees.
+#[derive(Debug)]
+struct Moving {
+    name: String,
+    requests_left: u32,
+    labels_version: u64,
+    least: BTreeMap<(VolumeId, String), u64>,
 }
 
 /// The cluster. Clones share its state.
@@ -54,6 +66,14 @@ impl FakeCluster {
         let mut state = self.0.lock();
         state.cut = cut;
         std::mem::take(&mut state.asked)
+    }
+
+    /// Moves a volume and its snapshots just before the request that follows this many others.
+    pub fn move_after(&self, requests: u32, name: &str) {
+        let mut state = self.0.lock();
+        let labels_version = state.volumes[name].labels_version;
+        let least = state.least.clone();
+        state.moving = Some(Moving { name: name.into(), requests_left: requests, labels_version, least });
     }
 
     /// Sets the number of groups that wait for replicas.
@@ -122,6 +142,7 @@ impl FakeCluster {
         tokio::task::yield_now().await;
         let mut state = self.0.lock();
         state.asked += 1;
+        state.advance_move();
         let asked = state.asked;
         let lost = Err(Refusal::Unavailable("cut off".into()));
         match state.cut {
@@ -137,6 +158,30 @@ impl FakeCluster {
 }
 
 impl State {
+    fn advance_move(&mut self) {
+        let Some(mut moving) = self.moving.take() else { return };
+        let facts = self.volumes.get_mut(&moving.name).expect("the volume exists");
+        if facts.labels_version != moving.labels_version {
+            moving.labels_version = facts.labels_version;
+            moving.least = self.least.clone();
+        }
+        if let Some(requests_left) = moving.requests_left.checked_sub(1) {
+            self.moving = Some(Moving { requests_left, ..moving });
+            return;
+        }
+        self.newest += 1;
+        let new = VolumeId(self.newest);
+        let old = std::mem::replace(&mut facts.record.id, new);
+        let own = moving.least.into_iter().filter(|((volume, _), _)| *volume == old);
+        self.least.extend(own.map(|((_, instance), least)| ((new, instance), least)));
+        for (id, mut snapshot) in self.snapshots.extract_if(.., |_, one| one.source == old).collect::<Vec<_>>() {
+            self.newest += 1;
+            snapshot.labels.entry(SNAPSHOT_LABEL.into()).or_insert(id.0.to_string());
+            self.snapshots
+                .insert(VolumeId(self.newest), Snapshot { id: VolumeId(self.newest), source: new, ..snapshot });
+        }
+    }
+
     fn raise(&mut self, volume: VolumeId, instance: &str, generation: u64) -> Result<(), String> {
         let least = self.least.entry((volume, instance.to_owned())).or_default();
         if generation < *least {

@@ -18,9 +18,10 @@ use std::collections::BTreeMap;
 /// The label of a temporary snapshot, which names the clone that it was taken for.
 pub(crate) const TEMPORARY: &str = "holdfast.io/for-clone";
 
-/// An orchestrator's id for a snapshot. The digest keeps an id from another cluster from matching.
+/// An orchestrator's id for a snapshot. The digest keeps an id from another cluster from matching. A move of the
+/// snapshot's volume does not change it.
 pub fn snapshot_id(snapshot: &Snapshot) -> String {
-    format!("snap-{}-{}", snapshot.id.0, digest(&format!("{}/{}", snapshot.created.as_nanos(), snapshot.name)))
+    format!("snap-{}-{}", snapshot.first_id().0, digest(&format!("{}/{}", snapshot.created.as_nanos(), snapshot.name)))
 }
 
 /// The size of a snapshot's volume: its limit at the time, or without one the space in use.
@@ -100,7 +101,12 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
         let found = if let Some((volume, name)) = split_name(id) {
             self.page(Some(volume), Some(name), VolumeId(0)).await?.pop()
         } else if let Some(before) = number_in(id).and_then(|number| number.checked_sub(1)) {
-            self.page(None, None, VolumeId(before)).await?.into_iter().next().filter(|next| snapshot_id(next) == id)
+            let is_meant = |snapshot: &Snapshot| snapshot_id(snapshot) == id;
+            match self.page(None, None, VolumeId(before)).await?.into_iter().next().filter(is_meant) {
+                // A move has given it another number, or it is gone.
+                None => self.all(None, None).await?.into_iter().find(is_meant),
+                found => found,
+            }
         } else {
             None
         };

@@ -174,6 +174,8 @@ pub enum Feature {
     DiskUse,
     /// Storage nodes count what a volume stores, and stop one that is far above its limit.
     Audits,
+    /// Volumes move to another pool, number of replicas or shard.
+    Moves,
 }
 
 impl Feature {
@@ -242,6 +244,7 @@ impl Feature {
             Self::Shards => (Level::V3, "a further metadata shard"),
             Self::DiskUse => (Level::V3, "a report of a disk's use"),
             Self::Audits => (Level::V3, "an audit of a volume's space"),
+            Self::Moves => (Level::V3, "moving a volume"),
             Self::Launches => (Level::V3, "a report of launches"),
         }
     }

@@ -454,6 +454,10 @@ pub enum Request {
         /// The replicas of each chunk. `None`: the cluster's number.
         replicas: Option<u32>,
     },
+
+    // ---- protocol level 3, any shard ----
+    /// A request about moving a volume.
+    Move(Box<crate::moves::MoveRequest>),
 }
 
 /// The request that creates a volume, in the oldest form that can express its placement.
@@ -649,6 +653,12 @@ pub enum Response {
 
     /// The answer to a request about schedules.
     Schedules(crate::scheduler::ScheduleAnswer),
+
+    // ---- protocol level 3 ----
+    /// Moves of volumes.
+    Moves(Vec<crate::moves::Move>),
+    /// The generations of a volume's instances.
+    Generations(crate::moves::Generations),
 }
 
 /// Why a request failed.

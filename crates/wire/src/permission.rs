@@ -7,6 +7,7 @@ use crate::admin::AdminRequest;
 use crate::authority::AuthorityRequest;
 use crate::credential::Role;
 use crate::metadata::Request;
+use crate::moves::MoveRequest;
 pub use crate::roles::{Roles, denial, is_denial};
 use crate::scheduler::ScheduleRequest;
 use crate::snapshot::SnapshotRequest;
@@ -42,6 +43,12 @@ impl Request {
                 | ScheduleRequest::Finish { .. }
                 | ScheduleRequest::Purged
                 | ScheduleRequest::Forget { .. } => Roles::ADMINISTER,
+            },
+            Self::Move(request) => match **request {
+                MoveRequest::List => Roles::INSPECT,
+                MoveRequest::Begin { .. } | MoveRequest::Change { .. } | MoveRequest::Generations { .. } => {
+                    Roles::ADMINISTER
+                }
             },
             Self::Status | Self::StatusV2 | Self::ListVolumes => Roles::INSPECT.and(&[Role::Node]),
             Self::DescribeVolume { .. } | Self::DescribeVolumes { .. } => Roles::MANAGE.and(&[Role::Observer]),

@@ -23,8 +23,8 @@ pub fn named_pool(labels: &[(String, String)], disk: DiskId) -> Option<&str> {
     labels.iter().find(|(name, _)| is_own(name)).map(|(_, pool)| pool.as_str())
 }
 
-/// Where a new volume keeps its chunks. Neither can change later.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// Where a new volume keeps its chunks. Only a [move](crate::moves) changes that.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// `None`: the default pool.
     pub pool: Option<String>,

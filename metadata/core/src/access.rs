@@ -236,6 +236,7 @@ fn check_scope(cluster: &Replica<Cluster>, from: Caller, envelope: &mut Envelope
         | Request::InspectVersions { .. }
         | Request::ListHolders { .. }
         | Request::ListLocks { .. }
+        | Request::Move(_)
         | Request::ListResumable => Ok(()),
     }
 }

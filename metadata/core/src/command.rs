@@ -20,6 +20,7 @@ use holdfast_wire::lease::Release;
 use holdfast_wire::level::Level;
 use holdfast_wire::map::{DiskRecord, View};
 use holdfast_wire::metadata::ClientRecord;
+use holdfast_wire::moves::MoveChange;
 use holdfast_wire::namespace::{Labels, Limits, Mutation, VolumeRecord};
 use holdfast_wire::open::{Access, OpenPolicy};
 use holdfast_wire::resume::{Resume, UseReport};
@@ -260,6 +261,17 @@ pub(crate) enum ClusterCommand {
     Shards(ShardCommand),
     /// Records a limited volume's baseline, or whether it is overfull. Feature level 3.
     RecordAudit { volume: VolumeId, found: crate::tables::ceiling::CeilingRow },
+    /// Concerns the move of a volume. Feature level 3.
+    Move(MoveCommand),
+}
+
+/// Shard 0's commands about moves. Their fields are those of the requests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum MoveCommand {
+    /// Begins a turn. `create` makes the copy, if the volume needs one.
+    Begin { volume: VolumeId, labels_version: u64, nonce: u128, create: Option<Box<ClusterCommand>> },
+    /// Changes a move. A switch keeps the old volume from the reading `clock_ms` of the retention clock on.
+    Change { volume: VolumeId, change: MoveChange, clock_ms: u64 },
 }
 
 /// A change that concerns a shard after the first.
@@ -319,6 +331,7 @@ impl ClusterCommand {
                 | Self::RetainVolume { .. }
                 | Self::PurgeVolume { .. }
                 | Self::PurgeVolumes { .. }
+                | Self::Move(MoveCommand::Change { change: MoveChange::Switch { .. } | MoveChange::Cancel { .. }, .. })
         )
     }
 }

@@ -7,6 +7,7 @@ use holdfast_types::sets::parse_replicas;
 use holdfast_wire::compat::OLD_TOOL;
 use holdfast_wire::credential::{NewCredential, Scope, check_name};
 use holdfast_wire::metadata::{ClientRecord, Request};
+use holdfast_wire::moves::{Destination, MoveRequest};
 use holdfast_wire::namespace::check_new_volume_name;
 use holdfast_wire::snapshot::SnapshotRequest;
 
@@ -36,6 +37,13 @@ pub(crate) fn check_request(shard: ShardId, request: &Request) -> Result<(), Str
             _ => Ok(()),
         },
         Request::Schedule(request) => request.check(),
+        Request::Move(request) => match &**request {
+            MoveRequest::Begin { destination: Destination { placement, .. }, .. } => {
+                placement.pool.as_deref().map(parse_pool).transpose()?;
+                placement.replicas.map_or(Ok(()), check_replicas)
+            }
+            _ => Ok(()),
+        },
         Request::PublishVolume { node, .. } => check_node(node),
         // Every metadata server keeps a session's record in memory.
         Request::OpenSession { client, .. } | Request::Attach { client, .. } => check_client(client),
@@ -70,6 +78,7 @@ fn check_client(client: &ClientRecord) -> Result<(), String> {
 pub(crate) fn shard_of(request: &Request) -> Option<ShardId> {
     match request {
         Request::Snapshot(request) => Some(request.shard()),
+        Request::Move(request) => Some(request.shard()),
         Request::OpenSession { .. }
         | Request::FenceSession { .. }
         | Request::GetMap { .. }

@@ -16,6 +16,7 @@ use holdfast_wire::evidence::Risk;
 use holdfast_wire::group::KeyRange;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Heartbeat, Request};
+use holdfast_wire::moves::{MoveChange, MoveRequest};
 use holdfast_wire::namespace::{Mutation, Query, VolumeRecord};
 use holdfast_wire::permission::Roles;
 use holdfast_wire::resume::{Claim, Resume, UseReport};
@@ -140,6 +141,8 @@ pub fn to_cluster(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ),
         ("aopc", schedules(ScheduleRequest::Standbys { after: volume })),
         ("a", schedules(ScheduleRequest::ChangeStandby { volume, change: StandbyChange::Promote { number: 1 } })),
+        ("aopc", Request::Move(Box::new(MoveRequest::List))),
+        ("a", Request::Move(Box::new(MoveRequest::Change { volume, change: MoveChange::Cancel { copy: volume } }))),
         ("ap", Request::CreateCredential(new)),
         ("aop", Request::ListCredentials { after: CredentialId(0) }),
         ("ap", Request::RevokeCredential { name: "b".into() }),
@@ -168,6 +171,7 @@ pub fn to_volumes(record: &VolumeRecord) -> Vec<(&'static str, Request)> {
         ("a", Request::InspectInodes { inodes: vec![(volume, InodeId::ROOT)] }),
         ("ao", Request::ListHolders { volume, path: Vec::new() }),
         ("ao", Request::ListLocks { volume, after: InodeId(0), limit: 1 }),
+        ("a", Request::Move(Box::new(MoveRequest::Generations { volume }))),
         ("ao", Request::ListResumable),
         ("ap", snapshots(SnapshotRequest::Create(new_snapshot(record)))),
         ("aopc", snapshots(SnapshotRequest::Measure { family: volume, age_ms_max: 0 })),

@@ -87,4 +87,5 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::LostBlockStopsResync, 4),
     (InjectedBug::RestoreTrustsBackup, 10),
     (InjectedBug::LeftoversKept, 1),
+    (InjectedBug::MovePurgesSharedChunks, 1),
 ];

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `volumes` | the commands on volumes and snapshots |
 //! | `standby` | the life of a standby |
+//! | `moves` | the move of a volume |
 //! | `pool` | the commands on servers, disks and credentials, and the disasters |
 //! | `pools` | the disks' pools, and the check that no replica lies outside its own |
 //! | `shards` | the adding of metadata shards |
@@ -23,6 +24,7 @@ pub(super) mod ending;
 pub(super) mod hosts;
 pub(super) mod human;
 mod inspect;
+pub(super) mod moves;
 pub(super) mod pool;
 pub(super) mod pools;
 pub(super) mod restore;

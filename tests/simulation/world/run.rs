@@ -139,7 +139,13 @@ pub fn run(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, 
 }
 
 fn needs_life(bug: InjectedBug) -> bool {
-    matches!(bug, InjectedBug::LostBlockStopsResync | InjectedBug::RestoreTrustsBackup | InjectedBug::LeftoversKept)
+    matches!(
+        bug,
+        InjectedBug::LostBlockStopsResync
+            | InjectedBug::RestoreTrustsBackup
+            | InjectedBug::LeftoversKept
+            | InjectedBug::MovePurgesSharedChunks
+    )
 }
 
 fn needs_swarm(bug: InjectedBug) -> bool {

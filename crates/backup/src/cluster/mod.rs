@@ -1,7 +1,9 @@
 //! The cluster's side of backups and restores. It uses sessions of the client library: no mount and no root.
 
 mod checksums;
+mod copier;
 mod follower;
+mod mover;
 mod reading;
 mod session;
 mod sink;
@@ -9,5 +11,7 @@ mod source;
 mod staging;
 
 pub use follower::{keep_contents, take_turn};
+pub use mover::{MoveStep, finish_move};
 pub use reading::{Reading, remove_abandoned_snapshots};
+pub use session::describe;
 pub use staging::Staging;

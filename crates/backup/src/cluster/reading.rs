@@ -63,29 +63,12 @@ impl<'a> Reading<'a> {
     pub async fn open(&mut self, with_versions: bool) -> Result<(Arc<dyn Source>, Origin)> {
         let snapshot = &self.snapshot;
         let session = self.session.insert(Session::open(self.file, &snapshot.full_name(), snapshot.id, true).await?);
-        let origin = Origin {
-            cluster: self.file.cluster,
-            volume: snapshot.volume.clone(),
-            source: snapshot.source,
-            family: snapshot.family,
-            snapshot: snapshot.id,
-            name: (!self.is_temporary).then(|| snapshot.name.clone()),
-            taken: snapshot.created,
-            bytes: snapshot.bytes,
-            limits: snapshot.limits,
-            open: snapshot.open,
+        let origin =
+            Origin { name: (!self.is_temporary).then(|| snapshot.name.clone()), ..origin_of(self.file, snapshot) };
+        let source = match with_versions {
+            true => versioned_source(&self.cluster, session, &origin).await,
+            false => Arc::new(SnapshotSource::new(session, &origin, None)),
         };
-        if !with_versions {
-            return Ok((Arc::new(SnapshotSource::new(session, &origin, None)), origin));
-        }
-        let checksums = match session.volume.origin {
-            Some((family, layer)) => Checksums::collect(&self.cluster, family, layer).await,
-            None => Err("the snapshot has no layer".into()),
-        };
-        if let Err(reason) = &checksums {
-            tracing::warn!(reason, "cannot tell which files are unchanged, so every file is read");
-        }
-        let source: Arc<dyn Source> = Arc::new(SnapshotSource::new(session, &origin, checksums.ok()));
         Ok((source, origin))
     }
 
@@ -101,6 +84,34 @@ impl<'a> Reading<'a> {
             tracing::warn!(%error, snapshot, "cannot delete the temporary snapshot; a later backup will");
         }
     }
+}
+
+/// A snapshot as its backups know it. Their volume stays the same one when it moves.
+pub fn origin_of(file: &ClusterFile, snapshot: &Snapshot) -> Origin {
+    Origin {
+        cluster: file.cluster,
+        volume: snapshot.volume.clone(),
+        source: snapshot.first_source(),
+        family: snapshot.family,
+        snapshot: snapshot.first_id(),
+        name: Some(snapshot.name.clone()),
+        taken: snapshot.created,
+        bytes: snapshot.bytes,
+        limits: snapshot.limits,
+        open: snapshot.open,
+    }
+}
+
+/// The snapshot of a session as a source that can tell which files are unchanged, if the storage nodes answer.
+pub async fn versioned_source(cluster: &Cluster, session: &Session, origin: &Origin) -> Arc<dyn Source> {
+    let checksums = match session.volume.origin {
+        Some((family, layer)) => Checksums::collect(cluster, family, layer).await,
+        None => Err("the snapshot has no layer".into()),
+    };
+    if let Err(reason) = &checksums {
+        tracing::warn!(reason, "cannot tell which files are unchanged, so every file is read");
+    }
+    Arc::new(SnapshotSource::new(session, origin, checksums.ok()))
 }
 
 async fn delete_snapshot(cluster: &Cluster, snapshot: VolumeId) -> Result<(), RequestError> {

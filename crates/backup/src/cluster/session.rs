@@ -8,7 +8,8 @@ use holdfast_client::{
 use holdfast_types::{InstanceGeneration, MapVersion, ShardId, VolumeId};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
-use holdfast_wire::namespace::{Attributes, VolumeRecord};
+use holdfast_wire::moves::MOVER_INSTANCE;
+use holdfast_wire::namespace::{Attributes, VolumeFacts, VolumeRecord};
 use holdfast_wire::standby::FOLLOWER_INSTANCE;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -28,6 +29,7 @@ const WRITE_BUFFER_BYTES: u64 = 64 << 20;
 pub const BACKUP_MOUNT_POINT: &str = "(backup)";
 const RESTORE_MOUNT_POINT: &str = "(restore)";
 const FOLLOWER_MOUNT_POINT: &str = "(standby)";
+const MOVER_MOUNT_POINT: &str = "(move)";
 
 pub struct Session {
     pub client: Client,
@@ -53,6 +55,17 @@ impl Session {
             ..ClientRecord::default()
         };
         Self::open_as(file, name, id, false, record).await
+    }
+
+    /// Opens a snapshot, or the copy of a volume, for one turn of a move.
+    pub async fn of_mover(file: &ClusterFile, name: &str, id: VolumeId, read_only: bool, turn: u64) -> Result<Self> {
+        let record = ClientRecord {
+            mount_point: MOVER_MOUNT_POINT.into(),
+            instance: MOVER_INSTANCE.into(),
+            instance_generation: InstanceGeneration(turn),
+            ..ClientRecord::default()
+        };
+        Self::open_as(file, name, id, read_only, record).await
     }
 
     async fn open_as(
@@ -131,6 +144,13 @@ pub async fn ask(cluster: &Cluster, request: Request) -> Result<Response, Reques
 
 pub fn unexpected(response: &Response) -> RequestError {
     RequestError::Malformed(format!("the leader sent an unexpected response: {response:?}"))
+}
+
+pub async fn describe(cluster: &Cluster, name: &str) -> Result<VolumeFacts, RequestError> {
+    match ask(cluster, Request::DescribeVolume { name: name.into() }).await? {
+        Response::VolumeFacts(mut one) if one.len() == 1 => Ok(one.remove(0)),
+        other => Err(unexpected(&other)),
+    }
 }
 
 pub async fn ask_map(cluster: &Cluster) -> Result<ClusterMap, RequestError> {

@@ -3,7 +3,7 @@
 //! Invariant: the wanted name appears in one step, as a clone of the finished volume. That step fails if the name is
 //! taken. So no failure leaves a partial volume under that name, and nothing but a staging volume is ever deleted.
 
-use super::session::{LEADER_TIMEOUT, Session, ask, ask_map, delete, unexpected};
+use super::session::{LEADER_TIMEOUT, Session, ask, ask_map, delete, describe, unexpected};
 use super::sink::VolumeSink;
 use crate::control::Control;
 use crate::error::{Error, Result};
@@ -97,10 +97,7 @@ impl<'a> Staging<'a> {
     }
 
     async fn describe(&self) -> Result<VolumeFacts, RequestError> {
-        match ask(&self.cluster, Request::DescribeVolume { name: self.temporary.clone() }).await? {
-            Response::VolumeFacts(mut one) if one.len() == 1 => Ok(one.remove(0)),
-            other => Err(unexpected(&other)),
-        }
+        describe(&self.cluster, &self.temporary).await
     }
 
     /// Makes all that was written durable, and ends the session.

@@ -34,11 +34,11 @@ pub struct Origin {
     pub cluster: ClusterId,
     /// Its volume's name.
     pub volume: String,
-    /// Its volume's id.
+    /// Its volume's id before any move.
     pub source: VolumeId,
     /// Its family.
     pub family: VolumeId,
-    /// Its id.
+    /// Its id before any move.
     pub snapshot: VolumeId,
     /// Its name, unless it was temporary.
     pub name: Option<String>,
@@ -53,6 +53,11 @@ pub struct Origin {
 }
 
 impl Origin {
+    /// Greater for a later snapshot of the same cluster, in any shard.
+    pub fn order(&self) -> VolumeId {
+        self.snapshot.serial()
+    }
+
     /// Its volume.
     pub fn key(&self) -> VolumeKey {
         VolumeKey { cluster: self.cluster, id: self.source }

@@ -11,6 +11,7 @@ use crate::scratch::{Log, Map};
 use crate::select::Items;
 use crate::volume::Editor;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::{FileName, InodeId, Timestamp};
@@ -36,20 +37,34 @@ pub async fn apply(
     control: &Control,
 ) -> Result<Rows> {
     let (mut items, total) = Items::open(reader, manifest, None).await?;
-    let mut progress = Progress { phase: Phase::Restore, done: 0, total, inodes: 0 };
+    let progress = Progress { phase: Phase::Restore, done: 0, total, inodes: 0 };
     let mut planner = Planner::new(inventory, editor.root());
     while let Some(item) = items.next().await? {
         planner.take(item.record, item.atime);
         control.report(progress);
     }
-    let Plan { removals, steps } = planner.finish();
+    let reader = Arc::clone(reader);
+    let fill = move |steps| fill(Arc::clone(&reader), steps).boxed();
+    carry_out(planner.finish(), fill, editor, inventory, spare, progress, control).await
+}
+
+/// Changes a tree by a plan that was made for its inventory. `fill` gets the steps in order, and adds their data.
+pub async fn carry_out(
+    Plan { removals, steps }: Plan,
+    fill: impl FnMut(Vec<Step>) -> BoxFuture<'static, Result<Window>> + Send + 'static,
+    editor: Arc<dyn Editor>,
+    inventory: &Inventory,
+    spare: &FileName,
+    mut progress: Progress,
+    control: &Control,
+) -> Result<Rows> {
     let mut tree = Tree::new(editor, inventory, spare);
     for (_, removal) in removals {
         let trail = Trail::default().join(&removal.name.name);
         tree.remove(removal).await.map_err(failed(&trail))?;
         control.report(progress);
     }
-    let mut windows = windows(reader, steps);
+    let mut windows = windows(steps, fill);
     while let Some(window) = windows.try_next().await? {
         for (step, data) in window {
             progress.inodes += u64::from(matches!(step, Step::Entry { .. }));
@@ -62,10 +77,12 @@ pub async fn apply(
 }
 
 /// Steps, each segment with the bytes of its changed blocks.
-type Window = Vec<(Step, Bytes)>;
+pub type Window = Vec<(Step, Bytes)>;
 
-fn windows(reader: &Arc<Reader>, steps: Log<Step>) -> BoxStream<'static, Result<Window>> {
-    let reader = Arc::clone(reader);
+fn windows(
+    steps: Log<Step>,
+    mut fill: impl FnMut(Vec<Step>) -> BoxFuture<'static, Result<Window>> + Send + 'static,
+) -> BoxStream<'static, Result<Window>> {
     let mut at = 0;
     let next = move || {
         let mut window = Vec::new();
@@ -81,7 +98,7 @@ fn windows(reader: &Arc<Reader>, steps: Log<Step>) -> BoxStream<'static, Result<
         (!window.is_empty()).then_some(window)
     };
     // In a task, so that it proceeds while the caller writes.
-    let fetch = move |steps| tokio::spawn(fill(Arc::clone(&reader), steps)).map(|filled| joined(filled)?);
+    let fetch = move |steps| tokio::spawn(fill(steps)).map(|filled| joined(filled)?);
     stream::iter(std::iter::from_fn(next)).map(fetch).buffered(WINDOWS).boxed()
 }
 

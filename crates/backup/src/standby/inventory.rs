@@ -4,12 +4,13 @@ use crate::builder::Change;
 use crate::changes::{IfDamaged, changes};
 use crate::control::{Control, Phase, Progress, compute};
 use crate::error::Result;
-use crate::format::{Entry, Keys, Segment};
+use crate::format::{Entry, Keys, Record, Segment};
 use crate::scratch::{Log, Map};
 use crate::volume::Source;
 use crate::walk::Walk;
 use bytes::Bytes;
-use futures_util::TryStreamExt;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::{FileName, InodeId, Timestamp};
 use holdfast_wire::namespace::NewNode;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,9 @@ use std::sync::Arc;
 const PIECE_BYTES: usize = 1 << 20;
 
 pub type Xattrs = Vec<(Bytes, Bytes)>;
+
+/// A tree's records in their order. An entry comes with its access time.
+pub type Records = BoxStream<'static, Result<(Record, Timestamp)>>;
 
 /// An inode under its first name.
 #[derive(Clone, Serialize, Deserialize)]
@@ -130,36 +134,65 @@ pub fn name_key(parent: InodeId, name: &FileName) -> [u8; 16] {
     *hash.as_bytes().first_chunk().expect("a hash has 32 bytes")
 }
 
+async fn record_of(change: Change, keys: Keys) -> Result<(Record, Timestamp)> {
+    let record = match change {
+        Change::Entry(entry, atime) => return Ok((Record::Entry(entry), atime)),
+        Change::Segment(index, blocks, data) => {
+            Record::Segment(Segment::whole(index, blocks, compute(data.len(), move || keys.id(&data)).await?))
+        }
+        Change::Xattr(name, value) => Record::Xattr { name, value },
+        Change::Link(name, inode) => Record::Link { name, inode },
+        Change::Leave => Record::Leave,
+    };
+    Ok((record, Timestamp::default()))
+}
+
 impl Inventory {
     /// Reads and hashes a whole tree.
     pub async fn survey(source: Arc<dyn Source>, keys: &Keys, control: &Control) -> Result<Self> {
+        let root = source.root().inode;
+        let keys = keys.clone();
+        let changes = changes(Arc::clone(&source), Walk::new(source), IfDamaged::Empty);
+        let records = changes.and_then(move |(change, _)| record_of(change, keys.clone()).boxed());
+        Self::of_tree(root, records.boxed(), control).await
+    }
+
+    /// The inventory of a tree that has these records itself.
+    pub async fn of_tree(root: InodeId, mut records: Records, control: &Control) -> Result<Self> {
         let inventory = Self { is_surveyed: true, ..Self::default() };
         let mut directories = Vec::new();
-        let mut current = source.root().inode;
+        let mut current = root;
         let mut progress = Progress { phase: Phase::Verify, done: 0, total: 0, inodes: 0 };
-        let mut changes = changes(Arc::clone(&source), Walk::new(source), IfDamaged::Empty);
-        while let Some((change, _)) = changes.try_next().await? {
+        while let Some((record, atime)) = records.try_next().await? {
             let parent = directories.last().copied().unwrap_or(current);
-            match change {
-                Change::Entry(entry, atime) => {
+            match record {
+                Record::Entry(entry) => {
                     current = entry.inode;
                     directories.extend((entry.node == NewNode::Directory).then_some(current));
                     inventory.add(&Row::Inode(Held { entry, atime, local: current, parent }));
                     progress.inodes += 1;
                 }
-                Change::Segment(index, blocks, data) => {
-                    let keys = keys.clone();
-                    let content = compute(data.len(), move || keys.id(&data)).await?;
-                    inventory.add(&Row::Segment(Segment::whole(index, blocks, content)));
-                    progress.done += blocks.bytes();
+                Record::Segment(segment) => {
+                    progress.done += segment.blocks.bytes();
+                    inventory.add(&Row::Segment(segment));
                 }
-                Change::Xattr(name, value) => inventory.add(&Row::Xattr(current, name, value)),
-                Change::Link(name, local) => inventory.add(&Row::Link { parent, name, local }),
-                Change::Leave => current = directories.pop().expect("the walk has an open directory"),
+                Record::Xattr { name, value } => inventory.add(&Row::Xattr(current, name, value)),
+                Record::Link { name, inode } => inventory.add(&Row::Link { parent, name, local: inode }),
+                Record::Leave => current = directories.pop().expect("the walk has an open directory"),
             }
             control.report(Progress { total: progress.done, ..progress });
         }
         Ok(inventory)
+    }
+
+    /// The inventory that a change of a tree has returned.
+    pub fn of_rows(Rows(rows): &Rows) -> Self {
+        let inventory = Self::default();
+        let mut at = 0;
+        while let Some(row) = rows.next(&mut at) {
+            inventory.add(&row);
+        }
+        inventory
     }
 
     fn add(&self, row: &Row) {

@@ -1,4 +1,4 @@
-//! Makes a tree of files equal to a backup, by changing only what differs.
+//! Makes a tree of files equal to a backup or to another tree, by changing only what differs.
 //!
 //! ```text
 //! inventory of the tree ──┐
@@ -7,11 +7,15 @@
 //! ```
 //! An inventory comes from the previous `apply`, or else from reading the whole tree. So no older backup is needed.
 //!
-//! Invariant: a poor match between the two costs only time. Data is skipped by its hash, never by its name or number.
+//! Invariant: a poor match between the two costs only time. Data is skipped by its hash, its version or its bytes,
+//! never by its name or number.
 
 mod apply;
 mod inventory;
+mod mirror;
 mod plan;
+mod sparing;
 
 pub use apply::apply;
 pub use inventory::{Decoder, Inventory, Rows};
+pub use mirror::Mirror;

@@ -317,3 +317,18 @@ async fn a_publication_follows_its_attachment_through_lost_answers_and_delays() 
         assert_eq!(cluster.published(), []);
     }
 }
+
+#[tokio::test]
+async fn a_detachment_excludes_its_node_whenever_the_volume_moves() {
+    for requests in 0..10 {
+        let (cluster, volumes) = world().await;
+        let first = volumes.attach("v", "a", Rwo, false).await.expect("attached");
+        cluster.move_after(requests, "v");
+        volumes.detach("v", Some("a")).await.expect("detached");
+        for _ in 0..10 {
+            volumes.get("v").await.expect("it exists");
+        }
+        let late = cluster.open("v", &first.instance, first.generation);
+        assert!(late.is_err(), "after {requests} requests: {late:?}");
+    }
+}

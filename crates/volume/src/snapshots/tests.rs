@@ -82,3 +82,16 @@ async fn two_processes_give_a_name_to_one_volume() {
     assert_eq!(first.expect("taken"), second.expect("the same"));
     assert_eq!(cluster.snapshot_names().len(), 2);
 }
+
+#[tokio::test]
+async fn a_snapshot_keeps_its_id_when_its_volume_moves() {
+    let (cluster, volumes) = world().await;
+    let snapshots = Snapshots::of(&volumes);
+    let before = snapshots.take("a", "nightly").await.expect("taken");
+    let id = snapshot_id(&before);
+    cluster.move_after(0, "a");
+    let after = snapshots.get(&id).await.expect("found");
+    assert!(after.id != before.id && snapshot_id(&after) == id, "{after:?}");
+    snapshots.delete(&id).await.expect("deleted");
+    assert!(cluster.snapshot_names().is_empty());
+}

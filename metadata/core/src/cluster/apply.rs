@@ -7,7 +7,7 @@ use super::families::Families;
 use super::parameters::{NewSession, NewVolume};
 use super::schedules::Schedules;
 use super::shard_table::Shards;
-use super::{Cluster, sets, snapshots};
+use super::{Cluster, moves, sets, snapshots};
 use crate::command::{ClusterCommand, Command, ShardCommand};
 use crate::error::{Applied, Fail, ensure};
 use crate::machine::{Context, Machine, Output};
@@ -27,6 +27,7 @@ impl Machine for Cluster {
         machine.schedules = Schedules::load(view)?;
         machine.ceilings = super::ceiling_table::Ceilings::load(view)?;
         machine.shards = Shards::load(view)?;
+        machine.moves = super::move_table::Moves::load(view)?;
         let pairs = |table: u8| view.range(KeyRange::prefix(vec![table]));
         if let Some(bytes) = view.get(&rows::settings())? {
             machine.settings = decode(&rows::settings(), &bytes)?;
@@ -71,7 +72,7 @@ impl Machine for Cluster {
         let Command::Cluster(command) = command else {
             return Err(Fail::Broken("the log of shard 0 holds a command for shard 1".into()));
         };
-        let response = self.apply_in(txn, context, command, ShardId::VOLUMES)?;
+        let response = self.apply_command(txn, context, command)?;
         if command.may_purge() {
             snapshots::follow_purges(self, txn, context);
         }
@@ -85,6 +86,16 @@ impl Machine for Cluster {
 }
 
 impl Cluster {
+    /// Applies a command, or one that is part of another.
+    pub(super) fn apply_command(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &mut Context<'_>,
+        command: &ClusterCommand,
+    ) -> Applied<Response> {
+        self.apply_in(txn, context, command, ShardId::VOLUMES)
+    }
+
     /// Applies a command. If it creates a family, that goes into `shard`.
     fn apply_in(
         &mut self,
@@ -113,6 +124,7 @@ impl Cluster {
             ClusterCommand::Snapshot(command) => snapshots::apply(self, txn, context, command)?,
             ClusterCommand::Access(command) => self.apply_access(txn, context, command, shard)?,
             ClusterCommand::Schedule(command) => self.apply_schedule(txn, context, command)?,
+            ClusterCommand::Move(command) => moves::apply(self, txn, context, command)?,
             ClusterCommand::Found { servers } => {
                 self.found(txn, context, servers);
                 Response::Done

@@ -308,6 +308,26 @@ impl Credentials {
         self.creators.insert(volume, node.into());
     }
 
+    /// Turns the rights to a volume into the same rights to its copy.
+    pub(super) fn hand_over(&mut self, txn: &mut Txn<'_>, volume: VolumeId, copy: VolumeId) {
+        for (id, row) in &mut self.all {
+            if let Scope::Mount { volume: own, .. } = &mut row.scope
+                && *own == volume
+            {
+                *own = copy;
+                txn.put(rows::key(*id), row);
+            }
+        }
+        self.forget_volume(txn, copy);
+        for (node, publication) in self.publications.get(&volume).cloned().unwrap_or_default() {
+            self.publish(txn, copy, &node, Some(&publication));
+        }
+        if let Some(node) = self.creators.get(&volume).cloned() {
+            self.set_creator(txn, copy, &node);
+        }
+        self.forget_volume(txn, volume);
+    }
+
     /// Drops the rows about a volume that is gone.
     pub(super) fn forget_volume(&mut self, txn: &mut Txn<'_>, volume: VolumeId) {
         for node in self.publications.remove(&volume).unwrap_or_default().keys() {

@@ -9,6 +9,8 @@ use super::fences::Fences;
 use super::growth;
 use super::heard::{Extras, Heard};
 use super::membership::{Membership, are_servers_on_record, may_leave, may_replace};
+use super::move_plan;
+use super::move_rules;
 use super::nodes::Nodes;
 use super::parameters::NewVolume;
 use super::retention::Retention;
@@ -20,7 +22,9 @@ use super::steps::blocked_groups;
 use super::subscribers::{Known, Part, Subscribers};
 use super::uptime::Uptime;
 use crate::api::Caller;
-use crate::command::{AccessCommand, ClusterCommand, Command, ShardCommand, SnapshotCommand, ViewChange, ViewStep};
+use crate::command::{
+    AccessCommand, ClusterCommand, Command, MoveCommand, ShardCommand, SnapshotCommand, ViewChange, ViewStep,
+};
 use crate::health::Observation;
 use crate::replica::{Event, Outcome, Replica, Token};
 use crate::replies::{Asker, Waiter};
@@ -37,6 +41,7 @@ use holdfast_wire::history::Watermark;
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::View;
 use holdfast_wire::metadata::{Heartbeat, MetadataError, Request, Response};
+use holdfast_wire::moves::MoveRequest;
 use holdfast_wire::namespace::check_new_volume_name;
 use holdfast_wire::pools::Placement;
 use holdfast_wire::reach::PathReport;
@@ -101,6 +106,7 @@ enum ReadFor {
     Status(Asker),
     StatusV2(Asker),
     Schedules(Asker, Box<ScheduleRequest>),
+    Moves(Asker),
 }
 
 /// The in-memory state of shard 0's leader.
@@ -230,6 +236,11 @@ impl ClusterLead {
             }
             Request::Snapshot(request) => self.snapshot_request(cx, waiter, *request),
             Request::Schedule(request) => self.schedule_request(cx, waiter, request),
+            Request::Move(request) => {
+                if let Err(error) = self.move_request(cx, asker, *request) {
+                    cx.refuse(asker, error);
+                }
+            }
             Request::ListDeleted { after } => self.read(cx, ReadFor::Deleted(asker, after)),
             Request::UndeleteVolume { volume, name } => {
                 // A volume of release 0.1.0 may get its old name back, even if a new volume may not have that name.
@@ -403,6 +414,34 @@ impl ClusterLead {
             Some(command) => self.propose(cx, purpose, ClusterCommand::Schedule(command)),
             None => self.read(cx, ReadFor::Schedules(asker, request)),
         }
+    }
+
+    fn move_request(
+        &mut self,
+        cx: &mut ClusterContext<'_>,
+        asker: Asker,
+        request: MoveRequest,
+    ) -> Result<(), MetadataError> {
+        if !self.is_ready(cx) {
+            return Err(MetadataError::Unavailable { reason: "the leader is new; try again".into() });
+        }
+        cx.replica.machine.level().require(Feature::Moves)?;
+        let command = match request {
+            MoveRequest::List => {
+                self.read(cx, ReadFor::Moves(asker));
+                return Ok(());
+            }
+            MoveRequest::Begin { volume, labels_version, destination, nonce } => {
+                let create = move_plan::create_copy(self.nodes.liveness(cx), cx.shards, volume, &destination, nonce)?;
+                MoveCommand::Begin { volume, labels_version, nonce, create: create.map(Box::new) }
+            }
+            MoveRequest::Change { volume, change } => {
+                MoveCommand::Change { volume, change, clock_ms: self.retention.clock_ms(cx) }
+            }
+            MoveRequest::Generations { .. } => unreachable!("never routed to shard 0"),
+        };
+        self.propose_for(cx, asker, ClusterCommand::Move(command));
+        Ok(())
     }
 
     /// Handles a storage node's heartbeat. At protocol level 1 it has no `extensions`.
@@ -638,6 +677,7 @@ impl ClusterLead {
             | ReadFor::Snapshots(asker, ..)
             | ReadFor::Credentials(asker, ..)
             | ReadFor::Schedules(asker, _)
+            | ReadFor::Moves(asker)
             | ReadFor::Status(asker) => *asker,
         };
         if !leads {
@@ -704,6 +744,7 @@ impl ClusterLead {
                 let uptime_ms = self.uptime.read(&machine.credentials, cx.clock.now());
                 scheduling::answer(machine, &request, Now { uptime_ms, wall: cx.clock.stamp() })
             }
+            ReadFor::Moves(_) => Response::Moves(move_rules::statuses(machine, cx.clock.stamp())),
             ReadFor::Status(_) => Response::Status(Box::new(self.nodes.status(cx))),
         };
         cx.answer(asker, None, Ok(response));
@@ -734,6 +775,7 @@ impl ClusterLead {
         Observation {
             tasks,
             standbys,
+            moves: move_rules::statuses(machine, now.wall),
             shards,
             scheduler: scheduling::busy_scheduler(cx.replica),
             ..self.nodes.observe(cx)

@@ -33,6 +33,10 @@ mod level;
 mod liveness;
 pub(crate) mod map;
 mod membership;
+pub(crate) mod move_plan;
+mod move_rules;
+mod move_table;
+mod moves;
 mod nodes;
 mod owners;
 mod parameters;
@@ -78,6 +82,7 @@ use crate::session_table::{InVolume, SessionTable};
 use crate::tables::cluster::{self as rows, GroupRow, LastWritableRow, LiveRow, NodeRow, ServerRow, SettingsRow};
 use crate::tables::level::ensure_known;
 use crate::tables::session::superseding;
+use crate::tables::snapshot::SnapshotRow;
 use crate::txn::Txn;
 use crate::visits::Visits;
 use credentials::Credentials;
@@ -117,6 +122,7 @@ pub(crate) struct Cluster {
     pub(crate) events: EventList,
     pub(crate) credentials: Credentials,
     pub(crate) schedules: Schedules,
+    pub(crate) moves: move_table::Moves,
     pub(crate) pool_names: rows::PoolNamesRow,
     ceilings: ceiling_table::Ceilings,
     last_writable: BTreeMap<GroupId, LastWritableRow>,
@@ -147,6 +153,13 @@ impl Cluster {
     pub(crate) fn mountable(&self, name: &str) -> Option<VolumeRecord> {
         let snapshot = || self.families.with_full_name(name).map(|snapshot| self.record_of(snapshot));
         self.volume_named(name).cloned().or_else(snapshot)
+    }
+
+    /// The snapshots of a volume that is in use, the pending ones too, oldest first.
+    fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &SnapshotRow> {
+        let family = self.volumes.get(&volume).and_then(|entry| self.families.get(entry.record.family()));
+        let all = family.into_iter().flat_map(|family| family.snapshots().keys());
+        all.filter_map(|id| self.families.snapshots().get(id)).filter(move |row| row.snapshot.source == volume)
     }
 
     /// A snapshot as a volume.

@@ -5,7 +5,7 @@
 
 use super::deltas::Change;
 use super::parameters::{NewSession, NewVolume};
-use super::{Cluster, standby_rules};
+use super::{Cluster, move_rules, standby_rules};
 use crate::command::AccessCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -207,6 +207,7 @@ impl Cluster {
         self.may_mount(by, asked, client, read_only).map_err(Fail::Refused)?;
         let volume = &standby_rules::admit(self, by, volume, client, read_only)?;
         let id = self.mountable(volume).map(|record| record.id);
+        id.map_or(Ok(()), |id| move_rules::admit(self, context, id, client))?;
         let earlier = id.and_then(|id| self.live.of(id).find(|(_, row)| row.nonce == nonce));
         match earlier.map(|(session, _)| self.credentials.owner(session)) {
             Some(owner) if owner.map_or(by.is_issued(), |owner| owner.credential != by) => {
@@ -220,8 +221,11 @@ impl Cluster {
             Some(_) | None => {}
         }
         let opened = self.open_session(txn, context, NewSession { volume, ..new })?;
-        if let Response::SessionOpened { session, .. } = opened {
-            self.bind(txn, session, by);
+        if let Response::SessionOpened { session, volume, .. } = &opened {
+            self.bind(txn, *session, by);
+            if !read_only {
+                move_rules::note_writer(self, txn, volume.id, *session);
+            }
         }
         Ok(opened)
     }

@@ -120,6 +120,17 @@ impl Schedules {
         }
     }
 
+    /// Lets a volume's tasks go on with its copy.
+    pub(super) fn hand_over(&mut self, txn: &mut Txn<'_>, volume: VolumeId, copy: VolumeId) {
+        for task in Task::ALL {
+            if let Some(row) = self.progress.get(&(volume, task)).cloned() {
+                txn.put(rows::progress(copy, task), &row);
+                self.progress.insert((copy, task), row);
+            }
+        }
+        self.forget(txn, volume);
+    }
+
     /// Drops the rows of a purged volume.
     pub(super) fn forget(&mut self, txn: &mut Txn<'_>, volume: VolumeId) {
         for task in Task::ALL {

@@ -8,7 +8,7 @@
 
 use super::deltas::Change;
 use super::parameters::NewVolume;
-use super::{Cluster, standby_rules};
+use super::{Cluster, move_rules, standby_rules};
 use crate::command::SnapshotCommand;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -25,7 +25,7 @@ use holdfast_wire::snapshot::{SNAPSHOTS_MAX, Seal, Snapshot};
 pub(super) fn apply(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
-    context: &Context<'_>,
+    context: &mut Context<'_>,
     command: &SnapshotCommand,
 ) -> Applied<Response> {
     match command {
@@ -34,7 +34,9 @@ pub(super) fn apply(
         SnapshotCommand::Delete { snapshot } => {
             if let Some(found) = cluster.families.listed(*snapshot) {
                 standby_rules::may_delete(cluster, found)?;
-                require_unmounted(cluster, *snapshot, found.full_name())?;
+                let name = found.full_name();
+                move_rules::release(cluster, txn, context, *snapshot);
+                require_unmounted(cluster, *snapshot, name)?;
                 remove(cluster, txn, context, *snapshot);
             }
         }
@@ -71,7 +73,7 @@ pub(crate) fn writers(cluster: &Cluster, volume: VolumeId) -> impl Iterator<Item
 
 fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request: &Seal) -> Applied<()> {
     let Seal { new, pause, writers: paused } = request;
-    let record = &in_use(cluster, new.volume)?.record;
+    let VolumeEntryRow { record, labels, .. } = in_use(cluster, new.volume)?;
     let is_retry = cluster.families.named(&record.name, &new.name).is_some_and(|row| row.nonce == new.nonce);
     let shard = record.id.shard();
     if is_retry || cluster.families.sealed_in(shard, *pause).is_some() {
@@ -89,9 +91,10 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
         inodes: 0,
         limits: record.limits(),
         open: record.open,
-        labels: new.labels.clone(),
+        labels: cluster.with_lineage(&new.labels, labels),
     };
     standby_rules::may_take(cluster, &snapshot)?;
+    move_rules::may_take(cluster, context, &snapshot)?;
     require_free(cluster, &snapshot)?;
     if cluster.families.snapshots().len() >= SNAPSHOTS_MAX {
         return Err(invalid(format!("a cluster has at most {SNAPSHOTS_MAX} snapshots; delete some")));
@@ -104,6 +107,9 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
     let mut family = cluster.families.get(snapshot.family).cloned().unwrap_or_else(|| Family::of(record.id));
     family.seal(record.id, id).map_err(full)?;
     cluster.settings.volume_newest = id.serial();
+    if paused.is_empty() {
+        move_rules::note_rest(cluster, txn, &snapshot);
+    }
     let pending = Some((*pause, MapVersion(context.index.0)));
     cluster.families.put_snapshot(txn, SnapshotRow { snapshot, nonce: new.nonce, pending });
     publish(cluster, txn, context, family, None);
@@ -113,7 +119,8 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
 /// Lists a pending snapshot with its bytes and inodes, or drops it.
 fn settle(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, id: VolumeId, used: Option<(u64, u64)>) {
     let Some(row) = cluster.families.snapshots().get(&id).filter(|row| row.pending.is_some()).cloned() else { return };
-    match used.filter(|_| require_free(cluster, &row.snapshot).is_ok()) {
+    let is_wanted = require_free(cluster, &row.snapshot).is_ok() && !move_rules::is_outdated(cluster, &row.snapshot);
+    match used.filter(|_| is_wanted) {
         Some((bytes, inodes)) => {
             let snapshot = Snapshot { bytes, inodes, ..row.snapshot };
             cluster.families.put_snapshot(txn, SnapshotRow { snapshot, pending: None, ..row });
@@ -160,6 +167,7 @@ fn roll_back(
         return Ok(());
     }
     standby_rules::may_roll_back(cluster, &snapshot)?;
+    move_rules::require_no_copy(cluster, snapshot.source)?;
     start_again(cluster, txn, context, id, Some((nonce, labels_version)))
 }
 
@@ -184,11 +192,13 @@ pub(super) fn start_again(
     family.branch_from(id, snapshot.source).map_err(full)?;
     entry.labels_version += 1;
     cluster.put_volume(txn, entry);
+    move_rules::note_change(cluster, txn, snapshot.source);
     publish(cluster, txn, context, family, nonce);
     Ok(())
 }
 
-fn remove(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, id: VolumeId) {
+/// Removes a snapshot that has no sessions.
+pub(super) fn remove(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, id: VolumeId) {
     if let Some(row) = cluster.families.take_snapshot(txn, id) {
         leave(cluster, txn, context, row.snapshot.family, id);
     }
@@ -198,6 +208,14 @@ fn leave(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, family
     if let Some(mut family) = cluster.families.get(family).filter(|family| family.layer(member).is_some()).cloned() {
         family.remove(member);
         publish(cluster, txn, context, family, None);
+    }
+}
+
+/// Injected bug: every member leaves a family.
+pub(super) fn dissolve(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, family: VolumeId) {
+    let members = cluster.families.get(family).into_iter().flat_map(Family::members);
+    for (member, _) in members.collect::<Vec<_>>() {
+        leave(cluster, txn, context, family, member);
     }
 }
 

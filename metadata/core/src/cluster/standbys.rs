@@ -95,6 +95,11 @@ fn follow(
     if entry.labels_version != labels_version {
         return Err(invalid("the volume was changed during the request; try again".into()));
     }
+    if cluster.moves.involving(volume).is_some() {
+        return Err(invalid(format!(
+            "{name:?} is part of a move; finish or cancel that with `holdfast admin volume move`"
+        )));
+    }
     if !cluster.schedules.targets().contains_key(&following.target) {
         let target = &following.target;
         return Err(invalid(format!(

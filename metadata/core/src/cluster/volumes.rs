@@ -1,7 +1,7 @@
 //! Shard 0's volume records: names, limits, and the labels set by management tools.
 
 use super::parameters::NewVolume;
-use super::{Cluster, standbys};
+use super::{Cluster, move_rules, moves, standbys};
 use crate::command::Purge;
 use crate::error::{Applied, Fail};
 use crate::machine::Context;
@@ -10,6 +10,7 @@ use crate::txn::Txn;
 use holdfast_types::{GroupRange, ShardId, SnapshotNumber, VolumeId};
 use holdfast_wire::deletion::{INLINE_LABEL, NAME_LABEL};
 use holdfast_wire::level::Feature;
+use holdfast_wire::lineage;
 use holdfast_wire::metadata::{MetadataError, Response};
 use holdfast_wire::namespace::{
     Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name, labels_bytes,
@@ -46,7 +47,7 @@ impl Cluster {
 
     /// A volume in use, by its name.
     pub(crate) fn described(&self, name: &str) -> Option<VolumeFacts> {
-        self.named(name).map(facts)
+        self.named(name).map(VolumeEntryRow::facts)
     }
 
     /// The volumes whose names follow `after`, in order. Returns at least one if any exists.
@@ -65,7 +66,7 @@ impl Cluster {
                 bytes += labels_bytes(&row.labels);
                 fits
             })
-            .map(facts)
+            .map(VolumeEntryRow::facts)
             .collect()
     }
 
@@ -94,9 +95,15 @@ impl Cluster {
         let id = range.volume(shard.volume(self.settings.volume_newest), self.settings.groups);
         let record = self.new_record(id, name, limits, open);
         txn.put(rows::settings(), &self.settings);
-        let row = VolumeEntryRow { record: record.clone(), deleting: false, labels_version: 0, labels: labels.clone() };
+        let labels = self.with_lineage(labels, &Labels::new());
+        let row = VolumeEntryRow { record: record.clone(), deleting: false, labels_version: 0, labels };
         self.put_volume(txn, row);
         Ok(Response::Volume(record))
+    }
+
+    /// The labels to store for those that a user has given, on or for the volume that has the labels `of`.
+    pub(super) fn with_lineage(&self, given: &Labels, of: &Labels) -> Labels {
+        if self.level().has(Feature::Moves) { lineage::inherit(given, of) } else { given.clone() }
     }
 
     pub(super) fn new_record(&self, id: VolumeId, name: &str, limits: Limits, open: OpenPolicy) -> VolumeRecord {
@@ -127,10 +134,10 @@ impl Cluster {
         let mut row = row.ok_or_else(|| Fail::Refused(MetadataError::NoVolume { name: format!("of id {volume}") }))?;
         if row.labels_version == version {
             row.labels_version += 1;
-            row.labels = labels.clone();
+            row.labels = self.with_lineage(labels, &row.labels);
             self.put_volume(txn, row.clone());
         }
-        Ok(Response::VolumeFacts(vec![facts(&row)]))
+        Ok(Response::VolumeFacts(vec![row.facts()]))
     }
 
     pub(super) fn set_open_policy(&mut self, txn: &mut Txn<'_>, name: &str, open: OpenPolicy) -> Applied<Response> {
@@ -171,14 +178,29 @@ impl Cluster {
         };
         let id = row.record.id;
         if seen.is_some_and(|(_, version)| row.labels_version != version) {
-            return Ok(Response::VolumeFacts(vec![facts(row)]));
+            return Ok(Response::VolumeFacts(vec![row.facts()]));
         }
         let entry = row.clone();
+        move_rules::require_no_copy(self, id)?;
         standbys::fence_follower(self, txn, context, id);
         let sessions = self.live.of(id).count() as u32;
         if sessions > 0 {
             return Err(Fail::Refused(MetadataError::Busy { name: name.into(), sessions }));
         }
+        moves::cancel(self, txn, context, id);
+        self.retire_volume(txn, context, entry, clock_ms);
+        Ok(Response::Done)
+    }
+
+    /// Takes a volume without sessions out of use.
+    pub(super) fn retire_volume(
+        &mut self,
+        txn: &mut Txn<'_>,
+        context: &Context<'_>,
+        entry: VolumeEntryRow,
+        clock_ms: Option<u64>,
+    ) {
+        let id = entry.record.id;
         match clock_ms.filter(|_| self.is_retained(&entry)) {
             Some(clock_ms) => {
                 self.volumes.remove(&id);
@@ -187,7 +209,6 @@ impl Cluster {
             }
             None => self.put_volume(txn, VolumeEntryRow { deleting: true, ..entry }),
         }
-        Ok(Response::Done)
     }
 
     /// Whether a volume would keep its data if it were deleted now.
@@ -246,8 +267,11 @@ impl Cluster {
     }
 }
 
-fn facts(row: &VolumeEntryRow) -> VolumeFacts {
-    VolumeFacts { record: row.record.clone(), labels_version: row.labels_version, labels: row.labels.clone() }
+impl VolumeEntryRow {
+    /// The volume as its callers see it.
+    pub(super) fn facts(&self) -> VolumeFacts {
+        VolumeFacts { record: self.record.clone(), labels_version: self.labels_version, labels: self.labels.clone() }
+    }
 }
 
 /// Turns a failed validation by the wire crate into a refusal.

@@ -9,6 +9,7 @@
 
 mod certificates;
 mod code;
+mod moves;
 mod observation;
 mod pools;
 mod schedules;
@@ -48,6 +49,7 @@ pub fn assess(seen: &Observation) -> Vec<Finding> {
     findings.extend(space::findings(seen));
     findings.extend(schedules::findings(seen));
     findings.extend(standbys::findings(seen));
+    findings.extend(moves::findings(seen));
     findings.extend(certificates::findings(seen));
     merge(Vec::new(), findings)
 }

@@ -8,6 +8,7 @@ use holdfast_wire::credential::CredentialId;
 use holdfast_wire::evidence::DiskFaults;
 use holdfast_wire::health::{DiskReports, GroupState, VolumeUse};
 use holdfast_wire::level::Level;
+use holdfast_wire::moves::Move;
 use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::pools::Pools;
 use holdfast_wire::scheduler::{StandbyStatus, TaskStatus};
@@ -66,6 +67,8 @@ pub struct Observation {
     pub tasks: Vec<TaskStatus>,
     /// The standbys that are not deleted.
     pub standbys: Vec<StandbyStatus>,
+    /// The moves of volumes.
+    pub moves: Vec<Move>,
     /// The credential of this leader's scheduler, if that has work.
     pub scheduler: Option<CredentialId>,
 }
@@ -97,6 +100,7 @@ impl Observation {
             certificates: None,
             tasks: Vec::new(),
             standbys: Vec::new(),
+            moves: Vec::new(),
             scheduler: None,
         }
     }

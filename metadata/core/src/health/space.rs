@@ -2,6 +2,7 @@
 
 use super::code::Code;
 use super::observation::{Observation, disk_subject, some_of};
+use holdfast_types::escape::argument;
 use holdfast_types::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use holdfast_types::readable;
 use holdfast_types::size::MIB;
@@ -98,15 +99,6 @@ fn doubled(bytes: u64) -> String {
         mebibytes if mebibytes.is_multiple_of(1024) => format!("{}GiB", mebibytes / 1024),
         mebibytes => format!("{mebibytes}MiB"),
     }
-}
-
-/// A name as the last argument of a command that the operator pastes into a shell.
-fn argument(name: &str) -> String {
-    let options_end = if name.starts_with('-') { "-- " } else { "" };
-    if name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
-        return format!("{options_end}{name}");
-    }
-    format!("{options_end}'{}'", name.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]

@@ -6,13 +6,15 @@
 use super::audit::{credential_subject, is_administrator};
 use super::draft::Draft;
 use crate::api::{Caller, ticks};
-use crate::cluster::{Cluster, snapshots};
+use crate::cluster::{Cluster, move_plan, snapshots};
 use crate::health::{node_subject, server_subject};
 use holdfast_types::readable;
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::credential::{NewCredential, Scope, Standing};
 use holdfast_wire::health::{CLUSTER, volume_subject};
+use holdfast_wire::lineage;
 use holdfast_wire::metadata::Request;
+use holdfast_wire::moves::{MoveChange, MoveRequest};
 use holdfast_wire::namespace::Limits;
 use holdfast_wire::rates::Rates;
 use holdfast_wire::schedule::Schedule;
@@ -131,6 +133,7 @@ fn is_in_effect(request: &Request, cluster: &Cluster) -> bool {
             }
             _ => true,
         },
+        Request::Move(request) => is_move_in_effect(request, cluster),
         Request::Snapshot(request) => is_snapshot_in_effect(request, cluster),
         Request::CreateCredential(new) => is_valid(&new.name),
         Request::RevokeCredential { name } => !is_valid(name),
@@ -169,6 +172,7 @@ fn describe(request: &Request, cluster: &Cluster) -> Option<Draft> {
             ("volume_limited", volume_of(volume)?, format!("now has {rates}"))
         }
         Request::Snapshot(request) => of_snapshot(request, cluster)?,
+        Request::Move(request) => of_move(request, cluster)?,
         Request::Schedule(request) => of_schedules(request, cluster)?,
         Request::LabelVolume { volume, .. } => ("volume_labelled", volume_of(volume)?, "has new labels".into()),
         Request::CreateReplicated { name, limits, replicas, .. } => (
@@ -253,6 +257,39 @@ fn is_snapshot_in_effect(request: &SnapshotRequest, cluster: &Cluster) -> bool {
             families.listed(*snapshot).is_some_and(|found| families.has_nonce(found.family, *nonce))
         }
         SnapshotRequest::Seal(_) | SnapshotRequest::List { .. } | SnapshotRequest::Measure { .. } => true,
+    }
+}
+
+fn is_move_in_effect(request: &MoveRequest, cluster: &Cluster) -> bool {
+    match request {
+        MoveRequest::Begin { volume, .. } => cluster.moves.get(*volume).is_some(),
+        MoveRequest::Change { change: MoveChange::Switch { copy, .. }, .. } => {
+            cluster.volumes.get(copy).is_some_and(|row| row.labels.contains_key(lineage::VOLUME_LABEL))
+        }
+        MoveRequest::Change { change: MoveChange::Cancel { copy }, .. } => {
+            cluster.volumes.get(copy).is_none_or(|row| row.deleting)
+        }
+        MoveRequest::Change { .. } | MoveRequest::List | MoveRequest::Generations { .. } => true,
+    }
+}
+
+fn of_move(request: &MoveRequest, cluster: &Cluster) -> Option<(&'static str, String, String)> {
+    let (MoveRequest::Begin { volume, .. } | MoveRequest::Change { volume, .. }) = request else { return None };
+    let subject = volume_subject(&cluster.volumes.get(volume)?.record.name);
+    match request {
+        MoveRequest::Begin { .. } => Some(("volume_move_started", subject, "is being moved".into())),
+        MoveRequest::Change { change: MoveChange::Switch { copy, .. }, .. } => {
+            let place = move_plan::describe(cluster, &cluster.volumes.get(copy)?.record);
+            Some((
+                "volume_moved",
+                subject,
+                format!("(id {}) has moved to {place}, and has the id {}", volume.0, copy.0),
+            ))
+        }
+        MoveRequest::Change { change: MoveChange::Cancel { .. }, .. } => {
+            Some(("volume_move_cancelled", subject, "is no longer being moved".into()))
+        }
+        _ => None,
     }
 }
 

@@ -357,6 +357,8 @@ impl Restoration {
             snapshot::TREE,
             snapshot::SNAPSHOT,
             schedule::STANDBY,
+            // Left out: the move may have ended since, so the copy may have data that its volume lacks. Both stay.
+            crate::tables::moves::MOVE,
             // Left out: the views that these rows belong to are replaced.
             rows::LAST_WRITABLE,
             // Left out: storage may hold chunks that the backup does not know, so each volume needs a new baseline.

@@ -66,6 +66,7 @@
 //! | 0x45 | 0 | name | [`holdfast_wire::scheduler::Target`] |
 //! | 0x4d | 0 | volume | [`holdfast_wire::standby::Standby`] |
 //! | 0x5a | 0 | volume | [`ceiling::CeilingRow`] |
+//! | 0x5b | 0 | volume | [`moves::MoveRow`] |
 
 pub(crate) mod absence;
 pub(crate) mod answer;
@@ -84,6 +85,7 @@ pub(crate) mod level;
 pub(crate) mod lock;
 pub(crate) mod mark;
 pub(crate) mod members;
+pub(crate) mod moves;
 pub(crate) mod purge;
 pub(crate) mod schedule;
 pub(crate) mod session;

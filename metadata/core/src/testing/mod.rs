@@ -27,6 +27,7 @@ mod limits;
 mod locks;
 mod members;
 mod model;
+mod moves;
 mod namespace;
 mod open_guards;
 mod opens;

@@ -30,7 +30,7 @@ fn change(world: &mut World, change: StandbyChange) -> Result<Response, Metadata
     world.call_as(from, envelope(ShardId::CLUSTER, SessionId::NONE, request)).result
 }
 
-fn follow(world: &mut World, source: &str, labels_version: u64) -> Result<Response, MetadataError> {
+pub(super) fn follow(world: &mut World, source: &str, labels_version: u64) -> Result<Response, MetadataError> {
     let target = Some(Target { url: "/backups".into(), ..Target::default() });
     admin(world, Request::Schedule(Box::new(ScheduleRequest::SetTarget { name: "disk".into(), target }))).unwrap();
     let following = Following { target: "disk".into(), source: source.into(), every_seconds: 1, lag_seconds_max: 9 };
@@ -98,7 +98,7 @@ fn reach(world: &mut World, file: &str) -> Point {
     point
 }
 
-fn standby() -> World {
+pub(super) fn standby() -> World {
     let mut world = World::formed(3, 3);
     follow(&mut world, "db", 0).unwrap();
     world

@@ -15,6 +15,7 @@ use crate::txn::Txn;
 use holdfast_types::{InstanceGeneration, SessionId, VolumeId};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
+use holdfast_wire::moves::Generations;
 
 /// Instances remembered per volume. At the limit, the least recently raised instance without a session is forgotten. An
 /// orchestrator that gives each start of a container a new name never reuses the old names, so they need no record.
@@ -39,6 +40,13 @@ impl Superseded {
 fn least(txn: &Txn<'_>, volume: VolumeId, instance: &str) -> Applied<InstanceGeneration> {
     let row: Option<GenerationRow> = txn.get(&session::generation(volume, instance))?;
     Ok(row.map_or(InstanceGeneration(0), |row| row.least))
+}
+
+/// A volume's instances with their lowest admitted generations.
+pub(super) fn all(txn: &Txn<'_>, volume: VolumeId) -> Applied<Generations> {
+    let prefix = session::generations(volume);
+    let known = rows::<GenerationRow>(txn, prefix.clone(), usize::MAX)?.into_iter();
+    Ok(known.map(|(key, row)| (String::from_utf8_lossy(&key[prefix.len()..]).into_owned(), row.least)).collect())
 }
 
 /// Refuses a client whose instance has reached a higher generation.

@@ -5,7 +5,7 @@
 use super::absences;
 use super::context::VolumesContext;
 use super::following::Following;
-use super::generations::Superseded;
+use super::generations::{self, Superseded};
 use super::growth::{Announcements, Resized};
 use super::holders::Inspector;
 use super::inspections::Inspection;
@@ -37,6 +37,7 @@ use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::end_reason::{EndReason, Wanted};
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
+use holdfast_wire::moves::MoveRequest;
 use holdfast_wire::namespace::{self, Query};
 use holdfast_wire::peer::PoolSpace;
 use holdfast_wire::snapshot::SnapshotRequest;
@@ -449,6 +450,12 @@ impl VolumesLead {
                 Request::ListLocks { volume, after, limit } => {
                     inspector.locks(volume, after, limit, &unreported).map(Response::Holders)
                 }
+                Request::Move(request) => match *request {
+                    MoveRequest::Generations { volume } => {
+                        cx.look(|txn| generations::all(txn, volume)).map(Response::Generations)
+                    }
+                    _ => unreachable!("never routed to shard 1"),
+                },
                 Request::ListResumable => cx.look(absences::resumable).map(Response::Resumable),
                 Request::AwaitRevocation { name } => {
                     cx.cluster.machine.is_released(&name, cx.volumes.machine.sessions())
@@ -590,6 +597,7 @@ fn is_inspection(request: &Request) -> bool {
         request,
         Request::ListHolders { .. }
             | Request::ListLocks { .. }
+            | Request::Move(_)
             | Request::ListResumable
             | Request::InspectInodes { .. }
             | Request::InspectVersions { .. }

@@ -5,6 +5,7 @@
 
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::metadata::Request;
+use holdfast_wire::moves::MoveRequest;
 use holdfast_wire::scheduler::ScheduleRequest;
 use holdfast_wire::snapshot::SnapshotRequest;
 
@@ -42,12 +43,16 @@ catalogue! {
         ]
         others: [
             OpenSession Heartbeat Promote Evict ReportGone ReportUnresponsive LeadVolumes ServerArrived Attach Detach Renew ReleaseVolume
-            Query Mutate HeartbeatV2 Resume ReportUses GetMapV2 BindSession Snapshot Schedule
+            Query Mutate HeartbeatV2 Resume ReportUses GetMapV2 BindSession Snapshot Schedule Move
         ]
     }
     kind_of_snapshot(SnapshotRequest) {
         issued: [Create List Delete Clone Rollback Measure]
         others: [Seal]
+    }
+    kind_of_move(MoveRequest) {
+        issued: [List Begin Change Generations]
+        others: []
     }
     kind_of_schedule(ScheduleRequest) {
         issued: [
@@ -73,6 +78,7 @@ impl Issued {
         self.count_kind(match request {
             Request::Snapshot(request) => kind_of_snapshot(request),
             Request::Schedule(request) => kind_of_schedule(request),
+            Request::Move(request) => kind_of_move(request),
             other => kind_of_request(other),
         });
     }

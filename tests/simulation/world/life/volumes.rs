@@ -1,14 +1,17 @@
 //! The operator's commands on volumes and snapshots. They run one at a time, because they share one mount.
 
+use super::moves::move_volume;
 use super::pools::NAMES;
 use super::{await_pool, draw_repertoire, is_hostile};
 use crate::run::rates::{draw_rates, limit};
 use crate::snapshots::album::{Content, Member};
 use crate::snapshots::hands::{Hands, unexpected};
 use crate::snapshots::plan::{delete, pick};
+use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_types::{ShardId, VolumeId};
 use holdfast_wire::deletion::RETENTION_SECONDS_DEFAULT;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
+use holdfast_wire::moves::Destination;
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts};
 use holdfast_wire::open::{OpenPolicy, OpenRule};
 use holdfast_wire::pools::Placement;
@@ -27,6 +30,7 @@ enum Command {
     Snapshot,
     Clone,
     RollBack,
+    Move,
     Measure,
     /// Deletes a snapshot, or deletes and purges a volume.
     Remove,
@@ -50,6 +54,7 @@ impl Command {
             Snapshot,
             Clone,
             RollBack,
+            Move,
             Measure,
             Remove,
             Delete,
@@ -175,6 +180,12 @@ impl Keeper {
                 if let Some(snapshot) = pick(hands, |member| member.source == Some(volume.id)) {
                     hands.roll_back(&snapshot).await?;
                 }
+            }
+            (Command::Move, _, Some(volume), _) => {
+                let Placement { pool, replicas } = hands.prng.pick(&self.placements).clone();
+                let placement = Placement { pool: pool.or(Some(DEFAULT_POOL.into())), replicas: replicas.or(Some(3)) };
+                let shard = hands.prng.chance(1, 2).then(|| ShardId(hands.prng.between(1, 3) as u32));
+                move_volume(hands, &volume, Destination { placement, shard }).await?;
             }
             (Command::Measure, _, Some(volume), _) => {
                 let family = hands.describe(&volume.name).await?.record.family();

@@ -12,7 +12,7 @@ use super::shards::with_shards;
 use super::{Failure, Outcome, PROGRESS_WITHIN, SLICE, judged};
 use crate::Sim;
 use crate::faults::Mix;
-use crate::life::{ending, human, pool, pools, restore, standby, volumes};
+use crate::life::{ending, human, moves, pool, pools, restore, standby, volumes};
 use crate::setup::Setup;
 use crate::snapshots::hands::Hands;
 use crate::snapshots::plan;
@@ -129,6 +129,7 @@ impl Sim {
         }
         self.complete(volumes::use_schedule)?;
         self.complete(standby::use_standby)?;
+        self.complete(moves::use_move)?;
         self.complete(ending::write_everywhere)?;
         self.complete(ending::empty_all)?;
         self.until_gone(Self::stored_leftover)?;

@@ -39,9 +39,14 @@ impl Sim {
         &mut self.operator().visitor
     }
 
-    pub(super) fn visit(&mut self, task: u64, name: String, read_only: bool) {
+    pub(super) fn visit(&mut self, task: u64, name: String, read_only: bool, turn: Option<u64>) {
         let (actor, seed) = (self.visitor().actor, self.operator().prng.next_u64());
-        let client = ClientRecord { host: "visitor".into(), ..ClientRecord::default() };
+        let client = ClientRecord {
+            host: "visitor".into(),
+            instance: turn.map(|_| holdfast_wire::moves::MOVER_INSTANCE.into()).unwrap_or_default(),
+            instance_generation: holdfast_types::InstanceGeneration(turn.unwrap_or(0)),
+            ..ClientRecord::default()
+        };
         let config = Config {
             read_only,
             read_ahead_bytes: 64 * KIB,

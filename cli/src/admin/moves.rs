@@ -1,0 +1,161 @@
+//! `holdfast admin volume move`.
+
+use super::common::{LEADER_TIMEOUT, ask_status_v2};
+use super::output::Output;
+use super::progress::Progress;
+use super::schedule::describe;
+use super::volume::described;
+use crate::args::MoveArguments;
+use crate::signals;
+use anyhow::{Context, Result, ensure};
+use holdfast_backup::{Control, MoveStep, finish_move};
+use holdfast_client::{Cluster, ClusterFile, Moves};
+use holdfast_types::pool::DEFAULT_POOL;
+use holdfast_types::{escape, readable};
+use holdfast_volume::Volumes;
+use holdfast_wire::moves::Destination;
+use holdfast_wire::namespace::VolumeRecord;
+use holdfast_wire::pools::Placement;
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde_json::json;
+use std::fmt;
+use std::sync::Arc;
+
+/// Where a volume is.
+#[derive(Clone, PartialEq, Eq, Serialize)]
+struct Place {
+    pool: String,
+    replicas: u32,
+    shard: u32,
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "pool={} replicas={} shard={}", escape::name(&self.pool), self.replicas, self.shard)
+    }
+}
+
+/// Where a volume is, with the given parts of a destination in place of its own.
+async fn place_of(cluster: &Cluster, record: &VolumeRecord, given: &Destination) -> Result<Place> {
+    let status = ask_status_v2(cluster).await?;
+    let pools = status.pools();
+    let pool = match &given.placement.pool {
+        Some(name) => pools.named(name).map_or(name.as_str(), |pool| &pool.name),
+        None => pools.name_of(record.pool()).unwrap_or(DEFAULT_POOL),
+    };
+    let replicas = given.placement.replicas.or(record.replicas()).unwrap_or(status.status.replicas);
+    Ok(Place { pool: pool.into(), replicas, shard: given.shard.unwrap_or(record.id.shard()).0 })
+}
+
+/// Runs the command.
+pub async fn run(file: &ClusterFile, cluster: &Cluster, wanted: MoveArguments, output: Output) -> Result<()> {
+    let MoveArguments { name, pool, replicas, shard, cancel } = wanted;
+    let moves = Moves::of(cluster, LEADER_TIMEOUT);
+    let facts = describe(cluster, &name).await?;
+    let shown = escape::name(&name);
+    let unfinished = moves.find(facts.record.id).await?;
+    if cancel {
+        if let Some(unfinished) = &unfinished {
+            moves.cancel(unfinished).await?;
+        }
+        let text = match unfinished {
+            Some(_) => format!("cancelled the move of volume {shown}"),
+            None => format!("volume {shown} is not being moved"),
+        };
+        return output.print(&json!({ "volume": name, "cancelled": unfinished.is_some() }), text);
+    }
+    let destination = Destination { placement: Placement { pool, replicas }, shard };
+    let stay = Destination::default();
+    let from = place_of(cluster, &facts.record, &stay).await?;
+    if unfinished.is_none() {
+        ensure!(destination != stay, "volume {shown} is not being moved; give --pool, --replicas or --shard");
+        let to = place_of(cluster, &facts.record, &destination).await?;
+        if to != from {
+            require_room(cluster, &facts.record, &to).await?;
+        }
+    }
+    let Some(own) = moves.begin(&facts, &destination).await? else {
+        let value = json!({ "volume": name, "id": facts.record.id, "moved": false, "from": from, "to": from });
+        return output.print(&value, format!("volume {shown} is at {from} already"));
+    };
+    let to = place_of(cluster, &own.copy, &stay).await?;
+    eprintln!("moving volume {shown} from {from} to {to}");
+    let display = Arc::new(Display::default());
+    let announce = |step| display.announce(step);
+    let reporter = Arc::clone(&display);
+    let control =
+        Control { progress: Some(Arc::new(move |at| reporter.report(at))), cancel: Some(signals::shutdown()?.1) };
+    let moved = finish_move(file, cluster, &own, &announce, &control).await;
+    display.end_step();
+    let moved = moved.with_context(|| {
+        format!("the move of volume {shown} has stopped; repeat the command to continue it, or pass --cancel")
+    })?;
+    let old = facts.record.id.0;
+    let text = format!(
+        "moved volume {shown} to {to}\nIts old data counts as a deleted volume; to free that space now, run: holdfast \
+         admin volume purge --id {old} {}",
+        escape::argument(&name)
+    );
+    output.print(&json!({ "volume": name, "id": moved.id, "moved": true, "from": from, "to": to }), text)
+}
+
+/// Refuses a move that would fill the pool. A pool that shows no space may not exist, which the leader explains.
+async fn require_room(cluster: &Cluster, record: &VolumeRecord, to: &Place) -> Result<()> {
+    let placement = Placement { pool: Some(to.pool.clone()), replicas: Some(to.replicas) };
+    let available = Volumes::new(cluster.clone(), "").available_bytes(&placement).await?;
+    let used = described(cluster, record).await.bytes_used.unwrap_or(0);
+    ensure!(
+        available == 0 || used <= available,
+        "volume {} holds {}, and pool {} has room for {} with replicas={}; add disks, or free some space",
+        escape::name(&record.name),
+        readable::bytes(used),
+        escape::name(&to.pool),
+        readable::bytes(available),
+        to.replicas
+    );
+    Ok(())
+}
+
+/// Shows the steps of a move on standard error.
+#[derive(Default)]
+struct Display {
+    progress: Mutex<Option<Progress>>,
+    /// What the move waits for. The passes that it makes meanwhile are not announced.
+    awaited: Mutex<Option<MoveStep>>,
+}
+
+impl Display {
+    fn announce(&self, step: MoveStep) {
+        self.end_step();
+        let mut awaited = self.awaited.lock();
+        let text = match &step {
+            _ if awaited.as_ref() == Some(&step) => return,
+            MoveStep::Pass if awaited.is_some() => return,
+            MoveStep::Pass => "copying the volume's present contents".into(),
+            MoveStep::Snapshot(name) => format!("copying snapshot {}", escape::name(name)),
+            MoveStep::AwaitUnmount(mounts) => format!(
+                "ready to finish once {mounts} mount(s) of the volume and its snapshots have ended. Stop their users, \
+                 and start them again at once; new mounts wait for the move. See: holdfast admin sessions"
+            ),
+            MoveStep::Blocked(reason) => format!("waiting: {}", escape::line(reason)),
+        };
+        if matches!(step, MoveStep::AwaitUnmount(_) | MoveStep::Blocked(_)) {
+            *awaited = Some(step);
+        }
+        eprintln!("{text}");
+    }
+
+    fn report(&self, at: holdfast_backup::Progress) {
+        let mut progress = self.progress.lock();
+        let progress = progress.get_or_insert_with(|| Progress::new("copy (MiB)"));
+        progress.describe(format!("{} inodes", at.inodes), None);
+        progress.at(0, at.done >> 20, at.total.div_ceil(1 << 20));
+    }
+
+    fn end_step(&self) {
+        if let Some(progress) = self.progress.lock().take() {
+            progress.end();
+        }
+    }
+}

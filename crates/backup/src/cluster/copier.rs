@@ -1,0 +1,62 @@
+//! Gives the copy of a moving volume the contents of the volume's snapshots, one after another.
+
+use super::reading::{origin_of, versioned_source};
+use super::session::{LEADER_TIMEOUT, Session};
+use super::sink::VolumeSink;
+use super::source::SnapshotSource;
+use crate::control::Control;
+use crate::error::Result;
+use crate::format::Origin;
+use crate::standby::Mirror;
+use holdfast_client::{Cluster, ClusterFile, Snapshots};
+use holdfast_types::VolumeId;
+use holdfast_wire::moves::Move;
+use holdfast_wire::snapshot::Snapshot;
+use std::sync::Arc;
+
+/// One turn's hold on the copy.
+pub struct Copier<'a> {
+    file: &'a ClusterFile,
+    cluster: &'a Cluster,
+    own: &'a Move,
+    /// The snapshot whose contents the copy has durably, and what those are.
+    held: Option<(VolumeId, Mirror)>,
+}
+
+impl<'a> Copier<'a> {
+    pub fn new(file: &'a ClusterFile, cluster: &'a Cluster, own: &'a Move) -> Self {
+        Self { file, cluster, own, held: None }
+    }
+
+    /// The snapshot whose contents the copy has durably, if that is known.
+    pub fn holds(&self) -> Option<VolumeId> {
+        self.held.as_ref().map(|(snapshot, _)| *snapshot)
+    }
+
+    /// Copies a snapshot. Returns false if it was deleted before it could be opened.
+    pub async fn copy(&mut self, snapshot: &Snapshot, control: &Control) -> Result<bool> {
+        let reading = match self.open(&snapshot.full_name(), snapshot.id, true).await {
+            Ok(session) => session,
+            Err(error) => {
+                let now = Snapshots::of(self.cluster, LEADER_TIMEOUT).find(&snapshot.volume, &snapshot.name).await?;
+                return if now.is_some_and(|now| now.id == snapshot.id) { Err(error) } else { Ok(false) };
+            }
+        };
+        let source = versioned_source(self.cluster, &reading, &origin_of(self.file, snapshot)).await;
+        let writing = self.open(&self.own.copy.name, self.own.copy.id, false).await?;
+        let tree = Arc::new(SnapshotSource::new(&writing, &Origin::default(), None));
+        let mirror = match self.held.take() {
+            Some((_, mirror)) => mirror,
+            None => Mirror::survey(tree.clone(), control).await?,
+        };
+        let mirror = mirror.update(source, snapshot.bytes, tree, Arc::new(VolumeSink::new(&writing)), control).await?;
+        writing.commit().await?;
+        reading.close().await;
+        self.held = Some((snapshot.id, mirror));
+        Ok(true)
+    }
+
+    async fn open(&self, name: &str, id: VolumeId, read_only: bool) -> Result<Session> {
+        Session::of_mover(self.file, name, id, read_only, self.own.turn).await
+    }
+}

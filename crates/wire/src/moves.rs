@@ -1,0 +1,163 @@
+//! Moving a volume to another pool, number of replicas or shard. Feature level 3.
+//!
+//! ```text
+//! volume ──Begin──▶ copying ◀──Renew──▶ ready ──Switch──▶ the copy is the volume
+//!    ▲                 │
+//!    └─────Cancel──────┘
+//! ```
+//! A volume's id says where it is, so a move fills a second volume, the *copy*, and then gives it the first one's place.
+//! The *mover* is the client that fills it. Each of its runs is a *turn*, and only the latest turn may change the copy.
+//!
+//! While the mover is ready and the volume has no mount, the volume is *closed*: new mounts wait. That only lets the
+//! mover finish. Safety rests on [`Move::unchanged_since`], which needs no clock.
+
+use crate::namespace::VolumeRecord;
+use crate::pools::Placement;
+use crate::snapshot::Snapshot;
+use holdfast_types::{InstanceGeneration, SessionId, ShardId, VolumeId};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The instance of the mover's sessions. Their generation is the [`Move::turn`].
+pub const MOVER_INSTANCE: &str = ".mover";
+/// The label of the mover's snapshots. Its value is the [`Move::turn`].
+pub const TURN_LABEL: &str = "holdfast.io/move-turn";
+/// A further label of the copy's snapshots. Its value is the id of the volume's snapshot with the same contents.
+pub const ORIGINAL_LABEL: &str = "holdfast.io/copy-of";
+/// The time between two renewals.
+pub const RENEWAL: Duration = Duration::from_secs(4);
+/// Without a renewal for this long, a move counts as interrupted, and its volume is not closed.
+pub const SILENCE_MAX: Duration = Duration::from_secs(20);
+/// The most moves at once. All fit in one answer.
+pub const MOVES_MAX: usize = 256;
+
+/// The turn in which a mover took a snapshot, if one did.
+pub fn turn_of(snapshot: &Snapshot) -> Option<u64> {
+    snapshot.labels.get(TURN_LABEL)?.parse().ok()
+}
+
+/// The snapshot whose contents one of the copy has.
+pub fn original_of(snapshot: &Snapshot) -> Option<VolumeId> {
+    snapshot.labels.get(ORIGINAL_LABEL)?.parse().ok().map(VolumeId)
+}
+
+/// Where a volume is to be. What is `None` stays as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Destination {
+    /// Its pool and its number of replicas.
+    pub placement: Placement,
+    /// Its metadata shard.
+    pub shard: Option<ShardId>,
+}
+
+/// What the mover is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Activity {
+    /// Too much may be left to close the volume.
+    Copying,
+    /// It finishes as soon as the volume has no mount.
+    Ready,
+    /// Its turn is over.
+    Stopped,
+}
+
+/// A move that has begun.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// The volume.
+    pub volume: VolumeRecord,
+    /// Its copy.
+    pub copy: VolumeRecord,
+    /// The mover's latest turn. Later ones have greater numbers.
+    pub turn: u64,
+    /// `Stopped` too if the mover is silent.
+    pub activity: Activity,
+    /// The sessions on the volume and its snapshots, except the mover's.
+    pub mounts: u32,
+    /// This snapshot of the volume and all later ones have the volume's present contents.
+    pub unchanged_since: Option<VolumeId>,
+    /// The last session that could change the copy.
+    pub last_writer: SessionId,
+}
+
+impl Move {
+    /// Whether a snapshot of the volume is known to have the volume's present contents.
+    pub fn is_current(&self, snapshot: VolumeId) -> bool {
+        self.unchanged_since.is_some_and(|since| since <= snapshot)
+    }
+}
+
+/// A change of a move. Each is safe to repeat.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveChange {
+    /// Says what the mover is doing. `Stopped` ends the turn for good. Answer: `Moves` of one.
+    Renew {
+        /// The mover's turn.
+        turn: u64,
+        /// What it is doing.
+        activity: Activity,
+    },
+    /// Gives the copy the volume's name, snapshots, settings and rights, and deletes the volume. Answer: `Volume`, or
+    /// `Moves` of one if the volume is mounted, or has something that the copy lacks.
+    Switch {
+        /// The mover's turn.
+        turn: u64,
+        /// The copy, by which a retry finds its result.
+        copy: VolumeId,
+        /// The volume's snapshot whose contents the copy has, durably.
+        holds: VolumeId,
+        /// The [`Move::last_writer`] since then, so that a late duplicate takes no copy that is being changed.
+        last_writer: SessionId,
+        /// The version of the volume's labels before the mover read its [`MoveRequest::Generations`].
+        labels_version: u64,
+    },
+    /// Ends the move, and purges the copy. Answer: `Done`.
+    Cancel {
+        /// The copy, so that a late duplicate leaves a later move alone.
+        copy: VolumeId,
+    },
+}
+
+/// A request about moves.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveRequest {
+    /// Answer: `Moves`.
+    List,
+    /// Begins a move, or the next turn of one. Answer: `Moves` of one; of none if the volume is there already; or
+    /// `VolumeFacts` if its labels have another version.
+    Begin {
+        /// The volume.
+        volume: VolumeId,
+        /// The version of its labels. A new turn raises it, so a late duplicate does nothing.
+        labels_version: u64,
+        /// Where it is to be.
+        destination: Destination,
+        /// A random number, by which a retry finds the same turn.
+        nonce: u128,
+    },
+    /// Changes a move.
+    Change {
+        /// Its volume.
+        volume: VolumeId,
+        /// The change, which states the answer.
+        change: MoveChange,
+    },
+    /// Lists each instance's lowest admitted generation. Answer: `Generations`.
+    Generations {
+        /// The volume.
+        volume: VolumeId,
+    },
+}
+
+/// Instances, each with its lowest admitted generation.
+pub type Generations = Vec<(String, InstanceGeneration)>;
+
+impl MoveRequest {
+    /// The shard that answers it.
+    pub fn shard(&self) -> ShardId {
+        match self {
+            Self::Generations { volume } => volume.shard(),
+            Self::List | Self::Begin { .. } | Self::Change { .. } => ShardId::CLUSTER,
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Findings about the volumes that are being moved.
+
+use super::code::Code;
+use super::observation::Observation;
+use holdfast_types::escape::argument;
+use holdfast_wire::health::{Finding, volume_subject};
+use holdfast_wire::moves::{Activity, Move};
+
+pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
+    seen.moves.iter().map(of_move).collect()
+}
+
+fn of_move(moving: &Move) -> Finding {
+    let subject = volume_subject(&moving.volume.name);
+    let name = argument(&moving.volume.name);
+    let (code, state, action) = match moving.activity {
+        Activity::Stopped => (
+            Code::MoveInterrupted,
+            "was interrupted",
+            format!("Add --cancel to give it up, or continue it: holdfast admin volume move {name}"),
+        ),
+        Activity::Ready if moving.mounts > 0 => (
+            Code::VolumeMoving,
+            "waits until the volume and its snapshots are unmounted",
+            "Stop the volume's users, and start them again. See: holdfast admin sessions".into(),
+        ),
+        Activity::Ready => (Code::VolumeMoving, "is in its last step", "Wait.".into()),
+        Activity::Copying => (Code::VolumeMoving, "is copying", "Wait.".into()),
+    };
+    code.finding(&subject, format!("the move of {subject} {state}"), action)
+}
