@@ -4,7 +4,6 @@ use super::common::{LEADER_TIMEOUT, ask_status_v2};
 use super::output::Output;
 use super::progress::Progress;
 use super::schedule::describe;
-use super::volume::described;
 use crate::args::MoveArguments;
 use crate::signals;
 use anyhow::{Context, Result, ensure};
@@ -48,8 +47,8 @@ async fn place_of(cluster: &Cluster, record: &VolumeRecord, given: &Destination)
     Ok(Place { pool: pool.into(), replicas, shard: given.shard.unwrap_or(record.id.shard()).0 })
 }
 
-/// Runs the command.
-pub async fn run(file: &ClusterFile, cluster: &Cluster, wanted: MoveArguments, output: Output) -> Result<()> {
+/// Runs the command. `used` is the size of the volume's files, if that is known.
+pub async fn run(file: &ClusterFile, cluster: &Cluster, wanted: MoveArguments, used: Option<u64>, output: Output) -> Result<()> {
     let MoveArguments { name, pool, replicas, shard, cancel } = wanted;
     let moves = Moves::of(cluster, LEADER_TIMEOUT);
     let facts = describe(cluster, &name).await?;
@@ -72,7 +71,7 @@ pub async fn run(file: &ClusterFile, cluster: &Cluster, wanted: MoveArguments, o
         ensure!(destination != stay, "volume {shown} is not being moved; give --pool, --replicas or --shard");
         let to = place_of(cluster, &facts.record, &destination).await?;
         if to != from {
-            require_room(cluster, &facts.record, &to).await?;
+            require_room(cluster, &name, used.unwrap_or(0), &to).await?;
         }
     }
     let Some(own) = moves.begin(&facts, &destination).await? else {
@@ -101,14 +100,13 @@ pub async fn run(file: &ClusterFile, cluster: &Cluster, wanted: MoveArguments, o
 }
 
 /// Refuses a move that would fill the pool. A pool that shows no space may not exist, which the leader explains.
-async fn require_room(cluster: &Cluster, record: &VolumeRecord, to: &Place) -> Result<()> {
+async fn require_room(cluster: &Cluster, name: &str, used: u64, to: &Place) -> Result<()> {
     let placement = Placement { pool: Some(to.pool.clone()), replicas: Some(to.replicas) };
     let available = Volumes::new(cluster.clone(), "").available_bytes(&placement).await?;
-    let used = described(cluster, record).await.bytes_used.unwrap_or(0);
     ensure!(
         available == 0 || used <= available,
         "volume {} holds {}, and pool {} has room for {} with replicas={}; add disks, or free some space",
-        escape::name(&record.name),
+        escape::name(name),
         readable::bytes(used),
         escape::name(&to.pool),
         readable::bytes(available),

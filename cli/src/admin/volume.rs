@@ -80,7 +80,10 @@ pub async fn run(
         VolumeCommand::Import { name, directory, replicas, pool } => {
             return super::copy::import(file, &directory, &name, &Placement { pool, replicas }, output).await;
         }
-        VolumeCommand::Move(wanted) => super::moves::run(file, cluster, wanted, output).await?,
+        VolumeCommand::Move(wanted) => {
+            let used = described(cluster, &named(cluster, &wanted.name).await?).await.bytes_used;
+            super::moves::run(file, cluster, wanted, used, output).await?;
+        }
         VolumeCommand::Rollback(which) => snapshot::roll_back(cluster, &which, prompt, output).await?,
         VolumeCommand::Limit { name, limits, rates } => {
             let rates = Some(rates::change(cluster, &name, &rates.change()).await?);

@@ -298,6 +298,14 @@ groups:
           summary: "The standby {{ $labels.subject }} has fallen behind its source"
           description: "See: holdfast admin standby list"
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-standby-fails-or-falls-behind
+      - alert: HoldfastMoveInterrupted
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="move_interrupted"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "The move of {{ $labels.subject }} was interrupted"
+          description: "Continue or cancel it with: holdfast admin volume move"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-move-is-unfinished
       - alert: HoldfastBlocksRepaired
         expr: increase(holdfast_storage_blocks_repaired_total[1h]) > 0
         labels: { severity: info }
