@@ -18,6 +18,9 @@ pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
     if let Some(role @ ("up" | "mount" | "metadata" | "storage")) = role {
         holdfast_telemetry::trace::start(role);
     }
+    if role == Some("mount") {
+        holdfast_client::shift_beats();
+    }
     #[cfg(feature = "faults")]
     if let Some(plan) = FAULT_PLAN.get() {
         holdfast_faults::follow(plan.clone())?;

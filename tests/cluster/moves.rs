@@ -126,7 +126,7 @@ fn a_volume_in_use_moves_to_another_pool_and_shard_with_all_that_it_has() {
     );
     assert_eq!(lab.json("volume move main --pool hdd --shard 2")["moved"], false);
     assert_eq!(snapshot_facts(&lab), snapshots);
-    lab.run(&format!("volume purge --id {} main", before["id"]));
+    lab.run(&format!("volume purge --id {} main.before-move", before["id"]));
     for (name, state) in &states {
         assert_equal(state, &describe(&mut lab, name, "ro"));
     }

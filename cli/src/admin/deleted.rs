@@ -160,15 +160,28 @@ fn print_deleted(
 /// Deletes the volume that was described, and no later one of its name.
 async fn delete_seen(cluster: &Cluster, mut facts: VolumeFacts) -> Result<()> {
     loop {
-        let name = facts.record.name;
+        let name = facts.record.name.clone();
         let seen = Some((facts.record.id, facts.labels_version));
         match ask(cluster, Request::DeleteVolume { name, seen }).await {
+            Ok(Response::Done) => return Ok(()),
             // It is also gone if the answer to an earlier attempt was lost.
-            Ok(Response::Done) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => return Ok(()),
+            Err(RequestError::Refused(MetadataError::NoVolume { .. })) => return require_gone(cluster, &facts).await,
             Ok(Response::VolumeFacts(mut one)) if !one.is_empty() => facts = one.swap_remove(0),
             Ok(other) => return unexpected_response(&other),
             Err(error) => return Err(error.into()),
         }
+    }
+}
+
+/// Fails if a volume has lost its id only by a move.
+async fn require_gone(cluster: &Cluster, facts: &VolumeFacts) -> Result<()> {
+    let name = &facts.record.name;
+    match ask(cluster, Request::DescribeVolume { name: name.clone() }).await {
+        Ok(Response::VolumeFacts(now)) if now.iter().any(|now| now.first_id() == facts.first_id()) => {
+            bail!("volume {name:?} has just moved, and was not deleted; run the command again")
+        }
+        Ok(_) | Err(RequestError::Refused(MetadataError::NoVolume { .. })) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 

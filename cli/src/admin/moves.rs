@@ -1,6 +1,7 @@
 //! `holdfast admin volume move`.
 
 use super::common::{LEADER_TIMEOUT, ask_status_v2};
+use super::names;
 use super::output::Output;
 use super::progress::Progress;
 use super::schedule::describe;
@@ -8,11 +9,11 @@ use crate::args::MoveArguments;
 use crate::signals;
 use anyhow::{Context, Result, ensure};
 use holdfast_backup::{Control, MoveStep, finish_move};
-use holdfast_client::{Cluster, ClusterFile, Moves};
+use holdfast_client::{Cluster, ClusterFile, Moves, Snapshots, list_pools};
 use holdfast_types::pool::DEFAULT_POOL;
 use holdfast_types::{escape, readable};
 use holdfast_volume::Volumes;
-use holdfast_wire::moves::Destination;
+use holdfast_wire::moves::{Destination, retired_name};
 use holdfast_wire::namespace::VolumeRecord;
 use holdfast_wire::pools::Placement;
 use parking_lot::Mutex;
@@ -20,6 +21,10 @@ use serde::Serialize;
 use serde_json::json;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the check of the pool's room waits for the sizes of the snapshots.
+const SURVEY_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Where a volume is.
 #[derive(Clone, PartialEq, Eq, Serialize)]
@@ -48,7 +53,13 @@ async fn place_of(cluster: &Cluster, record: &VolumeRecord, given: &Destination)
 }
 
 /// Runs the command. `used` is the size of the volume's files, if that is known.
-pub async fn run(file: &ClusterFile, cluster: &Cluster, wanted: MoveArguments, used: Option<u64>, output: Output) -> Result<()> {
+pub async fn run(
+    file: &ClusterFile,
+    cluster: &Cluster,
+    wanted: MoveArguments,
+    used: Option<u64>,
+    output: Output,
+) -> Result<()> {
     let MoveArguments { name, pool, replicas, shard, cancel } = wanted;
     let moves = Moves::of(cluster, LEADER_TIMEOUT);
     let facts = describe(cluster, &name).await?;
@@ -71,7 +82,7 @@ pub async fn run(file: &ClusterFile, cluster: &Cluster, wanted: MoveArguments, u
         ensure!(destination != stay, "volume {shown} is not being moved; give --pool, --replicas or --shard");
         let to = place_of(cluster, &facts.record, &destination).await?;
         if to != from {
-            require_room(cluster, &name, used.unwrap_or(0), &to).await?;
+            require_room(cluster, &facts.record, used.unwrap_or(0), &to).await?;
         }
     }
     let Some(own) = moves.begin(&facts, &destination).await? else {
@@ -90,29 +101,46 @@ pub async fn run(file: &ClusterFile, cluster: &Cluster, wanted: MoveArguments, u
     let moved = moved.with_context(|| {
         format!("the move of volume {shown} has stopped; repeat the command to continue it, or pass --cancel")
     })?;
-    let old = facts.record.id.0;
     let text = format!(
-        "moved volume {shown} to {to}\nIts old data counts as a deleted volume; to free that space now, run: holdfast \
-         admin volume purge --id {old} {}",
-        escape::argument(&name)
+        "moved volume {shown} to {to}\nTake a metadata backup now: an older one knows the volume only in its old place.\n\
+         The old data counts as a deleted volume. To free its space after that backup: holdfast admin volume purge \
+         --id {} {}",
+        facts.record.id.0,
+        escape::argument(&retired_name(&name))
     );
     output.print(&json!({ "volume": name, "id": moved.id, "moved": true, "from": from, "to": to }), text)
 }
 
-/// Refuses a move that would fill the pool. A pool that shows no space may not exist, which the leader explains.
-async fn require_room(cluster: &Cluster, name: &str, used: u64, to: &Place) -> Result<()> {
+/// Refuses a move that would fill the pool. The leader refuses one to a pool that lacks nodes.
+async fn require_room(cluster: &Cluster, record: &VolumeRecord, files_bytes: u64, to: &Place) -> Result<()> {
+    let pools = list_pools(cluster, LEADER_TIMEOUT).await?;
+    if pools.named(&to.pool).is_none_or(|pool| pool.nodes < to.replicas || pool.space.is_none()) {
+        return Ok(());
+    }
     let placement = Placement { pool: Some(to.pool.clone()), replicas: Some(to.replicas) };
     let available = Volumes::new(cluster.clone(), "").available_bytes(&placement).await?;
+    let used = files_bytes + snapshots_bytes(cluster, record).await?;
     ensure!(
-        available == 0 || used <= available,
-        "volume {} holds {}, and pool {} has room for {} with replicas={}; add disks, or free some space",
-        escape::name(name),
+        used <= available,
+        "volume {} and its snapshots hold at least {}, and pool {} has room for {} with replicas={}; add disks, or free some space",
+        escape::name(&record.name),
         readable::bytes(used),
         escape::name(&to.pool),
         readable::bytes(available),
         to.replicas
     );
     Ok(())
+}
+
+/// The space that single snapshots of a volume hold. It leaves out what only several hold together.
+async fn snapshots_bytes(cluster: &Cluster, record: &VolumeRecord) -> Result<u64> {
+    let own = names::snapshots_of(cluster, record.id).await?;
+    if own.is_empty() {
+        return Ok(0);
+    }
+    let held = Snapshots::of(cluster, LEADER_TIMEOUT).measure(record.family(), SURVEY_PATIENCE).await?;
+    let held = held.unwrap_or_default();
+    Ok(own.iter().filter_map(|snapshot| held.get(&snapshot.id)).sum())
 }
 
 /// Shows the steps of a move on standard error.

@@ -151,6 +151,12 @@ pub async fn delete(cluster: &Cluster, which: &SnapshotName, prompt: Prompt) -> 
     if let Err(error) = Snapshots::of(cluster, LEADER_TIMEOUT).delete(snapshot.id).await {
         return Err(explain_busy(cluster, error, snapshot.id, format!("delete snapshot {full:?}")).await);
     }
+    let now = Snapshots::of(cluster, LEADER_TIMEOUT).find(volume, name).await?;
+    if now.is_some_and(|now| now.first_id() == snapshot.first_id()) {
+        return Err(anyhow!(
+            "the volume of snapshot {full:?} has just moved, so it was not deleted; run the command again"
+        ));
+    }
     Ok(snapshot)
 }
 

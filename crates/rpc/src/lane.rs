@@ -35,8 +35,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// The timeout of an attempt on the local socket is the connect timeout divided by this.
+/// The first timeout of an attempt on the local socket is the connect timeout divided by this. It doubles after each
+/// attempt that has timed out, up to `LOCAL_DOUBLINGS` times. Otherwise a host's mounts would make an overloaded server
+/// begin handshakes faster than it ends them.
 const LOCAL_SHARE: u32 = 2;
+const LOCAL_DOUBLINGS: u32 = 3;
 /// The pause before an incompatible peer is dialled again. The pause is long because only an upgrade makes the peer
 /// compatible, and finite so that this process notices the upgrade without a restart.
 const INCOMPATIBLE_PAUSE: Duration = Duration::from_secs(5);
@@ -241,6 +244,8 @@ struct Driver {
     endpoint: Option<quinn::Endpoint>,
     /// Which address the next attempt begins with.
     turn: usize,
+    /// How many attempts in a row have timed out.
+    timeouts: u32,
     /// Since when attempts have failed.
     failing_since: Option<Instant>,
     /// Whether that was logged. A dead peer is logged only once.
@@ -269,6 +274,7 @@ impl Driver {
             not_before: Instant::now(),
             endpoint: None,
             turn: 0,
+            timeouts: 0,
             failing_since: None,
             warned: false,
             incompatible: None,
@@ -303,6 +309,8 @@ impl Driver {
             _ = shared.run_timers() => unreachable!("the idle timeout starts after the hello"),
         };
         let before = self.incompatible.take();
+        let has_timed_out = matches!(attempt, Err(ConnectError::Timeout(_)));
+        self.timeouts = if has_timed_out { self.timeouts.saturating_add(1) } else { 0 };
         match attempt {
             Err(ConnectError::Incompatible(builds)) => {
                 if before != Some(builds) {
@@ -411,8 +419,8 @@ impl Driver {
         failures: &mut Vec<ConnectError>,
     ) -> Result<Option<Connection>, ConnectError> {
         let target = &self.lane.target;
-        let timeout = target.options.connect_timeout;
         for (at, address) in places.iter().enumerate() {
+            let timeout = target.options.connect_timeout + self.local_extension(address).await;
             let one = self.attempt_one(shared, address);
             match tokio::time::timeout(timeout, one).await.unwrap_or(Err(ConnectError::Timeout(timeout))) {
                 Ok(connection) => {
@@ -428,6 +436,15 @@ impl Driver {
             }
         }
         Ok(None)
+    }
+
+    /// How much longer than at first an attempt on an address's local socket may take.
+    async fn local_extension(&self, address: &Address) -> Duration {
+        let options = &self.lane.target.options;
+        if self.timeouts == 0 || !options.local || !local::is_on_this_host(address).await {
+            return Duration::ZERO;
+        }
+        options.connect_timeout / LOCAL_SHARE * ((1 << self.timeouts.min(LOCAL_DOUBLINGS)) - 1)
     }
 
     async fn attempt_one(&self, shared: &Arc<Shared>, address: &Address) -> Result<Connection, ConnectError> {
@@ -460,7 +477,9 @@ impl Driver {
             let stream = local::dial(identity, server, address.port()).await?;
             Connection::introduce(stream, shared.clone(), Side::Dialled(*expected)).await
         };
-        match tokio::time::timeout(options.connect_timeout / LOCAL_SHARE, attempt).await {
+        match tokio::time::timeout(options.connect_timeout / LOCAL_SHARE + self.local_extension(address).await, attempt)
+            .await
+        {
             Ok(Ok(connection)) => Local::Up(Box::new(connection)),
             Ok(Err(ConnectError::Io { source, .. })) if source.kind() == ErrorKind::ConnectionRefused => Local::Absent,
             Ok(Err(error)) => {

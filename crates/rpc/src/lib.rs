@@ -73,4 +73,4 @@ pub use role::{Expect, PeerIdentity, Role};
 pub use server::{Server, ServerOptions};
 pub use stream::{Address, Transport};
 pub use table::Response;
-pub use timers::next_beat;
+pub use timers::{next_beat, shift_beats};

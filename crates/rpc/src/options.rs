@@ -19,7 +19,7 @@ pub struct PeerOptions {
     pub close_unused_after: Option<Duration>,
     /// Try the server's local Unix socket first. Applies only if one specific peer is expected. Default: false.
     pub local: bool,
-    /// Time for one attempt, hello included. Default: 2 s.
+    /// Time for one attempt, hello included. After timeouts, a server on this host gets longer. Default: 2 s.
     pub connect_timeout: Duration,
     /// First pause after a failed attempt; doubles. Default: 20 ms.
     pub pause_least: Duration,
@@ -33,7 +33,7 @@ pub struct PeerOptions {
     pub idle_timeout: Duration,
     /// Receives the peer's own requests and messages, and connection events. Default: none.
     pub handler: Option<Arc<dyn Handler>>,
-    /// Seed of the pauses' jitter. Default: from the peer's name and ours.
+    /// Seed of the pauses' jitter. Default: random.
     pub seed: Option<u64>,
 }
 

@@ -14,6 +14,7 @@ use holdfast_wire::build::Build;
 use holdfast_wire::frame::TraceContext;
 use std::cmp::Reverse;
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -95,8 +96,8 @@ impl Peer {
             Expect::Role(_) | Expect::Anyone => format!("{expected} at {}", addresses[0]),
         };
         let seed = options.seed.unwrap_or_else(|| {
-            let text = format!("{} {name}", identity.me());
-            u64::from(holdfast_types::checksum::crc32(text.as_bytes()))
+            // Many mounts share one certificate, and must not retry in step.
+            RandomState::new().hash_one(&name)
         });
         let bounds =
             Bounds { bytes_max: options.bytes_max, heartbeat: options.heartbeat, idle_timeout: options.idle_timeout };

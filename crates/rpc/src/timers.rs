@@ -1,8 +1,9 @@
 //! Timers that keep an idle process asleep.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::time::Sleep;
@@ -10,12 +11,22 @@ use tokio::time::Sleep;
 /// A QUIC timer that moves back by more than this is cancelled. The steps of a busy connection are much smaller.
 const FAR: Duration = Duration::from_millis(100);
 
+/// How far this process's beats are ahead of the host's.
+static PHASE: OnceLock<Duration> = OnceLock::new();
+/// No beat has a longer period.
+const PHASE_MS_MAX: u64 = 60_000;
+
+/// Gives this process's beats a random phase. A host's mounts would otherwise wake all at once, and hold up its servers.
+pub fn shift_beats() {
+    PHASE.get_or_init(|| Duration::from_millis(RandomState::new().hash_one(()) % PHASE_MS_MAX));
+}
+
 /// The next multiple of `period` on the host's monotonic clock. Periodic tasks that sleep until then share their
 /// wake-ups. Hosts differ in their phases, so their messages do not arrive in bursts.
 pub fn next_beat(period: Duration) -> tokio::time::Instant {
     let clock = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     let since_boot = Duration::new(clock.tv_sec.cast_unsigned(), clock.tv_nsec as u32);
-    tokio::time::Instant::now() + until_multiple(since_boot, period)
+    tokio::time::Instant::now() + until_multiple(since_boot + PHASE.get().copied().unwrap_or_default(), period)
 }
 
 fn until_multiple(time: Duration, period: Duration) -> Duration {

@@ -10,7 +10,7 @@ use holdfast_wire::admin::{ClusterStatus, RebuildStatus, SessionState, SessionSt
 use holdfast_wire::credential::Publication;
 use holdfast_wire::health::Health;
 use holdfast_wire::level::Level;
-use holdfast_wire::lineage::SNAPSHOT_LABEL;
+use holdfast_wire::lineage::{SNAPSHOT_LABEL, VOLUME_LABEL};
 use holdfast_wire::namespace::{Labels, Limits, VolumeFacts, VolumeRecord, check_labels, check_volume_name};
 use holdfast_wire::open::OpenPolicy;
 use holdfast_wire::pools::{Placement, PoolStatus, Pools};
@@ -160,7 +160,7 @@ impl FakeCluster {
 impl State {
     fn advance_move(&mut self) {
         let Some(mut moving) = self.moving.take() else { return };
-        let facts = self.volumes.get_mut(&moving.name).expect("the volume exists");
+        let Some(facts) = self.volumes.get_mut(&moving.name) else { return };
         if facts.labels_version != moving.labels_version {
             moving.labels_version = facts.labels_version;
             moving.least = self.least.clone();
@@ -172,6 +172,7 @@ impl State {
         self.newest += 1;
         let new = VolumeId(self.newest);
         let old = std::mem::replace(&mut facts.record.id, new);
+        facts.labels.entry(VOLUME_LABEL.into()).or_insert(old.0.to_string());
         let own = moving.least.into_iter().filter(|((volume, _), _)| *volume == old);
         self.least.extend(own.map(|((_, instance), least)| ((new, instance), least)));
         for (id, mut snapshot) in self.snapshots.extract_if(.., |_, one| one.source == old).collect::<Vec<_>>() {

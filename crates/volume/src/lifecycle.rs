@@ -265,8 +265,14 @@ impl<C: Cluster> Volumes<C> {
             }
             // Conditional on the labels, so that a concurrent attachment keeps the volume.
             match self.cluster.delete(&facts).await {
-                Ok(true) | Err(Refusal::NoVolume) => return Ok(()),
+                Ok(true) => return Ok(()),
                 Ok(false) => {}
+                Err(Refusal::NoVolume) => {
+                    let has_moved = self.find(name).await?.is_some_and(|now| now.first_id() == facts.first_id());
+                    if !has_moved {
+                        return Ok(());
+                    }
+                }
                 Err(refusal) => return Err(refusal.about(name)),
             }
         }

@@ -130,9 +130,19 @@ impl<'a, C: Cluster> Snapshots<'a, C> {
     /// # Errors
     /// [`VolumeError::SnapshotKept`] if it is mounted or was not taken by this orchestrator.
     pub async fn delete(&self, id: &str) -> Result<(), VolumeError> {
-        let Some(snapshot) = self.find(id).await? else { return Ok(()) };
+        let mut found = self.find(id).await?;
+        while let Some(snapshot) = found {
+            self.delete_found(&snapshot).await?;
+            // A move may have given it another number meanwhile.
+            let named = self.page(Some(&snapshot.volume), Some(&snapshot.name), VolumeId(0)).await?.pop();
+            found = named.filter(|now| now.first_id() == snapshot.first_id());
+        }
+        Ok(())
+    }
+
+    async fn delete_found(&self, snapshot: &Snapshot) -> Result<(), VolumeError> {
         let kept = |reason: String| Err(VolumeError::SnapshotKept { name: snapshot.full_name(), reason });
-        if !self.is_own(&snapshot) {
+        if !self.is_own(snapshot) {
             return kept("an administrator or a schedule took it; use `holdfast admin snapshot delete`".into());
         }
         match self.volumes.cluster().delete_snapshot(snapshot.id).await {

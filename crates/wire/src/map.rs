@@ -35,8 +35,8 @@ impl View {
     /// The view of a group that is on no disk, because its pool has lost its volumes and then its disks. Its only
     /// member is on the reserved node 0.
     pub fn dormant(epoch: Epoch) -> Self {
-        let nobody = MemberId { node: NodeId(0), disk: DiskId(0), incarnation: Incarnation(0) };
-        Self { epoch, primary: nobody, in_sync: vec![nobody], syncing: Vec::new() }
+        let placeholder = MemberId { node: NodeId(0), disk: DiskId(0), incarnation: Incarnation(0) };
+        Self { epoch, primary: placeholder, in_sync: vec![placeholder], syncing: Vec::new() }
     }
 
     /// Whether it is a [dormant](Self::dormant) group's.

@@ -30,15 +30,36 @@ pub const RENEWAL: Duration = Duration::from_secs(4);
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// The most moves at once. All fit in one answer.
 pub const MOVES_MAX: usize = 256;
+/// The bytes of a volume's name in the names that are derived from it.
+const PREFIX_BYTES_MAX: usize = 96;
 
 /// The turn in which a mover took a snapshot, if one did.
 pub fn turn_of(snapshot: &Snapshot) -> Option<u64> {
     snapshot.labels.get(TURN_LABEL)?.parse().ok()
 }
 
+/// Whether a mover took a snapshot only to read it. The copy's snapshots outlast their turn.
+pub fn is_temporary(snapshot: &Snapshot) -> bool {
+    turn_of(snapshot).is_some() && original_of(snapshot).is_none()
+}
+
 /// The snapshot whose contents one of the copy has.
 pub fn original_of(snapshot: &Snapshot) -> Option<VolumeId> {
     snapshot.labels.get(ORIGINAL_LABEL)?.parse().ok().map(VolumeId)
+}
+
+/// The name of a volume's copy.
+pub fn copy_name(volume: &str, nonce: u128) -> String {
+    format!("{}.moving-{:08x}", prefix(volume), nonce as u32)
+}
+
+/// The name under which the old volume is deleted. With its own, it could be undeleted in place of the moved one.
+pub fn retired_name(volume: &str) -> String {
+    format!("{}.before-move", prefix(volume))
+}
+
+fn prefix(volume: &str) -> &str {
+    (0..=PREFIX_BYTES_MAX).rev().find_map(|end| volume.get(..end)).unwrap_or_default()
 }
 
 /// Where a volume is to be. What is `None` stays as it is.

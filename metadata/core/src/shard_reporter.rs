@@ -29,34 +29,30 @@ impl OwnShard for Replica<Volumes> {
         self.leader()
     }
 
+    /// It touches no disk, because the rows are hot.
     fn fact(&self, subject: Subject) -> Option<Fact> {
-        fact(self, subject)
-    }
-}
-
-/// What a replica's table says about a subject. It touches no disk, because the rows are hot.
-fn fact(volumes: &Replica<Volumes>, subject: Subject) -> Option<Fact> {
-    let machine = &volumes.machine;
-    match subject {
-        Subject::Volume(id) => {
-            let nothing = Batch::new();
-            let txn = Txn::new(&**volumes.table(), volumes.hot(), &nothing);
-            // A volume has no row until it is first mounted.
-            let Some(row) = txn.get::<VolumeRow>(&volume::key(id)).ok()? else { return Some(Fact::Used(0, 0)) };
-            Some(Fact::Used(u64::try_from(row.bytes_used).unwrap_or(u64::MAX), row.inodes_used))
+        let machine = &self.machine;
+        match subject {
+            Subject::Volume(id) => {
+                let nothing = Batch::new();
+                let txn = Txn::new(&**self.table(), self.hot(), &nothing);
+                // A volume has no row until it is first mounted.
+                let Some(row) = txn.get::<VolumeRow>(&volume::key(id)).ok()? else { return Some(Fact::Used(0, 0)) };
+                Some(Fact::Used(u64::try_from(row.bytes_used).unwrap_or(u64::MAX), row.inodes_used))
+            }
+            Subject::Dropped(id) => (machine.dropped().get(&id) == Some(&DroppedRow::Done)).then_some(Fact::Yes),
+            Subject::Family(id) => machine.families().get(&id).map(|row| Fact::Followed(row.family.version)),
+            Subject::Session(id) => {
+                let row = machine.sessions().get(&id)?;
+                let state = match (&row.phase, row.parked) {
+                    (Phase::Ending { reason }, _) => SessionState::Ending { reason: reason.to_string() },
+                    (Phase::Attached, Some(since)) => SessionState::Silent { since },
+                    (Phase::Attached, None) => SessionState::Attached { holds_volume: row.lease.is_held() },
+                };
+                Some(Fact::Session(row.volume, state))
+            }
+            Subject::ShortOfRoom => machine.is_short_of_room().then_some(Fact::Yes),
         }
-        Subject::Dropped(id) => (machine.dropped().get(&id) == Some(&DroppedRow::Done)).then_some(Fact::Yes),
-        Subject::Family(id) => machine.families().get(&id).map(|row| Fact::Followed(row.family.version)),
-        Subject::Session(id) => {
-            let row = machine.sessions().get(&id)?;
-            let state = match (&row.phase, row.parked) {
-                (Phase::Ending { reason }, _) => SessionState::Ending { reason: reason.to_string() },
-                (Phase::Attached, Some(since)) => SessionState::Silent { since },
-                (Phase::Attached, None) => SessionState::Attached { holds_volume: row.lease.is_held() },
-            };
-            Some(Fact::Session(row.volume, state))
-        }
-        Subject::ShortOfRoom => machine.is_short_of_room().then_some(Fact::Yes),
     }
 }
 
@@ -99,7 +95,7 @@ impl Reporter {
             self.due = tick + REPORT_TICKS;
             subjects.extend(other_subjects(machine, volumes));
         }
-        let now: BTreeMap<_, _> = subjects.into_iter().filter_map(|of| Some((of, fact(volumes, of)?))).collect();
+        let now: BTreeMap<_, _> = subjects.into_iter().filter_map(|of| Some((of, volumes.fact(of)?))).collect();
         let mut facts: Vec<(Subject, Option<Fact>)> = Vec::new();
         if is_due {
             facts.extend(self.sent.keys().filter(|subject| !now.contains_key(subject)).map(|subject| (*subject, None)));

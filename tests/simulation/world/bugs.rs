@@ -88,4 +88,5 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::RestoreTrustsBackup, 10),
     (InjectedBug::LeftoversKept, 1),
     (InjectedBug::MovePurgesSharedChunks, 1),
+    (InjectedBug::OtherShardsSessionsEnded, 2),
 ];

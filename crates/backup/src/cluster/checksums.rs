@@ -3,8 +3,8 @@
 //! Times alone cannot prove that a file is unchanged: a mount may crash after it has overwritten data and before it has
 //! committed the time. The checksums cover that case, and cost no read of the data.
 //!
-//! In a file that has changed, a CRC of 32 bits cannot prove that a chunk has not: data that includes its own CRC always
-//! has the same one. So that rests on the number of the last operation on the chunk, which needs feature level 3.
+//! A CRC of 32 bits is no proof either: data that includes its own CRC always has the same one. So from feature level 3,
+//! the number of the last operation on each chunk counts too. Only that lets a changed file's other chunks be skipped.
 
 use super::session::{LEADER_TIMEOUT, ask_map};
 use crate::format::SEGMENT_BYTES;
@@ -88,8 +88,9 @@ impl Checksums {
             for (version, number) in if is_own { &earlier[earlier.len() - 1..] } else { earlier } {
                 let ChunkKey { inode, generation, index, born, .. } = version.chunk;
                 let content = u64::from(version.length) << 32 | u64::from(version.digest);
-                self.files
-                    .update(&key(inode, generation), |sum| sum.unwrap_or(0).wrapping_add(mix(mix(index.0) ^ content)));
+                let operation = number.map_or(0, |number| mix(mix(number.epoch.0) ^ number.count.0));
+                let own = mix(mix(index.0) ^ content) ^ operation;
+                self.files.update(&key(inode, generation), |sum| sum.unwrap_or(0).wrapping_add(own));
                 if let Some(number) = number.filter(|_| index.0 > 0 || u64::from(version.length) > SEGMENT_BYTES) {
                     let facts = [born.0, content, number.epoch.0, number.count.0];
                     let fold = |hash: Option<u64>| facts.iter().fold(hash.unwrap_or(0), |hash, fact| mix(hash ^ fact));
@@ -143,6 +144,19 @@ mod tests {
         let sums = Checksums::default();
         sums.add(&versions.iter().map(|version| (facts(version), None)).collect::<Vec<_>>(), layer);
         sums.of(chunk.inode, chunk.generation)
+    }
+
+    #[test]
+    fn a_sum_shows_an_overwrite_of_a_small_file_that_keeps_its_crc() {
+        let facts = ChunkFacts { chunk: KeyRange::volume(VolumeId(1)).first, length: 1, digest: 7, damaged: false };
+        let sum_after = |count| {
+            let mut number = OpNumber::default();
+            number.count.0 = count;
+            let sums = Checksums::default();
+            sums.add(&[(facts, Some(number))], Layer(0));
+            sums.of(facts.chunk.inode, facts.chunk.generation)
+        };
+        assert!(sum_after(1) == sum_after(1) && sum_after(1) != sum_after(2));
     }
 
     #[test]

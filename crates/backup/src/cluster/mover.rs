@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use holdfast_client::{Cluster, ClusterFile, Moves, RequestError, Snapshots};
 use holdfast_types::VolumeId;
 use holdfast_wire::metadata::{MetadataError, Request};
-use holdfast_wire::moves::{Activity, Move, ORIGINAL_LABEL, RENEWAL, TURN_LABEL, original_of, turn_of};
+use holdfast_wire::moves::{Activity, Move, ORIGINAL_LABEL, RENEWAL, TURN_LABEL, is_temporary, original_of};
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
 use std::collections::BTreeSet;
@@ -171,7 +171,7 @@ impl<'a> Mover<'a> {
     async fn copy_snapshots(&mut self) -> Result<()> {
         // Those of a volume that was undeleted under another name keep the old one.
         let all = self.snapshots().list(None).await?;
-        let is_wanted = |one: &&Snapshot| one.source == self.own.volume.id && turn_of(one).is_none();
+        let is_wanted = |one: &&Snapshot| one.source == self.own.volume.id && !is_temporary(one);
         let wanted: Vec<&Snapshot> = all.iter().filter(is_wanted).collect();
         let mut lacking: BTreeSet<VolumeId> = wanted.iter().map(|one| one.id).collect();
         for copy in all.iter().filter(|one| one.source == self.own.copy.id) {

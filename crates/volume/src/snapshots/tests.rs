@@ -95,3 +95,17 @@ async fn a_snapshot_keeps_its_id_when_its_volume_moves() {
     snapshots.delete(&id).await.expect("deleted");
     assert!(cluster.snapshot_names().is_empty());
 }
+
+#[tokio::test]
+async fn deletions_take_effect_whenever_the_volume_moves() {
+    for requests in 0..6 {
+        let (cluster, volumes) = world().await;
+        let snapshots = Snapshots::of(&volumes);
+        let id = snapshot_id(&snapshots.take("a", "nightly").await.expect("taken"));
+        cluster.move_after(requests, "a");
+        snapshots.delete(&id).await.expect("deleted");
+        cluster.move_after(requests, "b");
+        volumes.delete("b", &[]).await.expect("deleted");
+        assert_eq!((cluster.snapshot_names(), cluster.names()), (vec![], vec!["a".into()]), "after {requests}");
+    }
+}

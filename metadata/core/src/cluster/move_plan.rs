@@ -8,12 +8,9 @@ use crate::command::ClusterCommand;
 use crate::shard_facts::ShardFacts;
 use holdfast_types::{SetId, ShardId, VolumeId};
 use holdfast_wire::metadata::MetadataError;
-use holdfast_wire::moves::Destination;
+use holdfast_wire::moves::{Destination, copy_name};
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::pools::Placement;
-
-/// The characters of the volume's name in its copy's, each of up to four bytes.
-const NAME_CHARS_MAX: usize = 24;
 
 /// The command that creates a volume's copy. `None` if the volume has one, is at its destination, or does not exist.
 pub(super) fn create_copy(
@@ -47,7 +44,7 @@ pub(super) fn create_copy(
     let Placement { pool, replicas } = destination.placement.clone();
     let pool = pool.or_else(|| Some(machine.pool_name(Pool::Numbered(record.pool()))));
     let placement = Placement { pool, replicas: replicas.or(Some(replicas_of(machine, record))) };
-    let name = format!("{}.moving-{:08x}", record.name.chars().take(NAME_CHARS_MAX).collect::<String>(), nonce as u32);
+    let name = copy_name(&record.name, nonce);
     // It has no limits, because a volume may hold more than its limits allow.
     let new = NewVolume { name: &name, limits: Default::default(), open: Default::default(), labels: &Labels::new() };
     Ok(Some(shard_choice::place(growth::create_volume(live, new, &placement)?, shard)))

@@ -117,13 +117,13 @@ pub(super) fn require_no_copy(cluster: &Cluster, id: VolumeId) -> Applied<()> {
     }
 }
 
-/// Records a snapshot that was taken while no session could write.
-pub(super) fn note_rest(cluster: &mut Cluster, txn: &mut Txn<'_>, snapshot: &Snapshot) {
+/// Records a seal. `has_writers`: it has paused or skipped sessions.
+pub(super) fn note_seal(cluster: &mut Cluster, txn: &mut Txn<'_>, snapshot: &Snapshot, has_writers: bool) {
     // A mount that may resume has writes that are in no snapshot.
-    if let Some(row) = cluster.moves.get(snapshot.source)
-        && row.unchanged_since.is_none()
-        && snapshot.lacks_writes_of().is_none()
-    {
+    if has_writers || snapshot.lacks_writes_of().is_some() {
+        return note_change(cluster, txn, snapshot.source);
+    }
+    if let Some(row) = cluster.moves.get(snapshot.source).filter(|row| row.unchanged_since.is_none()) {
         cluster.moves.put(txn, snapshot.source, MoveRow { unchanged_since: Some(snapshot.id), ..row });
     }
 }

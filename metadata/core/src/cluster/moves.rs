@@ -17,7 +17,9 @@ use holdfast_types::{InjectedBug, SessionId, VolumeId};
 use holdfast_wire::deletion::INLINE_LABEL;
 use holdfast_wire::lineage::{SNAPSHOT_LABEL, VOLUME_LABEL, first_volume_id};
 use holdfast_wire::metadata::Response;
-use holdfast_wire::moves::{Activity, MOVES_MAX, MoveChange, original_of, turn_of};
+use holdfast_wire::moves::{
+    Activity, MOVES_MAX, MoveChange, ORIGINAL_LABEL, TURN_LABEL, is_temporary, original_of, retired_name,
+};
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::snapshot::Snapshot;
 use std::collections::BTreeMap;
@@ -146,7 +148,7 @@ fn require_movable(cluster: &Cluster, volume: VolumeId) -> Applied<()> {
 fn end_turn(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>, volume: VolumeId, copy: VolumeId) {
     let sessions = [volume, copy].map(|id| move_rules::sessions(cluster, id).0).concat();
     cluster.fence(txn, context, &sessions);
-    remove_snapshots(cluster, txn, context, volume, |snapshot| turn_of(snapshot).is_some());
+    remove_snapshots(cluster, txn, context, volume, is_temporary);
 }
 
 /// Deletes some listed snapshots of a volume, whoever has them mounted. A mover's pending ones are never listed.
@@ -182,12 +184,14 @@ fn pair_snapshots(cluster: &Cluster, volume: VolumeId, copy: VolumeId) -> Option
         let original = &row.snapshot;
         let Snapshot { id, source, family, bytes, inodes, .. } = **copies.get(&original.id)?;
         let mut labels = original.labels.clone();
+        // It has these if its volume is a copy that a metadata restore has left.
+        labels.retain(|name, _| ![TURN_LABEL, ORIGINAL_LABEL].contains(&name.as_str()));
         labels.insert(VOLUME_LABEL.into(), original.first_source().0.to_string());
         labels.insert(SNAPSHOT_LABEL.into(), original.first_id().0.to_string());
         let snapshot = Snapshot { id, source, family, bytes, inodes, labels, ..original.clone() };
         Some((id, SnapshotRow { snapshot, nonce: row.nonce, pending: None }))
     };
-    cluster.snapshots_of(volume).filter(|row| turn_of(&row.snapshot).is_none()).map(pair).collect()
+    cluster.snapshots_of(volume).filter(|row| !is_temporary(&row.snapshot)).map(pair).collect()
 }
 
 fn switch(
@@ -214,7 +218,8 @@ fn switch(
     let old = cluster.volumes[&volume].clone();
     // If the old volume is undeleted, no orchestrator, schedule or backup may take it for the moved one.
     let labels = Labels::from([(VOLUME_LABEL.into(), copy.0.to_string())]);
-    cluster.retire_volume(txn, context, VolumeEntryRow { labels, ..old.clone() }, Some(clock_ms));
+    let record = VolumeRecord { name: retired_name(&old.record.name), ..old.record.clone() };
+    cluster.retire_volume(txn, context, VolumeEntryRow { record, labels, ..old.clone() }, Some(clock_ms));
     if context.bugs.has(InjectedBug::MovePurgesSharedChunks) {
         snapshots::dissolve(cluster, txn, context, old.record.family());
     }

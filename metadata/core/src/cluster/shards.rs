@@ -29,6 +29,14 @@ impl Cluster {
         self.shards.terms().fold(first, |terms, (shard, term)| terms.with(shard, term))
     }
 
+    /// A shard's service term, if it exists.
+    pub(crate) fn service_term(&self, shard: ShardId) -> Option<Term> {
+        if shard == ShardId::VOLUMES {
+            return Some(self.settings.service_term);
+        }
+        self.shards.terms().find(|(known, _)| *known == shard).map(|(_, term)| term)
+    }
+
     /// The shards that exist, ascending.
     pub(crate) fn shard_ids(&self) -> impl Iterator<Item = ShardId> + '_ {
         std::iter::once(ShardId::VOLUMES).chain(self.shards.terms().map(|(shard, _)| shard))
@@ -68,7 +76,7 @@ impl Cluster {
 
     /// Records that a shard's leader has this term. The shard exists from then on.
     pub(super) fn raise_service_term(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, shard: ShardId, term: Term) {
-        if self.service_terms().iter().any(|known| known.0 == shard && known.1 >= term) {
+        if self.service_term(shard).is_some_and(|known| known >= term) {
             return;
         }
         if shard == ShardId::VOLUMES {

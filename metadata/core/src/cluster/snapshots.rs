@@ -107,9 +107,7 @@ fn seal(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &Context<'_>, request
     let mut family = cluster.families.get(snapshot.family).cloned().unwrap_or_else(|| Family::of(record.id));
     family.seal(record.id, id).map_err(full)?;
     cluster.settings.volume_newest = id.serial();
-    if paused.is_empty() {
-        move_rules::note_rest(cluster, txn, &snapshot);
-    }
+    move_rules::note_seal(cluster, txn, &snapshot, !paused.is_empty());
     let pending = Some((*pause, MapVersion(context.index.0)));
     cluster.families.put_snapshot(txn, SnapshotRow { snapshot, nonce: new.nonce, pending });
     publish(cluster, txn, context, family, None);

@@ -75,6 +75,9 @@ fn raised_generation_fences_and_refuses_older_sessions() {
     let (late, volume) = world.open(instance("db-0", 4));
     let refused = world.call(VOLUMES, late, attach_request(&volume, instance("db-0", 4)));
     assert_eq!(refused, Err(MetadataError::Superseded { by: InstanceGeneration(5) }));
+    world.run(25);
+    let leader = world.leader(CLUSTER).unwrap();
+    assert!(!world.core(leader).map().sessions.contains_key(&late), "its session would hold up snapshots");
 }
 
 #[test]

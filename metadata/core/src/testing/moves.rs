@@ -240,6 +240,41 @@ fn no_switch_takes_a_copy_that_may_lack_something() {
     world.check();
 }
 
+/// Lets a session with a file open for writing fall silent, until another one displaces it.
+fn displace(world: &mut World, name: &str, client: ClientRecord, successor: ClientRecord) {
+    for (client, is_last) in [(client, false), (successor, true)] {
+        let nonce = world.requests.into();
+        let request = Request::OpenSession { volume: name.into(), client: client.clone(), read_only: false, nonce };
+        let opened = world.call(ShardId::CLUSTER, SessionId::NONE, request);
+        let Ok(Response::SessionOpened { session, volume, .. }) = opened else { panic!("{opened:?}") };
+        world.call(ShardId::VOLUMES, session, Request::Attach { volume, client, read_only: false }).unwrap();
+        if is_last {
+            return unmount(world, session);
+        }
+        world.mutate(session, super::create(InodeId::ROOT, "open", NewNode::File, true)).unwrap();
+        world.run(ticks(SILENCE_MAX));
+    }
+}
+
+#[test]
+fn a_move_waits_for_a_mount_that_may_resume_but_not_for_a_superseded_one_or_a_dead_mover() {
+    let (mut world, own) = moving();
+    let client = |instance: &str, generation| ClientRecord {
+        instance: instance.into(),
+        instance_generation: InstanceGeneration(generation),
+        ..ClientRecord::default()
+    };
+    displace(&mut world, &own.copy.name, client(MOVER_INSTANCE, own.turn), client(MOVER_INSTANCE, own.turn));
+    displace(&mut world, "main", client("db", 1), ClientRecord::default());
+    let lacking = pass(&mut world, &own);
+    assert!(!switch(&mut world, &own, lacking));
+    let raise = Request::RaiseGeneration { volume: MAIN, instance: "db".into(), generation: InstanceGeneration(2) };
+    world.call_as(Caller::Admin, envelope(ShardId::VOLUMES, SessionId::NONE, raise)).result.unwrap();
+    let last = pass(&mut world, &own);
+    assert!(switch(&mut world, &own, last));
+    assert_eq!(take(&mut world, own.copy.id, &[]).unwrap().lacks_writes_of(), None);
+}
+
 #[test]
 fn a_volume_is_closed_only_while_a_ready_mover_lives_and_nothing_has_it_mounted() {
     let (mut world, own) = moving();
@@ -355,8 +390,11 @@ fn only_a_move_sets_a_lineage() {
 
 #[test]
 fn a_metadata_restore_keeps_both_volumes_of_a_move_that_may_have_ended_since() {
-    let (world, own) = moving();
+    let (mut world, own) = moving();
+    copy_snapshot(&mut world, &own, VolumeId(999));
     let mut world = restore::restored(&restore::backup(&world, 1), &restore::plan(), &world);
     assert_eq!(listed(&mut world), []);
     assert!(holds(&mut world, "main", "old") && holds(&mut world, &own.copy.name, "copied"));
+    begin(&mut world, &own.copy.name, replicas(3)).unwrap().unwrap();
+    assert_eq!(snapshots(&world).len(), 1, "a move of the former copy keeps its snapshots");
 }

@@ -30,6 +30,7 @@ use holdfast_types::{InodeId, LogIndex, Sequence, SessionId, Timestamp, VolumeId
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Response};
+use holdfast_wire::moves::MOVER_INSTANCE;
 use holdfast_wire::namespace::{FileKind, Mutation, Outcome};
 use holdfast_wire::open::Access;
 use holdfast_wire::resume::{Claim, Resumable, USES_MAX, Use, UseReport};
@@ -58,7 +59,9 @@ pub(super) fn ended(
         // A mount that did not leave by itself may have used the lease again after a report.
         volume_lease_ended(txn, context, row.volume, (*reason == EndReason::Detached).then_some(session))?;
     }
-    if reason.is_silence() && txn.level()?.has(Feature::Resume) {
+    // The next turn of a move compares its copy again, and the moved volume must not wait for a dead mover.
+    let is_mover = row.client.instance == MOVER_INSTANCE && txn.level()?.has(Feature::Moves);
+    if reason.is_silence() && txn.level()?.has(Feature::Resume) && !is_mover {
         begin_absence(txn, context, session, row)?;
     }
     stop_awaiting_replay(txn, session)

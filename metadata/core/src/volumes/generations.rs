@@ -58,6 +58,11 @@ pub(super) fn admits(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord) -> 
     if by > client.instance_generation { Err(Fail::Unkept(MetadataError::Superseded { by })) } else { Ok(()) }
 }
 
+/// Whether [`admits`] refuses a client, which can then never resume.
+pub(super) fn is_superseded(txn: &Txn<'_>, volume: VolumeId, client: &ClientRecord) -> Applied<bool> {
+    Ok(!client.instance.is_empty() && least(txn, volume, &client.instance)? > client.instance_generation)
+}
+
 /// Refuses lower generations of the instance from now on.
 pub(super) fn raise(
     txn: &mut Txn<'_>,

@@ -182,7 +182,7 @@ impl Cleaner {
                 self.skip_dormant_groups(cx);
             }
             let term = cx.volumes.term();
-            let said = cx.cluster.machine.service_terms().of(cx.volumes.shard);
+            let said = cx.cluster.machine.service_term(cx.volumes.shard).unwrap_or_default();
             if said == term {
                 let is_behind = self.jobs.len() > BACKLOG_JOBS && self.dispatcher.is_idle();
                 self.dispatcher.send(cx, &self.jobs, ticked || is_behind);

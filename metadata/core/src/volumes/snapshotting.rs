@@ -12,6 +12,7 @@
 //! * Any other silent session fails the snapshot, or on request is ended so that it can resume.
 
 use super::context::VolumesContext;
+use super::generations;
 use super::leasing::Leasing;
 use super::pending::Purpose;
 use super::unflushed::holds_writable;
@@ -386,7 +387,8 @@ impl Attempt {
     fn labelled(&self, cx: &VolumesContext<'_>) -> Result<NewSnapshot, MetadataError> {
         let mut new = self.new.clone();
         new.labels.remove(FENCE_SILENT_LABEL);
-        let absent = cx.look(|txn| absences::with_unflushed(txn, new.volume))?;
+        let mut absent = cx.look(|txn| absences::with_unflushed(txn, new.volume))?;
+        absent.retain(|one| !cx.look(|txn| generations::is_superseded(txn, one.volume, &one.client)).unwrap_or(false));
         if !absent.is_empty() {
             let mounts: Vec<String> = absent.iter().map(|one| describe(one.session, Some(&one.client))).collect();
             new.labels.insert(LACKS_WRITES_LABEL.into(), mounts.join(", ").chars().take(LACKING_CHARS_MAX).collect());

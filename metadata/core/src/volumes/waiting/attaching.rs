@@ -145,6 +145,11 @@ impl Newcomers {
                     let client = attaching.client.clone();
                     cx.out.push(Effect::Report(Report::Resumed { previous, session, client }));
                 }
+                // Until it ends, the session would hold up the volume's snapshots and its deletion.
+                if let Err(MetadataError::Superseded { by }) = output.result {
+                    endings.end(session, EndReason::Superseded(by));
+                    cx.forward_fence(session);
+                }
                 self.attaching.remove(&session);
                 // The session sent nothing while it waited. Mark it as heard, or a newcomer would find it silent.
                 cx.liveness.hear(session, cx.ticks);
