@@ -9,12 +9,12 @@ use holdfast_tests::lab::Lab;
 use holdfast_tests::load::Load;
 use holdfast_tests::mount::Wanted;
 use holdfast_tests::process::Process;
-use holdfast_tests::{can_mount, until};
+use holdfast_tests::{can_mount, note, report, until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const LIMIT: Duration = Duration::from_secs(300);
 const READY: &str = "ready to finish";
 
 /// Starts `volume move` with these words. `number` names its log.
@@ -189,4 +189,32 @@ fn an_interrupted_move_changes_nothing_and_a_cancelled_one_leaves_nothing() {
     let listed = lab.json("snapshot list main");
     let own_bytes: Vec<_> = listed.as_array().expect("a list").iter().map(|one| &one["bytes_exclusive"]).collect();
     assert_eq!(own_bytes, [&json!(4096), &json!(0), &json!(0)], "{listed}");
+}
+
+#[test]
+fn the_last_step_of_a_move_waits_only_for_the_changes() {
+    if !can_mount("moves::the_last_step_of_a_move_waits_only_for_the_changes", &[]) {
+        return;
+    }
+    let (files, mebibytes) = if report::long() { (100_000, 2048) } else { (200, 8) };
+    let mut lab = Lab::start(3, 3);
+    let (mount, _) = lab.attach("main", "");
+    let fill =
+        format!("head -c {mebibytes}M /dev/urandom > table; head -c {files}000 /dev/urandom | split -b 1000 -a 4");
+    lab.script(mount, &format!("{fill}; sync -f ."));
+    let begun = Instant::now();
+    let mover = start_move(&lab, 1, "main --replicas 2");
+    await_text(&mover, READY);
+    let ready = begun.elapsed().as_secs_f64();
+    let pages = "for page in $(seq 0 20 2000); do dd if=/dev/urandom of=table bs=4K seek=$page count=1 conv=notrunc status=none; done";
+    let sums = "md5sum table xaaa?; ls | wc -l";
+    let before = lab.script(mount, &format!("{pages}; for file in xaaa?; do date > $file; done; rm xaab?; {sums}"));
+    lab.detach(mount);
+    let begun = Instant::now();
+    await_success(mover);
+    let closed = begun.elapsed().as_secs_f64();
+    assert_eq!(lab.within("main", sums), before);
+    note(&format!(
+        "{files} files and {mebibytes} MiB: ready after {ready:.1} s, and moved {closed:.1} s after the unmount"
+    ));
 }

@@ -242,6 +242,14 @@ groups:
           summary: "{{ $labels.subject }} is full"
           description: "It cannot grow. Remove files, or raise its limit."
           runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-volume-is-full
+      - alert: HoldfastVolumeOverfull
+        expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="volume_overfull"})
+        keep_firing_for: 6s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.subject }} stores more than twice its limit"
+          description: "Its writes wait. See: holdfast admin status"
+          runbook_url: file:///usr/share/doc/holdfast/runbooks.md#a-volume-is-full
       - alert: HoldfastSnapshotFailed
         expr: group by (namespace, job, code, subject) (holdfast_cluster_finding_start_time_seconds{code="snapshot_failed"})
         keep_firing_for: 6s

@@ -776,6 +776,7 @@ impl ClusterLead {
             tasks,
             standbys,
             moves: move_rules::statuses(machine, now.wall),
+            overfull: machine.overfull().map(|volume| machine.volumes[&volume].record.name.clone()).collect(),
             shards,
             scheduler: scheduling::busy_scheduler(cx.replica),
             ..self.nodes.observe(cx)

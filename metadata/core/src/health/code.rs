@@ -61,6 +61,7 @@ codes! {
     PoolFull "pool_full" Unavailable "Writes that need space fail with ENOSPC. Reading and removing work.";
     VolumeNearlyFull "volume_nearly_full" Warning "The volume will stop growing at its limit.";
     VolumeFull "volume_full" Warning "Calls that would grow this volume fail with EDQUOT. Other volumes are not affected.";
+    VolumeOverfull "volume_overfull" Warning "Writes to this volume wait. Other volumes are not affected.";
     VolumeMoving "volume_moving" Notice "The copying takes space and bandwidth. During the last step, new mounts of the volume wait.";
     MoveInterrupted "move_interrupted" Warning "The volume works as before. Its unfinished copy and a snapshot take space.";
     SnapshotFailed "snapshot_failed" Warning "The volume's latest changes are in no snapshot.";

@@ -69,6 +69,8 @@ pub struct Observation {
     pub standbys: Vec<StandbyStatus>,
     /// The moves of volumes.
     pub moves: Vec<Move>,
+    /// The names of the volumes that are above their size ceilings.
+    pub overfull: Vec<String>,
     /// The credential of this leader's scheduler, if that has work.
     pub scheduler: Option<CredentialId>,
 }
@@ -101,6 +103,7 @@ impl Observation {
             tasks: Vec::new(),
             standbys: Vec::new(),
             moves: Vec::new(),
+            overfull: Vec::new(),
             scheduler: None,
         }
     }

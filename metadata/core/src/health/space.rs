@@ -17,7 +17,16 @@ const VOLUME_USED_PERCENT: u64 = 90;
 const VOLUME_FULL_BYTES: u64 = MIB;
 
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
-    seen.pools.0.iter().filter_map(|one| pool(seen, one)).chain(seen.volumes.iter().filter_map(volume)).collect()
+    let pools = seen.pools.0.iter().filter_map(|one| pool(seen, one));
+    pools.chain(seen.volumes.iter().filter_map(volume)).chain(seen.overfull.iter().map(|name| overfull(name))).collect()
+}
+
+fn overfull(name: &str) -> Finding {
+    let subject = volume_subject(name);
+    let summary = format!("{subject} stores more than twice its limit on the storage nodes");
+    let action = "Wait if many of its files were just removed. Otherwise fence any mount that you do not trust, and change \
+                  its limit with: holdfast admin volume limit";
+    Code::VolumeOverfull.finding(subject, summary, action)
 }
 
 /// Every file is spread over all groups, so the fullest disk decides.

@@ -12,7 +12,8 @@ use holdfast_journal::memory::Loss;
 use holdfast_types::checksum::piece_sums;
 use holdfast_types::{ChunkIndex, ChunkKey, Generation, GroupId, InodeId, Sequence, ShardId, SnapshotNumber, Term};
 use holdfast_wire::chunk::{ChunkOp, ChunkRequest};
-use holdfast_wire::metadata::Request;
+use holdfast_wire::health::Health;
+use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::Limits;
 use std::ops::Range;
 use std::time::Duration;
@@ -117,6 +118,13 @@ fn stored(sim: &Sim) -> u64 {
     stores.map(|space| space.stored).sum::<u64>() / 3
 }
 
+fn findings(sim: &mut Sim) -> Result<Option<Health>, String> {
+    match sim.ask_now(ShardId::CLUSTER, Request::StatusV2)? {
+        Response::StatusV2(status) => status.extensions.get().map_err(|error| error.to_string()),
+        other => Err(format!("no status: {other:?}")),
+    }
+}
+
 /// Starts a write and a sync of the honest host, and returns their records.
 fn write_honestly(sim: &mut Sim, file: (HandleId, InodeId)) -> Range<usize> {
     let first = sim.record.calls.len();
@@ -140,6 +148,10 @@ pub fn run_overfull(seed: u64) -> Result<Outcome, Failure> {
         let stopped_at = stored(sim);
         if !(CEILING_BYTES..CEILING_BYTES + OVERSHOOT_BYTES).contains(&stopped_at) {
             return Err(format!("the volume stores {stopped_at} bytes, and its ceiling is {CEILING_BYTES}"));
+        }
+        let status = format!("{:?}", findings(sim)?);
+        if !status.contains("volume_overfull") {
+            return Err(format!("the status does not say why writes wait: {status}"));
         }
         let leader = sim.leader_of(0).ok_or("shard 0 has no leader")?;
         sim.crash_for(sim.servers[leader].actor, Loss::Process, Duration::from_secs(1));
