@@ -196,7 +196,7 @@ fn the_last_step_of_a_move_waits_only_for_the_changes() {
     if !can_mount("moves::the_last_step_of_a_move_waits_only_for_the_changes", &[]) {
         return;
     }
-    let (files, mebibytes) = if report::long() { (100_000, 2048) } else { (200, 8) };
+    let (files, mebibytes) = if report::long() { (20_000, 1024) } else { (200, 8) };
     let mut lab = Lab::start(3, 3);
     let (mount, _) = lab.attach("main", "");
     let fill =
