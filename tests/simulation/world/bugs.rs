@@ -84,9 +84,9 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::SharedBlocksFreed, 1),
     (InjectedBug::OlderVersionsSkipped, 4),
     (InjectedBug::ForkNotCompared, 1),
-    (InjectedBug::LostBlockStopsResync, 4),
-    (InjectedBug::RestoreTrustsBackup, 10),
-    (InjectedBug::LeftoversKept, 1),
+    (InjectedBug::LostBlockStopsResync, 3),
+    (InjectedBug::RestoreTrustsBackup, 5),
+    (InjectedBug::LeftoversKept, 5),
     (InjectedBug::MovePurgesSharedChunks, 1),
-    (InjectedBug::OtherShardsSessionsEnded, 2),
+    (InjectedBug::OtherShardsSessionsEnded, 36),
 ];
