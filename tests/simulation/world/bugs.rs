@@ -4,6 +4,7 @@
 
 use crate::run::evicted::{run_evicted_by_other, run_evicted_by_own_write};
 use crate::run::forks::run_fork_in_resync;
+use crate::run::shards::run_long_stay;
 use crate::run::timing::{run_late_duplicate, run_new_leader, run_recall_in_burst};
 use crate::run::zombie::{run_write_in_old_epoch, run_write_through_evicted_primary};
 use crate::{Failure, Outcome};
@@ -23,6 +24,7 @@ pub fn scenario_for(bug: InjectedBug) -> Option<Scenario> {
         InjectedBug::AcknowledgedEpochIgnored => Some(run_evicted_by_own_write),
         InjectedBug::PeersNotAwaited => Some(run_write_through_evicted_primary),
         InjectedBug::OldEpochAccepted => Some(run_write_in_old_epoch),
+        InjectedBug::OtherShardsSessionsEnded => Some(run_long_stay),
         _ => None,
     }
 }
@@ -88,5 +90,5 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::RestoreTrustsBackup, 5),
     (InjectedBug::LeftoversKept, 5),
     (InjectedBug::MovePurgesSharedChunks, 1),
-    (InjectedBug::OtherShardsSessionsEnded, 36),
+    (InjectedBug::OtherShardsSessionsEnded, 1),
 ];

@@ -120,9 +120,6 @@ fn catch_panics() {
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    if bug == Some(InjectedBug::OtherShardsSessionsEnded) {
-        return shards::run_with_shards(seed, bug, keep);
-    }
     if bug.is_some_and(needs_life) {
         return life::run_life(seed, bug, keep);
     }

@@ -14,7 +14,7 @@ use super::reads::{Fetch, Read, ReadCall, Reads, Stream, UnsentFetch, View, WHOL
 use super::snapshot::Snapshots;
 use super::state::File;
 use super::writeback::Flush;
-use crate::call::{CallId, HandleId, OpenMode, Reopened};
+use crate::call::{CallId, HandleId, OpenMode, Reopened, Reply};
 use crate::config::Config;
 use crate::error::ClientError;
 use crate::journal::{Journal, LostFile};
@@ -423,7 +423,9 @@ impl Files {
         let failed = file.take_syncs(|sync| sync.target >= number);
         // An interrupted caller hears nothing, and the caller of a sync of the mount need not be a user of this file.
         let pending = || failed.iter().filter(|sync| sink.calls.is_pending(sync.id));
-        let heard: Vec<&Sync> = pending().filter(|sync| matches!(sync.then, Then::Reply(_) | Then::Grown)).collect();
+        // A read starts again, and reports nothing.
+        let reporting = pending().filter(|sync| !matches!(sync.then, Then::Reply(Reply::Data(_))));
+        let heard: Vec<&Sync> = reporting.filter(|sync| matches!(sync.then, Then::Reply(_) | Then::Grown)).collect();
         let is_synced = pending().any(|sync| matches!(sync.then, Then::SyncAll));
         let is_acknowledged = file.losses.is_acknowledged(number.max(file.data.synced_below()));
         let writers = self.handles.iter().filter(|(_, open)| is_acknowledged && open.inode == inode && open.mode.write);

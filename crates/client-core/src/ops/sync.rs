@@ -71,6 +71,12 @@ pub(super) fn lose(
         match sync.then {
             Then::SyncAll => data.buffer.on_file_synced(sink, sync.id, Some(error.clone())),
             Then::SnapshotFlush => data.buffer.snapshot_flush.on_synced(),
+            // The read may show bytes that will never be stored, but the error is not its own.
+            Then::Reply(Reply::Data(_)) => {
+                if let Some(call) = sink.calls.get(sync.id).cloned() {
+                    sink.calls.restart(sync.id, call);
+                }
+            }
             Then::Reply(_) | Then::Grown | Then::Rename(_) | Then::Link(_) | Then::Copy(_) | Then::Restart(_) => {
                 sink.report_loss(sync.id, error.clone())
             }

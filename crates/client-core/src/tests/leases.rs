@@ -423,3 +423,18 @@ fn a_file_that_was_removed_before_its_open_was_recorded_is_stale_and_not_zeros()
     assert_eq!(world.read(handle, 0, 4), Err(ClientError::Stale));
     assert_eq!(world.ask(Call::Seek { handle, offset: 0, seek: Seek::Data }), Err(ClientError::Stale));
 }
+
+#[test]
+fn a_read_that_waits_for_a_refused_write_shows_the_stored_bytes_and_takes_no_error() {
+    let (mut world, inode) = shared(7);
+    let opened = world.ask(Call::Open { inode, mode: OpenMode { write: true, ..OpenMode::default() } });
+    let Ok(Reply::Opened { handle, .. }) = opened else { panic!("{opened:?}") };
+    let fsync = Call::Fsync { inode, handle: Some(handle), data_only: false };
+    world.write(handle, 0, vec![1; 100]).expect("written");
+    world.ask(fsync.clone()).expect("stored");
+    world.service.full = true;
+    let write = world.start(super::world::write_at(handle, 0, vec![2; 100]));
+    assert_eq!(world.read(handle, 0, 100), Ok(vec![1; 100]));
+    let told = world.wait(write).and_then(|_| world.ask(fsync));
+    assert_eq!(told, Err(crate::ClientError::NoSpace));
+}

@@ -8,7 +8,7 @@ use super::context::ClusterContext;
 use super::fences::Fences;
 use super::growth;
 use super::heard::{Extras, Heard};
-use super::membership::{Membership, are_servers_on_record, may_leave, may_replace};
+use super::membership::{Membership, are_servers_on_record, awaits_founders, may_leave, may_replace};
 use super::move_plan;
 use super::move_rules;
 use super::nodes::Nodes;
@@ -306,6 +306,9 @@ impl ClusterLead {
                 let views = self.nodes.leave(cx, node);
                 self.propose_for(cx, asker, ClusterCommand::Update { nodes: Vec::new(), views });
             }
+            Request::AddServer { .. } | Request::AddToShard(_) if awaits_founders(cx.config, &cx.replica.machine) => {
+                cx.refuse(asker, unregistered());
+            }
             Request::AddServer { server, address, replaces } => {
                 match replaces.map(|old| may_replace(cx.replica, old)) {
                     Some(Err(error)) => cx.refuse(asker, error),
@@ -332,8 +335,7 @@ impl ClusterLead {
             Request::LeadVolumes { term } => self.propose_for(cx, asker, leads(&cx.replica.machine, from, term)),
             Request::ListVolumes => self.read(cx, ReadFor::Volumes(asker)),
             Request::Status | Request::StatusV2 if !are_servers_on_record(cx.config, cx.replica) => {
-                let reason = "the metadata servers are still being registered; try again".into();
-                cx.refuse(asker, MetadataError::Unavailable { reason });
+                cx.refuse(asker, unregistered());
             }
             Request::Status => self.read(cx, ReadFor::Status(asker)),
             Request::StatusV2 => self.read(cx, ReadFor::StatusV2(asker)),
@@ -887,6 +889,10 @@ impl ClusterLead {
     fn is_ready(&self, cx: &ClusterContext<'_>) -> bool {
         self.nodes.is_leading() && cx.replica.is_ready_to_lead()
     }
+}
+
+fn unregistered() -> MetadataError {
+    MetadataError::Unavailable { reason: "the metadata servers are still being registered; try again".into() }
 }
 
 /// The end of a pending snapshot whose seal its shard has followed, with the snapshot or without.

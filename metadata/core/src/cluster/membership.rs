@@ -38,7 +38,7 @@ impl Membership {
         if config.incarnation != 0 && machine.incarnation_of(config.id) == 0 {
             self.incarnations.insert(config.id, config.incarnation);
         }
-        if machine.servers.is_empty() && !config.servers.is_empty() {
+        if awaits_founders(config, machine) {
             return Some(ClusterCommand::Found { servers: config.servers.clone() });
         }
         let unknown = |(id, _): &(&ServerId, &u64)| machine.servers.get(id).is_some_and(|row| row.incarnation == 0);
@@ -103,4 +103,9 @@ pub(super) fn may_replace(cluster: &Replica<Cluster>, old: ServerId) -> Result<(
 /// Whether every reachable voter's incarnation is recorded. That is briefly false after a cluster forms.
 pub(super) fn are_servers_on_record(config: &Config, cluster: &Replica<Cluster>) -> bool {
     config.incarnation == 0 || cluster.voters_heard().into_iter().all(|id| cluster.machine.incarnation_of(id) != 0)
+}
+
+/// Whether the founders have yet to be recorded. No server may be added before, because they go only into an empty table.
+pub(super) fn awaits_founders(config: &Config, machine: &Cluster) -> bool {
+    machine.servers.is_empty() && !config.servers.is_empty()
 }

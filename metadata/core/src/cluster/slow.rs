@@ -169,9 +169,10 @@ impl<'a> Peers<'a> {
         })
     }
 
-    /// The worst level among `kinds`, or `Between` if none is known.
+    /// The worst level among `kinds`. `Fast` if there is nothing to compare, as for a disk that is alone in its pool: only
+    /// that level ends a verdict, which must not outlive its evidence.
     fn worst_level(&self, kinds: &[usize], place: Place) -> Level {
-        kinds.iter().filter_map(|kind| self.level(*kind, place)).max().unwrap_or(Level::Between)
+        kinds.iter().filter_map(|kind| self.level(*kind, place)).max().unwrap_or(Level::Fast)
     }
 
     /// The kind of latency in which a disk is slowest relative to its peers.
@@ -442,7 +443,7 @@ mod tests {
         assert_eq!(told(&[(1, 90), (2, 250), (3, 100)], 2), Level::Between);
         assert_eq!(told(&[(1, 1), (2, 30), (3, 1)], 2), Level::Between, "thirty times as much, which is harmless");
         assert_eq!(told(&[(1, 300), (2, 300), (3, 4)], 2), Level::Slow, "half of the others are, too");
-        assert_eq!(told(&[(2, 300)], 2), Level::Between, "no peer to compare with");
+        assert_eq!(told(&[(2, 300)], 2), Level::Fast, "no peer that it could be slower than");
     }
 
     /// Runs `judge` every half second. Returns the seconds at which the first disk was removed and readmitted.
@@ -471,6 +472,27 @@ mod tests {
         assert_eq!(seconds_out(&mut slow, later(2), 30), (Some(5), Some(70)));
         assert_eq!(seconds_out(&mut slow, later(3), 30), (Some(5), Some(70)), "and not for ever");
         assert_eq!(seconds_out(&mut slow, later(9), 30), (Some(5), Some(40)), "forgiven");
+    }
+
+    #[test]
+    fn slow_disk_returns_once_nothing_can_be_compared() {
+        let with_peers = world(&[(1, 300), (2, 3), (3, 4)]);
+        let mut unmeasured = with_peers.clone();
+        unmeasured.insert(at(1), [None; 3]);
+        for later in [world(&[(1, 3)]), world(&[(1, 300)]), unmeasured] {
+            let (mut slow, mut half) = (Slow::default(), 0);
+            let mut slow_and_out_after = |seconds: u64, of: &BTreeMap<Place, Readings>| {
+                for _ in 0..seconds * 2 {
+                    slow.judge(half * ticks(Duration::from_millis(500)), of, &BTreeSet::new(), of.len());
+                    half += 1;
+                }
+                (slow.is_slow(at(1)), slow.is_out_for_slowness(at(1)))
+            };
+            assert_eq!(slow_and_out_after(10, &with_peers), (true, true));
+            assert_eq!(slow_and_out_after(5, &later), (true, true), "on probation");
+            assert_eq!(slow_and_out_after(6, &later), (false, false), "{later:?}");
+            assert_eq!(slow_and_out_after(10, &with_peers), (true, true), "slow again beside its peers");
+        }
     }
 
     #[test]

@@ -103,6 +103,22 @@ fn a_new_family_goes_to_the_least_loaded_shard_that_has_its_servers() {
 }
 
 #[test]
+fn a_server_that_is_added_at_the_first_election_leaves_the_founders_on_record() {
+    let mut world = World::new(3, 3, |_| {});
+    let machine = |world: &World| world.leader(ShardId::CLUSTER).map(|id| world.core(id).cluster.machine.servers.len());
+    world.until("a server leads", |world| machine(world).is_some());
+    assert_eq!(machine(&world), Some(0));
+    let add = Request::AddServer { server: ServerId(4), address: address_of(4), replaces: None };
+    world.ask_as(
+        world.leader(ShardId::CLUSTER).unwrap(),
+        Caller::Admin,
+        envelope(ShardId::CLUSTER, SessionId::NONE, add),
+    );
+    world.run(25);
+    assert!(machine(&world) >= Some(3), "{:?}", machine(&world));
+}
+
+#[test]
 fn volumes_that_are_created_at_once_spread_over_the_shards() {
     let mut world = World::sharded(3, |_| {});
     let leader = world.leader(ShardId::CLUSTER).unwrap();
