@@ -426,15 +426,18 @@ fn a_file_that_was_removed_before_its_open_was_recorded_is_stale_and_not_zeros()
 
 #[test]
 fn a_read_that_waits_for_a_refused_write_shows_the_stored_bytes_and_takes_no_error() {
-    let (mut world, inode) = shared(7);
-    let opened = world.ask(Call::Open { inode, mode: OpenMode { write: true, ..OpenMode::default() } });
-    let Ok(Reply::Opened { handle, .. }) = opened else { panic!("{opened:?}") };
+    let mut world = World::new(7);
+    world.mount();
+    let (inode, handle) = world.create("a");
     let fsync = Call::Fsync { inode, handle: Some(handle), data_only: false };
     world.write(handle, 0, vec![1; 100]).expect("written");
     world.ask(fsync.clone()).expect("stored");
+    // While the lease drains, writes go through and reads wait for them.
+    world.service.events.push((1, Event::RecallVolume));
+    world.run_until("news", |w| w.notices.contains(&Notice::VolumeRecalled { event: 1 }));
     world.service.full = true;
     let write = world.start(super::world::write_at(handle, 0, vec![2; 100]));
     assert_eq!(world.read(handle, 0, 100), Ok(vec![1; 100]));
     let told = world.wait(write).and_then(|_| world.ask(fsync));
-    assert_eq!(told, Err(crate::ClientError::NoSpace));
+    assert_eq!(told, Err(ClientError::NoSpace));
 }

@@ -89,11 +89,13 @@ async fn a_snapshot_keeps_its_id_when_its_volume_moves() {
     let snapshots = Snapshots::of(&volumes);
     let before = snapshots.take("a", "nightly").await.expect("taken");
     let id = snapshot_id(&before);
+    // Its number lies between the old number and the new one.
+    snapshots.take("b", "later").await.expect("taken");
     cluster.move_after(0, "a");
     let after = snapshots.get(&id).await.expect("found");
     assert!(after.id != before.id && snapshot_id(&after) == id, "{after:?}");
     snapshots.delete(&id).await.expect("deleted");
-    assert!(cluster.snapshot_names().is_empty());
+    assert_eq!(cluster.snapshot_names(), ["b@later"]);
 }
 
 #[tokio::test]
