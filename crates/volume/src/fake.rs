@@ -175,7 +175,10 @@ impl State {
         facts.labels.entry(VOLUME_LABEL.into()).or_insert(old.0.to_string());
         let own = moving.least.into_iter().filter(|((volume, _), _)| *volume == old);
         self.least.extend(own.map(|((_, instance), least)| ((new, instance), least)));
-        for (id, mut snapshot) in self.snapshots.extract_if(.., |_, one| one.source == old).collect::<Vec<_>>() {
+        let (moved, others): (BTreeMap<_, _>, _) =
+            std::mem::take(&mut self.snapshots).into_iter().partition(|(_, one)| one.source == old);
+        self.snapshots = others;
+        for (id, mut snapshot) in moved {
             self.newest += 1;
             snapshot.labels.entry(SNAPSHOT_LABEL.into()).or_insert(id.0.to_string());
             self.snapshots
