@@ -8,17 +8,18 @@
 //! Invariant: the volume is only read, so a turn may end anywhere. The next one compares the copy with it again.
 
 use super::copier::Copier;
-use super::session::{LEADER_TIMEOUT, delete, describe};
+use super::reading::delete_snapshot;
+use super::session::{LEADER_TIMEOUT, describe};
 use crate::control::Control;
 use crate::error::{Error, Result};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use holdfast_client::{Cluster, ClusterFile, Moves, RequestError, Snapshots};
 use holdfast_types::VolumeId;
-use holdfast_wire::metadata::{MetadataError, Request};
+use holdfast_wire::metadata::MetadataError;
 use holdfast_wire::moves::{Activity, Move, ORIGINAL_LABEL, RENEWAL, TURN_LABEL, is_temporary, original_of};
 use holdfast_wire::namespace::{Labels, VolumeRecord};
-use holdfast_wire::snapshot::{Snapshot, SnapshotRequest};
+use holdfast_wire::snapshot::Snapshot;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -205,8 +206,7 @@ impl<'a> Mover<'a> {
             taken => taken?,
         };
         self.copier.copy(&snapshot, self.control).await?;
-        let request = Request::Snapshot(Box::new(SnapshotRequest::Delete { snapshot: snapshot.id }));
-        delete(self.cluster, snapshot.id, request).await?;
+        delete_snapshot(self.cluster, snapshot.id).await?;
         let reason =
             |mounts| format!("{mounts} may still resume with unflushed writes; `holdfast admin fence` ends that");
         Ok(snapshot.lacks_writes_of().map(reason))

@@ -114,7 +114,7 @@ pub async fn versioned_source(cluster: &Cluster, session: &Session, origin: &Ori
     Arc::new(SnapshotSource::new(session, origin, checksums.ok()))
 }
 
-async fn delete_snapshot(cluster: &Cluster, snapshot: VolumeId) -> Result<(), RequestError> {
+pub async fn delete_snapshot(cluster: &Cluster, snapshot: VolumeId) -> Result<(), RequestError> {
     delete(cluster, snapshot, Request::Snapshot(Box::new(SnapshotRequest::Delete { snapshot }))).await.map(drop)
 }
 

@@ -151,7 +151,7 @@ fn end_turn(cluster: &mut Cluster, txn: &mut Txn<'_>, context: &mut Context<'_>,
     remove_snapshots(cluster, txn, context, volume, is_temporary);
 }
 
-/// Deletes some listed snapshots of a volume, whoever has them mounted. A mover's pending ones are never listed.
+/// Deletes some listed snapshots of a volume, and fences their sessions. A mover's pending ones are never listed.
 fn remove_snapshots(
     cluster: &mut Cluster,
     txn: &mut Txn<'_>,
