@@ -9,7 +9,7 @@
 //! | `--upgrade` | starts with the previous release, and upgrades it during the faults |
 //! | `--snapshots` | takes snapshots |
 //! | `--losses` | lets all replicas of some blocks rot |
-//! | `--shards` | is a life with three metadata shards |
+//! | `--shards` | is a life with three metadata shards and storage pools |
 //! | `--swarm` | aims a few kinds of call and fault at a few blocks |
 //! | `--rush` | has all clients append to one log or change one directory at once, so that they take turns |
 //! | `--rates` | sets, changes and removes rate limits, and takes snapshots |

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! each shard of volumes:  get the index of its leader ──▶ a server that has applied it holds a snapshot of that table
-//! then shard 0:           get the index of its leader ──▶ the server of shard 1 holds a snapshot of that table too
+//! then shard 0:           get the index of its leader ──▶ that server holds a snapshot of that table too
 //! ```
-//! So shard 0 has every session and volume that another shard refers to.
+//! The backup takes the newest snapshot of shard 0. So that has every session and volume that another shard refers to.
 
 use super::common::{LEADER_TIMEOUT, PROBE_TIMEOUT, SERVER_TIMEOUT, ask_status};
 use super::compat;
@@ -51,8 +51,7 @@ impl<'a> HeldTables<'a> {
             None => voters(cluster).await?,
         };
         let mut held = Self { cluster, is_confirmed: unconfirmed.is_none(), tables: BTreeMap::new() };
-        // Shard 1 comes last, because its server also provides shard 0.
-        for (shard, servers) in sources.into_iter().rev() {
+        for (shard, servers) in sources {
             if let Err(error) = held.hold_any(shard, servers).await {
                 held.release().await;
                 return Err(error);
@@ -66,12 +65,17 @@ impl<'a> HeldTables<'a> {
         for server in servers {
             match self.hold_on(shard, server).await {
                 Ok([cluster, volumes]) => {
-                    self.tables.extend([(ShardId::CLUSTER, (server, cluster)), (shard, (server, volumes))]);
+                    self.tables.insert(shard, (server, volumes));
+                    // The last server of a lost shard may have stopped following shard 0 long ago.
+                    if self.tables.get(&ShardId::CLUSTER).is_none_or(|(_, other)| other.index < cluster.index) {
+                        self.tables.insert(ShardId::CLUSTER, (server, cluster));
+                    }
+                    self.keep().await;
                     return Ok(());
                 }
                 Err(error) => refusals.push(format!("metadata server {}: {}", server.0, format_chain(&error))),
             }
-            self.keep(shard).await;
+            self.keep().await;
         }
         ensure!(!refusals.is_empty(), "no backup was taken: no server of metadata shard {} answers", shard.0);
         bail!("no backup was taken: {}", refusals.join("; "))
@@ -120,17 +124,18 @@ impl<'a> HeldTables<'a> {
         }
     }
 
-    /// Keeps the snapshots of the further shards above `after`. That renews only their unused ones of shard 0.
-    async fn keep(&self, after: ShardId) {
-        for (server, table) in self.tables.range(after.max(ShardId::VOLUMES).next()..).map(|(_, held)| held) {
-            self.ask(*server, AdminRequest::BackupJoin { backup: table.backup, at_least: LogIndex(0) }).await;
+    /// Keeps the servers from releasing their snapshots, by asking each for the rows after the last.
+    async fn keep(&self) {
+        for (&shard, (server, table)) in self.tables.range(ShardId::VOLUMES..) {
+            let after = Bytes::from_static(&[u8::MAX]);
+            self.ask(*server, AdminRequest::BackupRows { backup: table.backup, shard, after }).await;
         }
     }
 
-    /// The server of shards 0 and 1, and the last entry that it had applied to each.
+    /// The server that provides shard 0, and the last applied entries of shards 0 and 1.
     pub(super) fn first(&self) -> (ServerId, [(LogIndex, Term); 2]) {
         let [cluster, volumes] = [ShardId::CLUSTER, ShardId::VOLUMES].map(|shard| self.tables[&shard]);
-        (volumes.0, [cluster.1, volumes.1].map(|table| (table.index, table.term)))
+        (cluster.0, [cluster.1, volumes.1].map(|table| (table.index, table.term)))
     }
 
     /// Writes a whole backup.
@@ -153,7 +158,7 @@ impl<'a> HeldTables<'a> {
                 progress.at(shard.0.into(), bytes >> 10, (table.bytes >> 10).max(bytes >> 10));
                 after = rows.last().filter(|_| !is_last).map(|(key, _)| key.clone());
                 if kept.elapsed() >= KEEP_INTERVAL {
-                    self.keep(shard).await;
+                    self.keep().await;
                     kept = Instant::now();
                 }
             }

@@ -137,12 +137,19 @@ pub async fn current(file: &ClusterFile, cluster: &Cluster) -> Result<ClusterFil
     Ok(ClusterFile { metadata, ..file.clone() })
 }
 
-/// Refuses an id that a new server cannot have.
-pub async fn check_new(cluster: &Cluster, id: u64) -> Result<()> {
+/// Describes a server that is to join. Refuses an id that a new server cannot have.
+pub async fn new_server(
+    cluster: &Cluster,
+    directory: &Path,
+    id: u64,
+    address: &str,
+    shard: ShardId,
+) -> Result<NewServer> {
     if records(cluster).await?.iter().any(|r| r.id.0 == id && !matches!(r.place, ServerPlace::Joining { .. })) {
         bail!("cannot add metadata server {id}: this cluster uses or has used that id; choose a new one");
     }
-    Ok(())
+    let founds = is_founder(cluster, directory, ServerId(id), shard).await?;
+    Ok(NewServer { server: ServerId(id), address: address.to_owned(), shard, founds })
 }
 
 /// Asks the leader to add a server, and lists it in the cluster file.
@@ -198,9 +205,8 @@ async fn join(
     output: Output,
 ) -> Result<ExitCode> {
     let Joining { id, address, shard, replaces } = joining;
-    check_new(cluster, id).await?;
-    let founds = is_founder(cluster, directory, ServerId(id), shard).await?;
-    let new = NewServer { server: ServerId(id), address: address.to_owned(), shard, founds };
+    let new = new_server(cluster, directory, id, address, shard).await?;
+    let founds = new.founds;
     let here = current(file, cluster).await?;
     let issued = signing::obtain(cluster, directory, file.cluster, PeerIdentity { role: Role::Metadata, id }).await?;
     let config = layout::add_metadata(directory, &here, &new, &issued)?;
@@ -213,7 +219,7 @@ async fn join(
     let mut text = format!("metadata server {id} can now join; {start}");
     if founds {
         text += &format!(
-            "\nit is the first server of shard {0}, which takes new volumes once it has three, or as many as shard 1; \
+            "\nit is the first server of shard {0}, which takes new volumes once it has three, or as many as any other; \
              add them with --shard {0}",
             shard.0
         );

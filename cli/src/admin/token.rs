@@ -10,9 +10,8 @@ use holdfast_client::{Cluster, ClusterFile};
 use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::ca::Applicant;
 use holdfast_rpc::token::Token;
-use holdfast_types::{NodeId, ServerId, ShardId};
+use holdfast_types::NodeId;
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Holder, Invitation};
-use holdfast_wire::shards::NewServer;
 use serde_json::json;
 use std::path::Path;
 use std::process::ExitCode;
@@ -28,14 +27,15 @@ pub async fn run(
     let TokenCommand::Create { expires, joiner } = command;
     let directory = layout::directory_of(path)?;
     let here = metadata::current(file, cluster).await?;
+    let mut joining = None;
     let (holder, config) = match &joiner {
         Joiner::Storage { id, address } => {
             storage::check_new(cluster, *id, address, None).await?;
             (Holder::Storage(NodeId(*id)), layout::joining_storage(&directory, &here, *id, address)?)
         }
-        Joiner::Metadata { id, address } => {
-            metadata::check_new(cluster, *id).await?;
-            (Holder::Metadata(ServerId(*id)), layout::joining_metadata(&directory, &here, *id, address)?)
+        Joiner::Metadata { id, address, shard } => {
+            let new = joining.insert(metadata::new_server(cluster, &directory, *id, address, *shard).await?);
+            (Holder::Metadata(new.server), layout::joining_metadata(&directory, &here, new)?)
         }
         Joiner::Credential { name } => {
             let who = PeerIdentity::of_credential(credential::find(cluster, name).await?);
@@ -55,8 +55,7 @@ pub async fn run(
     let known = file.metadata.iter().chain(&here.metadata).find(|known| known.id == server.0);
     let address = &known.context("the metadata servers have changed; run this command again")?.address;
     let token = Token::encode(server.0, address, &bearer.complete(certified))?;
-    if let Joiner::Metadata { id, address } = &joiner {
-        let new = NewServer { server: ServerId(*id), address: address.clone(), shard: ShardId::VOLUMES, founds: false };
+    if let Some(new) = joining {
         metadata::add(path, here.clone(), cluster, new, None).await?;
     }
     eprintln!("holdfast: this token works once, within {expires}; on the new host, give it to: holdfast join DIR");

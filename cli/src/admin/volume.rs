@@ -190,14 +190,11 @@ async fn with_usage(cluster: &Cluster, records: &[VolumeRecord], name: Option<St
         Some(_) | None => (Vec::new(), false),
     };
     let usage: BTreeMap<VolumeId, VolumeUse> = usage.into_iter().map(|used| (used.record.id, used)).collect();
+    // The leader of the only shard may not have heard of a new volume yet. One of several shards may be down.
+    let is_any_missing = current && records.iter().any(|record| !usage.contains_key(&record.id));
+    let are_missing_new = is_any_missing && cluster.shards(LEADER_TIMEOUT).await.is_ok_and(|all| all.0.is_empty());
     let report = |record: &VolumeRecord| {
-        // Shard 1's leader may not have heard of a new volume yet. Another shard may be down.
-        let unused = (current && record.shard == ShardId::VOLUMES).then(|| VolumeUse {
-            record: record.clone(),
-            bytes: 0,
-            inodes: 0,
-            sessions: 0,
-        });
+        let unused = are_missing_new.then(|| VolumeUse { record: record.clone(), bytes: 0, inodes: 0, sessions: 0 });
         let volume = VolumeReport::new(record, usage.get(&record.id).or(unused.as_ref()), &pools);
         VolumeReport { rates: rates.get(&record.id).copied(), ..volume }
     };

@@ -86,6 +86,9 @@ pub enum Joiner {
         id: u64,
         /// The HOST:PORT that the server will listen on (UDP).
         address: String,
+        /// The shard of volumes that it holds. A number that no server has yet adds that shard. Needs feature level 3.
+        #[arg(long, value_name = "N", default_value = "1", value_parser = holdfast_types::shards::parse_shard)]
+        shard: holdfast_types::ShardId,
     },
     /// A host that uses an existing credential, with a key of its own.
     Credential {

@@ -47,6 +47,12 @@ pub enum HostCommand {
         #[arg(long, short)]
         yes: bool,
     },
+    /// On the first host: set the number of metadata shards. Each takes three hosts that have no metadata server yet.
+    Shards {
+        /// The number of shards, from 1 to 8. More than one need feature level 3.
+        #[arg(value_parser = holdfast_types::shards::parse_shard)]
+        count: holdfast_types::ShardId,
+    },
     /// Keep this host in step with the cluster, in the foreground. On the first host, also admit the others.
     Serve,
 }

@@ -390,22 +390,19 @@ pub fn add_metadata(directory: &Path, file: &ClusterFile, new: &NewServer, issue
         "{} belongs to a server that has already run; choose another id",
         at.display()
     );
-    let mut config: holdfast_metadata_server::config::Config =
-        toml::from_str(&joining_metadata(directory, file, id, &new.address)?)?;
-    config.shard = (new.shard != ShardId::VOLUMES).then_some(new.shard.0);
-    let start = if new.founds { disk::Start::Form } else { disk::Start::Join };
-    if let Some(allowed) = &mut config.first_start {
-        allowed.how = start;
-    }
-    write_metadata(&at, config, start, issued)
+    write_metadata(&at, &joining_metadata(directory, file, new)?, issued)
 }
 
-fn write_metadata(
-    at: &Path,
-    mut config: holdfast_metadata_server::config::Config,
-    start: disk::Start,
-    issued: &Issued,
-) -> Result<PathBuf> {
+/// Parses the result of [`joining_metadata`]: the configuration to write, and the kind of the first start.
+pub(super) fn parse_joining(text: &str) -> Result<(holdfast_metadata_server::config::Config, disk::Start)> {
+    let mut config: holdfast_metadata_server::config::Config = toml::from_str(text)?;
+    let start = config.first_start.as_ref().map_or(disk::Start::Join, |allowed| allowed.how);
+    config.first_start.take_if(|allowed| allowed.until == 0);
+    Ok((config, start))
+}
+
+fn write_metadata(at: &Path, joining: &str, issued: &Issued) -> Result<PathBuf> {
+    let (mut config, start) = parse_joining(joining)?;
     write_certificate(at, issued)?;
     if Pods::of_address(&config.address).is_none() {
         choose_port(&mut config.telemetry_address)?;
@@ -426,10 +423,7 @@ pub(super) fn choose_port(telemetry_address: &mut String) -> Result<()> {
 pub fn write_joined(at: &Path, Invitation { holder, config }: &Invitation, issued: &Issued) -> Result<String> {
     Ok(match holder {
         Holder::Metadata(_) => {
-            format!(
-                "holdfast metadata --config {}",
-                write_metadata(at, toml::from_str(config)?, disk::Start::Join, issued)?.display()
-            )
+            format!("holdfast metadata --config {}", write_metadata(at, config, issued)?.display())
         }
         Holder::Storage(_) => {
             format!("holdfast storage --config {}", write_storage(at, toml::from_str(config)?, issued)?.display())
@@ -443,22 +437,26 @@ pub fn write_joined(at: &Path, Invitation { holder, config }: &Invitation, issue
 }
 
 /// The config.toml of a metadata server that joins, modelled on another server's.
-pub fn joining_metadata(directory: &Path, file: &ClusterFile, id: u64, address: &str) -> Result<String> {
+pub fn joining_metadata(directory: &Path, file: &ClusterFile, new: &NewServer) -> Result<String> {
+    let id = new.server.0;
+    let address = new.address.as_str();
     let template = &template(directory, "metadata", id)?;
     // Parse the file directly, so that its paths stay relative to its directory.
     let text = std::fs::read_to_string(template).with_context(|| format!("cannot read {}", template.display()))?;
     let mut config: holdfast_metadata_server::config::Config = toml::from_str(&text)?;
     config.id = id;
-    config.shard = None;
+    config.shard = (new.shard != ShardId::VOLUMES).then_some(new.shard.0);
     config.address = address.to_owned();
     config.data = "data".into();
     config.authority = "ca.pem".into();
     config.certificate = "cert.pem".into();
     config.key = "key.pem".into();
     config.listen_address = None;
-    config.first_start = None;
+    let how = if new.founds { disk::Start::Form } else { disk::Start::Join };
+    // This permission has expired. It only tells the host that writes the directory how to prepare it.
+    config.first_start = new.founds.then_some(holdfast_metadata_server::config::FirstStart { how, until: 0 });
     if Pods::of_address(address).is_some() {
-        pods::adapt_metadata(&mut config, disk::Start::Join)?;
+        pods::adapt_metadata(&mut config, how)?;
     }
     let server = |id, address: &str| holdfast_metadata_server::config::Server { id, address: address.to_owned() };
     let others = file.metadata.iter().filter(|other| other.id != id);

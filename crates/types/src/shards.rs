@@ -9,16 +9,25 @@ use crate::sets::{SERIAL_BITS, SHARD_BITS};
 
 /// The most shards that hold volumes.
 pub const SHARDS_MAX: u32 = 1 << SHARD_BITS;
+/// The fewest shards of which a majority survives the loss of any one.
+const SHARDS_FOR_QUORUM: usize = 3;
 
 impl ShardId {
     /// The shard that holds nodes, views, the cluster map, session ids and the list of volumes.
     pub const CLUSTER: Self = Self(0);
-    /// The first shard that holds volumes. Every cluster has it, and its servers are the voters of shard 0.
+    /// The first shard that holds volumes. A cluster is founded with it, and releases up to 0.2.0 know no other.
     pub const VOLUMES: Self = Self(1);
 
     /// Whether it may be a shard that holds volumes.
     pub fn holds_volumes(self) -> bool {
         (1..=SHARDS_MAX).contains(&self.0)
+    }
+
+    /// Whether its servers vote in shard 0, in a cluster with this many shards of volumes.
+    ///
+    /// All do, unless there are two shards. Each would then stop the other when it fails, so the founders keep the votes.
+    pub fn votes_among(self, shards: usize) -> bool {
+        shards >= SHARDS_FOR_QUORUM || self == Self::VOLUMES
     }
 
     /// Its position among the two shards that a server holds and a mount uses: shard 0, and one with volumes.

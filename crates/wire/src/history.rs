@@ -4,7 +4,7 @@
 //! Protocol level 2. The rules are in `metadata/core/src/admission`.
 
 use crate::extensions::{Extension, Extensions, tag};
-use holdfast_types::{LogIndex, ServerId, Term};
+use holdfast_types::{LogIndex, ServerId, ShardId, Term};
 use serde::{Deserialize, Serialize};
 
 /// One start of a server after which it took part in Raft.
@@ -86,13 +86,19 @@ pub struct HistoryReport {
     pub extensions: Extensions,
 }
 
-/// The term and index of a committed entry in each shard. Feature level 3.
+/// The term and index of a committed entry in shard 0 and in shard 1. Feature level 3.
 ///
 /// The leader adds it to its answer to a heartbeat. The storage node stores it, and adds it to its own heartbeats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Watermark(pub [(Term, LogIndex); 2]);
 
 impl Watermark {
+    /// The part that a server of `shard` can state or check.
+    #[must_use]
+    pub fn within(self, shard: ShardId) -> Self {
+        if shard == ShardId::VOLUMES { self } else { Self([self.0[0], Default::default()]) }
+    }
+
     /// The higher term and the higher index of each shard. A log that holds both watermarks ends at or beyond them.
     #[must_use]
     pub fn furthest(self, other: Self) -> Self {

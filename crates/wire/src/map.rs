@@ -14,7 +14,7 @@ use holdfast_types::{
 use serde::de::{self, SeqAccess, Visitor};
 use serde::ser::SerializeTuple;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -162,9 +162,14 @@ pub struct ClusterMap {
 }
 
 impl ClusterMap {
-    /// Whether a server can lead a shard. The servers of shard 1 are the voters of shard 0.
+    /// Whether a server can lead a shard, now or once the servers that are joining have arrived.
     pub fn may_lead(&self, server: ServerId, shard: ShardId) -> bool {
-        self.holders.get(&server).copied().unwrap_or(ShardId::VOLUMES) == shard.max(ShardId::VOLUMES)
+        let held = self.holders.get(&server).copied().unwrap_or(ShardId::VOLUMES);
+        if shard != ShardId::CLUSTER {
+            return held == shard;
+        }
+        let shards: BTreeSet<ShardId> = self.holders.values().copied().chain([ShardId::VOLUMES]).collect();
+        held.votes_among(shards.len())
     }
 
     /// The servers that can lead a shard, with their addresses.

@@ -106,6 +106,8 @@ pub struct ShardSummary {
 }
 
 /// In the cluster's status: all shards of volumes, ascending. Absent while there is only one.
+///
+/// A server's upgrade status has it too, for callers that find no leader. Only its servers are reliable there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardList(pub Vec<ShardSummary>);
 

@@ -352,6 +352,8 @@ pub enum Input {
     },
     /// This server is about to stop and should transfer leadership as soon as possible.
     Leave,
+    /// A release that knows only the servers of shard 1 has asked this one for shard 0's leader.
+    OldCallerSeeksLeader,
     /// Free space on this server's disk crossed the threshold.
     Room {
         /// Whether space is now low.

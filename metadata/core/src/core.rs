@@ -9,8 +9,10 @@ use crate::clock::Clock;
 use crate::cluster::Cluster;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::lead::ClusterLead;
+use crate::cluster::shard_choice;
 use crate::cluster::space::Space;
 use crate::command::VolumesCommand;
+use crate::compat::leadership::Claims;
 use crate::disk_space::DiskSpace;
 use crate::error::Fail;
 use crate::forwards::{Forwards, ShardRequest};
@@ -37,6 +39,7 @@ use holdfast_wire::health::{Finding, VolumeUse};
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
+use holdfast_wire::shards::ShardList;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,6 +72,7 @@ pub struct MetadataCore {
     reporter: Reporter,
     peers: Peers,
     handover: Handover,
+    claims: Claims,
     room: DiskSpace,
     space: Space,
     monitor: Monitor,
@@ -115,6 +119,7 @@ impl MetadataCore {
             reporter: Reporter::default(),
             peers: Peers::default(),
             handover: Handover::default(),
+            claims: Claims::default(),
             room: DiskSpace::default(),
             space: Space::default(),
             out: Vec::new(),
@@ -156,6 +161,7 @@ impl MetadataCore {
                 self.replies.leave();
                 self.hand_all_over();
             }
+            Input::OldCallerSeeksLeader => self.claims.claim(&mut self.cluster, &self.volumes, self.clock.ticks()),
             Input::Paths { from, report } => self.cluster_lead.hear_paths(self.clock.ticks(), from, report),
             Input::Disks { from, reports } => {
                 self.monitor.hear_disks(from, reports, &self.cluster.machine, self.clock, &mut self.out);
@@ -246,6 +252,11 @@ impl MetadataCore {
     /// Whether the cluster has had a server of a second shard of volumes.
     pub fn is_sharded(&self) -> bool {
         self.cluster.machine.is_sharded()
+    }
+
+    /// The shards of volumes, as applied here. Only shard 0's leader knows the leaders and inodes of all.
+    pub fn shard_list(&self) -> ShardList {
+        shard_choice::summaries(&self.cluster.machine, self.facts())
     }
 
     /// The leader, term and progress of shard 0 and of [`Self::shard`], for status and tests.
@@ -409,6 +420,7 @@ impl MetadataCore {
         self.on_volumes(VolumesLead::tick);
         peers::drive_membership(
             &self.config,
+            &self.cluster_lead,
             &mut self.cluster,
             &mut self.volumes,
             &mut self.forwards,
@@ -416,7 +428,7 @@ impl MetadataCore {
             &mut self.out,
         );
         self.deliver_locally();
-        self.reports.tick(self.cluster.is_leader(), tick);
+        self.reports.tick(self.cluster.is_leader(), &self.volumes, tick);
         self.peers.check_shard(&self.config, &self.cluster.machine, &mut self.out);
         self.on_cluster(ClusterLead::record_servers);
         self.room.report(me, &self.cluster.machine, tick, &mut self.out);
@@ -437,8 +449,8 @@ impl MetadataCore {
     }
 
     fn tick_monitor(&mut self) {
-        // Shard 0's leader reports on the further shards.
-        let is_covered = self.shard() != ShardId::VOLUMES;
+        // Where there are several shards of volumes, shard 0's leader reports on each.
+        let is_covered = self.is_sharded();
         let has_leaders = self.cluster.leader().is_some() && (is_covered || self.volumes.leader().is_some());
         let running = || Condition::Running { has_leaders, waiting: self.waiting() };
         let condition = self.halted().map_or_else(running, Condition::Halted);

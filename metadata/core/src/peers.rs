@@ -4,6 +4,7 @@
 use crate::admission::ServerAdmission;
 use crate::api::{Config, Effect, ticks};
 use crate::cluster::Cluster;
+use crate::cluster::lead::ClusterLead;
 use crate::cluster::servers::is_gone;
 use crate::forwards::{Forwards, ShardRequest};
 use crate::replica::Replica;
@@ -142,6 +143,7 @@ impl Peers {
 /// Advances membership changes in the shards that this server leads. Called on every tick.
 pub(crate) fn drive_membership(
     config: &Config,
+    lead: &ClusterLead,
     cluster: &mut Replica<Cluster>,
     volumes: &mut Replica<Volumes>,
     forwards: &mut Forwards,
@@ -153,7 +155,9 @@ pub(crate) fn drive_membership(
     }
     ask_whether_removed(config, cluster, volumes, out);
     let wanted = cluster.machine.wanted(volumes.shard);
-    cluster.drive_members(&cluster.machine.wanted(ShardId::CLUSTER));
+    if cluster.is_leader() {
+        cluster.drive_members(&lead.wanted(&cluster.machine));
+    }
     volumes.drive_members(&wanted);
     // Only a shard's leader reports what is complete there. A follower's applied state may predate the server's arrival.
     if !volumes.are_members_durable() {

@@ -88,7 +88,8 @@ impl<'a> ShardFacts<'a> {
     /// A shard's leader, if it has been heard of lately.
     pub(crate) fn leader(self, shard: ShardId) -> Option<ServerId> {
         if shard == self.own.id() {
-            return self.own.led_by();
+            let recent = self.reports.own_leader.filter(|(_, seen)| self.tick < seen + SILENT_TICKS);
+            return self.own.led_by().or(recent.map(|(leader, _)| leader));
         }
         self.reports.shards.get(&shard).filter(|held| self.tick < held.heard + SILENT_TICKS).map(|held| held.leader)
     }
@@ -100,6 +101,8 @@ pub(crate) struct Reports {
     shards: BTreeMap<ShardId, Held>,
     /// The last tick at which this server did not lead shard 0.
     unled: u64,
+    /// The last leader of this server's own shard, and the tick at which it led.
+    own_leader: Option<(ServerId, u64)>,
 }
 
 /// The sum of one leader's reports.
@@ -114,9 +117,11 @@ struct Held {
 
 impl Reports {
     /// Drops what a former leader of shard 0 has, because nothing updates it any more.
-    pub(crate) fn tick(&mut self, leads: bool, tick: u64) {
+    pub(crate) fn tick(&mut self, leads: bool, own: &dyn OwnShard, tick: u64) {
+        self.own_leader = own.led_by().map(|leader| (leader, tick)).or(self.own_leader);
         if !leads {
-            *self = Self { shards: BTreeMap::new(), unled: tick };
+            self.shards.clear();
+            self.unled = tick;
         }
     }
 

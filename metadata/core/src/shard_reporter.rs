@@ -26,7 +26,7 @@ impl OwnShard for Replica<Volumes> {
     }
 
     fn led_by(&self) -> Option<ServerId> {
-        self.leader()
+        self.leader().filter(|_| self.halted().is_none())
     }
 
     /// It touches no disk, because the rows are hot.
@@ -68,7 +68,7 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// The receiver has missed a report.
+    /// Makes the next report whole, because the receiver has missed or dropped one.
     pub(crate) fn start_over(&mut self) {
         self.told = None;
     }
@@ -83,7 +83,9 @@ impl Reporter {
     ) {
         let machine = &cluster.machine;
         let is_elsewhere = |leader: &ServerId| machine.is_sharded() && machine.shard_of(*leader) != volumes.shard;
-        let Some(to) = cluster.leader().filter(is_elsewhere).filter(|_| volumes.is_ready_to_lead()) else { return };
+        let Some(to) = cluster.leader().filter(is_elsewhere).filter(|_| volumes.is_ready_to_lead()) else {
+            return self.start_over();
+        };
         let term = volumes.term();
         let is_whole = self.told.replace((to, term)) != Some((to, term));
         if is_whole {

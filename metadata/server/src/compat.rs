@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use holdfast_metadata_core::MetadataCore;
-use holdfast_types::{LogIndex, Term};
+use holdfast_types::{LogIndex, ShardId, Term};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::build::Build;
 use holdfast_wire::codec;
@@ -23,6 +23,11 @@ pub(crate) fn encode_answer(caller: &Build, answer: &Answer) -> Bytes {
 /// Whether a caller understands the leader's address in the payload of an answer.
 pub(crate) fn takes_referrals(caller: &Build) -> bool {
     caller.speaks(Level::V3)
+}
+
+/// Whether a request is for shard 0's leader, which may be a server that the caller cannot find.
+pub(crate) fn may_miss_leader(caller: &Build, shard: ShardId, core: &MetadataCore) -> bool {
+    shard == ShardId::CLUSTER && !takes_referrals(caller) && core.is_sharded() && !core.leads(shard)
 }
 
 /// Whether a message may be queued for another server. One that has not said hello yet may run release 0.1.0.

@@ -109,7 +109,9 @@ impl Activity {
                 }
             }
             Input::Peer {
-                message: PeerMessage::History(_) | PeerMessage::Space(_) | PeerMessage::Report(_), ..
+                message:
+                    PeerMessage::History(_) | PeerMessage::Space(_) | PeerMessage::Spaces(_) | PeerMessage::Report(_),
+                ..
             }
             | Input::ServerExited { .. }
             | Input::Paths { .. }

@@ -422,6 +422,9 @@ impl Machine {
                 if let Some(refusal) = compat::partial_answer(&respond.link().build(), &envelope.request, &self.core) {
                     return respond.send(codec::encode(&refusal), bytes::Bytes::new());
                 }
+                if compat::may_miss_leader(&respond.link().build(), envelope.shard, &self.core) {
+                    self.take(Arrival::Input(Input::OldCallerSeeksLeader));
+                }
                 let request = self.next_request;
                 self.next_request += 1;
                 self.waiting.insert(request, respond);

@@ -92,7 +92,7 @@ impl Desk for Parts {
             AdminRequest::UpgradeStatus => {
                 let level = core.level();
                 let mounts = self.mounts.list();
-                let extensions = Extensions::default().with(&HeldShard(core.shard()));
+                let extensions = Extensions::default().with(&HeldShard(core.shard())).with(&core.shard_list());
                 AdminAnswer::Upgrade(ServerUpgrade { level, mounts, extensions })
             }
             AdminRequest::ReportMount(report) => {

@@ -84,6 +84,10 @@ impl Sim {
         let Some(question) = process.control.questions.get_mut(&id) else { return };
         let left = question.end.since(now);
         if left.is_zero() {
+            // A few dead servers must not use up every deadline. One deadline suffices to ask three.
+            if self.setup.shards > 1 {
+                process.control.leader = question.server;
+            }
             let reason = "no metadata server answered".into();
             return self.answered(at, id, Err(MetadataError::Unavailable { reason }));
         }
@@ -116,7 +120,7 @@ impl Sim {
                 self.ask_once(at, id);
             }
             None => {
-                question.server = (question.server + 1) % 3;
+                question.server = (question.server + 1) % self.servers.len();
                 self.after_local(actor, PAUSE, Local::AskAgain { id });
             }
         }

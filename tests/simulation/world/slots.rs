@@ -30,7 +30,7 @@ pub(crate) fn shard_in(slot: usize) -> ShardId {
     ShardId((slot / SLOTS) as u32 + 1)
 }
 
-/// The slots of a shard's voters.
+/// The slots of a shard's voters. For shard 0, those of its founders.
 pub(crate) fn slots_of(shard: ShardId) -> Range<usize> {
     let first = shard.0.saturating_sub(1) as usize * SLOTS;
     first..first + SLOTS
@@ -50,7 +50,7 @@ impl Sim {
     /// The running server that considers itself leader of a shard. If several do, the one with the highest term.
     pub(crate) fn leader_in(&self, shard: ShardId) -> Option<usize> {
         let core = |at: &usize| self.servers[*at].process.as_ref().map(|process| &process.core);
-        let leaders = slots_of(shard).filter(|at| core(at).is_some_and(|core| core.leads(shard)));
+        let leaders = (0..self.servers.len()).filter(|at| core(at).is_some_and(|core| core.leads(shard)));
         leaders.max_by_key(|at| core(at).map(|core| core.shards()[shard.slot()].term))
     }
 

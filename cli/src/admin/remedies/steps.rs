@@ -6,7 +6,9 @@ use crate::setup::host::Managed;
 use crate::setup::layout::kind_and_id;
 use crate::setup::pods::Pods;
 use crate::shell::quote;
-use holdfast_metadata_server::health::Code;
+use holdfast_metadata_server::health::{Code, shard_subject};
+use holdfast_types::ShardId;
+use holdfast_types::shards::SHARDS_MAX;
 use holdfast_wire::authority::Holder;
 use holdfast_wire::health::{Finding, Severity};
 use serde::Serialize;
@@ -173,7 +175,7 @@ impl Remedies {
                 Task::Replace => steps.extend(server.map(|server| self.tool.replacement(server.holder))),
                 Task::StartUnjoined => steps.extend(self.start_unjoined()),
                 Task::AddNode => steps.push(self.add_node()),
-                Task::AddMetadataServer => steps.extend(self.add_metadata_server()),
+                Task::AddMetadataServer => steps.extend(self.add_metadata_server(finding)),
             }
         }
         steps
@@ -217,8 +219,10 @@ impl Remedies {
     }
 
     /// A chart keeps its number of metadata servers, and the findings of `holdfast host` have their own advice.
-    fn add_metadata_server(&self) -> Option<Step> {
-        let command = format!("holdfast admin metadata add {} HOST:PORT", self.next_metadata_id);
+    fn add_metadata_server(&self, finding: &Finding) -> Option<Step> {
+        let shard = (1..=SHARDS_MAX).find(|shard| shard_subject(ShardId(*shard)) == finding.subject);
+        let option = shard.map(|shard| format!(" --shard {shard}")).unwrap_or_default();
+        let command = format!("holdfast admin metadata add {} HOST:PORT{option}", self.next_metadata_id);
         matches!(self.tool, Tool::Admin)
             .then(|| Step::new("Add a server (replace HOST:PORT with its address)", command))
     }
@@ -287,6 +291,13 @@ mod tests {
         let node = launched(Launch::Unit { name: "--force $(reboot).service".into(), is_users: true });
         let start = "systemctl --user start 'force $(reboot)'";
         assert_eq!(commands(Tool::Admin, node, Code::NodeDown, "storage node 103")[1], start);
+    }
+
+    #[test]
+    fn a_server_is_added_to_the_shard_that_lacks_one() {
+        let server = Server::new(Holder::Metadata(ServerId(2)), "10.0.0.2:4100");
+        let found = commands(Tool::Admin, server, Code::SingleMetadataServer, "metadata shard 2");
+        assert_eq!(found, ["holdfast admin metadata add 4 HOST:PORT --shard 2"]);
     }
 
     #[test]

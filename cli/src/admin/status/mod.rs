@@ -7,7 +7,6 @@ pub use report::{FindingReport, Report};
 pub use text::finding_lines;
 
 use super::common::{PROBE_TIMEOUT, ask_status_v2};
-use super::compat;
 use super::lost;
 use super::output::Output;
 use super::remedies::{self, Known};
@@ -112,26 +111,39 @@ async fn with_leader(
 }
 
 /// Asks the servers concurrently. Also returns what they find wrong with themselves. Without the leader's list of
-/// `shards`, each server is asked for its own.
+/// `shards`, the servers are asked for theirs.
 async fn probe_all(
     cluster: &Cluster,
     known: &[ServerRecord],
     shards: Option<&ShardList>,
 ) -> (Vec<Probe>, Vec<Finding>) {
-    let asked: JoinSet<_> = known
-        .iter()
-        .map(|record| probe(cluster.clone(), record.clone(), shards.map(|all| all.shard_of(record.id))))
-        .collect();
+    let asked: JoinSet<_> = known.iter().map(|record| probe(cluster.clone(), record.clone())).collect();
     let mut answers = asked.join_all().await;
     answers.sort_by_key(|(probe, _)| probe.record.id);
-    let (probes, findings): (Vec<_>, Vec<_>) = answers.into_iter().unzip();
+    let (mut probes, findings): (Vec<_>, Vec<_>) = answers.into_iter().unzip();
+    let shards = match shards {
+        Some(shards) => shards,
+        None => &shards_known_to(cluster, &probes).await.unwrap_or_default(),
+    };
+    probes.iter_mut().for_each(|probe| probe.shard = shards.shard_of(probe.record.id));
     (probes, findings.concat())
 }
 
-async fn probe(cluster: Cluster, record: ServerRecord, shard: Option<ShardId>) -> (Probe, Vec<Finding>) {
+/// The shards according to the server that has applied most of shard 0.
+async fn shards_known_to(cluster: &Cluster, probes: &[Probe]) -> Option<ShardList> {
+    let running = probes.iter().filter_map(|probe| probe.status.as_ref());
+    let server = running.max_by_key(|status| status.shards.first().map(|shard| shard.applied))?.id;
+    cluster.build_of(&Member::Metadata(server), PROBE_TIMEOUT).await.filter(|build| build.knows(Feature::Shards))?;
+    match cluster.ask_server(server, AdminRequest::UpgradeStatus, PROBE_TIMEOUT).await? {
+        AdminAnswer::Upgrade(upgrade) => upgrade.extensions.get().ok()?,
+        _ => None,
+    }
+}
+
+async fn probe(cluster: Cluster, record: ServerRecord) -> (Probe, Vec<Finding>) {
     let id = record.id;
     let ask = |request| cluster.ask_server(id, request, PROBE_TIMEOUT);
-    let mut probe = Probe { record, shard: shard.unwrap_or(ShardId::VOLUMES), status: None, waiting: None };
+    let mut probe = Probe { record, shard: ShardId::VOLUMES, status: None, waiting: None };
     let mut findings = Vec::new();
     let Some(AdminAnswer::Server(status)) = ask(AdminRequest::ServerStatus).await else { return (probe, findings) };
     probe.status = Some(status);
@@ -142,9 +154,6 @@ async fn probe(cluster: Cluster, record: ServerRecord, shard: Option<ShardId>) -
         .is_some_and(|build| build.knows(Feature::ServerReports))
     {
         return (probe, findings);
-    }
-    if shard.is_none() {
-        probe.shard = compat::shard_of(&cluster, id, PROBE_TIMEOUT).await.unwrap_or(probe.shard);
     }
     let answers = tokio::join!(ask(AdminRequest::Admission), ask(AdminRequest::Findings));
     if let Some(AdminAnswer::Admission { waiting }) = answers.0 {

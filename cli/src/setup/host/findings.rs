@@ -9,12 +9,12 @@ use holdfast_client::ClusterFile;
 use holdfast_metadata_server::health::Code;
 use holdfast_wire::admin::{ClusterStatus, ServerPlace, StoragePlace, StorageStatus};
 use holdfast_wire::authority::Holder;
-use holdfast_wire::health::{Finding, Severity};
+use holdfast_wire::health::{CLUSTER, Finding, Severity};
 use holdfast_wire::launch::Launch;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-const INVITE: &str = "On the first host, this prints the command for them: holdfast host token";
+pub const INVITE: &str = "On the first host, this prints the command for them: holdfast host token";
 
 /// How far a cluster is from being complete.
 pub struct Growth {
@@ -70,7 +70,7 @@ impl Growth {
     }
 }
 
-fn more_hosts(count: usize) -> String {
+pub fn more_hosts(count: usize) -> String {
     format!("{count} more {}", if count == 1 { "host" } else { "hosts" })
 }
 
@@ -134,7 +134,10 @@ pub fn explain(findings: &mut [Finding], file: &ClusterFile, status: &ClusterSta
             finding.summary = growth.of_pool();
             finding.action = format!("Let more hosts join, or start those that are down. {INVITE}");
         } else if Code::SingleMetadataServer.matches(finding) || has_two_voters {
-            finding.action = growth.of_voters();
+            finding.action = match finding.subject.as_str() {
+                CLUSTER => growth.of_voters(),
+                _ => format!("Each of the shards set by `holdfast host shards` needs three hosts of its own. {INVITE}"),
+            };
         }
     }
 }

@@ -30,6 +30,7 @@ mod roster;
 mod seat;
 mod servers;
 mod services;
+mod shards;
 mod start;
 mod tokens;
 
@@ -54,6 +55,7 @@ pub fn run(arguments: HostArguments, confirm: fn(bool, &str) -> Result<()>) -> R
             HostCommand::Token(token) => tokens::run(&home, &token),
             HostCommand::Leave { yes } => leave::this_host(&home, &|text| confirm(yes, text)).await,
             HostCommand::Remove { id, yes } => leave::other_host(&home, id, &|text| confirm(yes, text)).await,
+            HostCommand::Shards { count } => shards::run(&home, count).await,
             HostCommand::Serve => agent::run(&home).await,
         }
     })?;

@@ -6,6 +6,7 @@ use super::home::{Home, Record};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role, RpcError, Transport};
+use holdfast_types::ShardId;
 use holdfast_wire::authority::{Application, Certified};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,8 @@ pub enum Request {
     Seat { secret: String, application: Application },
     /// A host begins to leave. One that `is_lost` may wait for its replacement. Answer: `()`.
     Leave { secret: String, is_lost: bool },
+    /// The first host sets the highest shard that the hosts run. Answer: how many more hosts that needs.
+    Shards { secret: String, last: ShardId },
 }
 
 /// A host that wants to run servers.

@@ -24,6 +24,7 @@ use holdfast_wire::authority::{Application, Certified, LIFETIME_DEFAULT, Validit
 use holdfast_wire::codec;
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::kind::Kind;
+use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{self, Response};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -194,17 +195,13 @@ impl Registrar<'_> {
         let addresses: BTreeMap<_, _> = present.map(|server| (server.id, server.address.clone())).collect();
         self.cluster.learn(&addresses);
         let mut view = view_of(&status);
-        // The hosts run shard 1. The servers of further shards are the operator's.
-        let shards = self.cluster.shards(LEADER_TIMEOUT).await?;
-        view.foreign =
-            view.servers.keys().copied().filter(|id| shards.shard_of(ServerId(*id)) != ShardId::VOLUMES).collect();
-        view.servers.retain(|id, _| !view.foreign.contains(id));
+        view.shards = self.cluster.shards(LEADER_TIMEOUT).await?;
         view.prepared = layout::ids(self.home.directory())?;
         view.present = self.heard.iter().filter(|(_, at)| at.elapsed() < ABSENT_AFTER).map(|(id, _)| *id).collect();
         let mut ready = BTreeSet::new();
-        for (_, seat, address) in self.roster.candidates(&view).filter(|(host, ..)| view.present.contains(host)) {
-            if is_ready(self.identity()?, seat, address).await {
-                ready.insert(seat);
+        for (_, new) in self.roster.candidates(&view).filter(|(host, _)| view.present.contains(host)) {
+            if is_ready(self.identity()?, new.server.0, &new.address).await {
+                ready.insert(new.server.0);
             }
         }
         let servers = addresses.into_iter().map(|(id, address)| MetadataAddress { id: id.0, address });
@@ -213,9 +210,7 @@ impl Registrar<'_> {
 
     async fn take(&self, step: Step) -> Result<(), RequestError> {
         let request = match step.clone() {
-            Step::AddServer { id, address, replaces } => {
-                metadata::Request::AddServer { server: ServerId(id), address, replaces: replaces.map(ServerId) }
-            }
+            Step::AddServer { new, replaces } => new.request(replaces.map(ServerId)),
             Step::RemoveServer { id } => metadata::Request::RemoveServer { server: ServerId(id) },
             Step::RemoveNode { id } => {
                 metadata::Request::PlaceStorage { node: NodeId(id), place: StoragePlace::Leaving { successor: None } }
@@ -269,6 +264,10 @@ impl Registrar<'_> {
                 }
                 Value::Null
             }
+            Request::Shards { secret, last } => {
+                ensure!(self.caller(&secret)?.0 == 1, "run this command on the first host");
+                json!(self.set_shards(last).await?)
+            }
         })
     }
 
@@ -313,11 +312,15 @@ impl Registrar<'_> {
         let (view, servers) = self.seen()?;
         let own = self.roster.candidates(view).find(|(of, ..)| *of == host);
         // A server that has voted must not start again without its log.
-        let (_, id, address) = own.context("the cluster needs no new metadata server on this host")?;
+        let (_, new) = own.context("the cluster needs no new metadata server on this host")?;
         // Another candidate may lead by the time that this one is added.
-        let others = self.roster.candidates(view).map(|(_, id, at)| MetadataAddress { id, address: at.into() });
+        let others = self
+            .roster
+            .candidates(view)
+            .map(|(_, other)| MetadataAddress { id: other.server.0, address: other.address });
         let file = ClusterFile { metadata: servers.iter().cloned().chain(others).collect(), ..self.file.clone() };
-        let config = layout::joining_metadata(self.home.directory(), &file, id, address)?;
+        let config = layout::joining_metadata(self.home.directory(), &file, &new)?;
+        let id = new.server.0;
         let certified = self.certify(PeerIdentity { role: Role::Metadata, id }, application).await?;
         self.changed = Instant::now();
         Ok(Grant { id, config, certified })
@@ -325,8 +328,8 @@ impl Registrar<'_> {
 
     async fn leave(&mut self, id: u64, is_lost: bool) -> Result<()> {
         let (view, _) = self.look().await.map_err(|error| Busy(format_chain(&error)))?;
-        let remedy = "Nothing was changed; let hosts join until there are three";
-        ensure!(!self.roster.has_last_vote(id, &view), "this host has the only metadata server. {remedy}");
+        let remedy = "Nothing was changed; let hosts join until each shard has three";
+        ensure!(!self.roster.has_last_vote(id, &view), "this host has the only metadata server of its shard. {remedy}");
         let mut stage = Stage::Leaving;
         if let Some(node) = view.nodes.get(&id) {
             match self.take(Step::RemoveNode { id }).await {
@@ -341,6 +344,22 @@ impl Registrar<'_> {
         let mut roster = self.roster.clone();
         roster.depart(id, stage);
         self.adopt(roster)
+    }
+
+    /// Returns how many more hosts the shards need.
+    async fn set_shards(&mut self, last: ShardId) -> Result<usize> {
+        if last > ShardId::VOLUMES {
+            let status = self.cluster.request(ShardId::CLUSTER, metadata::Request::StatusV2, LEADER_TIMEOUT).await?;
+            let Response::StatusV2(status) = status else {
+                bail!("the leader sent an unexpected response: {status:?}")
+            };
+            status.level.require(Feature::Shards)?;
+        }
+        let (view, _) = self.look().await.map_err(|error| Busy(format_chain(&error)))?;
+        let mut roster = self.roster.clone();
+        roster.set_last_shard(last, &view).map_err(anyhow::Error::msg)?;
+        self.adopt(roster)?;
+        Ok(self.roster.hosts_missing(&view))
     }
 
     /// The metadata servers sign only once the pool has formed. Until then the key in ca/ does.

@@ -1,22 +1,26 @@
 //! The hosts that run servers, and the decisions about them: ids, who gets a metadata server, and the next change. Pure.
 //!
-//! A host with a *seat* runs a metadata server. That server is a *candidate* until the cluster has been told of it.
+//! A host with a *seat* runs a metadata server of one shard. That server is a *candidate* until the cluster has been told
+//! of it.
 //!
-//! Invariants:
+//! Invariants, for each shard:
 //! * No id is given twice.
 //! * A single voter stays alone until two candidates run, because two voters stop when either fails.
 //! * A host gets a seat only while fewer than three are taken: a voter receives the signing key.
 //! * A leaving host hands its vote to another in one step, if another can take it.
+//! * A candidate that is prepared to found the shard joins it only as its first server, because it begins a log.
 
 #[cfg(test)]
 mod tests;
 
 use super::protocol::Stage;
+use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
+use holdfast_wire::shards::{HeldShard, NewServer, ShardList};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of voters that a cluster grows to.
+/// The number of voters that a shard grows to.
 pub const VOTERS: usize = 3;
 /// Bounds the file that a token's bearer can grow. Far above the size of any tested cluster.
 const HOSTS_MAX: usize = 4096;
@@ -40,8 +44,7 @@ pub struct View {
     pub nodes: BTreeMap<u64, Node>,
     /// The ids that `admin storage add` and `admin metadata add` have written directories for.
     pub prepared: BTreeSet<u64>,
-    /// The servers of further shards, which are not in `servers`.
-    pub foreign: BTreeSet<u64>,
+    pub shards: ShardList,
     /// The candidates that answer.
     pub ready: BTreeSet<u64>,
     /// The hosts whose agent has called lately.
@@ -53,8 +56,19 @@ impl View {
         self.nodes.get(&id).map(|node| node.place)
     }
 
-    fn voters(&self) -> usize {
-        self.servers.values().filter(|place| **place == ServerPlace::Voter).count()
+    /// The servers of a shard that have not left.
+    fn servers_of(&self, shard: ShardId) -> impl Iterator<Item = (u64, ServerPlace)> {
+        let all = self.servers.iter().map(|(id, place)| (*id, *place));
+        all.filter(move |(id, place)| *place != ServerPlace::Gone && self.shards.shard_of(ServerId(*id)) == shard)
+    }
+
+    fn voters(&self, shard: ShardId) -> usize {
+        self.servers_of(shard).filter(|(_, place)| *place == ServerPlace::Voter).count()
+    }
+
+    /// Whether a shard has yet to get its first server. Shard 1 has that before the cluster records it.
+    fn is_unfounded(&self, shard: ShardId) -> bool {
+        shard != ShardId::VOLUMES && self.servers_of(shard).next().is_none()
     }
 }
 
@@ -67,12 +81,18 @@ pub struct Entry {
     pub stage: Stage,
     /// The id of its metadata server.
     pub seat: Option<u64>,
+    /// That server's shard.
+    #[serde(default)]
+    shard: HeldShard,
+    /// Whether that server begins its shard's log.
+    #[serde(default)]
+    founds: bool,
 }
 
 /// A request to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    AddServer { id: u64, address: String, replaces: Option<u64> },
+    AddServer { new: NewServer, replaces: Option<u64> },
     RemoveServer { id: u64 },
     RemoveNode { id: u64 },
 }
@@ -85,13 +105,16 @@ pub struct Roster {
     seats: BTreeSet<u64>,
     /// Whether the pool has formed, so that the cluster may hold data.
     has_formed: bool,
+    /// The hosts run the shards up to this one. Higher ones are the operator's.
+    #[serde(default)]
+    last_shard: HeldShard,
 }
 
 impl Roster {
     /// The roster of a new cluster, whose first host has storage node 1 and metadata server 1.
     pub fn new(secret: &str, metadata_address: &str, storage_address: &str) -> Self {
         let first = Entry { seat: Some(1), ..Entry::new(secret, metadata_address, storage_address) };
-        Self { hosts: [(1, first)].into(), seats: [1].into(), has_formed: false }
+        Self { hosts: [(1, first)].into(), seats: [1].into(), has_formed: false, last_shard: HeldShard::default() }
     }
 
     pub fn get(&self, id: u64) -> Option<&Entry> {
@@ -112,10 +135,38 @@ impl Roster {
         !self.has_formed && self.hosts.iter().all(|(id, host)| *id == 1 || host.stage == Stage::Left)
     }
 
-    /// The seats that the cluster has not been told of, by host: the server's id and address.
-    pub fn candidates<'a>(&'a self, view: &'a View) -> impl Iterator<Item = (u64, u64, &'a str)> {
-        let seats = self.hosts.iter().filter_map(|(id, host)| Some((*id, host.seat?, host.metadata_address.as_str())));
-        seats.filter(|(_, seat, _)| !view.servers.contains_key(seat))
+    /// The servers that the cluster has not been told of, by host.
+    pub fn candidates(&self, view: &View) -> impl Iterator<Item = (u64, NewServer)> {
+        self.hosts.iter().filter_map(|(id, host)| Some((*id, host.candidate(view)?)))
+    }
+
+    /// A shard's candidates whose hosts have called lately.
+    fn promised(&self, shard: ShardId, view: &View) -> Vec<NewServer> {
+        let present = self.candidates(view).filter(|(host, new)| new.shard == shard && view.present.contains(host));
+        present.map(|(_, new)| new).collect()
+    }
+
+    fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+        let HeldShard(last) = self.last_shard;
+        (1..=last.0).map(ShardId)
+    }
+
+    /// Sets the number of shards. It can fall only by shards that have no server yet.
+    pub fn set_last_shard(&mut self, last: ShardId, view: &View) -> Result<(), String> {
+        holdfast_types::shards::parse_shard(&last.0.to_string())?;
+        if let Some(ShardId(number)) = self.shards().filter(|shard| *shard > last && !view.is_unfounded(*shard)).last()
+        {
+            return Err(format!("metadata shard {number} has servers, and cannot be removed; give at least {number}"));
+        }
+        self.last_shard = HeldShard(last);
+        self.withdraw(view, |new| new.shard > last);
+        Ok(())
+    }
+
+    /// How many more hosts must join for every shard to have its voters.
+    pub fn hosts_missing(&self, view: &View) -> usize {
+        let open = |shard| VOTERS.saturating_sub(self.staying(shard, view) + self.promised(shard, view).len());
+        self.shards().map(open).sum::<usize>().saturating_sub(self.spare_hosts(view).len())
     }
 
     /// Adds a host, and returns its id. One that asks again before its node has run keeps its id.
@@ -134,7 +185,7 @@ impl Roster {
         let unstarted = self.hosts.iter_mut().filter(|(id, _)| **id != 1 && !view.nodes.contains_key(id));
         let mut repeated = None;
         for (id, host) in unstarted.filter(|(_, host)| host.stage == Stage::Member) {
-            if (Entry { seat: host.seat, ..new.clone() }) == *host {
+            if (Entry { seat: host.seat, shard: host.shard, founds: host.founds, ..new.clone() }) == *host {
                 repeated = Some(*id);
             } else if host.secret == new.secret || host.storage_address == *address {
                 // An attempt that was given up.
@@ -154,19 +205,15 @@ impl Roster {
 
     fn unused_id(&self, view: &View) -> u64 {
         let ours = self.hosts.keys().chain(&self.seats);
-        let used: BTreeSet<&u64> = ours
-            .chain(view.servers.keys())
-            .chain(view.nodes.keys())
-            .chain(&view.prepared)
-            .chain(&view.foreign)
-            .collect();
+        let used: BTreeSet<&u64> =
+            ours.chain(view.servers.keys()).chain(view.nodes.keys()).chain(&view.prepared).collect();
         (1..).find(|id| !used.contains(id)).expect("ids do not run out")
     }
 
-    /// Whether this host is the only voter. It cannot leave, because other hosts would not learn of its successor.
+    /// Whether this host is its shard's only voter. It cannot leave, because other hosts may not learn of its successor.
     pub fn has_last_vote(&self, id: u64, view: &View) -> bool {
-        let votes = self.hosts.get(&id).and_then(|host| view.servers.get(&host.seat?)) == Some(&ServerPlace::Voter);
-        votes && view.voters() == 1
+        let Some(Entry { seat: Some(seat), shard: HeldShard(shard), .. }) = self.hosts.get(&id) else { return false };
+        view.servers.get(seat) == Some(&ServerPlace::Voter) && view.voters(*shard) == 1
     }
 
     /// Records that a member is [`Stage::Lost`] or [`Stage::Leaving`].
@@ -182,24 +229,46 @@ impl Roster {
         for (id, host) in &mut self.hosts {
             host.follow(*id, view);
         }
-        let free = VOTERS.saturating_sub(self.staying(view));
+        self.withdraw(view, |new| new.founds && !view.is_unfounded(new.shard));
+        self.shards().for_each(|shard| self.give_seats(shard, view));
+    }
+
+    /// Takes their seats from some candidates.
+    fn withdraw(&mut self, view: &View, is_needless: impl Fn(NewServer) -> bool) {
+        for host in self.hosts.values_mut().filter(|host| host.candidate(view).is_some_and(&is_needless)) {
+            host.seat = None;
+        }
+    }
+
+    fn give_seats(&mut self, shard: ShardId, view: &View) {
+        let free = VOTERS.saturating_sub(self.staying(shard, view));
         if free == 0 {
-            let needless = |host: &&mut Entry| host.seat.is_some_and(|seat| !view.servers.contains_key(&seat));
-            self.hosts.values_mut().filter(needless).for_each(|host| host.seat = None);
+            return self.withdraw(view, |new| new.shard == shard);
         }
         // A candidate whose host is silent keeps its seat, but does not keep others from getting one.
-        let promised = self.candidates(view).filter(|(host, ..)| view.present.contains(host)).count();
-        let can_serve = |(id, host): &(&u64, &Entry)| {
-            host.stage == Stage::Member && host.seat.is_none() && view.present.contains(id)
-        };
-        let chosen: Vec<u64> =
-            self.hosts.iter().filter(can_serve).map(|(id, _)| *id).take(free.saturating_sub(promised)).collect();
-        for id in chosen {
-            let is_used = self.seats.contains(&id) || view.servers.contains_key(&id) || view.foreign.contains(&id);
+        let promised = self.promised(shard, view);
+        let mut lacks_founder = view.is_unfounded(shard) && !promised.iter().any(|new| new.founds);
+        let wanted = free.saturating_sub(promised.len()).max(lacks_founder.into());
+        let spare = self.spare_hosts(view);
+        // Too few hosts for a new shard stay free to replace the voters of the others.
+        if view.is_unfounded(shard) && spare.len() < wanted {
+            return;
+        }
+        for id in spare.into_iter().take(wanted) {
+            let is_used = self.seats.contains(&id) || view.servers.contains_key(&id);
             let seat = if is_used { self.unused_id(view) } else { id };
             self.seats.insert(seat);
-            self.hosts.get_mut(&id).expect("it was just chosen").seat = Some(seat);
+            let host = self.hosts.get_mut(&id).expect("it was just chosen");
+            host.seat = Some(seat);
+            host.shard = HeldShard(shard);
+            host.founds = std::mem::take(&mut lacks_founder);
         }
+    }
+
+    /// The hosts that can take a seat.
+    fn spare_hosts(&self, view: &View) -> Vec<u64> {
+        let seatless = self.hosts.iter().filter(|(_, host)| host.stage == Stage::Member && host.seat.is_none());
+        seatless.map(|(id, _)| *id).filter(|id| view.present.contains(id)).collect()
     }
 
     /// The seats of the hosts that are leaving.
@@ -207,8 +276,8 @@ impl Roster {
         self.hosts.values().filter(|host| host.stage == Stage::Leaving).filter_map(|host| host.seat)
     }
 
-    /// The number of servers that vote or are about to, and will go on doing so.
-    fn staying(&self, view: &View) -> usize {
+    /// The number of a shard's servers that vote or are about to, and will go on doing so.
+    fn staying(&self, shard: ShardId, view: &View) -> usize {
         let is_silent =
             |seat| self.hosts.iter().any(|(id, host)| host.seat == Some(seat) && !view.present.contains(id));
         let counts = |id: u64, place: &ServerPlace| match place {
@@ -216,9 +285,8 @@ impl Roster {
             ServerPlace::Joining { .. } => !is_silent(id),
             ServerPlace::Leaving | ServerPlace::Gone => false,
         };
-        view.servers
-            .iter()
-            .filter(|(id, place)| counts(**id, place) && self.vacating().all(|seat| seat != **id))
+        view.servers_of(shard)
+            .filter(|(id, place)| counts(*id, place) && self.vacating().all(|seat| seat != *id))
             .count()
     }
 
@@ -230,37 +298,37 @@ impl Roster {
                 && matches!(view.node_place(**id), Some(StoragePlace::In | StoragePlace::Draining))
         };
         let nodes = self.hosts.iter().filter(is_unwanted).map(|(id, _)| Step::RemoveNode { id: *id });
-        nodes.chain(self.metadata_step(view)).collect()
+        nodes.chain(self.shards().filter_map(|shard| self.metadata_step(shard, view))).collect()
     }
 
-    fn metadata_step(&self, view: &View) -> Option<Step> {
-        let ready: Vec<_> = self.candidates(view).filter(|(_, seat, _)| view.ready.contains(seat)).collect();
-        let add =
-            |replaces| ready.first().map(|(_, id, at)| Step::AddServer { id: *id, address: (*at).into(), replaces });
+    fn metadata_step(&self, shard: ShardId, view: &View) -> Option<Step> {
+        let candidates = self.candidates(view).map(|(_, new)| new);
+        let ready: Vec<_> = candidates.filter(|new| new.shard == shard && view.ready.contains(&new.server.0)).collect();
+        let next = ready.iter().find(|new| new.founds == view.is_unfounded(shard));
+        let add = |replaces| next.map(|new| Step::AddServer { new: new.clone(), replaces });
 
-        // The cluster makes one change at a time.
+        // A shard makes one change at a time.
         let is_changing = |place: &ServerPlace| matches!(place, ServerPlace::Joining { .. } | ServerPlace::Leaving);
-        if let Some((&id, place)) = view.servers.iter().find(|(_, place)| is_changing(place)) {
+        if let Some((id, place)) = view.servers_of(shard).find(|(_, place)| is_changing(place)) {
             let (host, entry) = self.hosts.iter().find(|(_, host)| host.seat == Some(id))?;
             let is_stuck = entry.stage == Stage::Leaving || (!view.present.contains(host) && !ready.is_empty());
-            return (is_stuck && *place != ServerPlace::Leaving).then_some(Step::RemoveServer { id });
+            return (is_stuck && place != ServerPlace::Leaving).then_some(Step::RemoveServer { id });
         }
-        if let Some(id) = self.vacating().find(|seat| view.servers.get(seat) == Some(&ServerPlace::Voter)) {
-            let has_heir = self.candidates(view).any(|(host, ..)| view.present.contains(&host));
+        if let Some(id) = self.vacating().find(|seat| view.servers_of(shard).any(|(voter, _)| voter == *seat)) {
+            let has_heir = !self.promised(shard, view).is_empty();
             return if has_heir { add(Some(id)) } else { Some(Step::RemoveServer { id }) };
         }
-        let voters = view.voters();
+        let voters = view.voters(shard);
         if voters < VOTERS && voters + ready.len() >= VOTERS { add(None) } else { None }
     }
 
     /// What the departure of a host waits for.
     pub fn waits_for(&self, id: u64, view: &View) -> String {
         let groups = view.nodes.get(&id).map_or(0, |node| node.groups_left);
-        let heir =
-            self.candidates(view).find(|(host, seat, _)| view.present.contains(host) && !view.ready.contains(seat));
-        match heir {
+        let heirs = self.hosts.get(&id).map(|host| self.promised(host.shard.0, view)).unwrap_or_default();
+        match heirs.iter().find(|new| !view.ready.contains(&new.server.0)) {
             _ if groups > 0 => format!("{groups} groups to move to other hosts"),
-            Some((_, seat, address)) => format!("metadata server {seat} to start and answer at {address} (UDP)"),
+            Some(new) => format!("metadata server {} to start and answer at {} (UDP)", new.server.0, new.address),
             None => "the cluster to remove the servers".into(),
         }
     }
@@ -275,7 +343,15 @@ impl Entry {
             storage_address: storage_address.into(),
             stage: Stage::Member,
             seat: None,
+            shard: HeldShard::default(),
+            founds: false,
         }
+    }
+
+    /// Its server, if the cluster has not been told of that.
+    fn candidate(&self, view: &View) -> Option<NewServer> {
+        let server = ServerId(self.seat.filter(|seat| !view.servers.contains_key(seat))?);
+        Some(NewServer { server, address: self.metadata_address.clone(), shard: self.shard.0, founds: self.founds })
     }
 
     fn follow(&mut self, id: u64, view: &View) {

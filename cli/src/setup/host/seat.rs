@@ -9,7 +9,6 @@ use super::services::{Service, Services};
 use crate::setup::layout;
 use anyhow::{Result, ensure};
 use holdfast_client::MetadataAddress;
-use holdfast_metadata_server::disk::Start;
 use holdfast_rpc::ca::Applicant;
 
 /// Starts or stops a metadata server. The caller holds the host's lock.
@@ -33,12 +32,8 @@ pub async fn follow(home: &Home, record: &mut Record, registrar: &Caller, standi
         let request = Request::Seat { secret: record.secret.clone(), application: applicant.application() };
         let grant: Grant = registrar.ask(&request).await?;
         ensure!(grant.id == id, "this host's metadata server has changed meanwhile; repeat this command");
-        servers::write_metadata(
-            home,
-            toml::from_str(&grant.config)?,
-            &applicant.complete(grant.certified),
-            Start::Join,
-        )?;
+        let (config, start) = layout::parse_joining(&grant.config)?;
+        servers::write_metadata(home, config, &applicant.complete(grant.certified), start)?;
     }
     list(home, record, id)?;
     services.start(Service::Metadata(id), &[])?;

@@ -43,7 +43,7 @@ use holdfast_wire::history::{HistoryReport, Mark, Run, ShardHistory, Trust};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::shards::ShardWitness;
-use resume::{Outlook, Resume};
+use resume::{Outlook, Resume, Wait};
 use roster::Roster;
 use rule::Witness;
 use std::collections::{BTreeMap, BTreeSet};
@@ -145,11 +145,11 @@ impl ServerAdmission {
     pub(crate) fn new(config: &Config, history: History, shards: Shards<'_>, now: Instant) -> Result<Self, StartError> {
         let logs = shards.histories();
         let mut roster = Roster::default();
-        roster.learn(&logs, &[]);
+        roster.learn(&logs, Vec::new);
         let last = [0, 1].map(|shard| logs[shard].last.1);
         let trusting = config.bugs.has(InjectedBug::HistoryNotCompared);
         let behind = (0..2).find(|shard| last[*shard] < history.own.applied[*shard] && !trusting);
-        if let Some(at) = behind.filter(|_| roster.is_known() && roster.voters() == [config.id].into()) {
+        if let Some(at) = behind.filter(|_| roster.is_sole_voter(config.id)) {
             let shard = [ShardId::CLUSTER, config.shard][at];
             let held = history.own.applied[at];
             return Err(StartError::RolledBack { shard, last: last[at], held });
@@ -215,6 +215,9 @@ impl ServerAdmission {
     /// Stops waiting for the silent voters once the delay has passed and the witnesses agree.
     fn resume_if_due(&mut self, shards: &Shards<'_>, out: &mut Vec<Effect>) {
         self.outlook = None;
+        if self.is_caught_up() {
+            return;
+        }
         let survivors = self.survivors(shards);
         let silent: Vec<ServerId> = self.waits_for().into_iter().filter(|id| !survivors.contains_key(id)).collect();
         if silent.is_empty() {
@@ -224,7 +227,8 @@ impl ServerAdmission {
         let reported = self.peers.iter().filter(|(_, peer)| peer.trust.is_some());
         let changes = reported.map(|(id, peer)| if silent.contains(id) { peer.heard } else { peer.met });
         let waited = self.ticks - changes.max().unwrap_or(0);
-        let outlook = self.resume.outlook(&shards.0.machine, self.roster.sets(), &survivors, waited);
+        let wait = Wait { ticks: waited, concerns_cluster: self.waits_in_cluster(&silent) };
+        let outlook = self.resume.outlook(&shards.0.machine, self.roster.sets(), survivors, wait);
         self.outlook = Some(outlook);
         if outlook == Outlook::Now {
             for id in silent.iter() {
@@ -249,11 +253,28 @@ impl ServerAdmission {
         match self.phase {
             Phase::Comparing => {
                 let is_silent = |id: &ServerId| *id != self.me && self.witness(*id) == Witness::Silent;
-                self.roster.voters().into_iter().filter(is_silent).collect()
+                self.unmet_voters().into_iter().filter(is_silent).collect()
             }
             Phase::Recording => BTreeSet::new(),
             Phase::Admitted => (0..2).flat_map(|shard| self.floors(shard)).map(|(id, _)| id).collect(),
         }
+    }
+
+    /// Whether this server waits for one of the `silent` voters for the sake of shard 0.
+    fn waits_in_cluster(&self, silent: &[ServerId]) -> bool {
+        match self.phase {
+            Phase::Comparing => !self.roster.cluster_sets().all(|set| self.is_met(set)),
+            Phase::Recording | Phase::Admitted => self.floors(0).any(|(id, _)| silent.contains(&id)),
+        }
+    }
+
+    /// The members of the sets of voters of which too few have reported.
+    fn unmet_voters(&self) -> BTreeSet<ServerId> {
+        self.roster.sets().filter(|set| !self.is_met(set)).flatten().copied().collect()
+    }
+
+    fn is_met(&self, voters: &[ServerId]) -> bool {
+        rule::is_met(voters, self.me, self.trust, |id| self.witness(id))
     }
 
     /// A storage node that looks for the leader has sent a heartbeat with these extensions.
@@ -301,7 +322,7 @@ impl ServerAdmission {
             return;
         }
         self.watch_for_pause(now, &shards);
-        self.roster.learn(&logs, &report.servers);
+        self.roster.learn(&logs, || report.servers.clone());
         let mut applied = logs.each_ref().map(|log| log.applied);
         if let Some(witness) = &witness {
             self.roster.learn_recorded(logs[0].applied, &witness.voters);
@@ -348,9 +369,9 @@ impl ServerAdmission {
         }
     }
 
-    /// Whether this server is the only one of a further shard, and has applied more of it than its log now holds.
+    /// Whether this server is the only one of its shard, and has applied more of it than its log now holds.
     fn has_lost_only_log(&self, witness: &ShardWitness, shards: &Shards<'_>) -> bool {
-        let is_only = witness.voters == [self.me] && self.roster.is_lone_learner(self.me);
+        let is_only = witness.voters == [self.me] && self.roster.is_alone_in_shard(self.me);
         is_only && self.ticks > 0 && witness.applied > shards.1.history().last.1
     }
 
@@ -466,8 +487,7 @@ impl ServerAdmission {
     /// Takes every step that is due.
     fn advance(&mut self, shards: &mut Shards<'_>, out: &mut Vec<Effect>) {
         let logs = shards.histories();
-        let servers: Vec<_> = shards.0.machine.addresses().into_iter().collect();
-        self.roster.learn(&logs, &servers);
+        self.roster.learn(&logs, || shards.0.machine.addresses().into_iter().collect());
         self.unrecorded.retain(|id| !shards.0.machine.servers.contains_key(id));
         if self.phase == Phase::Comparing && self.has_compared() {
             let seen = self.peers.values().map(|peer| peer.seen_run).max().unwrap_or(0);
@@ -515,11 +535,11 @@ impl ServerAdmission {
         if self.is_sole_voter() && listens {
             return false;
         }
-        self.roster.sets().all(|set| rule::is_met(set, self.me, self.trust, |id| self.witness(id)))
+        self.roster.sets().all(|set| self.is_met(set))
     }
 
     fn is_sole_voter(&self) -> bool {
-        self.roster.is_known() && self.roster.voters() == [self.me].into()
+        self.roster.is_sole_voter(self.me)
     }
 
     /// The silent servers that may have joined after the only voter's directory was copied.
@@ -539,8 +559,9 @@ impl ServerAdmission {
 
     /// The voters whose log in a shard is still ahead of this server's, each with the end of that log.
     fn floors(&self, shard: usize) -> impl Iterator<Item = (ServerId, LogEnd)> {
-        let counted = self.peers.iter().filter(move |(id, peer)| !peer.waived && self.roster.votes_in(shard, **id));
-        counted.filter_map(move |(id, peer)| Some((*id, peer.floors[shard]?)))
+        let ahead =
+            self.peers.iter().filter_map(move |(id, peer)| Some((*id, peer.floors[shard].filter(|_| !peer.waived)?)));
+        ahead.filter(move |(id, _)| self.roster.votes_in(shard, *id))
     }
 
     fn is_caught_up(&self) -> bool {
@@ -578,7 +599,7 @@ impl ServerAdmission {
             Phase::Comparing | Phase::Recording if self.is_sole_voter() => Some(notice::starting(me)),
             Phase::Comparing => {
                 let is_silent = |id: &ServerId| *id != me && !matches!(self.witness(*id), Witness::Reported(_));
-                let silent: Vec<ServerId> = self.roster.voters().into_iter().filter(is_silent).collect();
+                let silent: Vec<ServerId> = self.unmet_voters().into_iter().filter(is_silent).collect();
                 let is_quorum = |set: &[ServerId]| set.iter().filter(|id| !is_silent(id)).count() > set.len() / 2;
                 Some(notice::comparing(me, self.trust, &silent, self.roster.sets().all(is_quorum), self.outlook))
             }

@@ -11,7 +11,7 @@ use super::rule::{self, Witness};
 use super::witnesses::{Survivor, Witnesses};
 use crate::checker::{Label, Protocol, Violated, assert_holds, changed, violates};
 use crate::replica::gate::LogEnd;
-use holdfast_types::{LogIndex, NodeId, ServerId, Term};
+use holdfast_types::{LogIndex, NodeId, ServerId, ShardId, Term};
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::{Trust, Watermark};
 
@@ -120,7 +120,7 @@ impl Restart {
         let mut witnesses = Witnesses::default();
         for node in nodes {
             let seen = if *node != STALE_NODE && self.has(Rule::Watermarks) { state.watermark } else { 1 };
-            witnesses.hear_node(NodeId(*node), &Extensions::default().with(&Watermark(end(seen))));
+            witnesses.hear_node(NodeId(*node), &Extensions::default().with(&Watermark(end(seen))), ShardId::VOLUMES);
         }
         let present = state.running().filter(|id| *id == me || state.servers[me].heard[*id] != Heard::Nothing);
         let survivor = |id: usize| (VOTERS[id], Survivor { trust: state.trust(id), logs: end(state.servers[id].last) });

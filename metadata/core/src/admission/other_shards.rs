@@ -2,8 +2,7 @@
 //!
 //! Such servers share only shard 0, so the second log of a report says nothing to its receiver. The sender still helps:
 //! * It knows from shard 0 who votes in the receiver's shard. An old directory may name too few.
-//! * It stores how far it has seen those servers apply, and so is a witness for that shard, as the storage nodes are
-//!   for shards 0 and 1.
+//! * It stores how far it has seen those servers apply, and so is a witness for that shard.
 
 use crate::cluster::Cluster;
 use crate::history::History;

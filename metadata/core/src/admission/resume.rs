@@ -3,6 +3,7 @@
 //! The delay gives a slow host time to return, because only its log can rule out every loss. After it, the
 //! [`Witnesses`] decide.
 
+use super::rule::is_suspect;
 use super::witnesses::{Obstacle, Survivor, Witnesses};
 use crate::api::ticks;
 use crate::cluster::Cluster;
@@ -25,44 +26,56 @@ pub(super) enum Outlook {
     Now,
 }
 
+/// A server's wait for silent voters.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Wait {
+    /// How long it has lasted.
+    pub(super) ticks: u64,
+    /// Whether shard 0 needs them, and not only the server's shard of volumes.
+    pub(super) concerns_cluster: bool,
+}
+
 /// The delay, and the witnesses that have been heard during it.
 #[derive(Debug)]
 pub(super) struct Resume {
     delay: Option<u64>,
-    /// Whether the storage nodes keep a watermark of this server's shard.
-    needs_nodes: bool,
+    /// This server's shard of volumes.
+    shard: ShardId,
     pub(super) witnesses: Witnesses,
 }
 
 impl Resume {
     /// A `delay` of `None` means never.
     pub(super) fn new(delay: Option<Duration>, shard: ShardId) -> Self {
-        Self { delay: delay.map(ticks), needs_nodes: shard == ShardId::VOLUMES, witnesses: Witnesses::default() }
+        Self { delay: delay.map(ticks), shard, witnesses: Witnesses::default() }
     }
 
     /// Takes the extensions of a storage node's heartbeat.
     pub(super) fn hear_node(&mut self, node: NodeId, extensions: &Extensions) {
-        if self.needs_nodes {
-            self.witnesses.hear_node(node, extensions);
-        }
+        self.witnesses.hear_node(node, extensions, self.shard);
     }
 
-    /// The outlook of `survivors` that have been without the other voters for `waited` ticks.
+    /// The outlook of `survivors` that are without the other voters.
     pub(super) fn outlook<'a>(
         &self,
         machine: &Cluster,
         sets: impl Iterator<Item = &'a [ServerId]>,
-        survivors: &BTreeMap<ServerId, Survivor>,
-        waited: u64,
+        mut survivors: BTreeMap<ServerId, Survivor>,
+        wait: Wait,
     ) -> Outlook {
         let Some(delay) = self.delay else { return Outlook::Never };
         if !machine.level().has(Feature::Watermarks) {
             return Outlook::LevelTooLow;
         }
+        let is_neighbour = |id: &ServerId| machine.servers.contains_key(id) && machine.shard_of(*id) != self.shard;
+        // Another shard's suspect directory is no witness, but need not hold up this one.
+        survivors.retain(|id, survivor| !(is_neighbour(id) && is_suspect(survivor.trust)));
+        // Storage nodes call only while shard 0 has no leader, so the other shards' servers are the witnesses otherwise.
+        let needs_nodes = wait.concerns_cluster || !survivors.keys().any(is_neighbour);
         let alive = machine.present().filter(|(_, row)| row.record.alive).map(|(node, _)| *node).collect();
-        match self.witnesses.check(sets, survivors, self.needs_nodes.then_some(&alive)) {
+        match self.witnesses.check(sets, &survivors, needs_nodes.then_some(&alive)) {
             Err(obstacle) => Outlook::Blocked(obstacle),
-            Ok(()) if waited < delay => Outlook::After(delay - waited),
+            Ok(()) if wait.ticks < delay => Outlook::After(delay - wait.ticks),
             Ok(()) => Outlook::Now,
         }
     }

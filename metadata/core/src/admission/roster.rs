@@ -18,14 +18,14 @@ pub(super) struct Roster {
 
 impl Roster {
     /// Adopts a server's voters and addresses, unless newer ones are known.
-    pub(super) fn learn(&mut self, shards: &[ShardHistory; 2], servers: &[(ServerId, String)]) {
+    pub(super) fn learn(&mut self, shards: &[ShardHistory; 2], servers: impl FnOnce() -> Vec<(ServerId, String)>) {
         for (known, shard) in self.voters.iter_mut().zip(shards) {
             if !shard.voters.is_empty() && (shard.applied > known.0 || known.1.is_empty()) {
                 *known = (shard.applied, shard.voters.clone());
             }
         }
         if shards[0].applied > self.addresses.0 {
-            self.addresses = (shards[0].applied, servers.to_vec());
+            self.addresses = (shards[0].applied, servers());
         }
     }
 
@@ -41,9 +41,19 @@ impl Roster {
         !self.voters[0].1.is_empty()
     }
 
-    /// Whether `server` is the only voter of the shard of volumes, and has no vote in shard 0.
-    pub(super) fn is_lone_learner(&self, server: ServerId) -> bool {
-        self.voters[1].1 == [[server]] && !self.votes_in(0, server)
+    /// Whether `server` is the only voter of both shards.
+    pub(super) fn is_sole_voter(&self, server: ServerId) -> bool {
+        self.is_known() && self.sets().flatten().all(|id| *id == server)
+    }
+
+    /// Whether `server` is the only voter of the shard of volumes.
+    pub(super) fn is_alone_in_shard(&self, server: ServerId) -> bool {
+        self.voters[1].1 == [[server]]
+    }
+
+    /// Shard 0's sets of voters.
+    pub(super) fn cluster_sets(&self) -> impl Iterator<Item = &[ServerId]> {
+        self.voters[0].1.iter().map(Vec::as_slice)
     }
 
     /// Every set of voters of which a quorum is needed. A log with fewer than two voters may be a copy from before its

@@ -2,13 +2,13 @@
 //!
 //! Without a rollback, the best log of any majority holds every committed entry. The majority cannot see that one of
 //! its directories went back in time, so it asks *witnesses*: each storage node keeps the leader's last [`Watermark`]
-//! and repeats it in its heartbeats. A committed position beyond the best log proves a loss. The watermark covers shards
-//! 0 and 1. The witnesses of a further shard are the voters of shard 0, of which a majority must be present.
+//! and repeats it in its heartbeats. A committed position beyond the best log proves a loss. The servers of the other
+//! shards are witnesses too. Those that vote in shard 0 replace the storage nodes for a shard that waits alone.
 
 use super::rule::is_suspect;
 use crate::api::Caller;
 use crate::replica::gate::LogEnd;
-use holdfast_types::{LogIndex, NodeId, ServerId, Term};
+use holdfast_types::{LogIndex, NodeId, ServerId, ShardId, Term};
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::history::{Trust, Watermark};
@@ -38,12 +38,12 @@ pub(super) struct Survivor {
 pub(super) struct Witnesses(BTreeMap<Caller, Watermark>);
 
 impl Witnesses {
-    /// Takes a heartbeat's extensions. A node that has never had a map is no witness.
-    pub(super) fn hear_node(&mut self, node: NodeId, extensions: &Extensions) {
+    /// Takes a heartbeat's extensions on a server of `shard`. A node that has never had a map is no witness.
+    pub(super) fn hear_node(&mut self, node: NodeId, extensions: &Extensions, shard: ShardId) {
         let evidence = extensions.get::<NodeEvidence>().ok().flatten().unwrap_or_default();
         // A map's version is the index of a committed entry of shard 0.
         let mapped = of_indexes([LogIndex(evidence.map_seen.0), LogIndex(0)]);
-        let seen = extensions.get::<Watermark>().ok().flatten().unwrap_or_default().furthest(mapped);
+        let seen = extensions.get::<Watermark>().ok().flatten().unwrap_or_default().within(shard).furthest(mapped);
         if seen != Watermark::default() {
             self.0.insert(Caller::Storage(node), seen);
         }
@@ -106,7 +106,7 @@ mod tests {
 
     fn hearing(nodes: &[u64], seen: [(u64, u64); 2]) -> Witnesses {
         let (mut witnesses, extensions) = (Witnesses::default(), Extensions::default().with(&Watermark(ends(seen))));
-        nodes.iter().for_each(|node| witnesses.hear_node(NodeId(*node), &extensions));
+        nodes.iter().for_each(|node| witnesses.hear_node(NodeId(*node), &extensions, ShardId::VOLUMES));
         witnesses
     }
 
@@ -124,7 +124,7 @@ mod tests {
         }
         let mut witnesses = hearing(&[2, 3], [(1, 1), (1, 1)]);
         let evidence = NodeEvidence { map_seen: MapVersion(11), disks: Vec::new() };
-        witnesses.hear_node(NodeId(1), &Extensions::default().with(&evidence));
+        witnesses.hear_node(NodeId(1), &Extensions::default().with(&evidence), ShardId::VOLUMES);
         assert_eq!(check(&witnesses, &[1, 2, 3]), contradicted);
         let mut witnesses = hearing(&[1], [(1, 1), (1, 1)]);
         witnesses.hear_server(ServerId(3), [LogIndex(10), LogIndex(21)]);

@@ -22,7 +22,7 @@ pub(crate) struct ClusterContext<'a> {
     pub(crate) shards: ShardFacts<'a>,
     /// Completes the leader's observation with what the rest of the server knows, and assesses it.
     pub(crate) assess: &'a dyn Fn(&Replica<Cluster>, Observation) -> Health,
-    /// The last entry that this server has applied in shard 1.
+    /// The last entry that this server has applied in its shard of volumes.
     pub(crate) volumes_applied: LogEnd,
     pub(crate) clock: Clock,
     pub(crate) tokens: &'a mut Token,

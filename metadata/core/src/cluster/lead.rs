@@ -26,6 +26,7 @@ use crate::command::{
     AccessCommand, ClusterCommand, Command, MoveCommand, ShardCommand, SnapshotCommand, ViewChange, ViewStep,
 };
 use crate::health::Observation;
+use crate::replica::members::Wanted;
 use crate::replica::{Event, Outcome, Replica, Token};
 use crate::replies::{Asker, Waiter};
 use holdfast_types::{Epoch, GroupId, NodeId, ServerId, ShardId, Term, VolumeId};
@@ -159,6 +160,11 @@ impl ClusterLead {
     /// Takes the log incarnation from another server's message.
     pub(crate) fn hear_server(&mut self, machine: &Cluster, server: ServerId, incarnation: u64) {
         self.membership.learn(machine, server, incarnation);
+    }
+
+    /// The changes of shard 0's Raft configuration that are due.
+    pub(crate) fn wanted(&self, machine: &Cluster) -> Vec<(ServerId, Wanted)> {
+        self.membership.wanted(machine)
     }
 
     /// Handles a request that is valid and allowed.
@@ -702,7 +708,7 @@ impl ClusterLead {
                     extensions.set(&Reclaimable);
                 }
                 if machine.level().has(Feature::Watermarks) {
-                    extensions.set(&Watermark([cx.replica.applied_end(), cx.volumes_applied]));
+                    extensions.set(&Watermark([cx.replica.applied_end(), cx.volumes_applied]).within(cx.config.shard));
                 }
                 Response::HeardV2 {
                     version: machine.version(),

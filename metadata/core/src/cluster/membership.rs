@@ -5,7 +5,8 @@ use super::Cluster;
 use crate::api::Config;
 use crate::command::ClusterCommand;
 use crate::replica::Replica;
-use holdfast_types::{ServerId, ShardId};
+use crate::replica::members::Wanted;
+use holdfast_types::ServerId;
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::metadata::MetadataError;
 use std::collections::BTreeMap;
@@ -55,19 +56,46 @@ impl Membership {
     fn is_settled(&self, cluster: &Replica<Cluster>, server: ServerId) -> bool {
         let machine = &cluster.machine;
         let Some(place) = machine.place(server).filter(|place| *place != ServerPlace::Voter) else { return false };
+        self.has_arrived(machine, server, place)
+            && self.wanted(machine).into_iter().all(|(id, goal)| id != server || cluster.is_as_wanted(goal))
+    }
+
+    /// Whether a server's own shard has carried out its joining or leaving.
+    fn has_arrived(&self, machine: &Cluster, server: ServerId, place: ServerPlace) -> bool {
         // No leader reports on a first server that never arrived.
         let is_unfounded = place == ServerPlace::Leaving && machine.voters_of(machine.shard_of(server)).is_empty();
-        (is_unfounded || self.arrived.get(&server) == Some(&place))
-            && machine.wanted_of(server, ShardId::CLUSTER).is_none_or(|goal| cluster.is_as_wanted(goal))
+        is_unfounded || self.arrived.get(&server) == Some(&place)
+    }
+
+    /// The changes of shard 0's Raft configuration that are due, each with the server that it is about.
+    pub(super) fn wanted(&self, machine: &Cluster) -> Vec<(ServerId, Wanted)> {
+        let shards = machine.shards_in_use().count();
+        let is_replaced =
+            |server| machine.servers.values().any(|row| row.place == ServerPlace::Joining { replaces: Some(server) });
+        let goal = |server: ServerId, place: ServerPlace| {
+            let votes = machine.shard_of(server).votes_among(shards);
+            let has_arrived = self.has_arrived(machine, server, place);
+            match place {
+                ServerPlace::Joining { replaces } if votes && has_arrived => Some(Wanted::In(server, replaces)),
+                ServerPlace::Joining { .. } => Some(Wanted::Member(server)),
+                // It may have joined as a learner.
+                ServerPlace::Voter if votes && shards > 1 && !is_replaced(server) => Some(Wanted::In(server, None)),
+                ServerPlace::Voter => None,
+                ServerPlace::Leaving => has_arrived.then_some(Wanted::Out(server)),
+                ServerPlace::Gone => Some(Wanted::Out(server)),
+            }
+        };
+        machine.servers.iter().filter_map(|(id, row)| Some((*id, goal(*id, row.place)?))).collect()
     }
 }
 
-/// The voters of a server's shard. Shard 0's own configuration may be ahead of its record.
+/// The voters of a server's shard. With one shard, those of shard 0 are the same, and may be ahead of the record.
 fn voters_beside(cluster: &Replica<Cluster>, server: ServerId) -> Vec<ServerId> {
-    match cluster.machine.shard_of(server) {
-        ShardId::VOLUMES => cluster.members().voters.into_iter().map(ServerId).collect(),
-        shard => cluster.machine.voters_of(shard),
+    let machine = &cluster.machine;
+    if machine.is_sharded() {
+        return machine.voters_of(machine.shard_of(server));
     }
+    cluster.members().voters.into_iter().map(ServerId).collect()
 }
 
 /// Checks that removing a server leaves a reachable majority.

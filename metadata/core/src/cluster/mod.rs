@@ -55,7 +55,7 @@ mod schedules;
 pub(crate) mod scheduling;
 pub(crate) mod servers;
 pub(crate) mod sets;
-mod shard_choice;
+pub(crate) mod shard_choice;
 mod shard_table;
 mod shards;
 mod slow;

@@ -4,8 +4,8 @@
 //! (none) ──recorded by the first leader──▶ Voter ──remove, or replaced──▶ Leaving ──out of both shards──▶ Gone
 //! (none) ──add──▶ Joining ──votes in both shards (and any server it replaces is out of both)──▶ Voter
 //! ```
-//! "Both shards" are shard 0 and the server's shard of volumes. In shard 0, only the servers of shard 1 vote. The others
-//! are learners, so that they can fail without harm to it.
+//! "Both shards" are shard 0 and the server's shard of volumes. A change is made in that shard first, because the server
+//! may lead it, and needs shard 0's log for that. [`ShardId::votes_among`] says who only follows shard 0 as a learner.
 //!
 //! * An id is used once: its row is permanent.
 //! * One change runs at a time in each shard, and none may leave a shard without a reachable majority.
@@ -167,23 +167,14 @@ impl Cluster {
         self.servers.get(&server).filter(|row| !is_gone(row)).map(|row| row.place)
     }
 
-    /// The membership changes that a shard must carry out, each with the server that it is about.
+    /// The membership changes that a shard of volumes must carry out, each with the server that it is about.
     pub(crate) fn wanted(&self, shard: ShardId) -> Vec<(ServerId, Wanted)> {
-        self.servers.keys().filter_map(|id| Some((*id, self.wanted_of(*id, shard)?))).collect()
-    }
-
-    /// The change of a shard's membership that a server's state calls for.
-    pub(super) fn wanted_of(&self, server: ServerId, shard: ShardId) -> Option<Wanted> {
-        let own = self.shard_of(server);
-        let votes = shard == own || shard == ShardId::CLUSTER && own == ShardId::VOLUMES;
-        match self.servers.get(&server)?.place {
-            ServerPlace::Joining { replaces } if votes => Some(Wanted::In(server, replaces)),
-            ServerPlace::Joining { .. } if shard == ShardId::CLUSTER => Some(Wanted::Learner(server)),
-            // A learner of shard 0 stays one until its own shard has let it go, because it may lead that shard.
-            ServerPlace::Leaving if votes => Some(Wanted::Out(server)),
-            ServerPlace::Gone => Some(Wanted::Out(server)),
-            ServerPlace::Voter | ServerPlace::Joining { .. } | ServerPlace::Leaving => None,
-        }
+        let change = |(id, row): (&ServerId, &ServerRow)| match row.place {
+            ServerPlace::Joining { replaces } => Some((*id, Wanted::In(*id, replaces))),
+            ServerPlace::Leaving | ServerPlace::Gone => Some((*id, Wanted::Out(*id))),
+            ServerPlace::Voter => None,
+        };
+        self.servers.iter().filter(|(id, _)| self.shard_of(**id) == shard).filter_map(change).collect()
     }
 
     /// The server list for the cluster status.

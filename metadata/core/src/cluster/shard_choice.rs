@@ -7,23 +7,22 @@ use holdfast_types::ShardId;
 use holdfast_types::shards::SHARDS_MAX;
 use holdfast_wire::shards::{ShardList, ShardSummary};
 
-/// A shard takes volumes once it has this many voters, or as many as shard 0 has. An operator adds servers one at a
+/// A shard takes volumes once it has this many voters, or as many as any other. An operator adds servers one at a
 /// time, and a volume must not begin on the first alone.
 const VOTERS_WANTED: usize = 3;
 /// A volume weighs as much as this many inodes, so that empty volumes spread out. Chosen by eye.
 const VOLUME_INODES: u64 = 10_000;
 
 /// Every shard that has a server. Empty in a cluster with one shard.
-pub(super) fn summaries(machine: &Cluster, facts: ShardFacts<'_>) -> ShardList {
+pub(crate) fn summaries(machine: &Cluster, facts: ShardFacts<'_>) -> ShardList {
     if !machine.is_sharded() {
         return ShardList::default();
     }
-    let wanted = machine.voters_of(ShardId::VOLUMES).len().clamp(1, VOTERS_WANTED);
     let summary = |id| {
         let leader = facts.leader(id);
         let servers = machine.servers_of(id).map(|(server, _)| server).collect();
         let exists = machine.has_shard(id);
-        let takes_volumes = exists && leader.is_some() && machine.voters_of(id).len() >= wanted;
+        let takes_volumes = leader.is_some() && has_its_voters(machine, id);
         ShardSummary { id, servers, leader, volumes: 0, inodes: 0, exists, takes_volumes }
     };
     let all = (1..=SHARDS_MAX).map(ShardId).map(summary);
@@ -38,15 +37,20 @@ pub(super) fn summaries(machine: &Cluster, facts: ShardFacts<'_>) -> ShardList {
     ShardList(shards)
 }
 
-/// The shard with the least load among those that take volumes. `queued` are the shards of the volumes that are
-/// proposed and not applied yet.
+fn has_its_voters(machine: &Cluster, shard: ShardId) -> bool {
+    let most = machine.shard_ids().map(|other| machine.voters_of(other).len()).max().unwrap_or(0);
+    machine.voters_of(shard).len() >= most.clamp(1, VOTERS_WANTED)
+}
+
+/// The shard with the least load among those that take volumes, or else among those that lack only a leader. `queued`
+/// are the shards of the volumes that are proposed and not applied yet.
 pub(super) fn least_loaded(machine: &Cluster, facts: ShardFacts<'_>, queued: &[ShardId]) -> ShardId {
     let load = |shard: &ShardSummary| {
         let volumes = shard.volumes + queued.iter().filter(|id| **id == shard.id).count() as u64;
         shard.inodes + volumes * VOLUME_INODES
     };
-    let open = summaries(machine, facts).0.into_iter().filter(|shard| shard.takes_volumes);
-    open.min_by_key(load).map_or(ShardId::VOLUMES, |shard| shard.id)
+    let open = summaries(machine, facts).0.into_iter().filter(|shard| has_its_voters(machine, shard.id));
+    open.min_by_key(|shard| (!shard.takes_volumes, load(shard))).map_or(ShardId::VOLUMES, |shard| shard.id)
 }
 
 /// The command that makes `create` take effect in a shard. For shard 1 that is the released command itself.

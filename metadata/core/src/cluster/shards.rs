@@ -74,6 +74,11 @@ impl Cluster {
         self.servers_of(shard).filter(|(_, row)| row.place == ServerPlace::Voter).map(|(id, _)| id).collect()
     }
 
+    /// The shards that have a voter on record, ascending.
+    pub(crate) fn shards_in_use(&self) -> impl Iterator<Item = ShardId> + '_ {
+        self.shard_ids().filter(|shard| self.servers_of(*shard).any(|(_, row)| row.place == ServerPlace::Voter))
+    }
+
     /// Records that a shard's leader has this term. The shard exists from then on.
     pub(super) fn raise_service_term(&mut self, txn: &mut Txn<'_>, context: &Context<'_>, shard: ShardId, term: Term) {
         if self.service_term(shard).is_some_and(|known| known >= term) {

@@ -83,7 +83,8 @@ pub fn of_probes(probes: &[Probe], no_leader: Option<&str>) -> Vec<Finding> {
         for found in &mut findings {
             found.effect = WITHOUT_QUORUM.into();
         }
-        let voters: Vec<&Probe> = probes.iter().filter(|probe| probe.shard == ShardId::VOLUMES).collect();
+        let shards: BTreeSet<ShardId> = probes.iter().map(|probe| probe.shard).collect();
+        let voters: Vec<&Probe> = probes.iter().filter(|probe| probe.shard.votes_among(shards.len())).collect();
         findings.push(without_leader(&voters, error));
     }
     findings
@@ -114,11 +115,11 @@ fn without_leader(probes: &[&Probe], error: &str) -> Finding {
     Code::NoQuorum.finding(CLUSTER, summary, action)
 }
 
-/// A further shard that has no leader. While shard 1 has none, its servers report that themselves.
+/// One of several shards that has no leader.
 fn leaderless(shard: &ShardSummary, servers: &[&ServerRecord]) -> Option<Finding> {
     let is_voter = |server: &&&ServerRecord| shard.servers.contains(&server.id) && server.place == ServerPlace::Voter;
     let voters: Vec<String> = servers.iter().filter(is_voter).map(|server| named(server)).collect();
-    if shard.leader.is_some() || shard.id == ShardId::VOLUMES || voters.is_empty() {
+    if shard.leader.is_some() || voters.is_empty() {
         return None;
     }
     let subject = shard_subject(shard.id);
@@ -126,9 +127,9 @@ fn leaderless(shard: &ShardSummary, servers: &[&ServerRecord]) -> Option<Finding
     Some(Code::ShardUnavailable.finding(&subject, format!("{subject} has no leader"), action))
 }
 
-/// The subject of findings about a shard's quorum. That of shard 1 is also the quorum of shard 0.
+/// The subject of findings about the quorum of one of several shards.
 pub fn shard_subject(shard: ShardId) -> String {
-    if shard == ShardId::VOLUMES { CLUSTER.into() } else { format!("metadata shard {}", shard.0) }
+    format!("metadata shard {}", shard.0)
 }
 
 /// The servers that are down, and how many more each shard's quorum can lose.
@@ -143,20 +144,32 @@ fn availability(
         let action = "Read the end of its log, and start it. If its data is damaged or lost, replace it.";
         findings.push(Code::MetadataServerDown.finding(server_subject(server.id), summary, action));
     }
-    for shard in servers.iter().map(|server| shard_of(server.id)).collect::<BTreeSet<_>>() {
-        let held = servers.iter().filter(|server| shard_of(server.id) == shard);
-        let voters: Vec<ServerId> = held.filter(|server| server.place == ServerPlace::Voter).map(|s| s.id).collect();
-        findings.extend(redundancy(shard, voters.len(), voters.iter().filter(|id| !is_down(**id)).count()));
+    let shards: BTreeSet<ShardId> = servers.iter().map(|server| shard_of(server.id)).collect();
+    let count = |votes: &dyn Fn(ShardId) -> bool| {
+        let voters = servers.iter().filter(|server| server.place == ServerPlace::Voter && votes(shard_of(server.id)));
+        Quorum { all: voters.clone().count(), up: voters.filter(|server| !is_down(server.id)).count() }
+    };
+    let cluster = redundancy(None, count(&|shard| shard.votes_among(shards.len())));
+    if shards.len() > 1 {
+        findings.extend(shards.iter().filter_map(|own| redundancy(Some(*own), count(&|shard| shard == *own))));
     }
+    // Servers are added to a shard, so with several, only their own findings ask for more.
+    findings.extend(cluster.filter(|finding| shards.len() == 1 || finding.severity == Severity::Degraded));
     findings
 }
 
-/// The finding for a shard whose quorum cannot lose a server. `up` of its `all` voters run.
-fn redundancy(shard: ShardId, all: usize, up: usize) -> Option<Finding> {
-    let subject = shard_subject(shard);
+/// The voters of a Raft group, and how many of them run.
+struct Quorum {
+    all: usize,
+    up: usize,
+}
+
+/// The finding for a quorum that cannot lose a server: that of one of several shards, or else the cluster's.
+fn redundancy(shard: Option<ShardId>, Quorum { all, up }: Quorum) -> Option<Finding> {
+    let subject = shard.map_or_else(|| CLUSTER.into(), shard_subject);
     let (owner, place) = match shard {
-        ShardId::VOLUMES => ("the cluster", String::new()),
-        _ => (subject.as_str(), format!(" in shard {}", shard.0)),
+        None => ("the cluster", String::new()),
+        Some(shard) => (subject.as_str(), format!(" in shard {}", shard.0)),
     };
     let mut finding = if all == 1 {
         let action = "To survive its failure, add two more.";
@@ -172,7 +185,7 @@ fn redundancy(shard: ShardId, all: usize, up: usize) -> Option<Finding> {
     } else {
         return None;
     };
-    if shard != ShardId::VOLUMES {
+    if shard.is_some() {
         finding.effect = finding.effect.replace("all mounts", "the mounts of this shard's volumes");
     }
     Some(finding)

@@ -31,8 +31,8 @@ const CAUGHT_UP: u64 = 64;
 pub(crate) enum Wanted {
     /// The first server becomes a voter. The second, if any, leaves in the same step.
     In(ServerId, Option<ServerId>),
-    /// The server follows the log, and never votes.
-    Learner(ServerId),
+    /// The server follows the log, as a learner unless it votes already.
+    Member(ServerId),
     /// The server leaves the configuration.
     Out(ServerId),
 }
@@ -69,7 +69,7 @@ impl<M: Machine> Replica<M> {
             Wanted::In(server, other) => {
                 state.voters.contains(&server.0) && other.is_none_or(|other| !is_member(state, other))
             }
-            Wanted::Learner(server) => state.learners.contains(&server.0),
+            Wanted::Member(server) => is_member(state, server),
             Wanted::Out(server) => !is_member(state, server),
         }
     }
@@ -157,7 +157,7 @@ impl<M: Machine> Replica<M> {
                 let goes = other.filter(|other| is_member(state, *other) && state.voters != [other.0]);
                 ready.then(|| std::iter::once((ConfChangeType::AddNode, server)).chain(goes.map(leaves)).collect())
             }
-            Wanted::In(server, _) | Wanted::Learner(server) => Some(vec![(ConfChangeType::AddLearnerNode, server)]),
+            Wanted::In(server, _) | Wanted::Member(server) => Some(vec![(ConfChangeType::AddLearnerNode, server)]),
         }
     }
 
@@ -190,6 +190,11 @@ impl<M: Machine> Replica<M> {
             let next = *next;
             self.node.transfer_leader(next);
         }
+    }
+
+    /// Asks the leader to transfer leadership to this server. The leader ignores a learner.
+    pub(crate) fn ask_to_lead(&mut self) {
+        self.node.transfer_leader(self.config.id.0);
     }
 
     /// Ends this leader's term, also if it is the only voter. An election follows.

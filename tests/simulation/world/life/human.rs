@@ -13,7 +13,7 @@ use holdfast_sim::WorldTime;
 use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerPlace, ServerRecord, StoragePlace};
 use holdfast_wire::evidence::Risk;
-use holdfast_wire::health::{Finding, Health, State};
+use holdfast_wire::health::{CLUSTER, Finding, Health, State};
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::shards::NewServer;
 use std::time::Duration;
@@ -122,7 +122,7 @@ async fn mend_servers(hands: &mut Hands, finding: &Finding, is_impatient: bool) 
     }
     let replaces = is_gone && says_to_replace(finding, &server_subject(old));
     let shard = shard_in(slot_of(old));
-    let is_about_shard = finding.subject == shard_subject(shard);
+    let is_about_shard = finding.subject == CLUSTER || finding.subject == shard_subject(shard);
     if replaces || is_about_shard && (text.ends_with("add two more.") || text.ends_with("Add a third server.")) {
         run(hands, NewServer { server, address, shard, founds: false }.request(replaces.then_some(old))).await;
         hands.with(move |sim| sim.start_successor(old)).await;

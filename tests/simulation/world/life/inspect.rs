@@ -44,7 +44,7 @@ pub(super) async fn fsck(hands: &mut Hands) -> Result<(), String> {
     else {
         return Ok(());
     };
-    let (group, view) = *hands.prng.pick(&map.groups().collect::<Vec<_>>());
+    let (group, view) = *hands.prng.pick(&map.groups().filter(|(_, view)| !view.is_dormant()).collect::<Vec<_>>());
     let (member, at) = (view.primary, view.primary.node.0 as usize - 1);
     hands.ask_node(at, AdminRequest::HeldFamilies).await;
     hands.ask_node(at, AdminRequest::ListVersions { member, group, range: KeyRange::ALL }).await;

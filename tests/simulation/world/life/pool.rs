@@ -160,7 +160,8 @@ async fn replace_disk(hands: &mut Hands, at: usize) {
 /// Sends the report of a node that cannot start, because its disk is empty.
 pub(super) async fn report_empty_disk(hands: &Hands) {
     let Some(at) = hands.with(|sim| sim.hosts.blank).await else { return };
-    for server in 0..3 {
+    let slots = hands.album().slots as usize;
+    for server in 0..slots {
         let request = AdminRequest::ReportDisks(DiskReports { empty: vec![DISK], damage: Vec::new() });
         hands.ask_server_as(Caller::Storage(NodeId(at as u64 + 1)), server, request).await;
     }

@@ -1,13 +1,15 @@
-//! The operator adds metadata shards, one server after another.
+//! The operator adds metadata shards, one server after another. Afterwards, whole shards fail.
 
-use super::await_pool;
 use super::hosts::address_of;
-use crate::VOLUME;
-use crate::slots::{SLOTS, first_in, slots_of};
+use super::{await_pool, is_hostile};
+use crate::slots::{SLOTS, first_in, shard_in, slots_of};
 use crate::snapshots::hands::{Hands, unexpected};
+use crate::{Phase, Sim, VOLUME};
+use holdfast_journal::memory::Loss;
 use holdfast_types::ShardId;
 use holdfast_wire::metadata::{MetadataError, Request, Response};
 use holdfast_wire::shards::{NewServer, ShardList};
+use std::time::Duration;
 
 /// Adds the shard of the clients' volume, and creates that. Shard 1 has the first volume, so the new one is less loaded.
 pub(crate) async fn prepare_main(mut hands: Hands) -> Result<(), String> {
@@ -20,14 +22,29 @@ pub(crate) async fn prepare_main(mut hands: Hands) -> Result<(), String> {
     if (placed.shard, placed.id.shard()) == (shard, shard) { Ok(()) } else { Err(unexpected(placed)) }
 }
 
-/// Adds the remaining shards, mostly during the faults.
+/// Adds the remaining shards, mostly during the faults. In half of the lives, one shard after another then loses power.
 pub(crate) async fn grow(mut hands: Hands) -> Result<(), String> {
     await_pool(&mut hands).await;
     while let Some(shard) = hands.with(|sim| sim.hosts.growing.first().copied()).await {
         hands.sleep(1, 8_000).await;
         add(&mut hands, shard).await?;
     }
+    let has_outages = hands.with(|sim| !sim.setup.directed).await && hands.prng.chance(1, 2);
+    while has_outages && is_hostile(&hands).await {
+        let shard = shard_in(hands.any_slot());
+        let length = Duration::from_millis(hands.prng.between(100, 8_000));
+        hands.with(move |sim| sim.cut_power_of(shard, length)).await;
+        hands.sleep(5_000, 20_000).await;
+    }
     Ok(())
+}
+
+impl Sim {
+    fn cut_power_of(&mut self, shard: ShardId, length: Duration) {
+        if self.phase == Phase::Hostile {
+            slots_of(shard).for_each(|at| self.crash_for(self.servers[at].actor, Loss::Power, length));
+        }
+    }
 }
 
 async fn add(hands: &mut Hands, shard: ShardId) -> Result<(), String> {

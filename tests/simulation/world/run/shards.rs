@@ -16,12 +16,12 @@ const STAY: Duration = Duration::from_secs(75);
 const OVER_BY: Duration = Duration::from_secs(100);
 
 /// As [`super::life::run_life`], with two more shards that the operator adds. With an even seed, the clients' volume is
-/// in shard 2. Half of these lives also have storage pools.
+/// in shard 2. These lives also have storage pools.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_with_shards(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    run_shaped(seed, bug, keep, Shape { has_shards: true, has_pools: seed % 4 >= 2 })
+    run_shaped(seed, bug, keep, Shape { has_shards: true, has_pools: true })
 }
 
 /// Without faults, a mount in shard 2 keeps its session, although it never attaches in the other shards.

@@ -7,7 +7,7 @@ use super::image::{Image, Node, windows};
 use super::port::{Got, Port, Want};
 use crate::blocks::{SLOT_BYTES, fill, offset_of};
 use crate::names::Look;
-use crate::slots::{SLOTS, slot_of, slots_of};
+use crate::slots::{slot_of, slots_of};
 use crate::{Sim, VOLUME, draw};
 use bytes::Bytes;
 use holdfast_client_core::{Call, ClientError, HandleId, OpenMode, Reply, ZeroMode};
@@ -127,13 +127,19 @@ impl Hands {
                 Got::Answer(Err(
                     MetadataError::NotLeader { .. } | MetadataError::Unavailable { .. } | MetadataError::Backpressure,
                 ))
-                | Got::Nothing => self.leaders[slot] = slots_of(shard).start + (server + 1) % SLOTS,
+                | Got::Nothing => self.leaders[slot] = self.next_slot(shard, server),
                 Got::Answer(result) => return Some(result.inspect(|_| self.album().issued.count(&request))),
                 Got::Order(_) | Got::Reply(_) => unreachable!("an answer"),
             }
             self.sleep(1, 30).await;
         }
         None
+    }
+
+    /// The slot after `asked` whose server may lead a shard.
+    fn next_slot(&self, shard: ShardId, asked: usize) -> usize {
+        let slots = if shard == ShardId::CLUSTER { 0..self.album().slots as usize } else { slots_of(shard) };
+        slots.start + (asked + 1) % slots.len()
     }
 
     pub(crate) async fn describe(&mut self, name: &str) -> Result<VolumeFacts, String> {

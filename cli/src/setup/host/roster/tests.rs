@@ -1,6 +1,7 @@
 //! The roster's decisions, against a cluster that carries out each step at once.
 
 use super::*;
+use holdfast_wire::shards::ShardSummary;
 
 struct World {
     roster: Roster,
@@ -14,7 +15,11 @@ fn entry(name: &str) -> Entry {
 }
 
 fn add(id: u64, host: &str, replaces: Option<u64>) -> Step {
-    Step::AddServer { id, address: format!("{host}:4100"), replaces }
+    Step::AddServer { new: server(1, id, host), replaces }
+}
+
+fn server(shard: u32, id: u64, host: &str) -> NewServer {
+    NewServer { server: ServerId(id), address: format!("{host}:4100"), shard: ShardId(shard), founds: false }
 }
 
 impl World {
@@ -60,8 +65,8 @@ impl World {
         self.roster.review(&self.view);
         while let Some(step) = self.roster.steps(&self.view).pop() {
             match step {
-                Step::AddServer { id, replaces, .. } => {
-                    self.view.servers.insert(id, ServerPlace::Voter);
+                Step::AddServer { ref new, replaces } => {
+                    self.arrive(new);
                     self.view.servers.extend(replaces.map(|old| (old, ServerPlace::Gone)));
                 }
                 Step::RemoveServer { id } => drop(self.view.servers.insert(id, ServerPlace::Gone)),
@@ -70,6 +75,30 @@ impl World {
             self.steps.push(step);
             self.roster.review(&self.view);
         }
+    }
+
+    fn arrive(&mut self, new: &NewServer) {
+        assert_eq!(new.founds, self.view.is_unfounded(new.shard), "a shard has exactly one founder");
+        self.view.servers.insert(new.server.0, ServerPlace::Voter);
+        self.view.shards.0.push(ShardSummary {
+            id: new.shard,
+            servers: vec![new.server],
+            leader: None,
+            volumes: 0,
+            inodes: 0,
+            exists: true,
+            takes_volumes: false,
+        });
+    }
+
+    fn set_shards(&mut self, count: u32) -> Result<usize, String> {
+        self.roster.set_last_shard(ShardId(count), &self.view)?;
+        self.settle();
+        Ok(self.roster.hosts_missing(&self.view))
+    }
+
+    fn servers(&self, shard: u32) -> Vec<u64> {
+        self.view.servers_of(ShardId(shard)).map(|(id, _)| id).collect()
     }
 
     fn host(&self, id: u64) -> (Stage, Option<u64>) {
@@ -171,4 +200,48 @@ fn the_last_voter_cannot_leave_and_a_formed_cluster_is_never_unused() {
     assert!(!world.roster.is_unused());
     let grown = World::with(&["b", "c"]);
     assert!(!grown.roster.has_last_vote(1, &grown.view));
+}
+
+#[test]
+fn a_shard_begins_once_three_spare_hosts_run_its_servers_and_replaces_its_own_voters() {
+    let mut world = World::with(&["b", "c", "d", "e"]);
+    assert_eq!(world.set_shards(3), Ok(4));
+    assert_eq!(world.host(4), (Stage::Member, None), "two hosts stay spares");
+    world.admit("f");
+    [5, 4].into_iter().for_each(|id| world.start(id));
+    assert!(world.servers(2).is_empty());
+    world.start(6);
+    assert_eq!([world.servers(1), world.servers(2)], [[1, 2, 3], [4, 5, 6]]);
+
+    assert!(world.set_shards(1).expect_err("in use").contains("give at least 2"));
+    assert_eq!(world.set_shards(2), Ok(0));
+    world.admit("g");
+    world.steps.clear();
+    world.leave(5);
+    world.start(7);
+    assert_eq!(world.steps, [Step::AddServer { new: server(2, 7, "g"), replaces: Some(5) }]);
+    [4, 6].into_iter().for_each(|id| world.leave(id));
+    assert!(world.roster.has_last_vote(7, &world.view) && !world.roster.has_last_vote(1, &world.view));
+}
+
+#[test]
+fn a_founder_that_another_has_preceded_loses_its_seat() {
+    let mut silent = World::with(&["b", "c", "d", "e", "f", "g"]);
+    silent.set_shards(2).expect("set");
+    silent.view.present.remove(&4);
+    [5, 6, 7, 4].into_iter().for_each(|id| silent.start(id));
+    assert_eq!((silent.servers(2), silent.host(4).1), (vec![5, 6, 7], None));
+
+    let mut by_hand = World::with(&["b", "c", "d", "e", "f"]);
+    by_hand.set_shards(2).expect("set");
+    by_hand.arrive(&NewServer { founds: true, ..server(2, 20, "x") });
+    [4, 5, 6].into_iter().for_each(|id| by_hand.start(id));
+    assert_eq!(by_hand.servers(2), [5, 6, 20]);
+}
+
+#[test]
+fn a_roster_of_an_earlier_release_has_one_shard() {
+    let host = r#"{"secret":"a","metadata_address":"a:4100","storage_address":"a:4200","stage":"member","seat":1}"#;
+    let text = format!(r#"{{"hosts":{{"1":{host}}},"seats":[1],"has_formed":false}}"#);
+    assert_eq!(serde_json::from_str::<Roster>(&text).expect("readable"), Roster::new("a", "a:4100", "a:4200"));
 }
