@@ -160,3 +160,30 @@ fn an_upgrade_under_load_causes_no_error_or_stall() {
         upgrade_under_load(&mut site).expect("upgraded");
     }
 }
+
+#[test]
+fn the_previous_release_mounts_after_another_shard_has_led_the_cluster() -> Result<()> {
+    if !can_mount("the_previous_release_mounts_after_another_shard_has_led_the_cluster", &["ip", "nsenter"]) {
+        return Ok(());
+    }
+    let (mut site, old, new) = (Site::new()?, release()?, holdfast()?);
+    site.init(&new)?;
+    site.start(&SERVERS, &new)?;
+    let file = site.cluster().join("cluster.toml");
+    let with_founders = std::fs::read(&file)?;
+    for (id, shard) in (4..).zip(["2", "2", "3", "3"]) {
+        site.admin(&["metadata", "add", &id.to_string(), &format!("127.0.0.1:410{id}"), "--shard", shard])?;
+        site.start(&[&format!("metadata-{id}")], &new)?;
+    }
+    let founders = ["metadata-1", "metadata-2", "metadata-3"];
+    founders.into_iter().try_for_each(|name| site.process(name)?.kill())?;
+    site.admin(&["volume", "create", "meanwhile"])?;
+    site.start(&founders, &new)?;
+    std::fs::write(file, with_founders)?;
+    let at = site.mount("mount", &old, "main", "noatime")?;
+    std::fs::write(at.join("file"), "written")?;
+    site.stop("mount")?;
+    let at = site.mount("mount", &new, "main", "noatime")?;
+    assert_eq!(std::fs::read_to_string(at.join("file"))?, "written");
+    site.stop("mount")
+}

@@ -1,13 +1,15 @@
-//! A second metadata shard, as an operator adds, uses, loses and restores it.
+//! Metadata shards, as an operator adds, uses, loses and restores them.
 
 use anyhow::{Result, ensure};
 use holdfast_tests::cluster::free_address;
+use holdfast_tests::command::{holdfast, must};
 use holdfast_tests::load::Load;
 use holdfast_tests::mount::Wanted;
 use holdfast_tests::{Cluster, Options, can_mount, until};
 use serde_json::{Value, json};
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -143,5 +145,73 @@ fn a_metadata_backup_restores_every_shard() -> Result<()> {
     }
     add_server(&mut cluster, 3)?;
     assert_eq!(fsck(&cluster)?, 6);
+    Ok(())
+}
+
+/// Adds shards 2 and 3 by tokens, with the servers 2 and 3, to a cluster with one server.
+fn with_three_shards() -> Result<Cluster> {
+    let mut cluster = Cluster::start(&Options { metadata: 1, groups: Some(8), ..Options::default() })?;
+    for id in ["2", "3"] {
+        let token = cluster.admin(&["token", "create", "metadata", id, &free_address()?, "--shard", id])?;
+        let name = format!("metadata-{id}");
+        let directory = cluster.folder().join("cluster").join(&name);
+        must(Command::new(holdfast()?).arg("join").arg(directory).env("HOLDFAST_TOKEN", token), LIMIT)?;
+        cluster.start_more(&name, "config.toml")?;
+        cluster.wait_healthy(LIMIT)?;
+    }
+    Ok(cluster)
+}
+
+#[test]
+fn the_first_of_three_shards_fails_alone() -> Result<()> {
+    if !can_mount("shards::the_first_of_three_shards_fails_alone", &[]) {
+        return Ok(());
+    }
+    let mut cluster = with_three_shards()?;
+    let (_, first) = mount(&mut cluster, "main")?;
+    write(&first.join("file"), b"in shard 1")?;
+    cluster.server("metadata-1")?.kill()?;
+    until("the status names the shard", LIMIT, || {
+        let findings = cluster.status()?["findings"].to_string();
+        ensure!(findings.contains("metadata shard 1 has no leader") && !findings.contains("no_quorum"), "{findings}");
+        Ok(())
+    })?;
+    cluster.admin(&["volume", "create", "second"])?;
+    let (number, second) = mount(&mut cluster, "second")?;
+    write(&second.join("file"), b"while shard 1 is down")?;
+    cluster.admin(&["snapshot", "create", "second", "one"])?;
+    cluster.admin(&["fence", "--volume", "second", "--yes"])?;
+    assert!(write(&second.join("late"), b"from a zombie").is_err());
+    cluster.mounted(number).kill()?;
+
+    cluster.server("metadata-2")?.kill()?;
+    until("the status counts the voters of all shards", LIMIT, || {
+        let findings = cluster.status()?["findings"].to_string();
+        ensure!(findings.contains("1 of 3 metadata servers answer"), "{findings}");
+        Ok(())
+    })?;
+    ["metadata-1", "metadata-2"].into_iter().try_for_each(|name| cluster.restart(name))?;
+    cluster.wait_healthy(LIMIT)?;
+    assert_eq!(std::fs::read(first.join("file"))?, b"in shard 1");
+    let (_, snapshot) = mount(&mut cluster, "second@one")?;
+    assert_eq!(std::fs::read(snapshot.join("file"))?, b"while shard 1 is down");
+    fsck(&cluster).map(drop)
+}
+
+#[test]
+fn a_backup_from_the_last_server_of_a_lost_shard_has_the_later_volumes_of_the_others() -> Result<()> {
+    let mut cluster = with_three_shards()?;
+    for (id, shard) in [("4", "1"), ("5", "2")] {
+        cluster.admin(&["metadata", "add", id, &free_address()?, "--shard", shard])?;
+        cluster.start_more(&format!("metadata-{id}"), "config.toml")?;
+        cluster.wait_healthy(LIMIT)?;
+    }
+    ["metadata-1", "metadata-4"].into_iter().try_for_each(|name| cluster.server(name)?.kill())?;
+    cluster.admin(&["volume", "create", "later"])?;
+    cluster.restart("metadata-1")?;
+    let backup = cluster.folder().join("backup").display().to_string();
+    cluster.admin(&["metadata", "backup", &backup, "--unconfirmed", "1"])?;
+    let verified = cluster.admin(&["metadata", "verify", &backup])?;
+    assert!(verified.contains("in 2 volumes"), "{verified}");
     Ok(())
 }

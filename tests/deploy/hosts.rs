@@ -224,6 +224,32 @@ fn the_first_host_admits_others_without_its_servers_and_after_a_rotation() -> Re
 }
 
 #[test]
+fn one_command_gives_the_spare_hosts_a_second_shard() -> Result<()> {
+    let [mut first, mut others @ ..] = hosts::<6>()?;
+    let created = first.must(&["create", "--address", &first.address, "--groups", "8"])?;
+    let token = token(&created)?;
+    first.start(&created)?;
+    first.shows("volumes need 2 more hosts")?;
+    assert!(first.must(&["shards", "2"])?.stdout.contains("need 5 more hosts"));
+    until("both shards to have their voters", LIMIT, || {
+        // Without systemd, repeating a host's command shows what to start.
+        others.iter_mut().try_for_each(|host| host.start(&host.join(&token)?))?;
+        let status: Value = serde_json::from_str(&first.admin(&["status", "--json"])?.stdout)?;
+        ensure!(first.voters()?.len() == 6 && status["shards"][1]["takes_volumes"] == true, "{status}");
+        assert_eq!(status["shards"][1]["servers"], serde_json::json!([4, 5, 6]));
+        Ok(())
+    })?;
+    first.refuses(&["shards", "1"], "cannot be removed")?;
+    first.refuses(&["shards", "9"], "from 1 to 8")?;
+    others[0].refuses(&["shards", "3"], "first host")?;
+
+    first.has_running_nodes(6)?;
+    others[2].must(&["leave"])?;
+    assert_eq!(first.voters()?, [1, 2, 3, 5, 6]);
+    first.shows("needs three hosts of its own")
+}
+
+#[test]
 fn refused_and_interrupted_commands_can_be_repeated() -> Result<()> {
     let [mut first, second, mut third] = hosts()?;
     let create = ["create", "--address", &first.address.clone(), "--groups", "8"];

@@ -40,6 +40,8 @@ type Sources = BTreeMap<ShardId, Vec<ServerId>>;
 pub(super) struct HeldTables<'a> {
     cluster: &'a Cluster,
     is_confirmed: bool,
+    /// The chosen server, if it has halted shard 0. It may hold the only copy of changes that the others have lost.
+    diverged: Option<ServerId>,
     tables: BTreeMap<ShardId, (ServerId, HeldTable)>,
 }
 
@@ -50,7 +52,11 @@ impl<'a> HeldTables<'a> {
             Some(server) => furthest_servers(cluster, server).await?,
             None => voters(cluster).await?,
         };
-        let mut held = Self { cluster, is_confirmed: unconfirmed.is_none(), tables: BTreeMap::new() };
+        let is_about_cluster = |reason: &String| reason.starts_with(&ShardId::CLUSTER.to_string());
+        let chosen = probe(cluster, unconfirmed).await.pop();
+        let diverged =
+            chosen.filter(|server| server.halted.as_ref().is_some_and(is_about_cluster)).map(|server| server.id);
+        let mut held = Self { cluster, diverged, is_confirmed: unconfirmed.is_none(), tables: BTreeMap::new() };
         for (shard, servers) in sources {
             if let Err(error) = held.hold_any(shard, servers).await {
                 held.release().await;
@@ -66,8 +72,10 @@ impl<'a> HeldTables<'a> {
             match self.hold_on(shard, server).await {
                 Ok([cluster, volumes]) => {
                     self.tables.insert(shard, (server, volumes));
-                    // The last server of a lost shard may have stopped following shard 0 long ago.
-                    if self.tables.get(&ShardId::CLUSTER).is_none_or(|(_, other)| other.index < cluster.index) {
+                    // The last server of a lost shard may be cut off, and far behind in shard 0.
+                    let rank =
+                        |(id, table): (ServerId, HeldTable)| (self.diverged == Some(id), table.term, table.index);
+                    if self.tables.get(&ShardId::CLUSTER).is_none_or(|other| rank(*other) < rank((server, cluster))) {
                         self.tables.insert(ShardId::CLUSTER, (server, cluster));
                     }
                     self.keep().await;

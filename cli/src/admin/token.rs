@@ -5,7 +5,7 @@ use super::output::Output;
 use super::{credential, metadata, storage};
 use crate::args::{Joiner, TokenCommand};
 use crate::setup::{layout, signing};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use holdfast_client::{Cluster, ClusterFile};
 use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::ca::Applicant;
@@ -35,6 +35,12 @@ pub async fn run(
         }
         Joiner::Metadata { id, address, shard } => {
             let new = joining.insert(metadata::new_server(cluster, &directory, *id, address, *shard).await?);
+            // Otherwise a second token for the shard's first server could not tell that it is the first.
+            ensure!(
+                new.founds || cluster.shards(LEADER_TIMEOUT).await?.ids().contains(shard),
+                "the first server of metadata shard {} has not joined yet; start it, then run this command again",
+                shard.0
+            );
             (Holder::Metadata(new.server), layout::joining_metadata(&directory, &here, new)?)
         }
         Joiner::Credential { name } => {

@@ -5,7 +5,7 @@ use crate::transport::{Member, Transport};
 use holdfast_client_core::Failure;
 use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::ca::{Applicant, Issued};
-use holdfast_types::shards::SHARDS_MAX;
+use holdfast_types::shards::{SHARDS_MAX, next_server};
 use holdfast_types::{LogIndex, NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{Application, AuthorityAnswer, AuthorityRequest, Certified, Holder};
@@ -180,7 +180,7 @@ impl Cluster {
             {
                 return Err(verdict);
             }
-            at = hinted.unwrap_or((at + 1) % servers.len());
+            at = hinted.unwrap_or(next_server(at, servers.len()));
             if started.elapsed() + pause >= timeout {
                 // Otherwise every short request would spend its time on the same silent server.
                 favourite.store(at, Ordering::Relaxed);
@@ -223,7 +223,7 @@ impl Cluster {
             if started.elapsed() >= timeout {
                 return Err(RequestError::Unavailable { waited: started.elapsed(), detail });
             }
-            at += 1;
+            at = next_server(at, servers.len());
             tokio::time::sleep(AUTHORITY_PAUSE).await;
         }
     }

@@ -66,6 +66,21 @@ impl SessionId {
     }
 }
 
+/// The position of the server to ask after the one at `at` has failed, in a list of `count`. Repeated, it visits all.
+///
+/// Neighbours in a long list tend to share a shard, and to fail together. A caller that waited for each of them in turn
+/// would miss its deadline, so the step is nearly half of the list.
+pub fn next_server(at: usize, count: usize) -> usize {
+    let step = match count {
+        0..=5 => 1,
+        // These have no factor in common with the count.
+        _ if count % 2 == 1 => count / 2,
+        _ if count.is_multiple_of(4) => count / 2 - 1,
+        _ => count / 2 - 2,
+    };
+    (at + step) % count
+}
+
 /// Parses the number of a shard for volumes that a user has given.
 ///
 /// # Errors
@@ -79,6 +94,17 @@ pub fn parse_shard(text: &str) -> Result<ShardId, String> {
 mod tests {
     use super::*;
     use crate::{GroupRange, SetId};
+
+    #[test]
+    fn the_search_for_a_leader_visits_every_server_and_leaves_a_silent_shard_at_once() {
+        for count in 1..=72 {
+            let visited = std::iter::successors(Some(0), |at| Some(next_server(*at, count))).take(count);
+            assert_eq!(visited.collect::<std::collections::BTreeSet<_>>().len(), count);
+        }
+        for (shards, size) in (3..=8).flat_map(|shards| [(shards, 3), (shards, 5)]) {
+            assert!((0..shards * size).all(|at| next_server(at, shards * size) / size != at / size));
+        }
+    }
 
     #[test]
     fn ids_name_their_shard_whatever_their_groups_are() {

@@ -1,5 +1,6 @@
-//! Hands over leadership when the other shard has halted on this server, because a leader needs that shard's current
-//! state. If the shard has halted on every server, no successor is better, so the pauses grow to keep leadership stable.
+//! Hands over leadership when the other shard has halted on this server or has not admitted it, because a leader needs
+//! that shard's current state. If that holds for every server, no successor is better, so the pauses grow to keep
+//! leadership stable.
 
 use crate::api::ticks;
 use crate::cluster::Cluster;
@@ -28,11 +29,16 @@ impl Default for Handover {
 
 impl Handover {
     /// Makes an attempt if one is needed and due.
-    pub(crate) fn tick(&mut self, cluster: &mut Replica<Cluster>, volumes: &mut Replica<Volumes>, now: u64) {
-        if now < self.next {
-            return;
-        }
-        match (cluster.halted().is_some(), volumes.halted().is_some()) {
+    pub(crate) fn tick(
+        &mut self,
+        cluster: &mut Replica<Cluster>,
+        volumes: &mut Replica<Volumes>,
+        is_admitted: bool,
+        now: u64,
+    ) {
+        match (cluster.halted().is_some(), volumes.halted().is_some() || !is_admitted) {
+            (false, false) => return *self = Self::default(),
+            _ if now < self.next => return,
             (true, false) if volumes.is_leader() => volumes.hand_over(),
             (false, true) if cluster.is_leader() => cluster.hand_over(),
             _ => return,

@@ -5,6 +5,7 @@ use crate::config::MetadataServer;
 use crate::servers_file::ServersFile;
 use bytes::Bytes;
 use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role, Transport};
+use holdfast_types::shards::next_server;
 use holdfast_types::{LogIndex, ServerId, ShardId};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::codec;
@@ -156,7 +157,7 @@ impl Control {
             match next {
                 Some(hint) => at = hint,
                 None => {
-                    at = (at + 1) % servers.len();
+                    at = next_server(at, servers.len());
                     tokio::time::sleep(PAUSE.min(end.saturating_duration_since(Instant::now()))).await;
                 }
             }

@@ -8,6 +8,7 @@ use super::{Local, Sim};
 use holdfast_sim::Actor;
 use holdfast_storage_core::Input;
 use holdfast_types::limits::{NODE_HEARTBEAT, NODE_TTL};
+use holdfast_types::shards::next_server;
 use holdfast_types::{Instant, LogIndex, ShardId};
 use holdfast_wire::health::{DiskDamage, DiskReports};
 use holdfast_wire::history::Watermark;
@@ -120,7 +121,7 @@ impl Sim {
                 self.ask_once(at, id);
             }
             None => {
-                question.server = (question.server + 1) % self.servers.len();
+                question.server = next_server(question.server, self.servers.len());
                 self.after_local(actor, PAUSE, Local::AskAgain { id });
             }
         }

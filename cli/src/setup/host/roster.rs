@@ -249,6 +249,9 @@ impl Roster {
         let promised = self.promised(shard, view);
         let mut lacks_founder = view.is_unfounded(shard) && !promised.iter().any(|new| new.founds);
         let wanted = free.saturating_sub(promised.len()).max(lacks_founder.into());
+        if lacks_founder && promised.len() >= free {
+            self.withdraw(view, |new| new == promised[0]);
+        }
         let spare = self.spare_hosts(view);
         // Too few hosts for a new shard stay free to replace the voters of the others.
         if view.is_unfounded(shard) && spare.len() < wanted {

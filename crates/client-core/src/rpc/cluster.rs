@@ -1,5 +1,6 @@
 //! The cluster map, and the presumed leader of each shard.
 
+use holdfast_types::shards::next_server;
 use holdfast_types::{GroupId, MapVersion, NodeId, ServerId, ShardId};
 use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
@@ -73,10 +74,11 @@ impl Cluster {
         let named = hint.filter(|leader| *leader != server).map(|leader| self.index_of(leader));
         let leader = self.leaders[shard.slot()];
         if self.servers[leader] == server {
-            let mut following = (1..=self.servers.len()).map(|step| (leader + step) % self.servers.len());
+            let after = |at: &usize| Some(next_server(*at, self.servers.len()));
+            let mut following = std::iter::successors(after(&leader), after).take(self.servers.len());
             // Without a map, only the servers know which of them can lead.
             let able = following.find(|next| *next != leader && self.map.may_lead(self.servers[*next], shard));
-            self.leaders[shard.slot()] = named.or(able).unwrap_or((leader + 1) % self.servers.len());
+            self.leaders[shard.slot()] = named.or(able).unwrap_or(next_server(leader, self.servers.len()));
         }
         named.is_some()
     }

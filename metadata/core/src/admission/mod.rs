@@ -7,9 +7,11 @@
 //!     ▲                                                                           │
 //!     └──────────────── a late report proves that the directory was rolled back ──┘
 //! ```
+//! With several shards of volumes, enough reports for shard 0 suffice to record the run. The server is then `InCluster`
+//! until it has enough for its own shard too, so that a shard without a majority does not hold up shard 0.
 //!
 //! Invariants:
-//! * Before it is admitted, a server sends no Raft message and takes none.
+//! * Before it is admitted to a shard, a server sends no Raft message there and takes none.
 //! * Only reports that were made after this process started count.
 //! * An admitted server casts no new vote in a term that a peer had reached before the admission. Nor does it vote for
 //!   a candidate whose log is older than the log that a peer reported.
@@ -65,7 +67,7 @@ const PRESENT_TICKS: u64 = ticks(Duration::from_millis(1_250));
 const NOTICE_TICKS: u64 = ticks(Duration::from_secs(2));
 const NOTICE_AGAIN_TICKS: u64 = ticks(Duration::from_secs(30));
 
-/// The two Raft nodes that are admitted together.
+/// The two Raft nodes of a server.
 pub(crate) struct Shards<'a>(pub(crate) &'a mut Replica<Cluster>, pub(crate) &'a mut Replica<Volumes>);
 
 impl Shards<'_> {
@@ -78,7 +80,21 @@ impl Shards<'_> {
 enum Phase {
     Comparing,
     Recording,
+    /// Admitted to shard 0 only.
+    InCluster,
     Admitted,
+}
+
+impl Phase {
+    /// Whether the server needs more reports.
+    fn compares(self) -> bool {
+        matches!(self, Self::Comparing | Self::InCluster)
+    }
+
+    /// Whether its run is durable, and known to its peers.
+    fn runs(self) -> bool {
+        matches!(self, Self::InCluster | Self::Admitted)
+    }
 }
 
 /// What this server has heard from a peer since it started.
@@ -197,11 +213,11 @@ impl ServerAdmission {
         self.resume_if_due(&shards, out);
         self.advance(&mut shards, out);
         let mut members = self.roster.members();
-        if self.phase == Phase::Comparing {
+        if self.phase.compares() {
             members.extend(self.peers.keys());
         }
         for to in members.into_iter().filter(|id| *id != self.me) {
-            if periodic || self.phase == Phase::Comparing && self.witness(to) == Witness::Silent {
+            if periodic || self.phase.compares() && self.witness(to) == Witness::Silent {
                 self.send(to, &shards, out);
             }
         }
@@ -250,11 +266,11 @@ impl ServerAdmission {
 
     /// The voters whose reports or entries this server lacks.
     fn waits_for(&self) -> BTreeSet<ServerId> {
+        let is_silent = |id: &ServerId| *id != self.me && self.witness(*id) == Witness::Silent;
+        let unheard = || self.unmet_voters().into_iter().filter(is_silent);
         match self.phase {
-            Phase::Comparing => {
-                let is_silent = |id: &ServerId| *id != self.me && self.witness(*id) == Witness::Silent;
-                self.unmet_voters().into_iter().filter(is_silent).collect()
-            }
+            Phase::Comparing => unheard().collect(),
+            Phase::InCluster => unheard().chain(self.floors(0).map(|(id, _)| id)).collect(),
             Phase::Recording => BTreeSet::new(),
             Phase::Admitted => (0..2).flat_map(|shard| self.floors(shard)).map(|(id, _)| id).collect(),
         }
@@ -264,7 +280,7 @@ impl ServerAdmission {
     fn waits_in_cluster(&self, silent: &[ServerId]) -> bool {
         match self.phase {
             Phase::Comparing => !self.roster.cluster_sets().all(|set| self.is_met(set)),
-            Phase::Recording | Phase::Admitted => self.floors(0).any(|(id, _)| silent.contains(&id)),
+            Phase::Recording | Phase::InCluster | Phase::Admitted => self.floors(0).any(|(id, _)| silent.contains(&id)),
         }
     }
 
@@ -353,7 +369,7 @@ impl ServerAdmission {
         let known = peer.trust.is_some();
         let own = self.recorder.history().own.run;
         let seen = report.seen.run;
-        if known && self.phase == Phase::Admitted && seen.number >= own.number && seen.nonce != own.nonce {
+        if known && self.phase.runs() && seen.number >= own.number && seen.nonce != own.nonce {
             let reason = format!("metadata server {} has admitted another process under this server's id", from.0);
             return out.push(Effect::Superseded { reason });
         }
@@ -372,7 +388,8 @@ impl ServerAdmission {
     /// Whether this server is the only one of its shard, and has applied more of it than its log now holds.
     fn has_lost_only_log(&self, witness: &ShardWitness, shards: &Shards<'_>) -> bool {
         let is_only = witness.voters == [self.me] && self.roster.is_alone_in_shard(self.me);
-        is_only && self.ticks > 0 && witness.applied > shards.1.history().last.1
+        let applied = witness.applied.max(self.recorder.history().own.applied[1]);
+        is_only && self.ticks > 0 && applied > shards.1.history().last.1
     }
 
     /// Takes a report that was made after this process started. `logs` are those that this server also has.
@@ -419,7 +436,7 @@ impl ServerAdmission {
         // Becoming leader begins a new run, and clears the directory's mark as a copy.
         let is_behind = (0..2).filter(has_grown).all(|at| logs[at].last < theirs[at].last);
         let is_unused = report.seen.run == self.found_run || self.is_copy() && is_behind;
-        predates && (self.phase == Phase::Admitted || !is_unused)
+        predates && (self.phase.runs() || !is_unused)
     }
 
     fn is_copy(&self) -> bool {
@@ -489,17 +506,24 @@ impl ServerAdmission {
         let logs = shards.histories();
         self.roster.learn(&logs, || shards.0.machine.addresses().into_iter().collect());
         self.unrecorded.retain(|id| !shards.0.machine.servers.contains_key(id));
-        if self.phase == Phase::Comparing && self.has_compared() {
+        let is_sharded = shards.0.machine.is_sharded();
+        if self.phase == Phase::Comparing && self.has_compared(is_sharded) {
             let seen = self.peers.values().map(|peer| peer.seen_run).max().unwrap_or(0);
             self.recorder.begin_run(seen, self.nonce);
             self.phase = Phase::Recording;
         }
-        if self.phase == Phase::Recording && self.recorder.is_run_durable() {
-            let spent = |at: usize| self.peers.values().map(|peer| peer.terms[at]).max().unwrap_or_default();
-            let waited = if self.is_sole_voter() { self.ticks } else { 0 };
+        let begins = self.phase == Phase::Recording && self.recorder.is_run_durable();
+        let spent = |at: usize| self.peers.values().map(|peer| peer.terms[at]).max().unwrap_or_default();
+        let waited = if self.is_sole_voter() { self.ticks } else { 0 };
+        if begins {
             shards.0.admit(spent(0), waited);
+            self.phase = Phase::InCluster;
+        }
+        if self.phase == Phase::InCluster && (!is_sharded || self.unmet_voters().is_empty()) {
             shards.1.admit(spent(1), waited);
             self.phase = Phase::Admitted;
+        }
+        if begins {
             // Announce the run before acknowledging any entry, so that the peers can detect a copy of the directory
             // that predates the run.
             for to in self.peers.keys() {
@@ -525,7 +549,8 @@ impl ServerAdmission {
         out.extend(self.recorder.write_due(self.ticks).map(|history| Effect::PersistHistory(Box::new(history))));
     }
 
-    fn has_compared(&self) -> bool {
+    /// Whether the server may begin its run.
+    fn has_compared(&self, is_sharded: bool) -> bool {
         if !self.roster.is_known() {
             return self.peers.values().any(|peer| peer.released);
         }
@@ -535,7 +560,7 @@ impl ServerAdmission {
         if self.is_sole_voter() && listens {
             return false;
         }
-        self.roster.sets().all(|set| self.is_met(set))
+        if is_sharded { self.roster.cluster_sets().all(|set| self.is_met(set)) } else { self.unmet_voters().is_empty() }
     }
 
     fn is_sole_voter(&self) -> bool {
@@ -564,6 +589,11 @@ impl ServerAdmission {
         ahead.filter(move |(id, _)| self.roster.votes_in(shard, *id))
     }
 
+    /// Whether the server takes part in its shard of volumes.
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.phase == Phase::Admitted
+    }
+
     fn is_caught_up(&self) -> bool {
         self.phase == Phase::Admitted && (0..2).all(|shard| self.floors(shard).next().is_none())
     }
@@ -581,7 +611,7 @@ impl ServerAdmission {
             echo: peer.map_or(0, |peer| peer.nonce),
             asks: peer.is_none_or(|peer| peer.trust.is_none()),
             trust: if self.is_caught_up() && self.paused.is_none() { Trust::Current } else { self.trust },
-            run: (self.phase == Phase::Admitted).then_some(history.own.run),
+            run: self.phase.runs().then_some(history.own.run),
             seen: history.peers.get(&to).copied().unwrap_or_default(),
             shards: shards.histories(),
             servers: shards.0.machine.addresses().into_iter().collect(),
@@ -597,7 +627,7 @@ impl ServerAdmission {
         match self.phase {
             Phase::Comparing if !awaited.is_empty() => Some(notice::predates(me, self.trust, &awaited)),
             Phase::Comparing | Phase::Recording if self.is_sole_voter() => Some(notice::starting(me)),
-            Phase::Comparing => {
+            Phase::Comparing | Phase::InCluster => {
                 let is_silent = |id: &ServerId| *id != me && !matches!(self.witness(*id), Witness::Reported(_));
                 let silent: Vec<ServerId> = self.unmet_voters().into_iter().filter(is_silent).collect();
                 let is_quorum = |set: &[ServerId]| set.iter().filter(|id| !is_silent(id)).count() > set.len() / 2;

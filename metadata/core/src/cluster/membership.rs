@@ -9,7 +9,7 @@ use crate::replica::members::Wanted;
 use holdfast_types::ServerId;
 use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::metadata::MetadataError;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What the leader has learned about servers and may still have to record.
 #[derive(Debug, Default)]
@@ -87,6 +87,15 @@ impl Membership {
         };
         machine.servers.iter().filter_map(|(id, row)| Some((*id, goal(*id, row.place)?))).collect()
     }
+}
+
+/// The voters on record that are still learners in shard 0, although their shard votes there.
+pub(crate) fn unpromoted(cluster: &Replica<Cluster>) -> BTreeSet<ServerId> {
+    let machine = &cluster.machine;
+    let shards = machine.shards_in_use().count();
+    let is_due =
+        |id: &ServerId| machine.place(*id) == Some(ServerPlace::Voter) && machine.shard_of(*id).votes_among(shards);
+    cluster.members().learners.into_iter().map(ServerId).filter(is_due).collect()
 }
 
 /// The voters of a server's shard. With one shard, those of shard 0 are the same, and may be ahead of the record.

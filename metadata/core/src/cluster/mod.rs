@@ -32,7 +32,7 @@ pub(crate) mod lead;
 mod level;
 mod liveness;
 pub(crate) mod map;
-mod membership;
+pub(crate) mod membership;
 pub(crate) mod move_plan;
 mod move_rules;
 mod move_table;

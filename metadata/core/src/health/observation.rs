@@ -47,6 +47,8 @@ pub struct Observation {
     pub absences: BTreeMap<NodeId, Absence>,
     /// The metadata servers that do not answer the leader.
     pub unheard: BTreeSet<ServerId>,
+    /// The metadata servers that vote in their own shard, and have yet to get their vote in shard 0.
+    pub unpromoted: BTreeSet<ServerId>,
     /// The metadata servers that are low on disk space.
     pub low_on_space: BTreeSet<ServerId>,
     /// The shards of volumes, if there are several.
@@ -92,6 +94,7 @@ impl Observation {
             slow_paths: Vec::new(),
             absences: BTreeMap::new(),
             unheard: BTreeSet::new(),
+            unpromoted: BTreeSet::new(),
             low_on_space: BTreeSet::new(),
             shards: ShardList::default(),
             metadata_full: false,

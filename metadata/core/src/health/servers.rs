@@ -28,6 +28,11 @@ pub struct Probe {
 pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let servers: Vec<&ServerRecord> = seen.status.metadata.iter().filter(|s| s.place != ServerPlace::Gone).collect();
     let mut findings: Vec<Finding> = servers.iter().copied().filter_map(membership_change).collect();
+    findings.extend(seen.unpromoted.iter().map(|id| {
+        let subject = server_subject(*id);
+        let summary = format!("{subject} gets a vote in shard 0 once it has caught up");
+        Code::MetadataMembershipChange.finding(subject, summary, "Start it if it is not running.")
+    }));
     findings.extend(availability(&servers, &|id| seen.shards.shard_of(id), &|id| seen.unheard.contains(&id)));
     findings.extend(seen.shards.0.iter().filter_map(|shard| leaderless(shard, &servers)));
     for server in servers.iter().filter(|server| seen.low_on_space.contains(&server.id)) {
@@ -144,9 +149,10 @@ fn availability(
         let action = "Read the end of its log, and start it. If its data is damaged or lost, replace it.";
         findings.push(Code::MetadataServerDown.finding(server_subject(server.id), summary, action));
     }
-    let shards: BTreeSet<ShardId> = servers.iter().map(|server| shard_of(server.id)).collect();
+    let voters = servers.iter().filter(|server| server.place == ServerPlace::Voter);
+    let shards: BTreeSet<ShardId> = voters.clone().map(|server| shard_of(server.id)).collect();
     let count = |votes: &dyn Fn(ShardId) -> bool| {
-        let voters = servers.iter().filter(|server| server.place == ServerPlace::Voter && votes(shard_of(server.id)));
+        let voters = voters.clone().filter(|server| votes(shard_of(server.id)));
         Quorum { all: voters.clone().count(), up: voters.filter(|server| !is_down(server.id)).count() }
     };
     let cluster = redundancy(None, count(&|shard| shard.votes_among(shards.len())));

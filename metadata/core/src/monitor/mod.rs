@@ -22,7 +22,7 @@ pub(crate) use usage::{deleted_replicas, usage};
 
 use crate::api::{Audit, Caller, Effect, ticks};
 use crate::clock::Clock;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, membership};
 use crate::disk_space::DiskSpace;
 use crate::health::{self, Certificates, Code, Observation, Overview, server_subject};
 use crate::replica::Replica;
@@ -349,6 +349,7 @@ impl Monitor {
                 && (is_overdue || open(Code::MetadataServerDown.name(), &server_subject(*id)).is_some())
         };
         seen.unheard = machine.servers.keys().copied().filter(is_down).collect();
+        seen.unpromoted = membership::unpromoted(cluster);
         seen.low_on_space = room.low_servers(self.me, clock.ticks());
         seen.metadata_full = shards.is_any_short_of_room();
         seen.reports = self.disks.current(machine);

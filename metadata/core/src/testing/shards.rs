@@ -10,6 +10,7 @@ use holdfast_wire::admin::{ServerPlace, SessionState};
 use holdfast_wire::build::Build;
 use holdfast_wire::codec;
 use holdfast_wire::compat::{OLD_TOOL, result_for};
+use holdfast_wire::health::{CLUSTER, Health};
 use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{ClientRecord, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Mutation, NewNode, Outcome, Query, VolumeRecord};
@@ -17,6 +18,7 @@ use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::shards::{NewServer, ShardList};
 use holdfast_wire::snapshot::SnapshotRequest;
 use holdfast_wire::upgrade::ClusterStatusV2;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -75,6 +77,19 @@ pub(super) fn with_volume_in_two(change: impl FnOnce(&mut Config)) -> (World, Se
     assert_eq!(world.new_volume("b").shard, TWO);
     let (session, volume) = mount(&mut world, "b");
     (world, session, volume)
+}
+
+/// The servers of a shard.
+pub(super) fn servers_of(shard: u64) -> [u64; 3] {
+    [1, 2, 3].map(|n| if shard == 1 { n } else { 10 * shard + n })
+}
+
+/// Three shards, and a session on a volume in each.
+pub(super) fn with_volumes_in_three(change: impl FnOnce(&mut Config)) -> (World, [SessionId; 3]) {
+    let mut world = World::sharded(3, change);
+    assert_eq!(["b", "c"].map(|name| world.new_volume(name).shard.0), [2, 3]);
+    let sessions = ["main", "b", "c"].map(|name| mount(&mut world, name).0);
+    (world, sessions)
 }
 
 fn refusal(result: Result<Response, MetadataError>) -> String {
@@ -170,6 +185,66 @@ fn a_dead_or_halted_shard_leaves_the_others_serving() {
     let (third, _) = mount(&mut world, "e");
     world.create(third, ROOT, "new", NewNode::File);
     assert!(world.holds(second, "kept") && world.holds(third, "new"));
+}
+
+#[test]
+fn any_one_of_three_shards_fails_alone() {
+    let (mut world, sessions) = with_volumes_in_three(|_| {});
+    for (shard, session) in (1..=3).zip(sessions) {
+        world.create(session, ROOT, "kept", NewNode::File);
+        servers_of(shard).into_iter().for_each(|id| world.crash(id, id));
+        world.until("shard 0 has a leader", |world| world.leader(ShardId::CLUSTER).is_some());
+        world.until("the status names it", |world| world.finding("shard_unavailable").is_some());
+        assert_eq!(world.finding("shard_unavailable").unwrap().subject, format!("metadata shard {shard}"));
+        assert!(world.finding("no_quorum").is_none());
+        let volume = world.new_volume(&format!("without-{shard}"));
+        assert_ne!(u64::from(volume.shard.0), shard);
+        let (other, _) = mount(&mut world, &volume.name);
+        world.create(other, ROOT, "meanwhile", NewNode::File);
+
+        servers_of(shard).into_iter().for_each(|id| world.start(id));
+        assert!(world.holds(session, "kept"));
+        world.until("the finding ends", |world| world.finding("shard_unavailable").is_none());
+    }
+    world.check();
+}
+
+#[test]
+fn the_status_warns_when_shard_0_cannot_lose_another_server() {
+    let mut world = World::sharded(3, |_| {});
+    [21, 22, 23, 31].into_iter().for_each(|id| world.crash(id, id));
+    world.until("both quorums are named", |world| {
+        let health: Health = world.whole_status().extensions.get().unwrap().unwrap();
+        let found = health.findings.iter().filter(|finding| finding.code == "no_spare_metadata_server");
+        found.map(|finding| &*finding.subject).collect::<BTreeSet<_>>() == [CLUSTER, "metadata shard 3"].into()
+    });
+}
+
+#[test]
+fn each_of_three_shards_replaces_its_leader_at_once() {
+    let mut world = World::sharded(3, |_| {});
+    let leaders = [1, 2, 3].map(|shard| world.leader(ShardId(shard)).unwrap());
+    for (shard, old) in (1..).zip(leaders) {
+        world.join(old + 3, Some(old)).unwrap();
+        world.make_server_of(ShardId(shard), old + 3, true);
+    }
+    leaders.into_iter().for_each(|old| world.until_place(old, ServerPlace::Gone));
+    let members = world.core(world.leader(ShardId::CLUSTER).unwrap()).cluster.members();
+    assert_eq!((members.voters.len(), members.learners.len()), (9, 0));
+    assert!(leaders.iter().all(|old| members.voters.contains(&(old + 3))));
+}
+
+#[test]
+fn an_old_caller_brings_the_leadership_back_to_the_servers_that_it_knows() {
+    let mut world = World::sharded(3, |_| {});
+    (1..=3).for_each(|id| world.crash(id, id));
+    world.until("another shard leads", |world| world.leader(ShardId::CLUSTER).is_some());
+    (1..=3).for_each(|id| world.start(id));
+    world.run(100);
+    assert!(world.leader(ShardId::CLUSTER) > Some(3));
+    (1..=3).flat_map(servers_of).for_each(|id| world.step(id, Input::OldCallerSeeksLeader));
+    world.run(5);
+    assert_eq!(world.leader(ShardId::CLUSTER), world.leader(ShardId::VOLUMES));
 }
 
 #[test]

@@ -14,6 +14,7 @@ use holdfast_client_core::{Call, ClientError, HandleId, OpenMode, Reply, ZeroMod
 use holdfast_types::limits::BLOCK_BYTES;
 use holdfast_types::prng::Prng;
 use holdfast_types::shards::SHARDS_MAX;
+use holdfast_types::shards::next_server;
 use holdfast_types::{FileName, InodeId, ShardId, VolumeId};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::namespace::{Attributes, FileKind, NewNode, VolumeFacts, VolumeRecord, XattrMode};
@@ -139,7 +140,7 @@ impl Hands {
     /// The slot after `asked` whose server may lead a shard.
     fn next_slot(&self, shard: ShardId, asked: usize) -> usize {
         let slots = if shard == ShardId::CLUSTER { 0..self.album().slots as usize } else { slots_of(shard) };
-        slots.start + (asked + 1) % slots.len()
+        slots.start + next_server(asked, slots.len())
     }
 
     pub(crate) async fn describe(&mut self, name: &str) -> Result<VolumeFacts, String> {

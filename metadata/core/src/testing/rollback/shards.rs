@@ -1,10 +1,11 @@
-//! The admission of servers that hold a further shard. The servers of the other shards are their witnesses.
+//! The admission of servers in a cluster with several shards. The servers of the other shards are their witnesses.
 
 use super::ROOT;
-use crate::api::ticks;
-use crate::testing::World;
-use crate::testing::shards::{TWO, with_volume_in_two};
-use holdfast_types::SessionId;
+use crate::api::{Caller, ticks};
+use crate::testing::shards::{TWO, servers_of, with_volume_in_two, with_volumes_in_three};
+use crate::testing::{World, envelope};
+use holdfast_types::{SessionId, ShardId};
+use holdfast_wire::metadata::Request;
 use holdfast_wire::namespace::NewNode;
 use std::time::Duration;
 
@@ -80,4 +81,55 @@ fn the_only_server_of_a_shard_stops_if_others_have_seen_more_of_its_log() {
     world.roll_back(21, new);
     world.start(21);
     assert!(world.holds(session, "acknowledged"));
+}
+
+#[test]
+fn each_of_three_shards_resumes_with_its_majority_unless_the_others_expose_a_rollback() {
+    for (shard, is_rolled_back) in [(1, false), (1, true), (3, false), (3, true)] {
+        let (mut world, sessions) = with_volumes_in_three(|config| config.resume_after = Some(DELAY));
+        let session = sessions[shard as usize - 1];
+        let [lost, holder, behind] = servers_of(shard);
+        world.run(ticks(DELAY));
+        let old = world.snapshot(holder);
+        world.crash(behind, 1);
+        world.create(session, ROOT, "acknowledged", NewNode::File);
+        world.run(ticks(DELAY));
+        world.crash(lost, 1);
+        if is_rolled_back {
+            world.roll_back(holder, old)
+        } else {
+            world.crash(holder, 1)
+        }
+        world.run(ticks(DELAY));
+        [holder, behind].into_iter().for_each(|id| world.start(id));
+        world.run(3 * ticks(DELAY));
+        assert_eq!(world.leader(ShardId(shard as u32)).is_none(), is_rolled_back, "shard {shard}");
+        world.start(lost);
+        assert!(world.holds(session, "acknowledged"));
+    }
+}
+
+#[test]
+fn a_server_waits_only_for_the_silent_servers_of_its_own_shard() {
+    let mut world = World::sharded(3, |_| {});
+    [1, 21, 22, 23].into_iter().for_each(|id| world.crash(id, id));
+    [21, 22].into_iter().for_each(|id| world.start(id));
+    world.run(50);
+    let text = world.core(21).waiting().unwrap();
+    assert!(text.contains("proceed --without 23`"), "{text}");
+}
+
+#[test]
+fn the_last_server_of_a_shard_does_not_hold_up_shard_0_with_its_longer_log() {
+    let mut world = World::sharded(3, |_| {});
+    let last = world.leader(ShardId::CLUSTER).unwrap();
+    (1..=3).flat_map(servers_of).filter(|id| *id != last).for_each(|id| world.crash(id, id));
+    let request = Request::SetRetention { seconds: 7 };
+    world.ask_as(last, Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, request));
+    world.run(2);
+    world.crash(last, 1);
+    (2..=3).flat_map(servers_of).chain([last]).for_each(|id| world.start(id));
+    world.until("a server of a working shard leads", |world| world.leader(ShardId::CLUSTER) > Some(3));
+    assert!(world.core(last).waiting().is_some() && world.leader(ShardId::VOLUMES).is_none());
+    assert_ne!(world.new_volume("b").shard, ShardId::VOLUMES);
 }
