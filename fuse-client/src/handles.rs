@@ -5,14 +5,15 @@
 //! writes back mapped pages at their own offsets through any handle of the file, even one that appends.
 
 use crate::journal::Store;
+use foldhash::HashMap;
 use holdfast_client::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_client::{HandleId, OpenMode, Reopened};
 use holdfast_types::InodeId;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -5,8 +5,8 @@
 //! returns a newer entry only in place of one that was removed before the pass reached it. POSIX leaves open whether
 //! newer entries are returned.
 
+use foldhash::HashMap;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 
 /// One pass over a directory.
 #[derive(Clone, Copy, Debug)]

@@ -4,8 +4,8 @@
 //! does not follow `FORGET`, so that a short-lived file still has its name when it is reported.
 
 use crate::cache::Name;
+use foldhash::HashMap;
 use holdfast_types::InodeId;
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::fmt::Write;
 use std::hash::BuildHasher;

@@ -1,9 +1,10 @@
 //! The counters of one watcher, since its last report.
 
 use super::report::{FileReport, OperationReport, Report};
+use foldhash::HashMap;
 use holdfast_types::InodeId;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Limit on the files counted. When it is reached, the less busy half is dropped.
@@ -35,7 +36,12 @@ pub(super) struct Window {
 
 impl Window {
     pub fn new() -> Self {
-        Self { begun: Instant::now(), totals: Report::default(), operations: BTreeMap::new(), files: HashMap::new() }
+        Self {
+            begun: Instant::now(),
+            totals: Report::default(),
+            operations: BTreeMap::new(),
+            files: HashMap::default(),
+        }
     }
 
     pub fn add(&mut self, sample: &Sample) {

@@ -8,9 +8,10 @@
 //! An invalidation also makes the kernel ignore the attributes that it is waiting for, and check permissions by the old
 //! ones. So it is put off while such a request is unanswered.
 
+use foldhash::HashMap;
 use holdfast_types::InodeId;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// How long before the end of a lease an invalidation is due. It covers two sweeps.

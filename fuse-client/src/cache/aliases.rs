@@ -3,9 +3,9 @@
 //! Names are kept as hashes. A collision costs at most one check or one retry.
 
 use super::places::Place;
+use foldhash::HashMap;
 use holdfast_types::InodeId;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
 #[derive(Default)]

@@ -9,9 +9,9 @@
 //! * A new handle keeps a listing no longer than the names that came with it. After that, one `READDIRPLUS` is cheaper
 //!   than a lookup for each entry.
 
+use foldhash::HashMap;
 use holdfast_types::InodeId;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 #[derive(Clone, Copy)]

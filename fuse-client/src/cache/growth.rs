@@ -13,11 +13,11 @@ use super::inodes::Known;
 use super::pages::{Pages, Permissions, permissions};
 use super::readers::Readers;
 use crate::device::KernelCache;
+use foldhash::HashMap;
 use holdfast_client::GrownFile;
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::Attributes;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// How long an announcement waits for the requests in flight. An estimate of a few round trips.

@@ -9,10 +9,10 @@ use super::invalidate::{TIMEOUT_MARGIN, TIMEOUT_MAX};
 use super::overtaken::{LastChange, Recipient};
 use super::size::KernelSize;
 use bytes::Bytes;
+use foldhash::HashMap;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::{Attributes, FileKind};
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// The kernel's copy of an inode's ACLs. It has no timeout: the kernel drops it before it asks for the attributes, but not
@@ -90,7 +90,7 @@ impl Default for Known {
     fn default() -> Self {
         // The kernel knows the root without having looked it up, and never forgets it.
         let root = Inode { lookups: 1, kind: FileKind::Directory, ..UNKNOWN };
-        Self { inodes: Mutex::new(HashMap::from([(InodeId::ROOT, root)])), gone: Mutex::default() }
+        Self { inodes: Mutex::new(HashMap::from_iter([(InodeId::ROOT, root)])), gone: Mutex::default() }
     }
 }
 

@@ -11,10 +11,10 @@
 //!   them and drops pages itself.
 //! * The last two rules do not bind the drops on which a reply depends (`readers`, [`Pages::hides_change`]).
 
+use foldhash::HashMap;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// How long pages without a lease are kept, since a mapping needs them. Equal to the time for which the metadata

@@ -17,10 +17,11 @@
 
 use super::callers::{APPLY_TIME_MAX, Delivery, is_seeking};
 use super::pages::{Permissions, permissions};
+use foldhash::HashMap;
 use holdfast_types::{InodeId, Timestamp};
 use holdfast_wire::namespace::Attributes;
 use parking_lot::Mutex;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Instant;
 
 /// A file's table of callers is swept when it has this many.
@@ -193,7 +194,7 @@ impl Readers {
             version: file.map(Version::of),
             latest: None,
             dropped: Instant::now(),
-            callers: HashMap::new(),
+            callers: HashMap::default(),
             awaited: None,
             queue: None,
         };

@@ -5,11 +5,11 @@
 use crate::cache::Cache;
 use crate::volume::Volume;
 use bytes::Bytes;
+use foldhash::HashMap;
 use holdfast_client::{Call, ClientError, HandleId, Reply as Answered};
 use holdfast_types::InodeId;
 use holdfast_wire::namespace::{Attributes, NamespaceError};
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

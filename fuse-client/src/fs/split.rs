@@ -5,12 +5,13 @@
 //! * The requests with `O_APPEND` for one file are written one at a time, in the order of their arrival.
 
 use crate::journal::Store;
+use foldhash::HashMap;
 use holdfast_client::recovery_journal::{Key, Kind};
 use holdfast_types::InodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 

@@ -10,9 +10,9 @@
 //!
 //! A request may make several calls in sequence. Its state is kept until the last one ends.
 
+use foldhash::{HashMap, HashSet};
 use holdfast_client::CallId;
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 

@@ -8,11 +8,11 @@ use super::log::{Log, LogError};
 use crate::device::{BUFFER_BYTES, RequestLog, THREADS, Unanswered, decode, is_answered};
 use crate::memfd::{Arena, Region, Window};
 use bytes::Bytes;
+use foldhash::HashSet;
 use holdfast_client::RecoveryJournal;
 use holdfast_client::recovery_journal::{Change, JournalRecords, Key, Kind, Value};
 use parking_lot::Mutex;
 use serde::Serialize;
-use std::collections::HashSet;
 use std::fs::File;
 use std::ops::DerefMut;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ impl Store {
     }
 
     fn over(region: Arc<Region>, arena: Arc<Arena>, log: Log, memory: JournalRecords) -> Arc<Self> {
-        let state = State { log, memory, answered: HashSet::new(), again: HashSet::new(), broken: false };
+        let state = State { log, memory, answered: HashSet::default(), again: HashSet::default(), broken: false };
         Arc::new(Self { region, arena, state: Mutex::new(state) })
     }
 
