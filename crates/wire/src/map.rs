@@ -197,8 +197,12 @@ impl ClusterMap {
     }
 
     /// Whether a disk may delete its replica of a group: it is neither a member nor a home, and the group is whole.
+    /// A dormant group has no volume, so its replicas hold only what a purge has missed.
     pub fn may_discard(&self, group: GroupId, place: (NodeId, DiskId)) -> bool {
         let Some(view) = self.view(group) else { return false };
+        if view.is_dormant() {
+            return true;
+        }
         let homes = self.homes_of(group);
         !homes.is_empty()
             && !homes.contains(&place)

@@ -228,6 +228,16 @@ impl Sim {
         all.retain(|touch| touch.write || !weak.contains(&(touch.mount, touch.value)));
         let writes: Vec<Touch> = all.iter().filter(|touch| touch.write).copied().collect();
         all.retain(|touch| !writes.iter().any(|write| self.is_read_of_waiting(touch, write)));
+        all.retain(|touch| !writes.iter().any(|write| self.is_read_of_abandoned(touch, write)));
+    }
+
+    /// Whether a read has seen a write that was still unacknowledged when an operator gave up the last in-sync replica.
+    fn is_read_of_abandoned(&self, read: &Touch, write: &Touch) -> bool {
+        let is_between = |restart: &u64| {
+            write.invoked.max(read.invoked) < *restart && write.returned.is_none_or(|returned| returned > *restart)
+        };
+        let is_clients_read = !read.write && read.client != SNAPSHOT;
+        is_clients_read && write.value == read.value && self.record.forced_restarts.iter().any(is_between)
     }
 
     /// Whether a session has read its own write that still waited when the session ended. The mount repeats such a write

@@ -93,6 +93,14 @@ impl Process {
         self.heard.insert(beat.node, self.ticks)
     }
 
+    /// Whether this server leads shard 0, and the last in-sync member of a group of the clients' volume is down.
+    fn lacks_a_last_member(&self) -> bool {
+        let map = self.core.map();
+        let is_down = |node| map.nodes.get(&node).is_some_and(|record| !record.alive);
+        self.core.leads(ShardId::CLUSTER)
+            && map.views.iter().any(|view| view.in_sync.len() == 1 && is_down(view.primary.node))
+    }
+
     /// A node that this leader declares silent although its heartbeat arrived in time. The leader's own pauses must not
     /// count as a node's silence.
     fn declared_wrongly(&self, records: &[LogRecord]) -> Option<NodeId> {
@@ -443,6 +451,10 @@ impl Sim {
                     Request::ReportUnresponsive { member, .. } => process.reported.insert(member.node, process.ticks),
                     _ => None,
                 };
+                if matches!(envelope.request, Request::RecoverGroups { .. }) && process.lacks_a_last_member() {
+                    let order = self.record.order();
+                    self.record.forced_restarts.push(order);
+                }
                 process.requests.insert(request, (from, call));
                 let deadline = now + patience;
                 self.server_input(at, Input::Request { request, from: caller, envelope: *envelope, deadline });

@@ -150,7 +150,9 @@ impl Cluster {
         {
             return invalid("the replacement is not an active storage node: add and start it first".into());
         }
-        let departing = if self.level().has(Feature::Pools) { self.departing_disks() } else { BTreeSet::new() };
+        // A disk that changes its pool stays while the pool needs it, so it must not keep a dead node from being replaced.
+        let departing =
+            if self.level().has(Feature::Pools) && row.record.alive { self.departing_disks() } else { BTreeSet::new() };
         for pool in self.pools_of(node) {
             let stays = |(_, other): &(&NodeId, &NodeRow)| match other.record.disks.is_empty() {
                 true => self.pools_of(other.record.id).contains(&pool),

@@ -174,6 +174,18 @@ fn a_disk_changes_its_pool_only_once_it_is_empty() {
 }
 
 #[test]
+fn a_disk_that_changes_its_pool_does_not_keep_a_dead_node_from_being_removed() {
+    let mut world = formed(&["", "", "", ""]);
+    world.storage.get_mut(&4).unwrap().alive = false;
+    configure(&mut world, 3, "hdd");
+    work(&mut world, 5);
+    place(&mut world, 4, StoragePlace::Leaving { successor: None }).unwrap();
+    work(&mut world, 20);
+    assert_eq!(nodes(&world, 0), [1, 2, 3]);
+    world.check();
+}
+
+#[test]
 fn a_cluster_whose_disks_all_name_a_pool_forms_in_the_largest() {
     let mut world = start(&["hdd", "nvme", "nvme"]);
     world.run(100);

@@ -28,7 +28,7 @@ pub(crate) enum Release {
 impl Release {
     /// Whether the replica may be discarded. Asks the primary if not.
     pub(crate) fn is_granted(&mut self, base: &Base, ctx: &mut Ctx<'_>) -> bool {
-        if !ctx.has(Feature::Salvage) {
+        if !ctx.has(Feature::Salvage) || base.view.is_dormant() {
             return true;
         }
         match *self {

@@ -152,6 +152,20 @@ fn a_vacant_group_with_fewer_homes_than_a_majority_removes_a_volumes_chunks_but_
 }
 
 #[test]
+fn the_replica_of_a_dormant_group_is_discarded_without_a_primary() {
+    let mut rig = Rig::new(view(2, &[1], &[]));
+    rig.map.feature_level = Level::V3.0;
+    rig.sync();
+    rig.fill();
+    rig.enter(View::dormant(rig.map.views[0].epoch.next()));
+    for _ in 0..10 {
+        rig.tick(100);
+        rig.sync();
+    }
+    assert!(rig.store.chunks(G).is_empty() && rig.sent.is_empty());
+}
+
+#[test]
 fn a_disk_readmitted_during_a_discard_is_fully_resynced() {
     for seed in 0..30 {
         let (mut world, back) = replaced(100 + seed);

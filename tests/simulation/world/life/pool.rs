@@ -34,7 +34,7 @@ enum Command {
     /// A block rots on all of its replicas.
     LoseBlock,
     Scrub,
-    /// `storage recover`, which risks nothing here, because no disk is restored from a copy.
+    /// `storage recover`, which risks no acknowledged write here, because no disk is restored from a copy.
     Recover,
     Finalize,
     Fence,
