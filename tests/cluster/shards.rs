@@ -200,6 +200,9 @@ fn the_first_of_three_shards_fails_alone() -> Result<()> {
 
 #[test]
 fn a_backup_from_the_last_server_of_a_lost_shard_has_the_later_volumes_of_the_others() -> Result<()> {
+    if !can_mount("shards::a_backup_from_the_last_server_of_a_lost_shard_has_the_later_volumes_of_the_others", &[]) {
+        return Ok(());
+    }
     let mut cluster = with_three_shards()?;
     for (id, shard) in [("4", "1"), ("5", "2")] {
         cluster.admin(&["metadata", "add", id, &free_address()?, "--shard", shard])?;
@@ -208,10 +211,13 @@ fn a_backup_from_the_last_server_of_a_lost_shard_has_the_later_volumes_of_the_ot
     }
     ["metadata-1", "metadata-4"].into_iter().try_for_each(|name| cluster.server(name)?.kill())?;
     cluster.admin(&["volume", "create", "later"])?;
+    let (number, later) = mount(&mut cluster, "later")?;
+    write(&later.join("file"), b"while shard 1 is down")?;
+    cluster.mounted(number).unmount()?;
     cluster.restart("metadata-1")?;
     let backup = cluster.folder().join("backup").display().to_string();
     cluster.admin(&["metadata", "backup", &backup, "--unconfirmed", "1"])?;
     let verified = cluster.admin(&["metadata", "verify", &backup])?;
-    assert!(verified.contains("in 2 volumes"), "{verified}");
+    assert!(verified.contains("whole: 2 files and directories"), "{verified}");
     Ok(())
 }

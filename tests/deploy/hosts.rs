@@ -230,7 +230,11 @@ fn one_command_gives_the_spare_hosts_a_second_shard() -> Result<()> {
     let token = token(&created)?;
     first.start(&created)?;
     first.shows("volumes need 2 more hosts")?;
-    assert!(first.must(&["shards", "2"])?.stdout.contains("need 5 more hosts"));
+    first.refuses(&["shards", "2"], "let the hosts join first")?;
+    others[..2].iter_mut().try_for_each(|host| host.start(&host.join(&token)?))?;
+    first.has_voters(3)?;
+    first.shows("healthy\n")?;
+    assert!(first.must(&["shards", "2"])?.stdout.contains("need 3 more hosts"));
     until("both shards to have their voters", LIMIT, || {
         // Without systemd, repeating a host's command shows what to start.
         others.iter_mut().try_for_each(|host| host.start(&host.join(&token)?))?;

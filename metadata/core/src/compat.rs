@@ -1,7 +1,6 @@
 //! What each release can read. The simulator checks that nothing else is written before an upgrade is finalized.
 //! [`leases`] translates the releases' lease messages.
 
-pub(crate) mod leadership;
 pub(crate) mod leases;
 
 use crate::command::{ClusterCommand, Command, FamilyCommand, Proposal, ScheduleCommand, VolumesCommand};

@@ -36,6 +36,7 @@ pub mod health;
 mod history;
 pub mod inspect;
 pub mod invariants;
+mod lead_claims;
 mod leftovers;
 mod logical;
 mod long_polls;

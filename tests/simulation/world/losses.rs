@@ -124,7 +124,7 @@ impl Sim {
     fn is_lost(&self, at: usize, ((group, chunk), block): Block) -> bool {
         let Some(process) = &self.nodes[at].process else { return false };
         let views = process.cores.all.iter().filter_map(|core| core.map().view(group));
-        let Some(view) = views.max_by_key(|view| view.epoch) else { return false };
+        let Some(view) = views.max_by_key(|view| view.epoch).filter(|view| !view.is_dormant()) else { return false };
         let versions = list(&process.store, group).unwrap_or_default().into_iter().map(|found| found.chunk);
         versions.filter(|version| rot_key(group, *version) == (group, chunk)).any(|version| {
             let mut members = view.in_sync.iter().map(|member| &self.nodes[member.node.0 as usize - 1]);

@@ -353,6 +353,8 @@ impl Registrar<'_> {
             let Response::StatusV2(status) = status else {
                 bail!("the leader sent an unexpected response: {status:?}")
             };
+            // A cluster gets its feature level when its pool forms.
+            ensure!(status.status.groups_total > 0, "the cluster has not formed yet; let the hosts join first");
             status.level.require(Feature::Shards)?;
         }
         let (view, _) = self.look().await.map_err(|error| Busy(format_chain(&error)))?;

@@ -102,7 +102,7 @@ impl Sim {
     /// A group's in-sync nodes, except the primary.
     pub(super) fn other_members(&self, primary: Actor, group: GroupId) -> Vec<usize> {
         let Some(view) = self.leaders_map().and_then(|map| map.view(group).cloned()) else { return Vec::new() };
-        let members = view.in_sync.iter().map(|member| member.node.0 as usize - 1);
+        let members = view.in_sync.iter().filter(|_| !view.is_dormant()).map(|member| member.node.0 as usize - 1);
         members.filter(|at| self.nodes[*at].actor != primary).collect()
     }
 

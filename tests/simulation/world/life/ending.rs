@@ -29,12 +29,19 @@ pub(crate) async fn write_everywhere(mut hands: Hands) -> Result<(), String> {
     let unused = pools.0.iter().filter(|pool| pool.id.is_none());
     let unused = unused.map(|pool| (None, Placement { pool: Some(pool.name.clone()), replicas: Some(1) }));
     for (set, placement) in named.chain(unused) {
-        match volumes::create(&mut hands, &placement).await? {
+        let mut created = volumes::create(&mut hands, &placement).await?;
+        let is_in_use = move |sim: &mut Sim| set.is_some_and(|set| sim.is_in_use(set));
+        let is_missed = created.is_none() && hands.with(is_in_use).await;
+        if is_missed {
+            human::undo_stuck_drains(&mut hands).await?;
+            created = volumes::create(&mut hands, &placement).await?;
+        }
+        match created {
             Some(volume) => {
                 hands.write_to_all_groups(&volume, map.formed()).await?;
                 hands.visit(&volume, 0).await?;
             }
-            None if hands.with(move |sim| set.is_some_and(|set| sim.is_in_use(set))).await => {
+            None if is_missed => {
                 return Err(format!("{set:?} is in use, but takes no new volume"));
             }
             // A set that no volume uses may have more replicas than the pool has nodes.

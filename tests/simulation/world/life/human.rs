@@ -97,6 +97,19 @@ async fn run(hands: &mut Hands, request: Request) -> bool {
     hands.try_ask(ShardId::CLUSTER, request, ATTEMPTS).await.is_some_and(|result| result.is_ok())
 }
 
+/// Puts the nodes back in use whose drain the status reports as waiting. The node that was to take their groups may have
+/// been given another pool while it was empty.
+pub(super) async fn undo_stuck_drains(hands: &mut Hands) -> Result<(), String> {
+    let findings = status(hands, &mut founders()).await;
+    for finding in findings.iter().filter(|finding| finding.summary.contains("wait for another node")) {
+        let is_named = |node: &u64| finding.action.ends_with(&format!("holdfast admin storage drain {node} --undo"));
+        if let Some(node) = (1..=pools::HDD.end as u64).find(is_named).map(NodeId) {
+            hands.command(Request::PlaceStorage { node, place: StoragePlace::In }).await?;
+        }
+    }
+    Ok(())
+}
+
 /// What the person reads.
 fn text_of(finding: &Finding) -> String {
     format!("{}. {}", finding.summary, finding.action)
