@@ -87,8 +87,8 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::OlderVersionsSkipped, 4),
     (InjectedBug::ForkNotCompared, 1),
     (InjectedBug::LostBlockStopsResync, 3),
-    (InjectedBug::RestoreTrustsBackup, 5),
-    (InjectedBug::LeftoversKept, 5),
+    (InjectedBug::RestoreTrustsBackup, 23),
+    (InjectedBug::LeftoversKept, 19),
     (InjectedBug::MovePurgesSharedChunks, 1),
     (InjectedBug::OtherShardsSessionsEnded, 1),
 ];
