@@ -440,7 +440,7 @@ impl MetadataCore {
         }
         self.space.tick(&self.cluster.machine, self.cluster_lead.heard(), me, tick, &mut self.out);
         self.tick_monitor();
-        self.handover.tick(&mut self.cluster, &mut self.volumes, self.admission.is_admitted(), tick);
+        self.handover.tick(&mut self.cluster, &mut self.volumes, tick);
         if self.replies.is_leaving() {
             self.hand_all_over();
         }

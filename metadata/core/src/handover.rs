@@ -29,14 +29,8 @@ impl Default for Handover {
 
 impl Handover {
     /// Makes an attempt if one is needed and due.
-    pub(crate) fn tick(
-        &mut self,
-        cluster: &mut Replica<Cluster>,
-        volumes: &mut Replica<Volumes>,
-        is_admitted: bool,
-        now: u64,
-    ) {
-        match (cluster.halted().is_some(), volumes.halted().is_some() || !is_admitted) {
+    pub(crate) fn tick(&mut self, cluster: &mut Replica<Cluster>, volumes: &mut Replica<Volumes>, now: u64) {
+        match (cluster.halted().is_some(), volumes.halted().is_some() || !volumes.is_admitted()) {
             (false, false) => return *self = Self::default(),
             _ if now < self.next => return,
             (true, false) if volumes.is_leader() => volumes.hand_over(),

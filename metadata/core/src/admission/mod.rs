@@ -47,7 +47,7 @@ use holdfast_wire::peer::PeerMessage;
 use holdfast_wire::shards::ShardWitness;
 use resume::{Outlook, Resume, Wait};
 use roster::Roster;
-use rule::Witness;
+use rule::{Scope, Witness};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use witnesses::Survivor;
@@ -118,8 +118,14 @@ struct Peer {
     seen_run: u64,
     /// It runs a release that sends no reports.
     released: bool,
-    /// It counts as lost, and is not waited for.
-    waived: bool,
+    /// The shards in which it counts as lost, and is not waited for.
+    waived: Option<Scope>,
+}
+
+impl Peer {
+    fn is_waived_in(&self, shard: usize) -> bool {
+        self.waived.is_some_and(|scope| scope.slots().contains(&shard))
+    }
 }
 
 /// One server's progress from its start to its admission to Raft. Also sends the reports that its peers need.
@@ -217,7 +223,7 @@ impl ServerAdmission {
             members.extend(self.peers.keys());
         }
         for to in members.into_iter().filter(|id| *id != self.me) {
-            if periodic || self.phase.compares() && self.witness(to) == Witness::Silent {
+            if periodic || self.phase.compares() && self.witness(1, to) == Witness::Silent {
                 self.send(to, &shards, out);
             }
         }
@@ -244,13 +250,14 @@ impl ServerAdmission {
         let changes = reported.map(|(id, peer)| if silent.contains(id) { peer.heard } else { peer.met });
         let waited = self.ticks - changes.max().unwrap_or(0);
         let wait = Wait { ticks: waited, concerns_cluster: self.waits_in_cluster(&silent) };
-        let outlook = self.resume.outlook(&shards.0.machine, self.roster.sets(), survivors, wait);
+        let outlook = self.resume.outlook(&shards.0.machine, &self.roster, survivors, wait);
         self.outlook = Some(outlook);
-        if outlook == Outlook::Now {
+        if let Outlook::Now(scope) = outlook {
             for id in silent.iter() {
-                self.peers.entry(*id).or_default().waived = true;
+                let peer = self.peers.entry(*id).or_default();
+                peer.waived = peer.waived.max(Some(scope));
             }
-            out.push(Effect::Report(Report::Admission(notice::resuming(self.me, &silent))));
+            out.push(Effect::Report(Report::Admission(notice::resuming(self.me, &silent, scope))));
         }
     }
 
@@ -266,8 +273,10 @@ impl ServerAdmission {
 
     /// The voters whose reports or entries this server lacks.
     fn waits_for(&self) -> BTreeSet<ServerId> {
-        let is_silent = |id: &ServerId| *id != self.me && self.witness(*id) == Witness::Silent;
-        let unheard = || self.unmet_voters().into_iter().filter(is_silent);
+        let unheard_in = |shard| {
+            self.unmet_voters(shard).filter(move |id| *id != self.me && self.witness(shard, *id) == Witness::Silent)
+        };
+        let unheard = || (0..2).flat_map(unheard_in);
         match self.phase {
             Phase::Comparing => unheard().collect(),
             Phase::InCluster => unheard().chain(self.floors(0).map(|(id, _)| id)).collect(),
@@ -279,18 +288,20 @@ impl ServerAdmission {
     /// Whether this server waits for one of the `silent` voters for the sake of shard 0.
     fn waits_in_cluster(&self, silent: &[ServerId]) -> bool {
         match self.phase {
-            Phase::Comparing => !self.roster.cluster_sets().all(|set| self.is_met(set)),
+            Phase::Comparing => !self.is_met(Scope::Cluster),
             Phase::Recording | Phase::InCluster | Phase::Admitted => self.floors(0).any(|(id, _)| silent.contains(&id)),
         }
     }
 
-    /// The members of the sets of voters of which too few have reported.
-    fn unmet_voters(&self) -> BTreeSet<ServerId> {
-        self.roster.sets().filter(|set| !self.is_met(set)).flatten().copied().collect()
+    /// The members of a shard's sets of voters of which too few have reported.
+    fn unmet_voters(&self, shard: usize) -> impl Iterator<Item = ServerId> {
+        let is_met = move |set| rule::is_met(set, self.me, self.trust, |id| self.witness(shard, id));
+        self.roster.sets_of(shard).filter(move |set| !is_met(set)).flatten().copied()
     }
 
-    fn is_met(&self, voters: &[ServerId]) -> bool {
-        rule::is_met(voters, self.me, self.trust, |id| self.witness(id))
+    /// Whether enough voters of these shards have reported.
+    fn is_met(&self, scope: Scope) -> bool {
+        scope.slots().all(|shard| self.unmet_voters(shard).next().is_none())
     }
 
     /// A storage node that looks for the leader has sent a heartbeat with these extensions.
@@ -396,7 +407,7 @@ impl ServerAdmission {
     fn take(&mut self, from: ServerId, report: &HistoryReport, logs: &[ShardHistory; 2]) {
         let peer = self.peers.entry(from).or_default();
         let first = peer.trust.replace(report.trust).is_none();
-        peer.waived = false;
+        peer.waived = None;
         peer.logs = logs.each_ref().map(|shard| shard.last);
         peer.seen_run = peer.seen_run.max(report.seen.run.number);
         for (at, shard) in logs.iter().enumerate() {
@@ -494,7 +505,7 @@ impl ServerAdmission {
         for id in
             self.roster.voters().into_iter().chain(self.awaited()).filter(|id| lost.contains(id) && *id != self.me)
         {
-            self.peers.entry(id).or_default().waived = true;
+            self.peers.entry(id).or_default().waived = Some(Scope::Both);
             let text = format!("the operator has declared metadata server {} lost: it is not waited for", id.0);
             out.push(Effect::Report(Report::Admission(text)));
         }
@@ -519,7 +530,7 @@ impl ServerAdmission {
             shards.0.admit(spent(0), waited);
             self.phase = Phase::InCluster;
         }
-        if self.phase == Phase::InCluster && (!is_sharded || self.unmet_voters().is_empty()) {
+        if self.phase == Phase::InCluster && (!is_sharded || self.is_met(Scope::Both)) {
             shards.1.admit(spent(1), waited);
             self.phase = Phase::Admitted;
         }
@@ -560,7 +571,7 @@ impl ServerAdmission {
         if self.is_sole_voter() && listens {
             return false;
         }
-        if is_sharded { self.roster.cluster_sets().all(|set| self.is_met(set)) } else { self.unmet_voters().is_empty() }
+        self.is_met(if is_sharded { Scope::Cluster } else { Scope::Both })
     }
 
     fn is_sole_voter(&self) -> bool {
@@ -569,29 +580,25 @@ impl ServerAdmission {
 
     /// The silent servers that may have joined after the only voter's directory was copied.
     fn awaited(&self) -> Vec<ServerId> {
-        let is_awaited = |id: &ServerId| self.is_copy() && self.is_sole_voter() && self.witness(*id) == Witness::Silent;
+        let is_awaited =
+            |id: &ServerId| self.is_copy() && self.is_sole_voter() && self.witness(0, *id) == Witness::Silent;
         self.unrecorded.iter().copied().filter(is_awaited).collect()
     }
 
-    fn witness(&self, id: ServerId) -> Witness {
+    fn witness(&self, shard: usize, id: ServerId) -> Witness {
         match self.peers.get(&id) {
             Some(Peer { released: true, .. }) => Witness::Reported(Trust::Current),
             Some(Peer { trust: Some(trust), .. }) => Witness::Reported(*trust),
-            Some(Peer { waived: true, .. }) => Witness::Waived,
+            Some(peer) if peer.is_waived_in(shard) => Witness::Waived,
             Some(_) | None => Witness::Silent,
         }
     }
 
     /// The voters whose log in a shard is still ahead of this server's, each with the end of that log.
     fn floors(&self, shard: usize) -> impl Iterator<Item = (ServerId, LogEnd)> {
-        let ahead =
-            self.peers.iter().filter_map(move |(id, peer)| Some((*id, peer.floors[shard].filter(|_| !peer.waived)?)));
+        let awaited = self.peers.iter().filter(move |(_, peer)| !peer.is_waived_in(shard));
+        let ahead = awaited.filter_map(move |(id, peer)| Some((*id, peer.floors[shard]?)));
         ahead.filter(move |(id, _)| self.roster.votes_in(shard, *id))
-    }
-
-    /// Whether the server takes part in its shard of volumes.
-    pub(crate) fn is_admitted(&self) -> bool {
-        self.phase == Phase::Admitted
     }
 
     fn is_caught_up(&self) -> bool {
@@ -628,8 +635,9 @@ impl ServerAdmission {
             Phase::Comparing if !awaited.is_empty() => Some(notice::predates(me, self.trust, &awaited)),
             Phase::Comparing | Phase::Recording if self.is_sole_voter() => Some(notice::starting(me)),
             Phase::Comparing | Phase::InCluster => {
-                let is_silent = |id: &ServerId| *id != me && !matches!(self.witness(*id), Witness::Reported(_));
-                let silent: Vec<ServerId> = self.unmet_voters().into_iter().filter(is_silent).collect();
+                let is_silent = |id: &ServerId| *id != me && !matches!(self.witness(0, *id), Witness::Reported(_));
+                let unmet: BTreeSet<ServerId> = (0..2).flat_map(|shard| self.unmet_voters(shard)).collect();
+                let silent: Vec<ServerId> = unmet.into_iter().filter(is_silent).collect();
                 let is_quorum = |set: &[ServerId]| set.iter().filter(|id| !is_silent(id)).count() > set.len() / 2;
                 Some(notice::comparing(me, self.trust, &silent, self.roster.sets().all(is_quorum), self.outlook))
             }

@@ -125,7 +125,9 @@ impl Restart {
         let present = state.running().filter(|id| *id == me || state.servers[me].heard[*id] != Heard::Nothing);
         let survivor = |id: usize| (VOTERS[id], Survivor { trust: state.trust(id), logs: end(state.servers[id].last) });
         let alive = (0..STALE_NODE).filter(|_| self.has(Rule::HalfOfTheNodes)).map(NodeId).collect();
-        witnesses.check([&VOTERS[..]].into_iter(), &present.map(survivor).collect(), Some(&alive)).is_ok()
+        witnesses
+            .check(rule::Scope::Both, [&VOTERS[..]].into_iter(), &present.map(survivor).collect(), Some(&alive))
+            .is_ok()
     }
 
     fn votes(&self, state: &State, voter: usize, candidate: usize) -> bool {

@@ -1,6 +1,7 @@
 //! Messages for the operator about a server that does not vote yet.
 
 use super::resume::Outlook;
+use super::rule::Scope;
 use super::witnesses::Obstacle;
 use crate::api::{Caller, TICK};
 use holdfast_types::{ServerId, ShardId, readable};
@@ -80,9 +81,13 @@ pub(super) fn catching_up(me: ServerId, trust: Trust, ahead: &[ServerId], outloo
 }
 
 /// A server stops waiting by itself.
-pub(super) fn resuming(me: ServerId, silent: &[ServerId]) -> String {
+pub(super) fn resuming(me: ServerId, silent: &[ServerId], scope: Scope) -> String {
+    let place = match scope {
+        Scope::Cluster => " in shard 0",
+        Scope::Both => "",
+    };
     format!(
-        "metadata server {} resumes without {}: a majority is back, and the storage nodes have seen no change that it lacks",
+        "metadata server {} resumes{place} without {}: a majority is back, and the storage nodes have seen no change that it lacks",
         me.0,
         list(silent)
     )
@@ -91,7 +96,7 @@ pub(super) fn resuming(me: ServerId, silent: &[ServerId]) -> String {
 /// Whether the wait will end by itself, as a sentence that another can follow.
 fn prospect(outlook: Option<Outlook>) -> String {
     let reason = match outlook {
-        None | Some(Outlook::Now | Outlook::Blocked(Obstacle::NoMajority)) => return String::new(),
+        None | Some(Outlook::Now(_) | Outlook::Blocked(Obstacle::NoMajority)) => return String::new(),
         Some(Outlook::After(ticks)) => {
             let seconds = ticks.div_ceil(1000 / TICK.as_millis() as u64);
             return format!("It resumes without them in {}. ", readable::seconds(seconds));

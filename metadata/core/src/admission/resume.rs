@@ -3,8 +3,9 @@
 //! The delay gives a slow host time to return, because only its log can rule out every loss. After it, the
 //! [`Witnesses`] decide.
 
-use super::rule::is_suspect;
-use super::witnesses::{Obstacle, Survivor, Witnesses};
+use super::roster::Roster;
+use super::rule::{Scope, is_suspect};
+use super::witnesses::{Obstacle, Survivor, Witnesses, are_majority};
 use crate::api::ticks;
 use crate::cluster::Cluster;
 use holdfast_types::{NodeId, ServerId, ShardId};
@@ -23,7 +24,7 @@ pub(super) enum Outlook {
     Blocked(Obstacle),
     /// It will, in this many ticks.
     After(u64),
-    Now,
+    Now(Scope),
 }
 
 /// A server's wait for silent voters.
@@ -56,10 +57,10 @@ impl Resume {
     }
 
     /// The outlook of `survivors` that are without the other voters.
-    pub(super) fn outlook<'a>(
+    pub(super) fn outlook(
         &self,
         machine: &Cluster,
-        sets: impl Iterator<Item = &'a [ServerId]>,
+        roster: &Roster,
         mut survivors: BTreeMap<ServerId, Survivor>,
         wait: Wait,
     ) -> Outlook {
@@ -73,10 +74,14 @@ impl Resume {
         // Storage nodes call only while shard 0 has no leader, so the other shards' servers are the witnesses otherwise.
         let needs_nodes = wait.concerns_cluster || !survivors.keys().any(is_neighbour);
         let alive = machine.present().filter(|(_, row)| row.record.alive).map(|(node, _)| *node).collect();
-        match self.witnesses.check(sets, &survivors, needs_nodes.then_some(&alive)) {
+        // Shard 0 may need the vote of a server whose own shard has no majority.
+        let is_stranded = machine.is_sharded() && !roster.sets_of(1).all(|set| are_majority(&survivors, set));
+        let scope = if wait.concerns_cluster && is_stranded { Scope::Cluster } else { Scope::Both };
+        let sets = scope.slots().flat_map(|shard| roster.sets_of(shard));
+        match self.witnesses.check(scope, sets, &survivors, needs_nodes.then_some(&alive)) {
             Err(obstacle) => Outlook::Blocked(obstacle),
             Ok(()) if wait.ticks < delay => Outlook::After(delay - wait.ticks),
-            Ok(()) => Outlook::Now,
+            Ok(()) => Outlook::Now(scope),
         }
     }
 }

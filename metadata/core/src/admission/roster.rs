@@ -51,17 +51,17 @@ impl Roster {
         self.voters[1].1 == [[server]]
     }
 
-    /// Shard 0's sets of voters.
-    pub(super) fn cluster_sets(&self) -> impl Iterator<Item = &[ServerId]> {
-        self.voters[0].1.iter().map(Vec::as_slice)
+    /// The sets of voters of which one shard needs a quorum. A log of volumes with fewer than two voters may be a copy
+    /// from before its shard grew, so the record then counts too.
+    pub(super) fn sets_of(&self, shard: usize) -> impl Iterator<Item = &[ServerId]> {
+        let sets = &self.voters[shard].1;
+        let may_predate = shard == 1 && sets.iter().flatten().count() < 2 && !self.recorded.1.is_empty();
+        sets.iter().chain(may_predate.then_some(&self.recorded.1)).map(Vec::as_slice)
     }
 
-    /// Every set of voters of which a quorum is needed. A log with fewer than two voters may be a copy from before its
-    /// shard grew, so the record then counts too.
+    /// Those of both shards.
     pub(super) fn sets(&self) -> impl Iterator<Item = &[ServerId]> {
-        let may_predate = self.voters[1].1.iter().flatten().count() < 2 && !self.recorded.1.is_empty();
-        let sets = self.voters.iter().flat_map(|(_, sets)| sets);
-        sets.chain(may_predate.then_some(&self.recorded.1)).map(Vec::as_slice)
+        (0..2).flat_map(|shard| self.sets_of(shard))
     }
 
     pub(super) fn voters(&self) -> BTreeSet<ServerId> {

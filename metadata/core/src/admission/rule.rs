@@ -10,6 +10,25 @@
 
 use holdfast_types::ServerId;
 use holdfast_wire::history::Trust;
+use std::ops::Range;
+
+/// The shards in which a server does without its silent peers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Scope {
+    /// Only shard 0, because the server's shard of volumes has no majority.
+    Cluster,
+    Both,
+}
+
+impl Scope {
+    /// The positions of those shards among the two that a server holds.
+    pub(super) fn slots(self) -> Range<usize> {
+        match self {
+            Self::Cluster => 0..1,
+            Self::Both => 0..2,
+        }
+    }
+}
 
 /// What is known of another voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 //! and repeats it in its heartbeats. A committed position beyond the best log proves a loss. The servers of the other
 //! shards are witnesses too. Those that vote in shard 0 replace the storage nodes for a shard that waits alone.
 
-use super::rule::is_suspect;
+use super::rule::{Scope, is_suspect};
 use crate::api::Caller;
 use crate::replica::gate::LogEnd;
 use holdfast_types::{LogIndex, NodeId, ServerId, ShardId, Term};
@@ -33,6 +33,11 @@ pub(super) struct Survivor {
     pub(super) logs: [LogEnd; 2],
 }
 
+/// Whether the `survivors` are a majority of a set of voters.
+pub(super) fn are_majority(survivors: &BTreeMap<ServerId, Survivor>, set: &[ServerId]) -> bool {
+    set.iter().filter(|id| survivors.contains_key(id)).count() > set.len() / 2
+}
+
 /// The committed positions that storage nodes and peers have reported while this server waits.
 #[derive(Debug, Default)]
 pub(super) struct Witnesses(BTreeMap<Caller, Watermark>);
@@ -54,15 +59,16 @@ impl Witnesses {
         self.0.insert(Caller::Server(server), of_indexes(applied));
     }
 
-    /// Checks that the `survivors` may resume. They must be a majority of each of the `sets` of voters. `alive` are the
-    /// storage nodes that were running as far as this server's log tells, if they are witnesses.
+    /// Checks that the `survivors` may resume in the shards of `scope`. They must be a majority of each of the `sets` of
+    /// voters. `alive` are the storage nodes that were running as far as this server's log tells, if they are witnesses.
     pub(super) fn check<'a>(
         &self,
+        scope: Scope,
         mut sets: impl Iterator<Item = &'a [ServerId]>,
         survivors: &BTreeMap<ServerId, Survivor>,
         alive: Option<&BTreeSet<NodeId>>,
     ) -> Result<(), Obstacle> {
-        if !sets.all(|set| set.iter().filter(|id| survivors.contains_key(id)).count() > set.len() / 2) {
+        if !sets.all(|set| are_majority(survivors, set)) {
             return Err(Obstacle::NoMajority);
         }
         if let Some((id, _)) = survivors.iter().find(|(_, survivor)| is_suspect(survivor.trust)) {
@@ -70,7 +76,8 @@ impl Witnesses {
         }
         let best = |shard: usize| survivors.values().map(|survivor| survivor.logs[shard]).max().unwrap_or_default();
         let held = Watermark([best(0), best(1)]);
-        if let Some((witness, _)) = self.0.iter().find(|(_, seen)| held.furthest(**seen) != held) {
+        let is_beyond = |seen: Watermark| held.furthest(seen).0[scope.slots()] != held.0[scope.slots()];
+        if let Some((witness, _)) = self.0.iter().find(|(_, seen)| is_beyond(**seen)) {
             return Err(Obstacle::Contradicted(*witness));
         }
         let Some(alive) = alive else { return Ok(()) };
@@ -111,7 +118,12 @@ mod tests {
     }
 
     fn check(witnesses: &Witnesses, alive: &[u64]) -> Result<(), Obstacle> {
-        witnesses.check([&VOTERS[..]].into_iter(), &survivors(), Some(&alive.iter().copied().map(NodeId).collect()))
+        witnesses.check(
+            Scope::Both,
+            [&VOTERS[..]].into_iter(),
+            &survivors(),
+            Some(&alive.iter().copied().map(NodeId).collect()),
+        )
     }
 
     #[test]
@@ -153,10 +165,13 @@ mod tests {
     fn the_survivors_must_be_trusted_and_a_majority_of_every_set() {
         let (witnesses, alive) = (hearing(&[1], [(1, 1), (1, 1)]), BTreeSet::new());
         let joint = [&VOTERS[..], &[ServerId(2), ServerId(3), ServerId(4)]];
-        assert_eq!(witnesses.check(joint.into_iter(), &survivors(), Some(&alive)), Err(Obstacle::NoMajority));
+        assert_eq!(
+            witnesses.check(Scope::Both, joint.into_iter(), &survivors(), Some(&alive)),
+            Err(Obstacle::NoMajority)
+        );
         let mut survivors = survivors();
         survivors.entry(ServerId(2)).and_modify(|survivor| survivor.trust = Trust::Copied);
-        let checked = witnesses.check([&VOTERS[..]].into_iter(), &survivors, Some(&alive));
+        let checked = witnesses.check(Scope::Both, [&VOTERS[..]].into_iter(), &survivors, Some(&alive));
         assert_eq!(checked, Err(Obstacle::Suspect(ServerId(2))));
     }
 }

@@ -357,6 +357,11 @@ impl<M: Machine> Replica<M> {
         self.draw_election();
     }
 
+    /// Whether it takes part in Raft.
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.gate.is_open()
+    }
+
     /// Stops taking part in Raft until the next `admit`.
     pub(crate) fn exclude(&mut self) {
         self.gate.close(&mut self.node.raft);

@@ -133,3 +133,52 @@ fn the_last_server_of_a_shard_does_not_hold_up_shard_0_with_its_longer_log() {
     assert!(world.core(last).waiting().is_some() && world.leader(ShardId::VOLUMES).is_none());
     assert_ne!(world.new_volume("b").shard, ShardId::VOLUMES);
 }
+
+/// Cuts the power while only shard 0's leader has its last entry. Then starts that server alone of shard 1, and two of
+/// each other shard.
+fn restart_five_of_nine(world: &mut World) {
+    let last = world.leader(ShardId::CLUSTER).unwrap();
+    for id in (1..=3).flat_map(servers_of).filter(|id| *id != last) {
+        world.crash(id, id);
+    }
+    let request = Request::SetRetention { seconds: 7 };
+    world.ask_as(last, Caller::Admin, envelope(ShardId::CLUSTER, SessionId::NONE, request));
+    world.run(2);
+    world.crash(last, 1);
+    [last, 21, 22, 31, 32].into_iter().for_each(|id| world.start(id));
+}
+
+#[test]
+fn shard_0_resumes_with_a_majority_that_needs_the_last_server_of_a_shard() {
+    let (mut world, sessions) = with_volumes_in_three(|config| config.resume_after = Some(DELAY));
+    world.create(sessions[1], ROOT, "acknowledged", NewNode::File);
+    world.run(ticks(DELAY));
+    restart_five_of_nine(&mut world);
+    world.run(ticks(DELAY) - 5);
+    assert_eq!(world.leader(ShardId::CLUSTER), None);
+    world.until("another shard leads", |world| world.leader(ShardId::CLUSTER) > Some(3));
+    assert!(world.holds(sessions[1], "acknowledged"));
+    assert_ne!(world.new_volume("d").shard, ShardId::VOLUMES);
+}
+
+#[test]
+fn resuming_in_shard_0_does_not_skip_the_witnesses_of_a_servers_own_shard() {
+    let (mut world, sessions) = with_volumes_in_three(|config| config.resume_after = Some(DELAY));
+    let last = world.leader(ShardId::CLUSTER).unwrap();
+    let [forgetful, holder] = [last % 3 + 1, (last + 1) % 3 + 1];
+    world.run(ticks(DELAY));
+    let old = world.snapshot(forgetful);
+    world.crash(last, 1);
+    world.create(sessions[0], ROOT, "acknowledged", NewNode::File);
+    world.run(ticks(DELAY));
+    (1..=3).flat_map(servers_of).filter(|id| *id != last).for_each(|id| world.crash(id, id));
+    world.roll_back(forgetful, old);
+    [last, 21, 22, 31, 32].into_iter().for_each(|id| world.start(id));
+    world.until("shard 0 has a leader", |world| world.leader(ShardId::CLUSTER).is_some());
+    world.run(ticks(DELAY));
+    world.start(forgetful);
+    world.run(4 * ticks(DELAY));
+    assert!(world.leader(ShardId::VOLUMES).is_none() && !world.core(last).volumes.is_admitted());
+    world.start(holder);
+    assert!(world.holds(sessions[0], "acknowledged"));
+}
