@@ -11,6 +11,7 @@ use crate::replica::Replica;
 use crate::volumes::Volumes;
 use bytes::Bytes;
 use holdfast_types::{LogIndex, MapVersion, ServerId, ShardId};
+use holdfast_wire::admin::ServerPlace;
 use holdfast_wire::peer::PeerMessage;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -164,7 +165,9 @@ pub(crate) fn drive_membership(
         return;
     }
     for (server, goal) in wanted {
-        if let Some(place) = cluster.machine.place(server).filter(|_| volumes.is_as_wanted(goal)) {
+        if let Some(place) = cluster.machine.place(server).filter(|place| *place != ServerPlace::Voter)
+            && volumes.is_as_wanted(goal)
+        {
             forwards.ask(ShardRequest::Arrived(server, place), cluster, tick, out);
         }
     }

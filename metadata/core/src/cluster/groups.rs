@@ -88,13 +88,13 @@ impl Groups {
     }
 
     /// The sets that have groups, ascending.
-    pub(super) fn sets(&self) -> impl Iterator<Item = SetId> {
+    pub(crate) fn sets(&self) -> impl Iterator<Item = SetId> {
         let first = |from: SetId| self.starting_at(from.group(0)).next().map(|(group, _)| group.set());
         std::iter::successors(first(SetId::DEFAULT), move |set| first(SetId(set.0 + 1)))
     }
 
     /// Whether a set's groups are on no disk.
-    pub(super) fn is_dormant(&self, set: SetId) -> bool {
+    pub(crate) fn is_dormant(&self, set: SetId) -> bool {
         self.get(set.group(0)).is_some_and(|row| row.view.is_dormant())
     }
 

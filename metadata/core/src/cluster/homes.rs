@@ -133,8 +133,16 @@ impl Cluster {
         }
         // Dead nodes do not count as remaining replicas, unless the node being removed is dead too.
         let there = |other: &NodeRow| other.record.alive || !row.record.alive;
-        let in_use =
-            |(id, other): &(&NodeId, &NodeRow)| **id != node && other.place == StoragePlace::In && there(other);
+        // A node that is drained, or a disk that changes its pool, keeps its groups for as long as the pool needs it. So
+        // neither must keep a dead node from being replaced.
+        let has_pools = self.level().has(Feature::Pools);
+        let is_needed = |id| has_pools && !row.record.alive && self.is_used(id);
+        let in_use = |(id, other): &(&NodeId, &NodeRow)| match other.place {
+            _ if **id == node => false,
+            StoragePlace::In => there(other),
+            StoragePlace::Draining | StoragePlace::Leaving { .. } => other.record.alive && is_needed(**id),
+            StoragePlace::Gone => false,
+        };
         let successor =
             match place {
                 StoragePlace::In => return Ok(self.put_place(txn, node, place)),
@@ -150,9 +158,7 @@ impl Cluster {
         {
             return invalid("the replacement is not an active storage node: add and start it first".into());
         }
-        // A disk that changes its pool stays while the pool needs it, so it must not keep a dead node from being replaced.
-        let departing =
-            if self.level().has(Feature::Pools) && row.record.alive { self.departing_disks() } else { BTreeSet::new() };
+        let departing = if has_pools && row.record.alive { self.departing_disks() } else { BTreeSet::new() };
         for pool in self.pools_of(node) {
             let stays = |(_, other): &(&NodeId, &NodeRow)| match other.record.disks.is_empty() {
                 true => self.pools_of(other.record.id).contains(&pool),

@@ -57,7 +57,7 @@ impl Membership {
         let machine = &cluster.machine;
         let Some(place) = machine.place(server).filter(|place| *place != ServerPlace::Voter) else { return false };
         self.has_arrived(machine, server, place)
-            && self.wanted(machine).into_iter().all(|(id, goal)| id != server || cluster.is_as_wanted(goal))
+            && self.goal(machine, server, place).is_none_or(|goal| cluster.is_as_wanted(goal))
     }
 
     /// Whether a server's own shard has carried out its joining or leaving.
@@ -67,34 +67,32 @@ impl Membership {
         is_unfounded || self.arrived.get(&server) == Some(&place)
     }
 
-    /// The changes of shard 0's Raft configuration that are due, each with the server that it is about.
+    /// The membership that shard 0 must have by now, as one goal for each server.
     pub(super) fn wanted(&self, machine: &Cluster) -> Vec<(ServerId, Wanted)> {
-        let shards = machine.shards_in_use().count();
-        let is_replaced =
-            |server| machine.servers.values().any(|row| row.place == ServerPlace::Joining { replaces: Some(server) });
-        let goal = |server: ServerId, place: ServerPlace| {
-            let votes = machine.shard_of(server).votes_among(shards);
-            let has_arrived = self.has_arrived(machine, server, place);
-            match place {
-                ServerPlace::Joining { replaces } if votes && has_arrived => Some(Wanted::In(server, replaces)),
-                ServerPlace::Joining { .. } => Some(Wanted::Member(server)),
-                // It may have joined as a learner.
-                ServerPlace::Voter if votes && shards > 1 && !is_replaced(server) => Some(Wanted::In(server, None)),
-                ServerPlace::Voter => None,
-                ServerPlace::Leaving => has_arrived.then_some(Wanted::Out(server)),
-                ServerPlace::Gone => Some(Wanted::Out(server)),
+        machine.servers.iter().filter_map(|(id, row)| Some((*id, self.goal(machine, *id, row.place)?))).collect()
+    }
+
+    fn goal(&self, machine: &Cluster, server: ServerId, place: ServerPlace) -> Option<Wanted> {
+        let has_arrived = || self.has_arrived(machine, server, place);
+        match place {
+            ServerPlace::Joining { replaces } if machine.votes_in_cluster(server) && has_arrived() => {
+                Some(Wanted::In(server, replaces))
             }
-        };
-        machine.servers.iter().filter_map(|(id, row)| Some((*id, goal(*id, row.place)?))).collect()
+            ServerPlace::Joining { .. } => Some(Wanted::Member(server)),
+            // It may have joined as a learner, or a replacement that was cancelled may have removed it.
+            ServerPlace::Voter => {
+                (machine.votes_in_cluster(server) && !machine.is_replaced(server)).then_some(Wanted::In(server, None))
+            }
+            ServerPlace::Leaving => has_arrived().then_some(Wanted::Out(server)),
+            ServerPlace::Gone => Some(Wanted::Out(server)),
+        }
     }
 }
 
 /// The voters on record that are still learners in shard 0, although their shard votes there.
 pub(crate) fn unpromoted(cluster: &Replica<Cluster>) -> BTreeSet<ServerId> {
     let machine = &cluster.machine;
-    let shards = machine.shards_in_use().count();
-    let is_due =
-        |id: &ServerId| machine.place(*id) == Some(ServerPlace::Voter) && machine.shard_of(*id).votes_among(shards);
+    let is_due = |id: &ServerId| machine.place(*id) == Some(ServerPlace::Voter) && machine.votes_in_cluster(*id);
     cluster.members().learners.into_iter().map(ServerId).filter(is_due).collect()
 }
 

@@ -20,6 +20,7 @@ use crate::command::Move;
 use crate::tables::cluster::NodeRow;
 use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, PoolId};
 use holdfast_wire::admin::{RebuildStatus, StoragePlace};
+use holdfast_wire::metadata::DiskState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -147,7 +148,7 @@ impl Rebuild {
             let steady = live.is_steady(node);
             let serves = matches!(disk_health(live, place), DiskHealth::Serves | DiskHealth::OtherIncarnation);
             let full = heard.and_then(|heard| heard.disks.iter().find(|state| state.id == disk));
-            let full = full.is_some_and(|state| state.free < state.capacity / FREE_PART);
+            let full = full.is_some_and(is_too_full);
             let emptied = match row.place {
                 StoragePlace::In => departing.contains(&place),
                 StoragePlace::Draining | StoragePlace::Leaving { successor: None } => true,
@@ -195,6 +196,11 @@ impl Rebuild {
     /// The rebuild's progress, up to a second old.
     pub(super) fn status(&self) -> &RebuildStatus {
         self.progress.status()
+    }
+
+    /// The lost and draining disks whose groups have nowhere to go, up to a second old.
+    pub(super) fn stranded(&self) -> &BTreeSet<Place> {
+        &self.plan.stranded
     }
 
     /// Returns the next moves and stores the rest of the plan.
@@ -253,6 +259,11 @@ fn places(live: Liveness<'_>) -> BTreeMap<Place, u64> {
         }
     }
     places
+}
+
+/// Whether a disk has too little space to take new groups.
+pub(super) fn is_too_full(disk: &DiskState) -> bool {
+    disk.free < disk.capacity / FREE_PART
 }
 
 fn out_ticks(live: Liveness<'_>) -> u64 {

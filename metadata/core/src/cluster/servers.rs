@@ -167,12 +167,18 @@ impl Cluster {
         self.servers.get(&server).filter(|row| !is_gone(row)).map(|row| row.place)
     }
 
-    /// The membership changes that a shard of volumes must carry out, each with the server that it is about.
+    /// Whether a joining server is to take this one's place.
+    pub(super) fn is_replaced(&self, server: ServerId) -> bool {
+        self.servers.values().any(|row| row.place == ServerPlace::Joining { replaces: Some(server) })
+    }
+
+    /// The membership that a shard of volumes must have, as one goal for each server.
     pub(crate) fn wanted(&self, shard: ShardId) -> Vec<(ServerId, Wanted)> {
         let change = |(id, row): (&ServerId, &ServerRow)| match row.place {
             ServerPlace::Joining { replaces } => Some((*id, Wanted::In(*id, replaces))),
             ServerPlace::Leaving | ServerPlace::Gone => Some((*id, Wanted::Out(*id))),
-            ServerPlace::Voter => None,
+            // A replacement that was cancelled may have removed it.
+            ServerPlace::Voter => (!self.is_replaced(*id)).then_some((*id, Wanted::In(*id, None))),
         };
         self.servers.iter().filter(|(id, _)| self.shard_of(**id) == shard).filter_map(change).collect()
     }

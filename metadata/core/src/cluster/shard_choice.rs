@@ -18,11 +18,12 @@ pub(crate) fn summaries(machine: &Cluster, facts: ShardFacts<'_>) -> ShardList {
     if !machine.is_sharded() {
         return ShardList::default();
     }
+    let voters_needed = voters_needed(machine);
     let summary = |id| {
         let leader = facts.leader(id);
         let servers = machine.servers_of(id).map(|(server, _)| server).collect();
         let exists = machine.has_shard(id);
-        let takes_volumes = leader.is_some() && has_its_voters(machine, id);
+        let takes_volumes = leader.is_some() && machine.voters_of(id).len() >= voters_needed;
         ShardSummary { id, servers, leader, volumes: 0, inodes: 0, exists, takes_volumes }
     };
     let all = (1..=SHARDS_MAX).map(ShardId).map(summary);
@@ -37,9 +38,10 @@ pub(crate) fn summaries(machine: &Cluster, facts: ShardFacts<'_>) -> ShardList {
     ShardList(shards)
 }
 
-fn has_its_voters(machine: &Cluster, shard: ShardId) -> bool {
-    let most = machine.shard_ids().map(|other| machine.voters_of(other).len()).max().unwrap_or(0);
-    machine.voters_of(shard).len() >= most.clamp(1, VOTERS_WANTED)
+/// The voters that a shard needs to take volumes.
+fn voters_needed(machine: &Cluster) -> usize {
+    let most = machine.shard_ids().map(|shard| machine.voters_of(shard).len()).max().unwrap_or(0);
+    most.clamp(1, VOTERS_WANTED)
 }
 
 /// The shard with the least load among those that take volumes, or else among those that lack only a leader. `queued`
@@ -49,7 +51,8 @@ pub(super) fn least_loaded(machine: &Cluster, facts: ShardFacts<'_>, queued: &[S
         let volumes = shard.volumes + queued.iter().filter(|id| **id == shard.id).count() as u64;
         shard.inodes + volumes * VOLUME_INODES
     };
-    let open = summaries(machine, facts).0.into_iter().filter(|shard| has_its_voters(machine, shard.id));
+    let needed = voters_needed(machine);
+    let open = summaries(machine, facts).0.into_iter().filter(|shard| machine.voters_of(shard.id).len() >= needed);
     open.min_by_key(|shard| (!shard.takes_volumes, load(shard))).map_or(ShardId::VOLUMES, |shard| shard.id)
 }
 

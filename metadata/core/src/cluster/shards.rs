@@ -74,9 +74,14 @@ impl Cluster {
         self.servers_of(shard).filter(|(_, row)| row.place == ServerPlace::Voter).map(|(id, _)| id).collect()
     }
 
-    /// The shards that have a voter on record, ascending.
+    /// The shards that exist and were not lost in a restore, ascending. Each has a voter, once the founders are on record.
     pub(crate) fn shards_in_use(&self) -> impl Iterator<Item = ShardId> + '_ {
-        self.shard_ids().filter(|shard| self.servers_of(*shard).any(|(_, row)| row.place == ServerPlace::Voter))
+        self.shard_ids().filter(|shard| *shard == ShardId::VOLUMES || self.servers_of(*shard).next().is_some())
+    }
+
+    /// Whether a server is to vote in shard 0, and not only to follow it.
+    pub(super) fn votes_in_cluster(&self, server: ServerId) -> bool {
+        self.shard_of(server).votes_among(self.shards_in_use().count())
     }
 
     /// Records that a shard's leader has this term. The shard exists from then on.

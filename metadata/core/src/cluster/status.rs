@@ -3,7 +3,7 @@
 use super::heard::{DISK_HANGS_MS, DiskHealth};
 use super::liveness::Liveness;
 use super::path_times::RoundTrips;
-use super::rebuild::Rebuild;
+use super::rebuild::{Rebuild, is_too_full};
 use super::slow::{Slow, is_far_slower};
 use super::space::{of_pool, space};
 use super::{Cluster, formation, sets};
@@ -53,6 +53,7 @@ pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
         reserve: disk.reserve,
         stored: disk.stored,
         hangs: disk.oldest_operation_ms > DISK_HANGS_MS,
+        is_too_full: is_too_full(disk),
     };
     Observation {
         groups,
@@ -60,6 +61,7 @@ pub(super) fn observe(live: Liveness<'_>, slow: &Slow, rebuild: &Rebuild) -> Obs
         pool: space(machine, live.heard(), machine.formed()),
         pools: pools(live),
         pool_changes: pool_changes(machine),
+        stranded: rebuild.stranded().clone(),
         obstacle: formation::obstacle(live),
         disks: disks.map(|(node, disk)| ((node, disk.id), facts(disk))).collect(),
         absences: down.map(|node| (node.id, absence(live, node.id))).collect(),

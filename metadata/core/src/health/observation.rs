@@ -35,6 +35,8 @@ pub struct Observation {
     pub pools: Pools,
     /// The disks that name another pool than they are in.
     pub pool_changes: Vec<PoolChange>,
+    /// The lost and draining disks with a replica that no other disk can take.
+    pub stranded: BTreeSet<(NodeId, DiskId)>,
     /// Why the cluster cannot form, although all its nodes have registered.
     pub obstacle: Option<String>,
     /// The disks of the nodes that this leader has heard from.
@@ -88,6 +90,7 @@ impl Observation {
             pool: None,
             pools: Pools::default(),
             pool_changes: Vec::new(),
+            stranded: BTreeSet::new(),
             obstacle: None,
             disks: BTreeMap::new(),
             reports: BTreeMap::new(),
@@ -143,6 +146,8 @@ pub struct DiskFacts {
     pub stored: u64,
     /// Whether an operation is stuck on it.
     pub hangs: bool,
+    /// It has too little space to take new groups.
+    pub is_too_full: bool,
 }
 
 /// Why a storage node counts as down.

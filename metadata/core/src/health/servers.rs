@@ -88,8 +88,8 @@ pub fn of_probes(probes: &[Probe], no_leader: Option<&str>) -> Vec<Finding> {
         for found in &mut findings {
             found.effect = WITHOUT_QUORUM.into();
         }
-        let shards: BTreeSet<ShardId> = probes.iter().map(|probe| probe.shard).collect();
-        let voters: Vec<&Probe> = probes.iter().filter(|probe| probe.shard.votes_among(shards.len())).collect();
+        let shards = shards_with_voters(&servers, &shard_of).len();
+        let voters: Vec<&Probe> = probes.iter().filter(|probe| probe.shard.votes_among(shards)).collect();
         findings.push(without_leader(&voters, error));
     }
     findings
@@ -150,7 +150,7 @@ fn availability(
         findings.push(Code::MetadataServerDown.finding(server_subject(server.id), summary, action));
     }
     let voters = servers.iter().filter(|server| server.place == ServerPlace::Voter);
-    let shards: BTreeSet<ShardId> = voters.clone().map(|server| shard_of(server.id)).collect();
+    let shards = shards_with_voters(servers, shard_of);
     let count = |votes: &dyn Fn(ShardId) -> bool| {
         let voters = voters.clone().filter(|server| votes(shard_of(server.id)));
         Quorum { all: voters.clone().count(), up: voters.filter(|server| !is_down(server.id)).count() }
@@ -162,6 +162,11 @@ fn availability(
     // Servers are added to a shard, so with several, only their own findings ask for more.
     findings.extend(cluster.filter(|finding| shards.len() == 1 || finding.severity == Severity::Degraded));
     findings
+}
+
+/// The shards of volumes, without those whose servers are only announced.
+fn shards_with_voters(servers: &[&ServerRecord], shard_of: &dyn Fn(ServerId) -> ShardId) -> BTreeSet<ShardId> {
+    servers.iter().filter(|server| server.place == ServerPlace::Voter).map(|server| shard_of(server.id)).collect()
 }
 
 /// The voters of a Raft group, and how many of them run.
@@ -230,5 +235,17 @@ mod tests {
         };
         assert!(effect(None).starts_with("None"));
         assert_eq!(effect(Some("no answer")), WITHOUT_QUORUM);
+    }
+
+    #[test]
+    fn a_shard_that_is_only_announced_does_not_count_towards_the_quorum() {
+        let probe = |id: u64| {
+            let place = if id > 30 { ServerPlace::Joining { replaces: None } } else { ServerPlace::Voter };
+            let record = ServerRecord { id: ServerId(id), address: format!("m{id}:1"), place };
+            Probe { record, shard: ShardId(id as u32 / 10), status: None, waiting: None }
+        };
+        let findings = of_probes(&[11, 12, 13, 21, 22, 23, 31].map(probe), Some("no answer"));
+        let summary = &findings.last().expect("a finding").summary;
+        assert!(summary.starts_with("no quorum: 0 of 3 metadata servers answer"), "{summary}");
     }
 }

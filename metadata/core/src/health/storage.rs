@@ -32,9 +32,42 @@ pub(super) fn findings(seen: &Observation) -> Vec<Finding> {
     let groups = groups(seen, &findings);
     findings.extend(groups);
     findings.extend(seen.faults.blocked.iter().map(of_blocked));
-    let action = "Follow its progress: holdfast admin storage wait";
-    findings.extend(rebuild_summary(&seen.status.rebuild).map(|text| Code::Rebuilding.finding(CLUSTER, text, action)));
+    findings.extend(rebuilding(seen));
     findings
+}
+
+fn rebuilding(seen: &Observation) -> Option<Finding> {
+    let summary = rebuild_summary(&seen.status.rebuild)?;
+    let Some(stranded) = seen.stranded.first() else {
+        return Some(Code::Rebuilding.finding(CLUSTER, summary, "Follow its progress: holdfast admin storage wait"));
+    };
+    let pool = seen.pools.of_disk(*stranded);
+    let nodes = || seen.status.storage.iter().filter(|node| node.alive);
+    let is_in_pool = |node: &StorageStatus, disk: &DiskStatus| pool.is_none_or(|pool| pool.has((node.id, disk.id)));
+    let new = match pool.map_or(0, |pool| pool.nodes_needed.saturating_sub(pool.nodes)) {
+        0 | 1 => "a storage node".into(),
+        missing => format!("{missing} storage nodes"),
+    };
+    let mut action = format!("Some have no disk to go to. Add {new}{}", in_pool_of(seen, *stranded));
+    if nodes().any(|node| node.place != StoragePlace::In && node.disks.iter().any(|disk| is_in_pool(node, disk))) {
+        action += ", or undo a drain";
+    }
+    let mut full = Vec::new();
+    for node in nodes().filter(|node| node.place == StoragePlace::In) {
+        let is_full = |disk: &&DiskStatus| seen.disks.get(&(node.id, disk.id)).is_some_and(|facts| facts.is_too_full);
+        let disks = node.disks.iter().filter(|disk| is_in_pool(node, disk)).filter(is_full);
+        full.extend(disks.map(|disk| disk_subject(node.id, disk.id)));
+    }
+    if !full.is_empty() {
+        action += &format!(", or free those disks of other data that are too full: {}", some_of(&full));
+    }
+    Some(Code::Rebuilding.finding(CLUSTER, summary, action + "."))
+}
+
+/// The words that name a disk's pool. A cluster with one pool needs none.
+fn in_pool_of(seen: &Observation, disk: (NodeId, DiskId)) -> String {
+    let pool = seen.pools.of_disk(disk).filter(|_| seen.pools.are_named());
+    pool.map(|pool| format!(" in pool {}", pool.name)).unwrap_or_default()
 }
 
 fn down(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
@@ -70,9 +103,8 @@ fn draining(seen: &Observation, node: &StorageStatus) -> Option<Finding> {
         StoragePlace::In | StoragePlace::Gone => return None,
         StoragePlace::Draining if node.leaving_of == 0 => "is drained: it holds no data".into(),
         StoragePlace::Draining | StoragePlace::Leaving { .. } => {
-            let pools = node.disks.iter().filter_map(|disk| seen.pools.of_disk((node.id, disk.id)));
-            let short = pools.filter(|_| seen.pools.are_named()).find(|pool| pool.nodes < pool.nodes_needed);
-            let waits = short.map(|pool| format!(", which wait for another node in pool {}", pool.name));
+            let stranded = seen.stranded.iter().find(|disk| disk.0 == node.id);
+            let waits = stranded.map(|disk| format!(", which wait for another node{}", in_pool_of(seen, *disk)));
             format!("is draining: {} groups are left{}", node.leaving_of, waits.unwrap_or_default())
         }
     };

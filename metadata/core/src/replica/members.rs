@@ -115,6 +115,10 @@ impl<M: Machine> Replica<M> {
         for (_, goal) in wanted.iter().filter(|(_, goal)| !self.is_as_wanted(*goal)) {
             if let Some(changes) = self.next_changes(&state, *goal) {
                 if changes.iter().any(|(change, id)| *change == ConfChangeType::RemoveNode && *id == self.config.id) {
+                    // A sole voter goes on to the goals that give it a successor.
+                    if state.voters.len() == 1 {
+                        continue;
+                    }
                     return self.hand_over();
                 }
                 // Check again: the check at request time is old, and was made in the other shard.

@@ -12,10 +12,10 @@ use crate::cluster::Cluster;
 use crate::tables::Row;
 use crate::tables::snapshot::{self, SnapshotRow, TreeRow};
 use holdfast_store::Batch;
-use holdfast_types::{MapVersion, VolumeId};
+use holdfast_types::{MapVersion, SetId, VolumeId};
 use holdfast_wire::family::{Family, branch};
 use holdfast_wire::inventory::KnownFamilies;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The families after the restore, and how they differ from the backup's.
 #[derive(Default)]
@@ -29,11 +29,19 @@ pub(super) struct Rebuilt {
     pub(super) snapshots_gone: Vec<String>,
 }
 
+/// What the storage nodes know of the time since the backup.
+#[derive(Clone, Copy)]
+pub(super) struct Since<'a> {
+    pub(super) on_nodes: &'a KnownFamilies,
+    /// A set becomes dormant only after the last member of all its families was purged.
+    pub(super) dormant: &'a BTreeSet<SetId>,
+}
+
 /// Writes shard 0's families and snapshots. `families` are shard 1's, and `volumes` has the family of each volume that
 /// kept its data at the time of the backup.
 pub(super) fn rebuild(
     machine: &Cluster,
-    on_nodes: &KnownFamilies,
+    since: Since<'_>,
     mut families: BTreeMap<VolumeId, Family>,
     volumes: &BTreeMap<VolumeId, VolumeId>,
     version: MapVersion,
@@ -45,7 +53,7 @@ pub(super) fn rebuild(
     }
     let mut rebuilt = Rebuilt::default();
     for before in families.into_values() {
-        let newest = newest(&before, machine, on_nodes);
+        let newest = newest(&before, machine, since);
         let mut family = before.clone();
         family.follow_volumes(&newest);
         for (member, layer) in before.members() {
@@ -81,9 +89,10 @@ pub(super) fn rebuild(
 }
 
 /// The newest known state of a family of shard 1.
-fn newest(family: &Family, machine: &Cluster, on_nodes: &KnownFamilies) -> Family {
+fn newest(family: &Family, machine: &Cluster, Since { on_nodes, dormant }: Since<'_>) -> Family {
     let backed_up = machine.families.get(family.id).filter(|other| other.version > family.version).unwrap_or(family);
     match on_nodes.families.get(&family.id) {
+        _ if dormant.contains(&SetId::of(family.id)) => backed_up.emptied(on_nodes.version),
         Some(later) if later.version > backed_up.version => later.clone(),
         // A family leaves the map with its last member. One of version 0 was never in it.
         None if backed_up.version > MapVersion(0) && on_nodes.version >= backed_up.version => {

@@ -172,7 +172,7 @@ impl Survey {
     /// # Errors
     /// [`RestoreError::Rows`]
     pub fn shards(&self) -> Result<Vec<ShardId>, RestoreError> {
-        Ok(servers::shards_in_use(&Cluster::load(&self.cluster)?))
+        Ok(Cluster::load(&self.cluster)?.shards_in_use().collect())
     }
 
     /// The number of volumes, and their total number of inodes.
@@ -186,7 +186,7 @@ impl Survey {
     /// [`RestoreError`]. Nothing has been written.
     pub fn plan(self, plan: &Plan) -> Result<Restoration, RestoreError> {
         let machine = Cluster::load(&self.cluster)?;
-        let all = || std::iter::once(ShardId::CLUSTER).chain(servers::shards_in_use(&machine));
+        let all = || std::iter::once(ShardId::CLUSTER).chain(machine.shards_in_use());
         if all().any(|shard| self.applied.get(&shard).is_none_or(|row| row.index.0 == 0)) {
             return Err(RestoreError::Rows("a shard has no applied index".into()));
         }
@@ -391,7 +391,7 @@ impl Restoration {
             leap: self.leap,
             replicas: settings.replicas as usize,
         };
-        let placed = self.groups(survey, &machine, &nodes, &known, &mut batch)?;
+        let Sets { placed, dormant } = self.groups(survey, &machine, &nodes, &known, &mut batch)?;
         // A pool that is newer than the backup takes its name from its disks, once the cluster runs.
         let mut names = machine.pool_names.clone();
         names.0.retain(|pool, _| placed.iter().any(|set| set.pool() == *pool));
@@ -401,7 +401,7 @@ impl Restoration {
         if !self.outcome.unknown.is_empty() && !plan.accept_unknown {
             return Err(RestoreError::Unknown(self.outcome.unknown.clone()));
         }
-        self.volumes(survey, &machine, plan, &placed, &mut batch);
+        self.volumes(survey, &machine, plan, &dormant, &mut batch);
         // A standby may have been promoted and written since the backup, so only the operator may let it follow again.
         for (id, standby) in machine.schedules.standbys().iter().filter(|(id, _)| !self.decided.purged.contains(id)) {
             let stopped =
@@ -414,7 +414,6 @@ impl Restoration {
     }
 
     /// Builds the rows of the backup's groups, and of those that only the newest map or a volume of shard 1 knows.
-    /// Returns the sets that are not dormant.
     fn groups(
         &mut self,
         survey: &Survey,
@@ -422,8 +421,8 @@ impl Restoration {
         nodes: &BTreeMap<NodeId, NodeRow>,
         known: &Known<'_>,
         batch: &mut Batch,
-    ) -> Result<BTreeSet<SetId>, RestoreError> {
-        let mut placed = BTreeSet::new();
+    ) -> Result<Sets, RestoreError> {
+        let mut sets = Sets::default();
         let mut all: BTreeSet<GroupId> = machine.groups.iter().map(|(group, _)| group).collect();
         all.extend(known.newest.into_iter().flat_map(ClusterMap::groups).map(|(group, _)| group));
         let families = survey.volumes.values().map(VolumeRecord::family).chain(survey.families.keys().copied());
@@ -438,7 +437,8 @@ impl Restoration {
             let mut regrouped = known.regroup(group, &row).ok_or(RestoreError::Exhausted("epoch"))?;
             regrouped.row.changed = MapVersion(self.at[&ShardId::CLUSTER].index.0);
             batch.put(rows::group(group), regrouped.row.encode());
-            placed.extend((!regrouped.row.view.is_dormant()).then_some(group.set()));
+            let kind = if regrouped.row.view.is_dormant() { &mut sets.dormant } else { &mut sets.placed };
+            kind.insert(group.set());
             let sources = known.sources(group, &regrouped.row.view);
             if !sources.is_empty() {
                 self.decided.sources.insert(group, sources);
@@ -446,7 +446,7 @@ impl Restoration {
             self.outcome.compared.extend((regrouped.compared || !is_known).then_some(group));
             self.outcome.unknown.extend((regrouped.unknown || !is_known).then_some(group));
         }
-        Ok(placed)
+        Ok(sets)
     }
 
     /// Builds shard 0's rows of volumes, families and snapshots.
@@ -455,7 +455,7 @@ impl Restoration {
         survey: &Survey,
         machine: &Cluster,
         plan: &Plan,
-        placed: &BTreeSet<SetId>,
+        dormant: &BTreeSet<SetId>,
         batch: &mut Batch,
     ) {
         let mut entries = volumes(machine, survey);
@@ -469,14 +469,9 @@ impl Restoration {
             let with_data = with_data.map(|row| (row.record.id, row.record.family())).collect();
             let version = MapVersion(self.at[&ShardId::CLUSTER].index.0);
             let leap = self.leap.layers();
-            rebuilt =
-                families::rebuild(machine, &plan.families, survey.families.clone(), &with_data, version, leap, batch);
+            let since = families::Since { on_nodes: &plan.families, dormant };
+            rebuilt = families::rebuild(machine, since, survey.families.clone(), &with_data, version, leap, batch);
         }
-        // A set becomes dormant only after its last volume was purged.
-        let all = entries.values().filter(|row| !row.deleting).chain(kept.values().map(|row| &row.entry));
-        let dormant = all.map(|row| &row.record).filter(|record| !placed.contains(&SetId::of(record.family())));
-        let dormant: Vec<VolumeId> = dormant.map(|record| record.id).filter(|id| !rebuilt.lost.contains(id)).collect();
-        rebuilt.lost.extend(dormant);
         let name = |id: &VolumeId| Some(entries.get(id).or_else(|| Some(&kept.get(id)?.entry))?.record.name.clone());
         self.outcome.gone = rebuilt.lost.iter().filter_map(name).chain(rebuilt.snapshots_gone).collect();
         self.outcome.rolled_back = rebuilt.rolled_back.iter().filter_map(name).collect();
@@ -501,6 +496,13 @@ impl Restoration {
             batch.put(deleted::key(id), DeletedRow { since_ms, ..row }.encode());
         }
     }
+}
+
+/// The sets of groups after the restore.
+#[derive(Default)]
+struct Sets {
+    placed: BTreeSet<SetId>,
+    dormant: BTreeSet<SetId>,
 }
 
 /// The storage nodes according to the newest map: adds those that joined after the backup, and marks removed ones.

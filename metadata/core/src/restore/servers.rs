@@ -11,15 +11,9 @@ use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::ServerPlace;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The shards of volumes that a backup must have. One that was lost in an earlier restore has no servers.
-pub(super) fn shards_in_use(machine: &Cluster) -> Vec<ShardId> {
-    let has_servers = |shard: &ShardId| machine.servers_of(*shard).next().is_some();
-    machine.shard_ids().filter(|shard| *shard == ShardId::VOLUMES || has_servers(shard)).collect()
-}
-
 /// Checks that the plan has one server for each shard, and that none of them had been removed.
 pub(super) fn check(machine: &Cluster, plan: &Plan) -> Result<(), RestoreError> {
-    let shards = shards_in_use(machine);
+    let shards: Vec<ShardId> = machine.shards_in_use().collect();
     let ids: BTreeSet<ServerId> = plan.servers.values().map(|server| server.id).collect();
     if !plan.servers.keys().eq(&shards) || ids.len() != shards.len() {
         return Err(RestoreError::Shards(shards));

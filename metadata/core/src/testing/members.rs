@@ -122,6 +122,26 @@ fn a_server_joins_an_idle_shard_although_the_end_of_its_snapshot_transfer_is_los
 }
 
 #[test]
+fn a_replacement_that_is_cancelled_halfway_gives_the_old_server_its_vote_back() {
+    for servers in [1, 3] {
+        let mut world = World::formed(servers, 3);
+        let (s, _) = world.attach();
+        let founders: Vec<u64> = (1..=servers).collect();
+        world.join(4, Some(servers)).unwrap();
+        world.make_server(4, true);
+        world.until("shard 1 has made the change", |world| {
+            let voters = &world.voters()[1];
+            voters.contains(&4) && !voters.contains(&servers)
+        });
+        world.admin(Request::RemoveServer { server: ServerId(4) }).unwrap();
+        world.until_place(4, ServerPlace::Gone);
+        assert_eq!(world.place(servers), Some(ServerPlace::Voter));
+        world.until("the founders vote", |world| world.voters() == [founders.clone(), founders.clone()]);
+        world.create(s, ROOT, "after", NewNode::File);
+    }
+}
+
+#[test]
 fn a_sole_server_can_be_replaced() {
     let mut world = World::formed(1, 3);
     let (s, _) = world.attach();

@@ -3,7 +3,7 @@
 use super::deleted::{fill_and_delete_mounted, listed, writers_wait};
 use super::rebuild::{place, work};
 use super::sets::{REMOVED, health, opened, purge, usage};
-use super::snapshots::{admin, mount, unmount};
+use super::snapshots::{admin, ask, finish, mount, new_snapshot, unmount};
 use super::{RESERVE, Storage, World, levels, restore};
 use crate::api::Caller;
 use holdfast_types::{DiskId, NodeId, PoolId};
@@ -16,6 +16,7 @@ use holdfast_wire::map::MapUpdate;
 use holdfast_wire::metadata::{MetadataError, Request, Response, create_volume};
 use holdfast_wire::namespace::{Labels, VolumeRecord};
 use holdfast_wire::pools::{Placement, Pools, pool_label};
+use holdfast_wire::snapshot::SnapshotRequest;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -186,6 +187,45 @@ fn a_disk_that_changes_its_pool_does_not_keep_a_dead_node_from_being_removed() {
 }
 
 #[test]
+fn a_drain_that_waits_does_not_keep_a_dead_node_from_being_replaced() {
+    let mut world = formed(&["", "", ""]);
+    configure(&mut world, 4, "");
+    work(&mut world, 1);
+    place(&mut world, 3, StoragePlace::Draining).unwrap();
+    configure(&mut world, 4, "hdd");
+    world.storage.get_mut(&2).unwrap().alive = false;
+    work(&mut world, 5);
+    assert_refused(place(&mut world, 2, REMOVED), "2 storage nodes would be left");
+    place(&mut world, 2, StoragePlace::Leaving { successor: Some(NodeId(5)) }).unwrap();
+    configure(&mut world, 5, "");
+    work(&mut world, 30);
+    assert_eq!((world.status().groups_degraded, nodes(&world, 0)), (0, vec![1, 3, 5]));
+    world.check();
+}
+
+#[test]
+fn the_status_names_what_a_stuck_rebuild_waits_for() {
+    let mut world = formed(&["", "", "", "hdd", "hdd", "hdd"]);
+    create(&mut world, "cold", "hdd", None).unwrap();
+    configure(&mut world, 7, "hdd");
+    world.storage.get_mut(&7).unwrap().free = 2 * RESERVE;
+    work(&mut world, 15);
+    place(&mut world, 4, StoragePlace::Draining).unwrap();
+    work(&mut world, 3);
+    let summary = findings(&mut world, "node_draining").remove(0).summary;
+    assert!(summary.ends_with("which wait for another node in pool hdd"), "{summary}");
+    assert_eq!(
+        findings(&mut world, "rebuilding").remove(0).action,
+        "Some have no disk to go to. Add a storage node in pool hdd, or undo a drain, or free those disks of other data \
+         that are too full: disk 0 of storage node 7."
+    );
+    world.storage.get_mut(&7).unwrap().free = Storage::new().free;
+    work(&mut world, 20);
+    assert_eq!((nodes(&world, 1), findings(&mut world, "rebuilding")), (vec![5, 6, 7], vec![]));
+    assert!(findings(&mut world, "node_draining")[0].summary.ends_with("it holds no data"));
+}
+
+#[test]
 fn a_cluster_whose_disks_all_name_a_pool_forms_in_the_largest() {
     let mut world = start(&["hdd", "nvme", "nvme"]);
     world.run(100);
@@ -287,6 +327,7 @@ fn a_pool_without_volumes_can_lose_all_its_nodes_and_frees_its_number() {
     assert_eq!(restore::survey(&before).plan(&plan).unwrap().outcome().gone, ["cold"]);
     let mut restored = restore::restored(&before, &plan, &world);
     restored.until("its purge needs no disk", |world| world.core(1).cluster.machine.volumes.get(&cold.id).is_none());
+    assert_eq!(health(&mut restored).findings.iter().find(|finding| finding.severity > Severity::Warning), None);
     restored.check();
 
     (6..=7).for_each(|node| configure(&mut world, node, "ssd"));
@@ -294,6 +335,33 @@ fn a_pool_without_volumes_can_lose_all_its_nodes_and_frees_its_number() {
     assert_eq!(create(&mut world, "warm", "ssd", Some(2)).unwrap().pool(), cold.pool());
     assert_eq!(nodes(&world, 1), [6, 7]);
     world.check();
+}
+
+#[test]
+fn a_restore_leaves_nothing_of_a_family_whose_pool_was_given_up() {
+    let mut world = formed(&["", "", "", "hdd"]);
+    let cold = create(&mut world, "cold", "hdd", Some(1)).unwrap();
+    let (session, _) = mount(&mut world, "cold");
+    unmount(&mut world, session);
+    let new = new_snapshot(&mut world, cold.id, "s");
+    let snapshot = finish(&mut world, &new, None).unwrap().id;
+    let before = restore::backup(&world, 1);
+    ask(&mut world, SnapshotRequest::Delete { snapshot }).unwrap();
+    purge(&mut world, &cold);
+    place(&mut world, 4, REMOVED).unwrap();
+    work(&mut world, 10);
+    world.storage.remove(&4);
+
+    // The nodes report no families, so only the dormant set shows that the snapshot is gone.
+    let mut plan = restore::plan();
+    plan.held.insert(NodeId(1), HeldByNode { map: world.map(), groups: Vec::new() });
+    assert_eq!(restore::survey(&before).plan(&plan).unwrap().outcome().gone, ["cold", "cold@s"]);
+    let mut restored = restore::restored(&before, &plan, &world);
+    restored.until("both shards forget the family", |world| {
+        let core = world.core(1);
+        core.cluster.machine.families.get(cold.id).is_none() && !core.volumes.machine.families().contains_key(&cold.id)
+    });
+    restored.check();
 }
 
 #[test]

@@ -38,7 +38,7 @@ use crate::tables::purge::{self, PurgeRow, TrimRow};
 use crate::tables::volume::DroppedRow;
 use crate::txn::{Txn, decode};
 use holdfast_store::Batch;
-use holdfast_types::{GroupRange, InjectedBug, InodeId, Instant, PoolId, SessionId, SnapshotNumber, VolumeId};
+use holdfast_types::{GroupId, GroupRange, InjectedBug, InodeId, Instant, SessionId, SetId, SnapshotNumber, VolumeId};
 use holdfast_wire::chunk::{ChunkAnswer, Refusal};
 use holdfast_wire::family::Held as HeldSpace;
 use holdfast_wire::family::branch;
@@ -178,12 +178,12 @@ impl Cleaner {
         }
         if cx.cluster.machine.settings.groups > 0 {
             self.find_jobs(cx);
-            if ticked {
-                self.skip_dormant_groups(cx);
-            }
             let term = cx.volumes.term();
             let said = cx.cluster.machine.service_term(cx.volumes.shard).unwrap_or_default();
             if said == term {
+                if ticked {
+                    self.skip_dormant_groups(cx);
+                }
                 let is_behind = self.jobs.len() > BACKLOG_JOBS && self.dispatcher.is_idle();
                 self.dispatcher.send(cx, &self.jobs, ticked || is_behind);
             } else if said < term && !self.jobs.is_empty() {
@@ -209,19 +209,22 @@ impl Cleaner {
         }
     }
 
-    /// A dormant group is on no disk, so it has no chunks to remove.
+    /// A dormant group is on no disk, so it has no chunks to remove, measure or survey. Only a replica of shard 0 that has
+    /// this leader's term may say so: an older one may not know that the group was placed again.
     fn skip_dormant_groups(&mut self, cx: &VolumesContext<'_>) {
-        let is_dormant = |group| cx.cluster.machine.groups.get(group).is_some_and(|row| row.view.is_dormant());
-        let mut finished = Vec::new();
-        for (target, job) in &mut self.jobs {
-            // A job's groups are all in one set.
-            let is_pooled = job.left.keys().next().is_some_and(|group| group.set().pool() != PoolId::DEFAULT);
-            if is_pooled && matches!(target, Target::Volume(_) | Target::Purge(..)) {
-                job.left.retain(|group, _| !is_dormant(*group));
-                finished.extend(job.left.is_empty().then_some(*target));
-            }
+        let groups = &cx.cluster.machine.groups;
+        let dormant: BTreeSet<SetId> = groups.sets().filter(|set| groups.is_dormant(*set)).collect();
+        if dormant.is_empty() {
+            return;
         }
+        // A job's groups are all in one set.
+        let is_dormant = |group: &GroupId| dormant.contains(&group.set());
+        let needless = self.jobs.iter().filter(|(_, job)| job.left.keys().next().is_some_and(is_dormant));
+        let finished: Vec<Target> = needless.map(|(target, _)| *target).collect();
         self.done.extend(finished.iter().filter_map(|target| self.jobs.remove_entry(target)));
+        if self.dispatcher.forget_failures(is_dormant) {
+            self.rescan();
+        }
     }
 
     /// The weight that may join the jobs at these positions. `None` below half of the limit, because each refill costs

@@ -4,12 +4,12 @@
 //! * A node receives and sends a bounded number of groups at a time, so that recovery does not cause the next failure.
 //! * Balancing waits until nothing else is left to do.
 
-use super::{Place, PlacementState, Topology, counts, noise};
+use super::{Disk, Place, PlacementState, Topology, counts, noise};
 use crate::command::{Move, home};
 use holdfast_types::{GroupId, NodeId};
 use holdfast_wire::map::View;
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The fraction by which a disk may deviate from its share before groups are moved.
 const TOLERANCE: f64 = 0.03;
@@ -90,6 +90,8 @@ pub(crate) struct Plan {
     pub(crate) under_way: u32,
     /// The number of homes being filled, per disk.
     pub(crate) filling: BTreeMap<Place, u32>,
+    /// The lost and draining disks with a home that no other disk can take.
+    pub(crate) stranded: BTreeSet<Place>,
 }
 
 impl Plan {
@@ -106,6 +108,7 @@ impl Plan {
         self.crowded += other.crowded;
         self.uneven += other.uneven;
         self.under_way += other.under_way;
+        self.stranded.extend(other.stranded);
         for (place, homes) in other.filling {
             *self.filling.entry(place).or_default() += homes;
         }
@@ -141,6 +144,7 @@ pub(crate) fn plan(topology: &Topology, groups: &[Placed<'_>], pace: Pace, calm:
         looks: Cell::new(LOOKS_MAX),
     };
     let wanted = search.look();
+    search.find_stranded(&wanted);
     search.replace(wanted);
     if calm && search.plan.lost == 0 && search.plan.draining == 0 {
         search.spread();
@@ -201,6 +205,22 @@ impl Search<'_> {
         wanted
     }
 
+    /// Notes the homes that must move, and would have no target even if no node were busy.
+    fn find_stranded(&mut self, wanted: &[(u32, u32, Place)]) {
+        let open: Vec<Place> = self.open_disks().map(|(_, disk)| disk.place).collect();
+        for (_, number, from) in wanted {
+            if !open.iter().any(|to| self.groups[*number as usize].may_move(*from, *to)) {
+                self.plan.stranded.insert(*from);
+            }
+        }
+    }
+
+    /// The disks that take new homes, with their positions in the topology.
+    fn open_disks(&self) -> impl Iterator<Item = (usize, &Disk)> {
+        let disks = self.topology.disks.iter().enumerate();
+        disks.filter(|(at, disk)| self.topology.shares[*at] > 0.0 && disk.stand == PlacementState::In)
+    }
+
     /// Whether a group's homes can be filled.
     fn has_source(&self, group: &Placed<'_>) -> bool {
         let is_kept = |disk: usize| self.topology.disks[disk].stand != PlacementState::Out;
@@ -244,13 +264,7 @@ impl Search<'_> {
         let mut best: Option<(u32, bool, f64, usize)> = None;
         let mut least = u32::MAX;
         let mut awaited = u32::MAX;
-        for (disk, candidate) in self.topology.disks.iter().enumerate() {
-            if self.topology.shares[disk] <= 0.0 || !group.may_move(from, candidate.place) {
-                continue;
-            }
-            if candidate.stand != PlacementState::In {
-                continue;
-            }
+        for (disk, candidate) in self.open_disks().filter(|(_, candidate)| group.may_move(from, candidate.place)) {
             let crowding = self.topology.crowding(&others, disk);
             // Wait for a busy node instead of accepting a worse spread.
             least = least.min(crowding);

@@ -70,6 +70,13 @@ impl Dispatcher {
         job.left.keys().all(|group| self.rest_until.contains_key(group))
     }
 
+    /// Stops counting some groups as unresponsive. Returns whether any of them was.
+    pub(super) fn forget_failures(&mut self, of: impl Fn(&GroupId) -> bool) -> bool {
+        let before = self.rest_until.len();
+        self.rest_until.retain(|group, _| !of(group));
+        self.rest_until.len() < before
+    }
+
     /// The number of sequences that this term has left.
     pub(super) fn sequences_left(&self, cx: &VolumesContext<'_>) -> u32 {
         cx.config.limits.chunk_requests_per_term - self.count
@@ -137,11 +144,7 @@ impl Dispatcher {
         let member = row.view.primary;
         let epoch = row.view.epoch;
         let term = cx.volumes.term();
-        let Some(node) = cluster.nodes.get(&member.node) else {
-            // The jobs of a dormant group count as stuck, so that they take no room from others.
-            self.rest_until.insert(group, cx.ticks + RETRY_TICKS);
-            return;
-        };
+        let Some(node) = cluster.nodes.get(&member.node) else { return };
         let mut first = None;
         for (target, job) in batch.iter().take(self.sequences_left(cx) as usize) {
             let op = match (*target, job.left.get(&group).and_then(|ops| ops.front())) {
