@@ -4,10 +4,10 @@ use super::compat;
 use super::output::write_line;
 use anyhow::{Result, bail};
 use holdfast_client::{Cluster, Member, RequestError};
-use holdfast_types::{MapVersion, ShardId, escape};
+use holdfast_types::{ShardId, escape};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus};
 use holdfast_wire::level::Feature;
-use holdfast_wire::map::{ClusterMap, MapUpdate};
+use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Request, Response};
 use holdfast_wire::namespace::{VolumeFacts, VolumeRecord};
 use holdfast_wire::upgrade::ClusterStatusV2;
@@ -43,11 +43,8 @@ pub async fn ask_status_v2(cluster: &Cluster) -> Result<ClusterStatusV2, Request
 
 /// Fetches the current cluster map.
 pub async fn ask_map(cluster: &Cluster) -> Result<ClusterMap> {
-    match cluster.request(ShardId::CLUSTER, Request::GetMap { have: MapVersion(0), wait: false }, LEADER_TIMEOUT).await
-    {
-        Ok(Response::Map(MapUpdate::Full(map))) => Ok(std::sync::Arc::unwrap_or_clone(map)),
-        Ok(Response::Map(MapUpdate::Unchanged | MapUpdate::Delta(_))) => Ok(ClusterMap::default()),
-        Ok(other) => bail!("the leader sent an unexpected response: {other:?}"),
+    match cluster.map(LEADER_TIMEOUT).await {
+        Ok(map) => Ok(map),
         Err(error @ RequestError::Unavailable { .. }) => {
             bail!("{error}; is the cluster up? see `holdfast admin status`")
         }

@@ -16,6 +16,7 @@ use holdfast_volume::Volumes;
 use holdfast_wire::moves::{Destination, retired_name};
 use holdfast_wire::namespace::VolumeRecord;
 use holdfast_wire::pools::Placement;
+use holdfast_wire::upgrade::ClusterStatusV2;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::json;
@@ -41,15 +42,14 @@ impl fmt::Display for Place {
 }
 
 /// Where a volume is, with the given parts of a destination in place of its own.
-async fn place_of(cluster: &Cluster, record: &VolumeRecord, given: &Destination) -> Result<Place> {
-    let status = ask_status_v2(cluster).await?;
+fn place_of(status: &ClusterStatusV2, record: &VolumeRecord, given: &Destination) -> Place {
     let pools = status.pools();
     let pool = match &given.placement.pool {
         Some(name) => pools.named(name).map_or(name.as_str(), |pool| &pool.name),
         None => pools.name_of(record.pool()).unwrap_or(DEFAULT_POOL),
     };
     let replicas = given.placement.replicas.or(record.replicas()).unwrap_or(status.status.replicas);
-    Ok(Place { pool: pool.into(), replicas, shard: given.shard.unwrap_or(record.id.shard()).0 })
+    Place { pool: pool.into(), replicas, shard: given.shard.unwrap_or(record.id.shard()).0 }
 }
 
 /// Runs the command. `used` is the size of the volume's files, if that is known.
@@ -77,10 +77,11 @@ pub async fn run(
     }
     let destination = Destination { placement: Placement { pool, replicas }, shard };
     let stay = Destination::default();
-    let from = place_of(cluster, &facts.record, &stay).await?;
+    let status = ask_status_v2(cluster).await?;
+    let from = place_of(&status, &facts.record, &stay);
     if unfinished.is_none() {
         ensure!(destination != stay, "volume {shown} is not being moved; give --pool, --replicas or --shard");
-        let to = place_of(cluster, &facts.record, &destination).await?;
+        let to = place_of(&status, &facts.record, &destination);
         if to != from {
             require_room(cluster, &facts.record, used.unwrap_or(0), &to).await?;
         }
@@ -89,7 +90,8 @@ pub async fn run(
         let value = json!({ "volume": name, "id": facts.record.id, "moved": false, "from": from, "to": from });
         return output.print(&value, format!("volume {shown} is at {from} already"));
     };
-    let to = place_of(cluster, &own.copy, &stay).await?;
+    // The copy may be its pool's first volume, which gives the pool a number.
+    let to = place_of(&ask_status_v2(cluster).await?, &own.copy, &stay);
     eprintln!("moving volume {shown} from {from} to {to}");
     let display = Arc::new(Display::default());
     let announce = |step| display.announce(step);

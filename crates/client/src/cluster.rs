@@ -6,10 +6,11 @@ use holdfast_client_core::Failure;
 use holdfast_rpc::PeerIdentity;
 use holdfast_rpc::ca::{Applicant, Issued};
 use holdfast_types::shards::{SHARDS_MAX, next_server};
-use holdfast_types::{LogIndex, NodeId, ServerId, ShardId};
+use holdfast_types::{LogIndex, MapVersion, NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{Application, AuthorityAnswer, AuthorityRequest, Certified, Holder};
 use holdfast_wire::build::{Build, Incompatible};
+use holdfast_wire::map::{ClusterMap, MapUpdate};
 use holdfast_wire::metadata::{Envelope, MetadataError, Request, Response};
 use holdfast_wire::shards::ShardList;
 use parking_lot::RwLock;
@@ -94,6 +95,18 @@ impl Cluster {
     /// [`RequestError`].
     pub async fn request(&self, shard: ShardId, request: Request, timeout: Duration) -> Result<Response, RequestError> {
         Ok(self.request_at(shard, request, timeout).await?.0)
+    }
+
+    /// The current cluster map. Empty until the cluster has published one.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn map(&self, timeout: Duration) -> Result<ClusterMap, RequestError> {
+        match self.request(ShardId::CLUSTER, Request::GetMap { have: MapVersion(0), wait: false }, timeout).await? {
+            Response::Map(MapUpdate::Full(map)) => Ok(Arc::unwrap_or_clone(map)),
+            Response::Map(MapUpdate::Unchanged | MapUpdate::Delta(_)) => Ok(ClusterMap::default()),
+            other => Err(RequestError::Malformed(format!("an unexpected response: {other:?}"))),
+        }
     }
 
     /// The shards of volumes that have servers, with those servers. Empty if there is only shard 1.

@@ -1,11 +1,9 @@
 //! Revokes a credential, and waits until every server refuses it.
 
 use crate::cluster::{Cluster, RequestError};
-use crate::credentials::unexpected;
-use holdfast_types::{LogIndex, MapVersion, ServerId, ShardId};
+use holdfast_types::{LogIndex, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
-use holdfast_wire::map::MapUpdate;
-use holdfast_wire::metadata::{Request, Response};
+use holdfast_wire::metadata::Request;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -27,11 +25,7 @@ const FOLLOWER_PAUSE: Duration = Duration::from_millis(20);
 pub async fn revoke(cluster: &Cluster, name: &str) -> Result<Vec<ServerId>, RequestError> {
     let revoke = Request::RevokeCredential { name: name.into() };
     let (_, index) = cluster.request_at(ShardId::CLUSTER, revoke, FENCE_TIMEOUT).await?;
-    let map = Request::GetMap { have: MapVersion(0), wait: false };
-    let servers = match cluster.request(ShardId::CLUSTER, map, FENCE_TIMEOUT).await? {
-        Response::Map(MapUpdate::Full(map)) => map.servers.clone(),
-        other => return Err(unexpected(&other)),
-    };
+    let servers = cluster.map(FENCE_TIMEOUT).await?.servers;
     cluster.learn(&servers);
     for shard in cluster.shards(FENCE_TIMEOUT).await?.ids() {
         cluster.request(shard, Request::AwaitRevocation { name: name.into() }, FENCE_TIMEOUT).await?;

@@ -26,6 +26,7 @@ use holdfast_wire::credential::CredentialId;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Feature;
 use holdfast_wire::metadata::{self, Response};
+use holdfast_wire::shards::ShardList;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -195,7 +196,7 @@ impl Registrar<'_> {
         let addresses: BTreeMap<_, _> = present.map(|server| (server.id, server.address.clone())).collect();
         self.cluster.learn(&addresses);
         let mut view = view_of(&status);
-        view.shards = self.cluster.shards(LEADER_TIMEOUT).await?;
+        (view.shards, view.lost) = self.shards().await?;
         view.prepared = layout::ids(self.home.directory())?;
         view.present = self.heard.iter().filter(|(_, at)| at.elapsed() < ABSENT_AFTER).map(|(id, _)| *id).collect();
         let mut ready = BTreeSet::new();
@@ -206,6 +207,16 @@ impl Registrar<'_> {
         }
         let servers = addresses.into_iter().map(|(id, address)| MetadataAddress { id: id.0, address });
         Ok((View { ready, ..view }, servers.collect()))
+    }
+
+    /// The shards that have servers, and those that have only a term in the cluster map, because a restore dropped them.
+    async fn shards(&self) -> Result<(ShardList, BTreeSet<ShardId>)> {
+        // The map comes first, or a shard that begins between the two requests would look lost.
+        let terms = self.cluster.map(LEADER_TIMEOUT).await?.service_terms;
+        let shards = self.cluster.shards(LEADER_TIMEOUT).await?;
+        let in_use = shards.ids();
+        let lost = terms.iter().map(|(shard, _)| shard).filter(|shard| !in_use.contains(shard)).collect();
+        Ok((shards, lost))
     }
 
     async fn take(&self, step: Step) -> Result<(), RequestError> {

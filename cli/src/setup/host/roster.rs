@@ -14,6 +14,7 @@
 mod tests;
 
 use super::protocol::Stage;
+use holdfast_types::shards::SHARDS_MAX;
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{ServerPlace, StoragePlace};
 use holdfast_wire::shards::{HeldShard, NewServer, ShardList};
@@ -45,6 +46,8 @@ pub struct View {
     /// The ids that `admin storage add` and `admin metadata add` have written directories for.
     pub prepared: BTreeSet<u64>,
     pub shards: ShardList,
+    /// The shards that a metadata restore has dropped. Their numbers cannot be used again.
+    pub lost: BTreeSet<ShardId>,
     /// The candidates that answer.
     pub ready: BTreeSet<u64>,
     /// The hosts whose agent has called lately.
@@ -64,6 +67,11 @@ impl View {
 
     fn voters(&self, shard: ShardId) -> usize {
         self.servers_of(shard).filter(|(_, place)| *place == ServerPlace::Voter).count()
+    }
+
+    /// The first `count` shards that can have servers.
+    fn first_shards(&self, count: u32) -> Vec<ShardId> {
+        (1..=SHARDS_MAX).map(ShardId).filter(|shard| !self.lost.contains(shard)).take(count as usize).collect()
     }
 
     /// Whether a shard has yet to get its first server. Shard 1 has that before the cluster records it.
@@ -105,7 +113,7 @@ pub struct Roster {
     seats: BTreeSet<u64>,
     /// Whether the pool has formed, so that the cluster may hold data.
     has_formed: bool,
-    /// The hosts run the shards up to this one. Higher ones are the operator's.
+    /// The hosts run the shards up to this one, and one more for each that is lost. Higher ones are the operator's.
     #[serde(default)]
     last_shard: HeldShard,
 }
@@ -146,27 +154,33 @@ impl Roster {
         present.map(|(_, new)| new).collect()
     }
 
-    fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
-        let HeldShard(last) = self.last_shard;
-        (1..=last.0).map(ShardId)
+    fn shards(&self, view: &View) -> impl Iterator<Item = ShardId> + use<> {
+        let HeldShard(ShardId(count)) = self.last_shard;
+        view.first_shards(count).into_iter()
     }
 
     /// Sets the number of shards. It can fall only by shards that have no server yet.
     pub fn set_last_shard(&mut self, last: ShardId, view: &View) -> Result<(), String> {
-        holdfast_types::shards::parse_shard(&last.0.to_string())?;
-        if let Some(ShardId(number)) = self.shards().filter(|shard| *shard > last && !view.is_unfounded(*shard)).last()
+        let wanted = view.first_shards(last.0);
+        if !last.holds_volumes() || wanted.len() < last.0 as usize {
+            let most = view.first_shards(SHARDS_MAX).len();
+            return Err(format!("this cluster can have 1 to {most} metadata shards"));
+        }
+        let is_dropped = |shard: &ShardId| !wanted.contains(shard) && !view.is_unfounded(*shard);
+        if let Some((count, ShardId(number))) =
+            (1..).zip(self.shards(view)).filter(|(_, shard)| is_dropped(shard)).last()
         {
-            return Err(format!("metadata shard {number} has servers, and cannot be removed; give at least {number}"));
+            return Err(format!("metadata shard {number} has servers, and cannot be removed; give at least {count}"));
         }
         self.last_shard = HeldShard(last);
-        self.withdraw(view, |new| new.shard > last);
+        self.withdraw(view, |new| !wanted.contains(&new.shard));
         Ok(())
     }
 
     /// How many more hosts must join for every shard to have its voters.
     pub fn hosts_missing(&self, view: &View) -> usize {
         let open = |shard| VOTERS.saturating_sub(self.staying(shard, view) + self.promised(shard, view).len());
-        self.shards().map(open).sum::<usize>().saturating_sub(self.spare_hosts(view).len())
+        self.shards(view).map(open).sum::<usize>().saturating_sub(self.spare_hosts(view).len())
     }
 
     /// Adds a host, and returns its id. One that asks again before its node has run keeps its id.
@@ -229,8 +243,8 @@ impl Roster {
         for (id, host) in &mut self.hosts {
             host.follow(*id, view);
         }
-        self.withdraw(view, |new| new.founds && !view.is_unfounded(new.shard));
-        self.shards().for_each(|shard| self.give_seats(shard, view));
+        self.withdraw(view, |new| view.lost.contains(&new.shard) || (new.founds && !view.is_unfounded(new.shard)));
+        self.shards(view).for_each(|shard| self.give_seats(shard, view));
     }
 
     /// Takes their seats from some candidates.
@@ -301,7 +315,7 @@ impl Roster {
                 && matches!(view.node_place(**id), Some(StoragePlace::In | StoragePlace::Draining))
         };
         let nodes = self.hosts.iter().filter(is_unwanted).map(|(id, _)| Step::RemoveNode { id: *id });
-        nodes.chain(self.shards().filter_map(|shard| self.metadata_step(shard, view))).collect()
+        nodes.chain(self.shards(view).filter_map(|shard| self.metadata_step(shard, view))).collect()
     }
 
     fn metadata_step(&self, shard: ShardId, view: &View) -> Option<Step> {

@@ -240,6 +240,24 @@ fn a_founder_that_another_has_preceded_loses_its_seat() {
 }
 
 #[test]
+fn a_shard_that_a_restore_has_dropped_gets_a_successor_with_the_next_number() {
+    let mut world = World::with(&["b", "c", "d", "e", "f"]);
+    world.set_shards(2).expect("set");
+    world.view.lost.insert(ShardId(2));
+    world.settle();
+    [4, 5, 6].into_iter().for_each(|id| world.start(id));
+    assert_eq!((world.servers(2).len(), world.servers(3).len()), (0, 3));
+    assert!(
+        world
+            .set_shards(1)
+            .expect_err("in use")
+            .ends_with("shard 3 has servers, and cannot be removed; give at least 2")
+    );
+    assert_eq!(world.set_shards(8), Err("this cluster can have 1 to 7 metadata shards".into()));
+    assert_eq!(world.set_shards(2), Ok(0));
+}
+
+#[test]
 fn a_roster_of_an_earlier_release_has_one_shard() {
     let host = r#"{"secret":"a","metadata_address":"a:4100","storage_address":"a:4200","stage":"member","seat":1}"#;
     let text = format!(r#"{{"hosts":{{"1":{host}}},"seats":[1],"has_formed":false}}"#);
