@@ -8,7 +8,7 @@ use foldhash::HashMap;
 use holdfast_types::InodeId;
 use std::collections::hash_map::Entry;
 use std::fmt::Write;
-use std::hash::BuildHasher;
+use std::hash::{BuildHasher, RandomState};
 
 /// New names between two sweeps. A name takes about 100 bytes.
 const GROWTH: usize = 32_768;
@@ -34,11 +34,13 @@ pub(super) struct Paths {
     open: HashMap<InodeId, u32>,
     /// The size of `links` after the last sweep.
     kept: usize,
+    /// Users choose the names, so they need a hash that resists chosen collisions.
+    names: RandomState,
 }
 
 impl Paths {
     fn key(&self, parent: InodeId, name: &[u8]) -> u64 {
-        self.links.hasher().hash_one((parent, name))
+        self.names.hash_one((parent, name))
     }
 
     /// Records a name. Of a file's hard links, the last one counts.
