@@ -84,3 +84,28 @@ pub(super) fn value_in(slot: u64, bytes: &[u8]) -> Result<u64, String> {
     }
     Ok(first >> 8)
 }
+
+/// The value in a slot that holds it only up to a block boundary, and nothing or zeros from there on.
+pub(super) fn value_of_cut(slot: u64, bytes: &[u8]) -> Option<u64> {
+    let length = offset_of(slot).next_multiple_of(BLOCK_BYTES) - offset_of(slot);
+    let (written, rest) = bytes.split_at_checked(length as usize)?;
+    let value = u64::from_le_bytes(*written.first_chunk()?) >> 8;
+    (fill(value, slot..slot + 1).starts_with(written) && rest.iter().all(|byte| *byte == 0)).then_some(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_cut_at_a_block_boundary_has_a_value() {
+        // Its first 512 bytes end a block.
+        let (slot, whole) = (53, fill(183, 53..54));
+        let padded = |length: usize| [&whole[..length], &vec![0; whole.len() - length][..]].concat();
+        assert_eq!([&whole[..512], &padded(512)].map(|bytes| value_of_cut(slot, bytes)), [Some(183); 2]);
+        let older = [&whole[..512], &fill(7, 53..54)[512..]].concat();
+        for bytes in [&whole[..504], &whole[..520], &padded(256), &padded(1024), &older, &fill(183, 52..53)[..512]] {
+            assert_eq!(value_of_cut(slot, bytes), None, "{} bytes", bytes.len());
+        }
+    }
+}

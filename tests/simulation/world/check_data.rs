@@ -2,16 +2,18 @@
 //!
 //! * An acknowledged write took effect, unless its mount ended uncleanly before a flush. In that case it may have taken
 //!   effect, and its own mount may have read it.
+//!   Only such a write may end early, at the block where its mount's size reservation ended.
 //! * An ended mount's unflushed write never appears after its fence has settled and a reader has seen it absent,
 //!   unless the mount replays it. It then takes effect by the time the mount has its write leases back.
 
 use super::Sim;
-use super::blocks::{SLOT_BYTES, SLOTS, first_slot_from, offset_of, slots_of, slots_of_hole, value_in};
+use super::blocks::{SLOT_BYTES, SLOTS, first_slot_from, offset_of, slots_of, slots_of_hole, value_in, value_of_cut};
 use super::record::{CallRecord, Moment};
 use holdfast_client_core::{Call, Reply};
 use holdfast_sim::check::{Effect, Register, RegisterInput, RegisterOutput, Verdict, linearizable_by_key};
 use holdfast_sim::{History, WorldTime};
-use holdfast_types::InodeId;
+use holdfast_types::limits::CHUNK_BYTES;
+use holdfast_types::{ChunkIndex, GroupId, InodeId};
 use holdfast_wire::namespace::Query;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,9 +53,9 @@ struct Named {
 
 impl Sim {
     pub(super) fn check_data(&mut self) -> Result<(), String> {
-        let mut touches = self.touches()?;
-        self.add_snapshots(&mut touches)?;
         let flushed = self.flushes();
+        let mut touches = self.touches(&flushed)?;
+        self.add_snapshots(&mut touches, &flushed)?;
         for (key, all) in &mut touches {
             self.weaken(*key, all, &flushed);
             self.check_zombies(*key, all)?;
@@ -74,8 +76,21 @@ impl Sim {
         }
     }
 
+    /// The value that a slot's bytes hold.
+    fn value_read(&self, (inode, slot): Key, bytes: &[u8], flushes: &Flushes) -> Result<u64, String> {
+        let is_optional = |write: &CallRecord| {
+            let returned = write.returned.as_ref().filter(|returned| returned.result.is_ok());
+            self.kept_from((write.mount, inode), returned.map_or(u64::MAX, |returned| returned.order), flushes)
+                .is_none()
+        };
+        let may_be_cut = |value: &u64| {
+            value.checked_sub(1).and_then(|number| self.record.calls.get(number as usize)).is_some_and(is_optional)
+        };
+        value_in(slot, bytes).or_else(|what| value_of_cut(slot, bytes).filter(may_be_cut).ok_or(what))
+    }
+
     /// Every read and write, slot by slot.
-    fn touches(&mut self) -> Result<BTreeMap<Key, Vec<Touch>>, String> {
+    fn touches(&mut self, flushes: &Flushes) -> Result<BTreeMap<Key, Vec<Touch>>, String> {
         let mut touches: BTreeMap<Key, Vec<Touch>> = BTreeMap::new();
         let mut values = 0;
         for (number, record) in self.record.calls.iter().enumerate() {
@@ -113,7 +128,7 @@ impl Sim {
                     for (at, slot) in slots_of(*offset, u64::from(*length)).enumerate() {
                         let from = (at as u64 * SLOT_BYTES).min(bytes.len() as u64) as usize;
                         let to = (from + SLOT_BYTES as usize).min(bytes.len());
-                        let value = value_in(slot, &bytes[from..to]).map_err(|what| {
+                        let value = self.value_read((inode, slot), &bytes[from..to], flushes).map_err(|what| {
                             let story = self.story_of(inode, slot);
                             format!(
                                 "client {} reads {inode} at {}: {what}\n  {story}",
@@ -144,11 +159,12 @@ impl Sim {
     }
 
     /// Adds a read of every slot for each snapshot, at its instant.
-    fn add_snapshots(&self, touches: &mut BTreeMap<Key, Vec<Touch>>) -> Result<(), String> {
+    fn add_snapshots(&self, touches: &mut BTreeMap<Key, Vec<Touch>>, flushes: &Flushes) -> Result<(), String> {
         for (id, Moment { orders: (invoked, returned), at }, image) in self.snapshots_read() {
             for (inode, node) in image.files().filter(|(inode, _)| !self.logs.has(*inode)) {
                 for slot in 0..SLOTS {
-                    let value = value_in(slot, node.bytes(offset_of(slot), SLOT_BYTES))
+                    let value = self
+                        .value_read((inode, slot), node.bytes(offset_of(slot), SLOT_BYTES), flushes)
                         .map_err(|what| format!("snapshot {id} of {at}, {inode}: {what}"))?;
                     let (client, mount, returned) = (SNAPSHOT, usize::MAX, Some(returned));
                     if value != 0 || touches.contains_key(&(inode, slot)) {
@@ -228,16 +244,16 @@ impl Sim {
         all.retain(|touch| touch.write || !weak.contains(&(touch.mount, touch.value)));
         let writes: Vec<Touch> = all.iter().filter(|touch| touch.write).copied().collect();
         all.retain(|touch| !writes.iter().any(|write| self.is_read_of_waiting(touch, write)));
-        all.retain(|touch| !writes.iter().any(|write| self.is_read_of_abandoned(touch, write)));
+        for restart in self.forced_restarts_of(key) {
+            all.retain(|touch| !writes.iter().any(|write| is_read_of_abandoned(touch, write, restart)));
+        }
     }
 
-    /// Whether a read has seen a write that was still unacknowledged when an operator gave up the last in-sync replica.
-    fn is_read_of_abandoned(&self, read: &Touch, write: &Touch) -> bool {
-        let is_between = |restart: &u64| {
-            write.invoked.max(read.invoked) < *restart && write.returned.is_none_or(|returned| returned > *restart)
-        };
-        let is_clients_read = !read.write && read.client != SNAPSHOT;
-        is_clients_read && write.value == read.value && self.record.forced_restarts.iter().any(is_between)
+    /// The orders at which an operator gave up the last in-sync replica of a slot's group.
+    fn forced_restarts_of(&self, (inode, slot): Key) -> impl Iterator<Item = u64> {
+        let chunk = ChunkIndex(offset_of(slot) / CHUNK_BYTES);
+        let own = self.record.volume.map(|volume| GroupId::of(volume, inode, chunk, self.setup.groups));
+        self.record.forced_restarts.iter().filter(move |(_, group)| own == Some(*group)).map(|(order, _)| *order)
     }
 
     /// Whether a session has read its own write that still waited when the session ended. The mount repeats such a write
@@ -320,6 +336,13 @@ impl Sim {
             Verdict::Undecided { steps } => Err(format!("bytes: undecided after {steps} steps")),
         }
     }
+}
+
+/// Whether a client has read a write that was still unacknowledged at the order `restart`.
+fn is_read_of_abandoned(read: &Touch, write: &Touch, restart: u64) -> bool {
+    let is_clients_read = !read.write && read.client != SNAPSHOT;
+    let was_waiting = write.invoked < restart && write.returned.is_none_or(|returned| returned > restart);
+    is_clients_read && write.value == read.value && read.invoked < restart && was_waiting
 }
 
 /// The register model, for inputs that carry their slot.

@@ -23,7 +23,9 @@ use holdfast_sim::{Actor, Latency};
 use holdfast_store::{MemoryTable, Table, View};
 use holdfast_types::limits::NODE_TTL;
 use holdfast_types::prng::mix;
-use holdfast_types::{ClusterId, Incarnation, InjectedBug, InjectedBugs, Instant, LogIndex, NodeId, ServerId, ShardId};
+use holdfast_types::{
+    ClusterId, GroupId, Incarnation, InjectedBug, InjectedBugs, Instant, LogIndex, NodeId, ServerId, ShardId,
+};
 use holdfast_wire::chunk::ChunkAnswer;
 use holdfast_wire::evidence::NodeEvidence;
 use holdfast_wire::history::Trust;
@@ -93,12 +95,12 @@ impl Process {
         self.heard.insert(beat.node, self.ticks)
     }
 
-    /// Whether this server leads shard 0, and the last in-sync member of a group of the clients' volume is down.
-    fn lacks_a_last_member(&self) -> bool {
+    /// The groups whose last in-sync member is down.
+    fn groups_without_last_member(&self) -> Vec<GroupId> {
         let map = self.core.map();
         let is_down = |node| map.nodes.get(&node).is_some_and(|record| !record.alive);
-        self.core.leads(ShardId::CLUSTER)
-            && map.views.iter().any(|view| view.in_sync.len() == 1 && is_down(view.primary.node))
+        let lacking = map.groups().filter(|(_, view)| view.in_sync.len() == 1 && is_down(view.primary.node));
+        lacking.map(|(group, _)| group).collect()
     }
 
     /// A node that this leader declares silent although its heartbeat arrived in time. The leader's own pauses must not
@@ -451,9 +453,11 @@ impl Sim {
                     Request::ReportUnresponsive { member, .. } => process.reported.insert(member.node, process.ticks),
                     _ => None,
                 };
-                if matches!(envelope.request, Request::RecoverGroups { .. }) && process.lacks_a_last_member() {
-                    let order = self.record.order();
-                    self.record.forced_restarts.push(order);
+                if matches!(envelope.request, Request::RecoverGroups { .. }) && process.core.leads(ShardId::CLUSTER) {
+                    for group in process.groups_without_last_member() {
+                        let order = self.record.order();
+                        self.record.forced_restarts.push((order, group));
+                    }
                 }
                 process.requests.insert(request, (from, call));
                 let deadline = now + patience;

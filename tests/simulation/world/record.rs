@@ -91,8 +91,8 @@ pub(super) struct Record {
     pub(super) snapshots: BTreeMap<VolumeId, Moment>,
     /// Sessions that were, or may be, forcibly ended; see `fences.rs`.
     pub(super) forced: BTreeSet<SessionId>,
-    /// The orders at which an operator has restarted a group without its last in-sync member.
-    pub(super) forced_restarts: Vec<u64>,
+    /// The groups that an operator has asked to restart without their last in-sync member, each with the order of that.
+    pub(super) forced_restarts: Vec<(u64, holdfast_types::GroupId)>,
 }
 
 impl Record {

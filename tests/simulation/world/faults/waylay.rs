@@ -26,6 +26,10 @@ const AT_ONCE: Duration = Duration::from_millis(100);
 /// Long enough for a write or read to finish, with one retry.
 const SOON: Duration = Duration::from_millis(120);
 
+/// A client with this many calls in flight gets no more overwrites and rereads. Each reread makes it resend all its
+/// writes, and each of those may become a straggler that calls for another.
+const CALLS_WAITING_MAX: usize = 200;
+
 /// An ambush on a client.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Waylaid {
@@ -131,10 +135,11 @@ impl Sim {
         }
     }
 
-    /// A running client's handle of a file.
+    /// A running client's handle of a file, unless that client is stuck.
     fn live_handle(&self, client: usize, inode: InodeId) -> Option<HandleId> {
-        let Client { actor, script, .. } = &self.clients[client];
-        script.handle_of(inode).filter(|_| script.state == State::Live && self.world.is_running(*actor))
+        let Client { actor, script, mount, .. } = &self.clients[client];
+        let is_stuck = mount.as_ref().is_some_and(|mount| mount.calls.len() >= CALLS_WAITING_MAX);
+        script.handle_of(inode).filter(|_| script.state == State::Live && self.world.is_running(*actor) && !is_stuck)
     }
 
     fn overwrite(&mut self, client: usize, inode: InodeId, slot: u64) {

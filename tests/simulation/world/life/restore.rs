@@ -60,6 +60,8 @@ fn unsettled(member: &Member) -> Content {
 impl Sim {
     fn restore_into_first_servers(&mut self, backup: &Backup) -> Result<(), String> {
         self.lose_metadata();
+        // The person may not have seen yet that the last replacement is complete.
+        self.hosts.retired.clear();
         for at in (0..self.servers.len()).filter(|at| at % SLOTS > 0) {
             self.hosts.retired.push(self.servers[at].id);
             self.switch_off(self.servers[at].actor);
