@@ -88,7 +88,7 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::ForkNotCompared, 1),
     (InjectedBug::LostBlockStopsResync, 3),
     (InjectedBug::RestoreTrustsBackup, 23),
-    (InjectedBug::LeftoversKept, 19),
+    (InjectedBug::LeftoversKept, 8),
     (InjectedBug::MovePurgesSharedChunks, 1),
     (InjectedBug::OtherShardsSessionsEnded, 1),
 ];
