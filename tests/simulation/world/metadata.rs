@@ -43,6 +43,8 @@ const CHUNK_PATIENCE: Duration = Duration::from_secs(10);
 const HISTORY_WRITE: Duration = Duration::from_millis(3);
 /// For this many ticks after its peers report a node down, the leader may treat it as down. An estimate.
 const REPORT_TICKS: u64 = 100;
+/// A command may wait this many ticks for the log's previous write, before it shows in the log.
+const QUEUED_TICKS: u64 = 4;
 
 /// A server's disks, and its process if it is running.
 pub(super) struct Server {
@@ -80,7 +82,9 @@ pub(super) struct Process {
     /// The tick of each storage node's last heartbeat, and of its peers' last report that it is gone or unresponsive.
     heard: BTreeMap<NodeId, u64>,
     reported: BTreeMap<NodeId, u64>,
-    /// The process that sent each of those heartbeats.
+    /// The tick of each node's last heartbeat that came too late.
+    returned: BTreeMap<NodeId, u64>,
+    /// The process that sent each node's last heartbeat.
     senders: BTreeMap<NodeId, Incarnation>,
 }
 
@@ -92,7 +96,11 @@ impl Process {
             return None;
         }
         self.senders.insert(beat.node, sender);
-        self.heard.insert(beat.node, self.ticks)
+        let before = self.heard.insert(beat.node, self.ticks);
+        if before.is_none_or(|before| self.ticks - before >= ticks(NODE_TTL)) {
+            self.returned.insert(beat.node, self.ticks);
+        }
+        before
     }
 
     /// The groups whose last in-sync member is down.
@@ -116,6 +124,7 @@ impl Process {
         declared.find(|node| {
             since(&self.heard, node).is_some_and(|silent| silent < ticks(NODE_TTL))
                 && since(&self.reported, node).is_none_or(|since| since > REPORT_TICKS)
+                && since(&self.returned, node).is_none_or(|since| since > QUEUED_TICKS)
         })
     }
 }
@@ -231,6 +240,7 @@ impl Sim {
             ticks: 0,
             heard: BTreeMap::new(),
             reported: BTreeMap::new(),
+            returned: BTreeMap::new(),
             senders: BTreeMap::new(),
         });
         let actor = server.actor;
