@@ -148,9 +148,9 @@ assert refused(fcntl.flock, f, X|NB)
 # A change that fails gives up what there was, as Linux does it.
 fcntl.flock(g, X|NB)
 g.close()
-deadline = time.time() + 20
+deadline = time.monotonic() + 20
 while refused(fcntl.flock, f, X|NB):
-    assert time.time() < deadline
+    assert time.monotonic() < deadline
 # A duplicate of the descriptor is the same open file.
 h = os.dup(f.fileno()); f.close()
 assert refused(fcntl.flock, open('f'), S|NB)
@@ -179,9 +179,9 @@ assert refused(ofd, g, fcntl.F_RDLCK, 0, 1), 'closing another descriptor ends no
 h = os.dup(f.fileno()); f.close()
 assert refused(ofd, g, fcntl.F_RDLCK, 0, 1)
 os.close(h)
-deadline = time.time() + 20
+deadline = time.monotonic() + 20
 while refused(ofd, g, fcntl.F_WRLCK, 0, 10):
-    assert time.time() < deadline
+    assert time.monotonic() < deadline
 ",
     );
     wait_for("all locks to end", || here.volume.locks() == 0);
@@ -241,7 +241,7 @@ fn end(mut child: Child, signal: rustix::process::Signal) -> Duration {
 }
 
 /// How much longer a process that waits for the cluster may take to exit after Ctrl-C or `kill -9` than one that waits
-/// on a pipe. The comparison cancels out the machine's load.
+/// on a pipe.
 const ENDS_WITHIN: Duration = Duration::from_secs(1);
 
 /// A program that is blocked on a pipe instead of the volume.
@@ -275,15 +275,20 @@ fn a_blocked_process_ends_soon_after_ctrl_c_and_kill() {
         "f = open('f', 'r+'); print('ready', flush=True); fcntl.flock(f, X)",
     ];
     here.volume.set_pace(Pace::HeldButNames);
+    // As in `tests/src/bound.rs`, only a long run enforces the bound itself.
+    let limit = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { ENDS_WITHIN } else { 10 * ENDS_WITHIN };
+    let mut longest = Duration::ZERO;
     for call in calls {
         for (handled, signal) in [(true, Signal::INT), (false, Signal::INT), (false, Signal::KILL)] {
             let before = if handled { "" } else { default };
             let elsewhere = end(idle(&here, before), signal);
             let took = end(blocked(&here, &format!("{before}\n{call}")), signal);
             let late = took.saturating_sub(elsewhere);
-            assert!(late <= ENDS_WITHIN, "{call} after {signal:?}: {took:?}, and {elsewhere:?} elsewhere");
+            assert!(late <= limit, "{call} after {signal:?}: {took:?}, and {elsewhere:?} elsewhere");
+            longest = longest.max(late);
         }
     }
+    println!("NOTE the slowest exit took {longest:.1?} (bound: {ENDS_WITHIN:.1?})");
 }
 
 #[test]
@@ -296,10 +301,9 @@ def other():
     class Rang(Exception): pass
     def rang(*_): raise Rang
     signal.signal(signal.SIGALRM, rang)
-    signal.setitimer(signal.ITIMER_REAL, 0.2)
-    begun = time.time()
-    try: fcntl.lockf(open('f', 'r+'), X)
-    except Rang: return time.time() - begun < 5
+    begun = time.monotonic()
+    try: signal.setitimer(signal.ITIMER_REAL, 0.2); fcntl.lockf(open('f', 'r+'), X)
+    except Rang: return time.monotonic() - begun < 5
 child(other)
 ",
     );

@@ -1,7 +1,7 @@
 //! A worker whose client core panics is replaced, and loses nothing.
 
 use holdfast_tests::mount::Wanted;
-use holdfast_tests::{Cluster, Options, can_inject_faults, until};
+use holdfast_tests::{Cluster, Options, bound, can_inject_faults, until};
 use std::io::Write;
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ fn a_worker_whose_core_panics_is_replaced() {
     // Each new worker repeats the lookup and panics, until the request is given up.
     let error = std::fs::metadata(at.join("poison")).expect_err("never served");
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
-    let next = until("the next worker", Duration::from_secs(20), || mount.process().worker()).expect("it runs");
+    let next =
+        until("the next worker", bound::limit(Duration::from_secs(20)), || mount.process().worker()).expect("it runs");
     assert_ne!(next, first);
     let log = mount.process().log();
     assert_eq!(log.matches("exit status: 101").count(), 3, "{log}");

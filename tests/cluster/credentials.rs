@@ -7,7 +7,7 @@ mod table;
 
 use bytes::Bytes;
 use caller::{Caller, first_chunk};
-use holdfast_tests::{Cluster, Options, until};
+use holdfast_tests::{Cluster, Options, bound, until};
 use holdfast_types::{FileName, InodeId, SessionId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::AuthorityRequest;
@@ -41,7 +41,7 @@ fn issue(cluster: &Cluster, name: &str, words: &str) -> PathBuf {
 /// Waits for an event with this code and actor whose line has these words.
 fn await_event(cluster: &Cluster, code: &str, actor: &str, words: &str) {
     let found = until("the event is recorded", Duration::from_secs(30), || {
-        let (events, _) = cluster.admin_json(&["events", "--json"], Duration::from_secs(20))?;
+        let (events, _) = cluster.admin_json(&["events", "--json"], bound::limit(Duration::from_secs(20)))?;
         let is_it = |event: &serde_json::Value| {
             event["code"] == code && event["actor"] == actor && event.to_string().contains(words)
         };

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(90);
-/// Shorter than the interval of regular checkpoints.
+/// Shorter than the interval of regular checkpoints, so it gets no slack. Freed space is due after 1.5 s.
 const SECONDS: Duration = Duration::from_secs(20);
 const MIB: u64 = 1 << 20;
 /// The free space that an idle disk keeps, and some for the file system's own blocks.

@@ -6,7 +6,7 @@ use holdfast_tests::cluster::free_address;
 use holdfast_tests::command::{holdfast, quote, repository, shell};
 use holdfast_tests::process::Process;
 use holdfast_tests::prometheus::Prometheus;
-use holdfast_tests::{Cluster, Options, can_inject_faults, can_mount, note, until};
+use holdfast_tests::{Cluster, Options, bound, can_inject_faults, can_mount, until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::io::{ErrorKind, Write};
@@ -79,7 +79,7 @@ impl Watched {
         let begun = Instant::now();
         let all = || started.iter().map(|named| (*named, true)).chain(ended.iter().map(|named| (*named, false)));
         // Prometheus is asked first, because that starts no process.
-        let status = until(&format!("{started:?} to start and {ended:?} to end"), WITHIN, || {
+        let status = until(&format!("{started:?} to start and {ended:?} to end"), bound::limit(WITHIN), || {
             for (named, is_on) in all() {
                 let found = self.in_prometheus(named)?;
                 ensure!(found == [is_on; 2], "metric and alert of {named:?}: {found:?}");
@@ -95,8 +95,7 @@ impl Watched {
         });
         let status =
             status.with_context(|| self.cluster.admin(&["status"]).unwrap_or_else(|error| error.to_string()))?;
-        ensure!(begun.elapsed() <= WITHIN, "{started:?} and {ended:?} took {:?}", begun.elapsed());
-        note(&format!("{:.1} s until {started:?} showed and {ended:?} cleared", begun.elapsed().as_secs_f64()));
+        bound::check(&format!("showing {started:?} and clearing {ended:?}"), begun.elapsed(), WITHIN);
         for named in started {
             let finding = find(&status["findings"], *named).context("found above")?;
             ensure!(["since", "effect", "action"].iter().all(|key| finding[key].is_string()), "{finding}");
@@ -201,13 +200,13 @@ fn lost_servers_and_full_volumes_are_reported_everywhere() {
     watched.json(&["volume", "create", "one", "--inodes", "0", "--snapshots", "daily=1"]).expect("created");
     fill_volumes(&mut watched).expect("volumes");
     // A rate needs two scrapes.
-    until("data in every panel", WITHIN, || check_dashboard(&watched)).expect("the dashboard");
+    until("data in every panel", bound::limit(WITHIN), || check_dashboard(&watched)).expect("the dashboard");
     lose_servers(&mut watched).expect("servers");
     let volumes = [("volume_nearly_full", "volume main"), ("volume_full", "volume main")];
     watched.expect("healthy", &[], &volumes).expect("the limit was lifted");
 
     assert_eq!(watched.json(&["fence", "--volume", "main"]).expect("fenced")[0]["fenced"], true);
-    let events = until("`--follow` to print each event once", WITHIN, || {
+    let events = until("`--follow` to print each event once", bound::limit(WITHIN), || {
         let key = |event: &Value| ["time", "code", "subject", "phase"].map(|key| event[key].to_string());
         let (events, lines) = (watched.json(&["events"])?, std::fs::read_to_string(&followed)?);
         let printed: Vec<Value> = lines.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
@@ -247,7 +246,7 @@ fn break_disks(watched: &mut Watched) -> Result<()> {
     watched.json(&["scrub", "--now"])?;
     watched.expect("degraded", &[damaged], &[])?;
     // The node may report the repair one heartbeat after the damage.
-    until("the event of the repair", WITHIN, || {
+    until("the event of the repair", bound::limit(WITHIN), || {
         let events = watched.json(&["events"])?;
         ensure!(find(&events, ("blocks_repaired", "storage node 1")).is_some(), "{events}");
         Ok(())

@@ -27,6 +27,7 @@ libc = ctypes.CDLL(None, use_errno=True)
 libc.syscall.restype = ctypes.c_long
 RWF_NOAPPEND = 0x20
 LIMIT = 60
+SEED = int(os.environ.get("HOLDFAST_SEED", "1"))
 # Longer than the kernel caches attributes under a read lease.
 ATTRIBUTES_LAPSE = 5
 MIB = 1 << 20
@@ -341,13 +342,14 @@ def a_removed_directory_never_seems_to_have_lost_its_attributes(a, b):
 
 
 def one_of_two_equal_renames_succeeds(a, b):
-    def claim(at):
+    def claim(at, seed):
         def claims():
+            pauses = random.Random(seed)
             for number in range(rounds):
                 if number % 2:
                     os.path.exists(f"{at}/claims/job-{number}")
                 both.wait(60)
-                time.sleep(random.random() * 0.002)
+                time.sleep(pauses.random() * 0.002)
                 with contextlib.suppress(FileNotFoundError):
                     os.rename(f"{at}/claims/job-{number}", f"{at}/claims/taken-{number}")
                     claimed.append(number)
@@ -364,7 +366,7 @@ def one_of_two_equal_renames_succeeds(a, b):
             else:
                 put(path, b"")
     yield
-    together(claim(a), claim(b))
+    together(claim(a, SEED), claim(b, SEED + 1))
     assert sorted(claimed) == list(range(rounds))
 
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use holdfast_tests::{Cluster, Options, Told, can_mount, until};
+use holdfast_tests::{Cluster, Options, Told, bound, can_mount, until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -297,11 +297,10 @@ fn signals_and_unmounts_work_during_an_outage() {
         writeln!(other.stdin.as_mut().expect("piped"), "go").expect("reads");
         until("a call outside the mount", LIMIT, || is_in_its_call(&other)).expect("makes its call");
         let took = [other, child].map(|child| end(child, call, signal));
-        if took[1].saturating_sub(took[0]) > ENDS_WITHIN {
-            late.push(format!("{call} after {signal:?}: {:?}, and {:?} elsewhere", took[1], took[0]));
-        }
+        late.push((took[1].saturating_sub(took[0]), format!("{call} after {signal:?}")));
     }
-    assert!(late.is_empty(), "{late:#?}");
+    let (longest, what) = late.into_iter().max().expect("there are calls");
+    bound::check(&format!("the slowest exit ({what})"), longest, ENDS_WITHIN);
     drop(holder);
     // Unmount one mount normally and one by force. Their processes exit or are killed.
     for (path, lazy) in paths.iter().zip([false, true]) {

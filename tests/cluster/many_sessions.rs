@@ -3,7 +3,7 @@
 
 use holdfast_client::{Call, Client, ClusterFile, MountOptions, Notice, OpenMode, Reply};
 use holdfast_tests::mount::Wanted;
-use holdfast_tests::{Cluster, Options, can_mount, note, report};
+use holdfast_tests::{Cluster, Options, bound, can_mount, note, report};
 use holdfast_types::limits::{DRIFT_MARGIN, LEASE_TTL, SESSION_TTL};
 use holdfast_types::{FileName, InodeId, ShardId};
 use holdfast_wire::lock::{Lock, LockKind, LockSpace};
@@ -26,7 +26,7 @@ const FILES: usize = 100;
 const AT_ONCE: usize = 10;
 /// Enough for the connections of all clients, with a margin.
 const DESCRIPTORS: u64 = 8192;
-/// The longest allowed outage. A long run has the machine to itself; a short run shares it with another test.
+/// The longest allowed outage.
 const SERVES: Duration = Duration::from_secs(3);
 
 fn name(text: &str) -> FileName {
@@ -187,7 +187,7 @@ fn failover_is_fast_and_a_dead_client_stalls_only_its_volume() {
     if !can_mount(test, &[]) {
         return;
     }
-    let (volumes, serves) = if report::long() { (VOLUMES, SERVES) } else { (VOLUMES / 10, 2 * SERVES) };
+    let volumes = if report::long() { VOLUMES } else { VOLUMES / 10 };
     allow_descriptors();
     let mut cluster = Cluster::start(&Options::default()).expect("a healthy cluster");
     let file = ClusterFile::load(&cluster.file()).expect("readable");
@@ -221,17 +221,11 @@ fn failover_is_fast_and_a_dead_client_stalls_only_its_volume() {
         (look.await.expect("it is told"), changed)
     });
     let (held_up, others) = (changed[0], changed[1..].iter().max().expect("other volumes"));
-    note(&format!(
-        "the leader of {count} sessions died: all other volumes changed within {} ms, that of a dead client after {} ms, and was looked at after {} ms",
-        others.as_millis(),
-        held_up.as_millis(),
-        looked.as_millis()
-    ));
-    assert!(*others < serves && looked < serves, "served after {others:?}, looked at after {looked:?}");
-    assert!(
-        (LEASE_TTL..looked + SESSION_TTL + DRIFT_MARGIN).contains(&held_up),
-        "a dead client stalled its volume for {held_up:?}"
-    );
+    bound::check(&format!("a failover under {count} sessions"), *others, SERVES);
+    bound::check("a query of the dead client's volume", looked, SERVES);
+    bound::check("a change of the dead client's volume", held_up, looked + SESSION_TTL + DRIFT_MARGIN);
+    assert!(held_up >= LEASE_TTL, "a change waited only {held_up:?} for the dead client's lease");
+    assert!(*others < held_up && looked < held_up, "only the change of its own volume waits for the dead client");
     assert!(sessions.iter().flatten().all(|(client, _)| client.is_attached()), "all other sessions survive");
     lives.shutdown_background();
 }
@@ -264,14 +258,12 @@ fn status_is_quick_with_a_thousand_volumes_and_sessions() {
     {
         let begun = Instant::now();
         let text = cluster.admin(words).expect("answered");
-        let took = begun.elapsed();
-        note(&format!("{words:?} took {} ms with {count} volumes and sessions", took.as_millis()));
+        bound::check(&format!("{words:?} with {count} volumes and sessions"), begun.elapsed(), Duration::from_secs(1));
         let answer: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         assert!(
             answer.pointer(list).and_then(|list| list.as_array()).is_some_and(|list| list.len() >= count),
             "{words:?}"
         );
-        assert!(took < if report::long() { Duration::from_secs(1) } else { SERVES }, "{words:?} took {took:?}");
     }
     assert_eq!(cluster.status().expect("a status")["sessions"], sessions.len());
     lives.shutdown_background();

@@ -4,14 +4,13 @@
 use holdfast_tests::command::{quote, shell};
 use holdfast_tests::load::{Load, Report};
 use holdfast_tests::report::long;
-use holdfast_tests::{Cluster, Options, can_mount, note};
+use holdfast_tests::{Cluster, Options, bound, can_mount, note};
 use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// The longest time from the return of power to the first durable write of a new mount. The target is ten seconds on an
-/// idle machine; here two tests share two cores.
-const SERVES_AFTER_MAX: Duration = Duration::from_secs(30);
+/// The longest time from the return of power to the first durable write of a new mount.
+const SERVES_AFTER_MAX: Duration = Duration::from_secs(10);
 /// How many of the latest loads are verified after each cut. All are verified at the end.
 const LOOKED_AT: usize = 2;
 
@@ -58,7 +57,9 @@ fn synced_data_survives_total_power_loss() {
         // In the last round the old mount is not fenced.
         let waits = cut == cuts;
         let [whole, serves] = come_back(&mut cluster, mount, &at, waits);
-        assert!(waits || serves < SERVES_AFTER_MAX, "cut {cut}: no write succeeded for {serves:?}");
+        if !waits {
+            bound::check(&format!("cut {cut}: the first write"), serves, SERVES_AFTER_MAX);
+        }
         reports.iter().enumerate().rev().take(LOOKED_AT).for_each(|(load, report)| check(cut, load, report));
         cluster.admin(&["fsck"]).unwrap_or_else(|error| panic!("cut {cut}: {error:#}"));
         let acknowledged = reports[reports.len() - 1].acknowledged();

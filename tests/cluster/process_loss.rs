@@ -2,7 +2,7 @@
 
 use crate::telemetry::{configured, get, value};
 use holdfast_tests::load::Load;
-use holdfast_tests::{Cluster, Options, can_mount, until};
+use holdfast_tests::{Cluster, Options, bound, can_mount, until};
 use rustix::process::Signal;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
@@ -94,7 +94,7 @@ fn a_frozen_storage_node_is_harmless_when_it_wakes() {
     let freeze = |cluster: &mut Cluster| cluster.server("storage-2").expect("ours").suspend().expect("frozen");
     ride_out(&mut cluster, freeze, |cluster| {
         // The node is removed from the views while frozen, so its late messages carry a stale epoch.
-        until("the frozen node to be out of every group", Duration::from_secs(10), || {
+        until("the frozen node to be out of every group", bound::limit(Duration::from_secs(10)), || {
             let status = cluster.status()?;
             let groups = &status["groups"];
             anyhow::ensure!(groups["degraded"] == groups["total"] && groups["waiting"] == 0, "{status}");

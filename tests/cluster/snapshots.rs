@@ -4,7 +4,7 @@ use anyhow::ensure;
 use holdfast_tests::command::{holdfast, quote, shell};
 use holdfast_tests::lab::Lab;
 use holdfast_tests::report::long;
-use holdfast_tests::{Ended, Options, can_mount, note, until};
+use holdfast_tests::{Ended, Options, bound, can_mount, note, until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
 use std::io::Write;
@@ -346,8 +346,7 @@ fn a_snapshot_and_a_clone_take_no_longer_for_a_large_volume() {
     lab.script(live, &format!("dd if=/dev/urandom of=big bs=1M count={mib} conv=fsync status=none; sync -f ."));
     let full = timed(&lab, "full");
     note(&format!("snapshot and clone: {empty:.0?} when empty, {full:.0?} with {directories},000 files and {mib} MiB"));
-    // Only a long run has the machine to itself.
-    assert!(!long() || full.iter().all(|took| *took < Duration::from_secs(1)), "{full:?}");
+    bound::check("the slower of snapshot and clone", full[0].max(full[1]), Duration::from_secs(1));
     let said = lab.within("full", &format!("find . -type f | wc -l; cat {directories}/1000; stat -c %s big"));
     assert_eq!(said, format!("{}\n1000\n{}\n", directories * 1000 + 1, (mib as u64) << 20));
 }

@@ -1,7 +1,7 @@
 //! Every role serves `/healthz`, `/readyz` and `/metrics` at the address in its `ready` line or its configuration.
 
 use holdfast_tests::process::field;
-use holdfast_tests::{Cluster, Options, can_mount, metrics, until};
+use holdfast_tests::{Cluster, Options, bound, can_mount, metrics, until};
 use std::path::Path;
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ fn every_role_serves_health_and_metrics() {
     let total = |name: &str| of_servers.iter().map(|page| value(page, name)).sum::<f64>();
     assert!(total("holdfast_metadata_request_seconds_count{operation=\"create\"}") >= 20.0);
     assert!(total("holdfast_metadata_stage_seconds_count{stage=\"log\"}") >= 20.0);
-    until("the leader's metrics to say that it leads", Duration::from_secs(20), || {
+    until("the leader's metrics to say that it leads", bound::limit(Duration::from_secs(20)), || {
         let of_leader = metrics(&configured(cluster.folder(), &cluster.leader_of(1)?));
         anyhow::ensure!(value(&of_leader, "holdfast_metadata_leads{shard=\"1\"}") == 1.0, "they do not");
         Ok(())
@@ -60,7 +60,7 @@ fn every_role_serves_health_and_metrics() {
     for name in ["metadata-2", "metadata-3"] {
         cluster.server(name).expect("there").kill().expect("killed");
     }
-    until("a reason", Duration::from_secs(20), || {
+    until("a reason", bound::limit(Duration::from_secs(20)), || {
         let answer = get(&metadata, "/readyz")?;
         anyhow::ensure!(answer.starts_with("HTTP/1.1 503") && answer.contains("has no leader"), "{answer}");
         Ok(())
@@ -89,7 +89,7 @@ fn a_slow_call_is_logged() {
     let writer = std::thread::spawn(move || std::fs::create_dir(at.join("slow")));
     // The mount reports a wait after 2 s, and a call is slow after one.
     let process = cluster.mounted(mount).process();
-    let waited = until("the mount to wait", Duration::from_secs(20), || {
+    let waited = until("the mount to wait", bound::limit(Duration::from_secs(20)), || {
         anyhow::ensure!(process.log().contains("waiting for the cluster"), "{}", process.log_tail());
         Ok(())
     });
@@ -98,7 +98,7 @@ fn a_slow_call_is_logged() {
     }
     waited.expect("it says so");
     writer.join().expect("no panic").expect("the create completes");
-    until("a line in a log", Duration::from_secs(20), || {
+    until("a line in a log", bound::limit(Duration::from_secs(20)), || {
         let log = cluster.mounted(mount).process().log();
         let line = log.lines().find(|line| line.contains("slow call") && line.contains("total_ms=")).map(str::to_owned);
         anyhow::Context::with_context(line, || format!("no line about it in\n{log}"))

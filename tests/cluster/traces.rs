@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use collector::{Collector, HEADER, Received, text};
 use holdfast_tests::mount::Wanted;
 use holdfast_tests::process::Process;
-use holdfast_tests::{Cluster, Options, can_inject_faults, can_mount, until};
+use holdfast_tests::{Cluster, Options, bound, can_inject_faults, can_mount, until};
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -138,7 +138,8 @@ fn a_trace_runs_from_the_fuse_request_to_every_disk() {
     with_mount(&mut cluster, "", &format!("{dead} ~TIMEOUT=600000 OTEL_BSP_MAX_QUEUE_SIZE=8"), |at| {
         (0..20).for_each(|n| write_durably(at.join(format!("g{n}"))).expect("written"));
     });
-    assert!(begun.elapsed() < LIMIT, "{:?}", begun.elapsed());
+    // Even with its slack, this bound is below the exporter's timeout.
+    bound::check("a mount's life beside a silent collector", begun.elapsed(), LIMIT);
 
     // A wrong setting and a collector that does not speak the protocol are logged.
     let log = with_mount(&mut cluster, "", &format!("{http} OTEL_TRACES_SAMPLER=1%"), |_| {});

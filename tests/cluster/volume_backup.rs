@@ -248,11 +248,16 @@ fn a_volume_comes_back_from_s3_after_the_loss_of_its_cluster() {
 
 #[test]
 fn a_volume_comes_back_from_seaweedfs() {
+    let name = "volume_backup::a_volume_comes_back_from_seaweedfs";
     if !holdfast_tests::report::long() {
-        return skip("volume_backup::a_volume_comes_back_from_seaweedfs", "HOLDFAST_TEST_LONG=1 runs it");
+        return skip(name, "HOLDFAST_TEST_LONG=1 runs it");
     }
-    let weed = std::env::var_os("HOLDFAST_TEST_SEAWEEDFS").map(PathBuf::from).or_else(|| find("weed"));
-    let weed = weed.expect("install conda-forge's seaweedfs, and name its program `weed` in HOLDFAST_TEST_SEAWEEDFS");
+    let Some(weed) = std::env::var_os("HOLDFAST_TEST_SEAWEEDFS").map(PathBuf::from).or_else(|| find("weed")) else {
+        return skip(name, "SeaweedFS is not installed");
+    };
+    if !can_mount(name, &[]) {
+        return;
+    }
     let (site, cluster) = (Site::start_seaweedfs(&weed), small_cluster());
     let local = |script: &str| shell(&format!("cd {}\n{script}", quote(&site.folder)), LIMIT).expect(script);
     local("mkdir tree; head -c 3300000 /dev/urandom | split -b 3000 -a 3 - tree/");

@@ -5,7 +5,7 @@ mod cases;
 
 use cases::{Away, Case, Grain, Takeover};
 use holdfast_tests::mount::{Mount, Wanted};
-use holdfast_tests::{Cluster, Options, Told, can_inject_faults, can_mount, note, report, until};
+use holdfast_tests::{Cluster, Options, Told, bound, can_inject_faults, can_mount, report, until};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -343,10 +343,9 @@ impl Scene {
         let logs: String = self.cluster.servers().iter().map(|server| server.log()).collect();
         let events: Vec<&str> =
             logs.lines().filter(|line| line.contains("session taken over") && line.contains(&old)).collect();
-        assert!(
-            matches!(events[..], [one] if one.contains("cause=") && one.contains("took_ms=")),
-            "{what}: {events:?}"
-        );
+        // The cause shows that an explicit takeover did not wait for the session to time out.
+        let cause = play.case.takeover.logged_cause();
+        assert!(matches!(events[..], [one] if one.contains(cause) && one.contains("took_ms=")), "{what}: {events:?}");
         let opened = File::open(self.path(play.first, &play.file)).map(drop).map_err(|error| error.raw_os_error());
         assert_eq!(opened, Err(Some(libc::EIO)), "{what}: the first mount must be unusable");
     }
@@ -401,9 +400,7 @@ impl Play {
     }
 
     fn judge(&self, took: Duration, ordinary: Duration) {
-        note(&format!("{}: taken over after {:.0} ms", self.what, took.as_secs_f64() * 1e3));
-        let allowed = self.case.takeover.allowed() + ordinary;
-        assert!(took < allowed, "{}: the takeover took {took:?}, more than {allowed:?}", self.what);
+        bound::check(&format!("{}: the takeover", self.what), took, self.case.takeover.bound() + ordinary);
     }
 
     /// The successor has opened the file. From now on no write of the first host may reach it.

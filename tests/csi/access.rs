@@ -9,14 +9,14 @@ use holdfast_csi_driver::proto::{
 };
 use holdfast_tests::chart::{can_render, objects};
 use holdfast_tests::command::{holdfast, run};
-use holdfast_tests::note;
+use holdfast_tests::{Cluster, bound, note};
 use rustix::process::{Signal, kill_process_group};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// The promise is one second; the rest is a margin for a busy machine.
-const TAKEOVER: Duration = Duration::from_secs(3);
+/// The promised time from the detach of a frozen node to the first write on another.
+const TAKEOVER: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_shared_volume_is_coherent_and_detaches_per_node() {
@@ -188,6 +188,10 @@ async fn a_mount_keeps_its_secret_for_its_lifetime() {
     world.assert_nothing_left(&[]);
 }
 
+fn takeovers_by_silence(cluster: &mut Cluster) -> usize {
+    cluster.servers().iter().map(|server| server.log().matches("cause=\"silence\"").count()).sum()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fenced_node_changes_nothing_when_it_wakes() {
     let Some(mut world) = world("a_fenced_node_changes_nothing_when_it_wakes") else { return };
@@ -204,6 +208,7 @@ async fn a_fenced_node_changes_nothing_when_it_wakes() {
     let mount = world.group_of_mount(&on_a.staging);
     kill_process_group(mount, Signal::STOP).expect("stopped");
     world.driver("a").suspend().expect("stopped");
+    let timed_out = takeovers_by_silence(&mut world.cluster);
     // The orchestrator abandons the node without unpublishing or unstaging anything there.
     let begun = Instant::now();
     b.controller.controller_unpublish_volume(unpublish(&id, "a")).await.expect("detached, and fenced");
@@ -214,7 +219,8 @@ async fn a_fenced_node_changes_nothing_when_it_wakes() {
     taken.write_all_at(b"bbbb", 0).and_then(|()| taken.sync_all()).expect("and writes");
     let took = begun.elapsed();
     note(&format!("a volume taken from a frozen node: fenced after {fenced:.2?}, written on another after {took:.2?}"));
-    assert!(took < TAKEOVER, "{took:?}");
+    bound::check("the takeover", took, TAKEOVER);
+    assert_eq!(takeovers_by_silence(&mut world.cluster), timed_out, "the successor waited for a session timeout");
     drop(taken);
     kill_process_group(mount, Signal::CONT).expect("goes on");
     world.driver("a").signal(Signal::CONT).expect("goes on");

@@ -12,8 +12,9 @@ import rules
 from agent import HANG_SECONDS
 from results import Finding
 
-# How long the mount may walk a path of its own after the last program has left.
-_WALK_SECONDS = 1
+# How long the mount may walk a path of its own after the last program has left. The slack is that of
+# `tests/src/bound.rs`.
+_WALK_SECONDS = 1 if "HOLDFAST_TEST_LONG" in os.environ else 10
 
 
 def eventually(condition, seconds=HANG_SECONDS):

@@ -4,7 +4,9 @@
 //!   goes to a [`Janitor`] process *before* the action, and the janitor outlives the test.
 //! * A test that cannot run calls [`skip`] and is counted. It never passes silently.
 //! * Tests wait for conditions ([`until`]) instead of sleeping wherever they can.
+//! * Outside `--long`, seeds are fixed ([`report::seed`]) and bounds on real time have slack ([`bound`]).
 
+pub mod bound;
 pub mod browser;
 pub mod chaos;
 pub mod chart;

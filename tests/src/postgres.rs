@@ -68,6 +68,8 @@ impl Postgres {
         let mut command = Command::new("runuser");
         command.args(["-u", "postgres", "--"]).arg(Self::program(words[0])).args(&words[1..]);
         command.env("PGHOST", &self.socket).env("PGDATABASE", "postgres").current_dir("/");
+        // By default pgbench takes its seed from the clock.
+        command.env("PGBENCH_RANDOM_SEED", crate::report::seed().to_string());
         command
     }
 

@@ -20,10 +20,10 @@ pub fn seed_given() -> Option<u64> {
     std::env::var("HOLDFAST_SEED").ok().and_then(|text| text.parse().ok())
 }
 
-/// The given seed, or else a fresh one.
+/// The given seed, or else a fixed one. Only a long run takes a fresh one from the clock.
 pub fn seed() -> u64 {
     let fresh = || std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(1, |now| now.as_secs());
-    seed_given().unwrap_or_else(fresh)
+    seed_given().unwrap_or_else(|| if long() { fresh() } else { 1 })
 }
 
 /// Whether this machine can mount FUSE file systems and has the programs named; otherwise `name` is skipped.

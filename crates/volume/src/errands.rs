@@ -99,7 +99,6 @@ mod tests {
         for _ in 0..20 {
             assert_eq!(ask("/a", 5).await, None);
         }
-        assert_eq!(begun.load(Ordering::SeqCst), 1);
         answer.send(7).expect("it waits");
         // The path becomes free again, whether or not the first caller has seen the result.
         let until = std::time::Instant::now() + Duration::from_secs(10);
@@ -107,6 +106,7 @@ mod tests {
             assert!(std::time::Instant::now() < until, "the place is still taken");
             tokio::task::yield_now().await;
         }
+        assert_eq!(begun.load(Ordering::SeqCst), 1);
         answer.send(8).expect("it waits");
         assert_eq!(ask("/a", 10_000).await, Some(8));
         assert_eq!(begun.load(Ordering::SeqCst), 2);

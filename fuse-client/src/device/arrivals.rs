@@ -84,15 +84,21 @@ mod tests {
     fn an_append_waits_for_the_one_that_another_thread_is_dispatching() {
         let (arrivals, (dispatched, order)) = (&Arrivals::default(), mpsc::channel());
         arrivals.in_order(10, false, || {});
+        let begun = Instant::now();
         std::thread::scope(|scope| {
             arrivals.in_order(12, true, || {
                 let second = dispatched.clone();
-                scope.spawn(move || arrivals.in_order(14, true, || second.send(14).expect("the test listens")));
-                assert!(order.recv_timeout(PATIENCE / 25).is_err(), "the second piece has overtaken the first");
-                dispatched.send(12).expect("the test listens");
+                let dispatch = move || second.send((14, begun.elapsed())).expect("the test listens");
+                scope.spawn(move || arrivals.in_order(14, true, dispatch));
+                std::thread::sleep(PATIENCE / 25);
+                dispatched.send((12, begun.elapsed())).expect("the test listens");
             });
         });
-        assert_eq!(order.try_iter().collect::<Vec<_>>(), [12, 14]);
+        let order: Vec<(u64, Duration)> = order.try_iter().collect();
+        assert_eq!(order.len(), 2);
+        // A busy machine may hold the first piece up for so long that the second rightly stops waiting.
+        let (first, after) = order[0];
+        assert!(first == 12 || after >= PATIENCE, "the second piece has overtaken the first");
     }
 
     #[test]

@@ -19,6 +19,8 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
+const LIMIT: Duration = Duration::from_secs(60);
+
 /// One connection to metadata server 1 and one to storage node 1. Both stay open.
 pub struct Caller<'a> {
     runtime: &'a Runtime,
@@ -51,8 +53,7 @@ impl<'a> Caller<'a> {
         message: &impl Serialize,
         payload: Bytes,
     ) -> Result<(T, Bytes), RpcError> {
-        let response =
-            self.runtime.block_on(to.call(kind as u16, codec::encode(message), payload, Duration::from_secs(20)))?;
+        let response = self.runtime.block_on(to.call(kind as u16, codec::encode(message), payload, LIMIT))?;
         Ok((codec::decode(&response.message).expect("decoded"), response.payload))
     }
 
@@ -109,7 +110,7 @@ impl<'a> Caller<'a> {
             op: op.clone(),
         };
         let payload = Bytes::from_static(if matches!(op, ChunkOp::Write { .. }) { data } else { b"" });
-        let answered = holdfast_tests::until("the node has the map", Duration::from_secs(20), || {
+        let answered = holdfast_tests::until("the node has the map", LIMIT, || {
             let answered: (ChunkAnswer, Bytes) = self.call(&self.storage, Kind::Chunk, &request, payload.clone())?;
             anyhow::ensure!(!matches!(answered.0, ChunkAnswer::Refused(Refusal::OldMap { .. })), "its map is old");
             Ok(answered)

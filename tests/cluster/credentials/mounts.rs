@@ -4,7 +4,7 @@ use super::{await_event, issue};
 use holdfast_tests::command::{Said, holdfast, quote, run, shell};
 use holdfast_tests::load::Load;
 use holdfast_tests::mount::Mount;
-use holdfast_tests::{Cluster, Options, can_mount, until};
+use holdfast_tests::{Cluster, Options, bound, can_mount, until};
 use rustix::io::Errno;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -102,7 +102,8 @@ fn restricted_mounts_and_commands_fail_at_once_and_revocation_stops_a_writer() {
     assert!(std::io::Write::write_all(&mut &last, b"late").and_then(|()| last.sync_all()).is_err());
     let report = load.stop();
     assert_eq!(fs::read(reader.path().join("last")).expect("read"), b"");
-    let (sessions, _) = cluster.admin_json(&["sessions", "--json"], Duration::from_secs(20)).expect("listed");
+    let (sessions, _) =
+        cluster.admin_json(&["sessions", "--json"], bound::limit(Duration::from_secs(20))).expect("listed");
     assert_eq!(sessions.as_array().map(Vec::len), Some(1), "{sessions}");
     drop(last);
     writer.kill().expect("killed");
@@ -115,13 +116,14 @@ fn restricted_mounts_and_commands_fail_at_once_and_revocation_stops_a_writer() {
     await_event(&cluster, "certificate_issued", "admin-1", "a certificate was issued for credential app");
     await_event(&cluster, "credential_revoked", "admin-1", "credential app");
 
-    let expired = until("it expires", Duration::from_secs(20), || {
+    let expired = until("it expires", bound::limit(Duration::from_secs(20)), || {
         anyhow::ensure!(admin(&brief, "status").stderr.contains("has expired"), "it is valid");
         Ok(())
     });
     expired.expect("expired");
     removal_revokes(&mut cluster);
-    let (list, _) = cluster.admin_json(&["credential", "list", "--json"], Duration::from_secs(20)).expect("listed");
+    let (list, _) =
+        cluster.admin_json(&["credential", "list", "--json"], bound::limit(Duration::from_secs(20))).expect("listed");
     let state = |name: &str| list.as_array()?.iter().find(|one| one["name"] == name)?["state"].as_str();
     assert_eq!(
         ["app", "brief", "reader", "metadata-3"].map(state),
@@ -139,7 +141,7 @@ fn commands_name_the_role(cluster: &Cluster, app: &Path) {
     }
     let watcher = issue(cluster, "watcher", "--role observer");
     // A storage node learns of a new credential with its next map.
-    until("every storage node to answer the observer", Duration::from_secs(20), || {
+    until("every storage node to answer the observer", bound::limit(Duration::from_secs(20)), || {
         let said = admin(&watcher, "scrub");
         anyhow::ensure!(said.success, "{said:?}");
         Ok(())

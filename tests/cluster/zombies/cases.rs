@@ -63,15 +63,20 @@ pub(super) enum Takeover {
 }
 
 impl Takeover {
-    /// The time allowed for a takeover. In a long run the test has the machine to itself and runs one takeover at a
-    /// time. A short run shares two cores between two tests of six servers each, and has ten mounts, so it only checks
-    /// that the takeover does not wait for a lease, which lasts 4 s.
-    pub(super) fn allowed(self) -> Duration {
-        match (self, report::long()) {
-            (Self::Silence, true) => Duration::from_secs(12),
-            (Self::Silence, false) => Duration::from_secs(15),
-            (Self::Fence | Self::Generation, true) => Duration::from_millis(500),
-            (Self::Fence | Self::Generation, false) => Duration::from_secs(3),
+    /// The time allowed for a takeover on an idle machine.
+    pub(super) fn bound(self) -> Duration {
+        match self {
+            Self::Silence => Duration::from_secs(12),
+            Self::Fence | Self::Generation => Duration::from_millis(500),
+        }
+    }
+
+    /// The field that names this cause in the leader's log.
+    pub(super) fn logged_cause(self) -> &'static str {
+        match self {
+            Self::Silence => "cause=\"silence\"",
+            Self::Fence => "cause=\"fence\"",
+            Self::Generation => "cause=\"generation\"",
         }
     }
 }

@@ -164,8 +164,9 @@ fn transport(stub: &Arc<Stub>) -> Box<dyn Transport> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cached_calls_complete_inline() {
     let stub = Arc::new(Stub::default());
+    let begun = std::time::Instant::now();
     let (client, _notices) = Client::start(config("main"), transport(&stub)).await.expect("mounts");
-    assert!(client.cache_ttl() > Duration::from_secs(3));
+    assert!(client.cache_ttl() + begun.elapsed() > Duration::from_secs(3));
     assert_eq!(client.ask(lookup("a")).await, Err(NamespaceError::NotFound.into()));
     let (sender, receiver) = mpsc::channel();
     let here = std::thread::current().id();

@@ -245,7 +245,7 @@ async fn a_node_refuses_foreign_callers_sessions_and_disks() {
             repeated: false,
             op: ChunkOp::DeleteVolume { volume: VolumeId(1) },
         };
-        let call = peer.call(Kind::Chunk as u16, codec::encode(&request), Bytes::new(), Duration::from_secs(5));
+        let call = peer.call(Kind::Chunk as u16, codec::encode(&request), Bytes::new(), PATIENCE);
         let answer: ChunkAnswer = codec::decode(&call.await.expect("an answer").message).unwrap();
         assert_eq!(answer, ChunkAnswer::Refused(Refusal::Forbidden), "{who}");
     }
