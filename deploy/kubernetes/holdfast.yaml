@@ -12,7 +12,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: priority
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   hard: { pods: 1M }
@@ -32,7 +32,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: metadata
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   maxUnavailable: 1
@@ -53,7 +53,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: storage
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   maxUnavailable: 1
@@ -73,7 +73,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 ---
 # Source: holdfast/templates/failover.yaml
@@ -86,7 +86,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 ---
 # Source: holdfast/templates/rbac.yaml
@@ -99,7 +99,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 ---
 # Source: holdfast/templates/csi-node.yaml
@@ -116,7 +116,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 ---
 # Source: holdfast/templates/csi-driver.yaml
@@ -128,7 +128,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 provisioner: csi.holdfast.io
 reclaimPolicy: Delete
@@ -145,7 +145,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 provisioner: csi.holdfast.io
 parameters:
@@ -164,7 +164,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 provisioner: csi.holdfast.io
 parameters:
@@ -185,7 +185,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 provisioner: csi.holdfast.io
 parameters:
@@ -208,7 +208,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 provisioner: csi.holdfast.io
 mountOptions:
@@ -230,7 +230,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 rules:
   - { apiGroups: [certificates.k8s.io], resources: [certificatesigningrequests], verbs: [create, get] }
@@ -246,7 +246,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 rules:
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, patch] }
@@ -267,7 +267,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 rules:
   - apiGroups: [""]
@@ -326,7 +326,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-node }
 subjects:
@@ -341,7 +341,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-failover }
 subjects:
@@ -356,7 +356,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: holdfast-csi-controller }
 subjects:
@@ -372,7 +372,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [holdfast-csi-node], verbs: [get] }
@@ -387,7 +387,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create] }
@@ -403,7 +403,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 rules:
   - { apiGroups: [coordination.k8s.io], resources: [leases], verbs: [list] }
@@ -419,7 +419,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 rules:
   - apiGroups: [coordination.k8s.io]
@@ -440,7 +440,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-node }
 subjects:
@@ -457,7 +457,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
 subjects:
@@ -473,7 +473,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-failover }
 subjects:
@@ -490,7 +490,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-csi-controller }
 subjects:
@@ -508,7 +508,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: metadata
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   clusterIP: None
@@ -531,7 +531,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: storage
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   clusterIP: None
@@ -553,7 +553,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   selector:
@@ -572,7 +572,7 @@ spec:
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: csi-node
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/managed-by: Helm
     spec:
       # The pod's token proves its node. It mounts no Secret, because a kubelet may read all of every Secret that it mounts.
@@ -584,7 +584,7 @@ spec:
         - operator: Exists
       containers:
         - name: holdfast
-          image: holdfast:0.2.0
+          image: holdfast:0.4.0
           imagePullPolicy: IfNotPresent
           args:
             - csi
@@ -660,7 +660,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   # All replicas can be active at once; the sidecars elect a leader.
@@ -676,7 +676,7 @@ spec:
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: csi-controller
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/managed-by: Helm
     spec:
       serviceAccountName: holdfast-csi-controller
@@ -694,7 +694,7 @@ spec:
               app.kubernetes.io/component: csi-controller
       containers:
         - name: holdfast
-          image: holdfast:0.2.0
+          image: holdfast:0.4.0
           imagePullPolicy: IfNotPresent
           args:
             - csi
@@ -788,7 +788,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: failover
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   replicas: 2
@@ -803,7 +803,7 @@ spec:
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: failover
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/managed-by: Helm
     spec:
       serviceAccountName: holdfast-failover
@@ -821,7 +821,7 @@ spec:
               app.kubernetes.io/component: failover
       containers:
         - name: holdfast
-          image: holdfast:0.2.0
+          image: holdfast:0.4.0
           imagePullPolicy: IfNotPresent
           args:
             - failover-controller
@@ -873,7 +873,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: metadata
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   serviceName: holdfast-metadata
@@ -894,7 +894,7 @@ spec:
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: metadata
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/managed-by: Helm
     spec:
       automountServiceAccountToken: false
@@ -929,7 +929,7 @@ spec:
               app.kubernetes.io/component: metadata
       containers:
         - name: holdfast
-          image: holdfast:0.2.0
+          image: holdfast:0.4.0
           imagePullPolicy: IfNotPresent
           args: [metadata, --config, /etc/holdfast/config.toml]
           env:
@@ -1016,7 +1016,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: storage
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   serviceName: holdfast-storage
@@ -1037,7 +1037,7 @@ spec:
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: storage
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/managed-by: Helm
     spec:
       automountServiceAccountToken: false
@@ -1072,7 +1072,7 @@ spec:
               app.kubernetes.io/component: storage
       containers:
         - name: holdfast
-          image: holdfast:0.2.0
+          image: holdfast:0.4.0
           imagePullPolicy: IfNotPresent
           args: [storage, --config, /etc/holdfast/config.toml]
           env:
@@ -1204,7 +1204,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   # Required: attaching allows a node to mount, and detaching fences it.

@@ -11,7 +11,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi-controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
 spec:
   # All replicas can be active at once; the sidecars elect a leader.
@@ -27,7 +27,7 @@ spec:
         app.kubernetes.io/name: holdfast
         app.kubernetes.io/instance: holdfast
         app.kubernetes.io/component: csi-controller
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "0.4.0"
         app.kubernetes.io/managed-by: Helm
     spec:
       serviceAccountName: holdfast-csi-controller
@@ -45,7 +45,7 @@ spec:
               app.kubernetes.io/component: csi-controller
       containers:
         - name: holdfast
-          image: holdfast:0.2.0
+          image: holdfast:0.4.0
           imagePullPolicy: IfNotPresent
           args:
             - csi
@@ -150,7 +150,7 @@ metadata:
     app.kubernetes.io/name: holdfast
     app.kubernetes.io/instance: holdfast
     app.kubernetes.io/component: csi
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.4.0"
     app.kubernetes.io/managed-by: Helm
   annotations:
     snapshot.storage.kubernetes.io/is-default-class: "true"

@@ -1,7 +1,7 @@
-//! `cargo xtask upgrade-test`: a rolling upgrade from the previous release while PostgreSQL runs. `cargo xtask test`
-//! includes it only with `--long`.
+//! `cargo xtask upgrade-test`: rolling upgrades from earlier releases while PostgreSQL runs. `cargo xtask test`
+//! includes them only with `--long`.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use holdfast_tests::command::{holdfast, must, quote, repository, shell};
 use holdfast_tests::postgres::{PROGRAMS, Postgres};
 use holdfast_tests::site::{LIMIT, SERVERS, Site, install};
@@ -13,20 +13,29 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Knows the commit of the previous release, and builds it.
-const RELEASE_SCRIPT: &str = "tests/compat/release.sh";
-/// The highest protocol level of the previous release.
-const RELEASE_LEVEL: Level = Level::V2;
 /// No transaction and no `df` may take longer.
 const STALL_MAX: Duration = Duration::from_secs(1);
 
-/// `$HOLDFAST_RELEASE_BIN`, or the previous release, built from git history and kept in the target folder.
-fn release() -> Result<PathBuf> {
+/// An earlier release.
+struct Release {
+    commit: &'static str,
+    /// Its highest protocol level.
+    level: Level,
+    program: PathBuf,
+}
+
+/// A release of `compat/releases.txt`, by default the previous one. It is built from git history and kept in the target
+/// folder.
+fn release(version: Option<&str>) -> Result<Release> {
+    let is_wanted = |line: &&str| version.is_none() || line.split(' ').next() == version;
+    let line = include_str!("../compat/releases.txt").lines().rfind(is_wanted).context("no such release")?;
+    let words: Vec<&'static str> = line.split(' ').collect();
+    let [version, commit, level] = words[..] else { bail!("releases.txt has the malformed line {line:?}") };
     let target = std::env::current_exe()?.ancestors().nth(3).context("no target folder")?.to_path_buf();
-    let mut script = Command::new(repository().join(RELEASE_SCRIPT));
-    let said = script.arg(target).stderr(Stdio::inherit()).output()?;
-    ensure!(said.status.success(), "cannot build the previous release");
-    Ok(String::from_utf8(said.stdout)?.trim_end().into())
+    let mut script = Command::new(repository().join("tests/compat/release.sh"));
+    let said = script.arg(target).arg(version).stderr(Stdio::inherit()).output()?;
+    ensure!(said.status.success(), "cannot build release {version}");
+    Ok(Release { commit, level: Level(level.parse()?), program: String::from_utf8(said.stdout)?.trim_end().into() })
 }
 
 /// One kind of load: its number of runs, and its longest wait since the last check.
@@ -81,7 +90,7 @@ fn wait_for_mount(site: &Site, level: Level) -> Result<()> {
 }
 
 /// The steps of docs/upgrading.md. `done` is called after each.
-fn upgrade(site: &mut Site, old: &Path, done: &mut dyn FnMut(&str) -> Result<()>) -> Result<()> {
+fn upgrade(site: &mut Site, old: &Release, done: &mut dyn FnMut(&str) -> Result<()>) -> Result<()> {
     let new = holdfast()?;
     let mut restart = |site: &mut Site, name: &str, program: &Path, step: &str| {
         site.stop(name)?;
@@ -92,16 +101,15 @@ fn upgrade(site: &mut Site, old: &Path, done: &mut dyn FnMut(&str) -> Result<()>
         restart(site, name, &new, "upgrade")?;
     }
     for name in ["metadata-2", "storage-2"] {
-        restart(site, name, old, "roll back")?;
+        restart(site, name, &old.program, "roll back")?;
         let status = until("a healthy cluster", LIMIT, || site.admin(&["status"]))?;
         assert!(status.contains("mixed builds"), "{status}");
         let refused = site.try_admin(&["upgrade", "finalize", "--yes"])?;
-        let commit = must(Command::new(repository().join(RELEASE_SCRIPT)).arg("--commit"), LIMIT)?;
-        assert!(!refused.success && refused.stderr.contains(commit.trim_end()), "{}", refused.stderr);
+        assert!(!refused.success && refused.stderr.contains(old.commit), "{}", refused.stderr);
         restart(site, name, &new, "upgrade again")?;
     }
     site.admin(&["upgrade", "finalize", "--yes"])?;
-    wait_for_mount(site, RELEASE_LEVEL)?;
+    wait_for_mount(site, old.level)?;
     done("finalize")?;
 
     let program = site.folder().join("holdfast");
@@ -114,11 +122,11 @@ fn upgrade(site: &mut Site, old: &Path, done: &mut dyn FnMut(&str) -> Result<()>
     Ok(())
 }
 
-fn upgrade_under_load(site: &mut Site) -> Result<()> {
-    let (old, program, local) = (release()?, site.folder().join("holdfast"), tempfile::tempdir()?);
-    site.init(&old)?;
-    site.start(&SERVERS, &old)?;
-    install(&std::fs::read(&old)?, &program)?;
+fn upgrade_under_load(site: &mut Site, version: Option<&str>) -> Result<()> {
+    let (old, program, local) = (release(version)?, site.folder().join("holdfast"), tempfile::tempdir()?);
+    site.init(&old.program)?;
+    site.start(&SERVERS, &old.program)?;
+    install(&std::fs::read(&old.program)?, &program)?;
     let at = site.mount("mount", &program, "main", "noatime")?;
     let server = Postgres::create(&at, local.path());
     server.start();
@@ -142,8 +150,8 @@ fn upgrade_under_load(site: &mut Site) -> Result<()> {
     server.stop("fast")?;
     site.stop("mount")?;
 
-    // The previous release can still mount the finalized cluster, and reads what the new worker wrote.
-    site.mount("mount", &old, "main", "noatime")?;
+    // The release can still mount the finalized cluster, and reads what the new worker wrote.
+    site.mount("mount", &old.program, "main", "noatime")?;
     server.check_pages();
     site.stop("mount")?;
     site.admin(&["fsck"])?;
@@ -157,16 +165,26 @@ fn an_upgrade_under_load_causes_no_error_or_stall() {
     let programs = [&PROGRAMS[..], &["ip", "nsenter", "df"]].concat();
     if can_mount("an_upgrade_under_load_causes_no_error_or_stall", &programs) {
         let mut site = Site::new().expect("a site");
-        upgrade_under_load(&mut site).expect("upgraded");
+        upgrade_under_load(&mut site, None).expect("upgraded");
     }
 }
 
 #[test]
-fn the_previous_release_mounts_after_another_shard_has_led_the_cluster() -> Result<()> {
-    if !can_mount("the_previous_release_mounts_after_another_shard_has_led_the_cluster", &["ip", "nsenter"]) {
+fn an_upgrade_from_release_0_2_causes_no_error_or_stall() {
+    let programs = [&PROGRAMS[..], &["ip", "nsenter", "df"]].concat();
+    if can_mount("an_upgrade_from_release_0_2_causes_no_error_or_stall", &programs) {
+        let mut site = Site::new().expect("a site");
+        upgrade_under_load(&mut site, Some("0.2.0")).expect("upgraded");
+    }
+}
+
+/// That release knows only the servers of shard 1, and follows no referral.
+#[test]
+fn release_0_2_mounts_after_another_shard_has_led_the_cluster() -> Result<()> {
+    if !can_mount("release_0_2_mounts_after_another_shard_has_led_the_cluster", &["ip", "nsenter"]) {
         return Ok(());
     }
-    let (mut site, old, new) = (Site::new()?, release()?, holdfast()?);
+    let (mut site, old, new) = (Site::new()?, release(Some("0.2.0"))?, holdfast()?);
     site.init(&new)?;
     site.start(&SERVERS, &new)?;
     let file = site.cluster().join("cluster.toml");
@@ -180,7 +198,7 @@ fn the_previous_release_mounts_after_another_shard_has_led_the_cluster() -> Resu
     site.admin(&["volume", "create", "meanwhile"])?;
     site.start(&founders, &new)?;
     std::fs::write(file, with_founders)?;
-    let at = site.mount("mount", &old, "main", "noatime")?;
+    let at = site.mount("mount", &old.program, "main", "noatime")?;
     std::fs::write(at.join("file"), "written")?;
     site.stop("mount")?;
     let at = site.mount("mount", &new, "main", "noatime")?;

@@ -5,6 +5,7 @@ use holdfast_tests::command::{holdfast, must};
 use holdfast_tests::metrics::{address, get};
 use holdfast_tests::site::{LIMIT, SERVERS, Site, install};
 use holdfast_tests::{Cluster, Options, can_mount, until};
+use holdfast_wire::level::Level;
 use serde_json::Value;
 use std::io::Write;
 use std::process::Command;
@@ -24,7 +25,10 @@ fn version_status_and_metrics_name_the_same_build() {
     assert!(!in_git || commit.len() >= 7, "no commit in {version}");
 
     let status = run(&["admin", "status"]);
-    assert!(status.contains(&format!("{build}, feature level 3")) && !status.contains("finalize"), "{status}");
+    assert!(
+        status.contains(&format!("{build}, feature level {}", Level::NEWEST)) && !status.contains("finalize"),
+        "{status}"
+    );
     assert!(run(&["admin", "upgrade", "finalize"]).contains("already"), "a new cluster starts at the newest level");
     let commit = if commit.is_empty() { "unknown" } else { commit };
     let wanted = format!("holdfast_build_info{{version=\"{}\",commit=\"{commit}\"}} 1", env!("CARGO_PKG_VERSION"));

@@ -237,8 +237,14 @@ fn an_upgrade_is_finalized_only_when_its_version_is_named() {
     let jobs = |words: &[&str]| -> Vec<Value> {
         objects(words).into_iter().filter(|object| object.to_string().contains("finalize\"")).collect()
     };
-    assert!(jobs(&[]).is_empty() && jobs(&["--set", "finalizeUpgrade=0.1.0"]).is_empty());
-    let jobs = jobs(&["--set", concat!("finalizeUpgrade=", env!("CARGO_PKG_VERSION"))]);
+    assert!(jobs(&[]).is_empty());
+    for release in include_str!("../compat/releases.txt").lines().filter(|line| !line.starts_with('#')) {
+        let stale = format!("finalizeUpgrade={}", release.split(' ').next().expect("a version"));
+        assert!(jobs(&["--set", stale.as_str()]).is_empty(), "{stale}");
+    }
+    let named = concat!("finalizeUpgrade=", env!("CARGO_PKG_VERSION"));
+    assert!(jobs(&["--set", named, "--set", "image.tag=99.0.0"]).is_empty(), "this chart with a later image");
+    let jobs = jobs(&["--set", named]);
     let [job] = &jobs[..] else { panic!("expected exactly one Job: {jobs:?}") };
     assert_known::<Job>(job);
     assert_eq!(job["metadata"]["annotations"]["helm.sh/hook"], "post-upgrade", "a rollback must not run it");

@@ -106,28 +106,29 @@ def install(cluster: Cluster) -> None:
         check(not errors, f"{name} logs errors: {errors}")
 
 
+def app_version(cluster: Cluster, chart: Path) -> str:
+    return re.findall(r'^appVersion: "?([^"\n]*)', cluster.helm("show", "chart", chart), re.MULTILINE)[0]
+
+
 def upgrade_release(cluster: Cluster, target: Path) -> None:
     """Installs the previous release, and upgrades it as docs/upgrading.md says."""
     previous = Packages.previous(target, cluster.directory / "previous", "localhost/previous")
     for node in NODES:
         cluster.on(node, "ctr", "--namespace=k8s.io", "images", "import", previous.image)
-    # That release's chart has no quota for its priority classes.
-    cluster.kubectl("create", "namespace", "holdfast")
-    quota = cluster.directory / "quota.yaml"
-    quota.write_text(cluster.helm("template", "previous", cluster.chart, "--show-only=templates/quota.yaml"))
-    cluster.kubectl("create", f"--filename={quota}")
-    install_chart(cluster, previous.chart, f"{SIDECARS},image.repository=localhost/previous")
+    # An earlier upgrade leaves this value behind. It must not finalize the next one.
+    stale = f"finalizeUpgrade={app_version(cluster, previous.chart)}"
+    install_chart(cluster, previous.chart, f"{SIDECARS},image.repository=localhost/previous,{stale}")
     start_database(cluster)
-    cluster.kubectl("delete", f"--filename={quota}")
 
     image = re.findall(r"^  repository: (.*)$", cluster.helm("show", "values", cluster.chart), re.MULTILINE)[0]
-    version = re.findall(r'^appVersion: "?([^"\n]*)', cluster.helm("show", "chart", cluster.chart), re.MULTILINE)[0]
+    options = ["--reset-then-reuse-values", f"--set=image.repository={image}", "--wait", "--timeout=9m"]
     with writing(cluster, "upgrade"):
-        options = ["--reset-then-reuse-values", f"--set=image.repository={image}", "--wait", "--timeout=9m"]
         cluster.helm("upgrade", "holdfast", cluster.chart, *options)
         for workload in ("statefulset/holdfast-metadata", "statefulset/holdfast-storage", "daemonset/holdfast-csi-node"):
             cluster.on("n0", "kubectl", "--namespace=holdfast", "rollout", "status", workload)
         until("the old pods to go", lambda: "localhost/previous" not in json.dumps([pod["spec"] for pod in cluster.pods()]))
+        check(not cluster.healthy()["upgrade"]["finalized"], f"{stale} has finalized the upgrade")
+        version = app_version(cluster, cluster.chart)
         cluster.helm("upgrade", "holdfast", cluster.chart, "--reuse-values", f"--set=finalizeUpgrade={version}")
         await_no_warnings(cluster)
     state = cluster.healthy()["upgrade"]

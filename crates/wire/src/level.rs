@@ -20,10 +20,12 @@ impl Level {
     pub const V1: Self = Self(1);
     /// Release 0.2.0.
     pub const V2: Self = Self(2);
-    /// The release after 0.2.0.
+    /// Release 0.3.0.
     pub const V3: Self = Self(3);
+    /// Release 0.4.0.
+    pub const V4: Self = Self(4);
     /// The highest level that this build knows.
-    pub const NEWEST: Self = Self::V3;
+    pub const NEWEST: Self = Self::V4;
 
     /// The level for a stored number. The number is 0 until the cluster is formed, which counts as level 1.
     pub fn from_stored(number: u32) -> Self {

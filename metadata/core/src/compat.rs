@@ -3,58 +3,115 @@
 
 pub(crate) mod leases;
 
-use crate::command::{ClusterCommand, Command, FamilyCommand, Proposal, ScheduleCommand, VolumesCommand};
+use crate::command::{
+    ClusterCommand, Command, FamilyCommand, MoveCommand, Proposal, ScheduleCommand, ShardCommand, VolumesCommand,
+};
 use holdfast_wire::codec;
 use holdfast_wire::level::Level;
+use holdfast_wire::namespace::Mutation;
 use serde::Serialize;
 
-/// How many variants a release knows of each enum in the log. Variants are only appended, so their numbers suffice.
-struct Variants {
-    mutations: u8,
-    volumes_commands: u8,
-    cluster_commands: u8,
-    node_changes: u8,
-    view_steps: u8,
-}
+/// How many variants of an enum the releases of levels 1, 2 and 3 know. Variants are only appended, so counts suffice.
+type Variants = [u8; 3];
 
-const RELEASE_0_1: Variants =
-    Variants { mutations: 19, volumes_commands: 16, cluster_commands: 18, node_changes: 4, view_steps: 5 };
-const RELEASE_0_2: Variants =
-    Variants { mutations: 24, volumes_commands: 23, cluster_commands: 30, node_changes: 4, view_steps: 6 };
+const VOLUMES_COMMANDS: Variants = [16, 23, 23];
+const FAMILY_COMMANDS: Variants = [0, 4, 5];
+const MUTATIONS: Variants = [19, 24, 30];
+const NEW_NODES: Variants = [7, 7, 8];
+const RENAME_MODES: Variants = [3, 4, 5];
+const CLUSTER_COMMANDS: Variants = [18, 30, 33];
+const NODE_CHANGES: Variants = [4, 4, 4];
+const VIEW_STEPS: Variants = [5, 6, 6];
+const ACCESS_COMMANDS: Variants = [0, 7, 7];
+const SNAPSHOT_COMMANDS: Variants = [0, 5, 5];
+const SCHEDULE_COMMANDS: Variants = [0, 4, 7];
+const STANDBY_CHANGES: Variants = [0, 0, 7];
+const SET_COMMANDS: Variants = [0, 3, 7];
+const SHARD_COMMANDS: Variants = [0, 0, 3];
+const MOVE_COMMANDS: Variants = [0, 0, 2];
+const MOVE_CHANGES: Variants = [0, 0, 3];
 
 /// Whether the release whose highest level is `release` can decode a log entry.
+///
+/// # Panics
+/// If no release has that level.
 pub fn release_reads_entry(release: Level, data: &[u8]) -> bool {
-    let known = if release >= Level::V2 { RELEASE_0_2 } else { RELEASE_0_1 };
     let Ok(Proposal { command, .. }) = codec::decode(data) else { return data.is_empty() };
     match command {
-        Command::Volumes(VolumesCommand::Mutate { mutation, .. }) => {
-            variant(&mutation) < known.mutations && (release >= Level::V2 || !mutation.leaves_whiteout())
-        }
-        Command::Volumes(VolumesCommand::RaiseLevel { to })
-        | Command::Cluster(ClusterCommand::RaiseLevel { to, .. }) => release >= Level::V2 && to <= release,
-        Command::Volumes(VolumesCommand::Family(command)) if matches!(*command, FamilyCommand::Reclaim { .. }) => false,
-        Command::Volumes(command) => variant(&command) < known.volumes_commands,
-        Command::Cluster(ClusterCommand::Update { nodes, views }) => {
-            nodes.iter().all(|change| variant(change) < known.node_changes)
-                && views.iter().flat_map(|view| &view.steps).all(|step| variant(step) < known.view_steps)
-        }
-        Command::Cluster(ClusterCommand::Form { feature_level, .. }) => Level(feature_level) <= release,
-        Command::Cluster(ClusterCommand::Schedule(
-            ScheduleCommand::SetRepository { .. }
-            | ScheduleCommand::SetTargetTask { .. }
-            | ScheduleCommand::ChangeStandby { .. },
-        )) => false,
-        Command::Cluster(command) => variant(&command) < known.cluster_commands,
+        Command::Volumes(command) => reads_volumes_command(release, &command),
+        Command::Cluster(command) => reads_cluster_command(release, &command),
     }
+}
+
+fn reads_volumes_command(release: Level, command: &VolumesCommand) -> bool {
+    let reads_fields = match command {
+        VolumesCommand::Mutate { mutation, .. } => reads_mutation(release, mutation),
+        VolumesCommand::RaiseLevel { to } => *to <= release,
+        VolumesCommand::Squashed { attach, .. } => reads_volumes_command(release, attach),
+        VolumesCommand::Family(inner) => match inner.as_ref() {
+            FamilyCommand::Cleaned { rest, .. } | FamilyCommand::Reclaim { rest, .. } => {
+                knows(release, FAMILY_COMMANDS, inner) && reads_volumes_command(release, rest)
+            }
+            _ => knows(release, FAMILY_COMMANDS, inner),
+        },
+        _ => true,
+    };
+    knows(release, VOLUMES_COMMANDS, command) && reads_fields
+}
+
+fn reads_mutation(release: Level, mutation: &Mutation) -> bool {
+    let reads_fields = match mutation {
+        Mutation::Create { node, .. } => knows(release, NEW_NODES, node),
+        Mutation::Rename { mode, .. } => knows(release, RENAME_MODES, mode),
+        Mutation::AsyncOps { changes, .. } => changes.iter().all(|change| reads_mutation(release, &change.mutation)),
+        _ => true,
+    };
+    knows(release, MUTATIONS, mutation) && reads_fields
+}
+
+fn reads_cluster_command(release: Level, command: &ClusterCommand) -> bool {
+    let reads_fields = match command {
+        ClusterCommand::RaiseLevel { to, .. } => *to <= release,
+        ClusterCommand::Form { feature_level, .. } => Level(*feature_level) <= release,
+        ClusterCommand::Update { nodes, views } => {
+            nodes.iter().all(|change| knows(release, NODE_CHANGES, change))
+                && views.iter().flat_map(|view| &view.steps).all(|step| knows(release, VIEW_STEPS, step))
+        }
+        ClusterCommand::Shards(ShardCommand::Place { create, .. })
+        | ClusterCommand::Move(MoveCommand::Begin { create: Some(create), .. }) => {
+            reads_cluster_command(release, create)
+        }
+        ClusterCommand::Schedule(ScheduleCommand::ChangeStandby { change, .. }) => {
+            knows(release, STANDBY_CHANGES, change)
+        }
+        ClusterCommand::Move(MoveCommand::Change { change, .. }) => knows(release, MOVE_CHANGES, change),
+        ClusterCommand::Access(inner) => knows(release, ACCESS_COMMANDS, inner),
+        ClusterCommand::Snapshot(inner) => knows(release, SNAPSHOT_COMMANDS, inner),
+        ClusterCommand::Schedule(inner) => knows(release, SCHEDULE_COMMANDS, inner),
+        ClusterCommand::Sets(inner) => knows(release, SET_COMMANDS, inner),
+        ClusterCommand::Shards(inner) => knows(release, SHARD_COMMANDS, inner),
+        ClusterCommand::Move(inner) => knows(release, MOVE_COMMANDS, inner),
+        _ => true,
+    };
+    knows(release, CLUSTER_COMMANDS, command) && reads_fields
 }
 
 /// Whether the release whose highest level is `release` knows the table of a key.
 pub fn release_reads_row(release: Level, key: &[u8]) -> bool {
-    if release >= Level::V2 {
-        matches!(key.first(), Some(0x00..=0x28 | 0x30..=0x34 | 0x38..=0x3b | 0x40..=0x42 | 0x44 | 0x45))
-    } else {
-        matches!(key.first(), Some(0x00..=0x15 | 0x18 | 0x19 | 0x20..=0x25))
-    }
+    let needed = match key.first() {
+        Some(0x00..=0x15 | 0x18 | 0x19 | 0x20..=0x25) => Level::V1,
+        Some(0x16 | 0x17 | 0x1a..=0x1f | 0x26..=0x28 | 0x30..=0x34 | 0x38..=0x3b | 0x40..=0x42 | 0x44 | 0x45) => {
+            Level::V2
+        }
+        Some(0x2f | 0x43 | 0x4d..=0x51 | 0x5a | 0x5b) => Level::V3,
+        _ => return false,
+    };
+    needed <= release
+}
+
+/// Whether a release knows the variant of `value`.
+fn knows(release: Level, variants: Variants, value: &impl Serialize) -> bool {
+    variant(value) < variants[release.0 as usize - 1]
 }
 
 /// The number of an enum's variant: the byte after the message version.
@@ -88,5 +145,14 @@ mod tests {
         assert!(release_reads_entry(Level::V2, &raise(Level::V2)));
         assert!(!release_reads_entry(Level::V2, &raise(Level::V3)));
         assert!(release_reads_row(Level::V2, &crate::tables::level::key()));
+    }
+
+    #[test]
+    fn release_0_3_reads_level_3_but_not_level_4() {
+        let raise = |to| entry(Command::Volumes(VolumesCommand::RaiseLevel { to }));
+        assert!(release_reads_entry(Level::V3, &raise(Level::V3)));
+        assert!(!release_reads_entry(Level::V3, &raise(Level::V4)));
+        assert!(release_reads_row(Level::V3, &[crate::tables::moves::MOVE]));
+        assert!(!release_reads_row(Level::V3, &[crate::tables::moves::MOVE + 1]));
     }
 }

@@ -3,7 +3,9 @@
 {{- if and $asked (not (regexMatch "^[0-9]+[.][0-9]+[.][0-9]+" $asked)) }}
 {{- fail (printf "finalizeUpgrade is %q, but must name the version to finalize: --set finalizeUpgrade=%s" $asked .Chart.AppVersion) }}
 {{- end }}
-{{- if eq $asked .Chart.AppVersion }}
+{{- /* An upgrade may also keep the chart and change only `image.tag`. A tag without a version counts as the chart's. */}}
+{{- $tagged := .Values.image.tag | default "" | toString | trimPrefix "v" | regexFind "^[0-9]+[.][0-9]+[.][0-9]+" }}
+{{- if and (eq $asked .Chart.AppVersion) (or (not $tagged) (eq $tagged $asked)) }}
 {{- $about := dict "root" . "part" "finalize" }}
 apiVersion: batch/v1
 kind: Job

@@ -51,16 +51,16 @@ fn new_cluster_starts_at_the_newest_common_level() {
 }
 
 #[test]
-fn level_3_is_reached_from_either_release() {
-    for release in [Build::RELEASE_0_1, Build::RELEASE_0_2] {
+fn the_newest_level_is_reached_from_every_release() {
+    for release in [Build::RELEASE_0_1, Build::RELEASE_0_2, Build::RELEASE_0_3] {
         let mut world = formed_with(release);
-        assert!(finalize(&mut world, Caller::Admin, Level::V3).is_err());
+        assert!(finalize(&mut world, Caller::Admin, Level::NEWEST).is_err());
         assert_level(&mut world, release.highest);
         connect(&mut world, Caller::Storage(NodeId(3)), Build::THIS);
         world.run(100);
-        assert_eq!(finalize(&mut world, Caller::Admin, Level::V3), Ok(Response::Done));
+        assert_eq!(finalize(&mut world, Caller::Admin, Level::NEWEST), Ok(Response::Done));
         world.run(100);
-        assert_level(&mut world, Level::V3);
+        assert_level(&mut world, Level::NEWEST);
     }
 }
 

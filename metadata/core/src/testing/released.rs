@@ -6,6 +6,8 @@
 use crate::command::{
     ClusterCommand, Command, Measured, Move, NodeChange, Proposal, Purge, Trimmed, ViewChange, ViewStep, VolumesCommand,
 };
+use crate::compat::release_reads_entry;
+use crate::tables::ceiling::{self, Basis, CeilingRow};
 use crate::tables::session::{self, LeaseChange, Phase};
 use crate::tables::{
     Row, absence, answer, applied, cluster, deleted, entry, event, inode, level, lock, mark, members, purge, volume,
@@ -37,6 +39,9 @@ const SERVER: ServerId = ServerId(8);
 const OPEN: OpenPolicy = OpenPolicy { rule: OpenRule::SingleWriter, wait: 30 };
 const LIMITS: Limits = Limits { bytes: Some(1 << 40), inodes: None };
 const DISK: DiskRecord = DiskRecord { id: DiskId(2), incarnation: Incarnation(3), capacity: 1 << 41 };
+const CONTENT: purge::Content = purge::Content { family: VOLUME, inode: INODE, generation: GENERATION };
+const CEILING: CeilingRow =
+    CeilingRow { basis: Basis { limits_version: 11, branch: 12 }, baseline_bytes: 13, is_overfull: true };
 
 /// The commands that had another name at their release.
 const RENAMED: [(&str, &str); 5] = [
@@ -182,8 +187,8 @@ fn cluster_commands() -> Vec<ClusterCommand> {
     ]
 }
 
-fn namespace_rows(lines: &mut Lines) {
-    let row = inode::InodeRow {
+fn inode_row() -> inode::InodeRow {
+    inode::InodeRow {
         kind: FileKind::File,
         mode: 0o4755,
         links: 2,
@@ -207,8 +212,11 @@ fn namespace_rows(lines: &mut Lines) {
         open: Some(OPEN),
         xattrs: false,
         emptied_end: 0,
-    };
-    lines.row("inode", inode::key(VOLUME, INODE), row);
+    }
+}
+
+fn namespace_rows(lines: &mut Lines) {
+    lines.row("inode", inode::key(VOLUME, INODE), inode_row());
     let (name, parent, inode, kind) = (FileName::new(&b"name"[..]).unwrap(), InodeId(7), INODE, FileKind::Directory);
     lines.row("entry", entry::key(VOLUME, parent, &name), entry::EntryRow { inode, kind, cookie: 11 });
     lines.row("cookie", entry::cookie_key(VOLUME, parent, 11), entry::CookieRow { name, inode, kind });
@@ -336,6 +344,19 @@ fn commands_and_rows_of_level_2_keep_their_bytes() {
     snapshots(&mut lines);
     schedules(&mut lines);
     lines.assert_are(include_str!("fixtures/0.2.0.txt"));
+}
+
+#[test]
+fn commands_and_rows_of_level_3_keep_their_bytes() {
+    let mut lines = Lines::default();
+    for command in commands_of_level_3() {
+        let entry = codec::encode(&Proposal { stamp: time(1), command: command.clone() });
+        assert!(release_reads_entry(Level::V3, &entry) && !release_reads_entry(Level::V2, &entry), "{command:?}");
+        lines.command(command);
+    }
+    namespace_rows_of_level_3(&mut lines);
+    cluster_rows_of_level_3(&mut lines);
+    lines.assert_are(include_str!("fixtures/0.3.0.txt"));
 }
 
 #[test]
@@ -525,4 +546,100 @@ fn block_maps(lines: &mut Lines) {
     let generation = Generation(4);
     let file = crate::command::Recounted { volume: VOLUME, inode: INODE, generation, cuts: 5, size: 6, queued, used };
     lines.command(Command::Volumes(VolumesCommand::Recounted { files: vec![file] }));
+}
+
+/// The mutations, and the other changes of moves and standbys, are messages too: `tests/compat` has their samples.
+fn commands_of_level_3() -> Vec<Command> {
+    use crate::command::{FamilyCommand, MoveCommand, ScheduleCommand, SetCommand, ShardCommand};
+    use ClusterCommand as C;
+    use holdfast_types::{GroupRange, SetId};
+    use holdfast_wire::moves::MoveChange;
+    use holdfast_wire::scheduler::{Target, Task};
+    use holdfast_wire::shards::NewServer;
+    use holdfast_wire::standby::StandbyChange;
+    let (volume, shard, set, name) = (VOLUME, ShardId(2), SetId(3), || "main".to_owned());
+    let create = Box::new(C::CreateVolume { name: name(), limits: LIMITS, open: OPEN, labels: labels() });
+    let target = Target { url: "s3://bucket".into(), key_file: Some("file".into()), ..Target::default() };
+    let commands = [
+        C::Sets(SetCommand::Refill { set }),
+        C::Sets(SetCommand::CreateInPool {
+            pool: "hdd".into(),
+            name: name(),
+            limits: LIMITS,
+            open: OPEN,
+            labels: labels(),
+            range: GroupRange { set, groups: 16 },
+            views: vec![view()],
+        }),
+        C::Sets(SetCommand::RenamePool),
+        C::Sets(SetCommand::Vacate { set }),
+        C::Schedule(ScheduleCommand::SetRepository { name: name(), target, repository: Some("id".into()) }),
+        C::Schedule(ScheduleCommand::SetTargetTask {
+            name: name(),
+            task: Task::Verification,
+            rules: Some("daily".into()),
+        }),
+        C::Schedule(ScheduleCommand::ChangeStandby { volume, change: StandbyChange::Cancel { number: 11 } }),
+        C::Shards(ShardCommand::AddServer(NewServer { server: SERVER, address: "a:1".into(), shard, founds: true })),
+        C::Shards(ShardCommand::Leads { shard, term: Term(5) }),
+        C::Shards(ShardCommand::Place { shard, create: create.clone() }),
+        C::RecordAudit { volume, found: CEILING },
+        C::Move(MoveCommand::Begin { volume, labels_version: 11, nonce: 12, create: Some(create) }),
+        C::Move(MoveCommand::Change { volume, change: MoveChange::Cancel { copy: VolumeId(11) }, clock_ms: 12 }),
+    ];
+    let leftovers = vec![crate::leftovers::Leftover { content: CONTENT, layer: SnapshotNumber(11), end: 12 }];
+    let reclaim = FamilyCommand::Reclaim { leftovers, rest: VolumesCommand::Dropped { volume } };
+    let reclaim = Command::Volumes(VolumesCommand::Family(Box::new(reclaim)));
+    commands.into_iter().map(Command::Cluster).chain([reclaim]).collect()
+}
+
+fn namespace_rows_of_level_3(lines: &mut Lines) {
+    use crate::tables::lease;
+    use holdfast_wire::guard::Guard;
+    lines.row("inode-2", inode::key(VOLUME, INODE), inode::InodeRow { emptied_end: 17, ..inode_row() });
+    for guard in [Guard::Program, Guard::SharedMemory] {
+        lines.raw("guard", &[&mark::with_guard(&mark::opened_at(time(1)), Some(guard))]);
+    }
+    lines.raw("staged", &[&mark::staged(SESSION, CONTENT)]);
+    lines.row(
+        "lease",
+        lease::key(VOLUME, INODE),
+        lease::LeaseRow { session: SESSION, seq: LogIndex(9), since: time(1) },
+    );
+    lines.raw("turn", &[&lease::by_session(SESSION, VOLUME, INODE), lease::APPENDS_ONLY]);
+}
+
+fn cluster_rows_of_level_3(lines: &mut Lines) {
+    use crate::tables::{moves, schedule, shard};
+    use holdfast_wire::moves::Activity;
+    use holdfast_wire::scheduler::Task;
+    use holdfast_wire::standby::{Following, Standby};
+    let names = cluster::PoolNamesRow([(holdfast_types::PoolId(2), "hdd".to_owned())].into());
+    lines.row("pool-names", cluster::pool_names(), names);
+    lines.row("shard", shard::key(ShardId(2)), shard::ShardRow { service_term: Term(5) });
+    lines.row("holder", shard::holder(SERVER), shard::HolderRow { shard: ShardId(2) });
+    lines.row("ceiling", ceiling::key(VOLUME), CEILING);
+    let row = moves::MoveRow {
+        copy: VolumeId(11),
+        turn: 12,
+        nonce: 13,
+        activity: Activity::Stopped,
+        renewed: time(1),
+        unchanged_since: Some(VolumeId(14)),
+        last_writer: SESSION,
+    };
+    lines.row("move", moves::key(VOLUME), row);
+    lines.row("repository", schedule::repository("main"), schedule::RepositoryRow("id".into()));
+    let row = schedule::TargetTaskRow {
+        id: VOLUME,
+        target: "main".into(),
+        task: Task::MetadataBackup,
+        rules: "daily".into(),
+    };
+    lines.row("target-task", schedule::target_task(VOLUME), row);
+    lines.raw("progress", &[&schedule::progress(VOLUME, Task::Follow)]);
+    let following = Following { target: "main".into(), source: "db".into(), every_seconds: 11, lag_seconds_max: 12 };
+    let row =
+        Standby { following, number: 13, since: time(1), turn: 14, is_applying: true, is_stopped: false, point: None };
+    lines.row("standby", schedule::standby(VOLUME), row);
 }

@@ -6,6 +6,7 @@ use holdfast_types::limits::{NODE_TTL, REFORM_PATIENCE};
 use holdfast_types::{
     DiskId, Epoch, GroupId, Incarnation, InjectedBug, InjectedBugs, MapVersion, MemberId, NodeId, SessionId, ShardId,
 };
+use holdfast_wire::level::Level;
 use holdfast_wire::map::{MapUpdate, View};
 use holdfast_wire::metadata::{Request, Response};
 use std::time::Duration;
@@ -44,7 +45,7 @@ fn pool_forms_once_enough_nodes_register() {
     world.storage.get_mut(&3).unwrap().alive = true;
     world.until("formed", |world| world.map().views.len() == 16);
     let now = world.map();
-    assert_eq!((now.replicas, now.min_in_sync, now.feature_level), (3, 2, 3));
+    assert_eq!((now.replicas, now.min_in_sync, now.feature_level), (3, 2, Level::NEWEST.0));
     assert!(now.views.iter().all(|view| view.epoch == Epoch(1) && view.in_sync.len() == 3));
     for node in 1..=3 {
         let primaries = now.views.iter().filter(|view| view.primary.node == NodeId(node)).count();

@@ -7,13 +7,17 @@ use holdfast_sim::WorldTime;
 use holdfast_types::InjectedBug;
 use holdfast_wire::build::Build;
 
-/// As [`super::run`], with a rolling upgrade that must end finalized. Every fourth seed starts with release 0.1.0,
-/// the others with the previous release.
+/// As [`super::run`], with a rolling upgrade that must end finalized. Odd seeds start with the previous release,
+/// and even ones with 0.1.0 or 0.2.0.
 ///
 /// # Errors
 /// [`Failure`]: a check has failed.
 pub fn run_upgrade(seed: u64, bug: Option<InjectedBug>, keep: usize) -> Result<Outcome, Failure> {
-    let release = if seed.is_multiple_of(4) { Build::RELEASE_0_1 } else { Build::RELEASE_0_2 };
+    let release = match seed % 4 {
+        0 => Build::RELEASE_0_1,
+        2 => Build::RELEASE_0_2,
+        _ => Build::RELEASE_0_3,
+    };
     // Release 0.1.0 cannot detect a restored disk.
     let setup = Setup { restores: false, ..Setup::of(seed, bug) };
     judged(Sim::new(seed, setup, keep), |sim| {
