@@ -151,3 +151,42 @@ impl Caller {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+
+    /// Whether `new` has every field of `old`, with the same value.
+    fn extends(new: &Value, old: &Value) -> bool {
+        match old.as_object() {
+            Some(fields) => fields.iter().all(|(name, old)| new.get(name).is_some_and(|new| extends(new, old))),
+            None => new == old,
+        }
+    }
+
+    fn check<T: Serialize + DeserializeOwned>(released: Value) {
+        let read: T = serde_json::from_value(released.clone()).unwrap();
+        let written = serde_json::to_value(read).unwrap();
+        assert!(extends(&written, &released), "{released} has become {written}");
+    }
+
+    #[test]
+    fn registrar_messages_of_release_0_3_keep_their_fields() {
+        let key = json!({"public_key": [1], "wall": 2});
+        let server = json!({"secret": "s", "metadata_address": "a:1", "storage_address": "a:2", "application": key});
+        check::<Request>(json!({"join": {"client": key, "server": server}}));
+        check::<Request>(json!({"poll": {"secret": "s"}}));
+        check::<Request>(json!({"seat": {"secret": "s", "application": key}}));
+        check::<Request>(json!({"leave": {"secret": "s", "is_lost": true}}));
+        check::<Request>(json!({"shards": {"secret": "s", "last": 2}}));
+        let certified = json!({"certificate": "c", "roots": "r"});
+        let grant = json!({"id": 4, "config": "t", "certified": certified});
+        check::<Welcome>(json!({"cluster_file": "f", "replicas": 3, "client": certified, "storage": grant}));
+        for stage in ["member", "lost", "leaving", "left"] {
+            check::<Standing>(json!({"stage": stage, "seat": 4, "servers": [1], "waits_for": "w"}));
+        }
+        check::<Failure>(json!({"refused": "why"}));
+        check::<Failure>(json!({"busy": "why"}));
+    }
+}
