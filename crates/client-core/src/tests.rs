@@ -24,6 +24,7 @@ mod pause;
 mod prefetch;
 mod races;
 mod reconnect;
+mod released;
 mod replay;
 mod retries;
 mod room;

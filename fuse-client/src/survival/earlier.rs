@@ -205,3 +205,49 @@ impl Earlier {
         Ok(Some(Self { store, mount, session, left, handles, telemetry }))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::generations::Generations;
+    use crate::memfd::Region;
+    use holdfast_types::InodeId;
+    use holdfast_wire::codec;
+
+    /// `tests/compat/released_formats.py` describes both files, and says what the mount was doing.
+    const MEMORY: &str = include_str!("../../../tests/compat/fixtures/0.3.0/journal-memory.txt");
+    const RECORDS: &str = include_str!("../../../tests/compat/fixtures/0.3.0/journal-records.txt");
+
+    fn unhex(hex: &str) -> Bytes {
+        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+    }
+
+    /// The memfd that the released supervisor held under this name.
+    fn held(name: &str) -> File {
+        let mut lines = MEMORY.lines().filter_map(|line| line.strip_prefix(name)).map(str::trim);
+        let region = Region::new(name, lines.next().unwrap().parse().unwrap()).unwrap();
+        for line in lines {
+            let (offset, hex) = line.split_once(' ').unwrap();
+            region.write(offset.parse().unwrap(), &unhex(hex));
+        }
+        region.file().try_clone().unwrap()
+    }
+
+    #[test]
+    fn the_recovery_journal_of_release_0_3_is_adopted() {
+        let store = Store::adopt(held(RECORD), held(BUFFER)).unwrap();
+        let memory = store.memory();
+        assert_eq!(memory.iter().count(), RECORDS.lines().count());
+        for line in RECORDS.lines() {
+            let parts: Vec<Bytes> = line.split(' ').map(unhex).collect();
+            let key: Key = codec::decode(&parts[0]).unwrap();
+            let value = memory.get(key).unwrap();
+            assert_eq!((&value.message, &value.data[..]), (&parts[1], &parts[2..]), "{key:?}");
+        }
+        let note: MountNote = memory.get(Key::MOUNT).unwrap().read().unwrap();
+        assert_eq!(note.point, b"/mnt/journal");
+        assert_ne!(Generations::recorded(&store).unwrap().of(InodeId(500)), 0);
+        assert_eq!(Handles::default().restore(&memory).len(), 2);
+        assert!(!store.left().is_empty(), "an fsync was waiting");
+    }
+}

@@ -44,7 +44,7 @@ fn load(file: &str, key: &str) -> World {
     world
 }
 
-/// What the mount held when release 0.2.0 made its two backups.
+/// What the mount held when a release made its two backups.
 fn released_history() -> [Volume; 2] {
     let mut volume = Volume::new();
     let file = volume.file("file", &b"compresses well\n".repeat(1000));
@@ -72,19 +72,33 @@ async fn repositories_of_release_0_2_verify_restore_and_accept_backups() {
     for (stored, key) in [("-", None), ("passphrase", Some("passphrase")), ("passphrase", Some("\u{feff}passphrase"))] {
         let mut world = load("release-0.2.0.txt", stored);
         world.options.key = key.map(Into::into);
-        let process = world.open().await;
-        let ids = process.ids().await;
-        let verified = process.verify().await;
-        assert!(ids.len() == 2 && verified.sound == ids && verified.to_replace.is_empty(), "{verified:?}");
-        for (id, volume) in ids.iter().zip(released_history()) {
-            assert_eq!(process.restore(*id, false).await.unwrap().0.contents(), volume.contents());
-        }
-        let [mut volume, _] = released_history();
-        volume.file("new", b"data");
-        let new = process.back_up(&volume).await.unwrap().backup.id;
-        assert_eq!(process.prune(&ids).await.unwrap().removed.len(), 2);
-        assert!(process.holds(new, &volume).await);
+        check_released(&world).await;
     }
+}
+
+/// The release's binary wrote it, and changed the key between its two backups. So the configuration has format 2.
+#[tokio::test]
+async fn a_repository_of_release_0_3_opens_only_with_its_changed_key() {
+    let mut world = load("release-0.3.0.txt", "second-passphrase");
+    check_released(&world).await;
+    world.options.key = Some("first-passphrase".into());
+    assert!(matches!(world.try_open().await, Err(Error::Key(_))));
+}
+
+/// Verifies and restores the backups of [`released_history`], then replaces them with a new one.
+async fn check_released(world: &World) {
+    let process = world.open().await;
+    let ids = process.ids().await;
+    let verified = process.verify().await;
+    assert!(ids.len() == 2 && verified.sound == ids && verified.to_replace.is_empty(), "{verified:?}");
+    for (id, volume) in ids.iter().zip(released_history()) {
+        assert_eq!(process.restore(*id, false).await.unwrap().0.contents(), volume.contents());
+    }
+    let [mut volume, _] = released_history();
+    volume.file("new", b"data");
+    let new = process.back_up(&volume).await.unwrap().backup.id;
+    assert_eq!(process.prune(&ids).await.unwrap().removed.len(), 2);
+    assert!(process.holds(new, &volume).await);
 }
 
 #[tokio::test]
