@@ -10,7 +10,8 @@ use holdfast_tests::{can_mount, until};
 use std::path::PathBuf;
 use std::process::Command;
 
-const VOLUMES: [&str; 2] = ["main", "limited"];
+/// The servers of the second shard, which the data sets have from release 0.3.0 on.
+const SHARD_2: [&str; 3] = ["metadata-4", "metadata-5", "metadata-6"];
 const PROGRAMS: [&str; 4] = ["python3", "xz", "ip", "nsenter"];
 
 /// One site for each release, with that release's archive of this name unpacked.
@@ -26,6 +27,15 @@ fn sites(name: &str) -> impl Iterator<Item = Site> {
         std::fs::write(site.folder().join("release.txt"), version).expect("written");
         site
     })
+}
+
+/// Those of `names` that the data set has.
+fn present<'a>(site: &Site, names: &[&'a str]) -> Vec<&'a str> {
+    names.iter().copied().filter(|name| site.cluster().join(name).exists()).collect()
+}
+
+fn metadata_servers(site: &Site) -> Vec<&'static str> {
+    present(site, &[&SERVERS[..3], &SHARD_2[..]].concat())
 }
 
 /// Compares a file that was synced just before the kill. Since release 0.2.0, the service recovers the size of such a
@@ -45,7 +55,8 @@ fn assert_recovered(found: &str, expected: &str) {
 fn compare(site: &mut Site, when: &str) -> Result<()> {
     let expected = |site: &Site, name: &str| std::fs::read_to_string(site.folder().join(format!("{name}.txt")));
     assert_eq!(site.admin(&["volume", "list", "--long"])?, expected(site, "volumes")?, "{when}");
-    for volume in VOLUMES {
+    let volumes = site.admin(&["volume", "list"])?;
+    for volume in volumes.lines() {
         let at = site.mount(volume, &holdfast()?, volume, "noatime")?;
         let script = repository().join("tests/compat/released_data.py");
         let found = must(Command::new("python3").arg(script).arg("describe").arg(at), LIMIT)?;
@@ -69,7 +80,7 @@ fn formats(site: &Site) -> Result<Vec<String>> {
         let identity = std::fs::read_to_string(site.cluster().join(name).join("data/IDENTITY"))?;
         Ok(identity.split(' ').take(2).collect::<Vec<_>>().join(" "))
     };
-    SERVERS[..3].iter().map(format).collect()
+    metadata_servers(site).iter().map(format).collect()
 }
 
 fn finalize(site: &Site) -> Result<()> {
@@ -82,7 +93,8 @@ fn finalize(site: &Site) -> Result<()> {
 /// Compares before finalizing, after it, and after every server was killed.
 fn open_finalize_and_restart(site: &mut Site, unfinalized: impl FnOnce(&mut Site) -> Result<()>) -> Result<()> {
     let released = formats(site)?;
-    site.start(&SERVERS, &holdfast()?)?;
+    let servers = present(site, &[&SERVERS[..], &SHARD_2[..]].concat());
+    site.start(&servers, &holdfast()?)?;
     compare(site, "before finalizing")?;
     unfinalized(site)?;
     assert_eq!(formats(site)?, released, "the release must still be able to open the directories");
@@ -93,10 +105,10 @@ fn open_finalize_and_restart(site: &mut Site, unfinalized: impl FnOnce(&mut Site
     })?;
     compare(site, "after finalizing")?;
     site.wait_healthy()?;
-    for name in SERVERS {
+    for name in &servers {
         site.process(name)?.kill()?;
     }
-    site.start(&SERVERS, &holdfast()?)?;
+    site.start(&servers, &holdfast()?)?;
     assert_eq!(site.admin_json(&["upgrade", "status"])?["finalized"], true);
     compare(site, "after a restart")
 }
@@ -135,20 +147,26 @@ fn killed_release_data_opens_intact() {
     }
 }
 
-/// Replaces all metadata servers by one that is restored from the release's backup.
+/// Replaces all metadata servers by one for each shard, restored from the release's backup.
 fn restore(site: &mut Site) -> Result<()> {
-    for name in &SERVERS[..3] {
+    for name in metadata_servers(site) {
         std::fs::remove_dir_all(site.cluster().join(name).join("data"))?;
     }
     site.launch(&SERVERS[3..], &holdfast()?)?;
-    let (backup, config) = (site.folder().join("backup"), site.cluster().join("metadata-1/config.toml"));
-    let words = ["metadata", "restore", &backup.to_string_lossy(), "--config", &config.to_string_lossy()];
+    let restored = present(site, &[SERVERS[0], SHARD_2[0]]);
+    let backup = site.folder().join("backup").display().to_string();
+    let configs: Vec<String> =
+        restored.iter().map(|name| format!("--config={}/{name}/config.toml", site.cluster().display())).collect();
+    let mut words = vec!["metadata", "restore", backup.as_str()];
+    words.extend(configs.iter().map(String::as_str));
     until("storage nodes that listen", LIMIT, || site.admin(&words))?;
-    site.start(&["metadata-1"], &holdfast()?)?;
+    site.start(&restored, &holdfast()?)?;
     compare(site, "after the restore")?;
     finalize(site)?;
-    site.process("metadata-1")?.kill()?;
-    site.start(&["metadata-1"], &holdfast()?)?;
+    for name in &restored {
+        site.process(name)?.kill()?;
+    }
+    site.start(&restored, &holdfast()?)?;
     compare(site, "after finalizing and a restart")
 }
 
@@ -157,5 +175,15 @@ fn a_release_backup_restores_intact() {
     if can_mount("a_release_backup_restores_intact", &PROGRAMS) {
         let sets: &[&str] = if holdfast_tests::report::long() { &["clean", "killed"] } else { &["killed"] };
         sets.iter().flat_map(|name| sites(name)).for_each(|mut site| restore(&mut site).expect("whole"));
+    }
+}
+
+#[test]
+fn the_hosts_of_release_0_3_serve_and_admit_another() {
+    if can_mount("the_hosts_of_release_0_3_serve_and_admit_another", &["python3", "xz", "ip", "unshare"]) {
+        let compat = repository().join("tests/compat");
+        let mut check = Command::new("python3");
+        check.arg("-B").arg(compat.join("released_formats.py")).arg("check-hosts").arg(holdfast().expect("built"));
+        must(check.arg(compat.join("fixtures/0.3.0/hosts.tar.xz")), LIMIT * 2).expect("the hosts work");
     }
 }

@@ -52,6 +52,16 @@ fn messages_of_level_3_keep_their_encoding() {
     fixtures.finish();
 }
 
+/// `0.3.0.txt` has the values of these extensions, but not their tags.
+#[test]
+fn the_extensions_of_rate_limits_keep_their_tags() {
+    use holdfast_wire::ceiling::{VolumeRates, VolumesInUse};
+    let mut fixtures = Fixtures::load("0.3.0/tags");
+    fixtures.check("volumes-in-use", &Extensions::default().with(&VolumesInUse(Default::default())));
+    fixtures.check("volume-rates", &Extensions::default().with(&VolumeRates(Default::default())));
+    fixtures.finish();
+}
+
 fn disk_use(fixtures: &mut Fixtures) {
     use holdfast_wire::disk_use::{DiskUse, Tenant};
     use holdfast_wire::group::GroupBody;

@@ -1,19 +1,21 @@
 //! Compatibility: every later release decodes a release's messages, and encodes them to the same bytes.
 //!
 //! `fixtures/RELEASE.txt` holds one line per message that the release added: its name and its bytes in hexadecimal.
-//! Existing lines never change. For a new message, `HOLDFAST_WRITE_FIXTURES=1 cargo test -p holdfast-tests --test
-//! compat` appends the missing line.
+//! The file of a release never changes. For a new message, `HOLDFAST_WRITE_FIXTURES=1 cargo test -p holdfast-tests
+//! --test compat` appends the missing line to the file of the current version.
 
 mod authority;
 mod level_2;
 mod level_3;
 mod moves;
+mod releases;
 mod samples;
 mod schedules;
 mod sets;
 mod shards;
 mod snapshots;
 mod standby;
+mod variants;
 
 use holdfast_wire::codec;
 use serde::{Serialize, de::DeserializeOwned};
@@ -65,6 +67,8 @@ impl Fixtures {
 
     fn finish(self) {
         if !self.missing.is_empty() && std::env::var_os("HOLDFAST_WRITE_FIXTURES").is_some() {
+            let is_released = releases::all().iter().any(|release| self.release.starts_with(release.version));
+            assert!(!is_released, "{} is released: add the sample to the current version", self.release);
             let mut text = std::fs::read_to_string(&self.path).unwrap_or_default();
             for line in &self.missing {
                 writeln!(text, "{line}").expect("writing to a string cannot fail");

@@ -5,8 +5,9 @@
     released_data.py describe MOUNT        prints every attribute, and a digest of every byte, below a mount point
 
 `make` needs root, /dev/fuse, faketime and xz. Run it once for each release, into fixtures/VERSION, and never again for that release.
-An archive holds `cluster/` (the directories of three metadata servers and three storage nodes, with throwaway keys), what `describe`
+An archive holds `cluster/` (the directories of the metadata servers and the storage nodes, with throwaway keys), what `describe`
 printed for each volume on the release's own mount, the release's `admin volume list --long`, and a metadata backup.
+From 0.3.0 on, the cluster has a second pool and a second shard, to which the volume `moved` was moved.
 """
 
 import errno
@@ -22,7 +23,7 @@ import time
 from pathlib import Path
 
 SERVERS = [f"{role}-{number}" for role in ("metadata", "storage") for number in (1, 2, 3)]
-VOLUMES = ["main", "limited"]
+VOLUMES = ["main", "limited", "moved"]
 MIB = 1 << 20
 # Sessions store their mount point. This one is private to the namespace in which `make` runs.
 SITE = Path("/mnt")
@@ -70,6 +71,17 @@ def write_contents(root: Path) -> None:
     os.rename(root / "replacement", root / "replaced")
     write_at(root / "removed", 0, content("stale", 100_000))
     os.unlink(root / "removed")
+
+
+def write_level_3(root: Path) -> None:
+    """An inode row of version 2, content that is committed with its file, and a copy that the storage nodes make."""
+    write_at(root / "chunks-emptied", 70 * MIB, content("stale", 5_000))
+    os.truncate(root / "chunks-emptied", 100)
+    for label in ("stale", "staged"):
+        (root / "staged").write_bytes(content(label, 2_000))
+    with (root / f"length-{5 * MIB + 17}").open("rb") as source, (root / "copied").open("wb") as copy:
+        while os.copy_file_range(source.fileno(), copy.fileno(), 8 * MIB):
+            pass
 
 
 def write_names(root: Path) -> None:
@@ -159,6 +171,23 @@ def wait_ready(process: subprocess.Popen[bytes]) -> None:
         sys.exit(f"{process.args!r} did not become ready")
 
 
+def retry(*words: str | Path) -> str:
+    """Repeats a command until it succeeds, for at most two minutes."""
+    deadline = time.monotonic() + 120
+    while (said := subprocess.run(words, check=False, capture_output=True, text=True)).returncode != 0:
+        if time.monotonic() > deadline:
+            sys.exit(f"{words} keeps failing:\n{said.stdout}{said.stderr}")
+        time.sleep(0.2)
+    return said.stdout
+
+
+def stop(processes: list[subprocess.Popen[bytes]]) -> None:
+    for process in processes:
+        process.terminate()
+        if process.wait() != 0:
+            sys.exit(f"{process.args!r} did not stop cleanly")
+
+
 def sync_tree(root: Path) -> None:
     for path in [root, *root.rglob("*")]:
         if stat.S_IFMT(path.lstat().st_mode) in (stat.S_IFREG, stat.S_IFDIR):
@@ -171,13 +200,16 @@ def make_set(program: str, name: str, archive: Path) -> None:
     folder = SITE / name
     cluster = folder / "cluster"
     run(program, "init", cluster, "--groups", "8")
+    with (cluster / "storage-3/config.toml").open("a") as config:
+        config.write('\n[[disks]]\nid = 2\npath = "hdd"\npool = "hdd"\n')
     os.environ["HOLDFAST_CLUSTER"] = str(cluster / "cluster.toml")
     servers = [start(program, server.split("-")[0], "--config", cluster / server / "config.toml") for server in SERVERS]
     for server in servers:
         wait_ready(server)
-    while subprocess.run([program, "admin", "status"], check=False, capture_output=True).returncode != 0:
-        time.sleep(0.2)
+    retry(program, "admin", "status")
     run(program, "admin", "volume", "create", "limited", "--bytes", "1 GiB", "--inodes", "500", "--open", "single-writer")
+    run(program, "admin", "volume", "limit", "limited", "--write-rate", "100MiB/s")
+    run(program, "admin", "volume", "create", "moved")
     run(program, "admin", "volume", "create", "deleted")
     run(program, "admin", "volume", "delete", "deleted")
     points = [SITE / f"{name}-{volume}" for volume in VOLUMES]
@@ -188,20 +220,21 @@ def make_set(program: str, name: str, archive: Path) -> None:
             wait_ready(mount)
         return mounts
 
-    def stop(processes: list[subprocess.Popen[bytes]]) -> None:
-        for process in processes:
-            process.terminate()
-            if process.wait() != 0:
-                sys.exit(f"{process.args!r} did not stop cleanly")
-
     for point in points:
         point.mkdir()
     mounts = mount_all()
-    for write in (write_contents, write_names, write_attributes):
+    for write in (write_contents, write_level_3, write_names, write_attributes):
         write(points[0])
     write_at(points[1] / "other-volume", 0, content("other-volume", 20_000))
-    # Mounted again, so that the description comes from the servers and not from a cache.
+    write_at(points[2] / "moved", 0, content("moved", 20_000))
     stop(mounts)
+    for number in (4, 5, 6):
+        retry(program, "admin", "metadata", "add", str(number), f"127.0.0.1:410{number}", "--shard", "2")
+        servers.insert(0, start(program, "metadata", "--config", cluster / f"metadata-{number}/config.toml"))
+        wait_ready(servers[0])
+        retry(program, "admin", "status")
+    retry(program, "admin", "volume", "move", "moved", "--pool", "hdd", "--replicas", "1", "--shard", "2")
+    # Mounted again, so that the description comes from the servers and not from a cache.
     mounts = mount_all()
     if name == "killed":
         # Leaves a recent write in the journals, an open file without a name, and live sessions.
@@ -222,21 +255,33 @@ def make_set(program: str, name: str, archive: Path) -> None:
             process.wait()
     else:
         stop(mounts + servers[::-1])
-    for path in cluster.rglob("*"):
+    pack(folder, archive)
+
+
+def pack(folder: Path, archive: Path) -> None:
+    for path in folder.rglob("*"):
         if path.is_file() and path.stat().st_size >= MIB:
             run("fallocate", "--dig-holes", path)
     tar = ["tar", "--sparse", "--sort=name", "--numeric-owner", "--use-compress-program=xz -6"]
     run(*tar, "--create", "--file", archive, "--directory", folder, ".")
 
 
-def make(program: str, folder: Path) -> None:
-    """Runs in namespaces of its own, which end with it and leave no mount, process or host name behind."""
+def isolate() -> None:
+    """Runs the script in namespaces of its own, which end with it and leave no mount, process or host name behind."""
     if os.getpid() != 1:
         unshare = ["unshare", "--mount", "--net", "--uts", "--pid", "--fork", "--kill-child", "--mount-proc"]
         os.execvp(unshare[0], [*unshare, sys.executable, *sys.argv])
     socket.sethostname("fixture")
     run("ip", "link", "set", "lo", "up")
+
+
+def enter_site() -> None:
+    isolate()
     run("mount", "-t", "tmpfs", "-o", "size=8G", "none", SITE)
+
+
+def make(program: str, folder: Path) -> None:
+    enter_site()
     folder.mkdir(parents=True)
     for name in ("clean", "killed"):
         make_set(program, name, folder / f"{name}.tar.xz")

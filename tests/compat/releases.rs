@@ -1,0 +1,55 @@
+//! The table of earlier releases, `releases.txt`, against this build's version, level and fixtures.
+
+use holdfast_tests::command::repository;
+use holdfast_wire::level::Level;
+
+pub(crate) struct Release {
+    pub(crate) version: &'static str,
+    pub(crate) level: Level,
+}
+
+/// The earlier releases, oldest first.
+pub(crate) fn all() -> Vec<Release> {
+    let release = |line: &'static str| {
+        let words: Vec<&'static str> = line.split(' ').collect();
+        let [version, _commit, level] = words[..] else { panic!("releases.txt has the malformed line {line:?}") };
+        Release { version, level: Level(level.parse().expect("a level")) }
+    };
+    include_str!("releases.txt").lines().filter(|line| !line.starts_with('#')).map(release).collect()
+}
+
+fn numbers(version: &str) -> Vec<u32> {
+    version.split('.').map(|number| number.parse().expect("a version of three numbers")).collect()
+}
+
+/// With the version of a release, the chart would act on the `finalizeUpgrade` that was set for that release.
+#[test]
+fn the_version_is_above_every_release() {
+    let version = env!("CARGO_PKG_VERSION");
+    for release in all() {
+        assert!(numbers(version) > numbers(release.version), "raise the version above {}", release.version);
+    }
+    let chart = std::fs::read_to_string(repository().join("deploy/kubernetes/chart/Chart.yaml")).expect("the chart");
+    for key in ["version: ", "appVersion: "] {
+        let found = chart.lines().find_map(|line| line.strip_prefix(key)).map(|value| value.trim_matches('"'));
+        assert_eq!(found, Some(version), "{key}in Chart.yaml must be the workspace's version");
+    }
+}
+
+#[test]
+fn every_release_has_a_changelog_section_and_fixtures() {
+    let changelog = std::fs::read_to_string(repository().join("CHANGELOG.md")).expect("the changelog");
+    let sections: Vec<&str> = changelog.lines().rev().filter_map(|line| line.strip_prefix("## ")).collect();
+    let versions: Vec<&str> = all().iter().map(|release| release.version).chain([env!("CARGO_PKG_VERSION")]).collect();
+    assert_eq!(sections, versions, "the changelog has a section for each line of releases.txt, and for this version");
+    for Release { version, .. } in all() {
+        for path in [
+            format!("metadata/core/src/testing/fixtures/{version}.txt"),
+            format!("tests/compat/fixtures/{version}.txt"),
+            format!("tests/compat/fixtures/{version}/clean.tar.xz"),
+            format!("tests/compat/fixtures/{version}/killed.tar.xz"),
+        ] {
+            assert!(repository().join(&path).exists(), "{path} is missing; see CONTRIBUTING.md");
+        }
+    }
+}
