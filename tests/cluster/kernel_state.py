@@ -148,21 +148,33 @@ def getxattr_returns_the_newest_acl(a, b):
 
 
 @contextlib.contextmanager
-def constant_stats(*paths):
-    """Other processes call `stat` on these paths until the block ends."""
+def racing_stats(*paths):
+    """Yields a context manager. Other processes call `stat` on these paths during its block, and have returned after it."""
     program = """
-import contextlib, os, sys
-print(flush=True)
-while True:
-    for path in sys.argv[1:]:
-        with contextlib.suppress(OSError):
+import os, select, sys
+while os.read(0, 1):
+    os.write(1, b".")
+    while not select.select([0], [], [], 0)[0]:
+        for path in sys.argv[1:]:
             os.stat(path)
+    os.write(1, os.read(0, 1))
 """
-    readers = [subprocess.Popen([sys.executable, "-c", program, *paths], stdout=subprocess.PIPE) for _ in range(2)]
-    try:
+    command = [sys.executable, "-c", program, *paths]
+    readers = [subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) for _ in range(2)]
+
+    def start_or_stop():
         for reader in readers:
-            reader.stdout.readline()
+            reader.stdin.write(b".")
+        assert all(reader.stdout.read(1) for reader in readers), "a reader has ended"
+
+    @contextlib.contextmanager
+    def race():
+        start_or_stop()
         yield
+        start_or_stop()
+
+    try:
+        yield race
     finally:
         for reader in readers:
             reader.kill()
@@ -170,20 +182,29 @@ while True:
 
 
 def a_racing_stat_does_not_hide_a_local_change(a, b):
+    """A reply from before a change must not stay in the kernel's cache.
+
+    The readers race with each change, but not with its check. While the kernel stores even a current reply, a `stat` on
+    another processor can read the previous values (docs/posix.md).
+    """
+
     def changes(top):
         os.mkdir(top)
         put(f"{top}/file")
         fd = os.open(f"{top}/file", os.O_RDONLY)
-        with constant_stats(top, f"{top}/file"):
+        with racing_stats(top, f"{top}/file") as race:
             for number in range(100):
-                os.setxattr(top, "user.a", b"a")
-                os.mkdir(f"{top}/child")
+                with race():
+                    os.setxattr(top, "user.a", b"a")
+                    os.mkdir(f"{top}/child")
                 assert os.stat(top).st_nlink == 3, number
-                os.rmdir(f"{top}/child")
+                with race():
+                    os.rmdir(f"{top}/child")
                 assert os.stat(top).st_nlink == 2, number
                 for others in 0, 4:
-                    os.setxattr(fd, "user.a", b"a")
-                    set_acl(fd, 1234, others)
+                    with race():
+                        os.setxattr(fd, "user.a", b"a")
+                        set_acl(fd, 1234, others)
                     assert os.fstat(fd).st_mode & 0o7 == others, number
         os.close(fd)
 
