@@ -3,10 +3,12 @@
 
 use holdfast_simulation::scale::{self, Counts, PERIOD, Phases, Size};
 use holdfast_simulation::{
-    OUTAGES, REPLAYS, SlowIn, Totals, run, run_busy_hosts, run_copies, run_crossing, run_exchange, run_host_death,
-    run_outage, run_replay, run_restore, run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow,
+    Failure, LostServer, OUTAGES, REPLAYS, SlowIn, TakeoverBy, Totals, failover_time, run, run_busy_hosts, run_copies,
+    run_crossing, run_exchange, run_host_death, run_outage, run_replay, run_restore, run_rushes, run_small_files,
+    run_turns, run_upgrade, run_with_one_slow, takeover_time,
 };
 use holdfast_types::InjectedBug;
+use std::time::Duration;
 
 /// Limits hold for the sum of the hosts, also where they take one lease from each other.
 #[test]
@@ -211,6 +213,49 @@ fn a_snapshot_goes_without_a_dead_host_and_stays_unchanged_when_that_returns() {
     let failed = |seed| Some(format!("seed {seed}: {}", run_dead_host(seed).err()?.reason));
     let rounds = if std::env::var_os("HOLDFAST_TEST_LONG").is_some() { 20 } else { 2 };
     assert_eq!((0..rounds * DEAD_HOSTS).filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+/// Checks a simulated time on several seeds.
+#[track_caller]
+fn assert_within(what: &str, bound: Duration, time: impl Fn(u64) -> Result<Duration, Failure>) {
+    let took =
+        [1, 2, 3].map(|seed| time(seed).unwrap_or_else(|failure| panic!("{what}, seed {seed}: {}", failure.reason)));
+    println!("{what}: {took:?}");
+    assert!(took.iter().all(|took| *took <= bound), "{what} took {took:?}, more than {bound:?}");
+}
+
+#[test]
+fn a_takeover_by_fence_or_generation_waits_for_no_lease() {
+    for by in [TakeoverBy::Fence, TakeoverBy::Generation] {
+        for is_shared in [false, true] {
+            let time = |seed| takeover_time(seed, by, is_shared);
+            assert_within(&format!("{by:?}, shared: {is_shared}"), Duration::from_millis(500), time);
+        }
+    }
+}
+
+#[test]
+fn a_takeover_from_a_silent_host_waits_only_for_its_session() {
+    for is_shared in [false, true] {
+        let time = |seed| takeover_time(seed, TakeoverBy::Silence, is_shared);
+        assert_within(&format!("shared: {is_shared}"), Duration::from_secs(12), time);
+    }
+}
+
+/// The bound allows for a split vote, and is shorter than a lease.
+#[test]
+fn a_silent_leader_stalls_a_writer_only_for_an_election() {
+    for lost in [LostServer::ClusterLeader, LostServer::VolumeLeader] {
+        assert_within(&format!("{lost:?}"), Duration::from_secs(3), |seed| failover_time(seed, lost));
+    }
+}
+
+/// The writer does not wait for `NODE_TTL`, after which the leader would evict the node by itself.
+#[test]
+fn a_silent_storage_node_stalls_a_writer_only_until_it_is_suspected() {
+    for lost in [LostServer::Primary, LostServer::Secondary] {
+        assert_within(&format!("{lost:?}"), Duration::from_secs(2), |seed| failover_time(seed, lost));
+    }
 }
 
 /// The checks notice if a resumed mount serves a page of its ended session.

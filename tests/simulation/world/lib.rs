@@ -57,6 +57,7 @@ mod upgrade;
 
 pub use bugs::{BUGS, Scenario, scenario_for};
 pub use life::catalogue::Issued;
+pub use run::bounds::{LostServer, TakeoverBy, failover_time, takeover_time};
 pub use run::busy_hosts::{run_busy_hosts, run_rushes};
 pub use run::copies::run_copies;
 pub use run::crossing::run_crossing;

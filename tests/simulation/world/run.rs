@@ -1,5 +1,6 @@
 //! Drives one run through its phases and checks.
 
+pub(super) mod bounds;
 pub(super) mod busy_hosts;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod copies;
