@@ -1,9 +1,8 @@
 //! The `holdfast` binary, with one subcommand per role.
 //!
-//! It is a library so that tests can build a second binary with fault injection (`holdfast-faults`, feature `faults`).
+//! It is a library so that the tests can have their own builds of it, in `examples/`.
 
 mod admin;
-mod allocator;
 mod args;
 mod csi;
 mod error;

@@ -32,7 +32,7 @@ pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
     }
     let runtime = builder.enable_all().build()?;
     if role.is_some() {
-        runtime.spawn(crate::allocator::return_freed_pages());
+        runtime.spawn(holdfast_allocator::return_freed_pages());
     }
     Ok(runtime)
 }

@@ -22,7 +22,7 @@ fn the_image_has_the_binary_at_its_entrypoint() {
     let copied = *after(&text, "COPY --from=build").last().expect("the program is copied");
     let (from, to) = copied.split_once(' ').expect("from and to");
     assert_eq!(after(&text, "ENTRYPOINT"), [format!("[{to:?}]")]);
-    assert!(from.ends_with("/target/release/holdfast"), "{from}");
+    assert!(from.ends_with("/target/dist/holdfast"), "{from}");
     assert!(after(&text, "RUN").iter().any(|line| line.contains("--package holdfast")), "{text}");
     // The image's compiler must be new enough for this workspace.
     let manifest = std::fs::read_to_string(repository().join("Cargo.toml")).expect("there");

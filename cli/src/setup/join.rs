@@ -9,7 +9,7 @@ use holdfast_rpc::token::Token;
 use holdfast_rpc::{ConnectError, Peer, PeerIdentity, PeerOptions, Role, RpcError, Transport};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Certified, Invitation};
-use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
 use std::io::{BufRead, IsTerminal, Read};
 use std::path::Path;
@@ -69,11 +69,11 @@ async fn redeem(token: Token, address: Option<String>, applicant: &Applicant) ->
     let address = address.unwrap_or(token.address);
     let expected = Some(PeerIdentity { role: Role::Metadata, id });
     let server = Peer::new(token.bearer, Transport::Quic, vec![address.parse()?], expected, PeerOptions::default());
-    let message = codec::encode(&AdminRequest::Authority(AuthorityRequest::Join(applicant.application())));
+    let message = AdminRequest::Authority(AuthorityRequest::Join(applicant.application())).encode();
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let problem = match server.call(Kind::Admin as u16, message.clone(), Bytes::new(), ATTEMPT).await {
-            Ok(response) => match codec::decode(&response.message)? {
+            Ok(response) => match AdminAnswer::decode(&response.message)? {
                 AdminAnswer::Authority(AuthorityAnswer::Joined(invitation, certified)) => {
                     return Ok((invitation, certified));
                 }

@@ -3,7 +3,7 @@
 use holdfast_client_core::Failure;
 use holdfast_rpc::{Address, Expect, Identity, Peer, PeerIdentity, PeerOptions, Response, Role, Transport};
 use holdfast_types::ServerId;
-use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::referral::Referral;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -60,11 +60,11 @@ impl MetadataPeers {
     }
 
     /// Decodes a server's answer, and adds the server that it refers to.
-    pub fn receive<A: serde::de::DeserializeOwned>(&self, server: ServerId, answer: &Response) -> Result<A, Failure> {
+    pub fn receive<A: ControlMessage>(&self, server: ServerId, answer: &Response) -> Result<A, Failure> {
         if let Some(Referral { leader, address }) = Referral::from_payload(&answer.payload) {
             self.learn(leader, &address);
         }
-        codec::decode(&answer.message).map_err(|error| {
+        A::decode(&answer.message).map_err(|error| {
             tracing::warn!(%server, %error, "cannot decode a reply");
             Failure::Malformed
         })

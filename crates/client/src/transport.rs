@@ -16,7 +16,7 @@ use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::build::Build;
 use holdfast_wire::chunk::{self, ChunkAnswer, ChunkOp, ChunkRequest};
-use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::envelope::{self, Enclosed};
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Feature;
@@ -194,7 +194,7 @@ pub(crate) fn connect(cluster: &ClusterFile) -> Result<Box<dyn Transport>, Strin
 
 /// Sends a report to each connected server that understands it, without waiting for answers.
 fn report_paths(servers: &MetadataPeers, report: PathReport) {
-    let message = codec::encode(&AdminRequest::ReportPaths(report));
+    let message = AdminRequest::ReportPaths(report).encode();
     for peer in servers.all().iter().filter(|peer| peer.build().is_some_and(|build| build.knows(Feature::PathReports)))
     {
         peer.call_then(Kind::Admin as u16, message.clone(), Bytes::new(), REPORT_DEADLINE, drop);
@@ -240,7 +240,7 @@ impl Sockets {
         Ok(peer)
     }
 
-    fn control<A: serde::de::DeserializeOwned + 'static>(
+    fn control<A: ControlMessage + 'static>(
         &self,
         server: ServerId,
         kind: Kind,
@@ -321,11 +321,11 @@ impl Transport for Sockets {
     }
 
     fn metadata(&self, server: ServerId, envelope: Envelope, timeout: Duration) -> Boxed<Result<Answer, Failure>> {
-        self.control(server, Kind::Metadata, codec::encode(&envelope), timeout)
+        self.control(server, Kind::Metadata, envelope.encode(), timeout)
     }
 
     fn admin(&self, server: ServerId, request: AdminRequest, timeout: Duration) -> Boxed<Result<AdminAnswer, Failure>> {
-        self.control(server, Kind::Admin, codec::encode(&request), timeout)
+        self.control(server, Kind::Admin, request.encode(), timeout)
     }
 
     fn admin_storage(
@@ -337,11 +337,11 @@ impl Transport for Sockets {
     ) -> Boxed<Result<AdminAnswer, Failure>> {
         let peer = self.storage(node, address);
         Box::pin(async move {
-            let answer = match peer?.call(Kind::Admin as u16, codec::encode(&request), Bytes::new(), timeout).await {
+            let answer = match peer?.call(Kind::Admin as u16, request.encode(), Bytes::new(), timeout).await {
                 Ok(answer) => answer,
                 Err(error) => return Err(failed(&error).await),
             };
-            codec::decode(&answer.message).map_err(|error| {
+            AdminAnswer::decode(&answer.message).map_err(|error| {
                 tracing::warn!(%node, %error, "cannot decode a reply");
                 Failure::Malformed
             })
@@ -361,7 +361,7 @@ impl Transport for Sockets {
         let runtime = runtime.clone();
         let servers = Arc::clone(&self.metadata);
         let kind = Kind::Metadata as u16;
-        let message = codec::encode(&envelope);
+        let message = envelope.encode();
         let request = Request { kind, message, payload: Bytes::new(), deadline: timeout, trace, lane: None };
         peer.request_then(request, move |answer| match answer {
             Ok(answer) => then(Outcome { delay: answer.delay, ..servers.receive::<Answer>(server, &answer).into() }),

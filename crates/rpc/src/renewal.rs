@@ -16,7 +16,7 @@ use crate::vault::Vault;
 use bytes::Bytes;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest, Bulletin, Certified, Holder, Phase, Report, Trust};
-use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Feature;
 use std::path::PathBuf;
@@ -243,8 +243,10 @@ pub fn pause(trust: &Trust) -> Duration {
 /// Asks a metadata server, if it is connected and knows the request.
 pub async fn ask(server: &Peer, request: AuthorityRequest) -> Option<AuthorityAnswer> {
     server.build().filter(|build| build.knows(Feature::ServerSigning))?;
-    let message = codec::encode(&AdminRequest::Authority(request));
-    match codec::decode(&server.call(Kind::Admin as u16, message, Bytes::new(), DEADLINE).await.ok()?.message).ok()? {
+    let message = AdminRequest::Authority(request).encode();
+    match AdminAnswer::decode(&server.call(Kind::Admin as u16, message, Bytes::new(), DEADLINE).await.ok()?.message)
+        .ok()?
+    {
         AdminAnswer::Authority(answer) => Some(answer),
         AdminAnswer::Refused(reason) => Some(AuthorityAnswer::Refused(reason)),
         _ => None,

@@ -20,6 +20,7 @@ pub mod chunk;
 mod client;
 pub mod codec;
 pub mod compat;
+pub mod control;
 pub mod copy;
 pub mod credential;
 mod cron;

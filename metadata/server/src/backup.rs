@@ -162,21 +162,7 @@ impl<W: Write> Writer<W> {
     pub fn rows(&mut self, shard: ShardId, rows: &[Row]) -> io::Result<()> {
         let mut rest = rows;
         while !rest.is_empty() {
-            let mut payload = vec![0; 5];
-            let mut count = 0;
-            for (key, value) in rest {
-                if count > 0 && payload.len() + key.len() + value.len() > RECORD_BYTES {
-                    break;
-                }
-                let length = u16::try_from(key.len()).expect("a table's key is short enough");
-                payload.extend_from_slice(&length.to_le_bytes());
-                payload.extend_from_slice(&u32::try_from(value.len()).map_err(io::Error::other)?.to_le_bytes());
-                payload.extend_from_slice(key);
-                payload.extend_from_slice(value);
-                count += 1;
-            }
-            payload[0] = shard.0 as u8;
-            payload[1..5].copy_from_slice(&(count as u32).to_le_bytes());
+            let (payload, count) = first_record(shard, rest)?;
             self.record(KIND_ROWS, &payload)?;
             self.totals.rows[shard.slot()] += count as u64;
             rest = &rest[count..];
@@ -194,6 +180,26 @@ impl<W: Write> Writer<W> {
         self.out.flush()?;
         Ok((self.out, self.totals))
     }
+}
+
+/// The payload of one record with the first of `rows`, and the number of rows in it.
+fn first_record(shard: ShardId, rows: &[Row]) -> io::Result<(Vec<u8>, usize)> {
+    let mut payload = vec![0; 5];
+    let mut count = 0;
+    for (key, value) in rows {
+        if count > 0 && payload.len() + key.len() + value.len() > RECORD_BYTES {
+            break;
+        }
+        let length = u16::try_from(key.len()).expect("a table's key is short enough");
+        payload.extend_from_slice(&length.to_le_bytes());
+        payload.extend_from_slice(&u32::try_from(value.len()).map_err(io::Error::other)?.to_le_bytes());
+        payload.extend_from_slice(key);
+        payload.extend_from_slice(value);
+        count += 1;
+    }
+    payload[0] = shard.0 as u8;
+    payload[1..5].copy_from_slice(&(count as u32).to_le_bytes());
+    Ok((payload, count))
 }
 
 fn crc(header: &[u8; HEADER_BYTES], payload: &[u8]) -> u32 {

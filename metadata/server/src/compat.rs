@@ -6,8 +6,8 @@ use holdfast_metadata_core::MetadataCore;
 use holdfast_types::{LogIndex, ShardId, Term};
 use holdfast_wire::admin::AdminRequest;
 use holdfast_wire::build::Build;
-use holdfast_wire::codec;
 use holdfast_wire::compat::{FSCK_WITHOUT_POOLS, OLD_FSCK, OLD_TOOL, result_for};
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::level::{Feature, Level, LevelTooLow};
 use holdfast_wire::metadata::{Answer, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
@@ -15,8 +15,8 @@ use holdfast_wire::peer::PeerMessage;
 /// Encodes an answer in a form that the caller can decode.
 pub(crate) fn encode_answer(caller: &Build, answer: &Answer) -> Bytes {
     match result_for(caller, &answer.result) {
-        Some(result) => codec::encode(&Answer { result, ..answer.clone() }),
-        None => codec::encode(answer),
+        Some(result) => Answer { result, ..answer.clone() }.encode(),
+        None => answer.encode(),
     }
 }
 

@@ -10,6 +10,7 @@ use holdfast_types::ServerId;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::Holder;
 use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::launch::Launched;
 use holdfast_wire::level::Feature;
@@ -137,9 +138,10 @@ impl Launches {
             return false;
         }
         for launches in self.all().chunks(LAUNCHES_PER_MESSAGE) {
-            let message = codec::encode(&AdminRequest::ReportLaunches(launches.to_vec()));
+            let message = AdminRequest::ReportLaunches(launches.to_vec()).encode();
             let response = server.call(Kind::Admin as u16, message, Bytes::new(), DEADLINE).await;
-            if !response.is_ok_and(|response| matches!(codec::decode(&response.message), Ok(AdminAnswer::Noted))) {
+            if !response.is_ok_and(|response| matches!(AdminAnswer::decode(&response.message), Ok(AdminAnswer::Noted)))
+            {
                 return false;
             }
         }

@@ -30,6 +30,7 @@ use holdfast_types::{LogIndex, ServerId, ShardId, Timestamp};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ServerStatus};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest};
 use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::level::Level;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request};
 use holdfast_wire::peer::PeerMessage;
@@ -420,7 +421,7 @@ impl Machine {
                     self.mounts.renewed(envelope.session, respond.link().id(), respond.link().build());
                 }
                 if let Some(refusal) = compat::partial_answer(&respond.link().build(), &envelope.request, &self.core) {
-                    return respond.send(codec::encode(&refusal), bytes::Bytes::new());
+                    return respond.send(refusal.encode(), bytes::Bytes::new());
                 }
                 if compat::may_miss_leader(&respond.link().build(), envelope.shard, &self.core) {
                     self.take(Arrival::Input(Input::OldCallerSeeksLeader));
@@ -446,7 +447,7 @@ impl Machine {
                     }
                     (Err(error), _) => AdminAnswer::Refused(error.to_string()),
                 };
-                return respond.send(codec::encode(&refusal), bytes::Bytes::new());
+                return respond.send(refusal.encode(), bytes::Bytes::new());
             }
             Arrival::Ticks(ticks) => return self.tick(ticks),
         };

@@ -16,6 +16,7 @@ use holdfast_types::{NodeId, ServerId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
 use holdfast_wire::authority::{AuthorityAnswer, AuthorityRequest};
 use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::extensions::Extensions;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Level;
@@ -52,7 +53,7 @@ pub struct Parts {
 
 impl Parts {
     fn in_the_background(&self, respond: Responder, answer: impl FnOnce() -> AdminAnswer + Send + 'static) {
-        self.runtime.spawn_blocking(move || respond.send(codec::encode(&answer()), bytes::Bytes::new()));
+        self.runtime.spawn_blocking(move || respond.send(answer().encode(), bytes::Bytes::new()));
     }
 
     /// Answers outside the loop, because signing takes a millisecond and a change waits for the disk.
@@ -66,7 +67,7 @@ impl Parts {
             } else if let AuthorityAnswer::Refused(reason) = &answer {
                 inlet.send(Arrival::Input(Input::Refused { from, reason: reason.clone() }));
             }
-            respond.send(codec::encode(&AdminAnswer::Authority(answer)), bytes::Bytes::new());
+            respond.send(AdminAnswer::Authority(answer).encode(), bytes::Bytes::new());
         });
     }
 
@@ -84,7 +85,7 @@ impl Desk for Parts {
 
     fn serve(&self, core: &MetadataCore, from: Caller, request: AdminRequest, respond: Responder) {
         if let Some(reason) = compat::refusal(&respond.link().build(), &request, core) {
-            return respond.send(codec::encode(&AdminAnswer::Refused(reason.into())), bytes::Bytes::new());
+            return respond.send(AdminAnswer::Refused(reason.into()).encode(), bytes::Bytes::new());
         }
         let _runtime = self.runtime.enter();
         let answer = match request {
@@ -151,7 +152,7 @@ impl Desk for Parts {
                 AdminAnswer::Refused("this request is for a storage node, but was sent to a metadata server".into())
             }
         };
-        respond.send(codec::encode(&answer), bytes::Bytes::new());
+        respond.send(answer.encode(), bytes::Bytes::new());
     }
 }
 
@@ -175,7 +176,7 @@ impl Handler for Service {
 
     fn handle(&self, from: &PeerIdentity, request: Incoming, respond: Responder) {
         let arrival = match Kind::from_u16(request.kind) {
-            Some(Kind::Metadata) => match codec::decode::<Envelope>(&request.message) {
+            Some(Kind::Metadata) => match Envelope::decode(&request.message) {
                 Ok(envelope) => {
                     let envelope = Box::new(envelope);
                     let arrived = std::time::Instant::now();
@@ -184,7 +185,7 @@ impl Handler for Service {
                 }
                 Err(error) => return unsupported(from, &error, respond),
             },
-            Some(Kind::Admin) => match codec::decode::<AdminRequest>(&request.message) {
+            Some(Kind::Admin) => match AdminRequest::decode(&request.message) {
                 Ok(request) => Arrival::Admin(from.caller(), request, respond, self.0.clone()),
                 Err(error) => return unsupported(from, &error, respond),
             },

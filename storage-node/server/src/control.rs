@@ -8,7 +8,7 @@ use holdfast_rpc::{ConnectError, Identity, Peer, PeerIdentity, PeerOptions, Role
 use holdfast_types::shards::next_server;
 use holdfast_types::{LogIndex, ServerId, ShardId};
 use holdfast_wire::admin::AdminRequest;
-use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::metadata::{Answer, Envelope, MetadataError, Request, Response};
 use holdfast_wire::referral::Referral;
@@ -130,10 +130,10 @@ impl Control {
                 return Err(MetadataError::Unavailable { reason });
             }
             let request = compat::request_for(&servers[at].1, request.clone());
-            let message = codec::encode(&Envelope::outside(ShardId::CLUSTER, request));
+            let message = Envelope::outside(ShardId::CLUSTER, request).encode();
             let call = servers[at].1.call(Kind::Metadata as u16, message, Bytes::new(), left.min(patience));
             let next = match call.await {
-                Ok(response) => match codec::decode::<Answer>(&response.message) {
+                Ok(response) => match Answer::decode(&response.message) {
                     Ok(Answer { result: Err(MetadataError::NotLeader { hint }), .. }) => {
                         reason = format!("{} is not the leader", servers[at].0);
                         let asked = servers[at].0;
@@ -168,7 +168,7 @@ impl Control {
     pub fn tell(&self, report: &AdminRequest) {
         for (_, peer) in self.known() {
             if compat::takes_reports(&peer) {
-                peer.call_then(Kind::Admin as u16, codec::encode(report), Bytes::new(), REPORT_DEADLINE, drop);
+                peer.call_then(Kind::Admin as u16, report.encode(), Bytes::new(), REPORT_DEADLINE, drop);
             }
         }
     }
@@ -177,8 +177,7 @@ impl Control {
     pub async fn tell_and_wait(&self, report: &AdminRequest) {
         for (_, peer) in self.known() {
             if compat::takes_reports(&peer)
-                && let Err(error) =
-                    peer.call(Kind::Admin as u16, codec::encode(report), Bytes::new(), REPORT_DEADLINE).await
+                && let Err(error) = peer.call(Kind::Admin as u16, report.encode(), Bytes::new(), REPORT_DEADLINE).await
             {
                 tracing::debug!(%error, "report not delivered");
             }

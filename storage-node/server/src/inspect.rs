@@ -17,7 +17,7 @@ use holdfast_storage_core::local::{KeyRange, LocalCommand, LocalError, LocalOutc
 use holdfast_storage_core::{Input, NotPermitted};
 use holdfast_types::{DiskId, Incarnation, MemberId, NodeId, OpNumber};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ChunkFacts, DamagedChunk};
-use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::credential::Caller;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock, Weak};
@@ -78,8 +78,8 @@ impl Inspector {
 
     /// Answers later, from a thread that may wait.
     pub fn handle(self: &Arc<Self>, from: Caller, message: &[u8], respond: Responder) {
-        let send = |answer: &AdminAnswer, respond: Responder| respond.send(codec::encode(answer), bytes::Bytes::new());
-        let Ok(request) = codec::decode::<AdminRequest>(message) else {
+        let send = |answer: &AdminAnswer, respond: Responder| respond.send(answer.encode(), bytes::Bytes::new());
+        let Ok(request) = AdminRequest::decode(message) else {
             return respond.refuse(holdfast_rpc::Refusal::Unsupported);
         };
         let owner = self.owner.get().and_then(Weak::upgrade);

@@ -5,7 +5,7 @@ use crate::heartbeat::Contact;
 use bytes::Bytes;
 use holdfast_rpc::Peer;
 use holdfast_wire::admin::{AdminAnswer, AdminRequest};
-use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::launch::Launched;
 use holdfast_wire::level::Feature;
@@ -24,7 +24,7 @@ const REPEAT_MAX: Duration = Duration::from_secs(3600);
 
 /// Reports the launch, which the metadata servers pass on to each other. Never ends.
 pub(crate) async fn announce(control: Arc<Control>, launched: Launched, mut contact: watch::Receiver<Contact>) {
-    let message = codec::encode(&AdminRequest::ReportLaunches(vec![launched]));
+    let message = AdminRequest::ReportLaunches(vec![launched]).encode();
     let mut pause = REPEAT_AFTER;
     loop {
         // Status must not advise starting a copy that the leader has refused.
@@ -55,5 +55,5 @@ async fn is_taken_by(server: &Peer, message: &Bytes) -> bool {
         return false;
     }
     let response = server.call(Kind::Admin as u16, message.clone(), Bytes::new(), DEADLINE).await;
-    response.is_ok_and(|response| matches!(codec::decode(&response.message), Ok(AdminAnswer::Noted)))
+    response.is_ok_and(|response| matches!(AdminAnswer::decode(&response.message), Ok(AdminAnswer::Noted)))
 }

@@ -11,21 +11,16 @@
 //! finding if it stays exactly the same over [`RECHECKS`] rechecks, [`RECHECK_INTERVAL`] apart. That is longer than a
 //! member can lag without leaving its view. A chunk that keeps being overwritten is counted as unsettled.
 
-mod chunks;
-mod end_sums;
 mod ends;
-mod observation;
 mod other_replicas;
 mod report;
-mod retry;
 
 use super::common::{LEADER_TIMEOUT, SERVER_TIMEOUT, ask_map};
 use super::lost;
 use super::progress::Progress;
 use anyhow::Result;
-use chunks::{Chunks, Suspect};
-use end_sums::EndSums;
 use holdfast_client::{Cluster, ClusterFile, MetadataAddress};
+use holdfast_fsck::{Chunks, EndSums, Suspect};
 use holdfast_types::{ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, TableCheck};
 use holdfast_wire::lost_tail::LostFile;

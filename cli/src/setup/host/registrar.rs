@@ -21,7 +21,7 @@ use holdfast_rpc::{Server, ServerOptions, Transport};
 use holdfast_types::{NodeId, ServerId, ShardId};
 use holdfast_wire::admin::{AdminAnswer, AdminRequest, ClusterStatus, ServerPlace, StoragePlace};
 use holdfast_wire::authority::{Application, Certified, LIFETIME_DEFAULT, Validity};
-use holdfast_wire::codec;
+use holdfast_wire::control::ControlMessage;
 use holdfast_wire::credential::CredentialId;
 use holdfast_wire::kind::Kind;
 use holdfast_wire::level::Feature;
@@ -408,10 +408,10 @@ async fn is_ready(identity: Identity, id: u64, address: &str) -> bool {
     let Ok(address) = address.parse() else { return false };
     let expected = Some(PeerIdentity { role: Role::Metadata, id });
     let server = Peer::new(identity, Transport::Quic, vec![address], expected, PeerOptions::default());
-    let request = codec::encode(&AdminRequest::ServerStatus);
+    let request = AdminRequest::ServerStatus.encode();
     let Ok(response) = server.call(Kind::Admin as u16, request, Bytes::new(), PROBE_TIMEOUT).await else {
         return false;
     };
-    let Ok(AdminAnswer::Server(status)) = codec::decode(&response.message) else { return false };
+    let Ok(AdminAnswer::Server(status)) = AdminAnswer::decode(&response.message) else { return false };
     status.halted.is_none() && status.shards.iter().all(|shard| shard.last.0 == 0)
 }

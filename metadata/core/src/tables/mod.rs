@@ -144,6 +144,7 @@ pub(crate) struct Key(Vec<u8>);
 
 impl Key {
     /// Starts a key in `table`.
+    #[inline]
     pub(crate) fn of(table: u8) -> Self {
         let mut bytes = Vec::with_capacity(33);
         bytes.push(table);
@@ -151,12 +152,14 @@ impl Key {
     }
 
     /// Appends a number.
+    #[inline]
     pub(crate) fn number(mut self, number: u64) -> Self {
         self.0.extend_from_slice(&number.to_be_bytes());
         self
     }
 
     /// Appends a name.
+    #[inline]
     pub(crate) fn name(mut self, name: &[u8]) -> Self {
         self.0.extend_from_slice(name);
         self

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 /// XOR sums of file hashes, keyed by the hash's low 16 bits. Zero sums are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct EndSums(BTreeMap<u16, u64>);
+pub struct EndSums(BTreeMap<u16, u64>);
 
 fn hash(file: &WholeFile) -> u64 {
     [file.volume.0, file.inode.0, file.generation.0, file.size].into_iter().fold(0, |hash, part| prng::mix(hash ^ part))

@@ -3,6 +3,8 @@
 //! Tables are allocated and freed in pieces of all sizes, on several threads. Under that load the C library's allocator
 //! holds twice as much memory as is in use, and more over time. With jemalloc a metadata server also takes a third less
 //! processor time.
+//!
+//! It is a crate of its own so that its entry points are optimized, which the command line is not.
 
 #![allow(unsafe_code)]
 

@@ -7,7 +7,7 @@ const ATTEMPTS: u32 = 10;
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// The first success of `attempt`, or its last error.
-pub(super) async fn retry<T, F>(attempt: impl Fn() -> F) -> Result<T, String>
+pub async fn retry<T, F>(attempt: impl Fn() -> F) -> Result<T, String>
 where
     F: Future<Output = Result<T, String>>,
 {

@@ -1,9 +1,8 @@
 //! Checks the chunks of one group: compares its in-sync members with each other and with the chunks' inodes.
 
-use super::end_sums::EndSums;
-use super::observation::{File, Observation, Replicas};
-use super::retry::retry;
-use crate::admin::common::{SERVER_TIMEOUT, ask_map};
+use crate::end_sums::EndSums;
+use crate::observation::{File, Observation, Replicas};
+use crate::retry::retry;
 use holdfast_client::Cluster;
 use holdfast_types::limits::CHUNK_BYTES;
 use holdfast_types::{
@@ -16,6 +15,7 @@ use holdfast_wire::level::{Feature, Level};
 use holdfast_wire::map::ClusterMap;
 use holdfast_wire::metadata::{Request, Response};
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,11 +24,15 @@ const LIST: u32 = 256;
 const LIST_VERIFIED: u32 = 16;
 /// How long a node may take to list them.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a leader may take to answer, including an election.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A group to check.
 #[derive(Clone)]
-pub(super) struct Chunks {
+pub struct Chunks {
+    /// The connection to its cluster.
     pub cluster: Cluster,
+    /// Its id.
     pub group: GroupId,
     /// The number of groups that the pool was formed with.
     pub groups: u32,
@@ -38,9 +42,12 @@ pub(super) struct Chunks {
 
 /// The result of the first pass over a group.
 #[derive(Default)]
-pub(super) struct Scan {
+pub struct Scan {
+    /// The number of chunk versions.
     pub chunks: u64,
+    /// Their length on all members together.
     pub bytes: u64,
+    /// The chunks to recheck.
     pub suspects: Vec<Suspect>,
     /// Files whose last chunk is in this group and is long enough.
     pub ends: EndSums,
@@ -55,7 +62,7 @@ struct Members {
 }
 
 /// A chunk that appears inconsistent, with all its versions.
-pub(super) struct Suspect {
+pub struct Suspect {
     chunks: Chunks,
     observation: Observation,
     verify: bool,
@@ -65,8 +72,9 @@ pub(super) struct Suspect {
 
 impl Chunks {
     /// Makes the first pass over all chunks of the group.
-    pub async fn suspects(&self, verify: bool) -> Result<Scan, String> {
-        retry(|| self.scan_once(verify)).await
+    pub fn suspects(&self, verify: bool) -> Pin<Box<dyn Future<Output = Result<Scan, String>> + Send + '_>> {
+        // Boxed, so that the future is compiled here and not in the calling crate.
+        Box::pin(retry(move || self.scan_once(verify)))
     }
 
     async fn scan_once(&self, verify: bool) -> Result<Scan, String> {
@@ -99,7 +107,7 @@ impl Chunks {
     }
 
     async fn members(&self) -> Result<Members, String> {
-        let map = ask_map(&self.cluster).await.map_err(|error| error.to_string())?;
+        let map = self.cluster.map(LEADER_TIMEOUT).await.map_err(|error| error.to_string())?;
         let view = map.view(self.group).ok_or("the group has no view")?;
         let at = |member: &MemberId| {
             let address =
@@ -173,7 +181,7 @@ impl Chunks {
         } else {
             Request::InspectInodes { inodes }
         };
-        let InodeVersions { families, inodes } = match self.cluster.request(shard, request, 3 * SERVER_TIMEOUT).await {
+        let InodeVersions { families, inodes } = match self.cluster.request(shard, request, LEADER_TIMEOUT).await {
             Ok(Response::InodeVersions(found)) => found,
             Ok(Response::Inodes(found)) => InodeVersions {
                 families: Vec::new(),
