@@ -30,6 +30,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("client", &["client-core", "rpc", "config", "telemetry"]),
     ("mounts", &[]),
     ("volume", &["client", "mounts"]),
+    ("allocator", &["rpc"]),
+    ("fsck", &["client"]),
     ("backup", &["client"]),
     ("metadata-core", &["wire", "store"]),
     ("metadata-server", &["metadata-core", "journal", "rpc", "telemetry", "config"]),
@@ -89,7 +91,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[("raft", "rand"), ("raft", "getrandom")];
 
 /// Modules that may contain unsafe code, each with its argument written down.
 const UNSAFE_MODULES: &[&str] =
-    &["crates/journal/src/uring", "fuse-client/src/memfd", "fuse-client/src/device", "cli/src/allocator"];
+    &["crates/journal/src/uring", "fuse-client/src/memfd", "fuse-client/src/device", "crates/allocator/src"];
 
 /// Fails with all offences, one per line.
 fn report(offences: &[String]) {
@@ -406,6 +408,27 @@ fn each_promise_names_a_test() {
     let page = std::fs::read_to_string(repository().join("docs/semantics.md")).expect("docs/semantics.md is there");
     let untested = (1..=10).filter(|number| tests_of_promise(&page, *number).is_empty());
     report(&untested.map(|number| format!("docs/semantics.md: list a test under `### P{number}`")).collect::<Vec<_>>());
+}
+
+#[test]
+fn the_first_tier_tests_each_promise_and_plugin_with_real_processes() {
+    let read = |path| std::fs::read_to_string(repository().join(path)).expect("it exists");
+    let (schedule, promises) = (read(".config/nextest.toml"), read("docs/semantics.md"));
+    // nextest ignores a name that matches nothing, so a renamed test would leave the tier unnoticed.
+    let locate = |test: &str| {
+        let (module, name) = test.split_once("::").unwrap_or(("main", test));
+        let places = ["cluster", "posix", "csi", "docker"].map(|suite| format!("tests/{suite}/{module}.rs::{name}"));
+        places.into_iter().find(|place| test_exists(place)).unwrap_or_else(|| panic!("there is no test {test}"))
+    };
+    let tier: Vec<String> =
+        schedule.split("test(=").skip(1).filter_map(|rest| rest.split(')').next()).map(locate).collect();
+    for number in 1..=10 {
+        let tests = tests_of_promise(&promises, number);
+        assert!(tier.iter().any(|test| tests.contains(&test.as_str())), "the first tier has no test of P{number}");
+    }
+    for plugin in ["tests/csi/", "tests/docker/"] {
+        assert!(tier.iter().any(|test| test.starts_with(plugin)), "the first tier has no test in {plugin}");
+    }
 }
 
 #[test]

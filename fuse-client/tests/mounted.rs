@@ -340,16 +340,21 @@ fn real_programs_work() {
              git fsync 2> /dev/null || true; git fsck --strict 2> /dev/null; test \"$(git log --oneline | wc -l)\" = 2
              cd ..; tar cf w.tar w; mkdir x; tar xf w.tar -C x; diff -r w x/w; cp -a w y; diff -r w y; rm -r x y w w.tar",
         );
-        if Path::new("/usr/bin/fio").exists() {
-            let run = |engine: &str| {
-                here.shell(&format!(
-                    "fio --name=v --filename=v --size=8M --bs=4k-64k --rw=randrw --verify=crc32c --ioengine={engine} \
-                     --iodepth=8 --fsync=50 --output=/dev/null"
-                ));
-            };
-            for engine in ["psync", "mmap", "libaio"] {
-                run(engine);
-            }
+    });
+}
+
+#[test]
+fn fio_verifies_each_engine() {
+    let name = "mounted::fio_verifies_each_engine";
+    if !Path::new("/usr/bin/fio").exists() {
+        return println!("SKIP {name}: fio is not installed");
+    }
+    everywhere(name, |here| {
+        for engine in ["psync", "mmap", "libaio"] {
+            here.shell(&format!(
+                "fio --name=v --filename=v --size=8M --bs=4k-64k --rw=randrw --verify=crc32c --ioengine={engine} \
+                 --iodepth=8 --fsync=50 --output=/dev/null"
+            ));
         }
     });
 }

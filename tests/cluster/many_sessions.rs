@@ -223,9 +223,12 @@ fn failover_is_fast_and_a_dead_client_stalls_only_its_volume() {
     let (held_up, others) = (changed[0], changed[1..].iter().max().expect("other volumes"));
     bound::check(&format!("a failover under {count} sessions"), *others, SERVES);
     bound::check("a query of the dead client's volume", looked, SERVES);
-    bound::check("a change of the dead client's volume", held_up, looked + SESSION_TTL + DRIFT_MARGIN);
+    let late = held_up.saturating_sub(looked + SESSION_TTL);
+    bound::check("a change after the dead client's session had ended", late, DRIFT_MARGIN);
     assert!(held_up >= LEASE_TTL, "a change waited only {held_up:?} for the dead client's lease");
-    assert!(*others < held_up && looked < held_up, "only the change of its own volume waits for the dead client");
+    // Calls that had all waited for the dead client would end together.
+    let gap = held_up.saturating_sub(looked.max(*others));
+    assert!(gap > DRIFT_MARGIN, "other calls ended only {gap:?} before the one that must wait for the dead client");
     assert!(sessions.iter().flatten().all(|(client, _)| client.is_attached()), "all other sessions survive");
     lives.shutdown_background();
 }

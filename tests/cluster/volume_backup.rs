@@ -253,7 +253,7 @@ fn a_volume_comes_back_from_seaweedfs() {
         return skip(name, "HOLDFAST_TEST_LONG=1 runs it");
     }
     let Some(weed) = std::env::var_os("HOLDFAST_TEST_SEAWEEDFS").map(PathBuf::from).or_else(|| find("weed")) else {
-        return skip(name, "SeaweedFS is not installed");
+        return skip("SeaweedFS", "it is not installed");
     };
     if !can_mount(name, &[]) {
         return;

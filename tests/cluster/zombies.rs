@@ -400,7 +400,11 @@ impl Play {
     }
 
     fn judge(&self, took: Duration, ordinary: Duration) {
-        bound::check(&format!("{}: the takeover", self.what), took, self.case.takeover.bound() + ordinary);
+        bound::check(
+            &format!("{}: the takeover", self.what),
+            took.saturating_sub(ordinary),
+            self.case.takeover.bound(),
+        );
     }
 
     /// The successor has opened the file. From now on no write of the first host may reach it.

@@ -11,6 +11,7 @@ mod kubernetes;
 mod monitoring;
 mod package;
 mod pods;
+mod services;
 
 use holdfast_tests::chart::LIMIT;
 use holdfast_tests::command::{holdfast, must};

@@ -17,8 +17,9 @@ pub fn holdfast() -> Result<PathBuf> {
     }
     let here = std::env::current_exe()?;
     // target/release/deps/test-hash, or target/release/program
-    let beside = here.ancestors().skip(1).take(2).map(|folder| folder.join("holdfast")).find(|path| path.is_file());
-    beside.context("the holdfast binary is not built (cargo build --release -p holdfast)")
+    let beside =
+        here.ancestors().skip(1).take(2).map(|folder| folder.join("examples/holdfast")).find(|path| path.is_file());
+    beside.context("the holdfast binary is not built (cargo xtask test --only build)")
 }
 
 /// The fault-injection build of the binary: `$HOLDFAST_FAULTS_BIN`, or the one beside [`holdfast`].
@@ -33,7 +34,7 @@ pub fn holdfast_with_faults() -> Result<PathBuf> {
     if path.is_file() {
         return Ok(path);
     }
-    bail!("{} is not built (cargo build --release -p holdfast --features faults --bin holdfast-faults)", path.display())
+    bail!("{} is not built (cargo xtask test --only build)", path.display())
 }
 
 /// The repository this test belongs to.

@@ -36,10 +36,6 @@ pub fn can_mount(name: &str, programs: &[&str]) -> bool {
         skip(name, "only root may mount with allow_other, use loop devices and stop other users' processes");
         return false;
     }
-    if let Err(error) = crate::command::holdfast() {
-        skip(name, &format!("{error}"));
-        return false;
-    }
     for program in programs {
         if crate::command::find(program).is_none() {
             skip(name, &format!("{program} is not installed"));

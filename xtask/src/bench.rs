@@ -72,7 +72,7 @@ pub fn floors(target: &Path, arguments: &[String]) -> Result<bool> {
     let mut script = Command::new("benches/floors.py");
     script.args(["release/holdfast", "release/floor"].map(|path| target.join(path)));
     script.args(arguments.iter().filter(|word| *word != "--floors"));
-    let is_built = crate::build(&["floor"])? && crate::build_release()?;
+    let is_built = crate::build(&["--bin=floor"])? && crate::build_release()?;
     Ok(is_built && script.status().context("cannot start floors.py")?.success())
 }
 
@@ -96,7 +96,7 @@ pub fn run(root: &Path, target: &Path, arguments: &[String]) -> Result<bool> {
         }
     }
     needs::packages()?;
-    if !crate::build(&["holdfast", "with-mount"])? {
+    if !crate::build(&["--bin=with-mount"])? || !crate::build_release()? {
         return Ok(false);
     }
     let kept = target.join("bench-results");
@@ -113,7 +113,7 @@ pub fn run(root: &Path, target: &Path, arguments: &[String]) -> Result<bool> {
     let inner = format!("python3 '{script}' \"$HOLDFAST_MOUNT\" {quick} --json '{}'", ours.display());
     let program = target.join("release/with-mount");
     let mut mounted = Command::new(program);
-    mounted.arg("--data-under").arg(&work).args(&how);
+    mounted.env("HOLDFAST_BIN", target.join("release/holdfast")).arg("--data-under").arg(&work).args(&how);
     let status = mounted.arg("--").args(["sh", "-c", &inner]).status()?;
     if !status.success() {
         bail!("the benchmark did not finish on the mount");

@@ -7,22 +7,26 @@ mod nextest;
 mod report;
 mod run;
 mod scripts;
+mod services;
 mod step;
 mod suites;
+mod tier;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
-use suites::Extent;
+use suites::UNDER_TEST;
+use tier::Tier;
 
 const USAGE: &str = "\
 cargo xtask check                       fmt, clippy, tidy, deny, and the linters of scripts and workflows
-cargo xtask test [--only SUITE,...] [--filter TEXT] [--quick | --long]
-                                        everything: installs or names what it needs, counts every test;
-                                        --quick: the unit tests and one test of each main path; --long: full sizes;
-                                        --filter: only the tests whose name contains TEXT
+cargo xtask test [--quick]              the first tier: all unit tests, pjdfstest, some seeds, and tests of each promise and plugin
+cargo xtask test --full                 every test, and the linters; --rest runs only those that the first tier lacks
+cargo xtask test --long                 full sizes and time bounds, one test at a time
+cargo xtask test [--only SUITE,...] [--filter TEXT]
+                                        some suites, or the tests whose name contains TEXT: of --full, unless you give a tier
 cargo xtask package [--repository NAME] a .deb, a tarball, an OCI image of that name and its chart, in target/packages/
 cargo xtask posix [--long]              the POSIX suite alone
 cargo xtask oracle [--minutes 1] [--seed S] [--binary FILE] [--keep-going] [--replay FILE]
@@ -62,7 +66,7 @@ fn main() -> ExitCode {
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("xtask: {error:#}");
-            // The same status as when cargo cannot build this program, so that `.ci/run` prints the closing line.
+            // The same status as when cargo cannot build this program, and unlike that of a failed test.
             ExitCode::from(101)
         }
     }
@@ -80,8 +84,8 @@ fn task() -> Result<bool> {
         "check" if rest.is_empty() => test(&target, &["--only".into(), "check".into()]),
         "posix" => test(&target, &[vec!["--only".into(), "posix".into()], rest].concat()),
         "test" => test(&target, &rest),
-        "sim" => Ok(build(&["sim"])? && pass_on(&target.join("release/sim"), &rest)?),
-        "scale" => Ok(build(&["scale"])? && pass_on(&target.join("release/scale"), &rest)?),
+        "sim" => Ok(build(&["--bin=sim"])? && pass_on(&target.join("release/sim"), &rest)?),
+        "scale" => Ok(build(&["--bin=scale"])? && pass_on(&target.join("release/scale"), &rest)?),
         "upgrade-test" if rest.is_empty() => upgrade_test(),
         "fuzz" => fuzz::run(&target, &rest),
         "oracle" => oracle(&target, &rest),
@@ -106,22 +110,28 @@ fn task() -> Result<bool> {
 }
 
 fn test(target: &Path, arguments: &[String]) -> Result<bool> {
-    let mut options = run::Options::default();
+    run::run(target, &test_options(arguments)?)
+}
+
+fn test_options(arguments: &[String]) -> Result<run::Options> {
+    let (mut only, mut filter, mut tier) = (Vec::new(), None, None);
     let mut words = arguments.iter();
     while let Some(word) = words.next() {
         match word.as_str() {
             "--only" => {
                 let names = words.next().context("--only needs names of suites")?;
-                options.only.extend(names.split(',').map(str::to_string));
+                only.extend(names.split(',').map(str::to_string));
             }
-            "--filter" => options.filter = Some(words.next().context("--filter needs part of a test's name")?.clone()),
-            "--quick" | "--long" if options.extent != Extent::Default => bail!("give one of --quick and --long"),
-            "--quick" => options.extent = Extent::Quick,
-            "--long" => options.extent = Extent::Long,
-            other => bail!("test does not know {other:?}\n{USAGE}"),
+            "--filter" => filter = Some(words.next().context("--filter needs part of a test's name")?.clone()),
+            flag => {
+                let given = Tier::of_flag(flag).with_context(|| format!("test does not know {flag:?}\n{USAGE}"))?;
+                ensure!(tier.replace(given).is_none(), "give only one of --quick, --rest, --full and --long");
+            }
         }
     }
-    run::run(target, &options)
+    // A person who names a test wants it to run, whichever tier it is in.
+    let implied = if only.is_empty() && filter.is_none() { Tier::First } else { Tier::Full };
+    Ok(run::Options { only, filter, tier: tier.unwrap_or(implied) })
 }
 
 fn package(target: &Path, arguments: &[String]) -> Result<bool> {
@@ -132,19 +142,20 @@ fn package(target: &Path, arguments: &[String]) -> Result<bool> {
         _ => bail!("package takes no {:?}\n{USAGE}", arguments.join(" ")),
     }
     needs::packaging()?;
-    let paths = ["release/holdfast", "packages"].map(|path| target.join(path));
+    let paths = ["dist/holdfast", "packages"].map(|path| target.join(path));
     let pack = |script: &str, options: &[String]| -> Result<bool> {
         let status = Command::new(script).args(&paths).args(options).status();
         Ok(status.with_context(|| format!("cannot start {script}"))?.success())
     };
-    Ok(build_release()? && pack("deploy/package/build.sh", &[])? && pack("deploy/kubernetes/package.py", arguments)?)
+    let is_built = cargo(&["build", "--locked", "--profile=dist", "--package=holdfast"])?;
+    Ok(is_built && pack("deploy/package/build.sh", &[])? && pack("deploy/kubernetes/package.py", arguments)?)
 }
 
 /// Runs the rolling upgrade test, which `cargo xtask test` includes only with `--long`.
 fn upgrade_test() -> Result<bool> {
     needs::packages()?;
     let test = "test --release --workspace --test cluster -- --nocapture rolling_upgrade::";
-    Ok(build(&["holdfast"])? && Command::new("cargo").args(test.split(' ')).status()?.success())
+    Ok(build(&[UNDER_TEST])? && Command::new("cargo").args(test.split(' ')).status()?.success())
 }
 
 /// Replaces this process with the test on a real Kubernetes. `arguments` come last, so they override the default
@@ -159,23 +170,22 @@ fn kubernetes(target: &Path, arguments: &[String]) -> Result<bool> {
 /// options.
 fn oracle(target: &Path, arguments: &[String]) -> Result<bool> {
     needs::packages()?;
-    let binary = format!("--binary={}", target.join("release/holdfast").display());
+    let binary = format!("--binary={}", target.join("release/examples/holdfast").display());
     let out = format!("--out={}", target.join("oracle").display());
     let command = [&["-IB".to_owned(), "tests/oracle".to_owned(), binary, out], arguments].concat();
     let has_binary = arguments.iter().any(|word| word.starts_with("--binary") || word == "--help");
-    Ok((has_binary || build(&["holdfast"])?) && pass_on(Path::new("python3"), &command)?)
+    Ok((has_binary || build(&[UNDER_TEST])?) && pass_on(Path::new("python3"), &command)?)
 }
 
 /// Replaces this process with a program that starts clusters of processes.
 fn on_processes(target: &Path, program: &str, arguments: &[String]) -> Result<bool> {
     needs::packages()?;
-    Ok(build(&["holdfast", program])? && pass_on(&target.join("release").join(program), arguments)?)
+    Ok(build(&[UNDER_TEST, "--bin", program])? && pass_on(&target.join("release").join(program), arguments)?)
 }
 
-/// Builds programs with the whole workspace's features. One package's features would recompile half the tree.
-pub fn build(programs: &[&str]) -> Result<bool> {
-    let chosen = programs.iter().flat_map(|program| ["--bin", program]);
-    Ok(Command::new("cargo").args(["build", "--release", "--workspace"]).args(chosen).status()?.success())
+/// Builds cargo's `targets` with the whole workspace's features. One package's features would recompile half the tree.
+pub fn build(targets: &[&str]) -> Result<bool> {
+    cargo(&[&["build", "--release", "--workspace"], targets].concat())
 }
 
 /// Builds `holdfast` as users get it. A build of the workspace would add the tests' features, such as injected bugs.
@@ -183,7 +193,11 @@ pub fn build(programs: &[&str]) -> Result<bool> {
 /// # Errors
 /// When cargo cannot be started.
 pub fn build_release() -> Result<bool> {
-    Ok(Command::new("cargo").args(["build", "--release", "--package", "holdfast"]).status()?.success())
+    cargo(&["build", "--release", "--package=holdfast"])
+}
+
+fn cargo(arguments: &[&str]) -> Result<bool> {
+    Ok(Command::new("cargo").args(arguments).status().context("cannot start cargo")?.success())
 }
 
 /// Replaces this process with `program`, so that Ctrl-C reaches it and the shell waits for its cleanup. Returns only on
@@ -199,4 +213,20 @@ fn root() -> Result<PathBuf> {
     let here =
         std::env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| PathBuf::from(env!("CARGO_MANIFEST_DIR")), PathBuf::from);
     Ok(here.parent().context("xtask has no parent folder")?.to_path_buf())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_tier_is_the_default_unless_tests_are_named() {
+        let tier = |line: &str| {
+            let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+            test_options(&words).ok().map(|options| options.tier)
+        };
+        assert_eq!(["", "--quick", "--only posix --quick"].map(tier), [Some(Tier::First); 3]);
+        assert_eq!(["--full", "--only posix", "--filter zombies"].map(tier), [Some(Tier::Full); 3]);
+        assert_eq!(["--full --long", "--fast", "--only"].map(tier), [None; 3]);
+    }
 }

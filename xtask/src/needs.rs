@@ -1,7 +1,7 @@
 //! The tools that the tests need besides Rust, and their installation.
 //!
-//! As root on Debian, missing packages are installed. Elsewhere xtask prints a command to paste, and the tests that
-//! need them are skipped.
+//! As root on Debian, `xtask/apt-install` installs the missing packages and leaves their services off. Elsewhere xtask
+//! prints a command to paste, and the tests that need them are skipped.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -24,29 +24,33 @@ const DPKG_DEV: (&str, &str) = ("dpkg-shlibdeps", "dpkg-dev");
 const BUSYBOX: (&str, &str) = ("busybox", "busybox-static");
 const AUTHORITIES: (&str, &str) = ("/usr/share/ca-certificates/mozilla", "ca-certificates");
 
-/// `(a program that shows the package is there, Debian package)`.
-const PROGRAMS: &[(&str, &str)] = &[
+/// What the first tier runs: `(a program that shows the package is there, Debian package)`.
+const FIRST_TIER_PROGRAMS: &[(&str, &str)] = &[
     ("fusermount3", "fuse3"),
-    ("fio", "fio"),
     ("git", "git"),
-    ("rsync", "rsync"),
     ("xz", "xz-utils"),
-    ("sqlite3", "sqlite3"),
-    ("/usr/lib/postgresql/*/bin/initdb", "postgresql"),
-    ("getfattr", "attr"),
     ("getfacl", "acl"),
     ("mkfs.ext4", "e2fsprogs"),
     ("ip", "iproute2"),
     ("nft", "nftables"),
     ("python3", "python3"),
-    ("openssl", "openssl"),
     ("losetup", "mount"),
     ("nsenter", "util-linux"),
     ("dockerd", "docker.io"),
     BUSYBOX,
+    ("pgrep", "procps"),
+];
+
+/// What only the other tests run.
+const FURTHER_PROGRAMS: &[(&str, &str)] = &[
+    ("fio", "fio"),
+    ("rsync", "rsync"),
+    ("sqlite3", "sqlite3"),
+    ("/usr/lib/postgresql/*/bin/initdb", "postgresql"),
+    ("getfattr", "attr"),
+    ("openssl", "openssl"),
     ("strace", "strace"),
     ("cc", "gcc"),
-    ("pgrep", "procps"),
     ("runc", "runc"),
     ("chromium", "chromium"),
     ("promtool", "prometheus"),
@@ -62,7 +66,15 @@ const PROGRAMS: &[(&str, &str)] = &[
 /// # Errors
 /// When an installation was tried and failed.
 pub fn packages() -> Result<()> {
-    install(PROGRAMS)
+    install(&[FIRST_TIER_PROGRAMS, FURTHER_PROGRAMS].concat())
+}
+
+/// Like [`packages`], for the first tier alone.
+///
+/// # Errors
+/// When an installation was tried and failed.
+pub fn first_tier_packages() -> Result<()> {
+    install(FIRST_TIER_PROGRAMS)
 }
 
 fn install(programs: &[(&str, &str)]) -> Result<()> {
@@ -71,7 +83,7 @@ fn install(programs: &[(&str, &str)]) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    let line = format!("apt-get update && apt-get install -y --no-install-recommends {}", missing.join(" "));
+    let line = format!("apt-get update && xtask/apt-install {}", missing.join(" "));
     if !rustix::process::geteuid().is_root() || !present("apt-get") {
         println!("Missing: {}. Paste this, as root on Debian 12:\n    {line}", missing.join(", "));
         return Ok(());
@@ -79,7 +91,6 @@ fn install(programs: &[(&str, &str)]) -> Result<()> {
     println!("installing {}", missing.join(", "));
     let status = Command::new("sh")
         .args(["-c", &line])
-        .env("DEBIAN_FRONTEND", "noninteractive")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .status()

@@ -96,7 +96,7 @@ impl Nextest {
             std::fs::remove_file(&report)?;
         }
         let status = Command::new(&self.program)
-            .args(["nextest", "run", "--profile", profile, "--filterset", filterset])
+            .args(["nextest", "run", "--profile", profile, "--ignore-default-filter", "--filterset", filterset])
             // A test that cannot run prints SKIP; #[ignore] would hide it from the count.
             .args(["--run-ignored=all", if name.is_some() { "--no-tests=fail" } else { "--no-tests=warn" }])
             .arg("--binaries-metadata")

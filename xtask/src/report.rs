@@ -59,12 +59,13 @@ pub struct Row {
     pub counts: Counts,
 }
 
-/// Prints the report and saves every row's duration in `logs`. Returns whether nothing failed and every skip is listed.
+/// Prints the report and saves every row's duration and the closing line in `logs`. Returns whether nothing failed and
+/// every skip is allowed.
 ///
 /// # Errors
 /// When the durations cannot be written, or `tests/skips.toml` cannot be read.
 pub fn print(mut rows: Vec<Row>, suites: &[&str], logs: &Path, seconds: u64) -> Result<bool> {
-    let allowed = listed_skips()?;
+    let allowed = AllowedSkips::here()?;
     rows.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
     let mut table = String::new();
     for row in &rows {
@@ -95,17 +96,41 @@ pub fn print(mut rows: Vec<Row>, suites: &[&str], logs: &Path, seconds: u64) -> 
         println!("FAILED {name}");
     }
     let (line, green) = closing(&total, &allowed);
+    // `.ci/run` adds up these files.
+    std::fs::write(logs.join("counts.txt"), format!("{line}\n")).context("cannot write the counts")?;
     println!("{line}");
     Ok(green)
 }
 
 /// The closing line, and whether the run may count as green. An unlisted skip is a failure in the line too, so that the
 /// line and the exit status agree.
-fn closing(total: &Counts, allowed: &BTreeSet<String>) -> (String, bool) {
+fn closing(total: &Counts, allowed: &AllowedSkips) -> (String, bool) {
     let unlisted = total.skipped.iter().filter(|skip| !allowed.contains(&skip.name)).count();
     let failed = total.failures.len() + unlisted;
     let skipped = total.skipped.len() - unlisted;
     (format!("{} passed, {failed} failed, {skipped} skipped", total.passed), failed == 0 && total.passed > 0)
+}
+
+/// The skips that leave a run green.
+enum AllowedSkips {
+    /// A contributor's machine may lack root or a program.
+    Any,
+    /// CI must run every test that `tests/skips.toml` does not list.
+    Listed(BTreeSet<String>),
+}
+
+impl AllowedSkips {
+    fn here() -> Result<Self> {
+        let is_ci = std::env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str()));
+        Ok(if is_ci { Self::Listed(listed_skips()?) } else { Self::Any })
+    }
+
+    fn contains(&self, name: &str) -> bool {
+        match self {
+            Self::Any => true,
+            Self::Listed(names) => names.contains(name),
+        }
+    }
 }
 
 fn listed_skips() -> Result<BTreeSet<String>> {
@@ -122,14 +147,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_listed_skip_leaves_the_run_green() {
-        let allowed = BTreeSet::from(["a".to_string()]);
+    fn an_unlisted_skip_fails_the_run_only_in_ci() {
+        let allowed = AllowedSkips::Listed(BTreeSet::from(["a".to_string()]));
         let skip = |name: &str| Skip { name: name.to_string(), reason: "no moon".to_string() };
         let total = |skipped| Counts { passed: 3, skipped, ..Counts::default() };
         assert_eq!(closing(&total(vec![skip("a")]), &allowed), ("3 passed, 0 failed, 1 skipped".to_string(), true));
         assert_eq!(
             closing(&total(vec![skip("a"), skip("b")]), &allowed),
             ("3 passed, 1 failed, 1 skipped".to_string(), false)
+        );
+        assert_eq!(
+            closing(&total(vec![skip("b")]), &AllowedSkips::Any),
+            ("3 passed, 0 failed, 1 skipped".to_string(), true)
         );
         assert!(!closing(&Counts::default(), &allowed).1, "an empty run is not green");
         assert!(!closing(&Counts { passed: 9, ..Counts::failure("c") }, &allowed).1);

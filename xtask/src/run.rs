@@ -12,8 +12,10 @@ use anyhow::{Result, bail};
 use crate::needs::{self, Tool};
 use crate::nextest::{Nextest, Outcome, Selection, marked};
 use crate::report::{self, Counts, Row};
+use crate::services::Enabled;
 use crate::step::Step;
-use crate::suites::{self, BUILD, Context, Extent, SUITES, Suite, UNIT};
+use crate::suites::{self, BUILD, Context, SUITES, Suite, UNIT};
+use crate::tier::Tier;
 
 /// The time limit of the steps. It is below the 90 minutes after which the build server kills a run and reports no
 /// result.
@@ -23,25 +25,23 @@ const LONG_RUN_MAX: Duration = Duration::from_secs(72 * 3600);
 /// How many tests nextest runs at a time.
 const THREADS: &str = "NEXTEST_TEST_THREADS";
 
-/// The POSIX suite, at the version whose failures `docs/posix.md` lists, and the file system exerciser, each with its
-/// environment variable.
-const POSIX_TOOLS: [(&str, Tool); 2] = [
-    ("HOLDFAST_TEST_PJDFSTEST", Tool { name: "pjdfstest", version: "0.2.2" }),
-    ("HOLDFAST_TEST_FSX", Tool { name: "fsx", version: "0.3.2" }),
-];
+/// The POSIX suite, at the version whose failures `docs/posix.md` lists.
+const PJDFSTEST: Tool = Tool { name: "pjdfstest", version: "0.2.2" };
+/// The file system exerciser.
+const FSX: Tool = Tool { name: "fsx", version: "0.3.2" };
 
 /// The options of `cargo xtask test`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Options {
     /// Suites to run; empty means all.
     pub only: Vec<String>,
     /// Only tests whose name contains this, and no steps but the build.
     pub filter: Option<String>,
     /// How much of each suite to run.
-    pub extent: Extent,
+    pub tier: Tier,
 }
 
-/// Runs the suites and prints the report. Returns whether everything passed and every skip is listed.
+/// Runs the suites and prints the report. Returns whether the run has passed.
 ///
 /// # Errors
 /// When a suite's name is unknown, or files of the run cannot be written.
@@ -53,17 +53,22 @@ pub fn run(target: &Path, options: &Options) -> Result<bool> {
     let is_chosen = |suite: &&Suite| options.only.is_empty() || options.only.iter().any(|name| name == suite.name);
     let started = Instant::now();
     let run = Run {
-        context: Context { target, extent: options.extent },
+        context: Context { target, tier: options.tier },
         chosen: SUITES.iter().filter(is_chosen).collect(),
         filter: options.filter.as_deref(),
-        logs: target.join("test-logs"),
-        deadline: started + if options.extent == Extent::Long { LONG_RUN_MAX } else { RUN_MAX },
+        // The rest keeps the logs of the first tier, which runs before it.
+        logs: target.join(if options.tier.has_first() { "test-logs" } else { "test-logs/rest" }),
+        deadline: started + if options.tier == Tier::Long { LONG_RUN_MAX } else { RUN_MAX },
     };
     if run.logs.exists() {
         std::fs::remove_dir_all(&run.logs)?;
     }
     std::fs::create_dir_all(&run.logs)?;
-    let rows = run.everything();
+    let services = Enabled::read(Path::new("/etc"));
+    let mut rows = run.everything();
+    for link in services.added() {
+        rows.push(broken(BUILD, &anyhow::anyhow!("a service was enabled during the run: remove {}", link.display())));
+    }
     let shown = SUITES.iter().map(|suite| suite.name).filter(|name| rows.iter().any(|row| row.suite == *name));
     let shown: Vec<&str> = shown.collect();
     report::print(rows, &shown, &run.logs, started.elapsed().as_secs())
@@ -89,7 +94,7 @@ impl Run<'_> {
     fn everything(&self) -> Vec<Row> {
         // The offline checks look at the crates of every platform.
         let mut build = vec![Step::exits("fetch", &["cargo", "fetch", "--locked", "--quiet"])];
-        build.extend(suites::build(&self.chosen));
+        build.extend(suites::build(&self.chosen, self.context.tier));
         let (mut rows, tools) = std::thread::scope(|scope| {
             let tools = scope.spawn(|| self.install());
             (self.steps(BUILD, &build, false), join(tools))
@@ -107,40 +112,44 @@ impl Run<'_> {
     }
 
     fn install(&self) -> Result<Tools> {
-        let Context { target, extent } = self.context;
-        if self.chosen.iter().any(|suite| suite.starts_servers) {
-            needs::packages()?;
+        let Context { target, tier } = self.context;
+        // A test whose program is missing reports a skip, so a failed installation does not end the run.
+        let packages = if tier.has_rest() { needs::packages } else { needs::first_tier_packages };
+        if self.chosen.iter().any(|suite| suite.starts_servers)
+            && let Err(error) = packages()
+        {
+            println!("    {error:#}");
         }
         let mut environment = Vec::new();
-        if extent == Extent::Long {
+        if tier == Tier::Long {
             environment.push(("HOLDFAST_TEST_LONG", "1".to_owned()));
         } else if std::env::var_os(THREADS).is_none() {
             environment.push((THREADS, needs::capacity()?));
         }
         let is_chosen = |name: &str| self.chosen.iter().any(|suite| suite.name == name);
-        // A test whose tool is missing reports a skip.
         let mut provide = |variable, installed: Result<PathBuf>| match installed {
             Ok(path) => environment.push((variable, path.to_string_lossy().into_owned())),
             Err(error) => println!("    {error:#}"),
         };
-        if extent != Extent::Quick && is_chosen("posix") {
-            for (variable, tool) in POSIX_TOOLS {
-                provide(variable, needs::cargo_tool(target, tool));
+        if is_chosen("posix") && rustix::process::geteuid().is_root() {
+            provide("HOLDFAST_TEST_PJDFSTEST", needs::cargo_tool(target, PJDFSTEST));
+            if tier.has_rest() {
+                provide("HOLDFAST_TEST_FSX", needs::cargo_tool(target, FSX));
             }
         }
-        if is_chosen("plugins") {
+        if tier.has_rest() && is_chosen("plugins") {
             provide("HOLDFAST_TEST_HELM", needs::conda_program(target, "kubernetes-helm=4.2", "helm"));
         }
-        if extent == Extent::Long && is_chosen("plugins") {
+        if tier == Tier::Long && is_chosen("plugins") {
             provide("HOLDFAST_TEST_DEBIAN", needs::debian_root(target));
         }
-        if is_chosen("cluster") || is_chosen("posix") {
+        if tier.has_rest() && (is_chosen("cluster") || is_chosen("posix")) {
             provide("HOLDFAST_TEST_RCLONE", needs::conda_program(target, "rclone=1.73", "rclone"));
         }
-        if extent == Extent::Long && is_chosen("cluster") {
+        if tier == Tier::Long && is_chosen("cluster") {
             provide("HOLDFAST_TEST_SEAWEEDFS", needs::seaweedfs(target));
         }
-        if extent == Extent::Long && is_chosen("posix") {
+        if tier == Tier::Long && is_chosen("posix") {
             provide("HOLDFAST_TEST_KERNEL", needs::old_kernel(target));
         }
         let with_steps = self.chosen.iter().filter(|_| self.filter.is_none());
@@ -151,7 +160,7 @@ impl Run<'_> {
     fn tests_and_steps(&self, nextest: &Nextest, tools: &Tools) -> Vec<Row> {
         let steps_of = |(suite, steps): &(&'static str, Vec<Step>), yields| self.steps(suite, steps, yields);
         let tests = || self.tests(nextest, &tools.environment).unwrap_or_else(|error| vec![broken(UNIT, &error)]);
-        if self.context.extent == Extent::Long {
+        if self.context.tier == Tier::Long {
             // Measurements matter here, so run one thing at a time.
             return tests().into_iter().chain(tools.steps.iter().flat_map(|suite| steps_of(suite, false))).collect();
         }
@@ -165,8 +174,8 @@ impl Run<'_> {
     /// Runs the tests, shows their notes, and keeps the output of those that failed.
     fn tests(&self, nextest: &Nextest, environment: &[(&str, String)]) -> Result<Vec<Row>> {
         let selection = Selection {
-            profile: self.context.extent.profile(),
-            filterset: &suites::filter(&self.chosen),
+            profile: self.context.tier.profile(),
+            filterset: &format!("({}) & ({})", self.context.tier.filter(), suites::filter(&self.chosen)),
             name: self.filter,
         };
         let (outcomes, succeeded) = nextest.run(&selection, environment)?;

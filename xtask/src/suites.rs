@@ -7,39 +7,24 @@ use anyhow::Result;
 use crate::needs::{self, Tool};
 use crate::scripts;
 use crate::step::Step;
+use crate::tier::Tier;
 
 /// Checks licences and sources; the version that `deny.toml` is written for.
 const CARGO_DENY: Tool = Tool { name: "cargo-deny", version: "0.19.0" };
 
-/// How much of the tests is run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Extent {
-    /// The unit tests and one test of each main path.
-    Quick,
-    /// Every test.
-    #[default]
-    Default,
-    /// Every test in its full size: 60 s of pgbench, 50 power cuts, more seeds.
-    Long,
-}
+/// Cargo's target for the `holdfast` that the tests run.
+pub const UNDER_TEST: &str = "--example=holdfast";
 
-impl Extent {
-    /// Its profile in `.config/nextest.toml`.
-    pub fn profile(self) -> &'static str {
-        match self {
-            Self::Quick => "quick",
-            Self::Default => "default",
-            Self::Long => "long",
-        }
-    }
-}
+/// The simulator's kinds of run besides the plain one.
+const KINDS: [&str; 9] =
+    ["--upgrade", "--snapshots", "--losses", "--swarm", "--rush", "--rates", "--life", "--pools", "--shards"];
 
 /// The inputs available to steps.
 pub struct Context<'a> {
     /// Cargo's target folder.
     pub target: &'a Path,
     /// How much is run.
-    pub extent: Extent,
+    pub tier: Tier,
 }
 
 /// A suite: a name and what it runs.
@@ -123,16 +108,21 @@ pub fn targets(chosen: &[&Suite]) -> Vec<&'static str> {
 
 /// The steps that build what `chosen` need. Always with the features of the whole workspace, so that each dependency is
 /// compiled once.
-pub fn build(chosen: &[&Suite]) -> Vec<Step> {
+pub fn build(chosen: &[&Suite], tier: Tier) -> Vec<Step> {
     let tests = [&["cargo", "build", "--release", "--workspace"], &targets(chosen)[..]].concat();
     if !chosen.iter().any(|suite| suite.starts_servers) {
         return vec![Step::exits("the tests", &tests)];
     }
-    vec![
-        Step::exits("the binary and the tests", &[&tests[..], &["--bin", "holdfast"]].concat()),
+    let mut steps = vec![Step::exits(
+        "the binary and the tests",
+        &[&tests[..], &[UNDER_TEST, "--keep-going", "--timings"]].concat(),
+    )];
+    if tier.has_rest() {
         // This recompiles the crates from `rpc` upwards. `xtask/rustc` leaves those with the feature unoptimized.
-        cargo("the binary with faults", "build --release --package holdfast --features=faults --bin holdfast-faults"),
-    ]
+        let arguments = "build --release --package=holdfast --features=faults --example=holdfast-faults";
+        steps.push(cargo("the binary with faults", arguments));
+    }
+    steps
 }
 
 fn cargo(name: &str, arguments: &str) -> Step {
@@ -146,6 +136,9 @@ fn no_steps(_: &Context<'_>) -> Result<Vec<Step>> {
 /// The steps of `cargo xtask check`. Clippy uses the release profile, so that build scripts (two compile C libraries)
 /// run only once.
 fn check(context: &Context<'_>) -> Result<Vec<Step>> {
+    if !context.tier.has_rest() {
+        return Ok(Vec::new());
+    }
     let mut steps = vec![
         cargo("fmt", "fmt --all --check"),
         cargo(
@@ -154,16 +147,13 @@ fn check(context: &Context<'_>) -> Result<Vec<Step>> {
         ),
     ];
     steps.extend(scripts::steps(context.target)?);
-    if context.extent == Extent::Quick {
-        return Ok(steps);
-    }
     steps.push(match needs::tool(context.target, CARGO_DENY) {
         Ok(program) => {
             Step::exits("deny", &[&program.to_string_lossy(), "--offline", "check", "bans", "licenses", "sources"])
         }
         Err(error) => Step::unavailable("deny", &format!("cargo-deny could not be installed: {error:#}")),
     });
-    if context.extent == Extent::Long {
+    if context.tier == Tier::Long {
         // Every other step has the tests' features, and the pass above has the faults too.
         steps.push(cargo("clippy as released", "clippy --release --quiet --package holdfast -- -D warnings"));
         steps.push(cargo("doc tests", "test --release --workspace --doc --no-fail-fast"));
@@ -175,23 +165,25 @@ fn check(context: &Context<'_>) -> Result<Vec<Step>> {
 
 /// The whole-cluster simulator on fixed seeds, and with each injected bug.
 fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
-    let seeds = match context.extent {
-        Extent::Quick => "10",
-        Extent::Default => "100",
-        Extent::Long => "5000",
-    };
     // Cargo builds it with the tests of its package.
     let program = context.target.join("release/sim");
     let program = program.to_string_lossy();
-    let mut steps = vec![Step::exits("fixed seeds", &[&program, "--notes", "--seeds", seeds, "--from", "1"])];
-    if context.extent != Extent::Quick {
-        steps.push(Step::exits("injected bugs are caught", &[&program, "--notes", "--bugs"]));
-        let seeds = if context.extent == Extent::Long { "2000" } else { "20" };
-        steps.push(Step::exits("swarms", &[&program, "--swarm", "--seeds", seeds, "--from", "1"]));
-        let seeds = if context.extent == Extent::Long { "1000" } else { "50" };
-        steps.push(Step::exits("whole lives", &[&program, "--life", "--seeds", seeds, "--from", "1"]));
+    let mut steps = Vec::new();
+    if context.tier.has_first() {
+        // The longer runs of `--full` end before these seeds.
+        let sample = [&*program, "--seeds", "2", "--from", "101"];
+        steps.push(Step::exits("some seeds", &sample));
+        steps.extend(KINDS.map(|kind| Step::exits(&format!("some seeds of {kind}"), &[&sample[..], &[kind]].concat())));
     }
-    if context.extent == Extent::Long {
+    if context.tier.has_rest() {
+        let [plain, swarms, lives] =
+            if context.tier == Tier::Long { ["5000", "2000", "1000"] } else { ["100", "20", "50"] };
+        steps.push(Step::exits("fixed seeds", &[&program, "--notes", "--seeds", plain, "--from", "1"]));
+        steps.push(Step::exits("injected bugs are caught", &[&program, "--notes", "--bugs"]));
+        steps.push(Step::exits("swarms", &[&program, "--swarm", "--seeds", swarms, "--from", "1"]));
+        steps.push(Step::exits("whole lives", &[&program, "--life", "--seeds", lives, "--from", "1"]));
+    }
+    if context.tier == Tier::Long {
         steps.push(Step::exits("lives with three shards", &[&program, "--shards", "--seeds", "1000", "--from", "1"]));
         steps.push(Step::exits("rolling upgrades", &[&program, "--upgrade", "--seeds", "1000", "--from", "1"]));
     }
@@ -200,7 +192,7 @@ fn simulation(context: &Context<'_>) -> Result<Vec<Step>> {
 
 /// The packaged image and chart on a real Kubernetes. It takes half an hour and the whole machine.
 fn kubernetes(context: &Context<'_>) -> Result<Vec<Step>> {
-    if context.extent != Extent::Long {
+    if context.tier != Tier::Long {
         return Ok(Vec::new());
     }
     // This skip has its own name, so that listing it does not excuse a failed installation.
@@ -246,6 +238,15 @@ mod tests {
         assert_eq!(filter(&SUITES.iter().collect::<Vec<_>>()), "all()");
         let unit = filter(&chosen(&[UNIT, "docker"]));
         assert!(unit.starts_with("all() - ") && unit.contains("::posix") && !unit.contains("::docker"), "{unit}");
+    }
+
+    #[test]
+    fn the_first_tier_and_the_rest_share_out_the_seeds_of_full() {
+        let names = |tier| -> Vec<String> {
+            let steps = simulation(&Context { target: Path::new("target"), tier }).expect("installs nothing");
+            steps.into_iter().map(|step| step.name).collect()
+        };
+        assert_eq!([names(Tier::First), names(Tier::Rest)].concat(), names(Tier::Full));
     }
 
     #[test]
