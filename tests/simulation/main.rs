@@ -253,9 +253,14 @@ fn a_silent_leader_stalls_a_writer_only_for_an_election() {
 /// The writer does not wait for `NODE_TTL`, after which the leader would evict the node by itself.
 #[test]
 fn a_silent_storage_node_stalls_a_writer_only_until_it_is_suspected() {
-    for lost in [LostServer::Primary, LostServer::Secondary] {
+    for lost in [LostServer::BusyPrimary, LostServer::Secondary] {
         assert_within(&format!("{lost:?}"), Duration::from_secs(2), |seed| failover_time(seed, lost));
     }
+}
+
+#[test]
+fn a_silent_idle_primary_stalls_a_writer_only_until_its_heartbeats_time_out() {
+    assert_within("IdlePrimary", Duration::from_secs(3), |seed| failover_time(seed, LostServer::IdlePrimary));
 }
 
 /// The checks notice if a resumed mount serves a page of its ended session.

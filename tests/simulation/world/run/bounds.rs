@@ -39,8 +39,10 @@ pub enum LostServer {
     ClusterLeader,
     /// The leader of the volume's shard.
     VolumeLeader,
-    /// The primary of the file's group.
-    Primary,
+    /// The primary of the file's group, in the middle of a write. Its members then probe it.
+    BusyPrimary,
+    /// That primary between two writes, when no member waits for it.
+    IdlePrimary,
     /// Another member of that group.
     Secondary,
 }
@@ -88,13 +90,23 @@ pub fn failover_time(seed: u64, lost: LostServer) -> Result<Duration, Failure> {
         mount(sim, WRITER)?;
         let file = create_in_group(sim, WRITER)?;
         sim.must(WRITER, Call::SyncAll)?;
-        // The loss follows a write at once, because only the members of a busy group probe their primary.
         write_durably(sim, WRITER, file)?;
+        // The group settles, and is idle.
+        sim.advance(Duration::from_millis(500))?;
 
         let server = actor_of(sim, lost).ok_or("no server has that role")?;
         let begun = sim.world.now();
+        let first = sim.record.calls.len();
+        sim.write_at_once(WRITER, file, 0..1);
+        if matches!(lost, LostServer::BusyPrimary) {
+            // The write reaches the members, and stays unsettled because their replies are lost.
+            for node in sim.nodes.iter().filter(|node| node.actor != server) {
+                sim.world.network().block(node.actor, server);
+            }
+            sim.advance(Duration::from_millis(50))?;
+        }
         cut_off(sim, server);
-        write_durably(sim, WRITER, file)?;
+        sim.answers(first..first + 2, WRITTEN_WITHIN)?;
         sim.must(WRITER, make(InodeId::ROOT, name("after"), NewNode::Directory))?;
         sim.must(WRITER, Call::SyncAll)?;
         Ok(sim.world.now().since(begun))
@@ -125,7 +137,7 @@ fn actor_of(sim: &Sim, server: LostServer) -> Option<Actor> {
     let node = match server {
         LostServer::ClusterLeader => return Some(sim.servers[sim.leader_of(0)?].actor),
         LostServer::VolumeLeader => return Some(sim.servers[sim.leader_of(1)?].actor),
-        LostServer::Primary => view.primary.node,
+        LostServer::BusyPrimary | LostServer::IdlePrimary => view.primary.node,
         LostServer::Secondary => view.in_sync.iter().find(|member| **member != view.primary)?.node,
     };
     Some(sim.nodes[node.0 as usize - 1].actor)
