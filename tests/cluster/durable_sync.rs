@@ -486,7 +486,11 @@ fn dead_mounts_fail_sync_and_forced_unmounts_do_not_wait() {
 
 #[test]
 fn umount_behind_a_waiting_sync_quarantines_after_one_minute() {
-    if !long() || !can_mount("durable_sync::umount_behind_a_waiting_sync_quarantines_after_one_minute", &[]) {
+    let name = "durable_sync::umount_behind_a_waiting_sync_quarantines_after_one_minute";
+    if !long() {
+        return holdfast_tests::skip(name, "it blocks sync(2) on the whole host for a minute");
+    }
+    if !can_mount(name, &[]) {
         return;
     }
     let mut cluster = cluster();

@@ -310,7 +310,11 @@ fn postgres_survives_the_loss_of_its_site_and_fails_back() {
 /// Prints the lag with a backup each minute. With `HOLDFAST_TEST_LONG=1` only. `HOLDFAST_TEST_STANDBY_MIB` lowers the size.
 #[test]
 fn a_standby_keeps_up_with_a_large_database() {
-    if !long() || !can_mount("standby::a_standby_keeps_up_with_a_large_database", &PROGRAMS) {
+    let name = "standby::a_standby_keeps_up_with_a_large_database";
+    if !long() {
+        return holdfast_tests::skip(name, "it is a measurement that takes minutes");
+    }
+    if !can_mount(name, &PROGRAMS) {
         return;
     }
     let mebibytes: u64 =

@@ -221,10 +221,12 @@ async fn a_class_sets_rates_and_schedules_snapshots_that_can_be_restored() -> Re
 /// Only in the long run, because it waits out the time that a mount has to flush.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_snapshot_names_the_frozen_mount() -> Result<()> {
+    let name = "snapshots::a_failed_snapshot_names_the_frozen_mount";
     if !long() {
+        holdfast_tests::skip(name, "it waits out the time that a mount has to flush");
         return Ok(());
     }
-    let Some(world) = world("snapshots::a_failed_snapshot_names_the_frozen_mount") else { return Ok(()) };
+    let Some(world) = world(name) else { return Ok(()) };
     let (mut a, mut pod) = (world.connect("a"), OnNode::new(&world, "frozen", "a", Mode::SingleNodeWriter));
     made(&mut a, "frozen").await;
     pod.up(&mut a).await;

@@ -4,6 +4,7 @@
 //! cores of a small machine stay busy throughout.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
@@ -17,8 +18,7 @@ use crate::step::Step;
 use crate::suites::{self, BUILD, Context, SUITES, Suite, UNIT};
 use crate::tier::Tier;
 
-/// The time limit of the steps. It is below the 90 minutes after which the build server kills a run and reports no
-/// result.
+/// The time limit of the steps. It ends a hung step, and is twice what a slow machine takes for one tier.
 const RUN_MAX: Duration = Duration::from_secs(85 * 60);
 const LONG_RUN_MAX: Duration = Duration::from_secs(72 * 3600);
 
@@ -97,7 +97,7 @@ impl Run<'_> {
         build.extend(suites::build(&self.chosen, self.context.tier));
         let (mut rows, tools) = std::thread::scope(|scope| {
             let tools = scope.spawn(|| self.install());
-            (self.steps(BUILD, &build, false), join(tools))
+            (self.steps(BUILD, &build, &|| false), join(tools))
         });
         if rows.iter().any(|row| !row.counts.failures.is_empty()) {
             println!("the build is broken: the tests cannot run");
@@ -158,16 +158,26 @@ impl Run<'_> {
     }
 
     fn tests_and_steps(&self, nextest: &Nextest, tools: &Tools) -> Vec<Row> {
-        let steps_of = |(suite, steps): &(&'static str, Vec<Step>), yields| self.steps(suite, steps, yields);
+        let steps_of =
+            |(suite, steps): &(&'static str, Vec<Step>), yields: &dyn Fn() -> bool| self.steps(suite, steps, yields);
         let tests = || self.tests(nextest, &tools.environment).unwrap_or_else(|error| vec![broken(UNIT, &error)]);
         if self.context.tier == Tier::Long {
             // Measurements matter here, so run one thing at a time.
-            return tests().into_iter().chain(tools.steps.iter().flat_map(|suite| steps_of(suite, false))).collect();
+            return tests()
+                .into_iter()
+                .chain(tools.steps.iter().flat_map(|suite| steps_of(suite, &|| false)))
+                .collect();
         }
-        let yields = self.chosen.iter().any(|suite| suite.starts_servers);
+        // The first tier's steps are too short to disturb a cluster.
+        let has_clusters = self.chosen.iter().any(|suite| suite.starts_servers);
+        let tests_go_first = AtomicBool::new(has_clusters && self.context.tier.has_rest());
+        let yields = || tests_go_first.load(Ordering::Relaxed);
         std::thread::scope(|scope| {
-            let beside: Vec<_> = tools.steps.iter().map(|suite| scope.spawn(move || steps_of(suite, yields))).collect();
-            tests().into_iter().chain(beside.into_iter().flat_map(join)).collect()
+            let beside: Vec<_> =
+                tools.steps.iter().map(|suite| scope.spawn(move || steps_of(suite, &yields))).collect();
+            let rows = tests();
+            tests_go_first.store(false, Ordering::Relaxed);
+            rows.into_iter().chain(beside.into_iter().flat_map(join)).collect()
         })
     }
 
@@ -198,7 +208,7 @@ impl Run<'_> {
     }
 
     /// Runs the steps in sequence.
-    fn steps(&self, suite: &'static str, steps: &[Step], yields: bool) -> Vec<Row> {
+    fn steps(&self, suite: &'static str, steps: &[Step], yields: &dyn Fn() -> bool) -> Vec<Row> {
         let run = |step: &Step| {
             let started = Instant::now();
             let counts = step.run(&self.log(suite, &step.name), self.deadline, yields);

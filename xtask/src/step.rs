@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process_group, setpriority_pgrp};
 
 use crate::nextest::marked;
 use crate::report::{Counts, Skip};
@@ -40,9 +40,9 @@ impl Step {
         Self { name: name.to_owned(), command: Err(reason.to_owned()) }
     }
 
-    /// Runs the step until it finishes or reaches the `deadline`. If it `yields`, it gets only the CPU time that the
-    /// tests leave.
-    pub fn run(&self, log: &Path, deadline: Instant, yields: bool) -> Counts {
+    /// Runs the step until it finishes or reaches the `deadline`. For as long as it `yields`, it gets only the CPU time
+    /// that other processes leave.
+    pub fn run(&self, log: &Path, deadline: Instant, yields: &dyn Fn() -> bool) -> Counts {
         let words = match &self.command {
             Ok(words) => words,
             Err(reason) => {
@@ -62,9 +62,10 @@ impl Step {
         Counts::failure(&self.name)
     }
 
-    fn execute(&self, words: &[String], log: &Path, deadline: Instant, yields: bool) -> Result<()> {
+    fn execute(&self, words: &[String], log: &Path, deadline: Instant, yields: &dyn Fn() -> bool) -> Result<()> {
         let file = File::create(log).with_context(|| format!("cannot write {}", log.display()))?;
-        let mut child = command(&words[0], yields)
+        let began_low = yields();
+        let mut child = command(&words[0], began_low)
             .args(&words[1..])
             .env("RUST_BACKTRACE", "0")
             .stdin(Stdio::null())
@@ -78,6 +79,9 @@ impl Step {
             if let Some(status) = child.try_wait()? {
                 ensure!(status.success(), "{status}");
                 return Ok(());
+            }
+            if began_low && !yields() {
+                restore_priority(Pid::from_child(&child));
             }
             if Instant::now() > deadline {
                 // It is fine if the group has already exited.
@@ -94,8 +98,8 @@ impl Step {
     }
 }
 
-/// A command in its own process group. One that `yields` runs at idle priority in its own session, because the kernel
-/// shares the processors between sessions first (sched(7), autogroup).
+/// A command in its own process group. One that `yields` runs at the lowest priority in its own session, because the
+/// kernel shares the processors between sessions first (sched(7), autogroup).
 fn command(program: &str, yields: bool) -> Command {
     if !yields {
         let mut command = Command::new(program);
@@ -103,9 +107,16 @@ fn command(program: &str, yields: bool) -> Command {
         return command;
     }
     let mut command = Command::new("setsid");
-    let idle = "echo 19 2>/dev/null >/proc/self/autogroup; exec nice -n 19 ionice -c 3 chrt --idle 0 \"$@\"";
+    let idle = "echo 19 2>/dev/null >/proc/self/autogroup; exec nice -n 19 \"$@\"";
     command.args(["sh", "-c", idle, "sh", program]);
     command
+}
+
+/// Gives a step that has yielded its normal share again. Otherwise any busy process on the machine would starve it.
+fn restore_priority(group: Pid) {
+    // The kernel may lack autogroups, and only root may lower a nice value.
+    let _ = std::fs::write(format!("/proc/{}/autogroup", group.as_raw_nonzero()), "0");
+    let _ = setpriority_pgrp(Some(group), 0);
 }
 
 #[cfg(test)]
@@ -116,7 +127,7 @@ mod tests {
     fn a_step_passes_only_on_timely_success() {
         let log = std::env::temp_dir().join(format!("xtask-step-{}.log", std::process::id()));
         let run = |words: &[&str], seconds| {
-            Step::exits("it", words).run(&log, Instant::now() + Duration::from_secs(seconds), false)
+            Step::exits("it", words).run(&log, Instant::now() + Duration::from_secs(seconds), &|| false)
         };
         assert_eq!(run(&["true"], 60), Counts { passed: 1, ..Counts::default() });
         assert_eq!(run(&["false"], 60), Counts::failure("it"));

@@ -11,7 +11,12 @@ const BLOCK: usize = 4 * KIB;
 
 /// Returns test data that varies with the offset and the seed.
 fn pattern(length: usize, seed: u8) -> Vec<u8> {
-    (0..length).map(|at| (at / 251 + at) as u8 ^ seed).collect()
+    // The bytes repeat after this many. Unoptimized, copying them is far faster than computing megabytes.
+    const PERIOD: usize = 251 * 64;
+    let period: Vec<u8> = (0..length.min(PERIOD)).map(|at| (at / 251 + at) as u8 ^ seed).collect();
+    let mut bytes = period.repeat(length.div_ceil(PERIOD));
+    bytes.truncate(length);
+    bytes
 }
 
 /// A buffer that starts `shift` bytes after a block boundary in memory.
