@@ -35,8 +35,10 @@ impl Outcome {
             return Counts::failure(&format!("{} {}{cause}", self.program, self.name));
         }
         let skips = marked(&self.output, "SKIP ").filter_map(|line| line.split_once(": "));
-        let skipped: Vec<Skip> =
+        let mut skipped: Vec<Skip> =
             skips.map(|(name, reason)| Skip { name: name.into(), reason: reason.into() }).collect();
+        // A test that runs in several configurations reports its skip for each.
+        skipped.dedup();
         Counts { passed: u64::from(skipped.is_empty()), skipped, failures: Vec::new() }
     }
 }
@@ -149,7 +151,10 @@ mod tests {
 
     #[test]
     fn a_skip_line_counts_as_a_skip() {
-        let counts = read("<system-out>test m::a ... SKIP posix::a: no FUSE: none\nok</system-out>").counts();
+        let counts = read(
+            "<system-out>test m::a ... SKIP posix::a: no FUSE: none\nSKIP posix::a: no FUSE: none\nok</system-out>",
+        )
+        .counts();
         let skipped = vec![Skip { name: "posix::a".into(), reason: "no FUSE: none".into() }];
         assert_eq!(counts, Counts { skipped, ..Counts::default() });
         assert_eq!(read("<system-out>I SKIP this: yes</system-out>").counts().passed, 1);
