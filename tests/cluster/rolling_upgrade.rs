@@ -1,11 +1,11 @@
 //! `cargo xtask upgrade-test`: rolling upgrades from earlier releases while PostgreSQL runs. `cargo xtask test`
 //! includes them only with `--long`.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use holdfast_tests::command::{holdfast, must, quote, repository, shell};
 use holdfast_tests::postgres::{PROGRAMS, Postgres};
 use holdfast_tests::site::{LIMIT, SERVERS, Site, install};
-use holdfast_tests::{Ended, can_mount, note, until};
+use holdfast_tests::{Ended, can_mount, note, releases, until};
 use holdfast_wire::level::Level;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -27,15 +27,13 @@ struct Release {
 /// A release of `compat/releases.txt`, by default the previous one. It is built from git history and kept in the target
 /// folder.
 fn release(version: Option<&str>) -> Result<Release> {
-    let is_wanted = |line: &&str| version.is_none() || line.split(' ').next() == version;
-    let line = include_str!("../compat/releases.txt").lines().rfind(is_wanted).context("no such release")?;
-    let words: Vec<&'static str> = line.split(' ').collect();
-    let [version, commit, level] = words[..] else { bail!("releases.txt has the malformed line {line:?}") };
+    let wanted = releases::all().into_iter().rfind(|release| version.is_none_or(|version| version == release.version));
+    let releases::Release { version, commit, level } = wanted.context("no such release")?;
     let target = std::env::current_exe()?.ancestors().nth(3).context("no target folder")?.to_path_buf();
     let mut script = Command::new(repository().join("tests/compat/release.sh"));
     let said = script.arg(target).arg(version).stderr(Stdio::inherit()).output()?;
     ensure!(said.status.success(), "cannot build release {version}");
-    Ok(Release { commit, level: Level(level.parse()?), program: String::from_utf8(said.stdout)?.trim_end().into() })
+    Ok(Release { commit, level: Level(level), program: String::from_utf8(said.stdout)?.trim_end().into() })
 }
 
 /// One kind of load: its number of runs, and its longest wait since the last check.

@@ -67,7 +67,8 @@ impl Fixtures {
 
     fn finish(self) {
         if !self.missing.is_empty() && std::env::var_os("HOLDFAST_WRITE_FIXTURES").is_some() {
-            let is_released = releases::all().iter().any(|release| self.release.starts_with(release.version));
+            let is_released =
+                holdfast_tests::releases::all().iter().any(|release| self.release.starts_with(release.version));
             assert!(!is_released, "{} is released: add the sample to the current version", self.release);
             let mut text = std::fs::read_to_string(&self.path).unwrap_or_default();
             for line in &self.missing {

@@ -1,22 +1,7 @@
 //! The table of earlier releases, `releases.txt`, against this build's version, level and fixtures.
 
 use holdfast_tests::command::repository;
-use holdfast_wire::level::Level;
-
-pub(crate) struct Release {
-    pub(crate) version: &'static str,
-    pub(crate) level: Level,
-}
-
-/// The earlier releases, oldest first.
-pub(crate) fn all() -> Vec<Release> {
-    let release = |line: &'static str| {
-        let words: Vec<&'static str> = line.split(' ').collect();
-        let [version, _commit, level] = words[..] else { panic!("releases.txt has the malformed line {line:?}") };
-        Release { version, level: Level(level.parse().expect("a level")) }
-    };
-    include_str!("releases.txt").lines().filter(|line| !line.starts_with('#')).map(release).collect()
-}
+use holdfast_tests::releases::{Release, all};
 
 fn numbers(version: &str) -> Vec<u32> {
     version.split('.').map(|number| number.parse().expect("a version of three numbers")).collect()

@@ -49,9 +49,9 @@ fn counts(source: &str, level: Level) -> Vec<String> {
 
 #[test]
 fn released_enums_gain_variants_only_at_a_later_level() {
-    let previous = crate::releases::all().pop().expect("a release");
+    let previous = holdfast_tests::releases::all().pop().expect("a release");
     let source = CRATES.map(|name| sources(&repository().join(name).join("src"))).concat();
-    let mut found = counts(&source, previous.level);
+    let mut found = counts(&source, Level(previous.level));
     found.sort();
     let path = repository().join(format!("tests/compat/fixtures/{}/variants.txt", previous.version));
     if !path.exists() && std::env::var_os("HOLDFAST_WRITE_FIXTURES").is_some() {

@@ -238,8 +238,8 @@ fn an_upgrade_is_finalized_only_when_its_version_is_named() {
         objects(words).into_iter().filter(|object| object.to_string().contains("finalize\"")).collect()
     };
     assert!(jobs(&[]).is_empty());
-    for release in include_str!("../compat/releases.txt").lines().filter(|line| !line.starts_with('#')) {
-        let stale = format!("finalizeUpgrade={}", release.split(' ').next().expect("a version"));
+    for release in holdfast_tests::releases::all() {
+        let stale = format!("finalizeUpgrade={}", release.version);
         assert!(jobs(&["--set", stale.as_str()]).is_empty(), "{stale}");
     }
     let named = concat!("finalizeUpgrade=", env!("CARGO_PKG_VERSION"));

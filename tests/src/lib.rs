@@ -29,6 +29,7 @@ pub mod power;
 pub mod process;
 pub mod prometheus;
 pub mod rebuild;
+pub mod releases;
 pub mod report;
 pub mod site;
 pub mod told;
