@@ -62,6 +62,7 @@ mod scrub;
 mod self_healing;
 mod shards;
 mod shared_tree;
+mod sites;
 mod slow;
 mod small_files;
 mod snapshots;

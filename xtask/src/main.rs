@@ -31,6 +31,8 @@ cargo xtask package [--repository NAME] a .deb, a tarball, an OCI image of that 
 cargo xtask posix [--long]              the POSIX suite alone
 cargo xtask oracle [--minutes 1] [--seed S] [--binary FILE] [--keep-going] [--replay FILE]
                                         random programs through several mounts and on ext4, compared; --help says more
+cargo xtask sites [--seed S] [--seeds N] [--binary FILE]
+                                        backups, standbys, moves and restores at two sites that lose disks and servers; --help says more
 cargo xtask upgrade-test                a rolling upgrade from the previous release under PostgreSQL; builds that release from git,
                                         unless HOLDFAST_RELEASE_BIN names its binary
 cargo xtask kubernetes [--steps STEP,...] [--sidecars DIR] [--holdfast FILE]
@@ -88,7 +90,7 @@ fn task() -> Result<bool> {
         "scale" => Ok(build(&["--bin=scale"])? && pass_on(&target.join("release/scale"), &rest)?),
         "upgrade-test" if rest.is_empty() => upgrade_test(),
         "fuzz" => fuzz::run(&target, &rest),
-        "oracle" => oracle(&target, &rest),
+        name @ ("oracle" | "sites") => python_test(&target, name, &rest),
         "kubernetes" => kubernetes(&target, &rest),
         "cluster" => on_processes(&target, "cluster", &rest),
         "failover" => on_processes(&target, "failover", &rest),
@@ -155,7 +157,7 @@ fn package(target: &Path, arguments: &[String]) -> Result<bool> {
 fn upgrade_test() -> Result<bool> {
     needs::packages()?;
     let test = "test --release --workspace --test cluster -- --nocapture rolling_upgrade::";
-    Ok(build(&[UNDER_TEST])? && Command::new("cargo").args(test.split(' ')).status()?.success())
+    Ok(build(&[UNDER_TEST])? && cargo(&test.split(' ').collect::<Vec<_>>())?)
 }
 
 /// Replaces this process with the test on a real Kubernetes. `arguments` come last, so they override the default
@@ -166,13 +168,13 @@ fn kubernetes(target: &Path, arguments: &[String]) -> Result<bool> {
     Ok((has_binary || package(target, &[])?) && pass_on(Path::new(&command[0]), &command[1..])?)
 }
 
-/// Replaces this process with the tester of `tests/oracle`. `arguments` come last, so they override the default
+/// Replaces this process with the program in `tests/NAME`. `arguments` come last, so they override the default
 /// options.
-fn oracle(target: &Path, arguments: &[String]) -> Result<bool> {
+fn python_test(target: &Path, name: &str, arguments: &[String]) -> Result<bool> {
     needs::packages()?;
     let binary = format!("--binary={}", target.join("release/examples/holdfast").display());
-    let out = format!("--out={}", target.join("oracle").display());
-    let command = [&["-IB".to_owned(), "tests/oracle".to_owned(), binary, out], arguments].concat();
+    let out = format!("--out={}", target.join(name).display());
+    let command = [&["-IB".to_owned(), format!("tests/{name}"), binary, out], arguments].concat();
     let has_binary = arguments.iter().any(|word| word.starts_with("--binary") || word == "--help");
     Ok((has_binary || build(&[UNDER_TEST])?) && pass_on(Path::new("python3"), &command)?)
 }

@@ -1,0 +1,83 @@
+"""The product's processes, and a transcript of every command."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import time
+from dataclasses import dataclass
+
+from finding import PATIENCE_SECONDS, Finding
+
+
+@dataclass
+class Answer:
+    code: int
+    output: str
+    errors: str
+
+    def __bool__(self):
+        return self.code == 0
+
+    def __str__(self):
+        return (self.errors + self.output)[:3000]
+
+    @property
+    def json(self):
+        return json.loads(self.output)
+
+
+def kill(process):
+    """Kills a process with its children, as the loss of its host does."""
+    if process.returncode is None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+class Processes:
+    def __init__(self, binary, directory):
+        self.directory = directory
+        self._binary = binary
+        self._started = []
+        self._began = time.monotonic()
+        self._paths = 0
+
+    def note(self, text):
+        with open(self.directory / "transcript.log", "a") as transcript:
+            print(f"[{time.monotonic() - self._began:5.1f}] {text}".replace(f"{self.directory}/", ""), file=transcript)
+
+    def new_path(self, stem):
+        self._paths += 1
+        return self.directory / f"{stem}-{self._paths}"
+
+    def start(self, arguments, log):
+        with open(log, "ab") as output:
+            process = subprocess.Popen(
+                ["setpriv", "--pdeathsig=KILL", self._binary, *map(str, arguments)],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                process_group=0,
+            )
+        self._started.append(process)
+        return process
+
+    def run(self, name, arguments):
+        try:
+            done = subprocess.run(
+                [self._binary, *map(str, arguments)],
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                text=True,
+                check=False,
+                timeout=PATIENCE_SECONDS,
+            )
+        except subprocess.TimeoutExpired as expired:
+            raise Finding(f"`{name}` does not end", f"{arguments}\n{expired.stderr}") from None
+        return Answer(done.returncode, done.stdout, done.stderr)
+
+    def close(self):
+        for process in self._started:
+            kill(process)
