@@ -236,9 +236,10 @@ fn builder(bucket: &str, options: &Options) -> Result<AmazonS3Builder> {
         return Err(Error::Invalid(format!("{region:?} is not a region, such as us-east-1")));
     }
     let is_plain = endpoint.as_deref().map(check_endpoint).transpose()?.unwrap_or(false);
-    // `crate::retry` limits and repeats the requests.
+    // `crate::retry` limits and repeats the requests. The usual 5 s for a connection would never outlast a dead name server.
     let no_retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
-    let mut client = ClientOptions::new().with_timeout_disabled().with_allow_http(is_plain);
+    let mut client =
+        ClientOptions::new().with_timeout_disabled().with_connect_timeout_disabled().with_allow_http(is_plain);
     if let Some(file) = settings.get("AWS_CA_BUNDLE") {
         let unusable = |reason: String| Error::Invalid(format!("cannot use AWS_CA_BUNDLE ({file}): {reason}"));
         let pem = holdfast_config::read_text(Path::new(file)).map_err(|error| unusable(error.to_string()))?;

@@ -21,6 +21,7 @@ use crate::error::{ConnectError, RpcError};
 use crate::identity::Identity;
 use crate::local;
 use crate::options::PeerOptions;
+use crate::resolver;
 use crate::retry::Backoff;
 use crate::role::Expect;
 use crate::shared::{Bounds, Shared};
@@ -72,9 +73,9 @@ pub(crate) enum Names {
 }
 
 impl Names {
-    async fn find(&self, name: &str) -> std::io::Result<Vec<SocketAddr>> {
+    async fn find(&self, address: &Address) -> std::io::Result<Vec<SocketAddr>> {
         match self {
-            Self::Host => Ok(tokio::net::lookup_host(name).await?.collect()),
+            Self::Host => resolver::find(address).await,
             #[cfg(test)]
             Self::Known(places) => Ok(places.clone()),
         }
@@ -493,9 +494,11 @@ impl Driver {
 
 /// Resolves an address to at least one. A name may resolve to several hosts; the handshake shows which is the peer.
 async fn resolve(target: &Target, address: &Address) -> std::io::Result<Vec<Address>> {
-    let Some(name) = address.name() else { return Ok(vec![address.clone()]) };
-    let found = tokio::time::timeout(target.options.connect_timeout, target.names.find(name)).await;
-    let found = found.map_err(|_| std::io::Error::new(ErrorKind::TimedOut, "the name server does not answer"))??;
+    if address.name().is_none() {
+        return Ok(vec![address.clone()]);
+    }
+    let found = tokio::time::timeout(target.options.connect_timeout, target.names.find(address)).await;
+    let found = found.map_err(|_| resolver::no_answer())??;
     if found.is_empty() {
         return Err(std::io::Error::new(ErrorKind::NotFound, "the name has no address"));
     }

@@ -59,8 +59,8 @@ pub(crate) fn listen(identity: &Identity, port: u16) -> Option<UnixListener> {
 
 /// Whether an address belongs to this network namespace. Sends nothing to it.
 pub(crate) async fn is_on_this_host(address: &Address) -> bool {
-    let found = tokio::net::lookup_host(address.as_str()).await;
-    found.is_ok_and(|mut found| found.any(|at| UdpSocket::bind((at.ip(), 0)).is_ok()))
+    let found = crate::resolver::find(address).await;
+    found.is_ok_and(|found| found.iter().any(|at| UdpSocket::bind((at.ip(), 0)).is_ok()))
 }
 
 /// The users at the two ends of a socket.
