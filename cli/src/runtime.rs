@@ -1,6 +1,7 @@
 //! Starts logging, tracing, fault injection and the async runtime of a subcommand.
 
 use anyhow::Result;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 #[cfg(feature = "faults")]
 static FAULT_PLAN: std::sync::OnceLock<std::path::PathBuf> = std::sync::OnceLock::new();
@@ -17,6 +18,9 @@ pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
     // Only these roles take part in a mount's requests.
     if let Some(role @ ("up" | "mount" | "metadata" | "storage")) = role {
         holdfast_telemetry::trace::start(role);
+    }
+    if role.is_some() {
+        raise_descriptor_limit();
     }
     if role == Some("mount") {
         holdfast_client::shift_beats();
@@ -35,6 +39,15 @@ pub fn start(role: Option<&str>) -> Result<tokio::runtime::Runtime> {
         runtime.spawn(holdfast_allocator::return_freed_pages());
     }
     Ok(runtime)
+}
+
+/// Raises the soft limit to the hard one. containerd 2 and login shells set 1,024, for the sake of programs that use
+/// `select`. A server needs a descriptor for each connection, and a storage node up to eight for each GiB.
+fn raise_descriptor_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        tracing::warn!(%error, limit = limit.current, "cannot raise the limit on open files; raise it with `ulimit -n`");
+    }
 }
 
 /// The limit on a role's worker threads, each of which has a stack and an allocator cache. Without a limit there is one

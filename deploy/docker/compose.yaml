@@ -20,7 +20,7 @@ x-server: &server
   environment:
     HOLDFAST_LOG_FORMAT: text
   ulimits:
-    nofile: 65536
+    nofile: 524288
   volumes:
     - config:/etc/holdfast
 

@@ -80,6 +80,19 @@ fn starve(cluster: &mut Cluster, server: &str, at: &Path, work: fn(&Path) -> Res
 }
 
 #[test]
+fn a_node_starts_with_more_extent_files_than_its_soft_descriptor_limit() {
+    let mut cluster = Cluster::start(&small()).expect("a healthy cluster");
+    let data = cluster.folder().join("cluster/storage-1/data");
+    cluster.server("storage-1").expect("exists").kill().expect("killed");
+    for id in 1..1100 {
+        let extent = std::fs::File::create(data.join(format!("extent-{id:08x}"))).expect("created");
+        extent.set_len(64 << 20).expect("sparse");
+    }
+    cluster.server("storage-1").expect("exists").run_through(&["prlimit", "--nofile=1024:"]);
+    cluster.start_all().expect("healthy again");
+}
+
+#[test]
 fn servers_recover_from_a_lack_of_descriptors() {
     if !can_mount("servers_recover_from_a_lack_of_descriptors", &[]) {
         return;

@@ -114,8 +114,7 @@ async fn follow(child: &mut Child, job: &Job, Supervision { budget, progress, ..
 
 /// The child's main function.
 pub async fn run() -> Result<ExitCode> {
-    // If the host runs out of memory all the same, the kernel should choose this process.
-    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    memory::become_first_victim();
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
     let Order { cluster, tls, metadata, job } =

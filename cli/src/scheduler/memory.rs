@@ -42,6 +42,20 @@ pub fn used_here() -> u64 {
     field(&read("/proc/self/status"), "RssAnon:").unwrap_or(0)
 }
 
+/// Asks the kernel to kill this process first if the host runs out of memory, unless the server would die with it.
+pub fn become_first_victim() {
+    if !is_killed_as_group(&read("/proc/self/cgroup"), Path::new("/sys/fs/cgroup")) {
+        let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    }
+}
+
+/// Whether the kernel kills the whole control group with one of its processes, as in a container of Kubernetes.
+fn is_killed_as_group(membership: &str, root: &Path) -> bool {
+    let own = membership.lines().filter_map(|line| line.strip_prefix("0::/"));
+    own.flat_map(|group| Path::new(group).ancestors())
+        .any(|group| read(root.join(group).join("memory.oom.group")).trim() == "1")
+}
+
 fn read(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
@@ -78,6 +92,18 @@ mod tests {
         assert!(budget.admits(small, 40) && !budget.admits(large, 70));
         budget.release(large);
         assert!(budget.admits(small, 100));
+    }
+
+    #[test]
+    fn a_group_dies_together_if_it_or_an_outer_one_says_so() {
+        let root = tempfile::tempdir().unwrap();
+        for (group, text) in [("pod", "1\n"), ("pod/inner", "0\n"), ("service", "0\n")] {
+            std::fs::create_dir(root.path().join(group)).unwrap();
+            std::fs::write(root.path().join(group).join("memory.oom.group"), text).unwrap();
+        }
+        assert!(is_killed_as_group("0::/pod/inner\n", root.path()));
+        assert!(is_killed_as_group("0::/\n", &root.path().join("pod")), "a container sees its group as the root");
+        assert!(!is_killed_as_group("4:memory:/pod\n0::/service\n", root.path()));
     }
 
     #[test]
