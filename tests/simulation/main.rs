@@ -3,9 +3,9 @@
 
 use holdfast_simulation::scale::{self, Counts, PERIOD, Phases, Size};
 use holdfast_simulation::{
-    Failure, LostServer, OUTAGES, REPLAYS, SlowIn, TakeoverBy, Totals, failover_time, run, run_busy_hosts, run_copies,
-    run_crossing, run_exchange, run_host_death, run_outage, run_replay, run_restore, run_rushes, run_small_files,
-    run_turns, run_upgrade, run_with_one_slow, takeover_time,
+    Failure, HANDOVERS, LostServer, OUTAGES, REPLAYS, SlowIn, TakeoverBy, Totals, failover_time, run, run_busy_hosts,
+    run_copies, run_crossing, run_exchange, run_handover, run_host_death, run_outage, run_replay, run_restore,
+    run_rushes, run_small_files, run_turns, run_upgrade, run_with_one_slow, takeover_time,
 };
 use holdfast_types::InjectedBug;
 use std::time::Duration;
@@ -197,6 +197,14 @@ fn a_fenced_host_resumes_only_after_readers() {
     let is_long = std::env::var_os("HOLDFAST_TEST_LONG").is_some();
     let seeds = (0..6 * OUTAGES).filter(|seed| is_long || *seed < 2 * OUTAGES || seed % OUTAGES < 2);
     assert_eq!(seeds.filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+#[test]
+fn the_next_holder_of_a_lock_sees_all_that_was_done_under_it() {
+    let failed = |seed| Some(format!("seed {seed}: {}", run_handover(seed, None).err()?.reason));
+    assert_eq!((0..HANDOVERS).filter_map(failed).collect::<Vec<_>>(), Vec::<String>::new());
+    let missed = run_handover(1, Some(InjectedBug::UnlockedBeforeFlush)).err().map(|failure| failure.reason);
+    assert!(missed.as_ref().is_some_and(|reason| reason.contains("(true, false)")), "the control: {missed:?}");
 }
 
 /// A host that was fenced for a reader commits all its changes when it is back, whatever disturbs that.

@@ -3,7 +3,8 @@
 //! A shell passes [`Input`]s and the time to [`ClientCore`] and carries out the [`Effect`]s. The same core runs in
 //! `holdfast-client` and in the simulator. Imports run in one direction:
 //! ```text
-//! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock ─▶ throttle ─▶ pause, rpc ─▶ compat ─▶ lease ─▶ sink ─▶ journal
+//! core ─▶ ops ─▶ recovery ─▶ namespace, file, lock, order ─▶ throttle ─▶ pause, rpc ─▶ compat
+//!      ─▶ lease ─▶ sink ─▶ journal
 //! ```
 //! Invariants:
 //! * Every accepted call is completed exactly once.
@@ -29,6 +30,7 @@ mod lease;
 mod lock;
 mod namespace;
 mod ops;
+mod order;
 mod pause;
 mod recovery;
 mod rpc;

@@ -30,6 +30,7 @@ mod mappings;
 pub(crate) mod mount;
 mod open;
 mod open_wait;
+mod order;
 pub(crate) mod pause;
 mod prefetch;
 mod purpose;

@@ -20,6 +20,7 @@ mod listings;
 mod locks;
 mod losses;
 mod opens;
+mod order;
 mod pause;
 mod prefetch;
 mod races;

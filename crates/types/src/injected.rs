@@ -26,6 +26,8 @@ pub enum InjectedBug {
     SizeNotCommitted,
     /// The client returns a recalled delegation before it has flushed the file.
     ReturnedBeforeFlush,
+    /// An unlock, a removal or a rename takes effect before the mount's earlier writes are stored.
+    UnlockedBeforeFlush,
     /// The client releases a recalled directory before its asynchronous operations are committed.
     DirectoryReleasedBeforeCommit,
     /// The client releases a file's write lease without sending the locks that it granted under it.

@@ -178,6 +178,10 @@ pub enum Feature {
     Audits,
     /// Volumes move to another pool, number of replicas or shard.
     Moves,
+
+    // ---- level 4 ----
+    /// A host that only reads a file may lock all of it shared, although another uses it as shared memory.
+    ReaderLocks,
 }
 
 impl Feature {
@@ -247,6 +251,7 @@ impl Feature {
             Self::DiskUse => (Level::V3, "a report of a disk's use"),
             Self::Audits => (Level::V3, "an audit of a volume's space"),
             Self::Moves => (Level::V3, "moving a volume"),
+            Self::ReaderLocks => (Level::V4, "a reader's lock beside shared memory"),
             Self::Launches => (Level::V3, "a report of launches"),
         }
     }

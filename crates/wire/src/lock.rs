@@ -44,6 +44,13 @@ pub struct Lock {
 }
 
 impl Lock {
+    /// Whether it is a shared lock on all of a file, however long that grows.
+    pub fn shares_whole_file(&self) -> bool {
+        self.kind == Some(LockKind::Shared) && self.start == 0 && self.end >= i64::MAX as u64
+    }
+}
+
+impl Lock {
     /// The lock that results if this request is granted. `None` for an unlock.
     pub fn held_by(&self, session: SessionId) -> Option<HeldLock> {
         let Self { owner, pid, start, end, .. } = *self;

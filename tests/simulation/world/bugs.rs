@@ -4,6 +4,7 @@
 
 use crate::run::evicted::{run_evicted_by_other, run_evicted_by_own_write};
 use crate::run::forks::run_fork_in_resync;
+use crate::run::handover::run_handover;
 use crate::run::shards::run_long_stay;
 use crate::run::timing::{run_late_duplicate, run_new_leader, run_recall_in_burst};
 use crate::run::zombie::{run_write_in_old_epoch, run_write_through_evicted_primary};
@@ -19,6 +20,7 @@ pub fn scenario_for(bug: InjectedBug) -> Option<Scenario> {
         InjectedBug::FloorIgnored => Some(run_late_duplicate),
         InjectedBug::ChangedBeforeLeading => Some(run_new_leader),
         InjectedBug::DirectoryReleasedBeforeCommit => Some(run_recall_in_burst),
+        InjectedBug::UnlockedBeforeFlush => Some(run_handover),
         InjectedBug::ForkNotCompared => Some(run_fork_in_resync),
         InjectedBug::MemberReadUnconfirmed => Some(run_evicted_by_other),
         InjectedBug::AcknowledgedEpochIgnored => Some(run_evicted_by_own_write),
@@ -63,6 +65,7 @@ pub const BUGS: &[(InjectedBug, u64)] = &[
     (InjectedBug::BytesOutliveRecall, 13),
     (InjectedBug::AsyncChangesNotAwaited, 2),
     (InjectedBug::ReturnedBeforeFlush, 3),
+    (InjectedBug::UnlockedBeforeFlush, 1),
     (InjectedBug::DelegationIgnored, 1),
     (InjectedBug::DirectoryReleasedBeforeCommit, 2),
     (InjectedBug::RenamedChildKeepsLease, 2),

@@ -326,6 +326,7 @@ pub(super) struct Names {
     generation_floor: u64,
     level_2: bool,
     level_3: bool,
+    level_4: bool,
     /// The first change that ignored a write lease.
     pub(super) conflict: Option<String>,
 }
@@ -410,6 +411,7 @@ impl Names {
             VolumesEntry::RaiseLevel(to) => {
                 self.level_2 = true;
                 self.level_3 |= *to >= Level::V3;
+                self.level_4 |= *to >= Level::V4;
             }
             VolumesEntry::Resume { session, resume } if self.admitted.contains(&index) => self.resume(*session, resume),
             VolumesEntry::Resume { .. } | VolumesEntry::Snapshot { .. } | VolumesEntry::Other => {}
@@ -896,13 +898,16 @@ impl Names {
                 self.inodes.entry(*inode).and_modify(|file| _ = file.guards.remove(&session));
                 Ok(Outcome::Done)
             }
-            Mutation::SetLock { inode, lock } => match self.inode(*inode)? {
-                file if lock.kind.is_some() && file.holder(session, Intent::Lock).is_some() => {
-                    Err(NamespaceError::Busy)
+            Mutation::SetLock { inode, lock } => {
+                let may_be_reader = self.level_4 && lock.shares_whole_file();
+                let file = self.inode(*inode)?;
+                let is_reader = may_be_reader && file.openers.get(&session) != Some(&Access::Write);
+                match file.holder(session, Intent::Lock) {
+                    Some(_) if lock.kind.is_some() && !is_reader => Err(NamespaceError::Busy),
+                    _ if file.kind == FileKind::File => Ok(file.set_lock((session, lock.owner), lock)),
+                    _ => Err(NamespaceError::Invalid),
                 }
-                file if file.kind == FileKind::File => Ok(file.set_lock((session, lock.owner), lock)),
-                _ => Err(NamespaceError::Invalid),
-            },
+            }
         }
     }
 

@@ -10,6 +10,7 @@ pub(super) mod evicted;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod exchange;
 pub(super) mod forks;
+pub(super) mod handover;
 #[allow(dead_code, reason = "tests/simulation/main.rs runs these")]
 pub(super) mod host_death;
 pub(super) mod life;

@@ -14,6 +14,7 @@ use crate::journal::{Journal, Loss};
 use crate::recovery_journal::{JournalRecords, Key, Kind};
 use holdfast_types::InodeId;
 use holdfast_wire::codec::CodecError;
+use holdfast_wire::namespace::NamespaceError;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The writes that fail after a loss, until a `close` or `fsync` reports it. One is too few: the kernel splits a
@@ -37,12 +38,23 @@ pub(crate) struct FileLosses {
     /// Number of the newest write that was answered from the buffer, and what that was when a loss was last reported.
     acknowledged: u64,
     reported: u64,
+    /// The service has granted the space for all writes up to this number.
+    granted: u64,
 }
 
 impl FileLosses {
     /// The write with this number is answered before it is stored.
     pub fn acknowledge(&mut self, number: u64) {
-        self.acknowledged = number;
+        self.acknowledged = self.acknowledged.max(number);
+    }
+
+    pub fn on_granted(&mut self, number: u64) {
+        self.granted = number;
+    }
+
+    /// The oldest write that an error affects, if none below `number` does. A limit cannot refuse what it has granted.
+    pub fn first_lost(&self, number: u64, error: &ClientError) -> u64 {
+        if *error == NamespaceError::Quota.into() { number.max(self.granted + 1) } else { number }
     }
 
     /// Whether a loss of the writes from `number` on may include acknowledged ones.

@@ -34,6 +34,7 @@ pub(crate) struct DelayedRecall {
 struct Mapped {
     stores: Option<Stores>,
     was_locked: bool,
+    was_exclusive: bool,
     recall: Option<DelayedRecall>,
 }
 
@@ -70,8 +71,10 @@ impl Mappings {
         self.files.entry(inode).and_modify(|mapped| mapped.stores = None);
     }
 
-    pub fn on_lock(&mut self, inode: InodeId) {
-        self.files.entry(inode).or_default().was_locked = true;
+    pub fn on_lock(&mut self, inode: InodeId, lock: &Lock) {
+        let mapped = self.files.entry(inode).or_default();
+        mapped.was_locked = true;
+        mapped.was_exclusive |= lock.kind == Some(LockKind::Exclusive);
     }
 
     /// When a file's stores count as not synced, if it has any.
@@ -81,12 +84,19 @@ impl Mappings {
 
     /// Whether the stores show shared memory, unless a sync follows. `held` are this host's locks on the file.
     pub fn is_shared_memory(&self, inode: InodeId, size: u64, held: &[Lock]) -> bool {
-        let Some(Mapped { stores: Some(stores), was_locked, .. }) = self.files.get(&inode) else { return false };
+        let Some(Mapped { stores: Some(stores), was_locked, was_exclusive, .. }) = self.files.get(&inode) else {
+            return false;
+        };
         if held.is_empty() {
             // Other hosts could write other pages, unless there is only one.
             return size <= BLOCK_BYTES && !was_locked;
         }
-        // A shared lock lets another host do the same to the same page. It serves to tell whether the file is in use.
+        // Such a lock only shows that the file is in use. The first user of shared memory sets it up under an
+        // exclusive lock.
+        if size > BLOCK_BYTES && !was_exclusive && held.iter().all(Lock::shares_whole_file) {
+            return false;
+        }
+        // A shared lock lets another host do the same to the same page.
         let is_shared = |lock: &Lock| lock.kind == Some(LockKind::Shared);
         let overlaps = |lock: &Lock| lock.start <= stores.last && stores.first <= lock.end;
         held.iter().all(is_shared) || held.iter().any(|lock| is_shared(lock) && overlaps(lock))
@@ -115,8 +125,16 @@ mod tests {
     }
 
     #[test]
+    fn a_file_that_was_set_up_under_an_exclusive_flock_is_shared_memory() {
+        let mut mappings = Mappings::default();
+        mappings.on_lock(FILE, &lock(0, END, Exclusive));
+        mappings.on_stored(FILE, 0, 4095, Instant(0));
+        assert!(mappings.is_shared_memory(FILE, 8192, &[lock(0, END, Shared)]));
+    }
+
+    #[test]
     fn only_stores_that_nothing_orders_show_shared_memory() {
-        let cases: [(&str, u64, &[Lock], bool); 8] = [
+        let cases: [(&str, u64, &[Lock], bool); 9] = [
             ("a counter", 8, &[], true),
             ("separate pages", 8192, &[], false),
             ("an exclusive lock", 8, &[lock(0, END, Exclusive)], false),
@@ -124,7 +142,8 @@ mod tests {
             ("LMDB with a reader", 8192, &[lock(0, 0, Shared), lock(77, 77, Exclusive)], true),
             ("a lock beyond the end", 8192, &[lock(1 << 30, 1 << 30, Shared)], true),
             ("record locks", 8192, &[lock(0, 4095, Exclusive), lock(4096, 8191, Shared)], false),
-            ("flock", 8192, &[lock(0, END, Shared)], true),
+            ("flock on one page", 8, &[lock(0, END, Shared)], true),
+            ("flock on separate pages", 8192, &[lock(0, END, Shared)], false),
         ];
         for (program, size, held, expected) in cases {
             let mut mappings = Mappings::default();

@@ -69,6 +69,8 @@ pub(crate) struct Sync {
     pub id: CallId,
     pub target: u64,
     pub data_only: bool,
+    /// It ends as soon as the service has granted the space for those writes.
+    pub ends_with_grant: bool,
     /// None of those writes ends above this.
     pub end: u64,
     /// The handle of an `fsync`.
@@ -86,6 +88,8 @@ pub(crate) enum Then {
     SyncAll,
     /// One more file of the flush before a snapshot is done.
     SnapshotFlush,
+    /// The unlocks, removals and renames so far no longer wait for the file.
+    Barrier,
     /// The file is renamed over another.
     Rename(Box<Call>),
     /// The file gets its first name.

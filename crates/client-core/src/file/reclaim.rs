@@ -63,8 +63,8 @@ impl Reclaim {
         self.retrying.remove(&inode)
     }
 
-    /// Lets the refused files retry when it is time.
-    pub fn advance(&mut self, files: &mut Files, now: Instant) {
+    /// Lets the refused files retry when it is time. `holds_up_log`: other files' requests may wait for this one.
+    pub fn advance(&mut self, files: &mut Files, now: Instant, holds_up_log: impl Fn(InodeId) -> bool) {
         let needs_space = |file: &File| file.data.dirty().end() > file.limit() || file.block_view().has_unclaimed();
         self.retrying.retain(|inode| files.get(*inode).is_some_and(needs_space));
         let is_late = now >= self.since + PATIENCE;
@@ -75,7 +75,9 @@ impl Reclaim {
         };
         // A refused file gives up its own reservation when it retries.
         let will_release = |file: &File| !self.is_refused(file.inode()) && has_spare(file);
-        if self.refused.is_empty() || files.iter().any(|file| will_release(file) && (is_patient || is_held_up(file))) {
+        let may_wait_long = !self.refused.iter().copied().any(holds_up_log);
+        let is_awaited = |file: &File| will_release(file) && (is_patient || (may_wait_long && is_held_up(file)));
+        if self.refused.is_empty() || files.iter().any(is_awaited) {
             return;
         }
         if is_late {

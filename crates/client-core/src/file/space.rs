@@ -8,10 +8,10 @@
 //! | --- | --- | --- |
 //! | exclusive mount | `write` waits | `write` waits; `close` too while the pool is low |
 //! | sole mount | `write` waits | `close` waits until the bytes are stored |
-//! | shared mount | `close` waits until the bytes are reserved | as above |
+//! | shared mount | `write` waits until the bytes are reserved | as above |
 //!
 //! * Under the volume lease, only this mount uses up the free space. Acknowledged writes may exceed a limit that is
-//!   lowered meanwhile. Below feature level 2 they may not, so `close` waits as on a shared mount.
+//!   lowered meanwhile. Below feature level 2 they may not, so `close` waits for their reservation.
 //! * The session has a share of the pool ([`VolumeUsage::pool_share`]), to which overwrites are charged too. The share
 //!   is not reserved, so it is not trusted while the pool is low: nearly full, or filling fast.
 //! * An idle mount does not ask for the free space. Its grants are then outdated, and cover nothing until the answer to
@@ -221,6 +221,14 @@ impl Space {
         let fits_volume = !grows || !self.counts_volume(leases) || (fits() && !self.is_outdated);
         let pool_left = if self.is_outdated { 0 } else { self.pool.left() };
         fits_volume && (!self.is_exclusive || need.pool_bytes <= pool_left)
+    }
+
+    /// Whether a write must wait for its reservation or claim, because other mounts use up the same limit.
+    pub fn needs_grant(&self, need: Need, file: Option<&File>, leases: &Leases, is_limited: bool) -> bool {
+        let may_be_limited = is_limited || self.is_limited || self.is_outdated;
+        // A write that has not been granted yet may have put this one's blocks on the list to claim.
+        let is_ungranted = |file: &File| need.is_beyond(file) || file.block_view().has_unclaimed();
+        may_be_limited && !self.counts_volume(leases) && file.is_none_or(is_ungranted)
     }
 
     /// Charges a need, covered or not. Returns whether it was.

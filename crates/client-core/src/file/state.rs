@@ -133,6 +133,13 @@ impl File {
         !self.data.is_clean() || self.needs_commit(true)
     }
 
+    /// Whether other hosts find all its data if the session ends now. With `defers_size`, the service recovers sizes.
+    pub fn outlives_session(&self, defers_size: bool) -> bool {
+        let has_size = !self.needs_commit(true) || (defers_size && self.is_size_recoverable());
+        // A truncation in flight has dropped the writes that it replaces.
+        self.data.is_clean() && has_size && !self.queue.is_changing_data()
+    }
+
     /// Whether it has no name, and data that is not safe yet.
     pub fn is_unsafe_orphan(&self) -> bool {
         self.base.links == 0 && self.has_unsafe_data()
@@ -512,7 +519,27 @@ impl File {
 
     pub fn await_sync(&mut self, id: CallId, target: u64, data_only: bool, handle: Option<HandleId>, then: Then) {
         let end = self.length().max(self.data.surviving_end());
-        self.syncs.push(Sync { id, target, data_only, end, handle, then });
+        self.syncs.push(Sync { id, target, data_only, ends_with_grant: false, end, handle, then });
+    }
+
+    /// Makes a call wait until the volume's limit can no longer refuse the writes so far.
+    pub fn await_grant(&mut self, id: CallId, then: Then) {
+        let target = self.data.last_number();
+        let end = self.length();
+        self.syncs.push(Sync { id, target, data_only: true, ends_with_grant: true, end, handle: None, then });
+    }
+
+    /// Takes out those calls whose wait is over. Their writes count as acknowledged.
+    pub fn take_granted_syncs(&mut self) -> Vec<Sync> {
+        if !self.syncs.iter().any(|sync| sync.ends_with_grant) || self.block_view().has_unclaimed() {
+            return Vec::new();
+        }
+        let limit = self.limit();
+        let granted = self.take_syncs(|sync| sync.ends_with_grant && sync.end <= limit);
+        for sync in &granted {
+            self.losses.acknowledge(sync.target);
+        }
+        granted
     }
 
     /// Whether a sync waits for a size commit. With `defers_size` it need not if the service can recover the size. The

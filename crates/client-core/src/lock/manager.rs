@@ -28,6 +28,10 @@ use holdfast_wire::resume::Use;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 
+/// After a resume, this owner holds the locks that were released before the changes under them were safe. It unlocks at
+/// once, and like any unlock, that takes effect after the replay's writes. The kernel's owners are 64-bit hashes.
+const STAND_IN: u64 = u64::MAX;
+
 /// A `Call::SetLock`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LockCall {
@@ -83,6 +87,12 @@ pub(crate) struct Locks {
     local_waits: Vec<LockCall>,
     /// A lock was released since those were last checked.
     was_released: bool,
+    /// The locks that were released here in this step.
+    released: Vec<(InodeId, Lock)>,
+    /// Where the [`STAND_IN`] has locks, and has not begun to unlock.
+    stand_ins: BTreeSet<Owner>,
+    /// When each owner that holds locks was last granted an exclusive one.
+    exclusive_at: BTreeMap<Owner, Instant>,
     inspection: Inspection,
     bugs: InjectedBugs,
 }
@@ -95,6 +105,18 @@ impl Locks {
     /// The locks that this mount holds on a file.
     pub fn held_on(&self, inode: InodeId) -> Vec<Lock> {
         self.table.on(inode).collect()
+    }
+
+    /// Whether the mount holds an exclusive lock, on any file, that was granted at this time or later.
+    pub fn has_exclusive_since(&self, since: Instant) -> bool {
+        let is_held = |owner: Owner| self.table.of(owner).iter().any(|held| held.kind == LockKind::Exclusive);
+        self.exclusive_at.iter().any(|(owner, at)| *at >= since && is_held(*owner))
+    }
+
+    pub fn on_granted(&mut self, call: &LockCall, now: Instant) {
+        if call.lock.kind == Some(LockKind::Exclusive) {
+            self.exclusive_at.insert(call.owner(), now);
+        }
     }
 
     pub fn set_session(&mut self, session: SessionId) {
@@ -141,6 +163,11 @@ impl Locks {
         let Some(queue) = self.busy.get_mut(&call.owner()) else { return Some(self.begin_request(call)) };
         queue.push_back(call);
         None
+    }
+
+    /// Whether a request may let another host lock. The service may have locks on record that a recovery has not found.
+    pub fn may_release(&self, inode: InodeId, lock: &Lock) -> bool {
+        lock.kind.is_none() || self.table.released_by(inode, lock).next().is_some()
     }
 
     fn begin_request(&mut self, call: LockCall) -> LockCall {
@@ -202,6 +229,7 @@ impl Locks {
         if lock.kind.is_some() && !sink.calls.is_pending(id) {
             return;
         }
+        self.note_release(inode, &lock);
         let verdict = self.table.ask(self.session, inode, &lock);
         if self.table.of(call.owner()).is_empty() && !self.recorded.contains(&call.owner()) {
             self.changed.remove(&call.owner());
@@ -211,6 +239,7 @@ impl Locks {
         leases.used(inode, sink.now());
         match verdict {
             Asking::Granted => {
+                self.on_granted(&call, sink.now());
                 if let Some(used) = Use::of_lock(&lock) {
                     leases.note_use(inode, used);
                 }
@@ -224,6 +253,14 @@ impl Locks {
         // A refused whole-file lock releases the owner's old one.
         let is_lost = verdict == Asking::InTheWay && lock.space == LockSpace::Whole;
         self.was_released |= is_lost || lock.kind != Some(LockKind::Exclusive);
+    }
+
+    fn note_release(&mut self, inode: InodeId, lock: &Lock) {
+        self.released.extend(self.table.released_by(inode, lock).map(|part| (inode, part)));
+    }
+
+    pub fn take_released(&mut self) -> Vec<(InodeId, Lock)> {
+        std::mem::take(&mut self.released)
     }
 
     /// As at the service: byte ranges only, and an owner is the same on all files.
@@ -384,6 +421,9 @@ impl Locks {
     /// Journals the owners that have changed. An empty record means that the service may still have locks.
     pub fn journal(&mut self, journal: &mut Journal) {
         for owner in self.table.take_touched() {
+            if self.table.of(owner).is_empty() {
+                self.exclusive_at.remove(&owner);
+            }
             let kind = if owner.space == LockSpace::Range { Kind::RangeLocks } else { Kind::WholeLocks };
             let key = Key(kind, owner.inode.0, owner.number);
             match self.table.of(owner) {
@@ -401,22 +441,61 @@ impl Locks {
     /// Restores an owner's locks from the journal. The service may have anything on record for it.
     pub fn restore(&mut self, owner: Owner, held: Vec<HeldLock>) {
         self.table.restore(owner, held);
+        self.stand_ins.extend((owner.number == STAND_IN).then_some(owner));
         self.recorded.insert(owner);
         self.changed.insert(owner);
     }
 
-    /// All granted locks, less what is being unlocked. `others` are the requests that are not queued here.
-    pub fn claim(&mut self, others: impl Iterator<Item = (InodeId, Lock)>) -> Vec<(InodeId, Lock)> {
-        let queued = self.busy.values().flatten().map(|call| (call.inode, call.lock));
-        for (inode, lock) in others.chain(queued).filter(|(_, lock)| lock.kind.is_none()) {
+    /// The session has ended while a request was in flight.
+    pub fn apply_if_unlock(&mut self, inode: InodeId, lock: &Lock) {
+        if lock.kind.is_none() {
+            self.table.set(self.session, inode, lock);
+        }
+    }
+
+    /// Applies the unlocks that the ended session has not sent, and returns what they release. `unsent` are the
+    /// requests that are not queued here.
+    pub fn finish_unlocks(&mut self, mut unsent: Vec<(InodeId, Lock)>) -> Vec<(InodeId, Lock)> {
+        unsent.extend(self.busy.values().flatten().map(|call| (call.inode, call.lock)));
+        unsent.extend(self.take_stand_ins());
+        for (inode, lock) in unsent.into_iter().filter(|(_, lock)| lock.kind.is_none()) {
+            self.note_release(inode, &lock);
             self.table.set(self.session, inode, &lock);
         }
-        self.table.all().collect()
+        self.take_released()
+    }
+
+    /// The requests that restore all granted locks, in order, and give the `released` ones to the [`STAND_IN`].
+    pub fn claim(&self, released: impl Iterator<Item = (InodeId, Lock)>) -> Vec<(InodeId, Lock)> {
+        let mut requests: Vec<_> = released.map(|(inode, lock)| (inode, Lock { owner: STAND_IN, ..lock })).collect();
+        // Where two overlap, the later one counts.
+        requests.sort_by_key(|(_, lock)| lock.kind == Some(LockKind::Exclusive));
+        let stand_ins: BTreeSet<Owner> = requests.iter().map(|(inode, lock)| Owner::of(*inode, lock)).collect();
+        for (inode, lock) in self.table.all() {
+            // A program may have locked the range again.
+            let unlock = Lock { owner: STAND_IN, kind: None, ..lock };
+            if stand_ins.contains(&Owner::of(inode, &unlock)) {
+                requests.push((inode, unlock));
+            }
+            requests.push((inode, lock));
+        }
+        requests
+    }
+
+    /// The unlocks of the [`STAND_IN`] that have yet to begin.
+    pub fn take_stand_ins(&mut self) -> Vec<(InodeId, Lock)> {
+        std::mem::take(&mut self.stand_ins).into_iter().map(|owner| (owner.inode, unlock_all(owner))).collect()
+    }
+
+    /// Whether a program's request must wait, because it could be refused for a lock that no program holds.
+    pub fn awaits_stand_in(&self, inode: InodeId, lock: &Lock) -> bool {
+        lock.owner != STAND_IN && !self.table.of(Owner { inode, space: lock.space, number: STAND_IN }).is_empty()
     }
 
     /// Takes back a claimed lock. The service has it on record, unless a replay has yet to create the file.
     pub fn regain(&mut self, inode: InodeId, lock: &Lock, is_recorded: bool) {
         self.table.set(self.session, inode, lock);
+        self.stand_ins.extend((lock.owner == STAND_IN).then_some(Owner::of(inode, lock)));
         let owners = if is_recorded { &mut self.recorded } else { &mut self.changed };
         owners.insert(Owner::of(inode, lock));
     }

@@ -2,7 +2,7 @@
 
 use holdfast_types::limits::LOCKS_PER_FILE_MAX;
 use holdfast_types::{InodeId, SessionId};
-use holdfast_wire::lock::{HeldLock, Lock, LockSpace, replaced};
+use holdfast_wire::lock::{HeldLock, Lock, LockKind, LockSpace, replaced};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A lock owner on one file.
@@ -86,6 +86,21 @@ impl Table {
         others.filter_map(move |(_, all)| all[near(all, lock)].iter().find(move |held| held.excludes(lock)))
     }
 
+    /// The parts of its owner's locks that a request gives up or weakens. A conversion of a whole-file lock gives up
+    /// the old one if it is refused.
+    pub fn released_by(&self, inode: InodeId, lock: &Lock) -> impl Iterator<Item = Lock> {
+        let own = self.of(Owner::of(inode, lock));
+        let may_weaken = lock.kind != Some(LockKind::Exclusive) || lock.space == LockSpace::Whole;
+        let part = |held: &HeldLock| Lock {
+            start: held.start.max(lock.start),
+            end: held.end.min(lock.end),
+            kind: Some(held.kind),
+            ..*lock
+        };
+        let parts = own[near(own, lock)].iter().map(part);
+        parts.filter(move |part| may_weaken && part.start <= part.end && part.kind != lock.kind)
+    }
+
     /// Grants a lock as the service would. A refused whole-file lock releases the old one, as on Linux.
     pub fn ask(&mut self, session: SessionId, inode: InodeId, lock: &Lock) -> Asking {
         if self.in_the_way(inode, lock).next().is_some() {
@@ -162,7 +177,7 @@ fn near(own: &[HeldLock], lock: &Lock) -> std::ops::Range<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_wire::lock::LockKind::{self, Exclusive, Shared};
+    use holdfast_wire::lock::LockKind::{Exclusive, Shared};
 
     const F: InodeId = InodeId(3);
     const S: SessionId = SessionId(1);

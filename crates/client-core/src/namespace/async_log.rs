@@ -5,6 +5,7 @@
 //! ```
 //! * They commit in the order in which they were answered.
 //! * A batch ends before a create or truncation that waits for its file's content ([`super::Staging`]).
+//! * It also ends before a removal or rename that waits for earlier writes ([`crate::order`]).
 //! * A request about something that they change waits for them. Every `fsync` waits for all of them.
 
 use super::attributes::{Commit, provisional};
@@ -115,6 +116,11 @@ impl AsyncLog {
         self.inodes.contains(inode)
     }
 
+    /// The number of the newest unsent operation that changes an inode, or 0.
+    pub fn last_change_of(&self, inode: InodeId) -> u64 {
+        self.queue.iter().rfind(|entry| entry.inodes.contains(&inode)).map_or(0, |entry| entry.number)
+    }
+
     /// Whether the newest operation is the creation of this inode.
     pub fn is_creating(&self, inode: InodeId) -> bool {
         self.queue.back().is_some_and(|entry| entry.change.inode == inode)
@@ -189,13 +195,20 @@ impl AsyncLog {
         self.hurried_to = self.newest;
     }
 
+    /// Notes that something waits for the operations up to a number.
+    pub fn hurry_to(&mut self, number: u64) {
+        self.hurried_to = self.hurried_to.max(number);
+    }
+
     /// Whether something waits for an operation.
     pub fn is_hurried(&self, number: u64) -> bool {
         number <= self.hurried_to
     }
 
-    pub fn hold_request(&mut self, number: u64) {
-        self.requests.push_back((self.newest, number));
+    /// Makes a request wait for the operations up to `after`.
+    pub fn hold_request(&mut self, after: u64, number: u64) {
+        let position = self.requests.partition_point(|(other, _)| *other <= after);
+        self.requests.insert(position, (after, number));
     }
 
     pub fn hold_sync(&mut self, id: CallId, call: Call) {
@@ -203,7 +216,8 @@ impl AsyncLog {
         self.syncs.push_back((self.newest, id, call));
     }
 
-    fn oldest(&self) -> u64 {
+    /// The number of the oldest uncommitted operation, or `u64::MAX`.
+    pub fn oldest(&self) -> u64 {
         self.batch.first().or(self.queue.front()).map_or(u64::MAX, |entry| entry.number)
     }
 
@@ -269,6 +283,11 @@ impl AsyncLog {
     /// The queued operations that fit the next batch.
     pub fn next_changes(&self) -> impl Iterator<Item = &AsyncOp> {
         self.queue.iter().take(ASYNC_BATCH_MAX).map(|entry| &entry.change)
+    }
+
+    /// How many queued operations precede the one with this number.
+    pub fn queued_before(&self, number: u64) -> usize {
+        self.queue.partition_point(|entry| entry.number < number)
     }
 
     /// A batch of the next `count` operations, unless one is in flight. `complete` gives each its final form.

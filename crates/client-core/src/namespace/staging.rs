@@ -75,6 +75,8 @@ pub(crate) struct Staging {
     stored: usize,
     /// When the round in flight stops waiting for its writes.
     writes_due: Option<Instant>,
+    /// The files whose content was forgotten in this step.
+    given_up: Vec<InodeId>,
 }
 
 impl Staging {
@@ -259,7 +261,13 @@ impl Staging {
     pub fn forget(&mut self, inode: InodeId, journal: &mut Journal) {
         if self.remove(inode).is_some() {
             journal.remove(Key(Kind::Staged, inode.0, 0));
+            self.given_up.push(inode);
         }
+    }
+
+    /// The closed files that have to flush their content themselves after all.
+    pub fn take_given_up(&mut self) -> Vec<InodeId> {
+        std::mem::take(&mut self.given_up)
     }
 
     fn remove(&mut self, inode: InodeId) -> Option<ClosedContent> {

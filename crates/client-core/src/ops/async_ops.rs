@@ -3,7 +3,7 @@
 use super::context::{Context, FileData, PendingWrites};
 use super::purpose::Purpose;
 use super::requester::Requester;
-use super::{cache, stage, sync};
+use super::{cache, order, stage, sync};
 use crate::call::CallId;
 use crate::effect::Notice;
 use crate::error::ClientError;
@@ -33,7 +33,13 @@ pub(super) fn try_answer(
     let is_leased = cx.leases.can_inherit() && changed.all().all(|inode| cx.leases.may(inode, Rights::CHANGE, now));
     let mut change = is_leased.then(|| AsyncOp { stamp: cx.stamp(), inode: InodeId(0), mutation: mutation.clone() })?;
     let outcome = predict(cx, &data.files, &mut change)?;
-    enter(cx, data, staging, id, change, &changed, &outcome);
+    let mut inodes: Vec<InodeId> = changed.all().chain(outcome.attributes().map(|shown| shown.inode)).collect();
+    inodes.sort_unstable();
+    inodes.dedup();
+    if !order::may_queue(cx.barriers, mutation, &outcome, &inodes) {
+        return None;
+    }
+    enter(cx, data, staging, id, change, inodes, &outcome);
     Some(outcome)
 }
 
@@ -68,14 +74,17 @@ fn enter(
     staging: &mut Staging,
     id: CallId,
     change: AsyncOp,
-    changed: &Changed,
+    inodes: Vec<InodeId>,
     outcome: &Outcome,
 ) {
     let now = cx.now();
     let number = cx.sink.journal.issue(Counter::AsyncOperation);
-    let mut inodes: Vec<InodeId> = changed.all().chain(outcome.attributes().map(|shown| shown.inode)).collect();
-    inodes.sort_unstable();
-    inodes.dedup();
+    if let Some(inode) = order::removed_by(outcome) {
+        cx.barriers.forget(inode);
+    }
+    if order::is_gate(&change.mutation) {
+        cx.barriers.add_gate(number, now);
+    }
     cx.turns.on_mutation(&change.mutation);
     learn::mutation(cx.names, &change.mutation, outcome, provisional(number));
     for attributes in outcome.attributes() {
@@ -114,7 +123,6 @@ pub(super) fn send_batch(cx: &mut Requester<'_>, data: &FileData, writes: &mut P
     if !cx.recovery.may_send_async() || !cx.log.can_send() {
         return;
     }
-    staging.expire(cx.sink.now(), &mut cx.sink.journal);
     let is_awaited = cx.awaits_batches(pause) || cx.log.has_requests();
     let is_in_round = staging.is_in_round();
     // What a round has stored has lingered before the round.

@@ -58,7 +58,8 @@ pub(super) fn on_claimed(
         _ if is_over_limit && !is_final => space.reclaim.on_refused(cx.sink, &mut data.files, inode),
         _ if is_over_limit && file.blocks.break_promise() => space.on_limit_lowered(),
         error => {
-            let number = counting::drop_unclaimed(file);
+            let oldest = counting::drop_unclaimed(file);
+            let number = file.losses.first_lost(oldest, &error);
             data.buffer.recount(file);
             space.request_query();
             sync::lose(cx.sink, data, losses, inode, number, error);

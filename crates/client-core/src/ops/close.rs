@@ -62,7 +62,8 @@ fn close_writer(
     }
     writes.space.add_closer(id, handle, files.get(inode).expect("a handle keeps its file"));
     finish_closers(cx, files, writes, inode);
-    if writes.space.has_closers(inode) {
+    // No barrier has to wait for staged content.
+    if writes.space.has_closers(inode) || cx.barriers.has_file(inode) {
         files.touch(inode);
     }
 }

@@ -21,6 +21,7 @@ use crate::file::{Buffer, Files, Guards, Mappings, MountLosses, Seeks, Space};
 use crate::lease::{LeaseDemand, Leases, Session, Turns};
 use crate::lock::Locks;
 use crate::namespace::{AccessTimes, AsyncLog, Changes, NameCache, Staging};
+use crate::order::{Barriers, EarlyUnlocks};
 use crate::pause::Pause;
 use crate::recovery::{Attempt, Recovery};
 use crate::rpc::{MetadataRpc, StorageRpc};
@@ -41,6 +42,7 @@ pub(crate) struct Context {
     pub names: NameCache,
     pub changes: Changes,
     pub log: AsyncLog,
+    pub barriers: Barriers,
 }
 
 impl Context {
@@ -57,6 +59,7 @@ impl Context {
             names: NameCache::new(config.metadata_cache_entries),
             changes: Changes::default(),
             log: AsyncLog::default(),
+            barriers: Barriers::default(),
             config,
         }
     }
@@ -120,12 +123,18 @@ impl PendingWrites {
 /// What keeps programs on different hosts apart. The service must have it on record before a lease is released.
 pub(crate) struct Sharing {
     pub locks: Locks,
+    pub unlocks: EarlyUnlocks,
     pub guards: Guards,
     pub mappings: Mappings,
 }
 
 impl Sharing {
     pub fn new(config: &Config) -> Self {
-        Self { locks: Locks::new(config.bugs), guards: Guards::default(), mappings: Mappings::default() }
+        Self {
+            locks: Locks::new(config.bugs),
+            unlocks: EarlyUnlocks::default(),
+            guards: Guards::default(),
+            mappings: Mappings::default(),
+        }
     }
 }

@@ -4,8 +4,8 @@ use super::mount::Mount;
 use super::purpose::{Purpose, Tagged};
 use super::requester::Requester;
 use super::{
-    atime, blocks, close, copy, guards, lock, lookup, mappings, open, read, remove, repeat, setattr, small_files, sync,
-    throttle, turns, write, zero,
+    atime, blocks, close, copy, guards, lock, lookup, mappings, open, order, read, remove, repeat, setattr,
+    small_files, sync, throttle, turns, write, zero,
 };
 use crate::call::{Call, CallId, Reply};
 use crate::config::Config;
@@ -112,6 +112,7 @@ pub(super) fn start(mount: &mut Mount, id: CallId, call: Call) {
     }
     if !repeat::answer(cx, data, &mut writes.space, &mut writes.losses, id, &call)
         && let Some(call) = throttle::admit(mount, id, call)
+        && let Some(call) = order::admit(&mut mount.cx, &mount.data.files, &mount.writes.space, id, call)
         && let Some(call) = turns::admit(&mut mount.cx, &mut mount.data, id, call)
     {
         route(mount, id, call);

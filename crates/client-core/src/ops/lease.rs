@@ -2,6 +2,7 @@
 //!
 //! * The mount releases a lease only when the service has everything that it buffered under it: asynchronous
 //!   operations, data, size and locks. The release itself reports whether the file is open.
+//!   After a local unlock, it also waits for the mount's earlier changes of other inodes.
 //! * The cache's contents are valid because of read leases, except what asynchronous operations have put there. So the
 //!   mount serves nothing of an inode while its release is in flight, and keeps it only if the answer grants a read
 //!   lease.
@@ -164,6 +165,7 @@ fn is_drained(cx: &Context, files: &Files, sharing: &Sharing, scope: Scope) -> b
             (is_stored || bugs.has(InjectedBug::ReturnedBeforeFlush))
                 && (!cx.log.changes(inode) || bugs.has(InjectedBug::DirectoryReleasedBeforeCommit))
                 && !sharing.locks.hand_overs.contains(inode)
+                && sharing.unlocks.barrier_of(inode).is_none()
                 && sharing.guards.is_recorded(inode)
         }
         Scope::Volume => {

@@ -32,13 +32,14 @@ pub(super) fn start(
     let is_known = kind.is_some() || exists(files, inode);
     match (locks.decider(inode, &cx.leases, cx.now()), set) {
         (_, Some(_)) if kind.is_some_and(|kind| kind != FileKind::File) => cx.sink.fail(id, NamespaceError::Invalid),
+        _ if locks.awaits_stand_in(inode, &lock) => cx.sink.calls.park(WaitFor::LockDecider, id, call),
         (None, _) => cx.sink.calls.park(WaitFor::LockDecider, id, call),
         (Some(Decider::Service), Some(set)) => {
             if lock.kind.is_some() {
                 acquire::missed(&mut cx.requester(), inode);
             }
             if let Some(set) = locks.enqueue(set) {
-                send(&mut cx.requester(), set);
+                send(&mut cx.requester(), locks, set);
             }
         }
         (Some(Decider::Service), None) => _ = cx.requester().query(Query::TestLock { inode, lock }, Purpose::Reply(id)),
@@ -60,8 +61,13 @@ fn exists(files: &Files, inode: InodeId) -> bool {
     files.get(inode).is_some_and(|file| file.open.is_open() && !file.is_gone())
 }
 
-fn send(cx: &mut Requester<'_>, call: LockCall) {
-    cx.mutate(Mutation::SetLock { inode: call.inode, lock: call.lock }, Purpose::Lock(call));
+fn send(cx: &mut Requester<'_>, locks: &Locks, call: LockCall) {
+    let mutation = Mutation::SetLock { inode: call.inode, lock: call.lock };
+    if locks.may_release(call.inode, &call.lock) {
+        cx.mutate_behind_barrier(mutation, Purpose::Lock(call));
+    } else {
+        cx.mutate(mutation, Purpose::Lock(call));
+    }
 }
 
 pub(super) fn on_answer(
@@ -72,8 +78,11 @@ pub(super) fn on_answer(
     result: Result<Outcome, ClientError>,
 ) {
     follow_removal(cx.sink, cx.names, data, locks, call.inode, &result);
+    if let Ok(Outcome::Locked { in_the_way: None, .. }) = result {
+        locks.on_granted(&call, cx.now());
+    }
     match locks.on_answer(&cx.sink.calls, call, result) {
-        Next::Undo(unlock) => return send(cx, unlock),
+        Next::Undo(unlock) => return send(cx, locks, unlock),
         Next::Wait => {
             let query = cx.query(Query::AwaitLock { inode: call.inode, lock: call.lock }, Purpose::AwaitLock(call));
             locks.wait_remotely(call, query);
@@ -85,7 +94,7 @@ pub(super) fn on_answer(
         Next::Reply(reply) => cx.sink.complete(call.id, reply),
     }
     if let Some(next) = locks.next_request(&cx.sink.calls, call) {
-        send(cx, next);
+        send(cx, locks, next);
     }
 }
 
@@ -120,6 +129,28 @@ fn follow_removal(
     }
 }
 
+/// The locks that a mount needs back after its session has ended: those that their owners still count on and, if it
+/// `has_changes` that the service lacks, those under which it may have made them.
+pub(super) fn claim(cx: &Context, sharing: &mut Sharing, has_changes: bool) -> Vec<(InodeId, Lock)> {
+    let mut unsent = Vec::new();
+    for pending in cx.metadata.requests() {
+        match pending.tag.purpose {
+            // It has passed its barrier, and may have been applied.
+            Purpose::Lock(call) if pending.sequence.is_some() => sharing.locks.apply_if_unlock(call.inode, &call.lock),
+            Purpose::Lock(call) => unsent.push((call.inode, call.lock)),
+            _ => {}
+        }
+    }
+    for (_, call) in [WaitFor::Session, WaitFor::LockDecider].iter().flat_map(|list| cx.sink.calls.parked(list)) {
+        if let Call::SetLock { inode, lock, .. } = call {
+            unsent.push((*inode, *lock));
+        }
+    }
+    let unlocking = sharing.locks.finish_unlocks(unsent);
+    let released = unlocking.into_iter().chain(sharing.unlocks.locks());
+    sharing.locks.claim(released.filter(|_| has_changes))
+}
+
 /// An administrator is listing locks.
 pub(super) fn on_inspection(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing, number: u64) {
     // Each renewal repeats the request.
@@ -138,6 +169,9 @@ fn release_lease(cx: &mut Context, data: &mut FileData, mappings: &mut Mappings,
 
 /// Follows the leases: hands locks over, and moves waiting calls to the side that decides.
 pub(super) fn settle(cx: &mut Context, data: &mut FileData, sharing: &mut Sharing) {
+    for (inode, lock) in sharing.locks.take_stand_ins() {
+        start(cx, &data.files, &mut sharing.locks, CallId(0), Call::SetLock { inode, lock, wait: false }, None);
+    }
     for (query, call) in sharing.locks.take_waits_from_service(&cx.leases, cx.sink.now()) {
         cx.metadata.cancel(&mut cx.sink, query);
         if exists(&data.files, call.inode) {

@@ -13,7 +13,7 @@ use super::guards;
 use super::requester::Requester;
 use crate::config::Config;
 use crate::effect::Notice;
-use crate::file::{DelayedRecall, File, Files, Guards, Mappings};
+use crate::file::{DelayedRecall, Files, Guards, Mappings};
 use crate::rpc::Cluster;
 use crate::sink::Timer;
 use holdfast_types::{InodeId, Instant};
@@ -44,8 +44,12 @@ fn is_suspect(
     inode: InodeId,
     held: &[Lock],
 ) -> bool {
-    let size = files.get(inode).map_or(0, File::length);
-    is_watched(config, cluster, files, &sharing.guards, inode) && sharing.mappings.is_shared_memory(inode, size, held)
+    let Some(file) = files.get(inode) else { return false };
+    // A lock on another file may order the stores. One that is older than the open, as on a PID file, does not count.
+    let takes_turns = || held.is_empty() && sharing.locks.has_exclusive_since(file.open.opened_at());
+    is_watched(config, cluster, files, &sharing.guards, inode)
+        && sharing.mappings.is_shared_memory(inode, file.length(), held)
+        && !takes_turns()
 }
 
 /// Whether a file becomes shared memory unless a sync follows in time.
@@ -106,7 +110,7 @@ pub(super) fn delay_lock(
         return false;
     }
     if is_watched(cx.config, &cx.metadata.cluster, files, &sharing.guards, inode) {
-        sharing.mappings.on_lock(inode);
+        sharing.mappings.on_lock(inode, lock);
         if sharing.mappings.sync_deadline(inode).is_some() {
             judge_lock(cx.config, &cx.metadata.cluster, files, sharing, inode, lock);
         }

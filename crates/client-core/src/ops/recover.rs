@@ -10,7 +10,7 @@
 
 use super::context::{Context, FileData, PendingWrites, Sharing};
 use super::purpose::{Purpose, SessionPurpose, StoragePurpose};
-use super::{cache, chunks, lease, lock, mappings, open, session, write};
+use super::{cache, chunks, lease, lock, mappings, open, order, session, write};
 use crate::call::{Call, CallId, Reopened};
 use crate::compat;
 use crate::effect::{Expired, Notice};
@@ -18,6 +18,7 @@ use crate::file::{Guards, MountLosses, Record, snapshot};
 use crate::journal::{FileRecord, LostFile, NUMBERS, OVER, Origin, OverRecord, SESSION};
 use crate::lock::{Owner, unlock_all};
 use crate::namespace::{AsyncLog, Staging};
+use crate::order::EarlyUnlocks;
 use crate::pause::Pause;
 use crate::recovery::{Attempt, ChunkChange, Recovery, Stage, Unanswered};
 use crate::recovery_journal::{JournalRecords, Key, Kind};
@@ -76,6 +77,7 @@ pub(crate) fn load(
         }
         queue_changes(&mut cx.log, &journaled)?;
         writes.staging = Staging::restore(&journaled, cx.now())?;
+        sharing.unlocks = EarlyUnlocks::restore(&journaled)?;
         cx.recovery = Recovery::new(journaled, handles)?;
     }
     Ok(())
@@ -91,6 +93,9 @@ pub(super) fn queue_changes(log: &mut AsyncLog, journaled: &JournalRecords) -> R
 
 /// Goes from stage to stage.
 pub(super) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, sharing: &mut Sharing) {
+    if cx.recovery.is_active() && cx.log.can_send() {
+        order::note_recovered_gates(cx, &mut sharing.unlocks);
+    }
     if cx.recovery.stage() == Stage::Begin {
         cx.sink.expire(Expired::All);
         cx.requester().subscribe_map();
@@ -119,8 +124,10 @@ pub(super) fn advance(cx: &mut Context, data: &mut FileData, staging: &Staging, 
         }
     }
     if cx.recovery.may_finish() && cx.session.is_attached() {
+        let unheld = restore(cx, data, sharing);
+        order::on_restored(cx, &data.files);
         // These were granted to callers that had given up, or that will ask again.
-        for (inode, lock) in restore(cx, data, sharing) {
+        for (inode, lock) in unheld {
             let owner = Owner::of(inode, &lock);
             if sharing.locks.is_idle(owner) {
                 sharing.locks.restore(owner, Vec::new());

@@ -151,7 +151,16 @@ pub(super) fn on_target(
         Some(found) if cx.metadata.cluster.has(Feature::ConditionalRemovals) => unless_moved(mutation, found),
         _ => mutation,
     };
-    cx.mutate(mutation, Purpose::Remove(id, guarded));
+    // The writes of a file need not be stored for its own removal. During a turn, other hosts have it open.
+    let is_deleted = |inode: InodeId| {
+        data.files.get(inode).is_some_and(|file| file.base().links == 1) && !cx.leases.only_appends(inode)
+    };
+    let deleted = target.filter(|inode| matches!(mutation, Mutation::Unlink { .. }) && is_deleted(*inode));
+    if deleted.is_some_and(|inode| cx.barriers.has_only_file(inode)) {
+        cx.mutate(mutation, Purpose::Remove(id, guarded));
+    } else {
+        cx.mutate_behind_barrier(mutation, Purpose::Remove(id, guarded));
+    }
 }
 
 /// The form of a removal that fails if the directory `found` has moved.

@@ -3,10 +3,8 @@
 use super::context::{Context, FileData};
 use super::{lookup, open, remove, write};
 use crate::call::{Call, CallId, Durability, Reply};
-use crate::config::Config;
 use crate::error::ClientError;
 use crate::file::{Files, MountLosses, Space, Then};
-use crate::lease::Leases;
 use crate::recovery::Recovery;
 use crate::sink::{Sink, WaitFor};
 use holdfast_types::InodeId;
@@ -33,8 +31,7 @@ pub(super) fn answer(
         cx.sink.calls.park(WaitFor::File(inode), id, call.clone());
     } else {
         return answer_again(cx, data, space, id, call).is_some()
-            || write_again(&cx.config, &mut cx.sink, &cx.leases, &mut cx.recovery, &mut data.files, id, call)
-                .is_some();
+            || write_again(cx, &mut data.files, id, call).is_some();
     }
     true
 }
@@ -103,25 +100,18 @@ fn answer_again(cx: &mut Context, data: &mut FileData, space: &mut Space, id: Ca
 }
 
 /// Continues a write that the previous worker has buffered. It only waits until it is as safe as its caller wants.
-fn write_again(
-    config: &Config,
-    sink: &mut Sink,
-    leases: &Leases,
-    recovery: &mut Recovery,
-    files: &mut Files,
-    id: CallId,
-    call: &Call,
-) -> Option<()> {
+fn write_again(cx: &mut Context, files: &mut Files, id: CallId, call: &Call) -> Option<()> {
     let Call::Write { handle, .. } = call else { return None };
     let (inode, mode) = files.handle(*handle)?;
-    let (offset, length) = recovery.take_write(sink, id)?;
+    let (offset, length) = cx.recovery.take_write(&cx.sink, id)?;
     let reply = Reply::Written { offset, length };
-    let is_through = write::is_through(leases, inode);
-    // The journal does not say whether an exclusive mount had space for it.
-    let waits = is_through || mode.durable != Durability::Buffered || config.client.exclusive;
+    let is_through = write::is_through(&cx.leases, inode);
+    // The journal does not say whether the mount had space for it.
+    let may_lack_space = cx.config.client.exclusive || cx.requester().is_limited();
+    let waits = is_through || mode.durable != Durability::Buffered || may_lack_space;
     match files.touch(inode).filter(|_| waits) {
         Some(file) => file.await_writes(id, !is_through && mode.durable == Durability::Data, Then::Reply(reply)),
-        None => sink.complete(id, Ok(reply)),
+        None => cx.sink.complete(id, Ok(reply)),
     }
     Some(())
 }

@@ -14,6 +14,7 @@ use crate::effect::Expired;
 use crate::journal::Journal;
 use crate::lease::{LeaseDemand, Leases, Session, Turns};
 use crate::namespace::{AsyncLog, Changed, Changes, NameCache};
+use crate::order::Barriers;
 use crate::pause::Pause;
 use crate::recovery::Recovery;
 use crate::rpc::MetadataRpc;
@@ -37,12 +38,13 @@ impl<T> Deref for ReadOnly<'_, T> {
     }
 }
 
-/// A loan of the [`Context`]. A step can change the first four fields itself, and the others only through methods.
+/// A loan of the [`Context`]. A step can change the first five fields itself, and the others only through methods.
 pub(crate) struct Requester<'a> {
     pub sink: &'a mut Sink,
     pub names: &'a mut NameCache,
     pub demand: &'a mut LeaseDemand,
     pub turns: &'a mut Turns,
+    pub barriers: &'a mut Barriers,
     pub config: &'a Config,
     pub recovery: &'a Recovery,
     pub session: ReadOnly<'a, Session>,
@@ -61,6 +63,7 @@ impl Context {
             names: &mut self.names,
             demand: &mut self.demand,
             turns: &mut self.turns,
+            barriers: &mut self.barriers,
             config: &self.config,
             recovery: &self.recovery,
             session: ReadOnly(&mut self.session),
@@ -112,6 +115,18 @@ impl Requester<'_> {
         self.submit(Request::Mutate(mutation), purpose);
     }
 
+    /// Sends a mutation that may hand a lock to another host, once all changes so far would outlive the session.
+    pub fn mutate_behind_barrier(&mut self, mutation: Mutation, purpose: Purpose) {
+        if !self.barriers.has_files() && self.log.is_empty() {
+            return self.mutate(mutation, purpose);
+        }
+        let request = Request::Mutate(mutation);
+        let tag = Tagged { has_waited: true, ..self.tag(&request, purpose) };
+        let number = self.metadata.0.add(request, tag, None);
+        self.log.0.hurry();
+        self.barriers.hold_request(number, self.sink.now());
+    }
+
     pub fn session_request(&mut self, request: Request, purpose: SessionPurpose) -> u64 {
         self.submit(request, Purpose::Session(purpose))
     }
@@ -127,14 +142,21 @@ impl Requester<'_> {
     /// Starts a tagged request, at once or after the uncommitted asynchronous operations.
     pub fn enter(&mut self, request: Request, tag: Tagged) -> u64 {
         let hold = tag.purpose.hold();
-        let waits = tag.has_waited && !self.log.is_empty();
+        // A request must not wait for a gate that waits for it. One batch of sizes holds up the next.
+        let gate = match tag.purpose {
+            Purpose::File(inode, _) => self.barriers.gate_of(inode),
+            Purpose::SizeBatch(_) => self.barriers.first_gate(),
+            _ => None,
+        };
+        let after = gate.map_or(self.log.newest(), |gate| gate - 1);
+        let waits = tag.has_waited && self.log.oldest() <= after;
         // No call waits for the periodic query, so it does not cut short the wait for a new file's content.
         if waits && !matches!(tag.purpose, Purpose::Space) {
             self.log.0.hurry();
         }
         let number = self.metadata.0.add(request, tag, hold);
         if waits {
-            self.log.0.hold_request(number)
+            self.log.0.hold_request(after, number)
         } else {
             self.start(number)
         }

@@ -16,7 +16,7 @@ use super::context::{Context, FileData, Sharing};
 use super::mount::Mount;
 use super::purpose::{Purpose, SessionPurpose, Tagged};
 use super::requester::Requester;
-use super::{cache, dispatch, open, recover, replay, session, sync};
+use super::{cache, dispatch, lock, open, recover, replay, session, sync};
 use crate::call::{Call, CallId, Reopened, Reply};
 use crate::effect::{Expired, Notice};
 use crate::error::ClientError;
@@ -32,7 +32,6 @@ use holdfast_types::{InjectedBug, InodeId, LogIndex, Sequence};
 use holdfast_wire::end_reason::EndReason;
 use holdfast_wire::lease::Rights;
 use holdfast_wire::level::Feature;
-use holdfast_wire::lock::Lock;
 use holdfast_wire::metadata::{Answer, Request, Response};
 use holdfast_wire::namespace::{Attributes, Mutation, Outcome};
 use holdfast_wire::open::Access;
@@ -88,10 +87,11 @@ fn suspend(
     let lost_changes = cx.recovery.uncommitted().unwrap_or(cx.log.len());
     recover::restore(cx, data, sharing);
     mark_doubts(&mut cx.sink, &cx.metadata, &cx.changes, &data.files);
-    let changed = uncommitted(&cx.metadata, &mut cx.names, &cx.log);
+    let mut changed = uncommitted(&cx.metadata, &mut cx.names, &cx.log);
     // A write-through has not been acknowledged, and its call begins again.
     let is_dropped = |file: &File| file.unsafe_bytes() > 0 && (was_recovering || !cx.leases.is_contended(file.inode()));
     let written: BTreeSet<InodeId> = data.files.iter().filter(|file| is_dropped(file)).map(File::inode).collect();
+    changed.extend(sharing.unlocks.directories().filter(|_| !written.is_empty()));
     let dropped: BTreeSet<InodeId> = changed.union(&written).copied().collect();
     let refused = data.files.iter().filter(|file| file.losses.pending().is_some()).map(File::inode).collect();
     let handles: Vec<Reopened> = data.files.handles().collect();
@@ -122,7 +122,7 @@ fn suspend(
     let claim = Claim {
         previous: cx.session.id(),
         open,
-        locks: claimed_locks(&cx.sink, &cx.metadata, &mut sharing.locks),
+        locks: lock::claim(cx, sharing, !dropped.is_empty()),
         buffered: Vec::from_iter(buffered),
     };
     let lost_bytes = data.files.iter().map(File::unsafe_bytes).sum();
@@ -178,20 +178,6 @@ fn uncommitted(metadata: &MetadataRpc<Tagged>, names: &mut NameCache, log: &Asyn
     }
     inodes.remove(&InodeId(0));
     inodes
-}
-
-/// The locks that their owners still count on: an unlock in flight may have been applied.
-fn claimed_locks(sink: &Sink, metadata: &MetadataRpc<Tagged>, locks: &mut Locks) -> Vec<(InodeId, Lock)> {
-    let sent = metadata.requests().filter_map(|pending| match &pending.tag.purpose {
-        Purpose::Lock(call) => Some((call.inode, call.lock)),
-        _ => None,
-    });
-    let parked = sink.calls.parked(&WaitFor::Session).iter().chain(sink.calls.parked(&WaitFor::LockDecider));
-    let parked = parked.filter_map(|(_, call)| match call {
-        Call::SetLock { inode, lock, .. } => Some((*inode, *lock)),
-        _ => None,
-    });
-    locks.claim(sent.chain(parked))
 }
 
 /// Resets the mount. It asks to resume, or its session is over if there is an `obstacle`.

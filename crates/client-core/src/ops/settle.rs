@@ -6,8 +6,8 @@ use super::mount::Mount;
 use super::purpose::Purpose;
 use super::requester::Requester;
 use super::{
-    async_ops, close, copy, growth, guards, lease, lock, mappings, open, pause, prefetch, recover, remove, resume,
-    session, size, stage, throttle, write,
+    async_ops, close, copy, growth, guards, lease, lock, mappings, open, order, pause, prefetch, recover, remove,
+    resume, session, size, stage, throttle, write,
 };
 use crate::call::Reply;
 use crate::file::{RECORD_AFTER, Space, Sync, Then};
@@ -38,9 +38,11 @@ pub(crate) fn run(mount: &mut Mount) {
         // The files may have dropped buffered bytes, which frees memory.
         admit_writers(mount);
         // Whether a refused file may retry depends on the releases that the other files have just begun.
-        mount.writes.space.reclaim.advance(&mut mount.data.files, mount.cx.now());
+        let holds_up_log = |inode| mount.cx.barriers.gate_of(inode).is_some();
+        mount.writes.space.reclaim.advance(&mut mount.data.files, mount.cx.now(), holds_up_log);
         // A lease looks drained unless the hand-over of its locks has begun.
         settle_locks(mount);
+        order::settle(&mut mount.cx, &mut mount.data, &mut mount.writes, &mut mount.sharing);
         lease::settle(&mut mount.cx, &mut mount.data.files, &mount.sharing);
         // That has restarted the reads of released files, and woken the calls that waited for leases. It may also have
         // begun a recall that waits for the kernel.
@@ -64,6 +66,8 @@ fn advance_recovery(mount: &mut Mount) {
 /// Sends the requests that depend on all that the calls and files of a round have done.
 fn send_background(mount: &mut Mount) {
     let Mount { cx, data, writes, sharing, walk, .. } = mount;
+    // The last calls of the round may have issued barriers.
+    order::settle(cx, data, writes, sharing);
     // A batch takes every change of the round, and lingers unless a call is still pending.
     async_ops::send_batch(&mut cx.requester(), data, writes);
     size::send_batch(&mut cx.requester(), data, writes);
@@ -124,6 +128,7 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     let Mount { cx, data, writes, sharing, walk, .. } = mount;
     let now = cx.now();
     let Some(file) = data.files.get_mut(inode) else {
+        cx.barriers.forget(inode);
         return close::finish_closers(&mut cx.requester(), &mut data.files, writes, inode);
     };
     if file.is_gone() && !file.data.dirty().is_empty() {
@@ -131,6 +136,8 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
         data.buffer.recount(file);
     }
     data.buffer.recount_retained(file);
+    write::answer_granted(&mut cx.requester(), file);
+    order::follow_file(cx, &writes.staging, file);
     if file.is_unrecorded()
         && !file.is_recalled()
         && now >= file.open.opened_at() + RECORD_AFTER
@@ -144,7 +151,7 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     size::advance(&mut cx.requester(), data, writes, inode, &policy);
     let done = data.files.get_mut(inode).map(|file| file.take_finished_syncs(policy.rights.has(Rights::DEFER_SIZE)));
     for sync in done.unwrap_or_default() {
-        finish_sync(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, walk, sync);
+        finish_sync(&mut cx.requester(), data, &mut writes.space, &mut writes.staging, walk, inode, sync);
     }
     close::finish_closers(&mut cx.requester(), &mut data.files, writes, inode);
     if data.files.get(inode).is_some_and(|file| !file.is_blocked() && !file.open.is_closing()) {
@@ -154,6 +161,9 @@ fn advance_file(mount: &mut Mount, inode: InodeId) {
     drain(mount);
     let Mount { cx, data, .. } = mount;
     close::retire(cx, data, inode);
+    if data.files.get(inode).is_none() {
+        cx.barriers.forget(inode);
+    }
     if let Some(file) = data.files.get_mut(inode)
         && let Some(at) = policy.next_deadline(file)
         && file.set_timer(at)
@@ -168,6 +178,7 @@ fn finish_sync(
     space: &mut Space,
     staging: &mut Staging,
     walk: &Walk,
+    inode: InodeId,
     Sync { id, then, .. }: Sync,
 ) {
     match then {
@@ -175,6 +186,11 @@ fn finish_sync(
         Then::Grown => cx.sink.complete(id, Ok(Reply::Done)),
         Then::SyncAll => data.buffer.on_file_synced(cx.sink, id, None),
         Then::SnapshotFlush => data.buffer.snapshot_flush.on_synced(),
+        Then::Barrier => {
+            cx.barriers.end_sync(inode, true);
+            // Later barriers may need another sync.
+            data.files.touch(inode);
+        }
         Then::Rename(call) if cx.sink.calls.is_pending(id) => remove::remove(cx, data, space, staging, walk, id, *call),
         Then::Link(call) if cx.sink.calls.is_pending(id) => dispatch::link(cx, id, *call),
         Then::Rename(_) | Then::Link(_) => {}

@@ -81,7 +81,7 @@ pub(super) fn hurry_for(config: &Config, log: &mut AsyncLog, data: &FileData, sp
 }
 
 /// Whether another host, a snapshot or the mount itself waits for all asynchronous operations.
-fn is_log_awaited(cx: &Requester<'_>, buffer: &Buffer, pause: &Pause) -> bool {
+pub(super) fn is_log_awaited(cx: &Requester<'_>, buffer: &Buffer, pause: &Pause) -> bool {
     cx.session.is_draining(&cx.leases)
         || cx.is_recovering()
         || pause.holds_calls()
@@ -103,7 +103,8 @@ pub(super) fn sendable(cx: &mut Requester<'_>, data: &FileData, staging: &Stagin
     let is_ready = |change: &&AsyncOp| {
         change.empties().is_none_or(|inode| wait_of(cx, data, staging, pause, inode) == Wait::Nothing)
     };
-    let count = cx.log.next_changes().take_while(is_ready).count();
+    let ungated = cx.log.queued_before(cx.barriers.closed_gate().unwrap_or(u64::MAX));
+    let count = cx.log.next_changes().take(ungated).take_while(is_ready).count();
     let blocker = cx.log.next_changes().nth(count).and_then(AsyncOp::empties);
     if let Some(Wait::Close(until)) = blocker.map(|inode| wait_of(cx, data, staging, pause, inode)) {
         cx.sink.timer_at(until, Timer::Batch);

@@ -71,6 +71,7 @@ pub(super) fn lose(
         match sync.then {
             Then::SyncAll => data.buffer.on_file_synced(sink, sync.id, Some(error.clone())),
             Then::SnapshotFlush => data.buffer.snapshot_flush.on_synced(),
+            Then::Barrier => _ = data.files.touch(inode),
             // The read may show bytes that will never be stored, but the error is not its own.
             Then::Reply(Reply::Data(_)) => {
                 if let Some(call) = sink.calls.get(sync.id).cloned() {

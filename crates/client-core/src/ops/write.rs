@@ -92,6 +92,8 @@ pub(super) fn take_space(leases: &Leases, data: &mut FileData, space: &mut Space
 enum Acknowledge {
     /// At once: the mount may buffer this file's data, and has space for it.
     Buffered,
+    /// Once the service has counted the bytes against the limit of a shared volume.
+    Granted,
     /// Once the bytes are durable, with a size that covers them.
     Stored,
     /// Once the times are as safe too. Without a lease, other hosts then see the write.
@@ -99,11 +101,12 @@ enum Acknowledge {
 }
 
 impl Acknowledge {
-    fn of(durable: Durability, is_through: bool, has_space: bool) -> Self {
+    fn of(durable: Durability, is_through: bool, has_space: bool, needs_grant: bool) -> Self {
         match durable {
             _ if is_through => Self::Committed,
             Durability::Full => Self::Committed,
             Durability::Data => Self::Stored,
+            Durability::Buffered if needs_grant => Self::Granted,
             Durability::Buffered if has_space => Self::Buffered,
             // The cluster may refuse the bytes, and this call must then fail.
             Durability::Buffered => Self::Stored,
@@ -135,12 +138,17 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
 
     cx.keep_lease(inode);
     let is_through = is_through(&cx.leases, inode);
+    let needs_grant =
+        need.is_some_and(|need| space.needs_grant(need, data.files.get(inode), &cx.leases, cx.is_limited()));
     let has_space = need.is_none_or(|need| charge(&cx.leases, &data.files, space, need));
     let file = data.files.touch(inode).expect("a handle keeps its file");
     let is_first_under_lease = !is_through && file.size.attributes().mtime.is_none();
     // A write at the end may be an `RWF_APPEND`, which the next worker would repeat at the new end.
     let may_be_append = mode.append || (offset == file.length() && !cx.config.client.exclusive);
 
+    if needs_grant && !is_through && file.data.dirty().end() <= file.limit() && !file.block_view().has_unclaimed() {
+        file.losses.on_granted(file.data.last_number());
+    }
     if cx.sink.journal.is_on() {
         file.data.enable_journal();
     }
@@ -159,13 +167,15 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         cx.sink.cache_reply(id, u64::MAX, |_| CachedReply::Wrote { offset, length });
     }
 
-    match Acknowledge::of(mode.durable, is_through, has_space) {
+    match Acknowledge::of(mode.durable, is_through, has_space, needs_grant) {
         Acknowledge::Buffered => {
             let may_overdraw = cx.metadata.cluster.has(Feature::Overdrafts);
             space.promise(file, end, &cx.leases, cx.is_limited(), may_overdraw);
             file.losses.acknowledge(number);
+            cx.barriers.on_write(inode);
             cx.sink.complete(id, Ok(reply));
         }
+        Acknowledge::Granted => file.await_grant(id, Then::Reply(reply)),
         Acknowledge::Stored => file.await_writes(id, true, Then::Reply(reply)),
         Acknowledge::Committed => file.await_writes(id, false, Then::Reply(reply)),
     }
@@ -181,6 +191,20 @@ pub(super) fn buffer(cx: &mut Requester<'_>, data: &mut FileData, space: &mut Sp
         open::send_open(cx, &mut data.files, inode, Access::Write, Purpose::Reopen(inode));
     }
     data.buffer.signal_pressure(&mut data.files);
+}
+
+/// Answers the writes whose space the service has granted. They stay in the buffer.
+pub(super) fn answer_granted(cx: &mut Requester<'_>, file: &mut File) {
+    // Without the right to buffer, they wait until they are stored.
+    if is_through(&cx.leases, file.inode()) {
+        return;
+    }
+    for sync in file.take_granted_syncs() {
+        if let Then::Reply(reply) = sync.then {
+            cx.barriers.on_write(file.inode());
+            cx.sink.complete(sync.id, Ok(reply));
+        }
+    }
 }
 
 // ---- flushing ----
@@ -273,7 +297,7 @@ pub(super) fn drop_dirty(
     error: ClientError,
 ) {
     let Some(file) = data.files.get_mut(inode) else { return };
-    let number = file.data.durable_below();
+    let number = file.losses.first_lost(file.data.durable_below(), &error);
     file.drop_dirty(ByteRange::new(from(file), u64::MAX));
     data.buffer.recount(file);
     sync::lose(sink, data, losses, inode, number, error);

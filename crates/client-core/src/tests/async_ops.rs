@@ -66,6 +66,7 @@ fn changes_are_answered_at_once_and_made_in_their_order() {
         world.at_once(write_at(handle, 0, file)).expect("written");
         let at = holdfast_types::Timestamp { seconds: 5, nanos: 6 };
         let set = SetAttributes { mode: Some(0o600), mtime: Some(SetTime::At(at)), ..SetAttributes::default() };
+        world.at_once(Call::Flush { handle }).expect("staged");
         world.at_once(Call::Release { handle }).expect("closed");
         let Ok(Reply::Attributes(shown)) = world.at_once(Call::SetAttributes { inode, set }) else { panic!("set") };
         assert_eq!((shown.mode, shown.mtime, shown.size), (0o600, at, 1));
@@ -86,6 +87,7 @@ fn what_is_there_in_the_end_is_what_was_answered() {
     let (file, handle) = made(world.at_once(create(directory, "a", NewNode::File, Some(WRITE))));
     let handle = handle.expect("opened");
     world.write(handle, 0, vec![7; 10_000]).expect("written");
+    world.at_once(Call::Flush { handle }).expect("staged");
     world.at_once(rename((directory, "a"), (ROOT, "b"))).expect("renamed");
     world.at_once(Call::RemoveDirectory { parent: ROOT, name: name("d"), found: None }).expect("empty again");
     made(world.at_once(create(ROOT, "d", NewNode::File, None)));

@@ -168,6 +168,23 @@ fn stores_under_an_exclusive_lock_are_not_judged_by_the_next_readers_lock() {
 }
 
 #[test]
+fn a_lock_on_another_file_orders_the_stores_unless_it_is_older_than_the_open() {
+    for is_older in [false, true] {
+        let (mut world, token, _) = world();
+        if is_older {
+            world.ask(lock(token, LockKind::Exclusive)).expect("locked");
+        }
+        let (inode, _) = world.create("counter");
+        if !is_older {
+            world.ask(lock(token, LockKind::Exclusive)).expect("locked");
+        }
+        store(&mut world, inode);
+        world.run_for(Duration::from_secs(1));
+        assert_eq!(world.service.guards.contains_key(&inode), is_older);
+    }
+}
+
+#[test]
 fn below_level_3_nothing_is_guarded() {
     let (mut world, inode) = world_with_program();
     world.core.mount().cx.metadata.cluster.map_mut().feature_level = 2;

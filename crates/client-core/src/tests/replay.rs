@@ -42,6 +42,7 @@ fn buffer_changes(world: &mut World) -> (InodeId, HandleId) {
     world.cut = true;
     world.write(log, 1, &b"NEW"[..]).expect("buffered");
     let (inode, handle) = new_file(world, "draft", b"text");
+    world.at_once(Call::Flush { handle }).expect("staged");
     world.at_once(Call::Release { handle }).expect("closed");
     let set = SetAttributes { mtime: Some(SetTime::At(TIME)), ..SetAttributes::default() };
     world.at_once(Call::SetAttributes { inode, set }).expect("set");

@@ -265,13 +265,39 @@ fn no_file_is_refused_for_room_that_others_have_reserved_and_not_used() {
 #[test]
 fn two_files_beyond_a_limit_do_not_wait_for_each_other() {
     let mut world = mounted(3, false, (MIB, u64::MAX));
-    // Until the service has answered, writes are buffered unchecked.
+    // Until the service has answered, the mount does not count the limit down.
     world.core.mount().writes.space = crate::file::Space::default();
     let handles = ["a", "b"].map(|name| world.create(name).1);
     world.run_for(Duration::from_millis(100));
-    for handle in handles {
-        let write = write_at(handle, 0, vec![1; 2 * MIB as usize]);
-        world.at_once(write).expect("buffered");
+    for write in handles.map(|handle| world.start(write_at(handle, 0, vec![1; 2 * MIB as usize]))) {
+        assert_eq!(world.wait(write), Err(NamespaceError::Quota.into()));
     }
-    assert_eq!(world.ask(Call::SyncAll).err(), Some(NamespaceError::Quota.into()));
+}
+
+#[test]
+fn a_shared_mount_acknowledges_no_write_beyond_the_limit_and_seldom_waits() {
+    const RECORD: usize = 10_000;
+    let mut service = Service::new();
+    service.holds_volume = false;
+    service.leases = true;
+    service.delegates = true;
+    service.bytes_max = MIB;
+    let mut world = World::with(1, config(), service);
+    world.mount();
+    world.run_for(Duration::from_secs(2));
+    let (inode, handle) = world.create("log");
+    let mut accepted = 0;
+    let mut waits = 0;
+    loop {
+        let write = world.start(write_at(handle, accepted as u64, vec![1; RECORD]));
+        waits += usize::from(!world.completed.contains_key(&write));
+        if world.wait(write).is_err() {
+            break;
+        }
+        accepted += RECORD;
+        assert!(accepted as u64 <= MIB, "{accepted} bytes are accepted");
+    }
+    world.ask(Call::SyncAll).expect("no accepted write is lost");
+    assert!(world.service.content(inode).len() >= accepted);
+    assert!(accepted >= 100 * RECORD && waits <= 10, "{waits} waits for {accepted} bytes");
 }

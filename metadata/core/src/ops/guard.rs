@@ -10,6 +10,7 @@ use crate::tables::mark;
 use holdfast_types::{InodeId, SessionId};
 use holdfast_wire::guard::{Guard, Intent};
 use holdfast_wire::level::Feature;
+use holdfast_wire::lock::Lock;
 use holdfast_wire::namespace::{FileKind, NamespaceError, Outcome};
 use holdfast_wire::open::Access;
 
@@ -47,13 +48,21 @@ impl Op<'_, '_> {
         self.leased_elsewhere(inode)
     }
 
-    /// Refuses a lock on a file that another session uses as shared memory.
-    pub(super) fn may_lock(&self, inode: InodeId) -> Applied<()> {
+    /// Refuses a lock on a file that another session uses as shared memory, unless it only serves to read the file.
+    pub(super) fn may_lock(&self, inode: InodeId, lock: &Lock) -> Applied<()> {
+        if lock.shares_whole_file() && self.txn.level()?.has(Feature::ReaderLocks) && !self.is_writer(inode)? {
+            return Ok(());
+        }
         if !self.txn.level()?.has(Feature::Guards)
             || obstacles(self.txn, self.volume, inode, self.session, Intent::Lock)?.is_empty()
         {
             return Ok(());
         }
         Err(NamespaceError::Busy.into())
+    }
+
+    fn is_writer(&self, inode: InodeId) -> Applied<bool> {
+        let key = mark::opener(self.volume, inode, self.session);
+        Ok(self.txn.get_raw(&key)?.is_some_and(|value| mark::held(&key, &value).1 == Access::Write))
     }
 }

@@ -32,7 +32,7 @@ impl Op<'_, '_> {
             return Err(NamespaceError::Invalid.into());
         }
         if lock.kind.is_some() {
-            self.may_lock(inode)?;
+            self.may_lock(inode, lock)?;
         }
         let place = LockScope { volume: self.volume, inode, space: lock.space };
         let mine = Owner { session: self.session, number: lock.owner };

@@ -85,6 +85,22 @@ fn a_guard_keeps_out_exactly_what_would_disturb_it() {
 }
 
 #[test]
+fn only_a_reader_may_share_the_whole_of_another_hosts_shared_memory() {
+    for access in [Access::Read, Access::Write] {
+        let (mut world, first, second, inode) = world();
+        world.mutate(second, Mutation::Open { inode, access }).unwrap();
+        world.return_all();
+        assert_eq!(world.mutate(first, guard(inode, Some(Guard::SharedMemory))), Ok(Outcome::Done));
+        let granted = [LockKind::Exclusive, LockKind::Shared].map(|kind| {
+            let lock =
+                Lock { space: LockSpace::Whole, owner: 1, pid: 1, start: 0, end: i64::MAX as u64, kind: Some(kind) };
+            world.mutate(second, Mutation::SetLock { inode, lock }).is_ok()
+        });
+        assert_eq!(granted, [false, access == Access::Read]);
+    }
+}
+
+#[test]
 fn a_guard_survives_a_leader_and_ends_when_it_is_cleared() {
     let (mut world, first, second, inode) = world();
     world.mutate(first, guard(inode, Some(Guard::Program))).unwrap();

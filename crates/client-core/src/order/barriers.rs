@@ -1,0 +1,269 @@
+//! Which buffered writes precede each unlock, removal and rename, and what waits for them.
+//!
+//! ```text
+//! issued ──awaited, or it has lingered──▶ due ──the earlier writes are safe──▶ stored ──the log follows──▶ passed
+//! ```
+//! A write is *safe* once the end of the session cannot lose it. A file knows only the first barrier after its oldest
+//! unsafe write, so a barrier costs no search, and one sync of a file serves all barriers that precede the sync.
+//!
+//! Invariants:
+//! * Barriers pass in order. A barrier waits for at most two syncs of a file, however long the file is written.
+//! * An asynchronous removal or rename is a *gate* in the log: it is not sent until its barrier is stored.
+//! * No operation from a gate on changes a file that the gate waits for. The file's size commit would wait for that
+//!   operation, and so for itself.
+
+use crate::call::CallId;
+use crate::sink::{Sink, Timer};
+use holdfast_types::{InodeId, Instant};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// Barriers that nothing waits for are due once no other has followed for this long. As long as a batch lingers.
+const QUIET: Duration = Duration::from_millis(10);
+/// They are due after this long in any case. By eye: a program that locks in a loop then flushes four times a second.
+const LINGER_MAX: Duration = Duration::from_millis(250);
+
+/// A point in the order of the mount's calls. The default one precedes them all.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Barrier(u64);
+
+impl Barrier {
+    /// A recovery issues it behind all the writes that it has restored.
+    pub const FIRST: Self = Self(1);
+
+    fn next(self) -> Self {
+        Self(self.0 + 1)
+    }
+}
+
+/// A file with acknowledged writes that are not safe.
+struct Written {
+    /// The first barrier after the oldest of them.
+    first: Barrier,
+    is_syncing: bool,
+    /// The first barrier after the oldest write that the sync in flight does not cover.
+    after_sync: Option<Barrier>,
+    /// The calls that wait for the file, each with the newest barrier when it arrived.
+    calls: BTreeMap<CallId, Barrier>,
+}
+
+/// A barrier, and the number of an asynchronous operation.
+#[derive(Clone, Copy)]
+struct Position {
+    barrier: Barrier,
+    operation: u64,
+}
+
+/// The files in use, the length of the log and the calls in flight bound the tables.
+#[derive(Default)]
+pub(crate) struct Barriers {
+    issued: Barrier,
+    awaited: Barrier,
+    due: Barrier,
+    passed: Barrier,
+    files: BTreeMap<InodeId, Written>,
+    by_first: BTreeSet<(Barrier, InodeId)>,
+    gates: VecDeque<Position>,
+    /// The stored barrier that passes once the log is committed up to this operation.
+    committing: Option<Position>,
+    /// The numbers of the requests that wait for a barrier to pass.
+    requests: VecDeque<(Barrier, u64)>,
+    /// When the oldest barrier that is not due was issued, and the newest.
+    lingers_since: Instant,
+    issued_at: Instant,
+    timer: Instant,
+}
+
+impl Barriers {
+    /// A barrier behind all changes so far.
+    pub fn issue(&mut self, now: Instant) -> Barrier {
+        if self.due == self.issued {
+            self.lingers_since = now;
+        }
+        self.issued_at = now;
+        self.issued = self.issued.next();
+        self.issued
+    }
+
+    /// Notes that a call or another host waits for a barrier. Returns whether that is news.
+    pub fn hurry(&mut self, barrier: Barrier) -> bool {
+        let is_news = self.awaited < barrier;
+        self.awaited = self.awaited.max(barrier);
+        is_news
+    }
+
+    /// The newest barrier whose earlier changes all outlive the session.
+    pub fn passed(&self) -> Barrier {
+        self.passed
+    }
+
+    fn stored(&self) -> Barrier {
+        self.by_first.first().map_or(self.issued, |(first, _)| Barrier(first.0 - 1))
+    }
+
+    // ---- files ----
+
+    pub fn has_files(&self) -> bool {
+        !self.files.is_empty()
+    }
+
+    pub fn has_file(&self, inode: InodeId) -> bool {
+        self.files.contains_key(&inode)
+    }
+
+    pub fn has_only_file(&self, inode: InodeId) -> bool {
+        self.files.len() == 1 && self.has_file(inode)
+    }
+
+    /// Whether a barrier that is due waits for a file.
+    pub fn is_due(&self, inode: InodeId) -> bool {
+        self.files.get(&inode).is_some_and(|file| file.first <= self.due)
+    }
+
+    /// A write is answered before it is safe.
+    pub fn on_write(&mut self, inode: InodeId) {
+        let next = self.issued.next();
+        match self.files.get_mut(&inode) {
+            Some(file) if file.is_syncing => _ = file.after_sync.get_or_insert(next),
+            Some(_) => {}
+            None => self.set_first(inode, next),
+        }
+    }
+
+    /// A file's operation will not commit its content after all. Only the gates after `last_operation`, the newest
+    /// one that changes the file, can wait for it.
+    pub fn on_unstaged(&mut self, inode: InodeId, last_operation: u64) {
+        let earlier = self.gates.iter().take_while(|gate| gate.operation <= last_operation);
+        let first = earlier.map(|gate| gate.barrier).fold(self.passed, Barrier::max).next();
+        self.set_first(inode, first);
+    }
+
+    fn set_first(&mut self, inode: InodeId, first: Barrier) {
+        let new = Written { first, is_syncing: false, after_sync: None, calls: BTreeMap::new() };
+        let file = self.files.entry(inode).or_insert(new);
+        self.by_first.remove(&(file.first, inode));
+        self.by_first.insert((first, inode));
+        file.first = first;
+    }
+
+    /// Returns whether to sync all of a file's writes so far.
+    pub fn begin_sync(&mut self, inode: InodeId) -> bool {
+        let due = self.files.get_mut(&inode).filter(|file| file.first <= self.due);
+        due.is_some_and(|file| !std::mem::replace(&mut file.is_syncing, true))
+    }
+
+    /// That sync is over. After a failure, other writes that it waited for may still be on their way.
+    pub fn end_sync(&mut self, inode: InodeId, is_ok: bool) {
+        let Some(file) = self.files.get_mut(&inode).filter(|file| file.is_syncing) else { return };
+        file.is_syncing = false;
+        match file.after_sync.take() {
+            _ if !is_ok => {}
+            Some(first) => self.set_first(inode, first),
+            None => self.forget(inode),
+        }
+    }
+
+    /// No barrier has to wait for a file's writes so far.
+    pub fn forget(&mut self, inode: InodeId) {
+        if let Some(file) = self.files.remove(&inode) {
+            self.by_first.remove(&(file.first, inode));
+        }
+    }
+
+    // ---- gates ----
+
+    pub fn add_gate(&mut self, operation: u64, now: Instant) {
+        let barrier = self.issue(now);
+        self.gates.push_back(Position { barrier, operation });
+    }
+
+    fn gate_from(&self, barrier: Barrier) -> Option<&Position> {
+        self.gates.get(self.gates.partition_point(|gate| gate.barrier < barrier))
+    }
+
+    /// The first operation that may have to wait for writes.
+    pub fn first_gate(&self) -> Option<u64> {
+        self.gates.front().map(|gate| gate.operation)
+    }
+
+    /// The first operation that waits for writes.
+    pub fn closed_gate(&self) -> Option<u64> {
+        self.gate_from(self.stored().next()).map(|gate| gate.operation)
+    }
+
+    /// The first operation that waits for a file's writes.
+    pub fn gate_of(&self, inode: InodeId) -> Option<u64> {
+        self.gate_from(self.files.get(&inode)?.first).map(|gate| gate.operation)
+    }
+
+    /// Notes that something waits for all gates so far.
+    pub fn hurry_gates(&mut self) {
+        self.hurry(self.gates.back().map(|gate| gate.barrier).unwrap_or_default());
+    }
+
+    /// Returns whether a gate that is older than a call waits for the call's file. Newer ones cannot starve the call.
+    pub fn holds_call(&mut self, inode: InodeId, id: CallId) -> bool {
+        let gate = self.files.get(&inode).and_then(|file| self.gate_from(file.first)).copied();
+        let Some(file) = self.files.get_mut(&inode) else { return false };
+        let arrival = file.calls.remove(&id).unwrap_or(self.issued);
+        let is_held = gate.is_some_and(|gate| gate.barrier <= arrival);
+        if is_held {
+            file.calls.insert(id, arrival);
+            self.hurry(arrival);
+        }
+        is_held
+    }
+
+    // ---- requests ----
+
+    /// Makes a request wait for all changes so far.
+    pub fn hold_request(&mut self, number: u64, now: Instant) {
+        let barrier = self.issue(now);
+        self.hurry(barrier);
+        self.requests.push_back((barrier, number));
+    }
+
+    pub fn release_request(&mut self) -> Option<u64> {
+        self.requests.front().filter(|(barrier, _)| *barrier <= self.passed)?;
+        self.requests.pop_front().map(|(_, number)| number)
+    }
+
+    // ---- progress ----
+
+    /// Returns the files whose syncs have become due. A timer causes another look if barriers linger.
+    pub fn take_due(&mut self, sink: &mut Sink) -> Vec<InodeId> {
+        self.due = self.due.max(self.stored());
+        if self.due == self.issued {
+            return Vec::new();
+        }
+        let until = (self.issued_at + QUIET).min(self.lingers_since + LINGER_MAX);
+        if self.awaited <= self.due && sink.now() < until {
+            if self.timer <= sink.now() {
+                self.timer = until;
+                sink.timer_at(until, Timer::Batch);
+            }
+            return Vec::new();
+        }
+        let from = std::mem::replace(&mut self.due, self.issued).next();
+        self.by_first.range((from, InodeId(0))..(self.due.next(), InodeId(0))).map(|(_, inode)| *inode).collect()
+    }
+
+    /// Follows the log, whose uncommitted operations have the numbers from `oldest` to `newest`. Returns the operation
+    /// up to which an awaited barrier needs it committed.
+    ///
+    /// A barrier also waits for the operations that were queued while its files were synced, because a truncation or
+    /// a removal among them may have dropped the writes.
+    pub fn follow_log(&mut self, oldest: u64, newest: u64) -> Option<u64> {
+        self.gates.drain(..self.gates.partition_point(|gate| gate.operation < oldest));
+        let stored = self.stored();
+        if let Some(committed) = self.committing.take_if(|position| position.operation < oldest) {
+            self.passed = committed.barrier.min(stored);
+        }
+        if newest < oldest {
+            self.passed = stored;
+        } else if self.passed < stored {
+            self.committing.get_or_insert(Position { barrier: stored, operation: newest });
+        }
+        self.committing.filter(|_| self.passed < self.awaited).map(|position| position.operation)
+    }
+}

@@ -1,0 +1,229 @@
+//! An unlock, a removal or a rename takes effect only after the mount's earlier writes, at no cost to local calls.
+
+use super::async_ops::{ROOT, WRITE, create, early, made, make, rename};
+use super::fake::Service;
+use super::reconnect::end;
+use super::world::{World, config, name, write_at};
+use crate::{Call, Config, HandleId, Input, Notice, Reply};
+use holdfast_types::{InodeId, Sequence};
+use holdfast_wire::lock::LockKind::{Exclusive, Shared};
+use holdfast_wire::lock::{Lock, LockKind, LockSpace};
+use holdfast_wire::metadata::Event;
+use holdfast_wire::namespace::{NewNode, SetAttributes};
+use holdfast_wire::replay::Regained;
+use std::time::Duration;
+
+const MOMENT: Duration = Duration::from_millis(100);
+
+fn flock(inode: InodeId, kind: Option<LockKind>) -> Call {
+    let lock = Lock { space: LockSpace::Whole, owner: 1, pid: 1, start: 0, end: i64::MAX as u64, kind };
+    Call::SetLock { inode, lock, wait: false }
+}
+
+fn unlink(text: &str) -> Call {
+    Call::Unlink { parent: ROOT, name: name(text) }
+}
+
+fn exists(world: &World, text: &str) -> bool {
+    world.service.entries.contains_key(&(ROOT, name(text)))
+}
+
+/// A file that is open for writing, and has no size reservation.
+fn open_file(world: &mut World, text: &str) -> (InodeId, HandleId) {
+    let (inode, _) = make(world, text, NewNode::File, None);
+    let Ok(Reply::Opened { handle, .. }) = world.ask(Call::Open { inode, mode: WRITE }) else { panic!("not opened") };
+    world.run_for(MOMENT);
+    (inode, handle)
+}
+
+fn is_stored(world: &World, inode: InodeId) -> bool {
+    world.service.chunks.keys().any(|key| key.inode == inode)
+}
+
+fn shared() -> World {
+    let mut service = Service::new();
+    service.holds_volume = false;
+    service.leases = true;
+    service.delegates = true;
+    let mut world = World::with(1, Config { keeps_journal: true, ..config() }, service);
+    world.mount();
+    world.run_for(MOMENT);
+    world
+}
+
+#[test]
+fn a_request_that_may_unlock_waits_for_the_writes_to_open_files() {
+    for kind in 0..4 {
+        let mut world = shared();
+        let (token, _) = open_file(&mut world, "token");
+        let (list, handle) = open_file(&mut world, "list");
+        world.ask(flock(token, Some(Exclusive))).expect("locked");
+        world.at_once(write_at(handle, 0, "entry")).expect("buffered");
+        let call = match kind {
+            0 => flock(token, None),
+            1 => flock(token, Some(Shared)),
+            2 => unlink("token"),
+            _ => rename((ROOT, "token"), (ROOT, "free")),
+        };
+        let begun = world.now;
+        world.start(call);
+        world.run_until("it is applied", |world| world.service.locks.len() > 1 || !exists(world, "token"));
+        assert_eq!(world.service.content(list), b"entry", "call {kind}");
+        assert!(world.now.since(begun) < MOMENT, "call {kind} has waited for the write-back delay");
+    }
+}
+
+#[test]
+fn an_asynchronous_removal_commits_after_the_writes_whatever_follows_it() {
+    for next in 0..6 {
+        let mut world = early(1, true);
+        let (inode, handle) = open_file(&mut world, "list");
+        world.hold_chunks = true;
+        world.at_once(write_at(handle, 0, "entry")).expect("buffered");
+        world.at_once(unlink("first")).expect("removed");
+        let call = world.start(match next {
+            0 => Call::SetAttributes { inode, set: SetAttributes { mode: Some(0o600), ..SetAttributes::default() } },
+            1 => Call::SetAttributes { inode, set: SetAttributes { size: Some(0), ..SetAttributes::default() } },
+            2 => rename((ROOT, "list"), (ROOT, "old")),
+            3 => unlink("list"),
+            4 => Call::Unmount,
+            _ => Call::SyncAll,
+        });
+        world.run_for(MOMENT);
+        assert!(exists(&world, "first") && !world.completed.contains_key(&call), "call {next}");
+        world.release_reads();
+        world.wait(call).expect("it goes on");
+        world.run_until("the removal", |world| !exists(world, "first"));
+    }
+}
+
+#[test]
+fn the_recall_of_the_volume_does_not_make_the_writes_wait_for_the_removal() {
+    let mut world = early(1, true);
+    let (inode, handle) = open_file(&mut world, "list");
+    world.hold_chunks = true;
+    world.at_once(write_at(handle, 0, "entry")).expect("buffered");
+    world.at_once(Call::Release { handle }).expect("closed");
+    world.at_once(unlink("first")).expect("removed");
+    world.service.holds_volume = false;
+    world.service.events.push((1, Event::RecallVolume));
+    world.run_until("the recall", |world| world.notices.contains(&Notice::VolumeRecalled { event: 1 }));
+    world.step(Input::Invalidated { event: 1 });
+    world.release_reads();
+    world.run_until("the removal", |world| !exists(world, "first"));
+    assert_eq!(world.service.content(inode), b"entry");
+    world.run_until("the release", |world| world.service.stopped.is_some());
+}
+
+#[test]
+fn the_lease_of_a_lock_file_outlasts_the_writes_under_the_lock() {
+    let mut world = shared();
+    let (token, _) = make(&mut world, "token", NewNode::File, None);
+    let (list, handle) = open_file(&mut world, "list");
+    world.service.write_leases = Some([].into());
+    for _ in 0..3 {
+        world.ask(flock(token, Some(Exclusive))).expect("locked");
+    }
+    world.run_for(MOMENT);
+    world.hold_chunks = true;
+    world.at_once(write_at(handle, 0, "entry")).expect("buffered");
+    world.at_once(flock(token, None)).expect("unlocked");
+    let is_leased = |world: &World| world.service.write_leases.as_ref().is_some_and(|held| held.contains(&token));
+    world.run_for(Duration::from_secs(6));
+    assert!(is_leased(&world), "it is idle, but must stay");
+    world.release_reads();
+    world.run_until("the release", |world| !is_leased(world));
+    assert!(is_stored(&world, list));
+}
+
+#[test]
+fn a_stream_does_not_hold_up_an_unlock() {
+    let mut world = shared();
+    let (token, _) = open_file(&mut world, "token");
+    let (_, handle) = open_file(&mut world, "stream");
+    world.ask(flock(token, Some(Exclusive))).expect("locked");
+    world.at_once(write_at(handle, 0, "x")).expect("buffered");
+    let unlock = world.start(flock(token, None));
+    for offset in 1..200 {
+        world.at_once(write_at(handle, offset, "x")).expect("buffered");
+        world.run_for(Duration::from_micros(100));
+    }
+    assert!(world.completed.contains_key(&unlock));
+}
+
+#[test]
+fn uncontended_critical_sections_wait_for_nothing_and_share_their_flushes() {
+    let mut world = early(1, false);
+    let (token, _) = open_file(&mut world, "token");
+    let (_, handle) = open_file(&mut world, "list");
+    let before = world.sent_chunks;
+    for offset in 0..500 {
+        world.at_once(flock(token, Some(Exclusive))).expect("locked");
+        world.at_once(write_at(handle, offset, "x")).expect("buffered");
+        world.at_once(flock(token, None)).expect("unlocked");
+        world.run_for(Duration::from_millis(2));
+    }
+    world.run_for(MOMENT);
+    assert_eq!(world.sent_chunks - before, 4);
+    for offset in 500..520 {
+        made(world.at_once(create(ROOT, "lock", NewNode::Directory, None)));
+        world.at_once(write_at(handle, offset, "x")).expect("buffered");
+        world.at_once(Call::RemoveDirectory { parent: ROOT, name: name("lock"), found: None }).expect("removed");
+        world.run_for(Duration::from_millis(2));
+    }
+    world.run_for(MOMENT);
+    assert_eq!(world.sent_chunks - before, 5);
+    assert!(!exists(&world, "lock"));
+}
+
+#[test]
+fn closed_files_are_renamed_in_the_batch_that_creates_them() {
+    let mut world = early(1, false);
+    let before = world.service.mutations;
+    for number in 0..20 {
+        let (inode, handle) = made(world.at_once(create(ROOT, "part", NewNode::File, Some(WRITE))));
+        let handle = handle.expect("opened");
+        let set = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
+        for call in [
+            write_at(handle, 0, "text"),
+            Call::SetAttributes { inode, set },
+            Call::Flush { handle },
+            Call::Release { handle },
+            rename((ROOT, "part"), (ROOT, &format!("file{number}"))),
+        ] {
+            world.at_once(call).expect("done");
+        }
+    }
+    world.run_for(MOMENT);
+    assert!(exists(&world, "file19"));
+    assert!(world.service.mutations - before <= 4, "{} commits", world.service.mutations - before);
+}
+
+#[test]
+fn a_resumed_mount_claims_a_released_lock_until_its_writes_are_replayed() {
+    for case in ["unlocked", "new worker", "the unlock waits", "flushed"] {
+        let mut world = early(1, true);
+        let (token, _) = open_file(&mut world, "token");
+        let (list, handle) = open_file(&mut world, "list");
+        world.at_once(flock(token, Some(Exclusive))).expect("locked");
+        world.cut = case != "flushed";
+        world.at_once(write_at(handle, 0, "entry")).expect("buffered");
+        if case == "the unlock waits" {
+            world.run_for(Duration::from_secs(15));
+        }
+        world.start(flock(token, None));
+        world.run_for(MOMENT);
+        world.cut = true;
+        world.write(handle, 0, "later").expect("buffered");
+        if case == "new worker" {
+            world.kill();
+        }
+        world.service.regained = Some(Regained { is_batch_applied: false, held_volume: true });
+        end(&mut world, Sequence(0));
+        let claimed = world.core.mount().cx.resume.as_ref().expect("it resumes").held().claim.locks.len();
+        assert_eq!(claimed, usize::from(case != "flushed"), "{case}");
+        assert_eq!(world.ask(flock(token, Some(Exclusive))), Ok(Reply::Locked { granted: true }), "{case}");
+        world.ask(Call::SyncAll).expect("replayed");
+        assert_eq!(world.service.content(list), b"later", "{case}");
+    }
+}

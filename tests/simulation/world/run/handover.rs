@@ -1,0 +1,160 @@
+//! A host changes files under a lock, unlocks, and is cut off. Another host then asks for the lock. If it gets the
+//! lock, it sees all the changes, or else the first host loses its mount and never replays them.
+//!
+//! The seed selects the kind of lock, whether the first host has its write lease, and when that host is cut off.
+
+use super::crossing::{make, run_told_with};
+use super::outage::{expect, name};
+use super::{Failure, Outcome, Sim};
+use crate::blocks::{SLOT_BYTES, fill, offset_of};
+use holdfast_client_core::{Call, HandleId, Reply};
+use holdfast_sim::Actor;
+use holdfast_types::{InjectedBug, InodeId};
+use holdfast_wire::lock::{Lock, LockKind, LockSpace};
+use holdfast_wire::namespace::{NewNode, RenameMode};
+use std::ops::Range;
+use std::time::Duration;
+
+/// Deadline for the whole scenario.
+const OVER_BY: Duration = Duration::from_secs(60);
+/// Enough for a few commits, and well within the write-back delay.
+const MOMENT: Duration = Duration::from_millis(300);
+const FIRST: usize = 0;
+const NEXT: usize = 1;
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Flock,
+    /// The first host keeps a shared lock, and the next one asks for another.
+    Downgrade,
+    Directory,
+    Rename,
+}
+
+const KINDS: [Kind; 4] = [Kind::Flock, Kind::Downgrade, Kind::Directory, Kind::Rename];
+
+/// The number of seeds that cover every combination.
+pub const HANDOVERS: u64 = 16;
+
+/// A lock: the file `token` in a directory of its own, or a name beside it.
+#[derive(Clone, Copy)]
+struct Mutex {
+    kind: Kind,
+    directory: InodeId,
+    token: InodeId,
+}
+
+impl Mutex {
+    fn set(self, space: LockSpace, kind: Option<LockKind>) -> Call {
+        let lock = Lock { space, owner: 1, pid: 1, start: 0, end: u64::MAX >> 1, kind };
+        Call::SetLock { inode: self.token, lock, wait: false }
+    }
+
+    fn rename(self, from: &str, to: &str) -> Call {
+        Call::Rename {
+            from_parent: self.directory,
+            from_name: name(from),
+            to_parent: self.directory,
+            to_name: name(to),
+            mode: RenameMode::Replace,
+        }
+    }
+
+    fn lock(self, kind: LockKind) -> Call {
+        match self.kind {
+            Kind::Flock => self.set(LockSpace::Whole, Some(kind)),
+            Kind::Downgrade => self.set(LockSpace::Range, Some(kind)),
+            Kind::Directory => make(self.directory, name("lock"), NewNode::Directory),
+            Kind::Rename => self.rename("token", "lock"),
+        }
+    }
+
+    fn unlock(self) -> Call {
+        match self.kind {
+            Kind::Flock => self.set(LockSpace::Whole, None),
+            Kind::Downgrade => self.set(LockSpace::Range, Some(LockKind::Shared)),
+            Kind::Directory => Call::RemoveDirectory { parent: self.directory, name: name("lock"), found: None },
+            Kind::Rename => self.rename("lock", "token"),
+        }
+    }
+}
+
+fn create(sim: &mut Sim, parent: InodeId, text: &str, node: NewNode) -> Result<InodeId, String> {
+    match sim.must(FIRST, make(parent, name(text), node))? {
+        Reply::Created { attributes, .. } => Ok(attributes.inode),
+        other => Err(format!("nothing was created: {other:?}")),
+    }
+}
+
+fn write(sim: &mut Sim, handle: HandleId, slots: Range<u64>) -> Result<Vec<u8>, String> {
+    let offset = offset_of(slots.start);
+    let data = fill(sim.record.calls.len() as u64 + 1, slots);
+    sim.must(
+        FIRST,
+        Call::Write { handle, offset, data: data.clone().into(), clear_set_ids: false, from_cache: false },
+    )?;
+    Ok(data)
+}
+
+/// Whether the next host finds the list with this content, and the new name.
+fn sees_all(sim: &mut Sim, store: InodeId, list: InodeId, content: &[u8]) -> Result<bool, String> {
+    let handle = sim.open_file(NEXT, list, false)?;
+    let read = sim.must(NEXT, Call::Read { handle, offset: 0, length: 2 * SLOT_BYTES as u32 })?;
+    sim.must(NEXT, Call::Release { handle })?;
+    let Reply::Data(data) = read else { return Err(format!("no data: {read:?}")) };
+    let has_blob = sim.attempt(NEXT, Call::Lookup { parent: store, name: name("blob") })?.is_ok();
+    Ok(has_blob && data.into_bytes() == content)
+}
+
+fn hand_over(sim: &mut Sim, kind: Kind, is_leased: bool, is_sudden: bool) -> Result<(), String> {
+    sim.setup.kills_workers = false;
+    sim.come_to_stay(FIRST)?;
+    sim.come_to_stay(NEXT)?;
+    let directory = create(sim, InodeId::ROOT, "locks", NewNode::Directory)?;
+    let store = create(sim, InodeId::ROOT, "store", NewNode::Directory)?;
+    sim.advance(MOMENT)?;
+    let list = create(sim, store, "list", NewNode::File)?;
+    sim.advance(MOMENT)?;
+    let token = create(sim, directory, "token", NewNode::File)?;
+    let mutex = Mutex { kind, directory, token };
+    if !is_leased {
+        sim.must(NEXT, Call::Lookup { parent: directory, name: name("token") })?;
+    }
+    let handle = sim.open_file(FIRST, list, true)?;
+    write(sim, handle, 0..1)?;
+    sim.must(FIRST, Call::SyncAll)?;
+
+    sim.must(FIRST, mutex.lock(LockKind::Exclusive))?;
+    let content = write(sim, handle, 0..2)?;
+    create(sim, store, "blob", NewNode::File)?;
+    sim.must(FIRST, mutex.unlock())?;
+    if !is_sudden {
+        sim.advance(MOMENT)?;
+    }
+    let first = sim.clients[FIRST].actor;
+    let others: Vec<Actor> = (0..sim.director.0).map(Actor).filter(|actor| *actor != first).collect();
+    sim.world.network().part(&[first], &others);
+
+    let is_granted =
+        sim.attempt(NEXT, mutex.lock(LockKind::Shared))?.is_ok_and(|reply| reply != Reply::Locked { granted: false });
+    let has_seen_all = sees_all(sim, store, list, &content)?;
+    if !(is_leased && is_sudden) {
+        expect("the next host has the lock, and sees the changes", (is_granted, has_seen_all), (true, true))?;
+    }
+    sim.world.network().unblock_all();
+    let is_back = sim.attempt(FIRST, Call::SyncAll)?.is_ok();
+    if is_granted && !has_seen_all {
+        expect("the first host's sync succeeds", is_back, false)?;
+        return expect("the changes are replayed", sees_all(sim, store, list, &content)?, false);
+    }
+    expect("the first host's sync succeeds", is_back, true)?;
+    expect("the changes are there in the end", sees_all(sim, store, list, &content)?, true)
+}
+
+/// Runs the scenario, followed by the audit and all checks.
+///
+/// # Errors
+/// [`Failure`]: the lock's next holder has missed a change, or a check has failed.
+pub fn run_handover(seed: u64, bug: Option<InjectedBug>) -> Result<Outcome, Failure> {
+    run_told_with(seed, bug, OVER_BY, |sim| hand_over(sim, KINDS[(seed % 4) as usize], seed & 4 != 0, seed & 8 != 0))
+}
